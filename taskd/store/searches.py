@@ -7,10 +7,14 @@ from collections.abc import Awaitable, Callable, Sequence
 import msgspec
 from msgspec import Struct
 
-from taskd.core.tasks.arrays import is_array
+from taskd.core.tasks.arrays import NUMBER_MAX, entry_id, is_array, is_entry
+from taskd.core.tasks.spec import TaskState
 from taskd.protocol.messages import TaskRow
 from taskd.store.base import Query, Store
 
+TOP = b"\xff" * 17  # Above every id.
+COLUMNS = ", ".join(TaskRow.__struct_fields__)
+UNWELL = frozenset({TaskState.FAILED, TaskState.TIMED_OUT, TaskState.EXPIRED})
 # In a list of tasks that name each other, arrays have greater ids than a report that comes after them.
 LAST_OF_LIST = 10
 
@@ -30,6 +34,22 @@ def has_labels(spec: bytes, labels: tuple[tuple[str, str], ...]) -> bool:
         return True
     found = _decode_labels(spec).labels
     return all(found.get(key) == value for key, value in labels)
+
+
+def range_of(array: bytes) -> tuple[bytes, bytes]:
+    """The lowest id that an entry of this array can have, and one above them all. Without an array: of any task."""
+    return (entry_id(array, 0), entry_id(array, NUMBER_MAX) + b"\0") if array else (b"", TOP)
+
+
+def in_front_of_entries(end: bytes) -> bytes:
+    """Where the next slice starts if entries are not wanted: an array can have a million of them."""
+    return entry_id(end, 0) if end and is_entry(end) else end
+
+
+def last_id_of(time_s: float) -> bytes:
+    """The highest id that can have been made until this time: the first 48 bits are its milliseconds."""
+    time_ms = int(min(max(time_s, 0.0) * 1000, (1 << 48) - 1))
+    return time_ms.to_bytes(6) + b"\xff" * 10
 
 
 async def page_of(store: Store, query: Query) -> list[TaskRow]:

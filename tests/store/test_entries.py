@@ -53,7 +53,7 @@ async def test_entries_are_counted_by_state(store: Store):
     assert await store.entries(SWEEP) == ({}, None)
     ids = entries(SWEEP, *range(1, 45_001))  # More than two slices.
     rows = [row(id, S.FAILED if number_of(id) % 3 else S.SUCCEEDED) for id in ids]
-    others = [row(id, S.RUNNING) for id in (BEFORE, SWEEP, SIBLING, AFTER, *entries(SIBLING, 7, 16_777_215))]
+    others = [row(id, S.RUNNING) for id in (BEFORE, SWEEP, SIBLING, AFTER, *entries(SIBLING, 0, 16_777_215))]
     await store.commit(commit([*rows, *others]))
     assert await store.entries(SWEEP) == ({S.FAILED: 30_000, S.SUCCEEDED: 15_000}, 45_000)
     assert await store.entries(SIBLING) == ({S.RUNNING: 2}, 16_777_215)
@@ -85,6 +85,13 @@ async def test_a_short_search_says_where_to_go_on(store: Store):
         rows, before = await store.scan(msgspec.structs.replace(query, before=before))
         found, searches = found + rows, searches + 1
     assert (found, searches) == ([], 3)
+
+
+async def test_a_search_passes_over_the_entries_of_other_arrays(store: Store):
+    ids = [BEFORE, *entries(SWEEP, *range(45_000)), *entries(SIBLING, 1)]  # More than two slices.
+    await store.commit(commit(map(row, ids)))
+    assert await store.scan(Query(array=SIBLING)) == ([row(ids[-1])], None)
+    assert await store.scan(Query()) == ([], entry_id(SWEEP, 0))
 
 
 async def test_short_ids_and_the_newest_task_mean_the_array(store: Store):

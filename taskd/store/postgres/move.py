@@ -16,8 +16,9 @@ from msgspec.structs import astuple
 from taskd.core.events import Loaded
 from taskd.errors import Conflict, StoreError
 from taskd.protocol.messages import Dot, TaskRow, Term
-from taskd.store.postgres.queries import COLUMNS, IN_USE, named_values, node_values
+from taskd.store.postgres.queries import IN_USE, named_values, node_values
 from taskd.store.postgres.store import UNFINISHED, PostgresStore
+from taskd.store.searches import COLUMNS
 from taskd.store.sqlite import queries
 from taskd.store.sqlite.changes import INSERT, apply
 from taskd.store.sqlite.schema import explain, open_reader, open_writer, prepare

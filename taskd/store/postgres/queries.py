@@ -9,14 +9,11 @@ from typing import Any
 import msgspec
 from msgspec.structs import astuple
 
-from taskd.core.tasks.arrays import entry_id
 from taskd.core.tasks.spec import TaskState
 from taskd.protocol.messages import FORGOTTEN_MAX, FORGOTTEN_S, NamedRow, NodeRow, TaskRow
 from taskd.store.base import Query
+from taskd.store.searches import COLUMNS, UNWELL
 
-TOP = b"\xff" * 17  # Above every id.
-COLUMNS = ", ".join(TaskRow.__struct_fields__)
-UNWELL = frozenset({TaskState.FAILED, TaskState.TIMED_OUT, TaskState.EXPIRED})
 # See core/tasks/arrays.py.
 IS_ENTRY = "get_byte(id, 6) BETWEEN 136 AND 143"
 IS_ARRAY = "get_byte(id, 6) BETWEEN 128 AND 135"
@@ -78,6 +75,8 @@ TIDY = f"""DELETE FROM taskd.nodes WHERE roles = '' AND node_id NOT IN (
 ROWS = f"SELECT {COLUMNS} FROM taskd.tasks WHERE id = ANY ($1)"
 BACKLOG = """SELECT id, state, priority, queue, type, owner, submitted_s, spec, record
     FROM taskd.tasks WHERE is_open AND id > $1 ORDER BY id LIMIT $2"""
+ENTRIES = """SELECT state, count(*), (array_agg(id ORDER BY id DESC))[1]
+    FROM taskd.tasks WHERE id >= $1 AND id < $2 GROUP BY state"""
 # An entry can go when its array is old too, and the array when no entry is left.
 OLD = f"""SELECT id FROM taskd.tasks AS task WHERE id > $1 AND id <= $2 AND finished_s > 0 AND finished_s < $3 AND CASE
     WHEN {IS_ENTRY} THEN NOT EXISTS (
@@ -109,21 +108,16 @@ def named_values(row: NamedRow) -> tuple[Any, ...]:
 
 
 def matching(query: Query) -> tuple[str, list[object]]:
-    """The condition for the tasks of a query, and its values."""
+    """The condition for the tasks of a query with ids from $1 up to $2, and its values from $4 on."""
     values: list[object] = []
 
     def add(condition: str, value: object) -> None:
         values.append(value)
-        conditions.append(condition.replace("?", f"${len(values)}"))
+        conditions.append(condition.replace("?", f"${len(values) + 3}"))
 
-    conditions: list[str] = []
-    if query.array:
-        add("id > ?", entry_id(query.array, 0))
-        add("id < ?", entry_id(query.array, (1 << 24) - 1) + b"\0")
-    elif not query.with_entries:
+    conditions = ["id >= $1 AND id < $2"]
+    if not (query.array or query.with_entries):
         conditions.append(IS_ARRAY if query.only_arrays else f"NOT {IS_ENTRY}")
-    if query.before:
-        add("id < ?", query.before)
     if query.ended_after_s:
         add("(finished_s = 0 OR finished_s >= ?)", query.ended_after_s)
     for column, wanted in (
@@ -140,10 +134,10 @@ def matching(query: Query) -> tuple[str, list[object]]:
             conditions.append("is_open")
         elif query.skips_retried:
             conditions.append("is_unwell" if UNWELL.issuperset(query.states) else "retried_as = ''")
-    return " AND ".join(conditions) or "true", values
+    return " AND ".join(conditions), values
 
 
 def end_of_step(condition: str) -> str:
     """SQL for the lowest id of the next step of a search. It looks at the same index as the search."""
     index = next((it for it in ("is_open", "is_unwell") if it in condition.split()), "true")
-    return f"SELECT id FROM taskd.tasks WHERE {index} AND id < $1 ORDER BY id DESC OFFSET $2 LIMIT 1"
+    return f"SELECT id FROM taskd.tasks WHERE {index} AND id >= $1 AND id < $2 ORDER BY id DESC OFFSET $3 LIMIT 1"

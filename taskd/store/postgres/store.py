@@ -22,14 +22,14 @@ from msgspec.structs import astuple
 
 from taskd.core.effects import Commit
 from taskd.core.events import Loaded
-from taskd.core.tasks.arrays import NUMBER_MAX, entry_id, number_of
+from taskd.core.tasks.arrays import number_of
 from taskd.core.tasks.backlog import Backlog, Sorter
 from taskd.errors import StoreError
 from taskd.protocol.messages import Dot, NamedRow, NodeRow, TaskRow, Term
 from taskd.store.base import Deposed, Query, Sign, StoreAway
 from taskd.store.postgres import queries
 from taskd.store.postgres.servers import SETTINGS, Servers, explained, keep_alive
-from taskd.store.searches import has_labels, newest_of, page_of
+from taskd.store.searches import COLUMNS, has_labels, in_front_of_entries, last_id_of, newest_of, page_of, range_of
 
 VERSION_MIN = 15
 READ_S = 30.0  # A read by key takes a millisecond, and searches are done in steps.
@@ -294,17 +294,11 @@ class PostgresStore:
         return found, found[-1] if len(found) == PAGE else None
 
     async def entries(self, array: bytes) -> tuple[dict[int, int], int | None]:
-        condition, values = queries.matching(Query(array=array))
-        sql = (
-            f"SELECT state, count(*), (array_agg(id ORDER BY id DESC))[1] FROM taskd.tasks WHERE {condition} GROUP BY 1"
-        )
-        found = await self._fetch(sql, *values)
+        found = await self._fetch(queries.ENTRIES, *range_of(array))
         return {it[0]: it[1] for it in found}, max((number_of(it[2]) for it in found), default=None)
 
     async def ended_before(self, time_s: float, after: bytes) -> tuple[list[bytes], bytes | None]:
-        until_ms = int(min(max(time_s, 0.0) * 1000, (1 << 48) - 1))
-        until = until_ms.to_bytes(6) + b"\xff" * 10  # Ids begin with their time.
-        found = [it[0] for it in await self._fetch(queries.OLD, after, until, time_s, PAGE)]
+        found = [it[0] for it in await self._fetch(queries.OLD, after, last_id_of(time_s), time_s, PAGE)]
         return found, found[-1] if len(found) == PAGE else None
 
     # -- Searches of people --------------------------------------------------------------------------------------------
@@ -325,14 +319,17 @@ class PostgresStore:
     async def scan(self, query: Query) -> tuple[list[TaskRow], bytes | None]:
         """Looks at SCANNED tasks, because a search for something rare would read the whole table."""
         condition, values = queries.matching(query)
-        top = entry_id(query.array, NUMBER_MAX) + b"\0" if query.array else queries.TOP
-        ends = await self._fetch(queries.end_of_step(condition), query.before or top, SCANNED)
-        end = ends[0][0] if ends else b""
-        sql = f"""SELECT {queries.COLUMNS} FROM taskd.tasks WHERE {condition} AND id >= ${len(values) + 1}
-            ORDER BY id DESC LIMIT ${len(values) + 2}"""
-        found = [TaskRow(*it) for it in await self._fetch(sql, *values, end, query.limit)]
-        rows = [row for row in found if has_labels(row.spec, query.labels)]
-        return rows, found[-1].id if len(found) == query.limit else end or None
+        first, top = range_of(query.array)
+        before = min(query.before or top, top)
+        ends = await self._fetch(queries.end_of_step(condition), first, before, SCANNED)
+        end = ends[0][0] if ends else first
+        sql = f"SELECT {COLUMNS} FROM taskd.tasks WHERE {condition} ORDER BY id DESC LIMIT $3"
+        found = [TaskRow(*it) for it in await self._fetch(sql, end, before, query.limit, *values)]
+        if len(found) == query.limit:
+            end = found[-1].id
+        elif not (query.array or query.with_entries):
+            end = in_front_of_entries(end)
+        return [row for row in found if has_labels(row.spec, query.labels)], end if end > first else None
 
     async def newest(self, owner: str, window_ms: int, *, only_arrays: bool = False) -> bytes | None:
         return await newest_of(self, owner, window_ms, only_arrays=only_arrays, submitted_last=self._submitted_last)

@@ -22,7 +22,7 @@ from taskd.core.tasks.backlog import Backlog, Sorter
 from taskd.core.tasks.spec import TaskState
 from taskd.protocol.messages import Dot, NamedRow, NodeRow, TaskRow, Term
 from taskd.store.base import Query
-from taskd.store.searches import has_labels
+from taskd.store.searches import COLUMNS, TOP, UNWELL, has_labels, in_front_of_entries, last_id_of, range_of
 
 SLICE_TASKS = 20_000  # Tasks in one slice: about 10 ms.
 SLICE_IDS = 100_000  # The same if only ids are needed, which come from the index alone.
@@ -32,10 +32,7 @@ LACKING_ROWS = 500  # Rows in one answer that goes to another scheduler as one m
 LACKING_BYTES = 1 << 20  # and bytes of specs and records in it. A single row may be larger.
 FETCH_IDS = 2000  # In one request.
 IDS = 20_000  # In one answer.
-TOP = b"\xff" * 17  # Above every id.
-UNWELL = frozenset({TaskState.FAILED, TaskState.TIMED_OUT, TaskState.EXPIRED})
 
-COLUMNS = ", ".join(TaskRow.__struct_fields__)
 _GET = f"SELECT {COLUMNS} FROM carray(?) CROSS JOIN tasks ON id = value"  # CROSS JOIN keeps the order of the array.
 _STATES = "SELECT id, state FROM carray(?) CROSS JOIN tasks ON id = value"
 _EXISTING = "SELECT value FROM carray(?) CROSS JOIN tasks ON id = value"
@@ -133,7 +130,7 @@ def scan(connection: apsw.Connection, query: Query, limit: int) -> tuple[list[Ta
     """One slice of the matching tasks, newest first, at most `limit`; and `before` of the next slice, empty at the
     end."""
     index, conditions, values = _conditions(query)
-    first, top = _range(query.array)
+    first, top = range_of(query.array)
     before = min(query.before or TOP, top)
     end = max(first, _end_of_slice(connection, index, before, SLICE_TASKS))
     sql = f"SELECT {COLUMNS} FROM tasks {index} AND id < ? AND id >= ? {conditions} ORDER BY id DESC"
@@ -148,7 +145,7 @@ def scan(connection: apsw.Connection, query: Query, limit: int) -> tuple[list[Ta
         if len(rows) >= limit or size_bytes >= SLICE_BYTES:
             return rows, row.id
     if not (query.array or query.with_entries):
-        end = _in_front_of_entries(end)
+        end = in_front_of_entries(end)
     return rows, end if end > first else b""
 
 
@@ -160,12 +157,12 @@ def scan_ids(connection: apsw.Connection, suffix: str, before: bytes, limit: int
     sql = f"""SELECT id FROM tasks {_BY_ID} AND id < ? AND id >= ? {_NO_ENTRIES} AND substr(hex(id), ?) = ?
         ORDER BY id DESC LIMIT ?"""
     found = connection.execute(sql, (before, end, -len(suffix), suffix.upper(), limit))
-    return [id for (id,) in found], _in_front_of_entries(end)
+    return [id for (id,) in found], in_front_of_entries(end)
 
 
 def count(connection: apsw.Connection, before: bytes, array: bytes) -> tuple[list[tuple[int, str, int]], bytes]:
     """One slice of the counts by (state, queue), of all tasks or the entries of an array; and `before` of the next."""
-    first, top = _range(array)
+    first, top = range_of(array)
     before = before or top
     end = max(first, _end_of_slice(connection, _BY_ID, before, SLICE_TASKS))
     sql = f"SELECT state, queue, count(*) FROM tasks {_BY_ID} AND id < ? AND id >= ? GROUP BY state, queue"
@@ -180,7 +177,7 @@ def submitted_last(connection: apsw.Connection, owner: str, first: bytes, before
     sql = f"""SELECT id FROM tasks {_BY_ID} AND id < ? AND id >= ? {_NO_ENTRIES} AND owner = ?
         ORDER BY submitted_s DESC, id DESC LIMIT 1"""
     found = connection.execute(sql, (before, max(first, end), owner))
-    end = _in_front_of_entries(end)
+    end = in_front_of_entries(end)
     return [id for (id,) in found], end if end > first else b""
 
 
@@ -190,16 +187,6 @@ def _end_of_slice(connection: apsw.Connection, index: str, before: bytes, tasks:
     end = connection.execute(sql, (before, tasks - 1)).get
     assert end is None or isinstance(end, bytes)
     return end or b""
-
-
-def _range(array: bytes) -> tuple[bytes, bytes]:
-    """An id up to which there is no entry of this array, and one above them all. Without an array: no task."""
-    return (entry_id(array, 0), entry_id(array, NUMBER_MAX) + b"\0") if array else (b"", TOP)
-
-
-def _in_front_of_entries(end: bytes) -> bytes:
-    """Where the next slice starts if entries are not wanted: an array can have a million of them."""
-    return entry_id(end, 0) if end and is_entry(end) else end
 
 
 def _conditions(query: Query) -> tuple[str, str, list[apsw.SQLiteValue]]:
@@ -288,7 +275,7 @@ def ended(connection: apsw.Connection, before_s: float, after: bytes, limit: int
     `limit` ids. Ids contain their time, and no task ends before it was made, so ids later than `before_s` are skipped.
     If the clock that made an id was ahead, the task is found later by that time.
     If an array must stay, the search continues behind its entries."""
-    until = _last_id_of(before_s)
+    until = last_id_of(before_s)
     end = _upper_end_of_slice(connection, after, until)
     sql = f"""SELECT id FROM tasks {_BY_ID} AND id > ? AND id <= ? AND finished_s > 0 AND finished_s < ?
         ORDER BY id LIMIT ?"""
@@ -303,7 +290,7 @@ def ended(connection: apsw.Connection, before_s: float, after: bytes, limit: int
 def _can_go(connection: apsw.Connection, before_s: float, id: bytes) -> bool:
     """Whether a task that is old enough can be purged: an entry if its array is old too, and then the array."""
     if is_array(id):
-        return connection.execute(_FINISHED, _range(id)).get is None
+        return connection.execute(_FINISHED, range_of(id)).get is None
     if not is_entry(id):
         return True
     array = array_prefix(id)
@@ -330,9 +317,3 @@ def _upper_end_of_slice(connection: apsw.Connection, after: bytes, until: bytes)
     end = connection.execute(sql, (after, until, SLICE_TASKS - 1)).get
     assert end is None or isinstance(end, bytes)
     return end or b""
-
-
-def _last_id_of(time_s: float) -> bytes:
-    """The highest id that can have been made until this time: the first 48 bits are its milliseconds."""
-    time_ms = int(min(max(time_s, 0.0) * 1000, (1 << 48) - 1))
-    return time_ms.to_bytes(6) + b"\xff" * 10
