@@ -9,6 +9,7 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain
+from operator import itemgetter
 from typing import Any, NoReturn
 
 from taskd.client import endpoints
@@ -28,22 +29,43 @@ SEARCH = "0.25s"  # For these; a search among millions would take longer. sacct 
 # By the words of taskd: Slurm's letters, and its word.
 STATES = {
     "waiting": ("PD", "PENDING"), "scheduled": ("PD", "PENDING"), "queued": ("PD", "PENDING"),
-    "retrying": ("PD", "PENDING"), "assigned": ("CF", "CONFIGURING"), "running": ("R", "RUNNING"),
+    "retrying": ("PD", "PENDING"), "assigned": ("PD", "PENDING"), "running": ("R", "RUNNING"),
     "cancelling": ("CG", "COMPLETING"), "succeeded": ("CD", "COMPLETED"), "failed": ("F", "FAILED"),
     "timed_out": ("TO", "TIMEOUT"), "cancelled": ("CA", "CANCELLED"), "expired": ("DL", "DEADLINE"),
     "oom": ("OOM", "OUT_OF_MEMORY"), "lost": ("NF", "NODE_FAIL"),
 }  # fmt: skip
-ACTIVE = "PD,CF,R,CG"
+ACTIVE = "PD,R,CG"
 REASONS = {"waiting": "Dependency", "scheduled": "BeginTime", "retrying": "BeginTime", "queued": "Resources"}
 
-SQUEUE = """array,r clusters,M= format,o= jobs,j= long,l me name,n= noheader,h partition,p= sort,S= states,t= user,u="""
-SACCT = """accounts,A= allocations,X allusers,a brief,b clusters,M= duplicates,D endtime,E= format,o= jobs,j= name=
-noconvert noheader,n parsable,p parsable2,P partition,r= starttime,S= state,s= units= user,u="""
-SCANCEL = "batch,b clusters,M= full,f me name,n= partition,p= quiet,Q state,t= user,u= verbose,v"
+COMMON = "account,A= clusters,M= me user,u="
+SQUEUE = f"""{COMMON} all,a array,r format,o= jobs,j= long,l name,n= nodelist,w= noheader,h partition,p= sort,S=
+states,t="""
+SACCT = f"""{COMMON} accounts= allocations,X allusers,a brief,b duplicates,D endtime,E= format,o= jobs,j= name=
+noconvert nodelist,N= noheader,n parsable,p parsable2,P partition,r= starttime,S= states,s= units="""
+SCANCEL = f"{COMMON} batch,b full,f name,n= nodelist,w= partition,p= quiet,Q states,t= verbose,v"
+# Options that choose jobs, and the field that must have one of their values.
+CHOICES = {
+    "account": "Account", "accounts": "Account", "name": "JobName", "nodelist": "NodeList", "partition": "Partition",
+    "user": "User",
+}  # fmt: skip
+SHORT, LONG = "%.22i %.9P %.8j %.8u %.2t %.10M %.6D %R", "%.22i %.9P %.8j %.8u %.8T %.10M %.10l %.6D %R"
+WIDTHS = {"JobID": 22, "JobIDRaw": 22, "Submit": 19, "Start": 19, "End": 19, "State": 13}  # Of sacct; others have 10.
 
 _LETTER = re.compile(r"%(\.?)(\d*)([A-Za-z])")
 
 Json = dict[str, Any]
+
+
+class ListedJob(Json):
+    """A task of a list. Fields that lists lack are fetched when one is needed."""
+
+    def __init__(self, task: Json, jobs: Jobs) -> None:
+        super().__init__(task)
+        self._jobs = jobs
+
+    def __missing__(self, field: str) -> Any:
+        self.update(self._jobs.ask(endpoints.task(self["id"])) | self)
+        return self.get(field)
 
 
 class Jobs:
@@ -70,36 +92,43 @@ class Jobs:
         cursor: str | None = ""
         while cursor is not None:
             page = self.ask(endpoints.tasks(**filters, cursor=cursor, patience=patience))
-            yield from page["tasks"]
+            yield from (ListedJob(task, self) for task in page["tasks"])
             cursor = None if patience else page["cursor"]
 
-    def spread(self, task: Json, *, ended: bool) -> Iterator[Json]:
-        """A job, or those of an array. Those that have not begun are one job, whose `index` is like "[5-300%20]"."""
+    def spread(self, task: Json, *, ended: bool, each: bool) -> Iterator[Json]:
+        """A job, or those of an array. Without `each`, all that wait are one job with an `index` like "[5-300%20]"."""
         if not is_array(task["id"]):
             yield task
             return
-        entries = [*self.tasks({"array": task["id"], "states": () if ended else ("unfinished",)})]
-        yield from (entry for entry in entries if entry["state"] not in REASONS)
+        entries = [*self.tasks({"array": task["id"], "states": () if ended else ("unfinished", "cancelled")})]
+        yield from (entry for entry in reversed(entries) if entry["state"] not in REASONS)
         task = self.ask(endpoints.task(task["id"]))
         numbers, at_once = syntax.numbers_in(task["array_spec"]["numbers"]), task["array_spec"]["at_once"]
-        pending = numbers[len(numbers) - task["count"]["to_come"] :]  # The leader begins with the lowest numbers.
+        numbers = sorted({*numbers} - {entry["index"] for entry in entries})  # Any may have been cancelled.
+        pending = numbers[max(0, len(numbers) - task["count"]["to_come"]) :]  # The leader begins with the lowest ones.
         pending += [entry["index"] for entry in entries if entry["state"] in REASONS]
         if pending and (ended or not task["finished"]):
             state = "queued" if task["state"] == "running" else task["state"]
-            yield {**task, "index": f"[{syntax.ranges(pending)}{f'%{at_once}' * (at_once > 0)}]", "state": state}
+            indexes = sorted(pending) if each else [f"[{syntax.ranges(pending)}{f'%{at_once}' * (at_once > 0)}]"]
+            yield from ({**task, "index": index, "state": state} for index in indexes)
 
-    def show(self, tasks: Iterable[Json], states: str, template: str, fields: Sequence[str]) -> int:
-        """Print a line for each job in one of these states."""
-        wanted = {*states.upper().split(",")}
-        for task in (job for found in tasks for job in self.spread(found, ended=states != ACTIVE)):
-            if wanted & {"ALL", *STATES[task["state"]]}:
-                try:
-                    cells = [str(FIELDS[field](task)) for field in fields]
-                except KeyError:  # Lists of tasks lack some fields.
-                    whole = self.ask(endpoints.task(task["id"]))
-                    cells = [str(FIELDS[field](whole)) for field in fields]
-                print(template.format(*cells))
-        return 0
+    def chosen(self, tasks: Iterable[Json], options: syntax.SlurmOptions, states: str) -> Iterator[Json]:
+        """The jobs that fit the options, oldest first. `states` apply if the options name none."""
+        states = options.get("states", states).upper()
+        for task in sorted({task["id"]: task for task in tasks}.values(), key=itemgetter("id")):
+            for job in self.spread(task, ended=states != ACTIVE, each="array" in options):
+                if fits(job, options) and (states == "ALL" or {*states.split(",")} & {*state_of(job)}):
+                    yield job
+
+
+def fits(job: Json, options: syntax.SlurmOptions) -> bool:
+    return all(FIELDS[field](job) in options[name].split(",") for name, field in CHOICES.items() if name in options)
+
+
+def show(jobs: Iterable[Json], template: str, fields: Sequence[str]) -> int:
+    for job in jobs:
+        print(template.format(*(str(FIELDS[field](job)) for field in fields)))
+    return 0
 
 
 def state_of(task: Json) -> tuple[str, str]:
@@ -108,8 +137,8 @@ def state_of(task: Json) -> tuple[str, str]:
     return STATES.get(outcome, STATES[task["state"]])
 
 
-# By the names of sacct; the last ones are for squeue. Those that lists of tasks lack raise a KeyError.
-FIELDS: dict[str, Callable[[Json], object]] = {
+# By the names of sacct; the last ones are for squeue.
+FIELDS: dict[str, Callable[[Json], Any]] = {
     "JobID": lambda task: f"{syntax.number_of(task['id'])}" + f"_{task['index']}" * (task["index"] is not None),
     "JobName": lambda task: task["name"], "Partition": lambda task: task["queue"], "User": lambda task: task["owner"],
     "State": lambda task: state_of(task)[1], "NodeList": lambda task: task["worker_name"] or "None assigned",
@@ -120,11 +149,13 @@ FIELDS: dict[str, Callable[[Json], object]] = {
     "Reason": lambda task: task["reason"], "AllocCPUS": lambda task: f"{task['resources'].get('cpus', 1):g}",
     "ReqMem": lambda task: f"{task['resources'].get('memory', 0) / (1 << 20):.0f}M",
     "MaxRSS": lambda task: f"{max((it['memory_peak_bytes'] for it in task['attempts']), default=0) >> 10}K",
+    "TotalCPU": lambda task: syntax.clock(sum(it["cpu_s"] for it in task["attempts"])),
     "Timelimit": lambda task: syntax.clock(task["timeout"]) if task["timeout"] else "UNLIMITED",
     "WorkDir": lambda task: task["cwd"] or task["submit_dir"], "ST": lambda task: state_of(task)[0],
     "NodeList(Reason)": lambda task: task["worker_name"] or f"({REASONS.get(task['state'], 'None')})",
 }  # fmt: skip
 FIELDS |= {"JobIDRaw": FIELDS["JobID"], "Name": FIELDS["JobName"], "Time": FIELDS["Elapsed"]}
+FIELDS |= {"NCPUS": FIELDS["AllocCPUS"], "ReqCPUS": FIELDS["AllocCPUS"], "NNodes": FIELDS["Nodes"]}
 # The letters of squeue.
 LETTERS = {
     "i": "JobID", "A": "JobID", "P": "Partition", "j": "Name", "u": "User", "a": "Account", "t": "ST", "T": "State",
@@ -135,8 +166,8 @@ LETTERS = {
 
 def filters_of(options: syntax.SlurmOptions) -> Filters:
     """The filters of the API for the options that all commands have."""
-    queues, owner = [*filter(None, options["partition"].split(","))], "me" if options["me"] else options["user"]
-    return {"labels": syntax.LABELS, "owner": owner, "name": options["name"], "queues": queues}
+    owner, name = ("" if "," in options[it] else options[it] for it in ("user", "name"))  # The API takes one of each.
+    return {"labels": syntax.LABELS, "owner": "me" if options["me"] else owner, "name": name}
 
 
 def squeue(args: Sequence[str]) -> int:
@@ -146,51 +177,60 @@ def squeue(args: Sequence[str]) -> int:
     tasks = jobs.named(options["jobs"]) if options["jobs"] else jobs.tasks({**filters, "states": ("unfinished",)})
     if options["states"] and not options["jobs"]:
         tasks = chain(tasks, jobs.tasks({**filters, "states": ("finished",), "ended_within": KEPT}, SEARCH))
-    text = options["format"] or "%.22i %.9P %.8j %.8u %.2t %.10M %.6D %R"
-    if unknown := {letter for _, _, letter in _LETTER.findall(text)} - LETTERS.keys():
+    text = options["format"] or (LONG if options["long"] else SHORT)
+    text, order = text.replace("{", "{{").replace("}", "}}"), re.findall("(-?)([A-Za-z])", options["sort"])
+    if unknown := {found[-1] for found in (*_LETTER.findall(text), *order)} - LETTERS.keys():
         raise InvalidRequest(f"unknown: %{' %'.join(unknown)}. The letters are {' '.join(LETTERS)}")
     fields = [LETTERS[letter] for _, _, letter in _LETTER.findall(text)]
     template = _LETTER.sub(lambda it: f"{{:{'>' if it[1] else '<'}{it[2]}.{it[2]}}}" if it[2] else "{}", text)
     if not options["noheader"]:
         print(template.format(*map(str.upper, fields)))
-    return jobs.show(tasks, options["states"] or ACTIVE, template, fields)
+    found = [*jobs.chosen(tasks, options, ACTIVE)]
+    for minus, letter in reversed(order):
+        found.sort(key=FIELDS[LETTERS[letter]], reverse=bool(minus))
+    return show(found, template, fields)
 
 
 def sacct(args: Sequence[str]) -> int:
     """List jobs that had not ended at the beginning of today, or at --starttime."""
     options, others = syntax.parse(args, SACCT)
-    wanted = (options["format"] or "JobID,JobName,Partition,Account,AllocCPUS,State,ExitCode").split(",")
+    details = "" if options["brief"] else "JobName,Partition,Account,AllocCPUS,"
+    wanted = (options["format"] or f"JobID,{details}State,ExitCode").split(",")
     names, words = {name.lower(): name for name in FIELDS}, [word.partition("%") for word in wanted]
     unknown = [*others, *(name for name, _, _ in words if name.lower() not in names)]
     if unknown:
         raise InvalidRequest(f"unknown: {' '.join(unknown)}. The fields are {', '.join(FIELDS)}")
     jobs, filters, fields = Jobs(), filters_of(options), [names[name.lower()] for name, _, _ in words]
-    filters["owner"] = filters["owner"] or ("" if options["allusers"] else "me")
+    filters["owner"] = filters["owner"] or ("" if options["allusers"] or options["user"] else "me")
     filters["ended_within"] = str(max(0.0, time.time() - syntax.instant_s(options["starttime"] or "today")))
     tasks = jobs.named(options["jobs"]) if options["jobs"] else jobs.tasks(filters)
     template, lines = "|".join(["{}"] * len(fields)) + "|" * bool(options["parsable"]), [fields]
     if not options["parsable"] and not options["parsable2"]:
-        widths = [width.strip("-") or ("22" if name.lower() == "jobid" else "12") for name, _, width in words]
+        widths = [width.strip("-") or WIDTHS.get(names[name.lower()], 10) for name, _, width in words]
         template = " ".join(f"{{:>{width}.{width}}}" for width in widths)
         lines.append(["-" * 99] * len(fields))
     for line in lines if not options["noheader"] else ():
         print(template.format(*line))
-    return jobs.show(tasks, options["state"] or "ALL", template, fields)
+    if options["endtime"] not in ("", "now"):  # The clock of this machine may be behind.
+        tasks = (task for task in tasks if task["submitted"] <= syntax.instant_s(options["endtime"]))
+    return show(jobs.chosen(tasks, options, "ALL"), template, fields)
 
 
 def scancel(args: Sequence[str]) -> int:
     """Cancel jobs, by number or by what they have in common."""
     options, words = syntax.parse(args, SCANCEL)
-    jobs, filters, code = Jobs(), filters_of(options), 0
-    if not words:
-        if not any((filters["owner"], filters["name"], filters["queues"], options["state"])):
-            raise InvalidRequest("no job is named: scancel NUMBER, or scancel --me")
-        wanted = {*(options["state"].upper() or "ALL").split(",")}
-        tasks = jobs.tasks({**filters, "states": ("unfinished",)})
-        words = [str(syntax.number_of(task["id"])) for task in tasks if wanted & {"ALL", *STATES[task["state"]]}]
-    for word in words:
+    jobs, code = Jobs(), 0
+    if options.keys() & {*CHOICES, "me", "states"}:
+        tasks = jobs.named(",".join(words)) if words else jobs.tasks({**filters_of(options), "states": ("unfinished",)})
+        if options.keys() & {"states", "nodelist"}:  # These differ between the jobs of an array.
+            tasks = jobs.chosen(tasks, options, ACTIVE)
+        words = [FIELDS["JobID"](task) for task in tasks if fits(task, options)]
+    elif not words:
+        raise InvalidRequest("no job is named: scancel NUMBER, or scancel --me")
+    for word in reversed(words):  # Otherwise later jobs would start in the slots that become free.
         try:
-            jobs.ask(endpoints.cancel({"ids": syntax.ids_of(word)}))
+            for task_id in syntax.ids_of(word):
+                jobs.ask(endpoints.cancel({"ids": [task_id]}))
         except ApiError as error:
             print(f"scancel: error: Kill job error on job id {word}: {error.message}", file=sys.stderr)
             code = 1

@@ -7,9 +7,11 @@ import os
 import re
 import shlex
 import signal
+import sys
 import zlib
 from binascii import b2a_base64
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 from taskd.client import endpoints
@@ -17,7 +19,7 @@ from taskd.client.call import Call
 from taskd.client.directory import current_directory
 from taskd.client.errors import ApiError
 from taskd.client.transport import Transport
-from taskd.errors import InvalidRequest
+from taskd.errors import InvalidRequest, TaskdError
 from taskd.slurm import syntax
 
 PATIENCE_S = 30.0
@@ -45,6 +47,12 @@ def sbatch(args: Sequence[str]) -> int:
         task_id = submit(transport, task, zlib.compress(json.dumps(job).encode()))
         if not options["quiet"]:
             print(f"{'' if options['parsable'] else 'Submitted batch job '}{syntax.number_of(task_id)}", flush=True)
+        if sys.stderr.isatty():  # Programs may read the number from both streams.
+            entry = f".{syntax.numbers_in(task['array']['numbers'])[0]}" if task["array"] else ""
+            with suppress(TaskdError):  # The job is accepted in any case.
+                why = json.loads(transport.request(endpoints.explain(task_id + entry)))
+                if why["reason"] == "NoMatchingNode":
+                    print(f"sbatch: warning: the job waits: {why['text']!r}", file=sys.stderr)
         if not options["wait"]:
             return 0
         result = json.loads([*transport.lines(endpoints.wait([task_id]))][-1])
@@ -137,7 +145,8 @@ def environment(options: syntax.SlurmOptions, environ: Mapping[str, str]) -> dic
         "CPUS_ON_NODE": wants["cpus"], "JOB_CPUS_PER_NODE": wants["cpus"], "CPUS_PER_TASK": options["cpus-per-task"],
         "NTASKS": options["ntasks"] or options["ntasks-per-node"], "MEM_PER_NODE": wants["memory"] >> 20,
         "GPUS": wants["gpus"], "ARRAY_TASK_COUNT": len(numbers), "ARRAY_TASK_MIN": f"{min(numbers, default='')}",
-        "ARRAY_TASK_MAX": f"{max(numbers, default='')}",
+        "ARRAY_TASK_MAX": f"{max(numbers, default='')}", "NPROCS": options["ntasks"],
+        "ARRAY_TASK_STEP": numbers and (numbers[1] - numbers[0] if numbers[1:] and ":" in options["array"] else 1),
     }  # fmt: skip
     return found | {f"SLURM_{name}": str(value) for name, value in known.items() if value}
 
@@ -174,8 +183,8 @@ def conditions(options: syntax.SlurmOptions) -> tuple[list[str], list[str]]:
     after, limits = list[str](), list[str]()
     for part in filter(None, options["dependency"].split(",")):
         kind, *jobs = part.split(":")
-        if kind == "singleton":  # Slurm means jobs of one user with one name.
-            limits.append(f"{os.environ.get('USER', '')}.{options['job-name']}:1")
+        if kind == "singleton":  # Slurm means jobs of one user with one name. Everybody sees names of limits.
+            limits.append(f"{os.environ.get('USER', '')}.singleton-{zlib.crc32(os.fsencode(options['job-name']))}:1")
         elif kind not in ("afterok", "afterany") or "?" in part:
             raise InvalidRequest(f"--dependency={part} is not supported: use afterok, afterany or singleton")
         after += ["any:" * (kind == "afterany") + one for job in jobs for one in syntax.ids_of(job)]

@@ -14,7 +14,7 @@ from taskd.stand_in import spawn
 
 # Beyond those of sbatch.
 SRUN = """accel-bind= cpu-bind= exact immediate,I? jobid= kill-on-bad-exit,K? label,l mpi= multi-prog preserve-env,E pty
-relative,r= resv-ports? task-epilog= task-prolog= unbuffered,u whole"""
+overlap relative,r= resv-ports? task-epilog= task-prolog= unbuffered,u whole"""
 LABEL = '"$@" 2>&1 | sed -u "s/^/$0: /"'
 
 

@@ -68,11 +68,13 @@ def long_name(option: str) -> str:
 def parse(args: Sequence[str], known: str, *, stops: bool = False) -> tuple[SlurmOptions, list[str]]:
     """The options, and the other words. As in Slurm, the beginning of a long name is enough. `stops`: what follows the
     first other word belongs to a script. Raises InvalidRequest."""
-    if args[:1] == ["--help"]:
-        print("Options (=: with a value, ?: perhaps). See also docs/slurm.md", *sorted(known.split()), sep="\n  ")
-        raise SystemExit
     kinds = {long_name(option): option[-1] for option in known.split()}
     shorts = {option.rstrip("=?")[-1]: long_name(option) for option in known.split() if "," in option}
+    if args[:1] == ["--help"]:
+        firsts = {name: f"-{short}," for short, name in shorts.items()}
+        lines = (f"{firsts.get(name, ''):3} --{name}{'=VALUE' * (kinds[name] == '=')}" for name in sorted(kinds))
+        print("These options of Slurm are known. For differences, see docs/slurm.md.", *lines, sep="\n  ")
+        raise SystemExit
     options, words, rest = SlurmOptions(), list[str](), list(args)
     while rest:
         word = rest.pop(0)
@@ -88,7 +90,7 @@ def parse(args: Sequence[str], known: str, *, stops: bool = False) -> tuple[Slur
             if value and kinds.get(found[0]) not in ("=", "?", None):  # Several short options in one word.
                 rest, value = [f"-{value}", *rest], ""
         if len(found) != 1 or found[0] not in kinds:
-            raise InvalidRequest(f"unrecognized option '{word}'")
+            raise InvalidRequest(f"unrecognized option '{word}': --help lists all")
         if kinds[found[0]] == "=" and not equals:
             if not rest:
                 raise InvalidRequest(f"option '{word}' requires an argument")
@@ -151,8 +153,9 @@ def ranges(numbers: Iterable[int]) -> str:
 
 def size_bytes(text: str) -> int:
     """A size, in MB if it has no unit."""
-    unit = text[-1].upper() if text[-1:].isalpha() else "M"
-    return int(text.rstrip("KMGTkmgt") or 0) << 10 * ("KMGT".index(unit) + 1)
+    if (found := re.fullmatch(r"(\d+)(?:([KMGT])I?B?)?", text.upper() or "0")) is None:
+        raise InvalidRequest(f"--mem: {text} is not a size such as 500M or 4G")
+    return int(found[1]) << 10 * ("KMGT".index(found[2] or "M") + 1)
 
 
 def limit_s(text: str) -> int:

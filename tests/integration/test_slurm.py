@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -36,7 +37,7 @@ def slurm(shared: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> S
 def ended(slurm: Slurm, job: str) -> list[str]:
     """States and exit codes, after the end."""
     lines = slurm("sacct", "-nP", "-j", job, "-o", "JobID,State,ExitCode").splitlines()
-    return [] if any(state in line for line in lines for state in ("PENDING", "CONFIG", "RUNNING")) else lines
+    return [] if any(state in line for line in lines for state in ("PENDING", "RUNNING")) else lines
 
 
 def test_a_script_runs_as_on_slurm(slurm: Slurm, monkeypatch: pytest.MonkeyPatch):
@@ -68,6 +69,37 @@ def test_an_array_is_shown_followed_and_cancelled(slurm: Slurm):
     eventually(lambda: f"{second}_6 R" in slurm("squeue", "-h", "-j", second, "-o", "%i %t"))
     slurm("scancel", second)
     eventually(lambda: slurm("squeue", "-h", "-j", second) == "")
+
+
+def test_scancel_ends_only_the_jobs_that_fit_its_options(slurm: Slurm):
+    job = slurm("sbatch", "--parsable", "-J", "scan", "-a", "1-5%1", "--wrap", "sleep 60").strip()
+    squeue = partial(slurm, "squeue", "-h", "-j", job, "-o", "%i %t")
+    eventually(lambda: squeue() == f"{job}_1 R\n{job}_[2-5%1] PD\n")
+    slurm("scancel", "--name", "other", job)
+    slurm("scancel", "--user", "")  # A variable that is not set.
+    slurm("scancel", f"{job}_4")
+    assert squeue() == f"{job}_1 R\n{job}_[2-3,5%1] PD\n"
+    assert squeue("-r", "-t", "PD", "-S", "-i") == f"{job}_5 PD\n{job}_3 PD\n{job}_2 PD\n"
+    slurm("scancel", "--state", "PENDING", job)
+    assert squeue() == f"{job}_1 R\n"
+    slurm("scancel", "--name", "scan")
+    eventually(lambda: squeue() == "")
+
+
+def test_sacct_lists_the_jobs_that_fit_its_options_oldest_first(slurm: Slurm):
+    first, second = (slurm("sbatch", "-W", "--parsable", "-A", name, "--wrap", "true").strip() for name in "ab")
+    assert slurm("sacct", "-nPb", "-A", "a,b") == f"{first}|COMPLETED|0:0\n{second}|COMPLETED|0:0\n"
+    assert slurm("sacct", "-n", "-E", "2020-01-01") == ""
+    end, cpus, _ = slurm("sacct", "-n", "-A", "b", "-o", "end,ncpus,totalcpu").split()
+    assert (len(end), cpus) == (len("2027-01-20T12:34:56"), "1")
+
+
+def test_a_person_is_warned_if_no_machine_can_run_a_job(slurm: Slurm):
+    ours, theirs = os.openpty()
+    with open(ours) as screen, open(theirs) as terminal:
+        words = ["sbatch", "--parsable", "-c", "9999", "--wrap", "true"]
+        slurm("scancel", subprocess.check_output(words, stderr=terminal, text=True, timeout=60).strip())
+        assert "no connected worker could ever run it" in screen.readline()
 
 
 def test_taskd_takes_the_numbers_of_jobs(slurm: Slurm):

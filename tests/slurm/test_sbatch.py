@@ -25,6 +25,7 @@ def asked(words: str) -> dict[str, object]:
         ("", {"cpus": 1, "memory": 0, "queue": "default", "timeout": 0, "on_lost": "retry", "array": None}),
         ("-n2 -c 3 --mem-per-cpu=1G", {"cpus": 6, "memory": 6 << 30}),
         ("--mem 500 -t 90 -p gpu,long", {"memory": 500 << 20, "timeout": 5400, "queue": "gpu"}),
+        ("--mem=4gb", {"memory": 4 << 30}),
         ("--gres=gpu:a100:2,fpga:1", {"gpus": 2, "resources": {"fpga": 1}, "constraints": ["a100"]}),
         ("-G 2 --cpus-per-gpu=4 --ntasks-per-gpu=1", {"gpus": 2, "cpus": 8}),
         ("--gpus-per-task=1 -n 3", {"gpus": 3, "cpus": 3}),
@@ -53,12 +54,19 @@ def test_options_become_fields_of_a_task(words, fields):
         ("--hold", "taskd queue pause"),
         ("-d afternotok:6186400122", "afterok, afterany or singleton"),
         ("-C a|b", "joined? by &|join labels"),
+        ("--mem=1.5G", "not a size such as"),
         ("-t soon", "not a time limit"),
     ],
 )
 def test_what_would_change_the_result_is_refused(words, text):
     with pytest.raises(InvalidRequest, match=text):
         asked(words)
+
+
+def test_the_limit_of_a_singleton_does_not_show_its_name():
+    first, same, other = (asked(f"-d singleton -J {name}")["limits"] for name in ("secret", "secret", "other"))
+    assert first == same != other
+    assert "secret" not in str(first)
 
 
 def test_directives_end_at_the_first_command():

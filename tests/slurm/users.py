@@ -1,0 +1,18 @@
+"""What a user of Slurm's commands has set up."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+from tests.integration.cluster import Daemon
+
+
+def environment_at(node: Daemon) -> dict[str, str]:
+    """The variables of a user at this node, after `taskd slurm install`."""
+    commands = node.home / "slurm"
+    subprocess.run([sys.executable, "-m", "taskd", "slurm", "install", commands], check=True, capture_output=True)
+    path = f"{commands}:{Path(sys.executable).parent}:{os.environ['PATH']}"
+    return {**os.environ, "PATH": path, "TASKD_SOCKET": str(node.socket)}
