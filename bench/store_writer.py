@@ -196,7 +196,7 @@ WAYS: dict[str, Callable[[str], Way]] = {
     "thread, row by row": lambda path: AllInThread(path, write_rows),
     "thread, 512 rows a statement": lambda path: AllInThread(path, write_many),
     "thread, one json_each statement": lambda path: AllInThread(path, write_json),
-    "a process of its own (taskd.store.sqlite.store)": SQLiteStore.open,
+    "a process of its own (taskd.store.sqlite.store)": SQLiteStore,
 }
 
 

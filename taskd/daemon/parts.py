@@ -96,7 +96,7 @@ async def open_store(
                 if url:
                     store = await _open_shared(opened, url, identity)
                 else:
-                    store = SQLiteStore.open(state.of("scheduler") / "taskd.db")
+                    store = SQLiteStore(state.of("scheduler") / "taskd.db")
                     opened.callback(store.close)
                 loaded = await store.load()
                 stack.push_async_exit(opened.pop_all())

@@ -112,9 +112,6 @@ class Store(Protocol):
         """The task, or array, that this owner submitted last. Its id may contain the start of a window of this
         many milliseconds instead of its time of submission. Never an entry of an array."""
 
-    async def counts(self) -> dict[tuple[int, str], int]:
-        """How many tasks there are, by (state, queue)."""
-
     def size_bytes(self) -> int:
         """Bytes on disk, including the write-ahead log. 0 if that is not our disk."""
 

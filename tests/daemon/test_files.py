@@ -73,7 +73,7 @@ async def test_old_archives_go_unless_an_unfinished_task_names_them(
     )
     schedules = Named(Outbox())
     schedules.load([schedule])
-    store = SQLiteStore.open(tmp_path / "taskd.db")
+    store = SQLiteStore(tmp_path / "taskd.db")
     try:
         await store.commit(commit(rows))
         await files.purge(store, schedules)

@@ -26,7 +26,7 @@ MADE_S = 1_770_000_000.0
 async def store_with(path: Path, *numbers: int) -> SQLiteStore:
     """A database with these tasks, and what a leader has seen."""
     path.parent.mkdir(parents=True, exist_ok=True)
-    store = SQLiteStore.open(path)
+    store = SQLiteStore(path)
     rows = [task_row(number, TaskState.QUEUED) for number in numbers]
     await store.commit(commit(rows, term=dot(3, NODE, 7, 0).term, seen=[dot(3, NODE, 7, 5)]))
     return store
@@ -63,7 +63,7 @@ def files_of(directory: Path) -> dict[str, bytes]:
 async def test_it_holds_what_was_there_when_it_was_made(backup, tmp_path):
     done = restore(backup, tmp_path / "new", is_forced=False, is_new_node=False)
     assert (done.node_id, done.moved_to, done.manifest.node_name) == (NODE, None, "head")
-    with contextlib.closing(SQLiteStore.open(done.directory / "taskd.db")) as store:
+    with contextlib.closing(SQLiteStore(done.directory / "taskd.db")) as store:
         assert [row.id for row in await unfinished(store)] == [task_id(1), task_id(2), task_id(3)]
         assert store.store_id.hex() != done.manifest.store_id, "the store that was copied may still live"
         loaded = await store.load()

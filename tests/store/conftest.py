@@ -13,7 +13,7 @@ from taskd.store.sqlite.store import SQLiteStore
 OpenStore = Callable[[], Store]
 
 STORES: dict[str, Callable[[Path], Store]] = {
-    "sqlite": lambda directory: SQLiteStore.open(directory / "taskd.db"),
+    "sqlite": lambda directory: SQLiteStore(directory / "taskd.db"),
 }
 
 

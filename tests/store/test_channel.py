@@ -34,7 +34,7 @@ async def asked(channel: Channel, times: int = 1) -> list[asyncio.Future[wire.An
 async def test_answers_go_to_whom_they_belong_however_they_are_cut(ends):
     channel, theirs = ends
     waiting = await asked(channel, 3)
-    answers = [wire.Counts([(number, "q", number)], b"") for number in range(3)]
+    answers = [wire.Counts({number: number}, b"") for number in range(3)]
     for byte in b"".join(map(wire.frame, answers)):
         theirs.send(bytes([byte]))
         await asyncio.sleep(0)
@@ -46,8 +46,8 @@ async def test_a_request_that_cannot_be_said_takes_nobody_elses_answer(ends):
     with pytest.raises(StoreError, match="cannot be made"):
         await channel.ask(wire.ScanIds("\ud800", b"", 1))
     (waiting,) = await asked(channel)
-    theirs.send(wire.frame(wire.Counts([], b"")))
-    assert await waiting == wire.Counts([], b"")
+    theirs.send(wire.frame(wire.Counts({}, b"")))
+    assert await waiting == wire.Counts({}, b"")
 
 
 async def test_an_end_is_told_to_all_who_wait_and_to_all_who_come(ends):

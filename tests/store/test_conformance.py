@@ -153,7 +153,7 @@ async def test_a_closed_store_refuses(store: Store):
     with pytest.raises(StoreError):
         await store.commit(commit([task_row(2)]))
     with pytest.raises(StoreError):
-        await store.counts()
+        await store.list(Query())
 
 
 # -- Reading by id -----------------------------------------------------------------------------------------------------
@@ -341,9 +341,6 @@ async def test_a_few_tasks_among_many_are_found_however_deep(store: Store):
     assert await store.newest("eve", WINDOW_MS) == task_id(3)
     assert await store.newest("nobody", WINDOW_MS) is None
     assert await store.ending_in(task_id(2).hex()[-12:]) == [task_id(2)]
-    assert await store.counts() == {
-        (S.SUCCEEDED, "default"): many - 2, (S.FAILED, "default"): 1, (S.QUEUED, "default"): 1,
-    }  # fmt: skip
 
 
 async def test_a_list_of_large_tasks_is_whole(store: Store):
@@ -403,14 +400,6 @@ async def test_a_task_whose_id_carries_the_beginning_of_a_window_can_be_the_newe
     other = replace(task_row(4, submitted_s=70.0, owner="bob"), id=keyed[2])
     await store.commit(commit([*rows, other]))
     assert await store.newest("ann", WINDOW_MS) == keyed[1]
-
-
-async def test_counts(store: Store):
-    assert await store.counts() == {}
-    await store.commit(commit(PAGE))
-    assert await store.counts() == {
-        (S.QUEUED, "a"): 1, (S.FAILED, "b"): 1, (S.SUCCEEDED, "a"): 1, (S.RUNNING, "c"): 1, (S.FAILED, "a"): 1,
-    }  # fmt: skip
 
 
 async def test_sizes(store: Store):

@@ -29,7 +29,7 @@ from taskd.store.sqlite.store import SQLiteStore
 from tests.store.test_crashes import commits_held, the_commit
 
 async def main():
-    store = SQLiteStore.open(sys.argv[1])
+    store = SQLiteStore(sys.argv[1])
     number = await commits_held(store)
     print(store._process.pid, flush=True)
     while True:
@@ -84,7 +84,7 @@ def check(path: Path) -> int:
         assert going_on is None
         return await store.rows(ids)
 
-    with contextlib.closing(SQLiteStore.open(path)) as store:
+    with contextlib.closing(SQLiteStore(path)) as store:
         number = asyncio.run(commits_held(store))
         assert asyncio.run(rows(store)) == rows_after(number)
         assert asyncio.run(store.load()).purged == (dot(1, 5, 1, number) if number else None)

@@ -36,8 +36,8 @@ def path(tmp_path: Path) -> Path:
 
 
 @contextlib.contextmanager
-def opened(path: Path, **options) -> Iterator[SQLiteStore]:
-    with contextlib.closing(SQLiteStore.open(path, **options)) as store:
+def opened(path: Path) -> Iterator[SQLiteStore]:
+    with contextlib.closing(SQLiteStore(path)) as store:
         yield store
 
 
@@ -93,20 +93,20 @@ async def test_closing_leaves_one_file(path: Path):
 
 def test_a_directory_that_is_not_there(path: Path):
     with pytest.raises(StoreError, match="cannot be made"):
-        SQLiteStore.open(path.parent / "no" / "taskd.db")
+        SQLiteStore(path.parent / "no" / "taskd.db")
 
 
 def test_a_directory_in_the_place_of_the_file(path: Path):
     path.mkdir()
     with pytest.raises(StoreError):
-        SQLiteStore.open(path)
+        SQLiteStore(path)
 
 
 def test_a_file_that_is_no_database_is_left_alone(path: Path):
     path.write_bytes(b"minutes of the meeting\n" * 1000)
     before = path.read_bytes()
     with pytest.raises(StoreError, match="not a database"):
-        SQLiteStore.open(path)
+        SQLiteStore(path)
     assert path.read_bytes() == before
 
 
@@ -117,7 +117,7 @@ def test_another_programs_database_is_left_alone(path: Path, make: str):
     connection.close()
     before = path.read_bytes()
     with pytest.raises(StoreError, match="another program"):
-        SQLiteStore.open(path)
+        SQLiteStore(path)
     assert path.read_bytes() == before
 
 
@@ -128,7 +128,7 @@ def test_a_newer_schema_is_left_alone(path: Path):
     connection.close()
     before = path.read_bytes()
     with pytest.raises(StoreError, match="newer taskd"):
-        SQLiteStore.open(path)
+        SQLiteStore(path)
     assert path.read_bytes() == before
 
 
@@ -330,7 +330,7 @@ def test_a_database_without_its_id_is_refused(path: Path):
     connection.execute("DELETE FROM meta")
     connection.close()
     with pytest.raises(StoreError, match="no store id"):
-        SQLiteStore.open(path)
+        SQLiteStore(path)
 
 
 # -- The disk refuses --------------------------------------------------------------------------------------------------
@@ -498,7 +498,7 @@ async def test_reading_goes_on_while_a_commit_waits(path: Path):
         other.execute("BEGIN IMMEDIATE")
         waiting = asyncio.ensure_future(store.commit(commit([task_row(2)])))
         assert numbers(await store.list(Query())) == [1]
-        assert await store.counts() == {(3, "default"): 1}
+        assert await store.states([task_id(1)]) == {task_id(1): 3}
         assert numbers(await store.rows([task_id(1), task_id(2)])) == [1]
         assert not waiting.done()
         other.execute("ROLLBACK")
@@ -554,7 +554,10 @@ async def test_whoever_opens_last_writes(path: Path):
 async def test_when_its_process_is_killed_commits_fail_and_reading_goes_on(path: Path):
     with opened(path) as store:
         await store.commit(commit([task_row(1)]))
-        waiting = [asyncio.ensure_future(store.commit(commit([task_row(2)]))), asyncio.ensure_future(store.counts())]
+        waiting = [
+            asyncio.ensure_future(store.commit(commit([task_row(2)]))),
+            asyncio.ensure_future(store.states([task_id(1)])),
+        ]
         os.kill(store._process.pid, signal.SIGKILL)
         outcomes = await asyncio.gather(*waiting, return_exceptions=True)
         assert all(outcome is None or isinstance(outcome, StoreError | dict) for outcome in outcomes)
@@ -593,14 +596,3 @@ async def test_signals_that_mean_the_daemon_do_not_end_the_process(path: Path):
         assert os.getpgid(store._process.pid) != os.getpgid(0)
         # Of one session: the worker's reaper takes other sessions for what tasks left behind.
         assert os.getsid(store._process.pid) == os.getsid(0)
-
-
-async def test_on_commit_hears_of_every_success(path: Path):
-    heard: list[tuple[float, int]] = []
-    with opened(path, on_commit=lambda seconds, rows: heard.append((seconds, rows))) as store:
-        await store.commit(commit([task_row(1), task_row(2)]))
-        await store.commit(commit(updated=[task_row(1)]))
-        with pytest.raises(StoreError):
-            await store.commit(commit([task_row(1)]))
-    assert [rows for _, rows in heard] == [2, 1]
-    assert all(seconds > 0 for seconds, _ in heard)

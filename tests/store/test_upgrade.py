@@ -31,7 +31,7 @@ def path(tmp_path: Path) -> Path:
 
 async def test_everything_is_still_there(path, caplog):
     caplog.set_level("INFO", "taskd")
-    with contextlib.closing(SQLiteStore.open(path)) as store:
+    with contextlib.closing(SQLiteStore(path)) as store:
         assert "brought up to date" in caplog.text, "a large database takes a while"
         rows = await store.list(Query())
         states = {row.name: TaskState(row.state) for row in rows}

@@ -10,7 +10,7 @@ import msgspec
 from msgspec.structs import astuple
 
 from taskd.core.tasks.spec import TaskState
-from taskd.protocol.messages import FORGOTTEN_MAX, FORGOTTEN_S, NamedRow, NodeRow, TaskRow
+from taskd.protocol.messages import FORGOTTEN_MAX, FORGOTTEN_S, NamedRow, NodeRow
 from taskd.store.base import Query
 from taskd.store.searches import COLUMNS, UNWELL
 

@@ -312,10 +312,6 @@ class PostgresStore:
         found = await self._fetch(queries.ENDING, 17 - len(whole), whole, len(digits), digits, limit)
         return [it[0] for it in found]
 
-    async def counts(self) -> dict[tuple[int, str], int]:
-        found = await self._fetch("SELECT state, queue, count(*) FROM taskd.tasks GROUP BY state, queue")
-        return {(state, queue): count for state, queue, count in found}
-
     async def scan(self, query: Query) -> tuple[list[TaskRow], bytes | None]:
         """Looks at SCANNED tasks, because a search for something rare would read the whole table."""
         condition, values = queries.matching(query)

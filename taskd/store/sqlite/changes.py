@@ -9,8 +9,8 @@ import apsw
 from taskd.core.effects import Purge
 from taskd.errors import StoreError
 from taskd.protocol.messages import FORGOTTEN_MAX, FORGOTTEN_S, TaskRow
-from taskd.store.sqlite import wire
 from taskd.store.searches import TOP
+from taskd.store.sqlite import wire
 from taskd.store.sqlite.queries import IS_COVERED, WITH_COVER, cover
 
 CHANGING = ("id", "state", "changed_s", "finished_s", "epoch", "node_id", "boot", "lsn", "record", "retried_as")

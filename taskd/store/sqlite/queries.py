@@ -160,14 +160,13 @@ def scan_ids(connection: apsw.Connection, suffix: str, before: bytes, limit: int
     return [id for (id,) in found], in_front_of_entries(end)
 
 
-def count(connection: apsw.Connection, before: bytes, array: bytes) -> tuple[list[tuple[int, str, int]], bytes]:
-    """One slice of the counts by (state, queue), of all tasks or the entries of an array; and `before` of the next."""
+def count(connection: apsw.Connection, before: bytes, array: bytes) -> tuple[dict[int, int], bytes]:
+    """One slice of the counts of an array's entries by state; and `before` of the next."""
     first, top = range_of(array)
     before = before or top
     end = max(first, _end_of_slice(connection, _BY_ID, before, SLICE_TASKS))
-    sql = f"SELECT state, queue, count(*) FROM tasks {_BY_ID} AND id < ? AND id >= ? GROUP BY state, queue"
-    counts = [(state, queue, number) for state, queue, number in connection.execute(sql, (before, end))]
-    return counts, end if end > first else b""
+    sql = f"SELECT state, count(*) FROM tasks {_BY_ID} AND id < ? AND id >= ? GROUP BY state"
+    return dict(connection.execute(sql, (before, end))), end if end > first else b""
 
 
 def submitted_last(connection: apsw.Connection, owner: str, first: bytes, before: bytes) -> tuple[list[bytes], bytes]:

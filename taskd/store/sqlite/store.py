@@ -11,7 +11,6 @@ import contextlib
 import os
 import socket
 import subprocess
-import time
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
@@ -46,41 +45,13 @@ ENDED_SLICES_MAX = 10  # About 50 ms.
 _changing = attrgetter(*CHANGING)
 _encode_json = msgspec.json.Encoder().encode
 
-OnCommit = Callable[[float, int], None]
-"""Called after each commit with its seconds and its number of rows."""
-
 
 class SQLiteStore:
     """See store.base.Store. To be used by one event loop, and by one process at a time."""
 
     is_shared = False
 
-    def __init__(
-        self,
-        *,
-        path: Path,
-        store_id: bytes,
-        reader: apsw.Connection,
-        process: subprocess.Popen[bytes],
-        commits: socket.socket,
-        reads: socket.socket,
-        searches: socket.socket,
-        on_commit: OnCommit | None,
-    ) -> None:
-        self.store_id = store_id
-        # Called with the reason if the writing process ends by itself.
-        self.on_lost: Callable[[str], None] | None = None
-        self.path = path
-        self._reader = reader
-        self._process = process
-        self._commits = Channel(commits, self._why_ended)
-        self._reads = Channel(reads, self._why_ended)  # for the node itself
-        self._searches = Channel(searches, self._why_ended)  # for people
-        self._on_commit = on_commit
-        self._is_closed = False
-
-    @classmethod
-    def open(cls, path: str | os.PathLike[str], *, on_commit: OnCommit | None = None) -> SQLiteStore:
+    def __init__(self, path: str | os.PathLike[str]) -> None:
         """Open the database, and create or upgrade it if necessary. The directory must exist.
 
         Another process that still has it open can no longer write. Raises StoreError.
@@ -107,16 +78,15 @@ class SQLiteStore:
         their_commits.close()
         their_reads.close()
         their_searches.close()
-        return cls(
-            path=path,
-            store_id=identity.store_id,
-            reader=reader,
-            process=process,
-            commits=commits,
-            reads=reads,
-            searches=searches,
-            on_commit=on_commit,
-        )
+        self.store_id, self.path = identity.store_id, path
+        # Called with the reason if the writing process ends by itself.
+        self.on_lost: Callable[[str], None] | None = None
+        self._reader = reader
+        self._process = process
+        self._commits = Channel(commits, self._why_ended)
+        self._reads = Channel(reads, self._why_ended)  # for the node itself
+        self._searches = Channel(searches, self._why_ended)  # for people
+        self._is_closed = False
 
     # -- Writing -------------------------------------------------------------------------------------------------------
 
@@ -138,13 +108,7 @@ class SQLiteStore:
             commit.has_strays,
             [_named_values(row) for row in commit.named],
         )
-        begun = time.perf_counter()
         await self._commits.ask(write)
-        if self._on_commit is not None:
-            rows = (
-                len(commit.inserted) + len(commit.updated) + len(commit.nodes) + len(commit.taken) + len(commit.purged)
-            )
-            self._on_commit(time.perf_counter() - begun, rows)
 
     async def look(self, ours: Term | None) -> Sign:
         """Only shared databases show who leads."""
@@ -224,8 +188,13 @@ class SQLiteStore:
         """How many entries of an array have a row, by state; and the greatest number, None without entries. About 0.4 s
         for a million. Raises StoreError, Overloaded."""
         newest, _ = await self._slice_of_rows(wire.Scan(Query(array=array), 1))
-        counts = await self._counts(self._reads, array)  # All are in one queue.
-        return {state: number for (state, _), number in counts.items()}, number_of(newest[0].id) if newest else None
+        total, before = Counter[int](), b""
+        while True:
+            answer = await self._reads.ask(wire.Count(before, array))
+            assert isinstance(answer, wire.Counts), answer
+            total.update(answer.counts)
+            if not (before := answer.next):
+                return dict(total), number_of(newest[0].id) if newest else None
 
     async def ended_before(self, time_s: float, after: bytes) -> tuple[list[bytes], bytes | None]:
         """Ids above `after` of tasks that ended before this time (UTC), ascending, at most 5,000; and where to
@@ -264,22 +233,6 @@ class SQLiteStore:
             if not before:
                 break
         return ids
-
-    async def counts(self) -> dict[tuple[int, str], int]:
-        """The number of tasks by (state, queue). About 0.4 s for a million. Raises StoreError, Overloaded."""
-        return await self._counts(self._searches)
-
-    async def _counts(self, channel: Channel, array: bytes = b"") -> dict[tuple[int, str], int]:
-        total: Counter[tuple[int, str]] = Counter()
-        before = b""
-        while True:
-            answer = await channel.ask(wire.Count(before, array))
-            assert isinstance(answer, wire.Counts), answer
-            for state, queue, number in answer.counts:
-                total[state, queue] += number
-            before = answer.next
-            if not before:
-                return dict(total)
 
     async def scan(self, query: Query) -> tuple[list[TaskRow], bytes | None]:
         """Some tasks, newest first, after a short search; and `before` of the next search, None at the end. Raises

@@ -56,7 +56,7 @@ class ScanIds(_Value, frozen=True):
 
 
 class Count(_Value, frozen=True):
-    """Count one slice of the tasks, or of the entries of an array."""
+    """Count one slice of the entries of an array."""
 
     before: bytes
     array: bytes = b""
@@ -135,9 +135,9 @@ class Ids(_Value, frozen=True):
 
 
 class Counts(_Value, frozen=True):
-    """A slice of counts by state and queue, and where the next one starts."""
+    """A slice of counts by state, and where the next one starts."""
 
-    counts: list[tuple[int, str, int]]
+    counts: dict[int, int]
     next: bytes
 
 
