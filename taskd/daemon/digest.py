@@ -19,6 +19,7 @@ OWNERS_MAX = 100
 AWAY_S = 86_400.0  # Machines that are away are shown for a day.
 UNIT = 1000  # See spec.units.
 PASSING = frozenset({"Resources", "Share", "Starting"})  # Reasons that pass as other tasks end.
+UNFIT = "no worker can run it now: `taskd explain` shows its owner why"  # Without types and constraints.
 NOT_READY = {
     "waiting": ("Dependency", "they wait for other tasks"),
     "scheduled": ("BeginTime", "their start time has not come yet"),
@@ -117,7 +118,7 @@ def why_tasks_wait(scheduler: Scheduler, tasks: dict[str, int], *, hides_types: 
         if why.reason in PASSING and slots and work[shape]:
             # Tasks of different users and kinds take turns: each waits for as much work of others as it has itself.
             left_s = round(sum(min(other, work[shape]) for other in work.values()) / slots, 1)
-        text = "no connected worker has a handler for it" if hides_types and why.reason == "NoHandler" else why.text
+        text = UNFIT if hides_types and why.reason in ("NoHandler", "NoMatchingNode") else why.text
         type = "" if hides_types else shape.type
         first = b"" if hides_types else scheduler.holdings.queue.first(shape)
         id = id_text(first) if first else ""

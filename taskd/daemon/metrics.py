@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import partial
 from itertools import accumulate
 from typing import TypeVar
 
-from prometheus_client import CollectorRegistry, generate_latest
+from prometheus_client import generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, InfoMetricFamily
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
@@ -22,16 +21,22 @@ from taskd.version import VERSION
 _Family = TypeVar("_Family", GaugeMetricFamily, CounterMetricFamily)
 
 
-class _NodeCollector(Collector):
+class NodeCollector(Collector):
     """Converts the state of one daemon into metrics."""
 
-    def __init__(self, shell: Shell, reconnects: Callable[[], int], peers: Callable[[], Iterable[PeerView]]) -> None:
+    def __init__(
+        self, shell: Shell, reconnects: Callable[[], int], peers: Callable[[], Iterable[PeerView]], hides_types: bool
+    ) -> None:
         self._shell = shell
         self._reconnects = reconnects
         self._peers = peers
+        self._hides_types = hides_types
+
+    def text(self) -> bytes:
+        """The answer to `GET /metrics`."""
+        return generate_latest(self)
 
     def collect(self) -> Iterator[Metric]:
-        """Called by the registry at every request."""
         shell = self._shell
         info = shell.node.info
         build = InfoMetricFamily("taskd_build", "The running program.")
@@ -61,9 +66,9 @@ class _NodeCollector(Collector):
     def _scheduler(self, scheduler: Scheduler, is_leader: bool) -> Iterator[Metric]:
         stats, shell = scheduler.stats, self._shell
         submitted = CounterMetricFamily("taskd_tasks_submitted", "Tasks accepted.", labels=["type", "queue"])
-        yield _each(submitted, stats.submitted.items())
+        yield self._by_type(submitted, stats.submitted.items())
         finished = CounterMetricFamily("taskd_tasks_finished", "Tasks ended.", labels=["type", "queue", "outcome"])
-        yield _each(finished, (((*names, outcome.word), count) for (*names, outcome), count in stats.finished.items()))
+        yield self._by_type(finished, (((*names, end.word), count) for (*names, end), count in stats.finished.items()))
         lost = CounterMetricFamily("taskd_attempts_lost", "Attempts lost with their worker.", labels=["cause"])
         yield _each(lost, (((cause,), count) for cause, count in stats.lost.items()))
         yield CounterMetricFamily("taskd_retries", "Attempts made again.", value=stats.retries)
@@ -81,6 +86,12 @@ class _NodeCollector(Collector):
         if is_leader:
             yield from self._live(scheduler)
             yield from self._copies(scheduler)
+
+    def _by_type(self, family: CounterMetricFamily, counts: Iterable[tuple[Sequence[str], int]]) -> Metric:
+        sums = Counter[tuple[str, ...]]()
+        for (type, *others), count in counts:
+            sums["" if self._hides_types else type, *others] += count
+        return _each(family, sums.items())
 
     def _copies(self, scheduler: Scheduler) -> Iterator[Metric]:
         is_replicated = scheduler.durability == "replicated"
@@ -127,12 +138,3 @@ def _histogram(name: str, text: str, histogram: Histogram) -> HistogramMetricFam
     bounds = [*map(str, histogram.bounds), "+Inf"]
     buckets = list(zip(bounds, accumulate(histogram.counts), strict=True))
     return HistogramMetricFamily(name, text, buckets=buckets, sum_value=histogram.sum)
-
-
-def text_source(
-    shell: Shell, reconnects: Callable[[], int], peers: Callable[[], Iterable[PeerView]]
-) -> Callable[[], bytes]:
-    """A function that returns the metrics as text."""
-    registry = CollectorRegistry(auto_describe=False)
-    registry.register(_NodeCollector(shell, reconnects, peers))
-    return partial(generate_latest, registry)

@@ -37,7 +37,7 @@ from taskd.daemon.files import Files
 from taskd.daemon.https import Https
 from taskd.daemon.hub import Hub
 from taskd.daemon.logs import log
-from taskd.daemon.metrics import text_source
+from taskd.daemon.metrics import NodeCollector
 from taskd.daemon.reading import watch_reign
 from taskd.daemon.relay.calls import Calls
 from taskd.daemon.relay.outputs import PREFIX, answer_output
@@ -246,7 +246,7 @@ async def serve_api(
     """Answer clients on the socket and over HTTPS, and requests that other nodes relay. Raises ConfigError."""
     cluster, free_min_bytes = config.node.cluster, config.scheduler.free_disk_min_bytes
     read_output = work.read_output if work is not None else None
-    metrics = text_source(shell, lambda: mesh.reconnects, mesh.peers)
+    metrics = NodeCollector(shell, lambda: mesh.reconnects, mesh.peers, hides_types=config.api.read == "own").text
     backups = Backups(store, shell.node.info, cluster, free_min_bytes) if isinstance(store, SQLiteStore) else None
     service = DaemonService(
         shell, calls, cluster, mesh.peers, files, read_output, metrics, free_min_bytes, backups, audit,

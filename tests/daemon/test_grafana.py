@@ -8,7 +8,7 @@ from pathlib import Path
 
 from prometheus_client.metrics_core import Metric
 
-from taskd.daemon.metrics import _NodeCollector
+from taskd.daemon.metrics import NodeCollector
 from taskd.daemon.shell import Shell
 from tests.daemon.test_shell import head, store  # noqa: F401  # fixtures
 
@@ -30,7 +30,7 @@ def labels_of(family: Metric) -> set[str]:
 
 
 async def test_grafana_asks_for_what_there_is(head: Shell) -> None:  # noqa: F811
-    families = list(_NodeCollector(head, lambda: 0, lambda: []).collect())
+    families = list(NodeCollector(head, lambda: 0, lambda: [], hides_types=False).collect())
     exported = {family.name + suffix: labels_of(family) for family in families for suffix in SUFFIXES[family.type]}
     assert {"taskd_durability", "taskd_commit_seconds_bucket"} <= exported.keys()
     dashboard = json.loads((GRAFANA / "dashboard.json").read_text())

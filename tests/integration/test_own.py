@@ -41,7 +41,8 @@ def test_nobody_else_sees_what_a_task_does(home: Path, taskd: Taskd) -> None:  #
     script = f'echo {WORD}; echo {WORD} >&2; echo "\\"{WORD}\\"" >$TASKD_RESULT_FILE; exit 3'
     failed = taskd("submit", *ana, *options, "--", "sh", "-c", script).out.strip()
     assert taskd("wait", *ana, failed).code == 3
-    waits = taskd("submit", *ana, *options, "--cpus", "9999", "-q", "--", WORD).out.strip()
+    waits = taskd("submit", *ana, *options, "--software", WORD, "-q", "--", WORD).out.strip()
+    assert taskd("submit", *ana, "--type", WORD).code == 0
     array = taskd("submit", *ana, *options, "-q", "--array", "1-3", "--", "echo", WORD, "{}").out.strip()
     taskd("wait", *ana, array)
     assert WORD in taskd("logs", *ana, failed).out
@@ -59,6 +60,7 @@ def test_nobody_else_sees_what_a_task_does(home: Path, taskd: Taskd) -> None:  #
         refused = taskd("logs", *ben, task)
         assert (refused.code, refused.err.count("belongs to ana")) == (1, 1), refused
     told += [taskd(*words, *ben) for words in (("list", "--all"), ("list", "--in", array), ("status",), ("doctor",))]
+    told += [taskd("status", "--json", *ben), taskd("queue", "list", *ben)]
     assert taskd("list", *ben, "--name", WORD, "--json").out == ""
     after = ("run", *ben, "--after", f"any:{failed}", "--after", array, "--", "sh", "-c", 'cat "$TASKD_INPUTS"')
     told.append(taskd(*after))
