@@ -41,7 +41,8 @@ class Courier:
         self._lock = threading.Lock()  # of all below
         self._new: list[Part] = []
         self._cancelled: list[Part | None] = []
-        self._is_closing = False
+        self._is_closing = self._is_interrupted = False
+        self._closed = threading.Event()
         self._thread: threading.Thread | None = None
         self._bell: socket.socket | None = None  # if the thread sleeps
 
@@ -57,15 +58,18 @@ class Courier:
             self._cancelled.append(part)
             self._wake()
 
-    def close(self, wait: bool) -> None:
-        """Close the client when all tasks have ended. With `wait`, this returns afterwards."""
+    def close(self, wait: bool, *, is_interrupted: bool = False) -> None:
+        """Close the client when all tasks have ended. With `wait`, this returns afterwards. Ctrl-C cancels them all."""
         with self._lock:
-            self._is_closing = True
-            thread = self._thread
-        if thread is None:
-            self._client.close()
-        elif wait:
-            thread.join()
+            self._is_closing, self._is_interrupted = True, is_interrupted
+            if self._thread is None:
+                return self._client.close()
+            self._wake()
+        try:
+            self._closed.wait(None if wait else 0)  # Not `join`: after Ctrl-C that takes the thread for ended.
+        except KeyboardInterrupt:
+            self.close(wait=False, is_interrupted=True)
+            raise
 
     def _wake(self) -> None:
         if self._thread is None:
@@ -91,6 +95,8 @@ class Courier:
 
     def _work(self) -> bool:
         """Do what was asked for in the meantime. Returns whether results are missing."""
+        for part in [*self._open.values(), *self._new] if self._is_interrupted else ():
+            part.cancel()
         with self._lock:
             new, self._new = self._new, []
             cancelled, self._cancelled = self._cancelled, []
@@ -99,6 +105,7 @@ class Courier:
                 self._thread = self._bell = None
                 if self._is_closing:
                     self._client.close()
+                    self._closed.set()
                 return False
         tasks = {}
         for part in new:
@@ -128,7 +135,7 @@ class Courier:
     def _read(self, ear: socket.socket, bell: socket.socket) -> None:
         """Read what has arrived. Sleeps until there is something to read or to do."""
         with self._lock:
-            may_sleep = bool(self._open) and not (self._new or self._cancelled)
+            may_sleep = bool(self._open) and not (self._new or self._cancelled or self._is_interrupted)
             self._bell = bell if may_sleep else None
         is_full = not all(stream.is_open for stream in self._streams)
         timeout_s = (FULL_DELAY_S if is_full else SILENCE_S if self._asks else None) if may_sleep else 0.0

@@ -149,6 +149,10 @@ class Executor(futures.Executor):
             self._courier.cancel(None)
         self._courier.close(wait)
 
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        self._is_shut = True
+        self._courier.close(wait=True, is_interrupted=kind is KeyboardInterrupt)
+
     def _check(self) -> None:
         if self._process_id != os.getpid():  # The thread that reads results is in the other process.
             raise RuntimeError("this Executor belongs to the process that forked this one: make another one here")

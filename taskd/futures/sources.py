@@ -6,13 +6,16 @@ import importlib.util
 import io
 import math
 import os
+import re
 import stat
 import sys
 import time
 import zipfile
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from functools import lru_cache
 from operator import itemgetter
+from pathlib import Path
 from types import ModuleType
 
 from taskd.errors import TooLarge
@@ -24,8 +27,9 @@ BYTES_MAX = 32 << 20
 LARGEST_SHOWN = 3
 # cloudpickle is needed to read functions of the main program, in the version that packed them.
 ALWAYS = ("cloudpickle",)
-NEVER = frozenset({"__main__", "__mp_main__", "taskd"})
+MAIN = ("__main__", "__mp_main__")
 
+_IMPORT = re.compile(r"^[ \t]*(?:import|from) +(\w+)", re.MULTILINE)
 _LIBRARY = os.path.dirname(os.__file__)
 
 
@@ -55,15 +59,24 @@ class OwnModules:
 
 
 def own_modules(modules: Mapping[str, ModuleType]) -> dict[str, int]:
-    """The loaded modules that are neither in the standard library nor installed, and when their files were changed."""
-    own = {}
-    for name, module in [*modules.items()]:
-        path = getattr(module, "__file__", None) or _LIBRARY
+    """The modules that are neither in the standard library nor installed, and when their files were changed: those that
+    are loaded, and those that their functions would import."""
+    paths = {name: getattr(module, "__file__", None) for name, module in [*modules.items()]}
+    cells = getattr(modules.get("__main__"), "_ih", ())  # What was typed into a notebook.
+    own, names = {}, [*paths, *_IMPORT.findall("\n".join(cells))]
+    for name in names:
+        path = (paths[name] if name in paths else getattr(importlib.util.find_spec(name), "origin", None)) or _LIBRARY
         is_installed = path.startswith(_LIBRARY) or "/site-packages/" in path or "/dist-packages/" in path
-        if not is_installed and name.partition(".")[0] not in NEVER:
+        if os.path.isabs(path) and not is_installed and name not in own and name.partition(".")[0] != "taskd":
             with suppress(OSError):  # The module of an archive has no file.
                 own[name] = os.stat(path).st_mtime_ns
-    return own
+                names += _imported_by(path, own[name])
+    return {name: changed for name, changed in own.items() if name not in MAIN}
+
+
+@lru_cache(maxsize=4096)
+def _imported_by(path: str, _changed_ns: int) -> list[str]:
+    return _IMPORT.findall(Path(path).read_text(errors="replace")) if path.endswith(".py") else []
 
 
 def pack(names: Iterable[str]) -> bytes:

@@ -7,6 +7,7 @@ import io
 import os
 import sys
 import zipfile
+from types import SimpleNamespace
 
 import pytest
 
@@ -40,6 +41,14 @@ def test_loaded_modules_of_the_user_travel_with_their_whole_packages(project):
     assert own.name() == "1f"
     assert {"shapes/__init__.py", "shapes/round.py", "shapes/areas.json"} <= names(stored[0])
     assert not {name for name in names(stored[0]) if name.startswith(("pytest", "helpers", "taskd", "json"))}
+
+
+def test_modules_travel_that_only_a_function_imports(project):
+    cell = "def area():\n    import helpers\n    import no_such_module\n    import csv\n"
+    (project / "program.py").write_text(cell)
+    (project / "helpers.py").write_text("from shapes.round import PI\nimport helpers")
+    for main in (SimpleNamespace(__file__=str(project / "program.py")), SimpleNamespace(_ih=["", cell])):
+        assert sources.own_modules({"__main__": main}).keys() == {"helpers", "shapes"}
 
 
 def test_a_changed_module_makes_another_archive(project, monkeypatch):

@@ -226,6 +226,32 @@ def test_functions_of_a_program_see_what_its_initializer_has_set(shared: Cluster
     assert (ran.stdout, ran.stderr) == ("4950 7\n", "")
 
 
+INTERRUPTED = """
+import os, pathlib, signal, time, taskd
+
+signal.signal(signal.SIGINT, signal.default_int_handler)
+
+def sleep(client, path):
+    path.write_text(str(os.getpid()))
+    os.kill(client, signal.SIGINT)
+    time.sleep(600)
+
+with taskd.Executor(1) as executor:
+    first = executor.submit(sleep, os.getpid(), pathlib.Path("pid").absolute())
+    executor.submit(time.sleep, 600)
+"""
+
+
+@pytest.mark.parametrize("last_line", ["", "    first.result()"])
+def test_ctrl_c_ends_all_calls(shared: Cluster, tmp_path, last_line):
+    environment = {**os.environ, "TASKD_SOCKET": str(shared.head.socket)}
+    words = [sys.executable, "-c", INTERRUPTED + last_line]
+    ran = subprocess.run(words, env=environment, cwd=tmp_path, capture_output=True, timeout=60, check=False)
+    assert ran.stderr.endswith(b"KeyboardInterrupt\n")
+    eventually(partial(is_gone, tmp_path / "pid"))
+    eventually(lambda: not shared.head.ok("GET", "/v1/tasks?type=python&state=unfinished")["tasks"])
+
+
 def test_an_object_that_exits_while_it_is_pickled_ends_only_its_call(executor):
     class Exits:
         def __reduce__(self):
