@@ -38,12 +38,14 @@ async def connected(url: str) -> AsyncIterator[Connection]:
 def _explained(error: Exception, url: str) -> TaskdError:
     name = url.partition("?")[0].rpartition("/")[2] or "DATABASE"
     text = str(error).partition("\n")[0] or type(error).__name__
-    create = f"run `taskd forward --sql ROLE | psql {name}` as its administrator. ROLE is the role of the application"
+    create = f"run `taskd forward --sql APPLICATION_ROLE postgresql://YOUR_ROLE@ | psql {name}` as its administrator"
     match error:
         case asyncpg.UndefinedTableError() | asyncpg.UndefinedColumnError():
             return ConfigError(f"the database has no table for tasks yet: {create}")
         case asyncpg.InsufficientPrivilegeError():
             return ConfigError(f"{text}: connect as the role taskd-forward, or give this role its rights: {create}")
+        case asyncpg.InvalidAuthorizationSpecificationError() if "does not exist" in text:
+            return ConfigError(f"{text}: {create}")
         case asyncpg.InvalidAuthorizationSpecificationError():
             return ConfigError(f"{text}. A password belongs into ~/.pgpass, or into the file that $PGPASSFILE names")
         case asyncpg.InvalidCatalogNameError():

@@ -168,14 +168,19 @@ def said(*words: str, code: int) -> str:
 
 def test_errors_say_what_to_do(database: Server) -> None:
     add = ("--type", "add")
-    assert "taskd forward --sql ROLE | psql postgres" in said(database.url(ADMIN, "postgres"), *add, code=1)
+    assert "taskd forward --sql APPLICATION_ROLE postgresql://YOUR_ROLE@ | psql postgres" in said(
+        database.url(ADMIN, "postgres"), *add, code=1
+    )
     assert "connect as the role taskd-forward" in said(database.url(STRANGER), *add, code=1)
     assert "psql --list" in said(database.url(database="none"), *add, code=1)
-    assert 'role "nobody-at-all" does not exist' in said(database.url("nobody-at-all"), *add, code=1)
+    assert 'role "nobody-at-all" does not exist: run `taskd forward --sql' in said(
+        database.url("nobody-at-all"), *add, code=1
+    )
     assert "postgresql://taskd-forward@" in said("mysql://shop", *add, code=1)
 
 
 def test_status_shows_reasons(database: Server) -> None:
+    assert said(database.url(), "--status", code=0) == "no tasks wait, and none were refused\n"
     submit(database, ADD, ADD, ADD)
     database.psql(
         "UPDATE taskd_outbox.tasks SET refused = 'no' WHERE id = (SELECT max(id::text)::uuid FROM taskd_outbox.tasks)"

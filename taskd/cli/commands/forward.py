@@ -61,7 +61,9 @@ def forward(
     except ModuleNotFoundError as error:
         raise ConfigError(f"{error.name} is missing: {sys.executable} -m pip install {error.name}") from None
     if is_status:
-        for row in asyncio.run(forwarder.status(url)):
+        if not (rows := asyncio.run(forwarder.status(url))):
+            click.echo("no tasks wait, and none were refused")
+        for row in rows:
             what = "waiting" if row["refused"] is None else f"refused: {clean(row['refused'])}"
             click.echo(f"{plural(row['count'], 'task')} {what} (oldest: {row['oldest']})")
         return

@@ -33,7 +33,7 @@ from taskd.client.errors import ApiError
 from taskd.client.zone import local_zone
 from taskd.values import format_instant
 
-EXAMPLE = "taskd schedule add nightly --cron '30 2 * * *' -- ./backup.sh"
+EXAMPLE = "taskd schedule add nightly --cron '30 2 * * *' -- /srv/backup.sh"
 FIELDS = ("tasks", "cron", "every", "zone", "missed", "overlap", "paused")  # that a request has, of a schedule
 
 Json = dict[str, Any]
@@ -70,7 +70,7 @@ class AddCommand(GroupedCommand):
     options_metavar="NAME [OPTIONS]",
     epilog="""\b
 Examples:
-  taskd schedule add nightly --cron '30 2 * * *' -- ./backup.sh
+  taskd schedule add nightly --cron '30 2 * * *' -- /srv/backup.sh
   taskd schedule add poll --every 15m --send poll.py -- python3 poll.py
   taskd schedule add report --cron '0 7 * * mon-fri' --from-toml report.toml
 
