@@ -83,7 +83,8 @@ def _cause(view: TaskView) -> tuple[str, ...]:
 
 
 def _failure(views: list[TaskView]) -> Failure:
-    newest = max(views, key=lambda view: view.finished or 0.0)
+    views.sort(key=lambda view: view.finished or 0.0, reverse=True)
+    newest = views[0]
     exit = f"exit {newest.exit_code}" if newest.exit_code else ""
     return Failure(
         count=len(views), type=newest.type, name=newest.name, command=newest.command,

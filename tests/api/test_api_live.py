@@ -37,7 +37,7 @@ async def test_failures_are_grouped_by_cause_user_and_program() -> None:
     ]  # fmt: skip
     (most,) = (it for it in found["failures"] if it["count"] == 4)
     assert most["reason"].startswith("exit 1: CUDA out of memory")
-    assert (sorted(most["ids"]), most["nodes"], found["more"]) == (sorted(failed), ["worker-a"], False)
+    assert (most["ids"], most["nodes"], found["more"]) == (failed[::-1], ["worker-a"], False)
     status, retried = await service.ask("POST", "/v1/tasks/retry", {"ids": most["ids"]})
     assert (status, len(retried["ids"])) == (200, 2), retried  # Three entries become one array.
 

@@ -29,7 +29,7 @@ class Visitor:
         self.wrong: list[str] = []
         page.on("console", self._on_console)
         page.on("pageerror", lambda error: self.wrong.append(f"exception: {error}"))
-        page.on("response", lambda answer: answer.status > 399 and self.wrong.append(f"{answer.status} {answer.url}"))
+        page.on("response", lambda it: self.wrong.append(f"{it.status} {it.url}") if it.status > 399 else None)
         page.on("request", self._on_request)
         page.set_default_timeout(START_MS)
         page.goto(address)

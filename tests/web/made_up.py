@@ -14,6 +14,7 @@ import time
 import uuid
 from base64 import b64encode
 from contextlib import suppress
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -293,6 +294,17 @@ async def take_pictures(cluster: MadeUp, port: int, directory: Path) -> None:
             await page.locator(".panels, .map svg").first.wait_for()
             await page.get_by_text("ana", exact=True).last.wait_for()
             await page.screenshot(path=directory / f"dashboard-{name}.png")
+        pictures = ""
+        for place, scheme, width in product(("/", "/tasks", pages["sweep"], "/nodes"), ("light", "dark"), (1280, 390)):
+            await page.set_viewport_size({"width": width, "height": 800})
+            await page.emulate_media(color_scheme=scheme)
+            await page.goto(f"http://127.0.0.1:{port}/#{place}")
+            await page.reload()
+            await page.locator(".failure, .tasks, .map svg, .nodes").first.wait_for()
+            pictures += f'<img height=400 src="data:image/png;base64,{b64encode(await page.screenshot()).decode()}"> '
+        sheet = await browser.new_page(viewport={"width": 1710, "height": 1630})
+        await sheet.set_content(f"<body bgcolor=gray>{pictures}")
+        await sheet.screenshot(path=directory / "decisions/0053-all-pages.jpg", quality=70)
         await browser.close()
     await runner.cleanup()
 

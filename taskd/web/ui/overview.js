@@ -9,18 +9,32 @@ import {
 
 const ROWS = 12;
 const NODES = 48; // The page "Nodes" has all.
+const QUIET_S = 15;
+const SHARED_S = 9; // The leader keeps its answer for 3 s, and the next digest comes within 5 s.
 const NOT_READY = { BeginTime: "scheduled", Backoff: "retrying", Dependency: "waiting" };
 const retried = new Set(); // Groups, by their newest task: the answer of the leader can be some seconds old.
 const failures = new Question("/v1/failures");
+let [failedAt, tickAt] = [0, 0];
 let listed = ""; // The oldest task of the group whose tasks are shown.
 
 export const page = {
   name: "Overview",
   command: () => ["status", "-w"],
-  open: () => failures.ask(),
-  tick: () => failures.ask(),
+  open() {
+    failedAt = live.digest?.at ?? 0; // Tasks may have failed a moment ago.
+    failures.ask();
+  },
+  tick,
   view: () => (live.digest ? view(live.digest) : html`<p class="empty">Waiting for the first figures…</p>`),
 };
+
+/** Ask for failures while tasks fail. Otherwise rarely, and all pages at the same moment: they share the answer. */
+function tick() {
+  const { at, failed: failing } = live.digest;
+  if (failing) failedAt = at;
+  if (at < failedAt + SHARED_S || Math.floor(at / QUIET_S) !== Math.floor(tickAt / QUIET_S)) failures.ask();
+  tickAt = at;
+}
 
 const view = (digest) => html`<h1 class="hidden">Overview</h1><div class="panels">${figures(digest)}
   <section class="wide"><h2>Why tasks wait</h2>${waits(digest.waits)}</section>
@@ -48,8 +62,9 @@ function waits(reasons) {
   if (!reasons.length) return empty("Nothing waits.");
   return html`<ul>${reasons.slice(0, ROWS).map(({ type, queue, count, never, reason, text, left_s, first }) => {
     const state = NOT_READY[reason] ?? "queued";
+    const what = (type !== "command" && type) || (queue && `queue ${queue}`) || state;
     return html`<li class="wait"><b>${number(count)}</b>
-      <a href=${listOf({ state, queue, type })}>${short((type !== "command" && type) || queue || state, 24)}</a>
+      <a href=${listOf({ state, queue, type })}>${short(what, 24)}</a>
       <span>${never ? stateOf("never", "NEVER") : ""}
         ${first ? html`<a href="#/task/${first}?tab=why" title="Why the first of them waits">${text}</a>` : text}</span>
       <span class="calm">${left_s >= 1 ? span(left_s, 1) : ""}</span></li>`;
@@ -62,12 +77,13 @@ function failed() {
   if (!failures.value) return "";
   const groups = groupsLeft();
   const retry = async ({ ids }) => (await changeTasks("retry", { ids }, ids.length)) && retried.add(ids[0]);
-  return html`${groups.length ? "" : empty("Nothing failed.")}<ul>${groups.slice(0, ROWS).map((group) => {
+  return html`${groups.length ? "" : empty("Nothing failed, or all were retried.")}<ul>${groups.slice(0, ROWS).map((group) => {
     const { ids, name, command, type, nodes: places, owner, newest, state, reason, count } = group;
     const isListed = listed === ids.at(-1);
     const list = () => changed((listed = isListed ? "" : ids.at(-1)));
     return html`<li class="failure"><b class="bad">${number(count)}×</b><div>
       <a href="#/task/${ids[0]}">${short(name || command || type || "someone else's task", 40)}</a>
+      ${count > 1 ? `and ${number(count - 1)} more` : ""}
       <small>${places.length === 1 ? html`on ${short(places[0], 24)}` : many(places.length, "node")}
         · ${short(owner, 24)} · ${when(newest)}</small>
       <p>${state === "failed" ? "" : stateOf(state)} ${short(reason, 160)}</p>
@@ -88,7 +104,7 @@ function nodes(all) {
     ${short(node.name, 20)} <small>${failing[node.name] && stateOf("failed", `${failing[node.name]} failed`)}</small>
     ${node.state === "up" ? slots(node)
       : html`<br>${stateOf(node.state)} <small>${short(node.note, 24)}</small>`}</li>`)}</ul>
-    <p><a href="#/nodes">all ${number(all.length)} nodes</a></p>`;
+    ${all.length > NODES ? html`<p><a href="#/nodes">${many(all.length - NODES, "other worker")}</a></p>` : ""}`;
 }
 
 function owners(all) {
