@@ -95,12 +95,14 @@ class Reign:
 
         def go_on(now: float) -> None:
             is_outdated = self.outbox.is_outdated
-            wanted = [id for id in ids if id not in but and (id not in read or is_outdated(id, read[id]))]
-            if not wanted:
+            # All are read again, because changes are only remembered while one read is in progress.
+            wanted = [id for id in ids if id not in but]
+            if all(id in read and not is_outdated(id, read[id]) for id in wanted):
                 then({id: row for id, row in read.items() if row is not None and id not in but}, now)
                 return
 
             def found(event: RowsRead, now: float) -> None:
+                read.clear()
                 read.update(dict.fromkeys(wanted))
                 read.update((row.id, row) for row in event.rows)
                 go_on(now)

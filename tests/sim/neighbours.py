@@ -83,6 +83,8 @@ class Neighbours:
         # All that was open before and still is, and what begins: each limit may have been reached by the last of those.
         counts, waiting = Counter[Cap](), Counter[int]()
         for row in host.database.rows.values():
+            if row.id in commit.purged:  # A merge has shown that it ended long ago.
+                continue
             attempt, now = record_of(row.record).open_attempt, written.get(row.id, row)
             open_now = record_of(now.record).open_attempt
             if attempt is not None and open_now is not None and token_of(attempt) == token_of(open_now):
