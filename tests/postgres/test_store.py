@@ -18,6 +18,7 @@ from taskd.errors import StoreError
 from taskd.protocol.messages import Dot, NodeRow, Term
 from taskd.store.base import Deposed, Query, StoreAway
 from taskd.store.postgres.store import PostgresStore
+from taskd.store.searches import COLUMNS
 from tests.integration.cluster import eventually
 from tests.postgres.server import ADMIN, Server
 from tests.store.samples import commit, numbers, task_id, task_row
@@ -40,7 +41,7 @@ SCHEMA = files("taskd.store.postgres").joinpath("schema.sql").read_text()
 class Leading(PostgresStore):
     """A store whose node leads from the first commit on."""
 
-    terms = count(1)
+    terms = count(1, 2)  # The store takes the next epoch to end a reign.
 
     async def commit(self, commit: Commit) -> None:
         if not hasattr(self, "dot"):
@@ -165,6 +166,24 @@ async def test_a_database_that_has_lost_too_much_gets_what_is_still_in_memory(
     del store.dot
     await store.commit(commit([task_row(7)]))
     assert numbers(await store.list(Query())) == [7, 4, 3, 1]
+
+
+@pytest.mark.parametrize("is_older_task_lost", [False, True])
+async def test_a_leader_begins_again_if_commits_of_the_one_before_are_lost(
+    server: Server, open_store: Callable[[], PostgresStore], is_older_task_lost: bool
+) -> None:
+    """Otherwise a task would stay running in the database, and the leader would not know of it."""
+    first, second = open_store(), open_store()
+    await first.commit(commit([task_row(1, S.RUNNING)]))
+    server.psql("CREATE TABLE taskd.old AS TABLE taskd.reign; CREATE TABLE taskd.old_tasks AS TABLE taskd.tasks")
+    if is_older_task_lost:
+        await first.commit(commit([], [task_row(1, S.SUCCEEDED)]))
+    await second.commit(commit([task_row(2)]))
+    failover = f"""TRUNCATE taskd.reign, taskd.seen, taskd.tasks; INSERT INTO taskd.reign TABLE taskd.old;
+        INSERT INTO taskd.tasks SELECT {COLUMNS} FROM taskd.old_tasks"""
+    server.psql(failover)
+    assert ((await second.look(None)).term.rank() > second.dot.term.rank()) == is_older_task_lost
+    assert numbers(await second.list(Query())) == [2, 1]
 
 
 async def test_no_table_of_tasks_is_read_whole_before_it_was_analysed(server: Server, store: PostgresStore) -> None:

@@ -85,6 +85,7 @@ class Host:
         self.term: msg.Term | None = None
         self.commit: fx.Commit | None = None  # on its way to the disk
         self.written: list[fx.Commit] = []  # to a shared database, in our reign
+        self.follows: dict[Term, int] = {}  # what that database had when our reign began
         self.asked_at = 0.0  # when that was asked for
         # Faults that wait for their moment.
         self.effects_left: int | None = None  # until a crash in the middle of a turn
@@ -473,7 +474,7 @@ class Host:
                 self.world.referee.on_nothing_written(self, self.asked_at)
                 return None
             if commit.dot.lsn == 1:
-                self.written = []
+                self.written, self.follows = [], shared.seen.copy()
             shared.resend(self)
             if leads := shared.fence(commit.dot):
                 return leads

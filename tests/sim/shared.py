@@ -49,11 +49,17 @@ class SharedDatabase(Database):
             setattr(self, name, getattr(before, name))
 
     def resend(self, host: Host) -> None:
-        """Write what was lost of the leader's commits again. It has them in memory."""
+        """Write what was lost of the leader's commits again. It has them in memory. If commits of the leader before
+        it are lost too, its reign ends, so that the next one reads what there is."""
+        vacant = None
         for commit in host.written:
             if commit.dot is not None and self.fence(commit.dot) is None and not self.has(commit.dot):
+                if commit.dot.lsn == 1 and self.seen != host.follows:
+                    vacant = Term(commit.dot.term.epoch + 1, host.node_id, 0)
                 self.write(commit)
-                self.lost.clear()
+                if vacant is None:
+                    self.lost.clear()
+        self.term = vacant or self.term
 
     def look(self, host: Host, before: tuple[Term | None, int, int] | None) -> None:
         """Show that a leader lives, and see who leads, twice a second."""
@@ -65,6 +71,7 @@ class SharedDatabase(Database):
             self.signs += is_own
             if is_own:
                 self.resend(host)
+                is_own = host.term == self.term
             sign = (self.term, self.signs, self.seen.get(self.term, 0) if self.term is not None else 0)
             if self.term is not None and before != sign and not is_own:
                 host.tell(ev.Reigns(self.term))

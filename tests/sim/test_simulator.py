@@ -25,6 +25,18 @@ def test_every_promise_holds_in_these_worlds(first: int) -> None:
         assert not result.invariant, f"python -m tests.sim --seed {seed} --trace: {result.text}"
 
 
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(3034, id="a retry comes twice while its rows are read"),
+        pytest.param(3897, id="a shared database loses the last commits of two leaders"),
+        pytest.param(5591, id="a merge purges a task that counted for its queue"),
+    ],
+)
+def test_worlds_that_once_broke_a_promise(seed: int) -> None:
+    assert not run(seed).text
+
+
 @pytest.mark.parametrize("seed", [3, 17, 62])
 def test_a_seed_replays_the_same_world_whatever_the_order_of_hashes(seed: int) -> None:
     command = [sys.executable, "-m", "tests.sim", "--seed", str(seed), "--digest"]

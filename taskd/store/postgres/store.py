@@ -9,6 +9,7 @@ last commits in a failover gets them again from the leader's memory.
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
@@ -40,6 +41,8 @@ PAGE = 5000  # Tasks, or ids, in one answer.
 UNFINISHED = -1  # In place of a commit's number: tasks are being moved here, and nobody can lead.
 MOVING = "the tasks were copied here, but not moved: stop all schedulers, and run `taskd store move` again on each"
 SCANNED = 20_000  # Tasks in one step of a search.
+
+_log = logging.getLogger(__name__)
 
 
 class MovedBack(StoreError):
@@ -76,7 +79,7 @@ class PostgresStore:
         self._kept: deque[_KeptCommit] = deque()
         self._kept_bytes = 0
         self._written: Dot | None = None  # our last commit that is durable
-        self._has_gap = False  # The database has lost commits of this term for good.
+        self._follows: Dot | None = None  # the last commit of the leader before us
         self._shown_lsn = 0
 
     def _pool(self, size: int, timeout_s: float | None, greet: Callable[[Any], Coroutine[Any, Any, None]]) -> Any:
@@ -178,8 +181,6 @@ class PostgresStore:
 
     async def _commit(self, commit: Commit, dot: Dot) -> None:
         async with explained(), (await self._writer).acquire() as connection, self._lock:
-            if self._has_gap and dot.lsn > 1:
-                raise Deposed(dot.term)
             if not self._kept or self._kept[-1].commit is not commit:  # Otherwise it is tried again.
                 self._keep(commit, dot)
             if not await self._write(connection, commit, dot):
@@ -191,7 +192,6 @@ class PostgresStore:
     def _keep(self, commit: Commit, dot: Dot) -> None:
         if dot.lsn == 1:
             self._forget()
-            self._has_gap = False
         size_bytes = sum(len(row.spec) + len(row.record) for row in (*commit.inserted, *commit.updated))
         now = time.monotonic()
         self._kept.append(_KeptCommit(commit, dot, now, size_bytes))
@@ -221,6 +221,8 @@ class PostgresStore:
             *known, lsn, _ = await connection.fetchrow("SELECT * FROM taskd.reign FOR UPDATE")
             if Term(*known).rank() >= term.rank() or lsn == UNFINISHED:
                 return False
+            if self._written is None:  # Otherwise the claim is written again.
+                self._follows = Dot(Term(*known), lsn)
             if known[0]:
                 await connection.execute("INSERT INTO taskd.seen VALUES ($1, $2, $3, $4)", *known, lsn)
             await connection.execute(
@@ -242,19 +244,24 @@ class PostgresStore:
             self._forget()
             raise Deposed(leads)
         first = lacking[0].dot.lsn
-        self._has_gap |= first != (lsn + 1 if leads == ours else 1)
-        if self._has_gap:
-            if lacking[-1].dot != self._written:
-                lacking.pop()  # It was promised to nobody, and Deposed means that it is not written.
-            if leads != ours:
+        has_gap = first != (lsn + 1 if leads == ours else 1)
+        has_gap |= leads != ours and self._written is not None and Dot(leads, lsn) != self._follows
+        if has_gap and lacking[-1].dot != self._written:
+            lacking.pop()  # It was promised to nobody, and Deposed means that it is not written.
+        vacant = Term(ours.epoch + 1, ours.node_id, 0)  # No process has this term, so a leader is elected.
+        async with connection.transaction():
+            if has_gap and first > 1:
                 await self._claim(connection, ours)
-            await connection.execute(queries.SKIP, *astuple(ours), first - 1)
-        for kept in lacking:
-            if not await self._write(connection, kept.commit, kept.dot):
-                raise StoreAway("another scheduler takes the lead")  # The next attempt will tell.
-        if self._has_gap:
+                await connection.execute(queries.SKIP, *astuple(ours), first - 1)
+            for kept in lacking:
+                if not await self._write(connection, kept.commit, kept.dot):
+                    raise StoreAway("another scheduler takes the lead")  # The next attempt will tell.
+            if has_gap:
+                await self._claim(connection, vacant)
+        if has_gap:
+            _log.error("the database has lost commits: recent tasks may be gone or run again")
             self._forget()
-            raise Deposed(ours)
+            raise Deposed(vacant)
 
     async def look(self, ours: Term | None) -> Sign:
         async with self._reading() as connection:
