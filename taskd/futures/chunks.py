@@ -9,6 +9,7 @@ TASK_S = 0.05  # Long enough to hide the way to the worker and back, short enoug
 RECENT = 8
 GROWTH_MAX = 8
 SHRINKAGE_MAX = 4
+PAUSES, PAUSE_S, TASKS_BETWEEN_PAUSES = 3, 0.2, 32
 
 
 class Chunks:
@@ -20,6 +21,7 @@ class Chunks:
         self._size = 1  # of the task that ended last
         self._call_s: deque[float] = deque(maxlen=RECENT)  # of the last tasks: seconds for each call
         self.open_calls = 0  # of those that came one by one
+        self._made = 0  # tasks of those
 
     @property
     def tasks_max(self) -> int:
@@ -34,6 +36,13 @@ class Chunks:
         wanted = TASK_S / max(median(self._call_s), 1e-9)
         bounded = min(max(wanted, self._size / SHRINKAGE_MAX), self._size * GROWTH_MAX, left / (2 * self._slots))
         return max(1, int(bounded))
+
+    def pause_s(self) -> float:
+        """How long `submit` may wait for its last task before it makes another. Without these few pauses, a loop would
+        make thousands of tasks before the first one shows that its calls are short."""
+        self._made += 1
+        turn, rest = divmod(self._made, max(self.tasks_max, TASKS_BETWEEN_PAUSES))
+        return PAUSE_S if rest == 0 and turn <= PAUSES else 0.0
 
     def on_ended(self, size: int, took_s: float) -> None:
         """A task with so many calls has ended."""

@@ -101,6 +101,8 @@ class Executor(futures.Executor):
             return future
         if not (is_same and last.join(future, arguments)):
             chunks = last.chunks if is_same else Chunks(self._max_workers)
+            if pause_s := chunks.pause_s():
+                futures.wait([last], pause_s)
             self._last = Part(function, chunks, self._courier.cancel)
             self._last.join(future, arguments)
             self._courier.send(self._last)

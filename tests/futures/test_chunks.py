@@ -54,3 +54,8 @@ def test_calls_that_become_long_get_smaller_tasks():
     assert chunks.next_size(10_000) == 100
     chunks.on_ended(100, 10.0)
     assert chunks.next_size(10_000) == 25
+
+
+def test_a_loop_of_submit_pauses_a_few_times_and_only_when_all_slots_have_work():
+    chunks = Chunks(100)
+    assert [task for task in range(1, 10_000) if chunks.pause_s()] == [400, 800, 1200]
