@@ -6,15 +6,16 @@ Commits are written one at a time, in order. Reads see only what is durable, and
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Protocol
+from typing import Any, Protocol
 
 from msgspec import Struct
+from msgspec.structs import astuple
 
 from taskd.core.effects import Commit
 from taskd.core.events import Loaded
 from taskd.core.tasks.backlog import Backlog
 from taskd.errors import StoreError, Unavailable
-from taskd.protocol.messages import Dot, TaskRow, Term
+from taskd.protocol.messages import Dot, NamedRow, NodeRow, TaskRow, Term
 
 
 class Query(Struct, frozen=True):
@@ -120,3 +121,14 @@ class Store(Protocol):
 
     def close(self) -> None:
         """Close the files in good order."""
+
+
+def node_values(row: NodeRow) -> tuple[Any, ...]:
+    """The columns of a node. No text in PostgreSQL may have a NUL."""
+    reason = row.drain_reason.replace("\0", "") if row.drain_reason is not None else None
+    return row.node_id, row.name, ",".join(row.roles), reason, row.seen_s, row.has_stopped
+
+
+def named_values(row: NamedRow) -> tuple[Any, ...]:
+    """The columns of something that users have named."""
+    return *row.key, row.value, row.number, row.changed_s, *astuple(row.dot.term), row.dot.lsn

@@ -16,7 +16,8 @@ from msgspec.structs import astuple
 from taskd.core.events import Loaded
 from taskd.errors import Conflict, StoreError
 from taskd.protocol.messages import Dot, TaskRow, Term
-from taskd.store.postgres.queries import IN_USE, named_values, node_values
+from taskd.store.base import named_values, node_values
+from taskd.store.postgres.queries import IN_USE
 from taskd.store.postgres.store import UNFINISHED, PostgresStore
 from taskd.store.searches import COLUMNS
 from taskd.store.sqlite import queries

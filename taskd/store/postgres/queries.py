@@ -4,13 +4,10 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import msgspec
-from msgspec.structs import astuple
 
 from taskd.core.tasks.spec import TaskState
-from taskd.protocol.messages import FORGOTTEN_MAX, FORGOTTEN_S, NamedRow, NodeRow
+from taskd.protocol.messages import FORGOTTEN_MAX, FORGOTTEN_S
 from taskd.store.base import Query
 from taskd.store.searches import COLUMNS, UNWELL
 
@@ -94,17 +91,6 @@ ENDING = f"""SELECT id FROM taskd.tasks
     ORDER BY id DESC LIMIT $5"""
 SUBMITTED_LAST = f"""SELECT id FROM taskd.tasks WHERE id >= $1 AND id < $2 AND owner = $3 AND NOT {IS_ENTRY}
     ORDER BY submitted_s DESC, id DESC LIMIT 1"""
-
-
-def node_values(row: NodeRow) -> tuple[Any, ...]:
-    """The columns of a node."""
-    reason = row.drain_reason.replace("\0", "") if row.drain_reason is not None else None  # No text may have a NUL.
-    return row.node_id, row.name, ",".join(row.roles), reason, row.seen_s, row.has_stopped
-
-
-def named_values(row: NamedRow) -> tuple[Any, ...]:
-    """The columns of something that users have named."""
-    return *row.key, row.value, row.number, row.changed_s, *astuple(row.dot.term), row.dot.lsn
 
 
 def matching(query: Query) -> tuple[str, list[object]]:

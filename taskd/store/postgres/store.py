@@ -27,7 +27,7 @@ from taskd.core.tasks.arrays import number_of
 from taskd.core.tasks.backlog import Backlog, Sorter
 from taskd.errors import StoreError
 from taskd.protocol.messages import Dot, NamedRow, NodeRow, TaskRow, Term
-from taskd.store.base import Deposed, Query, Sign, StoreAway
+from taskd.store.base import Deposed, Query, Sign, StoreAway, named_values, node_values
 from taskd.store.postgres import queries
 from taskd.store.postgres.servers import SETTINGS, Servers, explained, keep_alive
 from taskd.store.searches import COLUMNS, has_labels, in_front_of_entries, last_id_of, newest_of, page_of, range_of
@@ -209,7 +209,7 @@ class PostgresStore:
         if dot.lsn == 1:
             return await self._claim(connection, dot.term)
         rows = [astuple(row) for row in (*commit.inserted, *commit.updated)]
-        nodes, named = list(map(queries.node_values, commit.nodes)), list(map(queries.named_values, commit.named))
+        nodes, named = list(map(node_values, commit.nodes)), list(map(named_values, commit.named))
         has_written: bool = await connection.fetchval(
             queries.COMMIT, *astuple(dot.term), dot.lsn, *_columns(rows, 17), commit.purged, *_columns(nodes, 6),
             *_columns(named, 10),

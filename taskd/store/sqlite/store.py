@@ -26,8 +26,8 @@ from taskd.core.events import Loaded
 from taskd.core.tasks.arrays import number_of
 from taskd.core.tasks.backlog import Backlog
 from taskd.errors import StoreError
-from taskd.protocol.messages import Dot, NamedRow, NodeRow, TaskRow, Term
-from taskd.store.base import Query, Sign
+from taskd.protocol.messages import Dot, TaskRow, Term
+from taskd.store.base import Query, Sign, named_values, node_values
 from taskd.store.searches import newest_of, page_of
 from taskd.store.sqlite import queries, wire
 from taskd.store.sqlite.changes import CHANGING
@@ -99,14 +99,14 @@ class SQLiteStore:
             None if commit.term is None else _encode_json(commit.term),
             commit.inserted,
             [_changing(row) for row in commit.updated],
-            [_node_values(row) for row in commit.nodes],
+            [node_values(row) for row in commit.nodes],
             commit.taken,
             commit.purged,
             commit.purges,
             [(dot.term.epoch, dot.term.node_id, dot.term.boot, dot.lsn) for dot in commit.seen],
             None if commit.last_purge is None else _encode_json(commit.last_purge),
             commit.has_strays,
-            [_named_values(row) for row in commit.named],
+            [named_values(row) for row in commit.named],
         )
         await self._commits.ask(write)
 
@@ -326,12 +326,3 @@ def _start_process(path: Path, writer: bytes, *sockets: socket.socket) -> subpro
         )
     except OSError as error:
         raise StoreError(f"the process that writes {path} cannot be started: {error}") from error
-
-
-def _node_values(row: NodeRow) -> tuple[int, str, str, str | None, float, int]:
-    return row.node_id, row.name, ",".join(row.roles), row.drain_reason, row.seen_s, int(row.has_stopped)
-
-
-def _named_values(row: NamedRow) -> tuple[str, str, str, bytes, float, float, int, int, int, int]:
-    term = row.dot.term
-    return *row.key, row.value, row.number, row.changed_s, term.epoch, term.node_id, term.boot, row.dot.lsn
