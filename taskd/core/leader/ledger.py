@@ -200,7 +200,7 @@ class Ledger:
         attempt.ended_s = ended.ended_s
         attempt.report = ended.report
         if ended.started_s and outcome is not _PREEMPTED:
-            duration_s = max(0.0, ended.ended_s - ended.started_s)
+            duration_s = ended.ended_s - ended.started_s if ended.ended_s > ended.started_s else 0.0
             self._stats.duration.observe(duration_s)
             assert task.shape is not None
             task.shape.ran(duration_s)

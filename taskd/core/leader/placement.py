@@ -109,7 +109,7 @@ def place(  # noqa: PLR0915  # one loop, and every task passes through it
             else:
                 options = group.options(shape)
             asked[line] = options
-        worker = _least_loaded(options, shape, limit, min(limit, behind), free)
+        worker = _least_loaded(options, shape, limit, behind, free)
         if worker is None:
             queue.found_no_room(line, limit)
             if queue.limit_behind < behind:

@@ -107,7 +107,8 @@ class KnownWorker:
         used, offer = self.used, self.offer
         load = (len(self.assigned) + 1) / offer.slots
         if shape.takes_share and self._share:
-            load = max(load, (used.get("cpus", 0) + self._share) / offer.capacity["cpus"])
+            cpus = (used.get("cpus", 0) + self._share) / offer.capacity["cpus"]
+            load = cpus if cpus > load else load  # Several times quicker than max(), and every task comes here twice.
         for name, amount in shape.needs:
             load = max(load, (used.get(name, 0) + amount) / offer.capacity[name])
         return load
