@@ -20,10 +20,10 @@ LINT = $(BIN)/ruff check . && { $(BIN)/ruff format --check --quiet . || { echo "
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: executables help venv demo test test-guest test-others test-postgres test-web web-libs web-pictures check format integration sim fuzz bench bench-run bench-takeover bench-depth bench-scale bench-check soak bench-flood bench-bulk bench-arrays binary deb clean
+.PHONY: executables help venv demo test test-guest test-others test-workflows test-postgres test-web web-libs web-pictures check format integration sim fuzz bench bench-run bench-takeover bench-depth bench-scale bench-check soak bench-flood bench-bulk bench-arrays bench-dashboard bench-executor bench-slurm soak-postgres binary deb clean
 
 help: ## Show this
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 	@echo
 	@echo "PYTHON=$(PYTHON)  which Python makes the virtual environment $(VENV)"
 	@echo "JOBS=$(JOBS)  how many processors tests may use    ARGS=…  more arguments for pytest, the demo or the benchmarks"
@@ -48,6 +48,9 @@ test-postgres: $(VENV)/.develops ## `taskd forward` and `[store] url` with a rea
 
 test-others: $(VENV)/.others ## The tests of CPython, joblib and Dask for pools of processes, with our Executor; some five minutes
 	$(BIN)/python -m tests.others $(ARGS)
+
+test-workflows: $(VENV)/.others ## Job scripts, submitit, Snakemake and the calls of Nextflow, with our sbatch; twenty minutes
+	$(BIN)/pytest tests/others/job_scripts.py tests/others/workflows.py $(ARGS)
 
 test-web: $(VENV)/.browses $(WEB)/node_modules ## The dashboard in a real browser: chromium; a minute or two; skipped where there is none
 	$(BIN)/pytest -r s -m browser tests/web $(ARGS)
@@ -97,6 +100,18 @@ bench-bulk: $(VENV)/.develops ## What one user's lists of 100,000 tasks do to ot
 
 bench-arrays: $(VENV)/.develops ## What a job array costs, beside as many plain tasks; two minutes
 	$(BIN)/python -m bench.arrays $(ARGS)
+
+bench-dashboard: $(VENV)/.browses ## The pages with millions of tasks, and tabs that stay open; needs chromium; twenty minutes
+	$(BIN)/python -m bench.dashboard $(ARGS)
+
+bench-executor: $(VENV)/.others ## taskd.Executor, and the pools of Python, joblib and Dask in the same run; five minutes
+	$(BIN)/python -m bench.executor $(ARGS)
+
+bench-slurm: $(VENV)/.develops ## 2,000 calls of sbatch; squeue and sacct with a million tasks; three minutes
+	$(BIN)/python -m bench.slurm $(ARGS)
+
+soak-postgres: $(VENV)/.develops ## Forwarder, leader and PostgreSQL are killed under load; millions of tasks move; 45 minutes
+	$(BIN)/python -m bench.postgres $(ARGS)
 
 soak: $(VENV)/.develops ## A cluster under load while a random daemon is killed every 30 s: half an hour, MINUTES=2 for less
 	$(BIN)/python -m bench.soak --minutes $(MINUTES) $(ARGS)

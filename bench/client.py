@@ -106,6 +106,13 @@ def submissions(head: Daemon, count: int) -> float:
     return rounds * CONNECTIONS * BATCH / seconds
 
 
+def fill_paused_queue(head: Daemon, task: Task, count: int) -> None:
+    """Submit so many tasks that keep waiting."""
+    head.ok("PUT", "/v1/queues/later", {"paused": True})
+    for _ in range(count // BATCH):
+        head.submit(*[{**task, "queue": "later"}] * BATCH)
+
+
 def latencies_s(head: Daemon, task: Task, count: int) -> list[float]:
     """Seconds from submission to result of single tasks, one after the other, on one connection."""
     client = Client(head.socket)

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import argparse
 import json
 import os
 import platform
 import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 from msgspec import Struct, to_builtins
@@ -23,6 +27,13 @@ class Figure(Struct):
     unit: str
     ceiling: float | None = None
     ceiling_name: str = ""
+
+
+def seconds(work: Callable[..., object], *arguments: object) -> float:
+    """How long this call takes."""
+    begun = time.perf_counter()
+    work(*arguments)
+    return time.perf_counter() - begun
 
 
 def text(value: float) -> str:
@@ -49,3 +60,24 @@ def keep(figures: list[Figure], path: Path) -> None:
     """Write them as JSON."""
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(json.dumps(to_builtins(figures), indent=2) + "\n")
+
+
+def main(module: str, description: str, parts: Sequence[Callable[[Path, float], Iterator[Figure]]]) -> None:
+    """The command line of a benchmark. Each of its parts gets a directory and the scale."""
+    named = {part.__name__: part for part in parts}
+    parser = argparse.ArgumentParser(prog=f"python -m bench.{module}", description=description)
+    parser.add_argument("parts", nargs="*", metavar="PART", help=f"which of {', '.join(named)} (default: all)")
+    parser.add_argument("--scale", type=float, default=1.0, help="fewer or more tasks (default 1)")
+    parser.add_argument("--json", type=Path, default=RESULTS / f"{module}.json", help="the file for the figures")
+    parser.add_argument("--directory", type=Path, help="where the daemons keep their state (default: a temporary one)")
+    options = parser.parse_args()
+    if unknown := set(options.parts) - set(named):
+        parser.error(f"there is no part {', '.join(sorted(unknown))}")
+    found: list[Figure] = []
+    for name in options.parts or named:
+        with tempfile.TemporaryDirectory(prefix="taskd-bench-", dir=options.directory) as directory:
+            for figure in named[name](Path(directory), options.scale):
+                found.append(figure)
+                print(f"{figure.name}: {text(figure.value)} {figure.unit}", file=sys.stderr)
+    show("taskd, fsync and TLS on", found)
+    keep(found, options.json)

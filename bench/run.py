@@ -6,14 +6,13 @@ anyone hears of it. Prints a table and writes the figures as JSON.
 
 from __future__ import annotations
 
-import argparse
+import json
 import os
 import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import uvloop
@@ -21,8 +20,8 @@ import uvloop
 from bench import ceilings, client, figures
 from bench.ceilings import median, percentile
 from bench.figures import Figure
-from tests.integration.cluster import Cluster, Daemon, cluster
-from tests.integration.replicas import Replicas
+from tests.integration.cluster import Daemon, cluster
+from tests.integration.replicas import replicas, store_of
 from tests.postgres.server import ADMIN, Server, programs
 
 HANDLERS = {"TASKD_WORKER_HANDLERS": "bench_handlers", "TASKD_WORKER_HANDLER_PATH": str(Path(__file__).parent)}
@@ -62,16 +61,6 @@ def spread(name: str, samples: list[float], ceiling: list[float], ceiling_name: 
         yield Figure(f"{name}, p{percent:g}", value, "ms", beside, f"{ceiling_name} p{percent:g}")
 
 
-@contextmanager
-def with_standby(directory: Path) -> Iterator[Cluster]:
-    """A leader, a standby in sync, and two workers."""
-    made = Replicas(directory)
-    try:
-        yield made.build(2, 2, {**HANDLERS, "TASKD_WORKER_SLOTS": "1"})
-    finally:
-        made.close()
-
-
 def rates(directory: Path, scale: float) -> Iterator[Figure]:
     """How many tasks get through."""
     count = max(client.BATCH, int(60_000 * scale))
@@ -89,7 +78,7 @@ def rates(directory: Path, scale: float) -> Iterator[Figure]:
         yield Figure("  CPU of the leader for each", (cpu_s(made.head) - used) / count * 1e6, "µs")
         yield Figure("  event loop late, p99 at most", lag_ms(made.head), "ms")
         yield Figure("durable submissions in bulk", client.submissions(made.head, 2 * count), "/s", *ceiling)
-    with with_standby(directory / "standby") as made:
+    with replicas(directory / "standby", 2, 2, env={**HANDLERS, "TASKD_WORKER_SLOTS": "1"}) as made:
         client.throughput(made.head, NOOP, WARM)
         rate = client.throughput(made.head, NOOP, count)
         yield Figure("two workers and a standby", rate, "/s", alone, "without it")
@@ -109,12 +98,26 @@ def postgres(directory: Path, scale: float) -> Iterator[Figure]:
                 server = Server(is_durable=True)
                 stack.callback(server.close)
                 env["TASKD_STORE_URL"] = server.url(ADMIN)
-            made = stack.enter_context(cluster(directory / f"database{turn}", 1, env=env))
+            made = stack.enter_context(replicas(directory / f"database{turn}", 1, 1, env=env))
+            assert store_of(made.head).exists() != is_shared
             client.throughput(made.head, NOOP, WARM)
             rates[is_shared].append(client.throughput(made.head, NOOP, count))
             singles[is_shared].append(median(client.latencies_s(made.head, NOOP, samples)) * 1e3)
     yield Figure("no-ops, tasks in PostgreSQL", median(rates[True]), "/s", median(rates[False]), "own database")
     yield Figure("  one after the other, p50", median(singles[True]), "ms", median(singles[False]), "own database")
+
+
+def limits(directory: Path, scale: float) -> Iterator[Figure]:
+    """Tasks that name one of so many limits, which are never reached, beside tasks without a limit."""
+    count = max(client.BATCH, int(6_000 * scale))
+    with cluster(directory / "limits", 2, env={**HANDLERS, "TASKD_WORKER_SLOTS": "4"}) as made:
+        client.throughput(made.head, NOOP, WARM)
+        plain = client.throughput(made.head, NOOP, 10 * count)
+        for names in (1, 100, 1_000):
+            tasks = [{**NOOP, "limits": [f"licence{number % names}:8"]} for number in range(count)]
+            with closing(client.Client(made.head.socket)) as asker:
+                took_s = figures.seconds(asker.lines, "/v1/tasks?stream=1", json.dumps(tasks).encode())
+            yield Figure(f"no-ops with one of {names:,} limits", count / took_s, "/s", plain, "without limits")
 
 
 def latencies(directory: Path, scale: float) -> Iterator[Figure]:
@@ -165,28 +168,5 @@ def wall_ms(command: list[str]) -> float:
     return median(samples) * 1e3
 
 
-PARTS = {"rates": rates, "postgres": postgres, "latencies": latencies, "commands": commands, "shell": shell}
-
-
-def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m bench.run", description=__doc__)
-    parser.add_argument("parts", nargs="*", metavar="PART", help=f"which of {', '.join(PARTS)} (default: all)")
-    parser.add_argument("--scale", type=float, default=1.0, help="fewer or more tasks (default 1)")
-    parser.add_argument("--json", type=Path, default=figures.RESULTS / "run.json", help="the file for the figures")
-    parser.add_argument("--directory", type=Path, help="where the daemons keep their state (default: a temporary one)")
-    options = parser.parse_args()
-    unknown = set(options.parts) - set(PARTS)
-    if unknown:
-        parser.error(f"there is no part {', '.join(sorted(unknown))}")
-    found: list[Figure] = []
-    with tempfile.TemporaryDirectory(prefix="taskd-bench-", dir=options.directory) as directory:
-        for name in options.parts or PARTS:
-            for figure in PARTS[name](Path(directory), options.scale):
-                found.append(figure)
-                print(f"{figure.name}: {figures.text(figure.value)} {figure.unit}", file=sys.stderr)
-    figures.show("taskd, fsync and TLS on", found)
-    figures.keep(found, options.json)
-
-
 if __name__ == "__main__":
-    main()
+    figures.main("run", __doc__, [rates, postgres, limits, latencies, commands, shell])

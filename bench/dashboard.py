@@ -1,0 +1,113 @@
+"""`make bench-dashboard`: the pages with millions of tasks, and a tab that stays open."""
+
+from __future__ import annotations
+
+import shutil
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
+from typing import Any
+
+from playwright.sync_api import sync_playwright
+
+from bench import client, figures
+from bench.figures import Figure, seconds
+from bench.run import HANDLERS, NOOP, cpu_s
+from tests.integration.cluster import Daemon, cluster
+from tests.web.conftest import Visitor, dashboard
+
+PAGES = 50
+WATCHED_S = 30.0
+
+
+@contextmanager
+def browser() -> Iterator[Any]:
+    with (
+        sync_playwright() as started,
+        closing(started.chromium.launch(executable_path=shutil.which("chromium"))) as opened,
+    ):
+        yield opened
+
+
+def busy_percent(head: Daemon) -> float:
+    """How much of a core the leader uses while one task a second runs, so that pages have something new to show."""
+    before = cpu_s(head)
+    for _ in range(int(WATCHED_S)):
+        head.submit(NOOP)
+        time.sleep(1)
+    return 100 * (cpu_s(head) - before) / WATCHED_S
+
+
+def millions(directory: Path, scale: float) -> Iterator[Figure]:
+    """A million tasks wait, a million have ended, and 1,000 have failed."""
+    with cluster(directory, 2, env=HANDLERS) as made, browser() as chromium, dashboard(made.head) as address:
+        head, context = made.head, chromium.new_context()
+        visitor = Visitor(context.new_page(), address)
+        page = visitor.page
+        page.goto("about:blank")
+        failed = head.submit(*[{"shell": "echo no licence >&2; exit 3", "name": "solve"}] * 1000)
+        head.wait(failed)
+        client.throughput(head, NOOP, int(1e6 * scale))
+        client.fill_paused_queue(head, NOOP, int(1e6 * scale))
+        places = {
+            "/": "no licence", "/tasks": "noop", "/tasks?state=failed": "solve", "/nodes": "worker1",
+            f"/task/{failed[0]}": "no licence",
+        }  # fmt: skip
+        for place, text in places.items():
+            took_s = seconds(page.goto, f"{visitor.address}#{place}")
+            took_s += seconds(page.get_by_text(text).first.wait_for)
+            yield Figure(f"page {place[:20]} is usable", took_s, "s")
+            page.goto("about:blank")
+        alone = busy_percent(head)
+        for place in ("/", "/tasks"):
+            with ExitStack() as stack:
+                for _ in range(PAGES):
+                    other = stack.enter_context(chromium.new_context(storage_state=context.storage_state()))
+                    # It asks as usual but draws nothing: one machine cannot draw so many pages.
+                    opened = Visitor(other.new_page(), f"{visitor.address}#{place}").page
+                    opened.evaluate("requestAnimationFrame = () => 1; document.body.style.display = 'none'")
+                yield Figure(f"CPU of the leader, {PAGES} pages {place}", busy_percent(head), "%", alone, "no page")
+
+
+def heap_mib(page: Any) -> float:
+    """The memory of a page's scripts and elements, without garbage."""
+    tools = page.context.new_cdp_session(page)
+    tools.send("HeapProfiler.collectGarbage")
+    used = tools.send("Runtime.getHeapUsage")
+    tools.detach()
+    return float(used["usedSize"] + used.get("embedderHeapUsedSize", 0)) / 2**20
+
+
+def tabs(directory: Path, scale: float) -> Iterator[Figure]:
+    """Ten minutes with 1,000 tasks a second, while one task writes 1 GiB."""
+    length_s, warm_s = int(600 * scale), 45
+    line = "a line of output that is as long as such lines usually are"
+    script = f"for n in $(seq {length_s}); do yes {line} $n | head -c {2**30 // 601}; sleep 1; done; echo; echo done."
+    with cluster(directory, 2, env=HANDLERS) as made, browser() as chromium, dashboard(made.head) as address:
+        context = chromium.new_context()
+        [task] = made.head.submit({"shell": script, "name": "talker"})
+        first = Visitor(context.new_page(), address)
+        visitors = {"overview": first}
+        for name, place in (("tasks", "/tasks"), ("output", f"/task/{task}")):
+            visitors[name] = Visitor(context.new_page(), f"{first.address}#{place}")
+
+        def load(for_s: int) -> None:
+            begun = time.monotonic()
+            for second in range(1, for_s + 1):
+                made.head.submit(*[NOOP] * 1000)
+                first.page.wait_for_timeout(max(0, begun + second - time.monotonic()) * 1e3)
+
+        load(warm_s)
+        before = {name: heap_mib(visitor.page) for name, visitor in visitors.items()}
+        load(length_s)
+        visitors["output"].page.get_by_text("done.").wait_for(timeout=120_000)
+        for name, visitor in visitors.items():
+            yield Figure(f"heap of the page {name}", heap_mib(visitor.page), "MiB", before[name], "at the start")
+            took_s = seconds(visitor.page.evaluate, "new Promise(requestAnimationFrame)")
+            yield Figure("  its next frame", took_s * 1e3, "ms")
+            assert not visitor.wrong, visitor.wrong
+
+
+if __name__ == "__main__":
+    figures.main("dashboard", __doc__, [millions, tabs])

@@ -1,0 +1,123 @@
+"""`make bench-executor`: `taskd.Executor`, and the pools of Python, joblib and Dask in the same run."""
+
+from __future__ import annotations
+
+import importlib
+import json
+import subprocess
+import sys
+import time
+import tracemalloc
+from collections.abc import Callable, Iterator
+from concurrent import futures
+from functools import partial
+from pathlib import Path
+
+import distributed
+import joblib
+import numpy
+
+from bench import figures
+from bench.ceilings import median
+from bench.depth import rss_bytes
+from bench.figures import Figure, seconds
+from bench.run import HANDLERS
+from taskd import Executor
+from taskd.client import Client
+from tests.integration.cluster import cluster, eventually
+from tests.integration.lan import Lan, lan, why_not
+from tests.integration.replicas import replicas
+
+SLOTS = 2
+ENV = {**HANDLERS, "TASKD_WORKER_SLOTS": str(SLOTS)}
+
+
+def spin(_: object) -> None:
+    """Work for a millisecond."""
+    end = time.perf_counter() + 0.001
+    while time.perf_counter() < end:
+        pass
+
+
+def median_ms(work: Callable[[], object]) -> float:
+    return median([seconds(work) for _ in range(300)]) * 1e3
+
+
+def costs(name: str, pool: futures.Executor, count: int) -> Iterator[Figure]:
+    """What a pool with its default options takes for so many calls."""
+    list(pool.map(spin, range(1000)))
+    yield Figure(f"{name}: map(abs), {count:,} items", count / seconds(lambda: [*pool.map(abs, range(count))]), "/s")
+    rate = count / seconds(lambda: [*pool.map(spin, range(count))])
+    yield Figure("  calls of 1 ms", rate, "/s", SLOTS * 1000, "two processors")
+    took_s = seconds(lambda: [call.result() for call in [pool.submit(abs, number) for number in range(count)]])
+    yield Figure("  submit for each", count / took_s, "/s")
+    yield Figure("  one call after the other", median_ms(lambda: pool.submit(abs, 1).result()), "ms")
+
+
+def ours(directory: Path, scale: float) -> Iterator[Figure]:
+    """The Executor, and handlers for comparison."""
+    count = int(100_000 * scale)
+    with cluster(directory, env=ENV) as made, Client(made.head.socket) as client:
+        with Executor(socket=made.head.socket, python=sys.executable, ship=False) as pool:
+            yield from costs("taskd", pool, count)
+            yield Figure("  the same with a handler", median_ms(lambda: client.submit("noop").result()), "ms")
+            yield Figure("  first result of a map", seconds(lambda: next(pool.map(abs, range(count)))) * 1e3, "ms")
+            pid = directory / "pid"
+            call = pool.submit(lambda: (pid.symlink_to(Path("/proc/self").resolve()), time.sleep(20)))  # type: ignore[func-returns-value]
+            eventually(pid.exists)
+            call.cancel()
+            yield Figure("  a cancelled call is gone", seconds(eventually, lambda: not pid.exists()) * 1e3, "ms")
+            made.head.ok("PUT", "/v1/queues/default", {"paused": True})
+            tracemalloc.start()
+            pending = [pool.submit(abs, number) for number in range(count // 10)]
+            eventually(lambda: pending[-1].task_id)
+            yield Figure("  memory for a pending call", tracemalloc.get_traced_memory()[0] / len(pending), "bytes")
+            tracemalloc.stop()
+            made.head.ok("PUT", "/v1/queues/default", {"paused": False})
+        single = count / seconds(lambda: [*client.map("noop", [{}] * count)])
+        chunked = count / seconds(lambda: [*client.map("noop", [{}] * count, chunk=100)])
+        yield Figure("client.map(chunk=100)", chunked, "/s", single, "without chunk")
+
+
+def others(_: Path, scale: float) -> Iterator[Figure]:
+    """Pools of one machine, which write nothing to disk. They get fewer calls, to save time."""
+    count = int(20_000 * scale)
+    with futures.ProcessPoolExecutor(SLOTS) as pool:
+        yield from costs("ProcessPoolExecutor", pool, count)
+    with joblib.Parallel(SLOTS, backend="loky") as parallel:
+        parallel(map(joblib.delayed(spin), range(1000)))
+        took_s = seconds(parallel, map(joblib.delayed(abs), range(5 * count)))
+        yield Figure(f"joblib with loky: abs, {5 * count:,} items", 5 * count / took_s, "/s")
+        rate = count / seconds(parallel, map(joblib.delayed(spin), range(count)))
+        yield Figure("  calls of 1 ms", rate, "/s", SLOTS * 1000, "two processors")
+        yield Figure("  one call after the other", median_ms(lambda: parallel([joblib.delayed(abs)(1)])), "ms")
+    with distributed.Client(n_workers=SLOTS, threads_per_worker=1, host="127.0.0.1", dashboard_address=None) as dask:
+        yield from costs("Dask", dask.get_executor(pure=False), count // 4)
+
+
+def received_bytes(network: Lan, host: int) -> int:
+    shown = subprocess.check_output(["ip", "-n", network.host(host), "-j", "-s", "link", "show", "eth0"])
+    return int(json.loads(shown)[0]["stats64"]["rx"]["bytes"])
+
+
+def array(directory: Path, scale: float) -> Iterator[Figure]:
+    """A function with a module of its own and an array of 500 MB runs on three other machines."""
+    if reason := why_not():
+        print(f"skipped: {reason}", file=sys.stderr)
+        return
+    (directory / "rows.py").write_text("import time\ndef total(row): time.sleep(1); return row.sum()")
+    sys.path.append(str(directory))
+    rows = importlib.import_module("rows")
+    table = numpy.random.default_rng(1).random((100, int(625_000 * scale)))
+    with lan(4) as network, replicas(directory, 1, 3, network) as made:
+        before = rss_bytes(made.head)
+        with Executor(socket=made.head.socket, python=sys.executable, ship=["rows"]) as pool:
+            totals = [*pool.map(partial(lambda data, row: rows.total(data[row]), table), range(len(table)))]
+        assert totals == [row.sum() for row in table]
+        yield Figure("the leader's memory grows by", (rss_bytes(made.head) - before) / 2**20, "MiB")
+        for host in (2, 3, 4):
+            yield Figure("a worker receives", received_bytes(network, host) / 1e6, "MB", table.nbytes / 1e6, "array")
+
+
+if __name__ == "__main__":
+    figures.main("executor", __doc__, [ours, others, array])

@@ -1,0 +1,258 @@
+"""`make soak-postgres`: the forwarder and the shared database while processes die, and a move of millions of tasks.
+
+Each part fails if a task is lost or doubled. All of them take about 45 minutes; `--scale 0.1` takes a tenth.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import logging
+import random
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager, suppress
+from pathlib import Path
+from threading import Event
+
+import apsw
+import psycopg
+
+from bench import client, figures
+from bench.depth import leads, unfinished
+from bench.figures import Figure, seconds
+from bench.run import NOOP, TRUE
+from taskd.store.searches import COLUMNS
+from tests.integration.cluster import Daemon, cluster, eventually
+from tests.integration.replicas import Replicas, leader_at, replicas, store_of
+from tests.postgres.forwarding import Forwarding
+from tests.postgres.server import ADMIN, APPLICATION, DATABASE, Server
+
+TASKD = (sys.executable, "-m", "taskd")
+RESTART_S = 20.0
+PATIENCE_S = 600.0
+
+
+def taskd(*words: object) -> bytes:
+    """What a command prints."""
+    return subprocess.run([*TASKD, *map(str, words)], stdout=subprocess.PIPE, check=True, timeout=PATIENCE_S).stdout
+
+
+def kill_leader(made: Replicas) -> None:
+    """Kill the scheduler that leads, and start it again."""
+    number = eventually(lambda: leader_at(made.workers[0]) or 0, 60)
+    leader = made.schedulers[number - 1]
+    assert_alive(made)
+    leader.kill()
+    leader.start()
+
+
+def assert_alive(made: Replicas) -> None:
+    for daemon in made.daemons:
+        assert daemon.process is not None
+        assert daemon.process.poll() is None, f"{daemon.home.name} has ended:\n{daemon.log.read_text()[-3000:]}"
+
+
+def succeeded(made: Replicas) -> list[str]:
+    """The ids of all tasks, when they have ended. Each must have succeeded."""
+    made.wait_until_whole()
+    eventually(lambda: unfinished(made.head) == 0, 120)
+    tasks = [json.loads(line) for line in taskd("list", "--all", "--json", "--socket", made.head.socket).splitlines()]
+    assert {task["state"] for task in tasks} == {"succeeded"}
+    assert_alive(made)
+    return [task["id"] for task in tasks]
+
+
+# -- Tasks from transactions -------------------------------------------------------------------------------------------
+
+
+def outbox(directory: Path, scale: float) -> Iterator[Figure]:
+    """An application commits orders with a task each, while forwarder, leader and database are killed."""
+    kills = int(100 * scale)
+    for store in ("own", "shared"):
+        with closing(Server(is_durable=True)) as server:
+            server.install()
+            env = {"TASKD_STORE_URL": server.url(ADMIN)} if store == "shared" else {}
+            with replicas(directory / store, 2, 1, env=env) as made:
+                forward_orders(server, made, kills)
+                orders = server.psql("SELECT task FROM orders").split()
+                assert sorted(succeeded(made)) == sorted(orders)
+        yield Figure(f"{store} database, {kills} kills: orders with exactly one task", len(orders), "")
+
+
+def forward_orders(server: Server, made: Replicas, kills: int) -> None:
+    """Kill one process during each 110 transactions. Returns when the table is empty."""
+    chance = random.Random(1)
+    with ExitStack() as stack, ThreadPoolExecutor(1) as application:
+
+        def forward() -> Forwarding:
+            log = made.directory / "forward.log"
+            return stack.enter_context(Forwarding(server.url(), made.workers[0].socket, "--type", "noop", log=log))
+
+        forwarder = forward()
+        for turn in range(kills):
+            ordering = application.submit(order, server, range(110 * turn, 110 * (turn + 1)))
+            time.sleep(chance.random())
+            match chance.choice(("forwarder", "leader", "database")):
+                case "forwarder":
+                    assert forwarder.stop(signal.SIGKILL) == -signal.SIGKILL, forwarder.said
+                    forwarder = forward()
+                case "leader":
+                    kill_leader(made)
+                case "database":
+                    server.stop()
+                    server.start()
+            ordering.result()
+        eventually(lambda: server.psql("SELECT count(*) FROM taskd_outbox.tasks") == "0", 120)
+
+
+def order(server: Server, numbers: range) -> None:
+    """One transaction for each number, in about a second. Each eleventh is rolled back."""
+    sql = """INSERT INTO orders (number, task) SELECT %(number)s, taskd_outbox.submit('{"type": "noop"}')
+        WHERE NOT EXISTS (SELECT FROM orders WHERE number = %(number)s)"""
+    left = [*numbers]
+
+    def order_the_rest() -> bool:
+        with suppress(psycopg.OperationalError), psycopg.connect(server.url(APPLICATION)) as connection:
+            while left:
+                with connection.transaction(force_rollback=left[-1] % 11 == 0):
+                    connection.execute(sql, {"number": left[-1]})
+                    time.sleep(0.008)
+                left.pop()
+        return not left
+
+    eventually(order_the_rest, 60)
+
+
+# -- Tasks in the database ---------------------------------------------------------------------------------------------
+
+
+@contextmanager
+def under_load(made: Replicas) -> Iterator[list[str]]:
+    """Submits up to 400 tasks a second, and yields the acknowledged ones. In the end each must have one record."""
+    acknowledged, is_over = list[str](), Event()
+
+    def submit() -> None:
+        while not is_over.wait(0.025):
+            status, answer = made.workers[0].ask("POST", "/v1/tasks", [NOOP] * 10)
+            assert status in (200, 503, 504), answer
+            acknowledged.extend(answer.get("ids", ()))
+
+    with ThreadPoolExecutor(1) as pool:
+        submitting = pool.submit(submit)
+        try:
+            yield acknowledged
+        finally:
+            is_over.set()
+        submitting.result()
+    found = succeeded(made)
+    assert len(found) == len({*found})
+    assert not {*acknowledged}.difference(found), "acknowledged tasks are lost"
+
+
+def wait_for_more(acknowledged: list[str]) -> None:
+    wanted = len(acknowledged) + 200
+    eventually(lambda: len(acknowledged) >= wanted, 60)
+
+
+def crashes(directory: Path, scale: float) -> Iterator[Figure]:
+    """For ten minutes the server crashes every 20 s, and the leader at 50 random moments."""
+    chance, length_s, kills = random.Random(1), 600 * scale, int(50 * scale)
+    restarts = int(length_s / RESTART_S)
+    plan = [(chance.uniform(0, length_s), "leader") for _ in range(kills)]
+    plan += [(RESTART_S * (turn + 1), "database") for turn in range(restarts)]
+    with (
+        closing(Server(is_durable=True)) as server,
+        replicas(directory, 2, 1, env={"TASKD_STORE_URL": server.url(ADMIN)}) as made,
+        under_load(made) as acknowledged,
+    ):
+        begun = time.monotonic()
+        for after_s, victim in sorted(plan):
+            time.sleep(max(0, begun + after_s - time.monotonic()))
+            if victim == "leader":
+                kill_leader(made)
+            else:
+                server.stop()
+                server.start()
+        wait_for_more(acknowledged)
+    yield Figure(f"{kills} killed leaders, {restarts} crashes of the server: tasks, none lost", len(acknowledged), "")
+
+
+def failovers(directory: Path, scale: float) -> Iterator[Figure]:
+    """An asynchronous standby that lacks the last tasks becomes the primary, again and again."""
+    count, address = int(20 * scale), directory / "primary"
+    env = {"TASKD_STORE_URL": f"postgresql://{ADMIN}@/{DATABASE}?host={address}"}
+    with ExitStack() as stack:
+        primary = stack.enter_context(closing(Server(is_durable=True)))
+        address.symlink_to(primary.directory)
+        with replicas(directory, 2, 1, env=env) as made, under_load(made) as acknowledged:
+            for _ in range(count):
+                standby = stack.enter_context(closing(Server(is_durable=True, copy_of=primary)))
+                standby.psql("ALTER SYSTEM SET primary_conninfo = ''; SELECT pg_reload_conf()")
+                wait_for_more(acknowledged)
+                primary.stop()
+                standby.psql("SELECT pg_promote()")
+                address.unlink()
+                address.symlink_to(standby.directory)
+                primary = standby
+                wait_for_more(acknowledged)
+    yield Figure(f"{count} promotions of a standby that lacks commits: tasks, none lost", len(acknowledged), "")
+
+
+def move(directory: Path, scale: float) -> Iterator[Figure]:
+    """`taskd store move` and `--back` with millions of tasks, while 100 commands run."""
+    ended, waiting, release = int(5e6 * scale), int(1e6 * scale), directory / "release"
+    with closing(Server(is_durable=True)) as server, cluster(directory, env={"TASKD_WORKER_SLOTS": "100"}) as made:
+        head = made.head
+        fill_history(head, ended)
+        client.fill_paused_queue(head, TRUE, waiting)
+        commands = head.submit(*[{"shell": f"until [ -e {release} ]; do sleep 5; done", "cpus": 0.01}] * 100)
+        eventually(lambda: head.ok("GET", "/v1/cluster")["tasks"].get("running") == 100)
+        before = digest_of_list(head)
+        words = ("store", "move", server.url(ADMIN), "--state-dir", head.home)
+
+        def switch(env: dict[str, str], *options: str) -> None:
+            head.stop()
+            taskd(*words, *options)
+            head.start(wait=False, env=env)
+            eventually(lambda: leads(head) and unfinished(head) >= waiting, PATIENCE_S)
+
+        yield Figure(f"{ended + waiting:,} tasks copied while the scheduler runs", seconds(taskd, *words), "s")
+        yield Figure("  no scheduler during the move", seconds(switch, {"TASKD_STORE_URL": server.url(ADMIN)}), "s")
+        yield Figure("  no scheduler during the move back", seconds(switch, {}, "--back"), "s")
+        assert digest_of_list(head) == before
+        release.touch()
+        assert {it["state"] for it in head.wait(commands).values()} == {"succeeded"}
+        assert {head.ok("GET", f"/v1/tasks/{task}")["attempt"] for task in commands} == {1}
+
+
+def fill_history(head: Daemon, count: int) -> None:
+    """Run one task and copy its row, which is much quicker than to run millions."""
+    head.wait(head.submit(TRUE))
+    head.stop()
+    sql = f"""WITH RECURSIVE numbers (n) AS (SELECT 2 UNION ALL SELECT n + 1 FROM numbers WHERE n < ?)
+        INSERT INTO tasks SELECT unhex(hex(substr(id, 1, 9)) || printf('%014x', n)){COLUMNS.removeprefix("id")}
+        FROM numbers, tasks"""
+    with closing(apsw.Connection(str(store_of(head)))) as database:
+        database.execute(sql, (count,))
+    head.start()
+
+
+def digest_of_list(head: Daemon) -> bytes:
+    """A hash of what `taskd list --all --json` prints."""
+    digest = hashlib.sha256()
+    with subprocess.Popen([*TASKD, "list", "--all", "--json", "--socket", head.socket], stdout=subprocess.PIPE) as run:
+        assert run.stdout is not None
+        while block := run.stdout.read(1 << 20):
+            digest.update(block)
+    assert run.returncode == 0
+    return digest.digest()
+
+
+if __name__ == "__main__":
+    logging.getLogger("psycopg").setLevel(logging.ERROR)  # It warns of each connection that a kill breaks.
+    figures.main("postgres", __doc__, [outbox, crashes, failovers, move])

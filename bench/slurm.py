@@ -1,0 +1,53 @@
+"""`make bench-slurm`: many calls of sbatch, and squeue and sacct with a million ended tasks."""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from bench import client, figures
+from bench.ceilings import median
+from bench.figures import Figure, seconds
+from bench.run import HANDLERS, NOOP
+from tests.integration.cluster import Daemon, cluster
+from tests.slurm.users import environment_at
+
+
+def shell(line: str, environment: dict[str, str], directory: Path) -> list[str]:
+    """The lines that a line of the shell prints."""
+    return subprocess.check_output(["sh", "-ec", line], env=environment, cwd=directory, text=True).splitlines()
+
+
+def numbers(directory: Path, scale: float) -> Iterator[Figure]:
+    """A loop on one node, then on four at once. The jobs wait, because they would run on other machines."""
+    count, found = 4 * int(250 * scale), list[str]()
+    with cluster(directory, 3) as made, ThreadPoolExecutor(4) as pool:
+        made.head.ok("PUT", "/v1/queues/default", {"paused": True})
+
+        def loop(node: Daemon, calls: int) -> None:
+            line = f"for n in $(seq {calls}); do sbatch --parsable --wrap true; done"
+            found.extend(shell(line, environment_at(node), directory))
+
+        yield Figure(f"{count:,} calls of sbatch", seconds(loop, made.head, count), "s")
+        yield Figure("  on four nodes at once", seconds(lambda: [*pool.map(loop, made.daemons, [count // 4] * 4)]), "s")
+        assert len({*found}) == 2 * count
+        assert sorted(shell("squeue -h -o %i", environment_at(made.head), directory)) == sorted(found)
+
+
+def history(directory: Path, scale: float) -> Iterator[Figure]:
+    """Ten jobs ended before the million, and ten afterwards."""
+    jobs = "for n in $(seq 10); do sbatch --wait --wrap true; done"
+    with cluster(directory, 2, env=HANDLERS) as made:
+        environment = environment_at(made.head)
+        shell(jobs, environment, directory)
+        client.throughput(made.head, NOOP, int(1e6 * scale))
+        shell(jobs, environment, directory)
+        for line in ("squeue -h -t all", "sacct -n", "sacct -n --name wrap"):
+            took_s = median([seconds(shell, line, environment, directory) for _ in range(5)])
+            yield Figure(f"{line}: {len(shell(line, environment, directory))} jobs", took_s, "s")
+
+
+if __name__ == "__main__":
+    figures.main("slurm", __doc__, [numbers, history])
