@@ -183,7 +183,8 @@ async def test_no_signal_goes_to_another_process_with_the_number_of_an_ended_one
 
 @pytest.fixture
 def disk(directory: Path) -> Iterator[AskingFiles]:
-    with asking_files(directory / "disk", program=b"#!/bin/sh\necho it ran\n", place=None) as files:
+    programs = {"program": b"#!/bin/sh\necho it ran\n", "waits": b"#!/bin/sh\nexec sleep 600\n"}
+    with asking_files(directory / "disk", **programs, place=None) as files:
         yield files
 
 
@@ -195,7 +196,7 @@ async def test_a_disk_that_does_not_answer_holds_up_no_other_command(directory: 
         stuck = [stage.start(f"{disk.path}/program") for _ in range(3)]
         stuck += [stage.start("program", env=path) for _ in range(3)]
         stuck += [stage.start(shell="echo it ran", cwd=f"{disk.path}/place") for _ in range(3)]
-        killed = stage.start(f"{disk.path}/program")
+        killed = stage.start(f"{disk.path}/waits")  # A short program could end before the signal reaches it.
         stage.kind.kill(killed)
         async with asyncio.timeout(LIFE_S - 1):  # After that time starters are replaced in any case.
             for _ in range(20):
