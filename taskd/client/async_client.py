@@ -6,22 +6,20 @@ import asyncio
 import os
 from collections.abc import AsyncIterator, Awaitable, Generator, Iterable, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
-from copy import copy
 from typing import Any, Unpack
 
 from taskd.client import answers, endpoints, submission
 from taskd.client.answers import Cluster, Explanation, Handler, Node, Queue, Result, Task, TaskDetail
 from taskd.client.async_streams import AsyncResultFlow
 from taskd.client.async_transport import AsyncTransport
-from taskd.client.call import ANSWER_S, PATIENCE_S, Call, Deadline
+from taskd.client.call import ANSWER_S, Call, Deadline
+from taskd.client.client import AnyClient
 from taskd.client.endpoints import Filters
 from taskd.client.errors import TaskdError, TaskError
-from taskd.client.files import TaskFiles
 from taskd.client.outputs import Written, decode_written
 from taskd.client.results import DoneAndPending, MapWindow, TaskReference
 from taskd.client.schedules import Scheduled, Times
 from taskd.client.submission import ArrayOptions, HttpOptions, Options, groups_of
-from taskd.client.transport import Transport
 
 
 class AsyncHandle(TaskReference["AsyncClient"]):
@@ -121,7 +119,7 @@ class AsyncHandle(TaskReference["AsyncClient"]):
         return await asyncio.to_thread(self._client.files.fetch, self.id, directory)
 
 
-class AsyncClient:
+class AsyncClient(AnyClient[AsyncTransport]):
     """Talks to a taskd daemon, over its Unix socket or HTTPS, from one event loop. The same as Client, to be awaited.
 
     async with AsyncClient() as client:
@@ -131,25 +129,7 @@ class AsyncClient:
             print(size)
     """
 
-    def __init__(
-        self,
-        socket: str | os.PathLike[str] | None = None,
-        *,
-        access: str | os.PathLike[str] | None = None,
-        patience: float = PATIENCE_S,
-        **options: Unpack[Options],
-    ) -> None:
-        self._options = submission.checked(options)
-        self._batch = submission.Batch()
-        path, access = (None if told is None else os.fspath(told) for told in (socket, access))
-        self.transport = AsyncTransport(path, access=access, patience_s=patience)
-        self.files = TaskFiles(Transport(path, access=access, patience_s=patience))
-
-    def with_options(self, **options: Unpack[Options]) -> AsyncClient:
-        """A client with the same connections and more options for its tasks."""
-        other = copy(self)
-        other._options = {**self._options, **submission.checked(options)}
-        return other
+    _transport_class = AsyncTransport
 
     async def close(self) -> None:
         """Close the connections. Tasks continue."""

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from copy import copy
-from typing import Any, Unpack
+from typing import Any, Generic, Self, TypeVar, Unpack
 
 from taskd.client import answers, endpoints, submission
 from taskd.client.answers import Cluster, Explanation, Handler, Node, Queue, Result, Task, TaskDetail
@@ -20,6 +20,8 @@ from taskd.client.schedules import Scheduled, Times
 from taskd.client.streams import ResultFlow
 from taskd.client.submission import ArrayOptions, HttpOptions, Options, groups_of
 from taskd.client.transport import Transport
+
+_Transport = TypeVar("_Transport")
 
 
 class Handle(TaskReference["Client"]):
@@ -119,7 +121,37 @@ class Handle(TaskReference["Client"]):
         return self._client.files.fetch(self.id, directory)
 
 
-class Client:
+class AnyClient(Generic[_Transport]):
+    """What Client and AsyncClient have in common: connections, and options for all tasks."""
+
+    _transport_class: Callable[..., _Transport]
+
+    def __init__(
+        self,
+        socket: str | os.PathLike[str] | None = None,
+        *,
+        access: str | os.PathLike[str] | None = None,
+        patience: float = PATIENCE_S,
+        **options: Unpack[Options],
+    ) -> None:
+        self._options = submission.checked(options)
+        self._batch = submission.Batch()
+        path, access = (None if told is None else os.fspath(told) for told in (socket, access))
+        self.transport = own = self._transport_class(path, access=access, patience_s=patience)
+        blocking = own if isinstance(own, Transport) else Transport(path, access=access, patience_s=patience)
+        self.files = TaskFiles(blocking)
+
+    def with_options(self, **options: Unpack[Options]) -> Self:
+        """A client with the same connections and more options for its tasks:
+
+        client.with_options(priority=5, timeout="10m").submit("resize", path="a.jpg")
+        """
+        other = copy(self)
+        other._options = {**self._options, **submission.checked(options)}
+        return other
+
+
+class Client(AnyClient[Transport]):
     """A client of a taskd daemon, over its Unix socket or HTTPS. Threads can share one client.
 
         with Client() as client:
@@ -136,31 +168,7 @@ class Client:
     Every method can raise NoDaemon, and ApiError if the daemon rejects the request.
     """
 
-    def __init__(
-        self,
-        socket: str | os.PathLike[str] | None = None,
-        *,
-        access: str | os.PathLike[str] | None = None,
-        patience: float = PATIENCE_S,
-        **options: Unpack[Options],
-    ) -> None:
-        self._options = submission.checked(options)
-        self._batch = submission.Batch()
-        self.transport = Transport(
-            None if socket is None else os.fspath(socket),
-            access=None if access is None else os.fspath(access),
-            patience_s=patience,
-        )
-        self.files = TaskFiles(self.transport)
-
-    def with_options(self, **options: Unpack[Options]) -> Client:
-        """A client with the same connections and more options for its tasks:
-
-        client.with_options(priority=5, timeout="10m").submit("resize", path="a.jpg")
-        """
-        other = copy(self)
-        other._options = {**self._options, **submission.checked(options)}
-        return other
+    _transport_class = Transport
 
     def close(self) -> None:
         """Close the connections. Tasks continue."""

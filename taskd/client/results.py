@@ -14,7 +14,7 @@ from taskd.client.call import ANSWER_S, RECEIVED_S, Call, Deadline
 from taskd.client.lines import LineSplitter
 from taskd.client.submission import Chunk
 
-AnyClient = TypeVar("AnyClient")
+_Client = TypeVar("_Client")
 AnyHandle = TypeVar("AnyHandle", bound="TaskReference[Any]")
 
 # Submitted tasks without a result, for one `map`: enough to keep a cluster busy, few enough to save memory.
@@ -76,12 +76,12 @@ class ResultReader:
                 self._on_news(document["id"], news)
 
 
-class TaskReference(Generic[AnyClient]):
+class TaskReference(Generic[_Client]):
     """What the handles of both clients have."""
 
     __slots__ = ("_client", "id", "known_result")
 
-    def __init__(self, client: AnyClient, task_id: str) -> None:
+    def __init__(self, client: _Client, task_id: str) -> None:
         self._client = client
         self.id = task_id
         self.known_result: Result | None = None  # set by the first wait that sees the end

@@ -26,6 +26,7 @@ from taskd.daemon.ids import NO_ID
 from taskd.daemon.logs import log, log_bug
 from taskd.daemon.reading import Readings
 from taskd.errors import NoRoom, Overloaded, Stopping, StoreError, TaskdError
+from taskd.net.connection import monotonic as monotonic  # noqa: PLC0414  # The clock of the whole daemon.
 from taskd.net.mesh import Mesh
 from taskd.protocol.messages import AttemptEnded, AttemptStarted, TaskRow, Term
 from taskd.runner.runner import Runner
@@ -41,11 +42,6 @@ AWAY_S = 2.0  # A shared database that takes longer for a commit counts as away.
 JOURNAL_SYNC_S = 0.5
 
 _id_of: Callable[[TaskRow], bytes] = attrgetter("id")
-
-
-def monotonic() -> float:
-    """Seconds on a clock that never goes back and also counts suspend."""
-    return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
 class Answered(Struct, frozen=True):
