@@ -106,11 +106,11 @@ def plan(body: bytes) -> Call:
     return Call("POST", "/v1/tasks/plan", body)
 
 
-def tasks(*, cursor: str = "", limit: int = PAGE_TASKS_MAX, patience: str = "", **filters: Unpack[Filters]) -> Call:
-    """One page of tasks, newest first; after `patience`, such as "0.2s", what was found until then."""
+def tasks(*, cursor: str = "", limit: int = PAGE_TASKS_MAX, **filters: Unpack[Filters]) -> Call:
+    """One page of tasks, newest first."""
     names = {"states": "state", "queues": "queue", "types": "type", "labels": "label", "array": "in"}
     fields = {names.get(name, name): _words(value) for name, value in filters.items()}
-    return Call("GET", "/v1/tasks" + query(**fields, cursor=cursor, limit=limit, patience=patience))
+    return Call("GET", "/v1/tasks" + query(**fields, cursor=cursor, limit=limit))
 
 
 def _words(value: object) -> str:

@@ -24,7 +24,6 @@ from taskd.slurm.sbatch import PATIENCE_S, sbatch
 from taskd.slurm.srun import srun
 
 KEPT = "300s"  # squeue -t all shows jobs for so long after their end.
-SEARCH = "0.25s"  # For these; a search among millions would take longer. sacct finds all.
 
 # By the words of taskd: Slurm's letters, and its word.
 STATES = {
@@ -87,13 +86,13 @@ class Jobs:
                 if error.status != 404:
                     raise
 
-    def tasks(self, filters: Filters, patience: str = "") -> Iterator[Json]:
-        """The jobs that fit these filters of the API, newest first; with `patience` a page found in this time."""
+    def tasks(self, filters: Filters) -> Iterator[Json]:
+        """The jobs that fit these filters of the API, newest first."""
         cursor: str | None = ""
         while cursor is not None:
-            page = self.ask(endpoints.tasks(**filters, cursor=cursor, patience=patience))
+            page = self.ask(endpoints.tasks(**filters, cursor=cursor))
             yield from (ListedJob(task, self) for task in page["tasks"])
-            cursor = None if patience else page["cursor"]
+            cursor = page["cursor"]
 
     def spread(self, task: Json, *, ended: bool, each: bool) -> Iterator[Json]:
         """A job, or those of an array. Without `each`, all that wait are one job with an `index` like "[5-300%20]"."""
@@ -176,7 +175,7 @@ def squeue(args: Sequence[str]) -> int:
     jobs, filters = Jobs(), filters_of(options)
     tasks = jobs.named(options["jobs"]) if options["jobs"] else jobs.tasks({**filters, "states": ("unfinished",)})
     if options["states"] and not options["jobs"]:
-        tasks = chain(tasks, jobs.tasks({**filters, "states": ("finished",), "ended_within": KEPT}, SEARCH))
+        tasks = chain(tasks, jobs.tasks({**filters, "states": ("finished",), "ended_within": KEPT}))
     text = options["format"] or (LONG if options["long"] else SHORT)
     text, order = text.replace("{", "{{").replace("}", "}}"), re.findall("(-?)([A-Za-z])", options["sort"])
     if unknown := {found[-1] for found in (*_LETTER.findall(text), *order)} - LETTERS.keys():

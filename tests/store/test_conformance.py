@@ -311,6 +311,12 @@ async def test_labels_of_any_length_are_found(store: Store, length: int):
     assert numbers(await store.list(Query(labels=((key, value),)))) == [1]
 
 
+async def test_one_step_finds_a_label_behind_many_tasks_that_have_none(store: Store):
+    await store.commit(commit([task_row(1, labels={"a": "b"}), *map(task_row, range(2, 21_000))]))
+    rows, _ = await store.scan(Query(labels=(("a", "b"),)))
+    assert numbers(rows) == [1]
+
+
 async def test_what_only_looks_like_a_label_is_none(store: Store):
     pair = {"team": "red"}
     await store.commit(

@@ -301,7 +301,7 @@ async def test_damaged_pages_are_told_clearly(damaged: Path):
 
 
 async def test_a_damaged_spec_or_term_is_told_clearly(path: Path):
-    fill(path, task_row(1, spec=b"\xc1" + b"\xa1a\xa1b"))
+    fill(path, task_row(1, spec=b"\xc1" + b"\xa6labels\xa1a\xa1b"))
     connection = apsw.Connection(os.fspath(path))
     connection.execute("INSERT INTO meta VALUES ('term', x'00')")
     connection.close()

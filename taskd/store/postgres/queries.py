@@ -113,7 +113,7 @@ def matching(query: Query) -> tuple[str, list[object]]:
             add(f"{column} = ANY (?)", [text for text in wanted if "\0" not in text])  # No text of a task has a NUL.
     for label in query.labels:
         # The key, then the value. The caller has to look whether they are labels.
-        add("position(?::bytea IN spec) > 0", b"".join(map(_encode, label)))
+        add("is_labelled AND position(?::bytea IN spec) > 0", b"".join(map(_encode, label)))
     if query.states:
         add("state = ANY (?)", query.states)
         if all(state < TaskState.SUCCEEDED for state in query.states):
@@ -125,5 +125,5 @@ def matching(query: Query) -> tuple[str, list[object]]:
 
 def end_of_step(condition: str) -> str:
     """SQL for the lowest id of the next step of a search. It looks at the same index as the search."""
-    index = next((it for it in ("is_open", "is_unwell") if it in condition.split()), "true")
+    index = next((it for it in ("is_open", "is_unwell", "is_labelled") if it in condition.split()), "true")
     return f"SELECT id FROM taskd.tasks WHERE {index} AND id >= $1 AND id < $2 ORDER BY id DESC OFFSET $3 LIMIT 1"

@@ -41,6 +41,7 @@ _BY_ID = "INDEXED BY sqlite_autoindex_tasks_1 WHERE true"
 # SQLite uses a partial index only if the query repeats its condition word for word (sql/*.sql).
 _BY_UNFINISHED_ID = "INDEXED BY tasks_unfinished WHERE state < 20"
 _BY_UNWELL_ID = "INDEXED BY tasks_unwell WHERE state IN (21, 23, 24) AND retried_as = x''"
+_BY_LABELLED_ID = "INDEXED BY tasks_labelled WHERE instr(spec, x'a66c6162656c73')"
 _NO_ENTRIES = "AND substr(id, 7, 1) NOT BETWEEN x'88' AND x'8f'"  # See arrays.is_entry.
 _ONLY_ARRAYS = "AND substr(id, 7, 1) BETWEEN x'80' AND x'87'"
 _FINISHED = f"SELECT finished_s FROM tasks {_BY_ID} AND id >= ? AND id < ? LIMIT 1"
@@ -211,16 +212,17 @@ def _conditions(query: Query) -> tuple[str, str, list[apsw.SQLiteValue]]:
         # the label, and never one that has it.
         conditions += " AND instr(spec, ?)"
         values.append(b"".join(map(_encode, label)))
+    index = _BY_LABELLED_ID if query.labels else _BY_ID
     if not query.states:
-        return _BY_ID, conditions, values
+        return index, conditions, values
     conditions = " AND state IN carray(?)" + conditions
     values.insert(0, apsw.carray(array("q", query.states)))
     if all(state < TaskState.SUCCEEDED for state in query.states):
         return _BY_UNFINISHED_ID, conditions, values
     if not query.skips_retried:
-        return _BY_ID, conditions, values
+        return index, conditions, values
     is_unwell = UNWELL.issuperset(query.states)
-    return _BY_UNWELL_ID if is_unwell else _BY_ID, conditions + " AND retried_as = x''", values
+    return _BY_UNWELL_ID if is_unwell else index, conditions + " AND retried_as = x''", values
 
 
 # -- Long reads in slices, by id ---------------------------------------------------------------------------------------
