@@ -50,11 +50,12 @@ def digest(
     roster.count_totals()
     totals = {name: total for name, total in roster.order.totals.items() if total and name != "slots"}
     running = sum(it.running for it in nodes if it.state not in ("lost", "stopped"))
+    free = sum(it.slots - it.running for it in nodes if it.state == "up")
     return Live(
         at=round(utc, 3), cluster=cluster.cluster, health=cluster.health, why=cluster.why,
         leader=cluster.leader_name or "",
         disks=1 + sum(1 for replica in cluster.replicas if replica.replication == "in_sync"), tasks=cluster.tasks,
-        ended=rates[0], failed=rates[1], slots=(running, roster.order.totals.get("slots", 0)),
+        ended=rates[0], failed=rates[1], slots=(running, running + free),
         use={name: (taken[name] / UNIT, total / UNIT) for name, total in totals.items()},
         nodes=nodes, owners=_owners(scheduler, running), waits=waits, curves=curves,
     )  # fmt: skip

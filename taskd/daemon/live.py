@@ -37,7 +37,7 @@ class LiveFeed:
         self._readers = 0
         self._latest = b""
         self._looked_s = self._sent_s = self._step_s = self._waits_due_s = 0.0
-        self._before: Live | None = None
+        self._before: tuple[Live, int] | None = None
         self._ended = (0.0, 0, 0)  # when this was counted; how many tasks had ended and failed
         self._rates = (0.0, 0.0)
         self._waits: list[LiveWait] = []
@@ -88,7 +88,8 @@ class LiveFeed:
         if now_s >= self._step_s:
             self._step_s = now_s + STEP_S - PERIOD_S / 2
             self._draw_on(live.slots[0], sum(wait.count for wait in live.waits))
-        same = replace(live, at=0.0)
+        # A short task may change no figure, but pages ask for their lists when a digest comes.
+        same = (replace(live, at=0.0), sum(scheduler.stats.finished.values()))
         if not self._latest or same != self._before or now_s > self._sent_s + SAME_S:
             self._before, self._sent_s, self._latest = same, now_s, encode(live)
             self._wake()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 from msgspec.structs import replace
 
 from taskd.api.schema.cluster import ClusterView
@@ -10,6 +12,7 @@ from taskd.core import events as ev
 from taskd.core.leader.explain import explain
 from taskd.core.tasks.spec import ArraySpec, units
 from taskd.daemon.digest import digest, why_tasks_wait
+from taskd.daemon.live import LiveFeed
 from taskd.protocol.messages import id_text
 from tests.core.world import World, offer
 
@@ -25,11 +28,28 @@ def waits(world: World, *, hides_types: bool = False) -> list[LiveWait]:
     return why_tasks_wait(world.scheduler, counted(world), hides_types=hides_types)
 
 
-def seen(world: World) -> Live:
-    cluster = ClusterView(
+def view(world: World) -> ClusterView:
+    return ClusterView(
         "lab", 1, "node1", ["scheduler"], 1, "node1", 1, "ok", "", "local", 1, 1, 2, 0, counted(world), "1", []
     )
-    return digest(world.scheduler, cluster, world.utc, (3.0, 1.0), waits(world), LiveCurves(15, [], [], [], []))
+
+
+def seen(world: World) -> Live:
+    return digest(world.scheduler, view(world), world.utc, (3.0, 1.0), waits(world), LiveCurves(15, [], [], [], []))
+
+
+def test_a_task_that_began_and_ended_between_two_looks_is_news() -> None:
+    world = World().cluster()
+    feed = LiveFeed(SimpleNamespace(utc=lambda: world.utc), lambda: view(world), reads_own=False)
+
+    def wakes_readers(now_s: float) -> bool:
+        made = feed._made
+        feed._look(world.scheduler, now_s)
+        return made.is_set()
+
+    assert [wakes_readers(100.0), wakes_readers(100.5)] == [True, False]
+    world.end(*world.submit())
+    assert [wakes_readers(101.0), wakes_readers(101.5)] == [True, False]
 
 
 def test_it_says_of_all_tasks_what_explain_says_of_one() -> None:
@@ -88,10 +108,16 @@ def test_machines_say_what_they_run_and_why_they_do_not() -> None:
         ("node11", "up", 2, ""), ("node12", "draining", 2, "disk")
     ]  # fmt: skip
     assert sum(node.running for node in live.nodes) == live.slots[0] == 3
-    assert (live.slots[1], live.use["cpus"], live.ended, live.failed) == (4, (3.0, 4.0), 3.0, 1.0)
+    assert (live.slots[1], live.use["cpus"], live.ended, live.failed) == (3, (3.0, 4.0), 3.0, 1.0)
     world.kill(11)
     world.run(1.0)
     assert seen(world).nodes[0].state == "lost"
+
+
+def test_slots_of_a_drained_machine_are_not_free() -> None:
+    world = World().cluster(2, offer=offer(2))
+    world.ask(lambda call: ev.DrainWanted(call, 12, "disk"))
+    assert seen(world).slots == (0, 2)
 
 
 def test_a_machine_with_a_new_role_is_there_once() -> None:
