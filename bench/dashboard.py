@@ -19,6 +19,8 @@ from tests.web.conftest import Visitor, dashboard
 
 PAGES = 50
 WATCHED_S = 30.0
+ANSWERS = """(seconds) => performance.getEntriesByType("resource")
+    .filter((it) => it.responseStatus === 200 && it.startTime > performance.now() - 1000 * seconds).length"""
 
 
 @contextmanager
@@ -68,6 +70,7 @@ def millions(directory: Path, scale: float) -> Iterator[Figure]:
                     opened = Visitor(other.new_page(), f"{visitor.address}#{place}").page
                     opened.evaluate("requestAnimationFrame = () => 1; document.body.style.display = 'none'")
                 yield Figure(f"CPU of the leader, {PAGES} pages {place}", busy_percent(head), "%", alone, "no page")
+                yield Figure("  answers for one of them meanwhile", opened.evaluate(ANSWERS, WATCHED_S), "")
 
 
 def heap_mib(page: Any) -> float:

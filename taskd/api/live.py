@@ -8,6 +8,7 @@ from itertools import islice
 from msgspec.structs import replace
 
 from taskd.api.bodies import answer
+from taskd.api.own import viewer
 from taskd.api.schema.live import ArrayMap, Failure, Failures, Me
 from taskd.api.schema.parameters import WholeNumber
 from taskd.api.schema.tasks import TaskView
@@ -54,9 +55,8 @@ async def live(request: ApiRequest, service: Service) -> ApiResponse:
 
 async def failures(request: ApiRequest, service: Service) -> ApiResponse:
     """The newest failures that were not retried, by cause."""
-    caller = request.caller
-    sees = caller.user if service.reads_own and not caller.is_admin else ""
-    return await service.turns.shared(("failures", sees), SHARED_S, lambda: _failures(service))
+    key = ("failures", viewer(request.caller, service))
+    return await service.turns.shared(key, SHARED_S, lambda: _failures(service))
 
 
 async def _failures(service: Service) -> ApiResponse:

@@ -51,11 +51,14 @@ def check_visible(row: TaskRow) -> None:
         raise Forbidden(f"the task belongs to {row.owner}; only its owner and administrators can see this")
 
 
+def viewer(caller: Caller, service: Service) -> str | None:
+    """The user whose tasks this caller may see. None: those of all users."""
+    return caller.user if service.reads_own and not caller.is_admin else None
+
+
 def seen_by(caller: Caller, service: Service) -> Service:
     """The service as this caller may use it."""
-    if caller.is_admin or not service.reads_own:
-        return service
-    return _OwnView(service, caller.user)
+    return service if viewer(caller, service) is None else _OwnView(service, caller.user)
 
 
 class _OwnView:

@@ -12,6 +12,7 @@ from taskd.api.arrays import array_ids
 from taskd.api.bodies import LINES, answer, decode, encode, has_list, split_list
 from taskd.api.entries import explain_to_come
 from taskd.api.ids import RequestIds
+from taskd.api.own import viewer
 from taskd.api.schema.parameters import Flag, Span, TextLine, WholeNumber, Words
 from taskd.api.schema.tasks import Accepted, Acted, Attempts, Explanation, Plan, Selection, TaskPage, TaskView
 from taskd.api.selection import (
@@ -40,6 +41,7 @@ SELECTED_MAX = 100_000  # In one call. The answer says where the next call conti
 PAGE_MAX = 1000
 LISTED_AT_ONCE = 50  # Rows in memory: each may have some MiB of params and output, of which lists show nothing.
 PATIENCE_S_MAX = 60.0
+TICK_S = 0.5
 KEY_CHARS_MAX = 255
 SHORT_BYTES = 4 << 10  # A list up to this size need not wait for its turn.
 
@@ -58,6 +60,7 @@ ENDED_WITHIN = Span("ended_within", "Leave out tasks that ended longer ago than 
 CURSOR = TextLine("cursor", "The `cursor` of the previous page", 36)
 LIMIT = WholeNumber("limit", "Tasks on a page", 1, PAGE_MAX, 100)
 PATIENCE = Span("patience", "Answer after this time with what was found, and a cursor to search on", PATIENCE_S_MAX)
+TICK = TextLine("tick", f"`at` of the newest digest. Equal requests share one answer, with `patience` {TICK_S}", 32)
 
 CANCELLABLE = tuple(state for state in TaskState if not state.is_final)
 
@@ -139,8 +142,14 @@ async def list_tasks(request: ApiRequest, service: Service) -> ApiResponse:
     )
     if (ended_within_s := ENDED_WITHIN.read(request.query)) is not None:
         query = replace(query, ended_after_s=service.now_s() - ended_within_s)
-    patience_s, begun_s = PATIENCE.read(request.query), perf_counter()
-    views: list[TaskView] = []
+    if tick := TICK.read(request.query):  # Its search goes on if the caller hangs up, so it has to be short.
+        key = (query, limit, tick, viewer(request.caller, service))
+        return await service.turns.shared(key, 2 * TICK_S, lambda: _page(query, limit, TICK_S, service))
+    return await _page(query, limit, PATIENCE.read(request.query), service)
+
+
+async def _page(query: Query, limit: int, patience_s: float | None, service: Service) -> ApiResponse:
+    begun_s, views = perf_counter(), list[TaskView]()
     while True:
         rows, before = await service.scan(query)
         views += [task_view(row, service) for row in rows]

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from taskd.api import live
+from taskd.api import live, tasks
+from taskd.api.service import Caller
 from taskd.core.tasks.spec import Outcome, Report, TaskState
-from tests.api.fakes import BOB, NOW_S, ROOT, FakeService
+from tests.api.fakes import ALICE, BOB, NOW_S, ROOT, FakeService
 
 OOM = Report(exit_code=1, stderr_tail=b"starting\nCUDA out of memory at 0x7f31\n")
 
@@ -89,3 +90,27 @@ async def test_a_short_search_answers_with_a_cursor(monkeypatch) -> None:
     assert (len(page["tasks"]), page["cursor"]) == (50, ids[70])
     _, whole = await service.ask("GET", "/v1/tasks?limit=110")
     assert (len(whole["tasks"]), whole["cursor"]) == (110, ids[10])
+
+
+async def test_pages_share_a_list_until_the_next_digest(monkeypatch) -> None:
+    monkeypatch.setattr(tasks, "TICK_S", 600.0)
+    service = FakeService()
+    first = await service.add()
+
+    async def listed(query: str, caller: Caller) -> list[str]:
+        return [task["id"] for task in (await service.ask("GET", f"/v1/tasks?{query}", caller=caller))[1]["tasks"]]
+
+    assert await listed("tick=1", ALICE) == [first]
+    second = await service.add({"argv": ["true"]}, BOB)
+    assert await listed("tick=1", BOB) == [first]
+    assert await listed("tick=2", BOB) == await listed("", BOB) == [second, first]
+    assert [await listed("tick=2&owner=me", caller) for caller in (ALICE, BOB)] == [[first], [second]]
+
+
+async def test_a_shared_list_shows_nobody_what_is_hidden(monkeypatch) -> None:
+    monkeypatch.setattr(tasks, "TICK_S", 600.0)
+    service = FakeService()
+    service.reads_own = True
+    await service.add({"argv": ["true"], "name": "secret"})
+    pages = [(await service.ask("GET", "/v1/tasks?tick=1", caller=caller))[1] for caller in (ROOT, ALICE, BOB)]
+    assert [page["tasks"][0]["name"] for page in pages] == ["secret", "secret", ""]

@@ -65,7 +65,7 @@ export async function* lines(response) {
 /** A question that is asked again and again: one request at a time, at most one a second. A good answer stays. */
 export class Question {
   constructor(path, onAnswer = () => {}) {
-    Object.assign(this, { path, onAnswer, value: null, error: null, isBusy: false });
+    Object.assign(this, { path, extra: "", onAnswer, value: null, error: null, isBusy: false });
   }
 
   async ask(again = false) {
@@ -77,7 +77,7 @@ export class Question {
       this.isWanted = false;
       const second = pause(1000);
       try {
-        const value = await ask("GET", this.path);
+        const value = await ask("GET", this.path + this.extra);
         Object.assign(this, { value, error: null });
         if (!this.isClosed) this.onAnswer(value);
       } catch (error) {

@@ -39,7 +39,10 @@ export const page = {
     question.isClosed = true;
     filter = {};
   },
-  tick: () => question.ask(),
+  tick() {
+    question.extra = `&tick=${live.digest.at}`; // All pages with this filter share the answer.
+    question.ask();
+  },
   view,
 };
 
@@ -131,6 +134,7 @@ function selection() {
 
 async function act(word, tasks, count) {
   if (await changeTasks(word, tasks, count)) selected.clear();
+  question.extra = ""; // A shared answer may be older than this change.
   question.ask();
 }
 
