@@ -1,4 +1,4 @@
-"""Calls as bytes, and bytes as the results of calls. Pure."""
+"""Calls as bytes, and bytes as the results of calls."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from collections import ChainMap
 from collections.abc import Callable
 from concurrent.futures.process import BrokenProcessPool, _RemoteTraceback
 from io import BytesIO
+from linecache import getline
 from types import CodeType
 from typing import Any, ClassVar, NamedTuple
 
@@ -26,6 +27,7 @@ FUNCTION_BYTES_MAX = 8 << 10  # In the task itself. More is a file, which each m
 CALLS_BYTES_MAX = 256 << 10
 
 is_name = re.compile("[0-9a-f]{64}").fullmatch  # of a file. The base64 of a pickle begins with a g.
+_FRAME_WITHOUT_CODE = re.compile(r'(?m)^  File "(.+)", line (\d+), in .+$(?!\n    )')
 
 
 class WorkerCrashed(BrokenProcessPool):
@@ -52,6 +54,10 @@ class Outcomes(NamedTuple):
         raise self._error(*value)
 
     def _error(self, pickled: bytes, kind: str, message: str, traceback: str) -> BaseException:
+        # Workers do not have the text of scripts and notebooks.
+        traceback = _FRAME_WITHOUT_CODE.sub(
+            lambda it: f"{it[0]}\n    {getline(it[1], int(it[2])).strip()}".rstrip(), traceback
+        )
         try:
             error: BaseException = pickle.loads(pickled)  # noqa: S301  # docs/security.md says whom users trust here
         except Exception:  # Whatever the user's class does.

@@ -48,6 +48,15 @@ def test_an_error_is_the_same_exception_with_the_traceback_of_the_worker():
     assert "line 7" in str(caught.value.__cause__)
 
 
+def test_a_traceback_gets_the_lines_that_the_worker_did_not_have(tmp_path):
+    (script := tmp_path / "script.py").write_text("def f():\n    return 1 / 0\n")
+    frame = f'  File "{script}", line 2, in f\n'
+    rest = f'{frame}    as_on_the_worker()\n  File "<stdin>", line 1, in g\nOdd\n'
+    with pytest.raises(TaskFailed) as caught:
+        unpack(ended((False, (b"", "Odd", "", frame + rest))), never).pop()
+    assert f"{frame}    return 1 / 0\n{rest}" in str(caught.value.__cause__)
+
+
 def test_an_error_that_cannot_be_pickled_is_described():
     with pytest.raises(TaskFailed, match="Odd: no luck") as caught:
         unpack(ended((False, (b"", "Odd", "no luck", "Traceback: line 7"))), never).pop()

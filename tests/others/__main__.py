@@ -1,7 +1,7 @@
 """Runs the suites: `make test-others`.
 
-Each is copied into a project of its own, which the workers do not have: so it travels to them as the modules of users
-do. The copy uses our Executor, and skips what is left out here, with the reason.
+Each is copied into a project of its own, in a mount namespace that the workers do not see: so it travels to them as the
+modules of users do. The copy uses our Executor, and skips what is left out here, with the reason.
 """
 
 from __future__ import annotations
@@ -135,6 +135,15 @@ def adapted(text: str, suite: Suite) -> str:
     return text
 
 
+def passes(suite: Suite, project: Path, environment: dict[str, str]) -> bool:
+    """Run the copy in a directory that only this process and its children have."""
+    text = adapted(source_of(suite.module, project), suite)
+    script = 'mount -t tmpfs project . && mkdir "$PWD/own" && cd "$PWD/own" && cat > "$0" && exec "$@"'
+    hidden = ["unshare", "--mount", *(["--map-root-user"] if os.geteuid() else []), "sh", "-c", script]
+    command = [*hidden, f"{suite.module.rpartition('.')[2]}.py", sys.executable, "-m", *suite.run]
+    return subprocess.run(command, input=text, text=True, cwd=project, env=environment, check=False).returncode == 0
+
+
 def main(wanted: list[str]) -> int:
     """Run all suites, or those with one of these words in their names. Returns how many failed."""
     failed = []
@@ -147,9 +156,7 @@ def main(wanted: list[str]) -> int:
             print(f"\n{title}: {len(suite.left_out)} tests are left out", flush=True)
             project = Path(directory, suite.module)
             project.mkdir()
-            text = adapted(source_of(suite.module, project), suite)
-            (project / f"{suite.module.rpartition('.')[2]}.py").write_text(text)
-            if subprocess.run([sys.executable, "-m", *suite.run], cwd=project, env=environment, check=False).returncode:
+            if not passes(suite, project, environment):
                 failed.append(title)
     print(f"\nfailed: {', '.join(failed)}" if failed else "\nall suites have passed")
     return len(failed)
