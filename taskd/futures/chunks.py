@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from statistics import median
 
-TASK_S = 0.05  # Long enough to hide the way to the worker and back, short enough that the slots end together.
+TASK_S = 0.2  # Long enough to hide the way to the worker and back, short enough that the slots end together.
 RECENT = 8
 GROWTH_MAX = 8
 SHRINKAGE_MAX = 4

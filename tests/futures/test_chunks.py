@@ -25,7 +25,7 @@ def tasks_of(call_s: float, calls: int, slots: int = 2) -> list[int]:
 
 
 def test_long_calls_are_alone():
-    assert set(tasks_of(0.06, 100)) == {1}
+    assert set(tasks_of(0.11, 100)) == {1}
 
 
 def test_short_calls_share_few_tasks():
@@ -35,9 +35,9 @@ def test_short_calls_share_few_tasks():
     assert sizes[:8] == [1] * 8
 
 
-def test_a_task_takes_about_50_ms():
-    sizes = tasks_of(0.001, 10_000)
-    assert sorted(sizes)[len(sizes) // 2] == 50
+def test_a_task_takes_about_200_ms():
+    sizes = tasks_of(0.001, 100_000)
+    assert sorted(sizes)[len(sizes) // 2] == 200
 
 
 def test_the_last_tasks_are_small_so_that_no_slot_waits_long():
@@ -47,7 +47,7 @@ def test_the_last_tasks_are_small_so_that_no_slot_waits_long():
 def test_calls_that_become_long_get_smaller_tasks():
     chunks = Chunks(2)
     for _ in range(8):
-        chunks.on_ended(400, 0.05)
+        chunks.on_ended(400, 0.2)
     assert chunks.next_size(10_000) == 400
     for _ in range(8):
         chunks.on_ended(400, 40.0)
