@@ -1,5 +1,7 @@
 """What holds for all tests."""
 
+import gc
+
 import pytest
 from hypothesis import settings
 
@@ -14,6 +16,13 @@ settings.load_profile("taskd")
 def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(CpuTable())
     Daemon.is_forked = True
+    gc.set_threshold(20_000)
+
+
+def pytest_collection_finish() -> None:
+    """Modules and tests stay to the end, so the garbage collector need not look at them again and again."""
+    gc.collect()
+    gc.freeze()
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

@@ -103,20 +103,18 @@ def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Target]:
         daemon.stop()
 
 
-@pytest.mark.parametrize("role", ROLES)
 @pytest.mark.parametrize("name", ROUTE_OF)
-def test_answers_are_as_described_and_for_whom_they_are(name: str, role: str, target: Target) -> None:
-    check(name, role, target, is_valid=True)
+def test_answers_are_as_described_and_for_whom_they_are(name: str, target: Target) -> None:
+    check(name, target, is_valid=True)
 
 
-@pytest.mark.parametrize("role", ROLES)
 @pytest.mark.parametrize("name", [name for name, route in ROUTE_OF.items() if route.body or route.parameters])
-def test_so_are_answers_to_what_is_broken(name: str, role: str, target: Target) -> None:
-    check(name, role, target, is_valid=False)
+def test_so_are_answers_to_what_is_broken(name: str, target: Target) -> None:
+    check(name, target, is_valid=False)
 
 
-def check(name: str, role: str, target: Target, *, is_valid: bool) -> None:
-    """Some requests of one operation, as one role."""
+def check(name: str, target: Target, *, is_valid: bool) -> None:
+    """Some requests of one operation, each as every role."""
     from schemathesis import GenerationMode
 
     route = ROUTE_OF[name]
@@ -131,14 +129,13 @@ def check(name: str, role: str, target: Target, *, is_valid: bool) -> None:
         shorten(case)
         if known_id and "{id}" in route.path:
             case.path_parameters = {"id": known_id}
-        status = target.ask(case, role).status_code
-        if role == "nobody":
-            assert status in {UNAUTHORIZED, TOO_MANY}
-            return
-        assert status != UNAUTHORIZED
-        is_for_others = route.needs_admin if role == "user" else route.changes or route.needs_admin
-        if role != "admin" and is_for_others:
-            assert status == FORBIDDEN
+        status = {role: target.ask(case, role).status_code for role in ROLES}
+        assert status.pop("nobody") in {UNAUTHORIZED, TOO_MANY}
+        assert UNAUTHORIZED not in status.values(), status
+        if route.needs_admin:
+            assert status["user"] == FORBIDDEN
+        if route.needs_admin or route.changes:
+            assert status["read-only"] == FORBIDDEN
 
     ask()
 

@@ -15,6 +15,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, NamedTuple
 from uuid import UUID
@@ -262,13 +263,14 @@ def read_store(path: Path) -> dict[str, Kept]:
     """All tasks of a scheduler's database, by id. It may be in use."""
     with closing(open_reader(path)) as connection:
         rows: list[Any] = connection.execute(f"SELECT {_COLUMNS} FROM tasks").fetchall()
-    kept = {}
-    for row in rows:
-        task = Task.from_row(TaskRow(*row))
-        attempts = []
-        for attempt in task.record.attempts:
-            result = decode_report(attempt.report).result if attempt.report else b""
-            attempts.append((attempt.key(task.id).fence, attempt.outcome, result))
-        task_id = id_text(task.id)
-        kept[task_id] = Kept(task_id, task.spec.name, task.state, task.record.decided, tuple(attempts))
-    return kept
+    return {task.id: task for task in map(_kept, rows)}
+
+
+@lru_cache(100_000)  # Most rows are the same in each store, and at each look.
+def _kept(row: tuple[Any, ...]) -> Kept:
+    task = Task.from_row(TaskRow(*row))
+    attempts = []
+    for attempt in task.record.attempts:
+        result = decode_report(attempt.report).result if attempt.report else b""
+        attempts.append((attempt.key(task.id).fence, attempt.outcome, result))
+    return Kept(id_text(task.id), task.spec.name, task.state, task.record.decided, tuple(attempts))

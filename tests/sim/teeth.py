@@ -7,8 +7,10 @@ what they need: coincidences.py.
 from __future__ import annotations
 
 import multiprocessing
+import re
 import time
 from collections import Counter
+from pathlib import Path
 
 from msgspec import Struct
 
@@ -16,6 +18,7 @@ from tests.sim.coincidences import COINCIDENCES, play_script
 from tests.sim.plants import PLANTS, planted
 from tests.sim.run import Result, run
 
+TABLE = Path(__file__).parents[2] / "docs" / "protocol.md"
 FIRST_SEED = 50_000  # Far from the seeds that everybody plays.
 COMMON_SEEDS = 300  # In so many a common one is caught; one that is not is rare, and needs a script.
 CAUGHT_ENOUGH = 8  # So often that the rate is known well enough.
@@ -60,10 +63,12 @@ def bite(work: tuple[str, int]) -> Bite:
 
 
 def catch(name: str, seeds_max: int = COMMON_SEEDS) -> Result | None:
-    """The first drawn world that notices a planted bug. None: none does."""
+    """A drawn world that notices a planted bug. None: none does. The one that the table names is tried first, so a
+    table that is out of date only costs time."""
+    known = re.findall(rf"(?m)^\| `{name}` \| .* \| (\d+) \| [^|]* \|$", TABLE.read_text())
     with planted(name):
-        for seed in range(FIRST_SEED, FIRST_SEED + seeds_max):
-            result = run(seed)
+        for count in (*map(int, known), *range(1, seeds_max + 1)):
+            result = run(FIRST_SEED + count - 1)
             if result.invariant:
                 return result
     return None
