@@ -129,7 +129,7 @@ class Crew:
 
     def _hire(self) -> None:
         staying = sum(not starter.is_leaving for starter in self._starters)
-        if staying < AT_ONCE and len(self._unanswered) > staying:
+        if staying < AT_ONCE and max(len(self._unanswered), _has_packet(self._their_queue)) > staying:
             self._start()
         if not self._is_watched:
             self._is_watched = True
