@@ -59,7 +59,8 @@ class Kind(Protocol):
         """Start these attempts now: the core has counted the slots, so nothing waits here for room."""
 
     def terminate(self, key: AttemptKey) -> None:
-        """Ask an attempt to end. One that is not running here is passed over."""
+        """Ask an attempt to end. If the request reaches it while it runs, its outcome is never OK, whatever it returns:
+        a program that saves its state and exits with 0 has not done its work. An unknown attempt is ignored."""
 
     def kill(self, key: AttemptKey) -> None:
         """End an attempt by force, with all that it started. One that is not running here is passed over."""

@@ -165,6 +165,7 @@ class PythonProcess:
         self.kind = kind
         self.begin: Begin | None = None
         self.is_leaving = False  # It gets no more calls.
+        self._was_told_to_end = False
         self.started_s = 0.0  # the last attempt
         self._owner, self._name = owner, name
         self._loop = asyncio.get_running_loop()
@@ -196,6 +197,7 @@ class PythonProcess:
     def signal(self, number: int) -> None:
         """Send it a signal that ends it."""
         self.is_leaving = True
+        self._was_told_to_end = True
         self._owner.supervision.signal(self._name, number, is_for_all=number == signal.SIGKILL)
 
     def leave(self) -> None:
@@ -226,7 +228,10 @@ class PythonProcess:
             return self.signal(signal.SIGKILL)
         result = _encode_json({"took": answer.took, "calls": answer.calls}) if answer.calls else b""
         error = answer.error and error_info(answer.error.type, answer.error.message, answer.error.traceback)
-        self._finish(Outcome.OK if error is None else Outcome.EXCEPTION, Report(result=result, error=error))
+        if self._was_told_to_end:  # The function has handled the signal, and its work is not complete.
+            self._finish(Outcome.PREEMPTED, Report())
+        else:
+            self._finish(Outcome.OK if error is None else Outcome.EXCEPTION, Report(result=result, error=error))
         if self.is_leaving or not answer.calls:
             self.leave()
         else:

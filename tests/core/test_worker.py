@@ -376,7 +376,7 @@ def test_a_time_limit_counts_from_the_beginning_and_not_from_the_word_of_it(benc
     assert bench.worker._limits.next() is None
 
 
-def test_a_task_that_ends_well_after_its_time_limit_has_ended_well(bench: Bench) -> None:
+def test_a_task_that_had_succeeded_before_the_signal_reached_it_has_succeeded(bench: Bench) -> None:
     (key,) = bench.keys()
     bench.run(key, timeout_s=10.0)
     bench.progress(started=[key])

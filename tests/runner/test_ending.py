@@ -58,6 +58,13 @@ async def test_terminate_is_for_the_whole_group(stage: Stage) -> None:
     await follower.close()
 
 
+async def test_a_command_that_exits_with_0_after_terminate_has_not_succeeded(stage: Stage) -> None:
+    key, _ = await _start(stage, "trap 'exit 0' TERM; sleep 1000 & echo $!; wait", 1)
+    stage.kind.terminate(key)
+    end = await stage.end_of(key)
+    assert (end.outcome, end.report.exit_code) == (Outcome.PREEMPTED, 0)
+
+
 async def test_stopped_task_hears_terminate(stage: Stage) -> None:
     key, (pid,) = await _start(stage, "echo $$; kill -STOP $$; exec sleep 1000", 1)
     await until(lambda: ") T " in Path(f"/proc/{pid}/stat").read_text())

@@ -190,13 +190,6 @@ async def test_an_async_call_is_cancelled_and_its_process_stays(stage: HandlerSt
     assert stage.pids == pids
 
 
-async def test_a_success_that_came_first_is_one(stage: HandlerStage, tmp_path: Path) -> None:
-    key = stage.start("sleep_async", mark=str(tmp_path / "mark"), begun=str(tmp_path / "begun"), stubborn=True)
-    await until((tmp_path / "begun").exists)
-    stage.pool.terminate(key)
-    assert result_of(await stage.end_of(key)) == "woken"
-
-
 async def test_kill_ends_a_call_and_others_go_on(tmp_path: Path) -> None:
     async with HandlerStage(tmp_path, processes=2) as stage:
         key = stage.start("spin")
@@ -313,3 +306,18 @@ async def test_no_descriptor_is_left_over(tmp_path: Path) -> None:
         for _ in range(5):
             await stage.run("vanish", how="exit", status=1)
     assert len(os.listdir("/proc/self/fd")) == before
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+async def test_a_handler_that_returns_after_terminate_has_not_succeeded(
+    stage: HandlerStage, tmp_path: Path, is_async: bool
+) -> None:
+    begun = tmp_path / "begun"
+    if is_async:
+        key = stage.start("sleep_async", mark=str(tmp_path / "mark"), begun=str(begun), stubborn=True)
+    else:
+        key = stage.start("catch_everything", begun=str(begun))
+    await until(begun.exists)
+    stage.pool.terminate(key)
+    end = await stage.end_of(key)
+    assert (end.outcome, end.report.result) == (Outcome.SIGNAL, b"")

@@ -168,3 +168,12 @@ async def test_other_versions_of_python(stage: PythonStage) -> None:
         pytest.skip("there is no other Python")
     for path in found:
         assert await stage.values("__import__('sys').version_info[:2]", params={"python": path})
+
+
+async def test_a_function_that_returns_after_terminate_has_not_succeeded(stage: PythonStage) -> None:
+    pid = await stage.pid()
+    await stage.values("(signal := __import__('signal')).pthread_sigmask(signal.SIG_BLOCK, {15}) and None")
+    key = stage.start("__import__('signal').sigwait({15}) and None")
+    stage.kind.terminate(key)
+    assert (await stage.end_of(key)).outcome is Outcome.PREEMPTED
+    assert await stage.pid() != pid

@@ -40,7 +40,7 @@ class _Running(Struct, eq=False):
     begun: float  # monotonic; given to the runner
     started_s: float = 0.0
     progress: msg.AttemptProgress | None = None
-    ends_as: Outcome | None = None  # unless it succeeds, because we have ended it
+    ends_as: Outcome | None = None  # because we end it. Runners report OK only if it had ended before the signal.
 
 
 class Worker:

@@ -48,6 +48,7 @@ class CallRunner:
 
     def __init__(self, handlers: dict[str, Handler], problems: list[str], printed: Printed) -> None:
         self.running = 0  # The number of the call while code of the handler's runs.
+        self.told_to_end = 0  # The number of the last call that was asked to end while it ran.
         self.must_leave = False  # A call was broken off: what it left half done must not meet another.
         self._handlers = handlers
         self._problems = problems
@@ -79,6 +80,8 @@ class CallRunner:
         except BaseException as error:  # SystemExit and KeyboardInterrupt, too, are the handler's affair.
             self.running = 0
             return self._raised(error)
+        if self.told_to_end == call.number:  # The handler has caught the exception, and its work is not complete.
+            return self._raised(Terminated())
         try:
             result = _encode_result(value)
         except Exception as error:  # Whatever an object does when it is looked at.
@@ -120,6 +123,7 @@ class CallRunner:
         task = self._task
         if task is None or self.running != number:
             return False
+        self.told_to_end = number
         task.get_loop().call_soon_threadsafe(self._cancel, task)
         return True
 

@@ -236,6 +236,7 @@ class HandlerProcess:
             return  # It has ended in the meantime.
         if not running:
             raise SystemExit(0)
+        self._caller.told_to_end = running
         raise Terminated
 
     def _on_fork(self) -> None:

@@ -42,6 +42,7 @@ class SupervisedProcess(Struct, eq=False):
     is_told: bool = False  # The worker knows that it runs.
     signals: list[tuple[int, bool]] = []  # to be sent when it is our child
     was_killed: bool = False  # by us
+    was_told_to_end: bool = False
     error: ErrorInfo | None = None  # why we ended it
     exit: ExitedProcess | None = None
     is_lost: bool = False  # Nobody knows how it ended.
@@ -87,7 +88,7 @@ class SupervisedProcess(Struct, eq=False):
         if self.is_lost:
             return Outcome.LOST
         if status == 0:
-            return Outcome.OK
+            return Outcome.PREEMPTED if self.was_told_to_end else Outcome.OK
         if self.group is not None and self.group.was_out_of_memory():
             return Outcome.OOM
         looks_killed = status in (-signal.SIGKILL, SHELL_SAYS_KILLED) and not self.was_killed

@@ -324,6 +324,7 @@ class Supervisor:
                     process.starter.leave()
 
     def _send(self, process: SupervisedProcess, number: int, *, is_for_all: bool) -> None:
+        process.was_told_to_end = True
         process.was_killed |= number == signal.SIGKILL
         process.signal(number)
         if number == signal.SIGTERM:

@@ -231,6 +231,16 @@ def stubborn(mark: str) -> None:
 
 
 @task
+def catch_everything(begun: str) -> str:
+    try:
+        append(begun)
+        time.sleep(1000)
+    except BaseException:
+        return "half done"
+    return "done"
+
+
+@task
 def wait_for(path: str = "") -> str:
     """Returns when somebody writes to a pipe."""
     if path:
