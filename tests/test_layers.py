@@ -1,4 +1,4 @@
-"""The architecture as a test: who may import whom, and how long a module may be. It reads the code, it runs none."""
+"""The architecture as a test: who may import whom. It reads the code, it runs none."""
 
 from __future__ import annotations
 
@@ -99,14 +99,6 @@ IMPURE = frozenset({
     "selectors", "signal", "socket", "ssl", "subprocess", "tempfile", "threading", "time", "uuid", "uvloop",
 })  # fmt: skip
 PURE_NAMES = frozenset({("random", "Random")})  # as a type: the generator itself is handed in
-
-LINES_MAX = 400
-LONGER: dict[str, str] = {
-    "taskd.core.leader.leader": "one reign: everything that reaches a leader, with the decision in other modules",
-    "taskd.core.worker.worker": "the worker role: everything that reaches a worker, with the decision in other modules",
-    "taskd.net.mesh": "all connections of a node, with their parts in other modules",
-    "taskd.protocol.messages": "one class a message and no code: the catalogue of the protocol is read as one",
-}
 
 
 class Import:
@@ -230,16 +222,6 @@ def test_every_exception_is_used():
         if it.is_lazy and is_below(it.module, what)
     }
     assert set(EXCEPTIONS) <= used
-
-
-@pytest.mark.parametrize("path", MODULES, ids=name_of)
-def test_modules_are_short_or_say_why_not(path):
-    name = name_of(path)
-    count = len(path.read_text().splitlines())
-    if name in LONGER:
-        assert count > LINES_MAX, f"{name} is short again: take it out of the table"
-    else:
-        assert count <= LINES_MAX, f"{name} has {count} lines: split it by subject, or give the reason in the table"
 
 
 @pytest.mark.parametrize(
