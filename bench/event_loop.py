@@ -1,4 +1,7 @@
-"""No request or message that is allowed keeps a node from answering others, however large it is."""
+"""`make bench-event-loop`: no allowed request or message blocks an event loop for 50 ms, however large it is.
+
+These checks assert times, so they need an idle machine and are not part of `make test`. pytest runs them.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from bench.slow_turns import UNIT_S, slow_turns, unit
 from taskd.core import events as ev
 from taskd.core.tasks.spec import Outcome, TaskSpec
 from taskd.core.tasks.spec import encode as encode_value
@@ -19,7 +23,6 @@ from taskd.protocol.frames import FrameReader, encode
 from tests.core.world import World, offer
 from tests.integration.cluster import Daemon
 from tests.integration.replicas import replicas
-from tests.integration.slow_turns import UNIT_S, slow_turns, unit
 
 TASKS = 50_000  # Half of what one request may bring: whatever takes them all in one turn takes far too long.
 TURN_MS_MAX = 50.0
@@ -27,7 +30,7 @@ TASK = {"type": "resize", "params": {"width": 640}, "labels": {"run": "17"}, "co
 
 
 def test_large_requests_hold_up_no_event_loop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Daemon, "module", "tests.integration.slow_turns")
+    monkeypatch.setattr(Daemon, "module", "bench.slow_turns")
     monkeypatch.setattr(Daemon, "is_forked", False)
     with replicas(tmp_path, 2, 0) as made:
         leader, standby = made.schedulers
@@ -123,4 +126,5 @@ def test_no_message_of_a_worker_holds_up_its_leader(busy: World, make: FromWorke
 @pytest.mark.parametrize("make", FROM_LEADER.values(), ids=FROM_LEADER)
 def test_no_message_of_a_leader_holds_up_its_worker(busy: World, make: FromLeader) -> None:
     keys = tuple(unknown(task) for task in range(msg.ATTEMPTS_MAX))
+    assert busy.scheduler.leader is not None
     assert turn_ms(busy, 11, 1, make(busy.scheduler.leader.term, keys)) < TURN_MS_MAX

@@ -1,6 +1,6 @@
 """A daemon whose event loop notes the turns in which it is busy for long: nobody is answered meanwhile.
 
-`python -m tests.integration.slow_turns start ...` is `taskd start ...` on asyncio's own loop. Its log gets a line for
+`python -m bench.slow_turns start ...` is `taskd start ...` on asyncio's own loop. Its log gets a line for
 each slow turn: its milliseconds, and where it was looked at every few of them. They are CPU time, because what other
 processes take of a busy machine is no fault of the daemon. They are counted as on a machine where `unit` takes UNIT_S,
 because CPU time grows too where caches are shared.
