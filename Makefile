@@ -11,6 +11,7 @@ SEED ?= 0
 SEEDS ?= 100
 N ?= 50000
 MINUTES ?= 30
+REV ?= HEAD
 BIN := $(VENV)/bin
 WEB := packaging/web
 PIP := $(BIN)/python -m pip --disable-pip-version-check --quiet
@@ -20,7 +21,7 @@ LINT = $(BIN)/ruff check . && { $(BIN)/ruff format --check --quiet . || { echo "
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: executables help venv demo test test-guest test-others test-workflows test-postgres test-web web-libs web-pictures check format integration sim fuzz bench bench-run bench-takeover bench-depth bench-scale bench-check soak bench-flood bench-bulk bench-arrays bench-dashboard bench-executor bench-slurm soak-postgres binary deb clean
+.PHONY: executables help venv demo test test-guest test-others test-workflows test-postgres test-web web-libs web-pictures check format integration sim fuzz bench bench-run bench-takeover bench-depth bench-scale bench-compare bench-jobs bench-event-loop soak bench-flood bench-bulk bench-arrays bench-dashboard bench-executor bench-slurm soak-postgres binary deb clean
 
 help: ## Show this
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -116,8 +117,14 @@ soak-postgres: $(VENV)/.develops ## Forwarder, leader and PostgreSQL are killed 
 soak: $(VENV)/.develops ## A cluster under load while a random daemon is killed every 30 s: half an hour, MINUTES=2 for less
 	$(BIN)/python -m bench.soak --minutes $(MINUTES) $(ARGS)
 
-bench-check: $(VENV)/.develops ## Whether the hot path costs what it did, as ratios that hold on any machine; half a minute
-	$(BIN)/python -m bench.check $(ARGS)
+bench-event-loop: $(VENV)/.develops ## Whether the largest allowed requests block an event loop for 50 ms; a minute
+	$(BIN)/pytest bench/event_loop.py $(ARGS)
+
+bench-jobs: $(VENV)/.develops ## A sweep of 300 scripts with files, compared with xargs; the memory of a running task; a minute
+	$(BIN)/python -m bench.jobs $(ARGS)
+
+bench-compare: $(VENV)/.develops ## This tree and the commit REV take turns at the same jobs: the ratios of their times; five minutes
+	$(BIN)/python -m bench.compare $(REV) $(ARGS)
 
 binary: executables ## dist/taskd, one file that needs no Python, and dist/taskd-folder, the same as a folder that starts quicker
 	@$(BIN)/python packaging/binary/measure.py dist/taskd dist/taskd-folder

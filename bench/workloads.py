@@ -1,0 +1,138 @@
+"""Jobs as users have them, on a small cluster of the taskd that is installed for this Python.
+
+`bench/compare.py` runs this file with other versions of taskd. So it uses only the command line and the public client,
+and imports nothing else from this repository. As a program, it reads names of jobs and prints the seconds of each.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+from taskd import Client
+
+TASKD = str(Path(sys.executable).with_name("taskd"))
+WORKERS = 2  # With one slot for each processor.
+START_S_MAX = 60.0
+HANDLER = "from taskd import task\n\n\n@task\ndef noop() -> int:\n    return 1\n"
+# Each result is different, because the file store keeps equal files only once.
+SCRIPT = '#!/bin/sh\necho "$1 squared is $(($1 * $1)), says process $$" > "result-$1.txt"\n'
+
+
+class Workloads:
+    """The jobs. Each method returns when its job is complete, and checks the results."""
+
+    def __init__(self, directory: Path, client: Client, environment: dict[str, str]) -> None:
+        self.client = client
+        self._directory = directory
+        self._environment = environment
+        self._runs = 0
+
+    def noops_in_bulk(self) -> None:
+        """5,000 calls of a handler that does nothing."""
+        assert sum(self.client.map("noop", [{}] * 5000)) == 5000
+
+    def single_noops(self) -> None:
+        """100 such calls, each after the result of the one before."""
+        for _ in range(100):
+            assert self.client.submit("noop").result(timeout=30) == 1
+
+    def one_command(self) -> None:
+        """`taskd run -- true`, as typed in a shell."""
+        self.shell(f"{TASKD} run -n -- true")
+
+    def sweep(self, count: int = 300) -> None:
+        """Shell scripts that the workers have already, and that return no files."""
+        self.shell(f"seq {count} | {TASKD} submit -q --each-line - --wait -- $PWD/script.sh {{}}")
+
+    def sweep_with_files(self, count: int = 300) -> None:
+        """The same script is sent, and each run returns a file."""
+        options = "--each-line - --send script.sh --fetch 'result-*' --wait"
+        self.shell(f"seq {count} | {TASKD} submit -q {options} -- ./script.sh {{}}", results=count)
+
+    def sweep_with_xargs(self, count: int = 300) -> None:
+        """The same without taskd."""
+        self.shell(f"seq {count} | xargs -P{os.cpu_count()} -n1 ./script.sh", results=count)
+
+    def shell(self, line: str, results: int = 0) -> None:
+        """Run a line in a new directory that has the script. It must leave this many result files there."""
+        self._runs += 1
+        directory = self._directory / f"run-{self._runs}"
+        directory.mkdir()
+        (directory / "script.sh").write_text(SCRIPT)
+        (directory / "script.sh").chmod(0o755)
+        done = subprocess.run(
+            ["sh", "-c", line], cwd=directory, env=self._environment, capture_output=True, check=False
+        )
+        assert done.returncode == 0, done.stderr
+        assert len(os.listdir(directory)) > results
+
+
+JOBS: dict[str, Callable[[Workloads], None]] = {
+    "no-ops in bulk": Workloads.noops_in_bulk,
+    "single no-ops": Workloads.single_noops,
+    "taskd run": Workloads.one_command,
+    "sweep": Workloads.sweep,
+    "sweep with files": lambda workloads: workloads.sweep_with_files(100),
+}
+
+
+@contextmanager
+def started(directory: Path, slots: int = 0) -> Iterator[Workloads]:
+    """A scheduler and its workers on loopback, with their state in this directory. `slots` are those of each worker."""
+    (directory / "noops.py").write_text(HANDLER)
+    api_socket = directory / "scheduler" / "taskd.sock"
+    environment = {
+        **os.environ,
+        "TASKD_NETWORK_MDNS": "false",
+        "TASKD_WORKER_TASK_USER": "self",
+        "TASKD_WORKER_SLOTS": str(slots),
+        "TASKD_WORKER_HANDLERS": "noops",
+        "TASKD_WORKER_HANDLER_PROCESSES": "2",
+        "TASKD_WORKER_HANDLER_PATH": str(directory),
+    }
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        address = f"127.0.0.1:{probe.getsockname()[1]}"
+    with ExitStack() as stack:
+        log = stack.enter_context((directory / "log").open("wb"))
+
+        def start(name: str, *options: str) -> None:
+            places = ["--state-dir", str(directory / name), "--key-file", str(directory / "key")]
+            command = [TASKD, "start", "--name", name, *places, *options]
+            daemon = stack.enter_context(subprocess.Popen(command, env=environment, stdout=log, stderr=log))
+            stack.callback(daemon.terminate)
+
+        start("scheduler", "--role", "scheduler", "--listen", address)
+        _wait_until(api_socket.exists)
+        for number in range(WORKERS):
+            start(f"worker{number}", "--role", "worker", "--join", address, "--listen", "127.0.0.1:0")
+        client = stack.enter_context(Client(api_socket))
+        _wait_until(lambda: len(client.nodes()) > WORKERS and bool(client.handlers()))
+        yield Workloads(directory, client, {**environment, "TASKD_SOCKET": str(api_socket)})
+
+
+def _wait_until(is_ready: Callable[[], bool]) -> None:
+    deadline = time.monotonic() + START_S_MAX
+    while not is_ready():
+        assert time.monotonic() < deadline, "the cluster does not start"
+        time.sleep(0.05)
+
+
+def main() -> None:
+    """Run each job that a line of the standard input names, and print its seconds."""
+    with tempfile.TemporaryDirectory(prefix="taskd-bench-") as directory, started(Path(directory)) as workloads:
+        for line in sys.stdin:
+            begun = time.perf_counter()
+            JOBS[line.strip()](workloads)
+            print(time.perf_counter() - begun, flush=True)
+
+
+if __name__ == "__main__":
+    main()
