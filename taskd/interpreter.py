@@ -27,7 +27,7 @@ PROGRAMS = {
     "handlers": "taskd.runner.handlers.process",
     "unpacker": "taskd.files.unpacker",
     "files": "taskd.files.process",
-    "supervisor": "taskd.runner.supervisor.process",
+    "supervisor": "taskd.supervisor.main",
     "slurm": "taskd.slurm.main",
     "slurm-job": "taskd.slurm.job",
 }

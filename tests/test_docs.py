@@ -157,7 +157,7 @@ def test_every_variable_of_a_command_is_documented():
     from taskd.core.tasks.spec import Entry
     from taskd.protocol.messages import AttemptKey, Term
     from taskd.runner.base import Workplace
-    from taskd.runner.supervisor.task_files import directory_variables
+    from taskd.supervisor.task_files import directory_variables
 
     place = Workplace(Path("/worker"), "/taskd.sock", "00" * 16)
     own = place.environment(AttemptKey(bytes(16), 1, Term(1, 2, 3), 4), Entry(bytes(16), 1))

@@ -31,7 +31,17 @@ ALLOWED: dict[str, tuple[str, ...]] = {
     "taskd.net": (*COMMON, "taskd.protocol", "taskd.core.events"),
     "taskd.store": (*WORLD, "taskd.store.base", "taskd.failpoints", "taskd.interpreter"),
     # Its processes load what the user's modules do, and say of wrong params what the leader says.
-    "taskd.runner": (*WORLD, "taskd.handler", "taskd.signature", "taskd.interpreter", "taskd.stand_in"),
+    "taskd.runner": (*WORLD, "taskd.handler", "taskd.signature", "taskd.interpreter", "taskd.ipc", "taskd.supervisor"),
+    # It runs as root, and forks: no asyncio, no network, no settings.
+    "taskd.supervisor": (
+        *COMMON,
+        "taskd.core.tasks.spec",
+        "taskd.protocol.messages",
+        "taskd.interpreter",
+        "taskd.ipc",
+        "taskd.stand_in",
+    ),
+    "taskd.ipc": (),
     "taskd.api": (
         *WORLD,
         "taskd.store.base",
@@ -80,7 +90,7 @@ EXCEPTIONS: dict[tuple[str, str], str] = {
     ("taskd.cli", "taskd.daemon.main"): "`taskd start` becomes the daemon",
     ("taskd.cli", "taskd.slurm.syntax"): "a task can be named by the number that sbatch has printed",
     ("taskd.cli", "taskd.web"): "`taskd dashboard` becomes the server for the browser",
-    ("taskd.cli", "taskd.runner.supervisor.process"): "`taskd supervisor` becomes the supervisor",
+    ("taskd.cli", "taskd.supervisor.main"): "`taskd supervisor` becomes the supervisor",
     (
         "taskd.cli",
         "taskd.config",

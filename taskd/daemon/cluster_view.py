@@ -29,7 +29,7 @@ from taskd.core.tasks.spec import TaskState
 from taskd.daemon.shell import Shell, monotonic
 from taskd.net.mesh import PeerView
 from taskd.protocol.messages import NodeInfo
-from taskd.runner.supervision import Supervision
+from taskd.runner.supervisor_client import SupervisorClient
 from taskd.values import format_duration, format_size
 from taskd.version import VERSION
 
@@ -50,14 +50,14 @@ class Views:
 
     def __init__(
         self, shell: Shell, cluster: str, peers: Callable[[], Sequence[PeerView]], state_dir: str,
-        supervision: Supervision | None,
+        supervisor: SupervisorClient | None,
     ) -> None:  # fmt: skip
         self.disk_full = ""  # which disk is nearly full, and how much space is free and needed
         self._shell = shell
         self._node = shell.node
         self._cluster = cluster
         self._peers = peers
-        self._state_dir, self._supervision = state_dir, supervision
+        self._state_dir, self._supervisor = state_dir, supervisor
         # Schedulers by id: their names, and when they were last connected, UTC.
         self._noticed: dict[int, tuple[str, float]] = {}
 
@@ -273,7 +273,7 @@ class Views:
         has_copy = scheduler is not None and (
             scheduler.durability == "replicated" if self._leads or scheduler.outbox.is_shared else scheduler.is_in_sync
         )
-        it = self._supervision
+        it = self._supervisor
         return ClusterView(
             cluster=self._cluster, node_id=info.node_id, name=info.name, roles=list(info.roles), leader=leader,
             leader_name=self.node_name(leader) if leader is not None else None,

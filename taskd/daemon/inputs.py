@@ -20,7 +20,7 @@ from msgspec.structs import asdict, replace
 from taskd.api.service import ApiRequest, ApiResponse, Caller
 from taskd.api.streams import close_stream
 from taskd.core.effects import Begin
-from taskd.core.tasks.spec import Condition, Outcome, Report
+from taskd.core.tasks.spec import Condition, Outcome, Report, error_info
 from taskd.daemon.files import Files
 from taskd.daemon.relay.calls import Answer
 from taskd.daemon.relay.outputs import error_of
@@ -29,9 +29,8 @@ from taskd.files.unpacker import wrap
 from taskd.protocol.messages import AttemptKey, id_text
 from taskd.runner.base import EndBuffer, OnProgress, ended
 from taskd.runner.commands import SHELL
-from taskd.runner.errors import error_info
-from taskd.runner.supervisor.directories import remove_tree
-from taskd.runner.supervisor.task_files import INPUTS_VARIABLE, RETURNED_FILE
+from taskd.supervisor.task_files import INPUTS_VARIABLE, RETURNED_FILE
+from taskd.supervisor.workdirs import remove_tree
 
 BYTES_MAX = 1 << 30  # Of one file.
 

@@ -251,7 +251,7 @@ async def serve_api(
     service = DaemonService(
         shell, calls, cluster, mesh.peers, files, read_output, metrics, free_min_bytes, backups, audit,
         str(state.path.absolute()), work.closing.set_pause if work is not None else no_worker,
-        work.supervision if work is not None else None, reads_own=config.api.read == "own",
+        work.supervisor if work is not None else None, reads_own=config.api.read == "own",
     )  # fmt: skip
     if store is not None:
         background.start(service.feed.run())

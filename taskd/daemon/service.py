@@ -44,7 +44,7 @@ from taskd.daemon.shell import Shell, monotonic
 from taskd.errors import Conflict, DiskFull, NoLeader, StoreError, Unavailable
 from taskd.net.mesh import PeerView
 from taskd.protocol.messages import NamedKind, NodeRow, TaskRow, id_text
-from taskd.runner.supervision import Supervision
+from taskd.runner.supervisor_client import SupervisorClient
 from taskd.store.base import Store
 
 # During a change of leaders, a read waits for the next leader, because our own copy may be incomplete.
@@ -63,11 +63,11 @@ class DaemonService:
         self, shell: Shell, calls: Calls, cluster: str, peers: Callable[[], Sequence[PeerView]], files: Files,
         read_output: ReadOutput | None, metrics: Callable[[], bytes], free_disk_min_bytes: int,
         backups: Backups | None, audit_log: AuditLog, state_dir: str, set_pause: SetPause,
-        supervision: Supervision | None, *, reads_own: bool,
+        supervisor: SupervisorClient | None, *, reads_own: bool,
     ) -> None:  # fmt: skip
         self._shell, self._node = shell, shell.node
         self._calls = calls
-        self._peers, self._views = peers, Views(shell, cluster, peers, state_dir, supervision)
+        self._peers, self._views = peers, Views(shell, cluster, peers, state_dir, supervisor)
         self._read_output, self._backups, self._audit_log = read_output, backups, audit_log
         self._free_disk_min_bytes = free_disk_min_bytes
         self._away_checked_s = 0.0

@@ -12,11 +12,10 @@ from taskd import interpreter
 from taskd.config.settings import WorkerSection
 from taskd.core.effects import Begin
 from taskd.core.tasks.constraints import SOFTWARE_LABEL
-from taskd.core.tasks.spec import ErrorInfo
+from taskd.core.tasks.spec import ErrorInfo, error_info
 from taskd.daemon.logs import log
 from taskd.runner.base import base_environment
 from taskd.runner.commands import SHELL
-from taskd.runner.errors import error_info
 
 
 class Software:

@@ -33,12 +33,12 @@ from taskd.runner.output.output import Output
 from taskd.runner.python import PythonKind
 from taskd.runner.runner import Runner
 from taskd.runner.secrets import Secrets
-from taskd.runner.supervision import Supervision
-from taskd.runner.supervisor.groups import delegated
-from taskd.runner.supervisor.messages import Connect
-from taskd.runner.supervisor.process import SUBMITTER, SupervisorSettings
-from taskd.runner.supervisor.task_files import INPUTS_VARIABLE
+from taskd.runner.supervisor_client import SupervisorClient
 from taskd.store.journal.journal import Journal
+from taskd.supervisor.cgroups import delegated
+from taskd.supervisor.main import SUBMITTER, SupervisorSettings
+from taskd.supervisor.messages import Connect
+from taskd.supervisor.task_files import INPUTS_VARIABLE
 from taskd.version import VERSION
 
 SELF = "self"  # A value of task_user: all tasks run as the daemon's own user.
@@ -62,15 +62,15 @@ class Work:
         settings = self._settings = replace(settings, task_user=task_user(settings))
         is_for_submitters = settings.task_user == SUBMITTER
         place = Workplace(directory, socket, store_id.hex(), is_for_submitters)
-        self.supervision = _supervision(place, settings)
+        self.supervisor = _supervisor_client(place, settings)
         self._devices, self._software = Devices(settings), Software(settings)
-        self._is_open = settings.task_user != "" or self.supervision.is_service  # to tasks of all users
+        self._is_open = settings.task_user != "" or self.supervisor.is_service  # to tasks of all users
         self.output = Output(directory, settings.output_stream_bytes_max)
         slots = offer(settings, ()).slots
         self.pool = HandlerPool(
             place,
             self._progressed,
-            self.supervision,
+            self.supervisor,
             processes=settings.handler_processes or slots,
             modules=settings.handlers,
             path=settings.handler_path,
@@ -78,14 +78,14 @@ class Work:
             memory_max=settings.handler_memory_max,
         )
         path = base_environment(settings.environment)["PATH"]
-        self._python = PythonKind(place, self._progressed, self.supervision, (files.socket, files.key), slots, path)
+        self._python = PythonKind(place, self._progressed, self.supervisor, (files.socket, files.key), slots, path)
         # The user of tasks cannot reach the state directory of a service, but its cache.
         directory = Path(os.environ.get("CACHE_DIRECTORY", directory))
         self.inputs = Inputs(directory / f"inputs-{place.worker}", self._progressed, files)
         self.runner = Runner(
             self.output,
-            self.supervision,
-            CommandKind(place, self._progressed, self.output, self.supervision),
+            self.supervisor,
+            CommandKind(place, self._progressed, self.output, self.supervisor),
             HttpKind(self._progressed),
             self._python,
             self.pool,
@@ -163,7 +163,7 @@ def task_user(settings: WorkerSection) -> str:
     return USUAL_TASK_USER
 
 
-def _supervision(place: Workplace, settings: WorkerSection) -> Supervision:
+def _supervisor_client(place: Workplace, settings: WorkerSection) -> SupervisorClient:
     """The connection to the supervisor, and how to start one if no service does. Raises ConfigError."""
     user = "" if settings.task_user == SELF else settings.task_user
     connect = Connect(
@@ -177,9 +177,9 @@ def _supervision(place: Workplace, settings: WorkerSection) -> Supervision:
         settings.nice,
     )
     own = SupervisorSettings(str(place.directory.absolute()), user, processes_max=settings.task_processes_max)
-    supervision = Supervision(place.directory, connect, own)
-    if supervision.is_service:
-        return supervision
+    supervisor = SupervisorClient(place.directory, connect, own)
+    if supervisor.is_service:
+        return supervisor
     if user == SUBMITTER:
         raise ConfigError(
             "only the installed service can run tasks as those who submitted them: see docs/several-people.md",
@@ -195,4 +195,4 @@ def _supervision(place: Workplace, settings: WorkerSection) -> Supervision:
     if user:
         for above in (place.directory, place.directory.parent):
             above.chmod(above.stat().st_mode | 0o111)  # The user of tasks can pass through, but not read.
-    return supervision
+    return supervisor

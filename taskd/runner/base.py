@@ -19,9 +19,8 @@ from typing import Protocol
 from msgspec import Struct
 
 from taskd.core.effects import Begin
-from taskd.core.tasks.spec import Entry, ErrorInfo, Outcome, Report, encode
+from taskd.core.tasks.spec import Entry, ErrorInfo, Outcome, Report, encode, error_info
 from taskd.protocol.messages import AttemptEnded, AttemptKey, AttemptStarted, id_text
-from taskd.runner.errors import error_info
 
 OnProgress = Callable[[list[AttemptStarted], list[AttemptEnded]], None]
 

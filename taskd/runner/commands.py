@@ -20,21 +20,20 @@ from msgspec import Struct, structs
 
 from taskd.core.effects import Begin
 from taskd.core.events import Held
-from taskd.core.tasks.spec import REPORTS_KEPT, ErrorInfo, Outcome, Report, TaskSpec, decode_report
+from taskd.core.tasks.spec import REPORTS_KEPT, ErrorInfo, Outcome, Report, TaskSpec, decode_report, error_info
 from taskd.protocol.messages import AttemptEnded, AttemptKey, AttemptProgress, AttemptStarted
 from taskd.runner.base import EndBuffer, OnProgress, Workplace, ended
-from taskd.runner.errors import error_info
 from taskd.runner.output.capture import Capture
 from taskd.runner.output.output import Output
-from taskd.runner.supervision import Supervision
-from taskd.runner.supervisor.messages import (
+from taskd.runner.supervisor_client import SupervisorClient
+from taskd.supervisor.messages import (
     CommandLine,
     ProcessBegan,
     ProcessEnded,
     ProcessLimits,
     StartProcess,
 )
-from taskd.runner.supervisor.task_files import INPUTS_VARIABLE
+from taskd.supervisor.task_files import INPUTS_VARIABLE
 
 SHELL = "/bin/sh"
 WATCH_S = 0.25  # Between two looks at how much running tasks have written.
@@ -55,15 +54,15 @@ _decode_note = msgspec.msgpack.Decoder(Note).decode
 
 
 class CommandKind:
-    """Runs commands; see `Kind` in base.py. `output` and `supervision` are opened before it and closed after it."""
+    """Runs commands; see `Kind` in base.py. `output` and `supervisor` are opened before it and closed after it."""
 
-    def __init__(self, place: Workplace, on_progress: OnProgress, output: Output, supervision: Supervision) -> None:
+    def __init__(self, place: Workplace, on_progress: OnProgress, output: Output, supervisor: SupervisorClient) -> None:
         self.keeps_tasks = False  # They continue after `close`.
         self._place = place
         self._on_progress = on_progress
         self._ends = EndBuffer(on_progress)
         self._output = output
-        self._supervision = supervision
+        self._supervisor = supervisor
         self._running: dict[str, Capture] = {}  # by fencing token
         self._unwritten: dict[AttemptKey, Capture] = {}  # of attempts whose ends are not in the journal yet
         self._errors: dict[str, ErrorInfo] = {}  # why we ended them
@@ -83,12 +82,12 @@ class CommandKind:
     def terminate(self, key: AttemptKey) -> None:
         """TERM to the attempt's process group."""
         if (name := key.fence) in self._running:
-            self._supervision.signal(name, signal.SIGTERM, is_for_all=False)
+            self._supervisor.signal(name, signal.SIGTERM, is_for_all=False)
 
     def kill(self, key: AttemptKey) -> None:
         """KILL to all that the attempt started."""
         if (name := key.fence) in self._running:
-            self._supervision.signal(name, signal.SIGKILL, is_for_all=True)
+            self._supervisor.signal(name, signal.SIGKILL, is_for_all=True)
 
     async def close(self) -> None:
         """Kill what still runs, wait for its end and tell of it. Or let it continue."""
@@ -110,7 +109,7 @@ class CommandKind:
         for capture in captures:
             self._output.release(capture)
         if captures:
-            self._supervision.forget([capture.key.fence for capture in captures])
+            self._supervisor.forget([capture.key.fence for capture in captures])
 
     def _begin(self, key: AttemptKey, spec: TaskSpec) -> None:
         name = key.fence
@@ -119,7 +118,7 @@ class CommandKind:
             capture.keeps_short = spec.retries >= REPORTS_KEPT
             if spec.input:
                 capture.slot.give_input(spec.input)
-            self._supervision.lend_slot(capture.slot.number, capture.slot.directory)
+            self._supervisor.lend_slot(capture.slot.number, capture.slot.directory)
         except OSError as error:
             return self._ends.lacks_files(key, error)
         self._running[name] = capture
@@ -127,7 +126,7 @@ class CommandKind:
             (SHELL, "-c", spec.shell) if spec.shell else spec.argv,
             {**spec.env, **spec.secrets, **self._place.environment(key, spec.entry)},
             spec.cwd,
-            submit_dir(spec, self._place, self._supervision),
+            submit_dir(spec, self._place, self._supervisor),
             bool(spec.input),
             "PATH" in spec.secrets,
         )
@@ -139,16 +138,16 @@ class CommandKind:
             limits(spec.resources) if spec.resources else None,
             spec.owner if self._place.runs_as_submitter else "",
         )
-        return self._supervision.start(message, self)
+        return self._supervisor.start(message, self)
 
     # -- Of an earlier worker ------------------------------------------------------------------------------------------
 
     def resume(self) -> list[Held]:
         """Look after the attempts that still run, or ended meanwhile, since an earlier worker."""
         found = []
-        for name, (kept, started_s) in held_notes(self._supervision).items():
+        for name, (kept, started_s) in held_notes(self._supervisor).items():
             self._running[name] = self._output.resumed(kept.key)
-            self._supervision.resume(name, self)
+            self._supervisor.resume(name, self)
             found.append(Held(kept.key, kept.spec, started_s))
         self._watch_soon()
         return found
@@ -194,9 +193,9 @@ class CommandKind:
         self._watch_soon()
 
 
-def submit_dir(spec: TaskSpec, place: Workplace, supervision: Supervision) -> tuple[str, int] | None:
+def submit_dir(spec: TaskSpec, place: Workplace, supervisor: SupervisorClient) -> tuple[str, int] | None:
     """Where a process is to start. Another user could perhaps not write there."""
-    is_same_user = place.runs_as_submitter or spec.owner == supervision.user
+    is_same_user = place.runs_as_submitter or spec.owner == supervisor.user
     return spec.submit_dir if spec.submit_dir is None or is_same_user else NOWHERE
 
 
@@ -207,9 +206,9 @@ def note(key: AttemptKey, spec: TaskSpec) -> Note:
     return Note(key, kept)
 
 
-def held_notes(supervision: Supervision) -> dict[str, tuple[Note, float]]:
+def held_notes(supervisor: SupervisorClient) -> dict[str, tuple[Note, float]]:
     """The attempts of an earlier worker by name, each with its start."""
-    return {name: (_decode_note(it.note), it.started_s) for name, it in supervision.held.items()}
+    return {name: (_decode_note(it.note), it.started_s) for name, it in supervisor.held.items()}
 
 
 def limits(resources: dict[str, int]) -> ProcessLimits | None:

@@ -25,11 +25,10 @@ from multidict import CIMultiDict
 from yarl import URL
 
 from taskd.core.effects import Begin
-from taskd.core.tasks.spec import RESULT_BYTES_MAX, ErrorInfo, HttpCall, Outcome, Report, TaskSpec
+from taskd.core.tasks.spec import RESULT_BYTES_MAX, ErrorInfo, HttpCall, Outcome, Report, TaskSpec, error_info
 from taskd.protocol.messages import AttemptKey, AttemptStarted
 from taskd.runner.base import STARTED_AFTER_S, EndBuffer, OnProgress, ended
-from taskd.runner.errors import error_info
-from taskd.runner.supervisor.task_files import ERROR_BYTES_MAX, Fault
+from taskd.supervisor.task_files import ERROR_BYTES_MAX, Fault
 from taskd.version import VERSION
 
 CONNECT_S_MAX = 30.0

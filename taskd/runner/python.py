@@ -24,20 +24,19 @@ import msgspec
 from msgspec import Struct, structs
 
 from taskd.core.effects import Begin
-from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, TaskSpec, decode_report
+from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, TaskSpec, decode_report, error_info
+from taskd.ipc.asyncio_loop import AsyncioWatcher
+from taskd.ipc.frames import FrameStream
+from taskd.ipc.loop import FrameChannel
 from taskd.protocol.messages import AttemptKey, AttemptStarted
 from taskd.runner.base import STARTED_AFTER_S, EndBuffer, OnProgress, Workplace, ended, not_started
 from taskd.runner.commands import limits, submit_dir
-from taskd.runner.errors import error_info
 from taskd.runner.handlers.fleet import status_words
 from taskd.runner.handlers.printed import Printed, make_file
 from taskd.runner.handlers.spawn import own
-from taskd.runner.supervision import Supervision
-from taskd.runner.supervisor.loop import Wire
-from taskd.runner.supervisor.messages import CommandLine, ProcessBegan, ProcessEnded, StartProcess
-from taskd.runner.supervisor.strays import HANDLER_VARIABLE
-from taskd.runner.supervisor.stream import FrameStream
-from taskd.runner.wires import AsyncioWatcher
+from taskd.runner.supervisor_client import SupervisorClient
+from taskd.supervisor.messages import CommandLine, ProcessBegan, ProcessEnded, StartProcess
+from taskd.supervisor.orphans import HANDLER_VARIABLE
 
 PROGRAM = Path(__file__).with_name("python_program.py")
 # With a namespace of its own, because the user's functions may look for names of theirs in `__main__`.
@@ -85,7 +84,7 @@ class PythonKind:
     """The processes of one worker; see `Kind` in base.py."""
 
     def __init__(
-        self, place: Workplace, on_progress: OnProgress, supervision: Supervision, files: tuple[str, str],
+        self, place: Workplace, on_progress: OnProgress, supervisor: SupervisorClient, files: tuple[str, str],
         processes_max: int, path: str,
     ) -> None:  # fmt: skip
         """`files` are the socket for files and the key of tasks for it, `path` is the PATH of tasks."""
@@ -93,7 +92,7 @@ class PythonKind:
         self.on_progress = on_progress
         self.files = files
         self.place = place
-        self.supervision = supervision
+        self.supervisor = supervisor
         self._processes_max = processes_max
         self.ends = EndBuffer(on_progress)
         self.processes: list[PythonProcess] = []
@@ -137,7 +136,7 @@ class PythonKind:
         params = _decode_params(spec.params)
         python = params.python
         program = python if "/" in python else self.pythons.get(python, f"python{python or 3}")
-        environment, directory = {**spec.env, **spec.secrets}, submit_dir(spec, self.place, self.supervision)
+        environment, directory = {**spec.env, **spec.secrets}, submit_dir(spec, self.place, self.supervisor)
         is_secret = "PATH" in spec.secrets
         line = CommandLine((program, "-c", START), environment, spec.cwd, directory, has_secret_path=is_secret)
         return ProcessKind(spec.owner, line, spec.resources, params.code, params.start)
@@ -180,11 +179,11 @@ class PythonProcess:
             theirs.pop_all()  # The supervisor gets them.
             self._files = ours.pop_all()
         self._printed = Printed(*streams)
-        self._wire = Wire(AsyncioWatcher(), FrameStream(stream), self._on_frames, self._on_end)
+        self._channel = FrameChannel(AsyncioWatcher(), FrameStream(stream), self._on_frames, self._on_end)
         line = structs.replace(kind.line, environment={**kind.line.environment, HANDLER_VARIABLE: name})
         user = kind.owner if owner.place.runs_as_submitter else ""
         start = StartProcess(name, -1, msgspec.msgpack.encode(line), b"", limits(kind.resources), user, len(given))
-        owner.supervision.start(start, self, given)
+        owner.supervisor.start(start, self, given)
 
     def make(self, begin: Begin) -> None:
         """Make the calls of an attempt."""
@@ -192,18 +191,18 @@ class PythonProcess:
         self._set_timer(STARTED_AFTER_S, partial(self._watch, [AttemptStarted(begin.key, self.started_s)]))
         variables = self._owner.place.environment(begin.key.unsealed, begin.spec.entry)
         task = {"params": msgspec.Raw(begin.spec.params), "variables": variables, "files": self._owner.files}
-        self._wire.send(_encode_json(task))
+        self._channel.send(_encode_json(task))
 
     def signal(self, number: int) -> None:
         """Send it a signal that ends it."""
         self.is_leaving = True
         self._was_told_to_end = True
-        self._owner.supervision.signal(self._name, number, is_for_all=number == signal.SIGKILL)
+        self._owner.supervisor.signal(self._name, number, is_for_all=number == signal.SIGKILL)
 
     def leave(self) -> None:
         """Let it end, because it idles."""
         self.is_leaving = True
-        self._wire.end_sending()
+        self._channel.end_sending()
         self._set_timer(LEAVE_S_MAX, partial(self.signal, signal.SIGKILL))
 
     def _set_timer(self, delay_s: float, call: Callable[[], object]) -> None:
@@ -254,7 +253,7 @@ class PythonProcess:
 
     def on_ended(self, told: ProcessEnded) -> None:
         """See ProcessOwner."""
-        self._wire.read_rest()
+        self._channel.read_rest()
         outcome, report = Outcome(told.outcome), decode_report(told.report)
         if outcome is not Outcome.SPAWN_FAILED:
             status = report.exit_code if report.exit_code is not None else -(report.signal or signal.SIGKILL)
@@ -273,7 +272,7 @@ class PythonProcess:
             self._timer.cancel()
         self._owner.processes.remove(self)
         self.gone.set_result(None)
-        self._wire.close()
+        self._channel.close()
         self._files.close()
 
 

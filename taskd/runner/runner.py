@@ -13,7 +13,7 @@ from taskd.runner.base import EndBuffer, Kind, OnProgress, not_started
 from taskd.runner.commands import CommandKind, held_notes
 from taskd.runner.output.output import Output
 from taskd.runner.secrets import Secrets
-from taskd.runner.supervision import Supervision
+from taskd.runner.supervisor_client import SupervisorClient
 
 Step = Callable[[Begin], Begin | ErrorInfo]
 
@@ -21,12 +21,12 @@ Step = Callable[[Begin], Begin | ErrorInfo]
 class Runner:
     """Runs attempts: `command`, `http` and `python` tasks by their own kinds, every other type by the handlers.
 
-    The kinds were made with the same `on_progress`, and with `output` and `supervision` where they use them."""
+    The kinds were made with the same `on_progress`, and with `output` and `supervisor` where they use them."""
 
     def __init__(
         self,
         output: Output,
-        supervision: Supervision,
+        supervisor: SupervisorClient,
         command: CommandKind,
         http: Kind,
         python: Kind,
@@ -42,7 +42,7 @@ class Runner:
         self._secrets = secrets
         self._steps = steps
         self._output = output
-        self._supervision = supervision
+        self._supervisor = supervisor
         command.keeps_tasks = True  # An error must not end them.
         self._commands = command
         self._by_type: dict[str, Kind] = {"command": command, "http": http, "python": python}
@@ -54,11 +54,11 @@ class Runner:
     async def open(self) -> None:
         """Get ready. Raises OSError, and ConfigError where tasks cannot be started as they should be."""
         async with AsyncExitStack() as opened:
-            await self._supervision.open()
-            opened.push_async_callback(self._supervision.close)
+            await self._supervisor.open()
+            opened.push_async_callback(self._supervisor.close)
             opened.callback(self._refused.close)
-            notes = held_notes(self._supervision)
-            await self._output.open({it.key: self._supervision.held[name].slot for name, (it, _) in notes.items()})
+            notes = held_notes(self._supervisor)
+            await self._output.open({it.key: self._supervisor.held[name].slot for name, (it, _) in notes.items()})
             opened.push_async_callback(self._output.close)
             for kind in self._kinds:
                 await kind.open()

@@ -22,8 +22,7 @@ import msgspec
 from msgspec import Struct, structs
 
 from taskd.core.effects import Begin
-from taskd.core.tasks.spec import ErrorInfo, TaskSpec
-from taskd.runner.errors import error_info
+from taskd.core.tasks.spec import ErrorInfo, TaskSpec, error_info
 
 VALUE_BYTES_MAX = 64 << 10
 ACCESS_SUFFIX = ".access"

@@ -20,8 +20,8 @@ import pytest
 
 from taskd.files.archive import Tally, write
 from taskd.files.unpacker import wrap
-from taskd.runner.supervisor.messages import CommandLine
-from taskd.runner.supervisor.starter import command_error
+from taskd.supervisor.messages import CommandLine
+from taskd.supervisor.starter import command_error
 
 KEY = "secret"
 

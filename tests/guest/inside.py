@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from taskd.core.tasks.spec import Outcome
-from taskd.runner.supervisor.groups import Cgroups, delegated
+from taskd.supervisor.cgroups import Cgroups, delegated
 from tests.runner.stage import USER, Stage, is_there, open_directory, until
 
 ROOT = Path("/sys/fs/cgroup")
@@ -124,7 +124,7 @@ async def test_a_limited_task_is_its_user_in_its_group(stage: Stage) -> None:
     ended = await stage.run("/bin/sh", "-c", script, resources={"memory": 64 * MIB * 1000})
     user, group, capabilities = ended.stdout.splitlines()
     assert "/attempt-" in group
-    assert user == (stage.supervision.user or "root")
+    assert user == (stage.supervisor.user or "root")
     assert (int(capabilities.split()[1], 16) == 0) is (user != "root")
 
 

@@ -18,7 +18,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, TypeVar
 
-from taskd.runner.supervision import SOCKET_NAME
+from taskd.runner.supervisor_client import SOCKET_NAME
 from tests.integration.forked import ForkedProcess
 
 Value = TypeVar("Value")

@@ -22,8 +22,8 @@ from typing import NoReturn
 import msgspec
 
 from taskd import failpoints
-from taskd.runner.supervision import Supervision
-from taskd.runner.supervisor import process as supervisor
+from taskd.runner.supervisor_client import SupervisorClient
+from taskd.supervisor import main as supervisor
 
 # Among them is what taskd imports when it is needed.
 PRELOADED = ["taskd.cli.commands.start", "taskd.daemon.main", "uvloop", __name__]
@@ -100,15 +100,15 @@ def _fork_supervisor() -> None:
     if pid == 0:
         _become_supervisor(order)
     os.close(order)
-    start_as_usual = Supervision._start
+    start_as_usual = SupervisorClient._start
 
-    def start(supervision: Supervision) -> _ForkedSupervisor:
-        Supervision._start = start_as_usual  # type: ignore[method-assign]  # should this one die
+    def start(supervisor: SupervisorClient) -> _ForkedSupervisor:
+        SupervisorClient._start = start_as_usual  # type: ignore[method-assign]  # should this one die
         with open(orders, "w") as pipe:
-            json.dump([str(supervision._log_path), msgspec.json.encode(supervision._settings).decode()], pipe)
+            json.dump([str(supervisor._log_path), msgspec.json.encode(supervisor._settings).decode()], pipe)
         return _ForkedSupervisor(pid)
 
-    Supervision._start = start  # type: ignore[method-assign, assignment]
+    SupervisorClient._start = start  # type: ignore[method-assign, assignment]
 
 
 class _ForkedSupervisor:

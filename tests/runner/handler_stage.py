@@ -21,7 +21,7 @@ from taskd.protocol.messages import AttemptKey
 from taskd.runner.base import Workplace
 from taskd.runner.handlers.child import Child
 from taskd.runner.handlers.pool import HandlerPool
-from tests.runner.stage import USER, Audience, End, is_there, new_key, open_directory, supervision, until
+from tests.runner.stage import USER, Audience, End, is_there, new_key, open_directory, supervisor_client, until
 
 MODULES = Path(__file__).parent / "modules"
 SYSTEM_PYTHON = "/usr/bin/python3"
@@ -41,15 +41,15 @@ class HandlerStage(Audience):
     ) -> None:
         super().__init__()
         self.place = Workplace(directory, str(directory / "taskd.sock"), uuid.uuid4().hex)
-        self.supervision = supervision(self.place, user)
+        self.supervisor = supervisor_client(self.place, user)
         self.processes = processes
         self.pool = HandlerPool(
-            self.place, self.on_progress, self.supervision, processes=processes, modules=modules, path=[str(MODULES)],
+            self.place, self.on_progress, self.supervisor, processes=processes, modules=modules, path=[str(MODULES)],
             **settings,
         )  # fmt: skip
 
     async def __aenter__(self) -> HandlerStage:
-        await self.supervision.open()
+        await self.supervisor.open()
         await self.pool.open()
         await self.pool.load(lambda: None)
         await self.until_whole()
@@ -57,7 +57,7 @@ class HandlerStage(Audience):
 
     async def __aexit__(self, *_: object) -> None:
         await self.pool.close()
-        await self.supervision.close()
+        await self.supervisor.close()
 
     async def as_new(self) -> HandlerStage:
         """Itself, without what an earlier test has left."""

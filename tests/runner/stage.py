@@ -26,9 +26,9 @@ from taskd.runner.base import Workplace, base_environment
 from taskd.runner.commands import CommandKind, held_notes
 from taskd.runner.output.archive import Stream
 from taskd.runner.output.output import STREAM_BYTES_MAX, Output
-from taskd.runner.supervision import Supervision
-from taskd.runner.supervisor.messages import Connect
-from taskd.runner.supervisor.process import SupervisorSettings
+from taskd.runner.supervisor_client import SupervisorClient
+from taskd.supervisor.main import SupervisorSettings
+from taskd.supervisor.messages import Connect
 from taskd.version import VERSION
 
 WAIT_S = 20.0  # Never reached, unless something is broken.
@@ -124,17 +124,17 @@ class Stage(Audience):
         self.user = user
         self.place = Workplace(directory, "/run/taskd/taskd.sock", worker or uuid.uuid4().hex)
         self.output = Output(directory, stream_bytes_max)
-        self.supervision = supervision(self.place, user, has_memory_rlimit=has_memory_rlimit)
-        self.kind = CommandKind(self.place, self.on_progress, self.output, self.supervision)
+        self.supervisor = supervisor_client(self.place, user, has_memory_rlimit=has_memory_rlimit)
+        self.kind = CommandKind(self.place, self.on_progress, self.output, self.supervisor)
 
     def on_progress(self, started: list[AttemptStarted], ended: list[AttemptEnded]) -> None:
         super().on_progress(started, ended)
         self.kind.written_down(ended)
 
     async def __aenter__(self) -> Self:
-        await self.supervision.open()
-        notes = held_notes(self.supervision)
-        await self.output.open({it.key: self.supervision.held[name].slot for name, (it, _) in notes.items()})
+        await self.supervisor.open()
+        notes = held_notes(self.supervisor)
+        await self.output.open({it.key: self.supervisor.held[name].slot for name, (it, _) in notes.items()})
         await self.kind.open()
         self.held = self.kind.resume()
         return self
@@ -143,14 +143,14 @@ class Stage(Audience):
         self.kind.keeps_tasks = self.keeps_tasks
         await self.kind.close()
         await self.output.close()
-        await self.supervision.close()
-        if self.keeps_tasks and (process := self.supervision._process) is not None:
+        await self.supervisor.close()
+        if self.keeps_tasks and (process := self.supervisor._process) is not None:
             process.returncode = 0  # Nobody waits for it.
 
     def processes(self) -> list[int]:
         """What its tasks have started and still runs."""
-        own_session = os.getsid(self.supervision.pid)
-        return [pid for pid in descendants(self.supervision.pid) if is_alive(pid) and _session(pid) != own_session]
+        own_session = os.getsid(self.supervisor.pid)
+        return [pid for pid in descendants(self.supervisor.pid) if is_alive(pid) and _session(pid) != own_session]
 
     def start(self, *argv: str, **spec: Any) -> AttemptKey:
         """Start an attempt of a new task."""
@@ -166,10 +166,10 @@ class Stage(Audience):
         return Follower(self.output.stream(key.task_id, key.number, stream, offset, follow=True))
 
 
-def supervision(place: Workplace, user: str = "", *, has_memory_rlimit: bool = True) -> Supervision:
+def supervisor_client(place: Workplace, user: str = "", *, has_memory_rlimit: bool = True) -> SupervisorClient:
     """The connection of a new worker to a supervisor of its own."""
     connect = Connect(VERSION, place.worker, base_environment(), user, has_memory_rlimit)
-    return Supervision(place.directory, connect, SupervisorSettings(str(place.directory), user))
+    return SupervisorClient(place.directory, connect, SupervisorSettings(str(place.directory), user))
 
 
 @contextmanager

@@ -13,7 +13,7 @@ import pytest
 
 from taskd.core.effects import Begin
 from taskd.core.tasks.spec import OUTPUT_TAIL_BYTES, RESULT_BYTES_MAX, Entry, Outcome, TaskSpec
-from taskd.runner.supervisor.identity import TaskIdentity
+from taskd.supervisor.users import TaskIdentity
 from tests.runner.stage import Stage, new_key, open_directory, until
 
 pytestmark = pytest.mark.asyncio(loop_scope="package")
@@ -257,11 +257,11 @@ async def test_usage_is_the_tasks_own_and_memory_is_bounded(stage: Stage) -> Non
 
 async def test_a_hundred_at_once(stage: Stage) -> None:
     for _ in range(2):
-        opened = [os.listdir(f"/proc/{pid}/fd") for pid in (os.getpid(), stage.supervision.pid)]
+        opened = [os.listdir(f"/proc/{pid}/fd") for pid in (os.getpid(), stage.supervisor.pid)]
         keys = [new_key() for _ in range(100)]
         stage.kind.start([Begin(key, TaskSpec("command", argv=("true",))) for key in keys])
         assert stage.ended.keys().isdisjoint(keys), "nothing is told from inside start"
         await stage.until(lambda keys=keys: stage.ended.keys() >= {*keys})
         assert {stage.ended[key].outcome for key in keys} == {Outcome.OK}
     assert stage.processes() == []
-    assert [len(os.listdir(f"/proc/{pid}/fd")) for pid in (os.getpid(), stage.supervision.pid)] == [*map(len, opened)]
+    assert [len(os.listdir(f"/proc/{pid}/fd")) for pid in (os.getpid(), stage.supervisor.pid)] == [*map(len, opened)]

@@ -150,7 +150,7 @@ async def test_close_ends_and_tells_all(directory: Path) -> None:
         stage.kind.terminate(new_key())
         stage.kind.kill(new_key())
     assert {stage.ended[key].report.signal for key in keys} == {signal.SIGKILL}
-    assert not is_there(stage.supervision.pid)
+    assert not is_there(stage.supervisor.pid)
 
 
 _V1 = Path("/sys/fs/cgroup/memory")

@@ -14,9 +14,9 @@ import pytest
 
 from taskd.core.tasks.spec import Outcome
 from taskd.runner.commands import limits
-from taskd.runner.supervisor import process
-from taskd.runner.supervisor.groups import Cgroups, delegated
-from taskd.runner.supervisor.messages import ProcessLimits
+from taskd.supervisor import main as process
+from taskd.supervisor.cgroups import Cgroups, delegated
+from taskd.supervisor.messages import ProcessLimits
 from tests.runner.stage import Stage, until
 
 FILES = {

@@ -14,9 +14,8 @@ import pytest_asyncio
 import uvloop
 
 from taskd.core.effects import Begin
-from taskd.core.tasks.spec import OUTPUT_TAIL_BYTES, RESULT_BYTES_MAX, Entry, Outcome, TaskSpec
+from taskd.core.tasks.spec import ERROR_TEXT_CHARS_MAX, OUTPUT_TAIL_BYTES, RESULT_BYTES_MAX, Entry, Outcome, TaskSpec
 from taskd.protocol.messages import AttemptProgress
-from taskd.runner.errors import ERROR_TEXT_CHARS_MAX
 from taskd.runner.handlers.messages import Advanced
 from tests.runner.handler_stage import HandlerStage, result_of
 from tests.runner.stage import descendants, new_key, until
@@ -304,7 +303,7 @@ async def test_a_module_that_takes_long_delays_its_own_handlers_alone(
 ) -> None:
     monkeypatch.setattr("taskd.runner.handlers.pool.LOAD_S_FIRST", 3.0)
     stage = HandlerStage(tmp_path, processes=2, modules=("patient", "moody"))
-    await stage.supervision.open()
+    await stage.supervisor.open()
     await stage.pool.open()
     offers: asyncio.Queue[set[str]] = asyncio.Queue()
     loading = asyncio.create_task(
@@ -320,13 +319,13 @@ async def test_a_module_that_takes_long_delays_its_own_handlers_alone(
     await stage.until_whole()
     assert [await stage.result("patience") for _ in range(4)] == ["rewarded"] * 4
     await stage.pool.close()
-    await stage.supervision.close()
+    await stage.supervisor.close()
 
 
 async def test_without_handlers_there_are_no_processes(tmp_path: Path) -> None:
     async with HandlerStage(tmp_path, modules=()) as stage:
         assert stage.pool.handlers == ()
-        await until(lambda: not descendants(stage.supervision.pid))
+        await until(lambda: not descendants(stage.supervisor.pid))
         end = await stage.run("add", left=1)
         assert (end.outcome, end.error.message) == (Outcome.SPAWN_FAILED, "this worker has no handlers")
 

@@ -117,7 +117,7 @@ async def test_a_dead_supervisor_costs_no_call_a_retry(tmp_path: Path) -> None:
     async with HandlerStage(tmp_path) as stage:
         running, waiting = stage.start_all(stage.begin("spin"), stage.begin("add", left=1))
         await stage.start_of(running)
-        os.kill(stage.supervision.pid, signal.SIGKILL)
+        os.kill(stage.supervisor.pid, signal.SIGKILL)
         end = await stage.end_of(running)
         assert (end.outcome, end.error.type) == (Outcome.LOST, "SupervisorLost")
         assert result_of(await stage.end_of(waiting)) == 2
@@ -131,7 +131,7 @@ from tests.runner.handler_stage import HandlerStage
 async def main():
     async with HandlerStage(pathlib.Path({str(tmp_path)!r}), processes=2) as stage:
         stage.start("spin")
-        print(stage.supervision.pid, *stage.pids, flush=True)
+        print(stage.supervisor.pid, *stage.pids, flush=True)
         await asyncio.sleep(1000)
 asyncio.run(main())
 """

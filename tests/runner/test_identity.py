@@ -10,10 +10,10 @@ import signal
 import pytest
 
 from taskd.errors import ConfigError
-from taskd.runner.supervisor import submitters
-from taskd.runner.supervisor.identity import TaskIdentity, check_submitter
-from taskd.runner.supervisor.loop import Loop
-from taskd.runner.supervisor.submitters import Submitters
+from taskd.ipc.loop import Loop
+from taskd.supervisor import user_lookup
+from taskd.supervisor.user_lookup import UserLookup
+from taskd.supervisor.users import TaskIdentity, check_submitter
 
 NOBODY = pwd.getpwnam("nobody")  # The one user with a high id that each machine has.
 GROUP = grp.getgrgid(NOBODY.pw_gid).gr_name
@@ -25,11 +25,11 @@ def loop() -> Loop:
 
 
 @pytest.fixture
-def members(loop: Loop) -> Submitters:
-    return Submitters(loop, GROUP)
+def members(loop: Loop) -> UserLookup:
+    return UserLookup(loop, GROUP)
 
 
-def ask(loop: Loop, members: Submitters, name: str, times: int = 1) -> list[TaskIdentity | str]:
+def ask(loop: Loop, members: UserLookup, name: str, times: int = 1) -> list[TaskIdentity | str]:
     answers: list[TaskIdentity | str] = []
 
     def on_found(answer: TaskIdentity | str) -> None:
@@ -75,7 +75,7 @@ def test_a_task_user_is_neither_root_nor_unknown(name: str) -> None:
 
 
 def test_many_questions_about_one_user_are_one_process(
-    loop: Loop, members: Submitters, monkeypatch: pytest.MonkeyPatch
+    loop: Loop, members: UserLookup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     forks, fork = [], os.fork
     monkeypatch.setattr(os, "fork", lambda: forks.append(1) or fork())
@@ -86,10 +86,10 @@ def test_many_questions_about_one_user_are_one_process(
 
 
 def test_a_user_database_that_does_not_answer_stops_nobody(
-    loop: Loop, members: Submitters, monkeypatch: pytest.MonkeyPatch
+    loop: Loop, members: UserLookup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(submitters, "check_submitter", lambda *_: signal.pause())
-    monkeypatch.setattr(submitters, "ANSWER_S_MAX", 0)
+    monkeypatch.setattr(user_lookup, "check_submitter", lambda *_: signal.pause())
+    monkeypatch.setattr(user_lookup, "ANSWER_S_MAX", 0)
     children, fork = [], os.fork
     monkeypatch.setattr(os, "fork", lambda: children.append(fork()) or children[0])
     assert ask(loop, members, "nobody", 2) == ["this machine did not find the user within 0 s"] * 2

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from taskd.core.tasks.spec import Outcome
-from taskd.runner.supervisor.starter import QUEUED_BYTES_MAX
+from taskd.supervisor.starter import QUEUED_BYTES_MAX
 from tests.runner.asking import AskingFiles, asking_files
 from tests.runner.stage import USER, Stage, needs_root, open_directory
 
@@ -57,7 +57,7 @@ async def stage(
             # A task can kill the process that starts others as its user. Then starts take another way for a while.
             def kill_parent(user: int, process: int, name: str) -> None:
                 parent = _parent(process)
-                if name == "trap" and parent not in (stage.supervision.pid, os.getpid()):
+                if name == "trap" and parent not in (stage.supervisor.pid, os.getpid()):
                     os.kill(parent, signal.SIGKILL)
 
             files.on_request = kill_parent
@@ -102,7 +102,7 @@ async def test_no_path_leads_into_a_closed_directory(stage: Stage, files: Asking
     for cwd in (
         f"{files.path}/link",
         "/proc/self/cwd",
-        f"/proc/{stage.supervision.pid}/cwd",
+        f"/proc/{stage.supervisor.pid}/cwd",
         f"/proc/{os.getpid()}/cwd",
     ):
         for way in WAYS:

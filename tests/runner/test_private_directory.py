@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from taskd.runner.supervisor import directories
-from taskd.runner.supervisor.directories import PrivateDirectory
+from taskd.supervisor import workdirs as directories
+from taskd.supervisor.workdirs import PrivateDirectory
 
 
 def _plant(path: Path) -> None:

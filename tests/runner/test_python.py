@@ -22,7 +22,7 @@ from taskd.protocol.messages import AttemptKey
 from taskd.runner import python
 from taskd.runner.base import Workplace
 from taskd.runner.python import PROGRAM, PythonKind
-from tests.runner.stage import USER, Audience, End, is_there, needs_root, new_key, supervision, until
+from tests.runner.stage import USER, Audience, End, is_there, needs_root, new_key, supervisor_client, until
 
 PYTHON = "/usr/bin/python3"  # Every user may run it.
 OTHER_PYTHONS = Path.home() / ".pyenv/versions"
@@ -39,8 +39,8 @@ class PythonStage(Audience):
     def __init__(self, directory: Path, user: str) -> None:
         super().__init__()
         place = Workplace(directory, "/run/taskd/taskd.sock", uuid.uuid4().hex)
-        self.supervision = supervision(place, user)
-        self.kind = PythonKind(place, self.on_progress, self.supervision, ("/nowhere", "key"), 2, "/nowhere")
+        self.supervisor = supervisor_client(place, user)
+        self.kind = PythonKind(place, self.on_progress, self.supervisor, ("/nowhere", "key"), 2, "/nowhere")
 
     def start(self, *calls: str, params: dict[str, str] | None = None, **spec: Any) -> AttemptKey:
         """Start a task that evaluates these texts."""
@@ -72,10 +72,10 @@ def outcomes(end: End) -> list[tuple[bool, Any]]:
 @pytest_asyncio.fixture(params=["", pytest.param(USER, marks=needs_root)], ids=["self", USER])
 async def stage(request: pytest.FixtureRequest, directory: Path) -> AsyncIterator[PythonStage]:
     stage = PythonStage(directory, request.param)
-    await stage.supervision.open()
+    await stage.supervisor.open()
     yield stage
     await stage.kind.close()
-    await stage.supervision.close()
+    await stage.supervisor.close()
 
 
 @pytest.mark.asyncio
@@ -119,7 +119,7 @@ async def test_only_tasks_of_one_kind_share_a_process(stage: PythonStage, monkey
 @pytest.mark.asyncio
 async def test_functions_run_where_their_user_stands(stage: PythonStage, directory: Path) -> None:
     here = str(directory), os.stat(directory).st_ino
-    for owner, is_here in ((stage.supervision.user, True), ("ben", False)):  # Ben may not be allowed to write there.
+    for owner, is_here in ((stage.supervisor.user, True), ("ben", False)):  # Ben may not be allowed to write there.
         [found] = await stage.values("__import__('os').getcwd()", submit_dir=here, owner=owner)
         assert (found == str(directory)) is is_here
 
@@ -164,7 +164,7 @@ def test_the_program_needs_only_an_old_python() -> None:
 @pytest.mark.asyncio
 async def test_other_versions_of_python(stage: PythonStage) -> None:
     found = [str(path) for path in OTHER_PYTHONS.glob("3.*/bin/python3") if int(path.parts[-3].split(".")[1]) >= 9]
-    if not found or stage.supervision.is_for_others:
+    if not found or stage.supervisor.is_for_others:
         pytest.skip("there is no other Python")
     for path in found:
         assert await stage.values("__import__('sys').version_info[:2]", params={"python": path})

@@ -12,16 +12,15 @@ from typing import Any
 import pytest
 
 from taskd.core.effects import Begin
-from taskd.core.tasks.spec import Condition, Outcome, Report, TaskSpec
+from taskd.core.tasks.spec import ERROR_TEXT_CHARS_MAX, Condition, Outcome, Report, TaskSpec, error_info
 from taskd.protocol.messages import AttemptKey
 from taskd.runner import base
 from taskd.runner.base import PATH_DEFAULT, EndBuffer, Workplace, base_environment, ended
-from taskd.runner.errors import ERROR_TEXT_CHARS_MAX, error_info
 from taskd.runner.output.output import Output
 from taskd.runner.runner import Runner
 from taskd.runner.secrets import Secrets
-from taskd.runner.supervisor.task_files import read_progress
-from tests.runner.stage import Audience, new_key, own_children, supervision
+from taskd.supervisor.task_files import read_progress
+from tests.runner.stage import Audience, new_key, own_children, supervisor_client
 
 
 class Witness:
@@ -54,7 +53,7 @@ def _runner(directory: Path, diary: list[str], fails: str = "") -> Runner:
     kinds: dict[str, Any] = {
         name: Witness(name, diary, name == fails) for name in ("command", "http", "python", "handlers", "inputs")
     }
-    supervisor = supervision(Workplace(directory, "", uuid.uuid4().hex))
+    supervisor = supervisor_client(Workplace(directory, "", uuid.uuid4().hex))
     secrets = Secrets(directory / "secrets")
     return Runner(Output(directory), supervisor, **kinds, on_progress=lambda *_: None, secrets=secrets)
 

@@ -231,7 +231,7 @@ async def test_an_attempt_that_may_not_is_told_as_not_started(vault: Vault, tmp_
     stage = Stage(tmp_path)
     kind: Kind = _Kinds()
     runner = Runner(
-        stage.output, stage.supervision, stage.kind, kind, kind, kind, kind, on_progress=audience.on_progress,
+        stage.output, stage.supervisor, stage.kind, kind, kind, kind, kind, on_progress=audience.on_progress,
         secrets=vault.secrets,
     )  # fmt: skip
     await runner.open()

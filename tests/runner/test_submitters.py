@@ -15,18 +15,18 @@ import pytest
 from taskd.core.effects import Begin
 from taskd.core.tasks.spec import Outcome, TaskSpec
 from taskd.errors import ConfigError
+from taskd.ipc.frames import close_all
+from taskd.ipc.loop import Loop
 from taskd.runner.base import PATH_DEFAULT, Workplace, base_environment
 from taskd.runner.commands import CommandKind
 from taskd.runner.python import PythonKind
-from taskd.runner.supervision import Supervision
-from taskd.runner.supervisor.identity import TaskIdentity
-from taskd.runner.supervisor.loop import Loop
-from taskd.runner.supervisor.messages import Connect, StartProcess
-from taskd.runner.supervisor.process import SUBMITTER, SupervisorSettings
-from taskd.runner.supervisor.starter import QUEUED_BYTES_MAX
-from taskd.runner.supervisor.stream import close_all
-from taskd.runner.supervisor.submitters import Submitters
-from taskd.runner.supervisor.supervisor import Supervisor
+from taskd.runner.supervisor_client import SupervisorClient
+from taskd.supervisor.main import SUBMITTER, SupervisorSettings
+from taskd.supervisor.messages import Connect, StartProcess
+from taskd.supervisor.starter import QUEUED_BYTES_MAX
+from taskd.supervisor.supervisor import Supervisor
+from taskd.supervisor.user_lookup import UserLookup
+from taskd.supervisor.users import TaskIdentity
 from taskd.version import VERSION
 from tests.runner.stage import USER, WAIT_S, Stage, needs_root, new_key, open_directory
 from tests.runner.test_python import data
@@ -44,8 +44,8 @@ class LabStage(Stage):
         self.place = Workplace(directory, "/run/taskd/taskd.sock", self.place.worker, runs_as_submitter=True)
         connect = Connect(VERSION, self.place.worker, base_environment(), SUBMITTER, processes_max=processes_max)
         settings = SupervisorSettings(str(directory), FIXED_USER, submitters=submitters)
-        self.supervision = Supervision(directory, connect, settings)
-        self.kind = CommandKind(self.place, self.on_progress, self.output, self.supervision)
+        self.supervisor = SupervisorClient(directory, connect, settings)
+        self.kind = CommandKind(self.place, self.on_progress, self.output, self.supervisor)
 
 
 @pytest.fixture
@@ -75,7 +75,7 @@ async def test_a_command_is_its_submitter_where_that_one_stood(lab: LabStage) ->
 
 @needs_root
 async def test_a_function_runs_as_its_submitter(lab: LabStage) -> None:
-    kind = PythonKind(lab.place, lab.on_progress, lab.supervision, ("", ""), 2, PATH_DEFAULT)
+    kind = PythonKind(lab.place, lab.on_progress, lab.supervisor, ("", ""), 2, PATH_DEFAULT)
     params = {"run": data(eval), "calls": data([("print(__import__('os').getuid())",)])}
     for owner, told in ((USER, str(pwd.getpwnam(USER).pw_uid)), ("root", "NoSuchUser")):
         begin = Begin(new_key(), TaskSpec("python", owner=owner, params=msgspec.json.encode(params)))
@@ -118,10 +118,10 @@ async def test_a_supervisor_without_the_option_runs_nothing_as_submitters() -> N
     with open_directory() as directory:
         stage = LabStage(directory, submitters="")
         with pytest.raises(ConfigError, match="TASKD_SUBMITTERS=GROUP"):
-            await stage.supervision.open()
-        assert stage.supervision._process is not None
-        stage.supervision._process.terminate()
-        stage.supervision._process.wait(WAIT_S)
+            await stage.supervisor.open()
+        assert stage.supervisor._process is not None
+        stage.supervisor._process.terminate()
+        stage.supervisor._process.wait(WAIT_S)
 
 
 def test_an_attempt_that_a_new_worker_calls_lost_does_not_start(
@@ -129,7 +129,7 @@ def test_an_attempt_that_a_new_worker_calls_lost_does_not_start(
 ) -> None:
     """The worker has returned while its user was looked up."""
     found: list[Callable[[TaskIdentity | str], None]] = []
-    monkeypatch.setattr(Submitters, "find", lambda *arguments: found.append(arguments[-1]))
+    monkeypatch.setattr(UserLookup, "find", lambda *arguments: found.append(arguments[-1]))
     me = TaskIdentity.own()
     supervisor = Supervisor(Loop(), lambda _: None, str(tmp_path), me, None, submitters=GROUP)
     for name, is_replaced in (("one", False), ("two", True)):

@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 
 from taskd.core.tasks.spec import Outcome
-from taskd.runner.supervisor.starter import STARTER_NAME
-from taskd.runner.supervisor.starters import LIFE_S
+from taskd.supervisor.starter import STARTER_NAME
+from taskd.supervisor.starters import LIFE_S
 from tests.runner.asking import AskingFiles, asking_files
 from tests.runner.stage import USER, Stage, descendants, is_alive, is_there, let_go, needs_root, until
 from tests.runner.test_ending import DAEMON
@@ -27,7 +27,7 @@ WAITS = "mkfifo go; echo $$; read code < go; echo end; exit $code"
 
 
 def _starters(stage: Stage) -> list[int]:
-    return [pid for pid in descendants(stage.supervision.pid) if _name(pid) == STARTER_NAME]
+    return [pid for pid in descendants(stage.supervisor.pid) if _name(pid) == STARTER_NAME]
 
 
 def _name(pid: int) -> str:
@@ -49,8 +49,8 @@ async def test_commands_outlive_their_worker(directory: Path, user: str) -> None
     let_go(pids[0], 5)
     await until(lambda: not is_alive(pids[0]))
     async with Stage(directory, user=user, worker=worker) as second:
-        assert second.supervision.pid == first.supervision.pid
-        assert not any(VALUE.encode() in it.note for it in second.supervision.held.values())
+        assert second.supervisor.pid == first.supervisor.pid
+        assert not any(VALUE.encode() in it.note for it in second.supervisor.held.values())
         held = {it.key: it for it in second.held}
         for key, start in zip(keys, started, strict=True):
             spec = held[key].spec
@@ -69,7 +69,7 @@ async def test_commands_outlive_their_worker(directory: Path, user: str) -> None
         assert ended.told.started_s == started[1].started_s
         assert (await second.run("true")).outcome is Outcome.OK
         await follower.close()
-    await until(lambda: not is_alive(first.supervision.pid))
+    await until(lambda: not is_alive(first.supervisor.pid))
 
 
 async def test_an_end_that_nobody_has_written_down_is_told_again(directory: Path) -> None:
@@ -100,7 +100,7 @@ async def test_when_the_supervisor_is_killed_its_tasks_are_lost_and_ended(direct
         key = stage.start(shell=f"{DAEMON} echo $$; sleep 1000")
         follower = stage.follow(key)
         pids = [int(await follower.line()) for _ in range(2)]
-        supervisor = stage.supervision._process
+        supervisor = stage.supervisor._process
         assert supervisor is not None
         supervisor.kill()
         end = await stage.end_of(key)
@@ -168,14 +168,14 @@ async def test_no_signal_goes_to_another_process_with_the_number_of_an_ended_one
         key = stage.start(shell=WAITS)
         pid = int(await stage.follow(key).line())
         await stage.start_of(key)
-        os.kill(stage.supervision.pid, signal.SIGSTOP)
+        os.kill(stage.supervisor.pid, signal.SIGSTOP)
         stage.kind.kill(key)
         await asyncio.sleep(0)  # Now the supervisor has the message.
         let_go(pid, 3)
         await until(lambda: not is_there(pid))  # Its starter has waited for it.
         made = subprocess.run([sys.executable, "-c", STRANGER, str(pid)], stdout=subprocess.PIPE, check=True)  # noqa: ASYNC221
         assert made.stdout == b"%d" % pid
-        os.kill(stage.supervision.pid, signal.SIGCONT)
+        os.kill(stage.supervisor.pid, signal.SIGCONT)
         assert (await stage.end_of(key)).report.exit_code == 3
         assert is_alive(pid)
         os.kill(pid, signal.SIGKILL)

@@ -15,9 +15,9 @@ import pytest
 
 from taskd.core.tasks.spec import Outcome
 from taskd.errors import ConfigError
-from taskd.runner.supervision import ADDRESS_VARIABLE
-from taskd.runner.supervisor import messages as msg
-from taskd.runner.supervisor.stream import FRAME_BYTES_MAX, FrameStream
+from taskd.ipc.frames import FRAME_BYTES_MAX, FrameStream
+from taskd.runner.supervisor_client import ADDRESS_VARIABLE
+from taskd.supervisor import messages as msg
 from tests.runner.stage import USER, WAIT_S, Stage, is_alive, needs_root, open_directory, until
 from tests.runner.test_ending import DAEMON
 

@@ -18,6 +18,7 @@ PARAMS_BYTES_MAX = 1 << 20
 RESULT_BYTES_MAX = 1 << 20
 INPUT_BYTES_MAX = 1 << 20
 OUTPUT_TAIL_BYTES = 64 << 10
+ERROR_TEXT_CHARS_MAX = 16 << 10  # Of the message, and of the traceback. A record keeps up to ten errors.
 PRIORITY_MAX = 1_000_000
 LIMIT_MAX = 1_000_000  # Of tasks that run at the same time.
 RETRIES_MAX = 10_000
@@ -211,6 +212,15 @@ class ErrorInfo(Struct, frozen=True, omit_defaults=True):
     type: str
     message: str = ""
     traceback: str = ""
+
+
+def error_info(type: str, message: str, traceback: str = "") -> ErrorInfo:
+    """An error for the record, cut to its bounds: a message keeps its beginning, a traceback its end."""
+    if len(message) > ERROR_TEXT_CHARS_MAX:
+        message = message[: ERROR_TEXT_CHARS_MAX - 1] + "…"
+    if len(traceback) > ERROR_TEXT_CHARS_MAX:
+        traceback = "…" + traceback[-(ERROR_TEXT_CHARS_MAX - 1) :]
+    return ErrorInfo(type[:255], message, traceback)
 
 
 class Report(Struct, frozen=True, omit_defaults=True):

@@ -15,9 +15,8 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from taskd import handler as declaring
-from taskd.core.tasks.spec import RESULT_BYTES_MAX, ErrorInfo, Outcome, Report, encode
+from taskd.core.tasks.spec import RESULT_BYTES_MAX, ErrorInfo, Outcome, Report, encode, error_info
 from taskd.handler import Handler, enter, enter_secrets
-from taskd.runner.errors import error_info
 from taskd.runner.handlers.messages import Call
 from taskd.runner.handlers.printed import Printed
 from taskd.signature import wrong_params

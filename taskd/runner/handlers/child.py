@@ -13,6 +13,9 @@ import msgspec
 
 from taskd.core.effects import Begin
 from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, decode_report
+from taskd.ipc.asyncio_loop import AsyncioWatcher
+from taskd.ipc.frames import FrameStream
+from taskd.ipc.loop import FrameChannel
 from taskd.runner.handlers.messages import (
     PACKET_BYTES_MAX,
     Advanced,
@@ -32,11 +35,8 @@ from taskd.runner.handlers.messages import (
 )
 from taskd.runner.handlers.printed import WrittenOutput, read_written
 from taskd.runner.handlers.spawn import Spawned
-from taskd.runner.supervision import Supervision
-from taskd.runner.supervisor.loop import Wire
-from taskd.runner.supervisor.messages import ProcessBegan, ProcessEnded
-from taskd.runner.supervisor.stream import FrameStream
-from taskd.runner.wires import AsyncioWatcher
+from taskd.runner.supervisor_client import SupervisorClient
+from taskd.supervisor.messages import ProcessBegan, ProcessEnded
 
 FRAME_CALLS_BYTES = 256 << 10  # Of params in one frame, unless a single call has more: the first can begin early.
 LEAVE_S_MAX = 5.0  # For what handlers do at exit, when a process is no longer needed.
@@ -69,7 +69,7 @@ class Child:
     """A handler process that was started."""
 
     def __init__(
-        self, owner: ChildOwner, supervision: Supervision, environment: Mapping[str, str], mark: str, setup: Setup
+        self, owner: ChildOwner, supervisor: SupervisorClient, environment: Mapping[str, str], mark: str, setup: Setup
     ) -> None:
         """`mark` is its name for the supervisor. Raises OSError."""
         self.outstanding: dict[int, Begin] = {}  # in the order given: the first one runs
@@ -92,12 +92,12 @@ class Child:
         self._loop = asyncio.get_running_loop()
         self._last = 0  # the number of the last call given
         self._leave_timer: asyncio.TimerHandle | None = None
-        self._process = process = Spawned(supervision, environment, mark, self)
+        self._process = process = Spawned(supervisor, environment, mark, self)
         self.page = process.page
         self._control = process.control
         self._loop.add_reader(self._control.fileno(), self._on_control)
-        self._wire = Wire(AsyncioWatcher(), FrameStream(process.stream), self._on_frames, lambda _: None)
-        self._wire.send(encode(setup))
+        self._channel = FrameChannel(AsyncioWatcher(), FrameStream(process.stream), self._on_frames, lambda _: None)
+        self._channel.send(encode(setup))
 
     @property
     def status(self) -> int:
@@ -124,10 +124,10 @@ class Child:
             calls.append(Call(self._last, spec.type, spec.params, key, *surroundings))
             size += len(spec.params)
             if size > FRAME_CALLS_BYTES:
-                self._wire.send(encode(calls))
+                self._channel.send(encode(calls))
                 calls, size = [], 0
         if calls:
-            self._wire.send(encode(calls))
+            self._channel.send(encode(calls))
 
     def take_back(self) -> None:
         """Ask for all calls that it has not begun."""
@@ -147,7 +147,7 @@ class Child:
         """Let it finish what it has, and then end."""
         if not self.is_leaving:
             self.is_leaving = True
-            self._wire.end_sending()
+            self._channel.end_sending()
         if not self.outstanding and self._leave_timer is None:
             self._leave_timer = self._loop.call_later(LEAVE_S_MAX, self.kill)
 
@@ -172,7 +172,7 @@ class Child:
                     self._owner.on_ready(self, ready)
         except (msgspec.DecodeError, ValueError):
             # A handler has written to descriptors that are not its own: nothing it says can be believed.
-            self._wire.close()
+            self._channel.close()
             self.kill(self.page.begun)
 
     def _on_control(self) -> bool:
@@ -222,7 +222,7 @@ class Child:
     def _on_exit(self, outcome: Outcome, report: Report) -> None:
         """Nothing of it is left: hear its last words."""
         self.outcome, self.report = outcome, report
-        self._wire.read_rest()
+        self._channel.read_rest()
         while self._on_control():
             pass
         if results := self.page.results():  # What it has not sent any more.
@@ -234,5 +234,5 @@ class Child:
         if self._leave_timer is not None:
             self._leave_timer.cancel()
         self._loop.remove_reader(self._control.fileno())
-        self._wire.close()
+        self._channel.close()
         self._process.close()

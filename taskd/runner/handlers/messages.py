@@ -16,7 +16,7 @@ from msgspec import Struct
 from taskd.core.tasks.spec import Entry
 from taskd.handler import Current
 from taskd.protocol.messages import AttemptKey, AttemptProgress, HandlerInfo
-from taskd.runner.supervisor.task_files import INPUTS_VARIABLE
+from taskd.supervisor.task_files import INPUTS_VARIABLE
 
 PACKET_BYTES_MAX = 4096  # Of the control socket.
 

@@ -15,8 +15,8 @@ import os
 
 import msgspec
 
+from taskd.ipc.frames import HEAD_BYTES
 from taskd.runner.handlers.messages import Done, decode_done
-from taskd.runner.supervisor.stream import HEAD_BYTES
 
 PAGE_BYTES = 4 << 20  # Of address space; memory only where it was written.
 # Offsets of eight-byte words.

@@ -22,7 +22,7 @@ from collections.abc import Callable, Sequence
 from heapq import heapify, heapreplace
 
 from taskd.core.effects import Begin
-from taskd.core.tasks.spec import Outcome, Report
+from taskd.core.tasks.spec import Outcome, Report, error_info
 from taskd.protocol.messages import AttemptEnded, AttemptKey, AttemptStarted, HandlerInfo
 from taskd.runner.base import (
     STARTED_AFTER_S,
@@ -33,11 +33,10 @@ from taskd.runner.base import (
     not_started,
     say,
 )
-from taskd.runner.errors import error_info
 from taskd.runner.handlers.child import Child
 from taskd.runner.handlers.fleet import Fleet, end_of, status_words
 from taskd.runner.handlers.messages import Advanced, Done, Ready, Setup
-from taskd.runner.supervision import Supervision
+from taskd.runner.supervisor_client import SupervisorClient
 
 CHECK_S = STARTED_AFTER_S  # Between two looks at what processes do, while they do anything.
 STUCK_S = 0.05  # A call that runs for so long is no reason to keep others waiting behind it.
@@ -60,7 +59,7 @@ class HandlerPool:
         self,
         place: Workplace,
         on_progress: OnProgress,
-        supervision: Supervision,
+        supervisor: SupervisorClient,
         *,
         processes: int,
         modules: Sequence[str] = (),
@@ -72,7 +71,7 @@ class HandlerPool:
         self._place = place
         self._on_progress = on_progress
         self._ends = EndBuffer(on_progress)
-        self._supervision = supervision
+        self._supervisor = supervisor
         setup = Setup(tuple(modules), tuple(path), (), calls_max, memory_max, start_share_max)
         self._fleet = Fleet(self._start_child, setup, processes)
         self._children_started = 0
@@ -321,4 +320,4 @@ class HandlerPool:
     def _start_child(self, setup: Setup) -> Child:
         self._children_started += 1
         mark = f"{self._place.worker}.{self._children_started}"
-        return Child(self, self._supervision, self._environment, mark, setup)
+        return Child(self, self._supervisor, self._environment, mark, setup)

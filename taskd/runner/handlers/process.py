@@ -27,6 +27,7 @@ from types import FrameType
 
 from taskd import interpreter
 from taskd.handler import load, take_progress
+from taskd.ipc.frames import READ_BYTES, framed, take_frames
 from taskd.protocol.messages import AttemptProgress, HandlerInfo
 from taskd.runner.handlers.calls import CallRunner, Terminated, encodable
 from taskd.runner.handlers.messages import (
@@ -47,7 +48,6 @@ from taskd.runner.handlers.messages import (
 )
 from taskd.runner.handlers.page import SharedPage
 from taskd.runner.handlers.printed import Printed
-from taskd.runner.supervisor.stream import READ_BYTES, framed, take_frames
 
 FLUSH_S = 0.002  # Between two lots of results: waking the daemon costs as much as ten short calls.
 SHORT_S = 0.0005  # Calls of types that take longer than this never keep results waiting.

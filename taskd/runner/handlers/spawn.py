@@ -13,9 +13,9 @@ import msgspec
 from taskd import interpreter
 from taskd.runner.handlers.page import SharedPage
 from taskd.runner.handlers.printed import make_file
-from taskd.runner.supervision import ProcessOwner, Supervision
-from taskd.runner.supervisor.messages import CommandLine, StartProcess
-from taskd.runner.supervisor.strays import HANDLER_VARIABLE
+from taskd.runner.supervisor_client import ProcessOwner, SupervisorClient
+from taskd.supervisor.messages import CommandLine, StartProcess
+from taskd.supervisor.orphans import HANDLER_VARIABLE
 
 _FILES = (3, 4, 5)  # The numbers that the process finds its files at, after its streams.
 _encode = msgspec.msgpack.Encoder().encode
@@ -26,9 +26,9 @@ class Spawned:
     neither blocking, the page (page.py), and the files that it writes its stdout and stderr to. Raises OSError."""
 
     def __init__(
-        self, supervision: Supervision, environment: Mapping[str, str], mark: str, owner: ProcessOwner
+        self, supervisor: SupervisorClient, environment: Mapping[str, str], mark: str, owner: ProcessOwner
     ) -> None:
-        self._supervision = supervision
+        self._supervisor = supervisor
         self._name = mark
         with ExitStack() as ours, ExitStack() as theirs:  # They close everything if something fails.
             page_fd = own(theirs, SharedPage.make())
@@ -47,14 +47,14 @@ class Spawned:
             self._ours = ours.pop_all()
             theirs.pop_all()  # The supervisor gets them.
         variables = {**environment, HANDLER_VARIABLE: mark}
-        if not supervision.is_for_others:  # Another user cannot read what our executable has unpacked.
+        if not supervisor.is_for_others:  # Another user cannot read what our executable has unpacked.
             variables = interpreter.environment(variables)
-        line = CommandLine(tuple(interpreter.command("handlers", *_FILES, supervision.pid)), variables)
-        supervision.start(StartProcess(self._name, -1, _encode(line), descriptors=len(given)), owner, given)
+        line = CommandLine(tuple(interpreter.command("handlers", *_FILES, supervisor.pid)), variables)
+        supervisor.start(StartProcess(self._name, -1, _encode(line), descriptors=len(given)), owner, given)
 
     def kill(self) -> None:
         """End it by force, with everything that it has started."""
-        self._supervision.signal(self._name, signal.SIGKILL, is_for_all=True)
+        self._supervisor.signal(self._name, signal.SIGKILL, is_for_all=True)
 
     def close(self) -> None:
         """Let go of everything. When it has ended."""

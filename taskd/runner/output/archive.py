@@ -10,7 +10,7 @@ import os
 from pathlib import Path
 from typing import Literal
 
-from taskd.runner.supervisor.directories import remove_tree
+from taskd.supervisor.workdirs import remove_tree
 
 Stream = Literal["stdout", "stderr"]
 STREAMS: tuple[Stream, ...] = ("stdout", "stderr")

@@ -11,12 +11,11 @@ import struct
 from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
 
-from taskd.core.tasks.spec import ErrorInfo
+from taskd.core.tasks.spec import ErrorInfo, error_info
 from taskd.protocol.messages import AttemptKey
-from taskd.runner.errors import error_info
 from taskd.runner.output.archive import STREAMS, Archive, Stream
 from taskd.runner.output.capture import Capture, Slot
-from taskd.runner.supervisor.directories import remove_tree
+from taskd.supervisor.workdirs import remove_tree
 
 STREAM_BYTES_MAX = 256 << 20  # Of one stream of one attempt, by default; past it the oldest part is dropped.
 CHUNK_BYTES = 64 << 10

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from taskd.runner.supervisor import crowding
-from taskd.runner.supervisor.crowding import Crowding
+from taskd.supervisor import disk_guard
+from taskd.supervisor.disk_guard import DiskGuard
 
 MIB = 1 << 20
 
@@ -30,13 +30,13 @@ def directories(tmp_path: Path) -> dict[str, str]:
 
 def disk_with(monkeypatch: pytest.MonkeyPatch, free_bytes: int) -> None:
     disk = SimpleNamespace(f_blocks=1 << 30, f_frsize=1, f_bavail=free_bytes)
-    monkeypatch.setattr(crowding.os, "statvfs", lambda _path: disk)
+    monkeypatch.setattr(disk_guard.os, "statvfs", lambda _path: disk)
 
 
 def test_the_largest_directory_is_found_once_the_disk_is_nearly_full(
     directories: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    watch = Crowding(str(tmp_path))
+    watch = DiskGuard(str(tmp_path))
     disk_with(monkeypatch, 16 * MIB)
     assert watch.find(directories) == []
     disk_with(monkeypatch, 15 * MIB)
@@ -50,6 +50,6 @@ def test_no_task_has_to_end_for_what_others_wrote(
     directories: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     disk_with(monkeypatch, 0)
-    monkeypatch.setattr(crowding, "ENTRIES_MAX", 2)  # One of each, of three in the directory with links.
+    monkeypatch.setattr(disk_guard, "ENTRIES_MAX", 2)  # One of each, of three in the directory with links.
     del directories["much"]
-    assert Crowding(str(tmp_path)).find(directories) == []
+    assert DiskGuard(str(tmp_path)).find(directories) == []

@@ -94,7 +94,7 @@ def prctl(option: int, value: int) -> None:
 
 def check_submitter(name: str, group: str) -> TaskIdentity:
     """The user who submitted a task, if tasks may run as that user here. Raises ValueError with the reason. May have to
-    wait for a server that knows the users: see Submitters."""
+    wait for a server that knows the users: see UserLookup."""
     identity = _look_up(name)
     if identity.uid < SUBMITTER_UID_MIN:
         raise ValueError(f"the user id {identity.uid} is below {SUBMITTER_UID_MIN}, as those of services are")

@@ -12,7 +12,7 @@ from typing import Protocol
 
 import msgspec
 
-from taskd.runner.supervisor.stream import FrameStream
+from taskd.ipc.frames import FrameStream
 
 
 class Timer:
@@ -105,7 +105,7 @@ def _make(call: Callable[..., None], *arguments: int) -> None:
 
 
 class Watcher(Protocol):
-    """What a Wire needs of an event loop: see Loop."""
+    """What a FrameChannel needs of an event loop: see Loop."""
 
     def watch(self, descriptor: int, on_ready: Callable[[int], None], events: int = select.EPOLLIN) -> None: ...
 
@@ -114,7 +114,7 @@ class Watcher(Protocol):
     def call_soon(self, call: Callable[[], None]) -> object: ...
 
 
-class Wire:
+class FrameChannel:
     """A stream on a loop: frames that are sent in one turn leave together at its end."""
 
     def __init__(
@@ -124,8 +124,8 @@ class Wire:
         on_frames: Callable[[list[bytes]], None],
         on_end: Callable[[str], None],
     ) -> None:
-        """`on_end` is called once, with the reason, when the other end is gone or breaks the rules. The wire is closed
-        then."""
+        """`on_end` is called once, with the reason, when the other end is gone or breaks the rules. The channel is
+        closed then."""
         self.stream = stream
         self._loop = loop
         self._on_frames = on_frames

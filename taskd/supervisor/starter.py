@@ -22,13 +22,12 @@ import time
 import msgspec
 from msgspec import Struct, field
 
-from taskd.core.tasks.spec import ErrorInfo, encode
-from taskd.runner.errors import error_info
-from taskd.runner.supervisor.messages import CommandLine
-from taskd.runner.supervisor.strays import has_group
-from taskd.runner.supervisor.stream import framed
-from taskd.runner.supervisor.task_files import directory_variables, read_progress, read_task_files
+from taskd.core.tasks.spec import ErrorInfo, encode, error_info
+from taskd.ipc.frames import framed
 from taskd.stand_in import why_not_started
+from taskd.supervisor.messages import CommandLine
+from taskd.supervisor.orphans import has_group
+from taskd.supervisor.task_files import directory_variables, read_progress, read_task_files
 
 STARTER_NAME = "taskd-starter"  # At most 15 bytes.
 QUEUED_BYTES_MAX = 96 << 10  # A longer command line is not sent: the process that becomes the task inherits it.

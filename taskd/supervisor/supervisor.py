@@ -16,16 +16,15 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
-from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, decode_report, encode
-from taskd.runner.errors import error_info
-from taskd.runner.supervisor import messages as msg
-from taskd.runner.supervisor.directories import Directories
-from taskd.runner.supervisor.forks import Surroundings, fork_command
-from taskd.runner.supervisor.groups import Cgroups
-from taskd.runner.supervisor.identity import TaskIdentity
-from taskd.runner.supervisor.loop import Loop
-from taskd.runner.supervisor.remains import Remains
-from taskd.runner.supervisor.starter import (
+from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, decode_report, encode, error_info
+from taskd.ipc.frames import close_all
+from taskd.ipc.loop import Loop
+from taskd.supervisor import messages as msg
+from taskd.supervisor.cgroups import Cgroups
+from taskd.supervisor.forks import Surroundings, fork_command
+from taskd.supervisor.orphans import Strays
+from taskd.supervisor.remains import Remains
+from taskd.supervisor.starter import (
     QUEUED_BYTES_MAX,
     STARTER_NAME,
     TELL_S,
@@ -35,12 +34,12 @@ from taskd.runner.supervisor.starter import (
     StartWork,
     bury,
 )
-from taskd.runner.supervisor.starters import Crew, StarterSeen
-from taskd.runner.supervisor.strays import Strays
-from taskd.runner.supervisor.stream import close_all
-from taskd.runner.supervisor.submitters import Submitters
-from taskd.runner.supervisor.supervised import SupervisedProcess
-from taskd.runner.supervisor.watch import RunningWatch
+from taskd.supervisor.starters import Crew, StarterSeen
+from taskd.supervisor.supervised import SupervisedProcess
+from taskd.supervisor.user_lookup import UserLookup
+from taskd.supervisor.users import TaskIdentity
+from taskd.supervisor.watch import RunningWatch
+from taskd.supervisor.workdirs import Directories
 
 STOP_GRACE_S = 10.0  # When the supervisor itself is stopped.
 
@@ -61,7 +60,7 @@ class Supervisor:
         self._tell = tell
         self._identity = identity
         self._cgroups = cgroups
-        self._submitters = Submitters(loop, submitters)
+        self._submitters = UserLookup(loop, submitters)
         self._directories = Directories(loop, directory)
         self._processes: dict[str, SupervisedProcess] = {}
         self._ended: dict[str, _Ended] = {}

@@ -15,11 +15,10 @@ from collections.abc import Callable, Sequence
 from msgspec import Struct
 
 from taskd.core.tasks.spec import encode
-from taskd.runner.supervisor.groups import Group
-from taskd.runner.supervisor.identity import TaskIdentity
-from taskd.runner.supervisor.loop import Loop
-from taskd.runner.supervisor.oom import offer_for_oom
-from taskd.runner.supervisor.starter import (
+from taskd.ipc.loop import Loop
+from taskd.supervisor.cgroups import Group
+from taskd.supervisor.oom import offer_for_oom
+from taskd.supervisor.starter import (
     ELSEWHERE,
     PreparedCommand,
     Starter,
@@ -29,6 +28,7 @@ from taskd.runner.supervisor.starter import (
     die_with_parent,
     open_streams,
 )
+from taskd.supervisor.users import TaskIdentity
 
 USUAL_FILES = 1024  # Open at the same time. Programs that need more ask for it; old ones break if they may have more.
 _HANDLED = (signal.SIGTERM, signal.SIGINT)

@@ -15,15 +15,14 @@ from typing import Protocol
 import msgspec
 
 from taskd import interpreter
-from taskd.core.tasks.spec import ErrorInfo
+from taskd.core.tasks.spec import ErrorInfo, error_info
 from taskd.errors import ConfigError
+from taskd.ipc.asyncio_loop import AsyncioWatcher
+from taskd.ipc.frames import FrameStream
+from taskd.ipc.loop import FrameChannel
 from taskd.runner.base import say
-from taskd.runner.errors import error_info
-from taskd.runner.supervisor import messages as msg
-from taskd.runner.supervisor.loop import Wire
-from taskd.runner.supervisor.process import SupervisorSettings
-from taskd.runner.supervisor.stream import FrameStream
-from taskd.runner.wires import AsyncioWatcher
+from taskd.supervisor import messages as msg
+from taskd.supervisor.main import SupervisorSettings
 
 ADDRESS_VARIABLE = "TASKD_SUPERVISOR"  # The socket of a supervisor that runs as a service.
 CONNECT_S_MAX = 30.0  # A machine that has just been switched on is slow.
@@ -47,7 +46,7 @@ class ProcessOwner(Protocol):
         """The supervisor is gone, and the process with it."""
 
 
-class Supervision:
+class SupervisorClient:
     """The processes that the supervisor runs for this worker."""
 
     def __init__(self, directory: Path, connect: msg.Connect, settings: SupervisorSettings) -> None:
@@ -62,7 +61,7 @@ class Supervision:
         self._service = os.environ.get(ADDRESS_VARIABLE, "")
         self._directory = directory
         self._settings = msgspec.structs.replace(settings, socket=str(directory.absolute() / SOCKET_NAME))
-        self._wire: Wire | None = None
+        self._channel: FrameChannel | None = None
         self._process: subprocess.Popen[bytes] | None = None
         self._owners: dict[str, ProcessOwner] = {}
         self._early: dict[str, msg.ProcessEnded] = {}  # ends of processes that nobody has resumed yet
@@ -111,7 +110,7 @@ class Supervision:
         self._forget_ended()
         if not self._service:
             self._send(msg.Leave())
-        if not self._service and not self._owners and self._wire is not None:
+        if not self._service and not self._owners and self._channel is not None:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(LEAVE_S_MAX):
                     await self._lost.wait()
@@ -155,13 +154,13 @@ class Supervision:
             self._send(msg.Forget(tuple(names)))
 
     def _send(self, message: msg.SupervisorMessage, files: Sequence[int] = ()) -> None:
-        if self._wire is None:
+        if self._channel is None:
             self._unsent.append((msg.encode(message), files))
         else:
-            self._wire.send(msg.encode(message), files)
+            self._channel.send(msg.encode(message), files)
 
     def _send_slot(self, number: int) -> None:
-        if self._wire is not None:
+        if self._channel is not None:
             directory = os.open(self._slots[number], os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
             self._send(msg.LendSlot(number), (directory,))
 
@@ -195,7 +194,7 @@ class Supervision:
             await asyncio.sleep(RETRY_S)
         self.version, self.pid, self.user, self.trouble = answer.version, answer.pid, answer.user, ""
         self.no_groups_because = answer.no_groups_because
-        self._wire = Wire(AsyncioWatcher(), stream, self._on_frames, self._on_gone)
+        self._channel = FrameChannel(AsyncioWatcher(), stream, self._on_frames, self._on_gone)
         for number in self._slots:
             self._send_slot(number)
         for message in news:
@@ -267,13 +266,13 @@ class Supervision:
             self._loop.remove_reader(stream.fileno())
 
     def _disconnect(self) -> None:
-        if self._wire is not None:
-            self._wire.close()
-            self._wire = None
+        if self._channel is not None:
+            self._channel.close()
+            self._channel = None
 
     def _on_gone(self, reason: str) -> None:
         self.trouble = reason
-        self._wire = None
+        self._channel = None
         self._lost.set()
 
     def _on_frames(self, frames: list[bytes]) -> None:
@@ -318,7 +317,7 @@ class Supervision:
         held: set[str] = set()
         known = set(self._owners)
         before, self._process = self._process, None
-        while self._wire is None:
+        while self._channel is None:
             try:
                 async with asyncio.timeout(CONNECT_S_MAX):
                     held = {it.name for it in (await self._connect()).held}
@@ -333,7 +332,7 @@ class Supervision:
         self._lose(known - held)
         waiting, self._unsent = self._unsent, []
         for frame, files in waiting:
-            self._wire.send(frame, files)
+            self._channel.send(frame, files)
 
     def _lose(self, names: set[str]) -> None:
         error = error_info("SupervisorLost", f"the process that starts tasks has died: {self.trouble or 'killed'}")

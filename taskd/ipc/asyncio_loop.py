@@ -1,4 +1,4 @@
-"""Wires (supervisor/loop.py) on the event loop of asyncio."""
+"""Frame channels (loop.py) on the event loop of asyncio."""
 
 from __future__ import annotations
 

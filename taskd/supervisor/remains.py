@@ -5,10 +5,10 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-from taskd.runner.errors import error_info
-from taskd.runner.supervisor.loop import Loop
-from taskd.runner.supervisor.strays import Strays, has_group
-from taskd.runner.supervisor.supervised import SupervisedProcess
+from taskd.core.tasks.spec import error_info
+from taskd.ipc.loop import Loop
+from taskd.supervisor.orphans import Strays, has_group
+from taskd.supervisor.supervised import SupervisedProcess
 
 LOOK_S = 0.005
 WAIT_S_MAX = 10.0  # Killed processes that the kernel holds for longer are left to it, and reported.

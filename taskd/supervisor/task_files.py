@@ -11,9 +11,8 @@ import stat
 
 import msgspec
 
-from taskd.core.tasks.spec import RESULT_BYTES_MAX, ErrorInfo, Report, ReturnedFiles
+from taskd.core.tasks.spec import RESULT_BYTES_MAX, ErrorInfo, Report, ReturnedFiles, error_info
 from taskd.protocol.messages import AttemptProgress
-from taskd.runner.errors import error_info
 
 ERROR_FILE, RESULT_FILE, PROGRESS_FILE = ".taskd-error", ".taskd-result", ".taskd-progress"
 RETURNED_FILE = ".taskd-returned"

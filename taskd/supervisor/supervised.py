@@ -11,14 +11,13 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from taskd.core.tasks.spec import ErrorInfo, Outcome, Report
-from taskd.runner.errors import error_info
-from taskd.runner.supervisor.directories import PrivateDirectory
-from taskd.runner.supervisor.groups import Group
-from taskd.runner.supervisor.messages import HeldProcess
-from taskd.runner.supervisor.oom import OomCounter
-from taskd.runner.supervisor.starter import ELSEWHERE, BegunProcess, ExitedProcess, StartWork
-from taskd.runner.supervisor.starters import Crew, StarterSeen
+from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, error_info
+from taskd.supervisor.cgroups import Group
+from taskd.supervisor.messages import HeldProcess
+from taskd.supervisor.oom import OomCounter
+from taskd.supervisor.starter import ELSEWHERE, BegunProcess, ExitedProcess, StartWork
+from taskd.supervisor.starters import Crew, StarterSeen
+from taskd.supervisor.workdirs import PrivateDirectory
 
 SHELL_SAYS_KILLED = 128 + signal.SIGKILL  # With this code a shell ends when what it ran was killed.
 

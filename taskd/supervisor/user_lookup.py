@@ -9,9 +9,9 @@ from collections.abc import Callable
 
 import msgspec
 
-from taskd.runner.supervisor.forks import run_apart
-from taskd.runner.supervisor.identity import TaskIdentity, check_submitter
-from taskd.runner.supervisor.loop import Loop
+from taskd.ipc.loop import Loop
+from taskd.supervisor.forks import run_apart
+from taskd.supervisor.users import TaskIdentity, check_submitter
 
 ANSWER_S_MAX = 5.0
 REMEMBERED_S = 60.0
@@ -22,7 +22,7 @@ OnFound = Callable[[TaskIdentity | str], None]
 _decoder: msgspec.msgpack.Decoder[TaskIdentity | str] = msgspec.msgpack.Decoder(TaskIdentity | str)
 
 
-class Submitters:
+class UserLookup:
     """The members of `group`, whose tasks may run as themselves."""
 
     def __init__(self, loop: Loop, group: str) -> None:

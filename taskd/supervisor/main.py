@@ -22,13 +22,13 @@ from msgspec import Struct
 
 from taskd import interpreter
 from taskd.errors import ConfigError
-from taskd.runner.supervisor import messages as msg
-from taskd.runner.supervisor.groups import Cgroups, delegated
-from taskd.runner.supervisor.identity import TaskIdentity, prepare
-from taskd.runner.supervisor.loop import Loop, Wire
-from taskd.runner.supervisor.strays import end_leftovers
-from taskd.runner.supervisor.stream import FrameStream
-from taskd.runner.supervisor.supervisor import ON_MESSAGE, STOP_GRACE_S, Supervisor
+from taskd.ipc.frames import FrameStream
+from taskd.ipc.loop import FrameChannel, Loop
+from taskd.supervisor import messages as msg
+from taskd.supervisor.cgroups import Cgroups, delegated
+from taskd.supervisor.orphans import end_leftovers
+from taskd.supervisor.supervisor import ON_MESSAGE, STOP_GRACE_S, Supervisor
+from taskd.supervisor.users import TaskIdentity, prepare
 from taskd.version import VERSION
 
 LISTEN_FD = 3  # The first file descriptor that the service manager passes.
@@ -58,7 +58,7 @@ class SupervisorServer:
         self._settings = settings
         self._listener = listener
         self._loop = Loop()
-        self._wire: Wire | None = None  # to the worker that was welcomed last
+        self._channel: FrameChannel | None = None  # to the worker that was welcomed last
         self._identity = TaskIdentity.named(settings.user) if settings.user else TaskIdentity.own()
         _require_way(settings.directory, self._identity)
         found = delegated()
@@ -91,8 +91,8 @@ class SupervisorServer:
         self._supervisor.close()
 
     def _tell(self, message: msg.SupervisorMessage) -> None:
-        if self._wire is not None:
-            self._wire.send(msg.encode(message))
+        if self._channel is not None:
+            self._channel.send(msg.encode(message))
 
     def _on_signal(self, wake: socket.socket) -> None:
         wake.recv(64)
@@ -101,20 +101,20 @@ class SupervisorServer:
 
     def _leave_soon(self) -> None:
         """All tasks have ended. The worker writes that down first, or it would call them lost."""
-        if self._wire is None or self._supervisor.is_idle:
+        if self._channel is None or self._supervisor.is_idle:
             self._loop.stop()
         else:
             self._loop.call_later(TAKEN_LOOK_S, self._leave_soon)
 
     def _look(self) -> None:
         now = time.monotonic()
-        if self._wire is not None or not self._supervisor.is_idle:
+        if self._channel is not None or not self._supervisor.is_idle:
             self._needed_at = now
         # Without its socket no worker could find it.
         is_lost = bool(self._settings.socket) and not os.path.exists(self._settings.socket)
         if now - self._needed_at > IDLE_S_MAX:
             self._loop.stop()
-        elif is_lost and self._wire is None:
+        elif is_lost and self._channel is None:
             self._supervisor.end_all(self._loop.stop)
         else:
             self._loop.call_later(LOOK_S, self._look)
@@ -134,14 +134,14 @@ class SupervisorServer:
 
         def on_frames(frames: list[bytes]) -> None:
             for frame in frames:
-                self._on_message(wire, msg.decode(msg.FROM_WORKER, frame))
+                self._on_message(channel, msg.decode(msg.FROM_WORKER, frame))
 
-        wire = Wire(self._loop, stream, on_frames, lambda reason: self._on_gone(wire, reason))
+        channel = FrameChannel(self._loop, stream, on_frames, lambda reason: self._on_gone(channel, reason))
 
-    def _on_message(self, wire: Wire, message: msg.FromWorker | None) -> None:
+    def _on_message(self, channel: FrameChannel, message: msg.FromWorker | None) -> None:
         if isinstance(message, msg.Connect):
-            self._welcome(wire, message)
-        elif message is None or wire is not self._wire:
+            self._welcome(channel, message)
+        elif message is None or channel is not self._channel:
             return  # Of a newer worker, or of one that another has replaced.
         elif isinstance(message, msg.Leave):
             if self._supervisor.is_idle:
@@ -152,20 +152,20 @@ class SupervisorServer:
                 files = 1
             elif isinstance(message, msg.StartProcess):
                 files = message.descriptors
-            ON_MESSAGE[type(message)](self._supervisor, message, wire.stream.take_descriptors(files))
+            ON_MESSAGE[type(message)](self._supervisor, message, channel.stream.take_descriptors(files))
 
-    def _welcome(self, wire: Wire, message: msg.Connect) -> None:
+    def _welcome(self, channel: FrameChannel, message: msg.Connect) -> None:
         if why := self._why_not(message):
-            wire.send(msg.encode(msg.Declined(why)))
+            channel.send(msg.encode(msg.Declined(why)))
             return
-        if self._wire is not None:
-            self._wire.close()
+        if self._channel is not None:
+            self._channel.close()
             self._supervisor.worker_gone()
         if not self._worker:
             self._killed = end_leftovers(message.worker)
         self._worker = message.worker
         self._supervisor.begin(message, self._settings.processes_max)
-        self._wire = wire
+        self._channel = channel
         self._tell(
             msg.Welcome(
                 VERSION, os.getpid(), self._identity.name, self._no_groups_because, self._supervisor.held, self._killed,
@@ -188,10 +188,10 @@ class SupervisorServer:
             return "it is still ending the tasks of another worker"
         return ""
 
-    def _on_gone(self, wire: Wire, reason: str) -> None:
-        if wire is self._wire:
+    def _on_gone(self, channel: FrameChannel, reason: str) -> None:
+        if channel is self._channel:
             _log(f"the worker is gone: {reason}")
-            self._wire = None
+            self._channel = None
             self._supervisor.worker_gone()
 
 

@@ -12,18 +12,18 @@ from typing import Protocol
 
 import msgspec
 
-from taskd.runner.supervisor.forks import Surroundings, fork_starter
-from taskd.runner.supervisor.identity import TaskIdentity
-from taskd.runner.supervisor.loop import Loop, Wire
-from taskd.runner.supervisor.starter import (
+from taskd.ipc.frames import FrameStream
+from taskd.ipc.loop import FrameChannel, Loop
+from taskd.supervisor.forks import Surroundings, fork_starter
+from taskd.supervisor.orphans import Strays, state_and_parent
+from taskd.supervisor.starter import (
     BegunProcess,
     QueuedWork,
     StarterPage,
     StarterReport,
     decode_report,
 )
-from taskd.runner.supervisor.strays import Strays, state_and_parent
-from taskd.runner.supervisor.stream import FrameStream
+from taskd.supervisor.users import TaskIdentity
 
 AT_ONCE = 2  # More would only take processor time from the commands that they start.
 LIFE_S = 5.0  # Any task can slow a process of its user down, or stop it. So none of them serves for long.
@@ -50,20 +50,20 @@ class CrewOwner(Protocol):
 class StarterSeen:
     """One starter."""
 
-    def __init__(self, crew: Crew, pid: int, wire: Wire, page: StarterPage) -> None:
+    def __init__(self, crew: Crew, pid: int, channel: FrameChannel, page: StarterPage) -> None:
         self.crew = crew
         self.pid = pid
         self.page = page
         self.running: dict[str, BegunProcess] = {}
         self.is_leaving = False
-        self.wire = wire
+        self.channel = channel
         self.pidfd = os.pidfd_open(pid)
 
     def leave(self) -> None:
         """Let it finish what it is doing, and go. Its processes become ours."""
         if not self.is_leaving:
             self.is_leaving = True
-            self.wire.end_sending()
+            self.channel.end_sending()
 
 
 class Crew:
@@ -151,8 +151,8 @@ class Crew:
             for frame in frames:
                 self._on_report(starter, decode_report(frame))
 
-        wire = Wire(self._loop, FrameStream(ours), on_frames, lambda _: None)
-        starter = StarterSeen(self, pid, wire, page)
+        channel = FrameChannel(self._loop, FrameStream(ours), on_frames, lambda _: None)
+        starter = StarterSeen(self, pid, channel, page)
         self._starters.append(starter)
         self._loop.watch(starter.pidfd, lambda _: self._on_exit(starter))
         self._loop.call_later(LIFE_S, lambda: self._replace(starter))
@@ -174,8 +174,8 @@ class Crew:
         self._owner.on_report(starter, report)
 
     def _on_exit(self, starter: StarterSeen) -> None:
-        starter.wire.read_rest()
-        starter.wire.close()
+        starter.channel.read_rest()
+        starter.channel.close()
         self._loop.forget(starter.pidfd)
         os.close(starter.pidfd)
         os.waitpid(starter.pid, 0)

@@ -9,8 +9,7 @@ from collections.abc import Iterator, Mapping
 from itertools import islice
 from operator import itemgetter
 
-from taskd.core.tasks.spec import ErrorInfo
-from taskd.runner.errors import error_info
+from taskd.core.tasks.spec import ErrorInfo, error_info
 from taskd.values import format_size
 
 # With less than this free a disk is nearly full, and a directory with less is not what fills it.
@@ -21,7 +20,7 @@ ENTRIES_MAX = 10_000  # Looked at in all directories together: some 30 ms.
 DEPTH_MAX = 50
 
 
-class Crowding:
+class DiskGuard:
     """Looks after the disk below one directory, where the private directories of attempts are."""
 
     def __init__(self, directory: str) -> None:

@@ -15,7 +15,7 @@ import contextlib
 import os
 from pathlib import Path
 
-from taskd.runner.supervisor.messages import ProcessLimits
+from taskd.supervisor.messages import ProcessLimits
 
 CONTROLLERS = ("cpu", "memory", "pids")
 _CPU_PERIOD_US, _CPU_QUOTA_US_MIN = 100_000, 1000  # The kernel's own period, and the least quota that it takes.

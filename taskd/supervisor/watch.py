@@ -6,12 +6,12 @@ import time
 from collections.abc import Callable, Mapping
 
 from taskd.core.tasks.spec import ErrorInfo
-from taskd.runner.supervisor.crowding import Crowding
-from taskd.runner.supervisor.loop import Loop
-from taskd.runner.supervisor.oom import OomCounter
-from taskd.runner.supervisor.starter import ProgressWork
-from taskd.runner.supervisor.starters import Crew
-from taskd.runner.supervisor.supervised import SupervisedProcess
+from taskd.ipc.loop import Loop
+from taskd.supervisor.disk_guard import DiskGuard
+from taskd.supervisor.oom import OomCounter
+from taskd.supervisor.starter import ProgressWork
+from taskd.supervisor.starters import Crew
+from taskd.supervisor.supervised import SupervisedProcess
 
 WATCH_S = 0.25
 PROGRESS_LOOKS = 4  # Progress is read every so many looks.
@@ -33,7 +33,7 @@ class RunningWatch:
         self._loop = loop
         self._running = running
         self._on_crowding = on_crowding
-        self._crowding = Crowding(directory)
+        self._crowding = DiskGuard(directory)
         self._is_watching = False
         self._looks = 0
 

@@ -17,8 +17,8 @@ import time
 from collections import defaultdict
 from collections.abc import Sequence
 
-from taskd.runner.supervisor.forks import run_apart
-from taskd.runner.supervisor.loop import Loop
+from taskd.ipc.loop import Loop
+from taskd.supervisor.forks import run_apart
 
 TICK_NS_MAX = 50_000_000  # File systems take the time from a clock that moves every 1 to 10 ms.
 
