@@ -21,7 +21,7 @@ LINT = $(BIN)/ruff check . && { $(BIN)/ruff format --check --quiet . || { echo "
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: executables help venv demo test test-guest test-others test-workflows test-postgres test-web web-libs web-pictures check format integration sim fuzz bench bench-run bench-takeover bench-depth bench-scale bench-compare bench-jobs bench-event-loop soak bench-flood bench-bulk bench-arrays bench-dashboard bench-executor bench-slurm soak-postgres binary deb clean
+.PHONY: executables help venv demo test test-guest test-others test-workflows test-postgres test-web web-libs web-pictures check format integration sim fuzz bench bench-run bench-takeover bench-depth bench-scale bench-compare bench-jobs bench-event-loop soak soak-real bench-flood bench-bulk bench-arrays bench-dashboard bench-executor bench-slurm soak-postgres binary deb clean
 
 help: ## Show this
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -113,6 +113,9 @@ bench-slurm: $(VENV)/.develops ## 2,000 calls of sbatch; squeue and sacct with a
 
 soak-postgres: $(VENV)/.develops ## Forwarder, leader and PostgreSQL are killed under load; millions of tasks move; 45 minutes
 	$(BIN)/python -m bench.postgres $(ARGS)
+
+soak-real: executables | $(VENV)/.develops ## The installed service on two booted machines: one quiet, one overloaded; needs root; MINUTES long
+	$(BIN)/python -m bench.soak_real --minutes $(MINUTES) $(ARGS)
 
 soak: $(VENV)/.develops ## A cluster under load while a random daemon is killed every 30 s: half an hour, MINUTES=2 for less
 	$(BIN)/python -m bench.soak --minutes $(MINUTES) $(ARGS)

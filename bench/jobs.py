@@ -9,11 +9,13 @@ from statistics import median
 
 from bench import figures, workloads
 from bench.figures import Figure, seconds
+from taskd.supervisor.shim_process import SHIM_NAME
 from tests.integration.cluster import eventually
 
 ROUNDS = 7
 RUNNING = 40
-SHIM_NAME = "taskd-shim"
+# Small results travel in the report of their task. These go through the file store, which takes longer.
+LARGE_RESULT = '#!/bin/sh\nexec head -c 100000 /dev/urandom > "result-$1.bin"\n'
 
 
 def sweeps(directory: Path, scale: float) -> Iterator[Figure]:
@@ -21,8 +23,14 @@ def sweeps(directory: Path, scale: float) -> Iterator[Figure]:
     count = round(300 * scale)
     with workloads.started(directory) as jobs:
         jobs.sweep_with_files(10)  # Starts the processes that move files.
-        for name, job in (("with --send, --fetch, --wait", jobs.sweep_with_files), ("without files", jobs.sweep)):
-            turns = [(seconds(job, count), seconds(jobs.sweep_with_xargs, count)) for _ in range(ROUNDS)]
+        for name, job, script in (
+            ("with --send, --fetch, --wait", jobs.sweep_with_files, workloads.SCRIPT),
+            ("that return 100 KB each", jobs.sweep_with_files, LARGE_RESULT),
+            ("without files", jobs.sweep, workloads.SCRIPT),
+        ):
+            turns = [
+                (seconds(job, count, script), seconds(jobs.sweep_with_xargs, count, script)) for _ in range(ROUNDS)
+            ]
             took_s = median(ours for ours, _ in turns)
             ratio = median(ours / xargs for ours, xargs in turns)
             yield Figure(f"{count} scripts {name}", took_s, "s", took_s / ratio, "xargs")
@@ -35,7 +43,7 @@ def memory(directory: Path, _scale: float) -> Iterator[Figure]:
         submit = f"{workloads.TASKD} submit --array 1-{RUNNING} --send script.sh --fetch result --cpus 0.001"
         before = _shims(directory)
         jobs.shell(f"{submit} --memory 16MiB --shell '{script}'")
-        eventually(lambda: sum(task.progress is not None for task in jobs.client.tasks(states=["running"])) >= RUNNING)
+        eventually(lambda: sum(task.progress is not None for task in jobs.client.tasks(array="last")) >= RUNNING)
         shims = _shims(directory) - before
         yield Figure("memory of a running task (PSS of its shim)", median(map(_pss_mib, shims)), "MiB")
 

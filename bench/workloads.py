@@ -48,25 +48,25 @@ class Workloads:
         """`taskd run -- true`, as typed in a shell."""
         self.shell(f"{TASKD} run -n -- true")
 
-    def sweep(self, count: int = 300) -> None:
+    def sweep(self, count: int = 300, script: str = SCRIPT) -> None:
         """Shell scripts that the workers have already, and that return no files."""
-        self.shell(f"seq {count} | {TASKD} submit -q --each-line - --wait -- $PWD/script.sh {{}}")
+        self.shell(f"seq {count} | {TASKD} submit -q --each-line - --wait -- $PWD/script.sh {{}}", script=script)
 
-    def sweep_with_files(self, count: int = 300) -> None:
+    def sweep_with_files(self, count: int = 300, script: str = SCRIPT) -> None:
         """The same script is sent, and each run returns a file."""
         options = "--each-line - --send script.sh --fetch 'result-*' --wait"
-        self.shell(f"seq {count} | {TASKD} submit -q {options} -- ./script.sh {{}}", results=count)
+        self.shell(f"seq {count} | {TASKD} submit -q {options} -- ./script.sh {{}}", results=count, script=script)
 
-    def sweep_with_xargs(self, count: int = 300) -> None:
+    def sweep_with_xargs(self, count: int = 300, script: str = SCRIPT) -> None:
         """The same without taskd."""
-        self.shell(f"seq {count} | xargs -P{os.cpu_count()} -n1 ./script.sh", results=count)
+        self.shell(f"seq {count} | xargs -P{os.cpu_count()} -n1 ./script.sh", results=count, script=script)
 
-    def shell(self, line: str, results: int = 0) -> None:
+    def shell(self, line: str, results: int = 0, script: str = SCRIPT) -> None:
         """Run a line in a new directory that has the script. It must leave this many result files there."""
         self._runs += 1
         directory = self._directory / f"run-{self._runs}"
         directory.mkdir()
-        (directory / "script.sh").write_text(SCRIPT)
+        (directory / "script.sh").write_text(script)
         (directory / "script.sh").chmod(0o755)
         done = subprocess.run(
             ["sh", "-c", line], cwd=directory, env=self._environment, capture_output=True, check=False

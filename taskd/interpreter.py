@@ -10,7 +10,6 @@ load our libraries. So they are removed from the environment at once.
 
 from __future__ import annotations
 
-import contextlib
 import ctypes
 import os
 import signal
@@ -25,7 +24,6 @@ PROGRAMS = {
     "store": "taskd.store.sqlite.process",
     "snapshot": "taskd.store.sqlite.snapshot",
     "handlers": "taskd.runner.handlers.process",
-    "unpacker": "taskd.files.unpacker",
     "files": "taskd.files.process",
     "supervisor": "taskd.supervisor.main",
     "slurm": "taskd.slurm.main",
@@ -60,24 +58,13 @@ def command(program: str, *arguments: object) -> list[str]:
         return [sys.executable, INTERNAL_OPTION, program, *rest]
     # -P: do not import from the working directory. Some programs have the environment of a task or of a user, so -I
     # ignores variables such as PYTHONPATH, and -S saves a third of their start: they need no installed packages.
-    options = ["-I", "-S"] if program in ("unpacker", "slurm", "slurm-job") else ["-P"]
+    options = ["-I", "-S"] if program in ("slurm", "slurm-job") else ["-P"]
     return [sys.executable, *options, "-c", _START, str(Path(__file__).parents[1]), PROGRAMS[program], *rest]
 
 
 def environment(base: Mapping[str, str]) -> dict[str, str]:
     """`base` for such a process, with the variables that the loader of the executable needs."""
     return {**base, **_loader_variables}
-
-
-def parents() -> tuple[int, ...]:
-    """The id of the process that started this one, and of the one before if the loader of the executable is between
-    them. The loader is there if the executable had to unpack itself, for example for another user."""
-    parent = os.getppid()
-    if not is_self_contained():
-        return (parent,)
-    with contextlib.suppress(OSError), open(f"/proc/{parent}/stat", "rb") as file:
-        return parent, int(file.read().rpartition(b")")[2].split()[1])
-    return (parent,)
 
 
 def take_loader_variables(environ: MutableMapping[str, str]) -> None:

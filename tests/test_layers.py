@@ -31,7 +31,17 @@ ALLOWED: dict[str, tuple[str, ...]] = {
     "taskd.net": (*COMMON, "taskd.protocol", "taskd.core.events"),
     "taskd.store": (*WORLD, "taskd.store.base", "taskd.failpoints", "taskd.interpreter"),
     # Its processes load what the user's modules do, and say of wrong params what the leader says.
-    "taskd.runner": (*WORLD, "taskd.handler", "taskd.signature", "taskd.interpreter", "taskd.ipc", "taskd.supervisor"),
+    "taskd.runner": (
+        *WORLD,
+        "taskd.handler",
+        "taskd.signature",
+        "taskd.interpreter",
+        "taskd.ipc",
+        "taskd.linux",
+        "taskd.programs",
+        "taskd.files.staging",
+        "taskd.supervisor",
+    ),
     # It runs as root, and forks: no asyncio, no network, no settings.
     "taskd.supervisor": (
         *COMMON,
@@ -39,7 +49,9 @@ ALLOWED: dict[str, tuple[str, ...]] = {
         "taskd.protocol.messages",
         "taskd.interpreter",
         "taskd.ipc",
-        "taskd.stand_in",
+        "taskd.linux",
+        "taskd.programs",
+        "taskd.files.staging",
     ),
     "taskd.ipc": (),
     "taskd.api": (
@@ -48,6 +60,7 @@ ALLOWED: dict[str, tuple[str, ...]] = {
         "taskd.core.tasks.constraints",
         "taskd.core.tasks.schedule",
         "taskd.cron",
+        "taskd.files.archive",
         "taskd.tokens",
     ),
     "taskd.daemon": ("taskd",),
@@ -65,11 +78,9 @@ ALLOWED: dict[str, tuple[str, ...]] = {
     "taskd.web": ("taskd.errors", "taskd.version", "taskd.client", "taskd.paths"),
     "taskd.forwarder": (*COMMON, "taskd.client"),
     "taskd.service": ("taskd.errors",),
-    "taskd.slurm": (*COMMON, "taskd.client", "taskd.stand_in"),
+    "taskd.slurm": (*COMMON, "taskd.client", "taskd.programs", "taskd.stand_in"),
     "taskd.files": (
         *WORLD,
-        "taskd.interpreter",
-        "taskd.stand_in",
         "taskd.api.server",
         "taskd.net",
     ),

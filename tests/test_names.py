@@ -17,7 +17,6 @@ WIRES = {
     "taskd.api.schema.tasks",
     "taskd.protocol.messages",
     "taskd.runner.handlers.messages",
-    "taskd.runner.launch_messages",
     "taskd.store.sqlite.wire",
 }
 # Names that users of the Python client see. They are the same words as in the daemon.

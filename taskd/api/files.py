@@ -3,11 +3,15 @@ cannot use the socket for files."""
 
 from __future__ import annotations
 
+from taskd.api.cluster import TAR_TYPE
 from taskd.api.schema.tasks import Submission, SubmitDirectory
+from taskd.api.selection import find_row
 from taskd.api.service import ApiRequest, ApiResponse, Service
+from taskd.api.task_views import result_of_row
 from taskd.core.tasks.constraints import SOFTWARE_LABEL, is_label_key
 from taskd.core.tasks.spec import INPUT_BYTES_MAX, FilesSpec
-from taskd.errors import InvalidRequest, TooLarge
+from taskd.errors import Forbidden, InvalidRequest, NotFound, TooLarge
+from taskd.files.archive import decompress
 
 
 async def put_files(request: ApiRequest, service: Service) -> ApiResponse:
@@ -18,6 +22,19 @@ async def put_files(request: ApiRequest, service: Service) -> ApiResponse:
 async def get_files(request: ApiRequest, service: Service) -> ApiResponse:
     """An archive."""
     return await service.archive("GET", request.argument)
+
+
+async def returned_files(request: ApiRequest, service: Service) -> ApiResponse:
+    """The archive of the files that a task has returned, from its record or from the file store."""
+    row = await find_row(request, service)
+    files = result_of_row(row, service, request.caller).files
+    if files is None:
+        raise NotFound("this task has not returned any files", field="id")
+    if not files.name:
+        raise Forbidden("only the owner of a task and administrators can fetch its files")
+    if files.data is not None:
+        return ApiResponse(content_type=TAR_TYPE, body=decompress(files.data))
+    return await service.archive("GET", files.name)
 
 
 def implied_by(task: Submission) -> tuple[str, ...]:

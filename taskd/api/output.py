@@ -1,8 +1,10 @@
 """Returns what a task wrote: from its record if that has everything, else from the worker where it ran.
 
 `follow` follows the task, not one attempt: it waits until an attempt starts, and continues with the next one until the
-task has ended. With `attempt` it stays with that one. The answer for one stream is plain bytes; for `both` it is lines
-of JSON that name the stream.
+task has ended. With `attempt` it stays with that one.
+
+The answer for one stream is plain bytes, with a line in place of any bytes that are missing. For `both` or with `lines`
+it is lines of JSON, whose data is only what the task wrote.
 """
 
 from __future__ import annotations
@@ -35,6 +37,7 @@ _MAY_LEAVE_NOTHING = frozenset({Outcome.LOST, Outcome.PREEMPTED})
 PARTS_WAITING_MAX = 8  # Of both streams together, for a reader that is slower than the task.
 
 STREAM = Choice("stream", "Which stream; `both` answers lines of JSON", ("stdout", "stderr", "both"), "stdout")
+AS_LINES = Flag("lines", "Answer lines of JSON for one stream too. They count missing bytes apart from the data")
 FOLLOW = Flag("follow", "Continue until the task has ended, including retries; wait for it to start")
 OFFSET = WholeNumber("offset", "Bytes to skip; below 0 it counts from the end of what is written", -1 << 62, 1 << 62, 0)
 ATTEMPT = WholeNumber("attempt", "Number of the attempt. Default: the newest", 1, 1 << 31)
@@ -65,16 +68,11 @@ async def output(request: ApiRequest, service: Service) -> ApiResponse:
     if number is not None and number not in {attempt.number for attempt in record.attempts}:
         raise NotFound(f"the task has no attempt {number}; it has had {len(record.attempts)}", field="attempt")
     newest = _find(record, number)
-    if stream == "both":
-        both = [_WantedOutput(row.id, name, number, offset) for name in _STREAMS]
-        if follow:
-            lines = _lines(_merged(*(_followed(it, service) for it in both)))
-        else:
-            lines = _lines(*(_rest(it, newest, offset, (), service) for it in both))
-        return ApiResponse(content_type=LINES, stream=lines)
-    wanted = _WantedOutput(row.id, "stdout" if stream == "stdout" else "stderr", number, offset)
-    parts = _followed(wanted, service) if follow else _rest(wanted, newest, offset, (), service)
-    return ApiResponse(content_type="text/plain; charset=utf-8", stream=_bytes(parts))
+    wanted = [_WantedOutput(row.id, name, number, offset) for name in _STREAMS if stream in (name, "both")]
+    sources = [_followed(it, service) if follow else _rest(it, newest, offset, (), service) for it in wanted]
+    if not AS_LINES.read(query) and stream != "both":
+        return ApiResponse(content_type="text/plain; charset=utf-8", stream=_bytes(sources[0]))
+    return ApiResponse(content_type=LINES, stream=_lines(_merged(*sources)) if follow else _lines(*sources))
 
 
 _STREAMS: tuple[StreamName, StreamName] = ("stdout", "stderr")
@@ -84,7 +82,8 @@ _Parts = AsyncGenerator[OutputPart, None]
 async def _bytes(parts: _Parts) -> AsyncIterator[bytes]:
     async with aclosing(parts):
         async for part in parts:
-            yield part.data
+            notice = b"[taskd: %d bytes are missing here: the worker has not kept them]\n" % part.missing
+            yield notice + part.data if part.missing else part.data
 
 
 async def _lines(*streams: _Parts) -> AsyncIterator[bytes]:
@@ -95,7 +94,7 @@ async def _lines(*streams: _Parts) -> AsyncIterator[bytes]:
             async with aclosing(parts):
                 async for part in parts:
                     has_begun = True
-                    yield encode(part) + b"\n" if part.data else b""
+                    yield encode(part) + b"\n" if part.data or part.missing else b""
     except TaskdError as error:
         if not has_begun:
             raise
@@ -109,38 +108,27 @@ async def _rest(
     wanted: _WantedOutput, attempt: Attempt | None, offset: int, may_lack: Container[int], service: Service
 ) -> _Parts:
     """What an attempt has written from `offset` on: from its report if that has everything, else from its worker. If
-    the worker does not answer or has nothing, this is the recorded end, after a line that says what is missing. It is
-    no error if nothing is left of an attempt with an outcome in `may_lack`."""
+    the worker does not answer or has nothing, this is the recorded end, with the count of missing bytes. It is
+    not an error if nothing is left of an attempt with an outcome in `may_lack`."""
     if attempt is None:
         return
     tail, begins = _recorded(attempt, wanted.stream)
-    has_come = False
-    try:
-        offset = await _counted_from_start(wanted, attempt, offset, service)
-        if tail is not None and begins <= offset:
+    if tail is not None:
+        offset = offset if offset >= 0 else max(0, begins + len(tail) + offset)
+        if begins <= offset:
             yield OutputPart(wanted.stream, tail[offset - begins :], attempt.number)
             return
-        async with aclosing(_from_worker(wanted, attempt, offset, False, service)) as parts:
+    reader = _WorkerReader(wanted, attempt, offset, service)
+    try:
+        async with aclosing(reader.parts(follow=False)) as parts:
             async for part in parts:
-                has_come = True
                 yield part
     except (Unavailable, NotFound):
-        if (has_come or tail is None) and attempt.outcome not in may_lack:
+        if (reader.offset != offset or tail is None) and attempt.outcome not in may_lack:
             raise
-    if not has_come and tail is not None:
-        missing = b"[taskd: %d bytes are missing here: the worker no longer has them]\n" % (begins - offset)
-        yield OutputPart(wanted.stream, missing + tail, attempt.number)
-
-
-async def _counted_from_start(wanted: _WantedOutput, attempt: Attempt, offset: int, service: Service) -> int:
-    """The same offset from the start of the stream, so that it stays right when more is written."""
-    if offset >= 0:
-        return offset
-    tail, begins = _recorded(attempt, wanted.stream)
-    if tail is not None:
-        return max(0, begins + len(tail) + offset)
-    async with aclosing(_from_worker(wanted, attempt, offset, False, service)) as parts:
-        return int(b"".join([part.data async for part in parts]) or b"0")
+    if tail is not None and reader.offset < begins + len(tail):
+        rest = tail[max(0, reader.offset - begins) :]
+        yield OutputPart(wanted.stream, rest, attempt.number, missing=max(0, begins - reader.offset))
 
 
 def _recorded(attempt: Attempt, stream: StreamName) -> tuple[bytes | None, int]:
@@ -156,14 +144,31 @@ def _recorded(attempt: Attempt, stream: StreamName) -> tuple[bytes | None, int]:
     return report.stderr_tail, report.stderr_bytes - len(report.stderr_tail)
 
 
-async def _from_worker(wanted: _WantedOutput, attempt: Attempt, offset: int, follow: bool, service: Service) -> _Parts:
-    stream = service.output(wanted.task_id, attempt.number, attempt.worker, wanted.stream, offset, follow)
-    try:
-        async for data in stream:
-            if data:
-                yield OutputPart(wanted.stream, data, attempt.number)
-    finally:
-        await close_stream(stream)
+class _WorkerReader:
+    """Reads one stream of an attempt from its worker. `offset` is how far it has come."""
+
+    def __init__(self, wanted: _WantedOutput, attempt: Attempt, offset: int, service: Service) -> None:
+        self.offset = offset  # If it is below 0, the worker's first chunk replaces it.
+        self.is_known = False  # The worker has this output.
+        self._wanted = wanted
+        self._attempt = attempt
+        self._service = service
+
+    async def parts(self, *, follow: bool) -> _Parts:
+        """Raises Unavailable, NotFound."""
+        wanted, attempt = self._wanted, self._attempt
+        chunks = self._service.output(
+            wanted.task_id, attempt.number, attempt.worker, wanted.stream, self.offset, follow
+        )
+        try:
+            async for start, data in chunks:
+                missing = max(0, start - self.offset) if self.offset >= 0 else 0
+                self.offset = start + len(data)
+                self.is_known = True
+                if data or missing:
+                    yield OutputPart(wanted.stream, data, attempt.number, missing)
+        finally:
+            await close_stream(chunks)
 
 
 # -- Output to come ----------------------------------------------------------------------------------------------------
@@ -180,7 +185,7 @@ async def _followed(wanted: _WantedOutput, service: Service) -> _Parts:
             was_open = watch.open > 0  # Read before the row, so the row includes everything that has ended by then.
             state, attempt = await _look(wanted, number, service)
             if attempt is not None and attempt.outcome is not None:
-                if not is_whole:
+                if not is_whole or attempt.report:  # The report shows whether really everything has come.
                     async with aclosing(_rest(wanted, attempt, offset, _MAY_LEAVE_NOTHING, service)) as parts:
                         async for part in parts:
                             yield part
@@ -193,17 +198,17 @@ async def _followed(wanted: _WantedOutput, service: Service) -> _Parts:
             if not was_open:
                 raise Unavailable("this daemon is stopping; ask again")
             if attempt is not None and not is_whole:
-                number, has_come = attempt.number, False
+                number = attempt.number
+                reader = _WorkerReader(wanted, attempt, offset, service)
                 # A worker that does not answer will be back soon or be lost. The row will show it.
                 with suppress(Unavailable, NotFound):
-                    offset = await _counted_from_start(wanted, attempt, offset, service)
-                    async with aclosing(_from_worker(wanted, attempt, offset, True, service)) as parts:
+                    async with aclosing(reader.parts(follow=True)) as parts:
                         async for part in parts:
-                            has_come, pause_s = True, LOOK_AGAIN_S_MIN
-                            offset += len(part.data)
+                            pause_s = LOOK_AGAIN_S_MIN
                             yield part
                     # The end of the stream means the end of the attempt, unless the attempt has not started there.
-                    is_whole = has_come
+                    is_whole = reader.is_known
+                offset = reader.offset
             await watch.next(pause_s)
             pause_s = min(pause_s * 2, LOOK_AGAIN_S_MAX)
 

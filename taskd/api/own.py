@@ -109,7 +109,7 @@ class _OwnView:
 
     async def output(
         self, id: bytes, attempt: int, worker: int, stream: str, offset: int, follow: bool
-    ) -> AsyncIterator[bytes]:
+    ) -> AsyncIterator[tuple[int, bytes]]:
         """See Service. Raises Forbidden."""
         await self._check(id)
         async with aclosing(cast(Any, self._service.output(id, attempt, worker, stream, offset, follow))) as parts:

@@ -80,7 +80,8 @@ ROUTES: tuple[Route, ...] = (
     ),
     Route(
         "GET", "/v1/tasks/{id}/output", output.output, "What a task wrote to its standard streams",
-        {TEXT: (), LINES: (t.OutputPart,)}, (output.STREAM, output.FOLLOW, output.OFFSET, output.ATTEMPT),
+        {TEXT: (), LINES: (t.OutputPart,)},
+        (output.STREAM, output.AS_LINES, output.FOLLOW, output.OFFSET, output.ATTEMPT),
         errors=_TASK_ERRORS, reads=selection.named_ids,
     ),
     Route(
@@ -108,11 +109,15 @@ ROUTES: tuple[Route, ...] = (
         errors=(404, *_SUBMIT_ERRORS), makes_tasks=True, changes=True,
     ),
     Route(
+        "GET", "/v1/tasks/{id}/files", files.returned_files, "The files that a task has returned, as a tar file",
+        {TAR: ()}, errors=(*_TASK_ERRORS, 413), reads=selection.named_ids,
+    ),
+    Route(
         "PUT", "/v1/files/{id}", files.put_files, "Store an archive of files for tasks", {JSON: (dict[str, int],)},
         by_leader=False, changes=True, errors=(404, 409, 413, 503, 507),
     ),
     Route(
-        "GET", "/v1/files/{id}", files.get_files, "An archive, such as the files that a task has returned", {TAR: ()},
+        "GET", "/v1/files/{id}", files.get_files, "An archive from the file store", {TAR: ()},
         by_leader=False, errors=(404, 413, 503),
     ),
     Route("GET", "/v1/nodes", cluster.nodes, "All nodes, including those that are away", {JSON: (ct.Nodes,)}),

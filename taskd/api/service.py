@@ -186,9 +186,11 @@ class Service(Protocol):
 
     def output(
         self, id: bytes, attempt: int, worker: int, stream: str, offset: int, follow: bool
-    ) -> AsyncIterator[bytes]:
+    ) -> AsyncIterator[tuple[int, bytes]]:
         """What a task wrote to `stdout` or `stderr`, from `offset` on; with `follow` until the attempt has ended.
-        An `offset` below 0 is from the end so far: the answer is only the same offset from the start, as digits."""
+
+        Each chunk has its offset, which skips what the worker has dropped. An `offset` below 0 counts from the end so
+        far. The first chunk is empty, and has that offset counted from the start."""
 
     def nodes(self) -> list[NodeView]:
         """All known nodes."""

@@ -177,6 +177,7 @@ def _spec(task: Submission, owner: str, origin: Role, now_s: float, defaults: Ha
         task.input,
         task.software,
         submit_dir_of(task, task.submit_dir) if task.submit_dir is not None else None,
+        task.umask if kind in ("command", "python") else None,
         limits_of(task.limits) if task.limits else {},
         task.many,
         origin,

@@ -258,6 +258,7 @@ def attempt_views(task_id: bytes, record: Record, service: Service) -> list[Atte
             memory_peak_bytes=report.memory_peak_bytes,
             cpu_s=report.cpu_s,
             missed_submit_dir=report.missed_submit_dir,
+            warnings=report.warnings,
         )
         for attempt in record.attempts
         for report in (_report(attempt.report),)
@@ -298,9 +299,9 @@ def _result(change: Change, row: TaskRow | None, service: Service, caller: Calle
     if row is not None:
         entry = decode_spec(row.spec).entry
     if files is not None and not (caller.is_admin or (row is not None and row.owner == caller.user)):
-        files = replace(files, name="")
+        files = replace(files, name="", data=None)
     if not reason and change.state == TaskState.FAILED and report.exit_code:
-        reason = last_line(report.stderr_tail)
+        reason = report.error.message if report.error is not None else last_line(report.stderr_tail)
     return TaskResult(
         id_text(change.id),
         _WORDS[change.state],
@@ -316,6 +317,7 @@ def _result(change: Change, row: TaskRow | None, service: Service, caller: Calle
         id_text(entry.array) if entry is not None and entry.array else None,
         files,
         id_text(row.retried_as) if row is not None and row.retried_as else None,
+        report.warnings,
     )
 
 

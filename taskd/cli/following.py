@@ -10,14 +10,16 @@ import time
 from collections import Counter
 from collections.abc import Collection, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from typing import NamedTuple
 
 import click
 
+from taskd.cli.outcome import OUTPUT_MISSING
 from taskd.cli.output import clean, short, warn
 from taskd.cli.session import Session
 from taskd.cli.terminal import TerminalFilter
 from taskd.client import endpoints
-from taskd.client.call import IDLE_MAX, TIMEOUT_S, Patience, is_worth_repeating
+from taskd.client.call import IDLE_MAX, Call, Patience, is_worth_repeating
 from taskd.client.errors import ApiError, ConnectionLost
 
 BOTH = ("stdout", "stderr")
@@ -36,24 +38,23 @@ def follow(
     If the connection breaks, the output is read again, and the part that was already printed is left out. Raises
     ApiError, NoDaemon.
     """
-    call = endpoints.output(task_id, "both", follow=True, attempt=attempt)
+    call = _request(task_id, streams, attempt, follow=True)
     patience, waiting = Patience(session.transport.patience_s), _Waiting(session, task_id)
-    printed = Counter[tuple[int, str]]()  # bytes of each attempt and stream
+    printed = Counter[tuple[int, str]]()  # the offset in each stream of each attempt
     while True:
-        read = Counter[tuple[int, str]]()  # the same, received over this connection
+        read = Counter[tuple[int, str]]()  # the same, on this connection
         try:
             for line in session.lines(call, SILENCE_S):
                 if line is None:
                     waiting.tell()
                     continue
-                part = json.loads(line)
-                data, name = binascii.a2b_base64(part["data"]), part["stream"]
-                key = (part.get("attempt", 0), name)
-                fresh = data[max(0, printed[key] - read[key]) :]
-                read[key] += len(data)
+                part = _decode(line)
+                key = (part.attempt, part.stream)
+                start = read[key] + part.missing
+                printer.report_missing(part.stream, max(0, start - printed[key]))
+                printer.write(part.stream, part.data[max(0, printed[key] - start) :])
+                read[key] = start + len(part.data)
                 printed[key] = max(printed[key], read[key])
-                if fresh and name in streams:
-                    printer.write(name, fresh)
                 patience.restore()
             printer.end()
             return
@@ -64,6 +65,25 @@ def follow(
             if delay_s is None:
                 raise
             time.sleep(delay_s)
+
+
+class _OutputLine(NamedTuple):
+    stream: str
+    data: bytes
+    attempt: int
+    missing: int  # bytes before `data` that the worker has not kept
+
+
+def _request(task_id: str, streams: Collection[str], attempt: int | None, *, follow: bool = False) -> Call:
+    stream = "both" if len(streams) > 1 else next(iter(streams))
+    return endpoints.output(task_id, stream, follow=follow, attempt=attempt, as_lines=True)
+
+
+def _decode(line: bytes) -> _OutputLine:
+    """Without msgspec, whose import would slow down each `taskd run`."""
+    part = json.loads(line)
+    data = binascii.a2b_base64(part["data"])
+    return _OutputLine(part["stream"], data, part.get("attempt", 0), part.get("missing", 0))
 
 
 class _Waiting:
@@ -93,34 +113,47 @@ def print_output(
     session: Session, task_id: str, printer: Printer, streams: Collection[str] = BOTH, attempt: int | None = None
 ) -> None:
     """Print the output so far."""
-    for name in streams:
-        with session.transport.open(endpoints.output(task_id, name, attempt=attempt)) as answer:
-            while data := answer.read(TIMEOUT_S):
-                printer.write(name, data)
+    for part in map(_decode, session.transport.lines(_request(task_id, streams, attempt))):
+        printer.report_missing(part.stream, part.missing)
+        printer.write(part.stream, part.data)
     printer.end()
 
 
 def save_output(
     session: Session, tasks: Mapping[str, str], directory: str, streams: Collection[str], attempt: int | None
-) -> None:
-    """Write the output so far to files such as 17.stdout, several at a time. `tasks`: ids, each with its name there."""
+) -> bool:
+    """Write the output so far to files such as 17.stdout, several at a time. `tasks`: ids, each with its name there.
+
+    Returns whether all files are complete."""
     os.makedirs(directory, exist_ok=True)
+    incomplete: list[str] = []
 
     def save(task_id: str) -> None:
         for name in streams:
-            call = endpoints.output(task_id, name, attempt=attempt)
             path = os.path.join(directory, f"{tasks[task_id]}.{name}")
             try:
-                with open(path, "wb") as file, session.transport.open(call) as answer:
-                    while data := answer.read(TIMEOUT_S):
-                        file.write(data)
+                with open(path, "wb") as file:
+                    for part in map(_decode, session.transport.lines(_request(task_id, [name], attempt))):
+                        file.write(part.data)
+                        if part.missing:
+                            warn(f"{path}: {_missing_text(name, part.missing)}")
+                            incomplete.append(path)
             except ApiError as error:
                 warn(f"{path}: {error.message}")
+                incomplete.append(path)
 
     ids = list(tasks)
     with ThreadPoolExecutor(IDLE_MAX) as pool:
         for start in range(0, len(ids), 1000):  # Each call of `map` makes all of its futures at once.
             list(pool.map(save, ids[start : start + 1000]))
+    return not incomplete
+
+
+def _missing_text(stream: str, count: int) -> str:
+    return (
+        f"{count:,} bytes of {stream} are missing, because the worker has not kept them. "
+        "Write long output to a file, and get it with --fetch"
+    )
 
 
 class Printer:
@@ -129,6 +162,7 @@ class Printer:
 
     tag = b""
     has_written = False
+    is_incomplete = False
 
     def __init__(self, *, is_raw: bool = False) -> None:
         self._begun: set[str] = set()  # streams in the middle of a line
@@ -137,13 +171,25 @@ class Printer:
 
     def write(self, stream: str, data: bytes) -> None:
         """Write bytes to stdout or stderr."""
-        self.has_written |= bool(data)
-        if self.tag and data:
+        if not data:
+            return
+        self.has_written = True
+        if self.tag:
             start = b"" if stream in self._begun else self.tag
             (self._begun.discard if data.endswith(b"\n") else self._begun.add)(stream)
             data = start + data[:-1].replace(b"\n", b"\n" + self.tag) + data[-1:]
         filter = self._filters.get(stream)
         self._put(stream, data if filter is None else filter.feed(data))
+
+    def report_missing(self, stream: str, count: int) -> None:
+        """Warn on stderr that this many bytes of a stream cannot be printed. Does nothing for 0."""
+        if count:
+            self.is_incomplete = True
+            warn(_missing_text(stream, count))
+
+    def exit_code(self, of_task: int = 0) -> int:
+        """The exit code of a command that has printed this: never 0 if output is missing."""
+        return of_task or (OUTPUT_MISSING if self.is_incomplete else 0)
 
     def end(self) -> None:
         """Write the bytes that were held back, such as half a character at the end."""

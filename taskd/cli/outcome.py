@@ -5,9 +5,10 @@ from __future__ import annotations
 import signal
 from typing import Any
 
-from taskd.cli.output import clean, name_of
+from taskd.cli.output import clean, name_of, warn
 
 TIMED_OUT = 124  # as in the command `timeout`
+OUTPUT_MISSING = 125  # as `timeout` and `env` report their own failures
 
 Json = dict[str, Any]
 
@@ -52,6 +53,12 @@ def sentence(result: Json) -> str:
     """The same, with the id and name of the task."""
     name = f" ({clean(result['name'])})" if result.get("name") else ""
     return f"task {name_of(result)}{name}: {text_of(result)}"
+
+
+def print_warnings(result: Json) -> None:
+    """Print the warnings of a task's last attempt to stderr."""
+    for text in result.get("warnings", ()):
+        warn(f"task {name_of(result)}: {clean(text)}")
 
 
 def signal_text(number: int) -> str:

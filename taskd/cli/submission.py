@@ -15,7 +15,7 @@ import click
 from taskd.cli.parameters import AMOUNT, BACKOFF, DURATION, INSTANT, PAIR, QUANTITY, SECRET, SIZE, VARIABLE, count
 from taskd.cli.session import Session
 from taskd.client import endpoints
-from taskd.client.directory import current_directory
+from taskd.client.directory import current_directory, current_umask
 from taskd.client.errors import ApiError
 from taskd.client.ids import new_id
 
@@ -101,6 +101,7 @@ def _fields(given: Json) -> Json:
     if fields["cwd"] and not (fields["send"] or fields["fetch"]):  # Otherwise it is relative to where the files are.
         fields["cwd"] = os.path.abspath(fields["cwd"])
     fields["submit_dir"] = current_directory()
+    fields["umask"] = current_umask()
     pairs = ("env", "resources", "secrets", "labels")
     return {name: dict(value) if name in pairs else value for name, value in fields.items() if value not in (None, ())}
 

@@ -14,7 +14,7 @@ import msgspec
 from taskd.cli.commands.cancel import RETRIED_STATES
 from taskd.cli.commands.list import reason_text
 from taskd.cli.files import warn_of_missing
-from taskd.cli.outcome import TIMED_OUT, exit_code_of, sentence, text_of
+from taskd.cli.outcome import TIMED_OUT, exit_code_of, print_warnings, sentence, text_of
 from taskd.cli.output import note, plural, print_json, print_lines, short, warn
 from taskd.cli.progress import ProgressLine
 from taskd.cli.session import Session
@@ -39,6 +39,7 @@ class Waiting:
         self._session, self._ids, self._run = session, ids, run
         self._is_quiet = is_quiet
         self._is_timed_out = False
+        self._warned = 0  # tasks with warnings
         self._progress = ProgressLine(ids, is_quiet)
         session.before_warning = self._progress.clear
         self.results: dict[str, Json] = {}
@@ -52,6 +53,8 @@ class Waiting:
         try:
             with closing(ResultFlow(self._session.transport, window, deadline).results()) as results:
                 for result in results:
+                    if result.warnings:
+                        self._warn_about(msgspec.to_builtins(result))
                     if self._returned and (result.files or (result.is_success and not is_array(result.id))):
                         self._returned.take(result)
                     if self._returned and result.array is not None:
@@ -94,6 +97,16 @@ class Waiting:
         for result in self.results.values():
             if result["state"] == "succeeded":
                 print_json(result["result"])
+
+    def _warn_about(self, result: Json) -> None:
+        self._warned += 1
+        if self._is_quiet or self._warned > FAILURES_SHOWN_MAX + 1:
+            return
+        self._progress.clear()
+        if self._warned <= FAILURES_SHOWN_MAX:
+            print_warnings(result)
+        else:
+            warn("more tasks have warnings: `taskd show ID` prints them")
 
     def _failures(self) -> list[Json]:
         return [result for result in self.results.values() if result["state"] != "succeeded"]

@@ -44,8 +44,9 @@ class Result(View, frozen=True):
     name: str = ""
     index: int | None = None  # the number of an entry of `array`
     array: str | None = None
-    files: dict[str, Any] | None = None  # that a command returned: name of their archive, bytes, count
+    files: dict[str, Any] | None = None  # that a command returned: name of their archive, bytes, count, data
     retried_as: str | None = None  # the newest task that repeats this one
+    warnings: tuple[str, ...] = ()  # of its last attempt
 
     @property
     def is_success(self) -> bool:
@@ -117,6 +118,7 @@ class Attempt(View, frozen=True):
     memory_peak_bytes: int = 0
     cpu_s: float = 0.0
     missed_submit_dir: bool = False  # It started in its private directory instead.
+    warnings: tuple[str, ...] = ()  # for example, that processes which it left behind were killed
 
 
 class Progress(View, frozen=True):

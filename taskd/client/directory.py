@@ -1,4 +1,4 @@
-"""The directory where the user stands."""
+"""What a task takes over from the process that submits it: the current directory and the umask."""
 
 from __future__ import annotations
 
@@ -19,3 +19,12 @@ def current_directory() -> dict[str, Any] | None:
     except (OSError, UnicodeEncodeError):
         return None
     return {"path": path, "inode": inode} if path.startswith("/") and path != "/" else None
+
+
+def current_umask() -> int | None:
+    """The umask of this process. None on systems without /proc, where it cannot be read without changing it."""
+    try:
+        with open("/proc/self/status", "rb") as file:
+            return next((int(line.split()[1], 8) for line in file if line.startswith(b"Umask:")), None)
+    except OSError:
+        return None

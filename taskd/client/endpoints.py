@@ -140,10 +140,24 @@ def explain(task_id: str) -> Call:
     return Call("GET", f"/v1/tasks/{quote(task_id)}/explain")
 
 
-def output(task_id: str, stream: str, *, follow: bool = False, offset: int = 0, attempt: int | None = None) -> Call:
-    """The output of a task: the raw bytes of `stdout` or `stderr`, or JSON lines for `both`."""
+def output(
+    task_id: str,
+    stream: str,
+    *,
+    follow: bool = False,
+    offset: int = 0,
+    attempt: int | None = None,
+    as_lines: bool = False,
+) -> Call:
+    """The output of a task: the raw bytes of `stdout` or `stderr`, or JSON lines for `both` and with `as_lines`."""
     target = f"/v1/tasks/{quote(task_id)}/output"
-    fields = query(stream=stream, follow=1 if follow else None, offset=offset or None, attempt=attempt)
+    fields = query(
+        stream=stream,
+        follow=1 if follow else None,
+        offset=offset or None,
+        attempt=attempt,
+        lines=1 if as_lines else None,
+    )
     return Call("GET", target + fields, timeout_s=None if follow else TIMEOUT_S)
 
 

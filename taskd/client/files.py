@@ -10,10 +10,10 @@ import re
 import shlex
 import shutil
 import tempfile
-from binascii import b2a_base64
+from binascii import a2b_base64, b2a_base64
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import Any, BinaryIO
 
@@ -25,7 +25,7 @@ from taskd.client.errors import ApiError
 from taskd.client.http1 import quote
 from taskd.client.transport import Transport
 from taskd.errors import Conflict, Forbidden, InvalidRequest, ProtocolError
-from taskd.files.archive import Sink, Tally, matches, unpack, write
+from taskd.files.archive import Sink, Tally, decompress, matches, unpack, write
 from taskd.paths import files_socket
 
 NOT_OWN = "only the owner of a task and administrators can fetch its files"
@@ -222,8 +222,7 @@ class Returned:
         os.makedirs(directory, exist_ok=True)
         directory_fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
-            with tempfile.TemporaryFile(dir=directory) as file:
-                self.files.get(result.files["name"], result.files["bytes"], file)
+            with self._archive(result.files, directory) as file:
                 paths = [os.path.join(directory, name) for name in unpack(file, directory_fd, is_wanted)]
         except OSError as error:
             again = f"{error.strerror or error}. To try again: taskd fetch {name}"
@@ -232,6 +231,16 @@ class Returned:
             os.close(directory_fd)
         self.written.update(dict.fromkeys(paths))
         return paths
+
+    @contextmanager
+    def _archive(self, returned: Mapping[str, Any], directory: str) -> Iterator[BinaryIO]:
+        """The archive that a result contains or names. A large one is downloaded to a temporary file in `directory`."""
+        if returned.get("data"):
+            yield io.BytesIO(decompress(a2b_base64(returned["data"])))
+        else:
+            with tempfile.TemporaryFile(dir=directory) as file:
+                self.files.get(returned["name"], returned["bytes"], file)
+                yield file
 
 
 class _Meter(Tally):

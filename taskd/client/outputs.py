@@ -12,6 +12,7 @@ class Written(Struct, frozen=True):
     stream: str = ""
     data: bytes = b""  # base64 in JSON
     attempt: int = 0
+    missing: int = 0  # bytes just before `data` that the worker has dropped or lost
 
 
 decode_written = msgspec.json.Decoder(Written).decode

@@ -12,7 +12,7 @@ import msgspec
 
 from taskd.client.answers import decode_acted
 from taskd.client.arrays import packed
-from taskd.client.directory import current_directory
+from taskd.client.directory import current_directory, current_umask
 from taskd.client.endpoints import lists_of
 from taskd.client.ids import new_id
 
@@ -132,7 +132,7 @@ def head(type: str, options: Mapping[str, Any], **work: Any) -> bytes:
 def command(command: Sequence[str] | str, options: Mapping[str, Any]) -> bytes:
     """The head of a command: a list is a program with its arguments, text is a line for the shell."""
     work = {"shell": command} if isinstance(command, str) else {"argv": [str(part) for part in command]}
-    return head("command", options, **work, submit_dir=current_directory())
+    return head("command", options, **work, submit_dir=current_directory(), umask=current_umask())
 
 
 def array(task: object, common: Mapping[str, Any], options: ArrayOptions) -> bytes:

@@ -129,7 +129,6 @@ class WorkerSection(Struct, frozen=True):
     handler_memory_max: Annotated[int, rules.size(0, _PIB)] = 1 << 30
     environment: Annotated[tuple[str, ...], rules.list_of(_VARIABLE)] = _INHERITED
     cpu_limit: Annotated[str, rules.word("quota", "share")] = "quota"
-    memory_rlimit: Annotated[bool, rules.switch()] = True
     task_user: Annotated[
         str, rules.text(r"|@submitter|[A-Za-z_][A-Za-z0-9_.-]{0,31}", "the name of a user, or @submitter")
     ] = ""

@@ -30,7 +30,7 @@ from taskd.core.tasks.spec import FINAL, TaskState
 from taskd.daemon.logs import log
 from taskd.daemon.relay.outputs import error_of
 from taskd.daemon.shell import Shell, monotonic
-from taskd.errors import FilesMissing, Overloaded, StoreError, TooLarge, Unavailable
+from taskd.errors import DiskFull, FilesMissing, Overloaded, StoreError, TooLarge, Unavailable
 from taskd.files.process import Cluster, FilesPort, Setup
 from taskd.files.store import ArchiveStore
 from taskd.net.acceptor import listener, reset
@@ -46,7 +46,7 @@ PROBE_S, PROBE_TIMEOUT_S = 30.0, 3.0
 DEFER_S = 10
 RETRY_S = 1.0
 PATIENCE_S = 60.0
-HAD_S, HAD_MAX = 10.0, 1000
+DOWNLOADS_MAX = 3
 PURGE_S = 600.0
 ROWS_MAX = 1000  # That are read at a time.
 _UNFINISHED = tuple(set(TaskState) - FINAL)
@@ -79,27 +79,32 @@ class Files:
         if "scheduler" in node.roles:
             self._listeners.append(_open_port(config.network.listen))
             self.port = self._listeners[1].getsockname()[1]
-        self._had: dict[str, float] = {}  # archives that were here, and until when we rely on that
         self._process: subprocess.Popen[bytes] | None = None
         self._control: socket.socket  # to the process
         self._told: Setup | Cluster | None = None
 
     # -- For tasks -----------------------------------------------------------------------------------------------------
 
-    async def have(self, names: Sequence[str]) -> None:
-        """Return when all these archives are on this machine. Raises TaskdError, Unavailable only after a minute."""
+    async def open(self, name: str) -> int:
+        """Have an archive on this machine, and open it. The descriptor works even if the cache evicts the archive.
+
+        Raises OSError and TaskdError; Unavailable only after a minute.
+        """
+        store = ArchiveStore(self._directory, self.config)
+        for _ in range(DOWNLOADS_MAX):  # In a small cache, another download can evict it before we open it.
+            if not store.renew(name):
+                await self._download(name)
+            with contextlib.suppress(FileNotFoundError):
+                return os.open(store.path(name), os.O_RDONLY | os.O_CLOEXEC)
+        raise DiskFull("the worker's cache is too small for the files of its tasks: raise [node] files_max")
+
+    async def _download(self, name: str) -> None:
         until, key = monotonic() + PATIENCE_S, f"Bearer {self.key}"
-        if len(self._had) > HAD_MAX:
-            self._had.clear()
-        for name in names:
-            if self._had.get(name, 0.0) > monotonic():
-                continue  # Thousands of short tasks can need the same ones. Should it be gone, the task gets it again.
-            while (response := await self.ask("GET", name, Authorization=key, Range="bytes=0-0")).status >= 400:
-                problem = error_of(response)
-                if not isinstance(problem, Unavailable) or monotonic() > until:
-                    raise problem
-                await asyncio.sleep(RETRY_S)
-            self._had[name] = monotonic() + HAD_S
+        while (response := await self.ask("GET", name, Authorization=key, Range="bytes=0-0")).status >= 400:
+            problem = error_of(response)
+            if not isinstance(problem, Unavailable) or monotonic() > until:
+                raise problem
+            await asyncio.sleep(RETRY_S)
 
     async def ask(self, method: str, name: str, body: bytes = b"", **headers: str) -> ApiResponse:
         """Store or get an archive, up to the size of a request. Raises TooLarge."""

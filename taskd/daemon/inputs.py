@@ -8,6 +8,7 @@ same tasks share a file: a worker fetches one for all entries of an array.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import secrets
 import weakref
@@ -15,7 +16,7 @@ from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import BinaryIO
 
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
 from taskd.api.service import ApiRequest, ApiResponse, Caller
 from taskd.api.streams import close_stream
@@ -25,12 +26,10 @@ from taskd.daemon.files import Files
 from taskd.daemon.relay.calls import Answer
 from taskd.daemon.relay.outputs import error_of
 from taskd.errors import NotFound, TaskdError, TooLarge, Unavailable
-from taskd.files.unpacker import wrap
+from taskd.ipc.frames import close_all
 from taskd.protocol.messages import AttemptKey, id_text
 from taskd.runner.base import EndBuffer, OnProgress, ended
-from taskd.runner.commands import SHELL
-from taskd.supervisor.task_files import INPUTS_VARIABLE, RETURNED_FILE
-from taskd.supervisor.workdirs import remove_tree
+from taskd.supervisor.task_files import INPUTS_VARIABLE
 
 BYTES_MAX = 1 << 30  # Of one file.
 
@@ -39,7 +38,7 @@ class Inputs:
     """Attempts that need files before they begin; see `Kind` in runner/base.py. `start_now` starts them with these."""
 
     def __init__(self, directory: Path, on_progress: OnProgress, files: Files) -> None:
-        self.start_now: Callable[[list[Begin]], None]  # set before the first attempt
+        self.start_now: Callable[[Begin, list[int]], None]  # set before the first attempt: Runner.start_with_inputs
         self.ask: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()  # done when the API is open
         # A file is removed when nothing here names its task any more: no attempt, and not the next entry of an array.
         self.lent: dict[AttemptKey, asyncio.Task[str]] = {}
@@ -60,7 +59,7 @@ class Inputs:
         """Remove the files of an earlier daemon, except those that running tasks still read."""
         for name in os.listdir(self._directory):
             if (path := f"{self._directory}/{name}") not in paths:
-                remove_tree(path)
+                _unlink(path)
 
     def start(self, begins: list[Begin]) -> None:
         """Start these attempts as soon as their files are complete."""
@@ -95,25 +94,18 @@ class Inputs:
 
     def _remove(self, path: str) -> None:
         if not self._is_closed:
-            remove_tree(path)
+            _unlink(path)
 
     async def _begin(self, begin: Begin, file: asyncio.Task[str] | None) -> None:
         key, spec, what = begin.key, begin.spec, "the results of the tasks before it"
+        stored: list[int] = []
         try:
             if file is not None:
                 spec = replace(spec, after=(), env={**spec.env, INPUTS_VARIABLE: await asyncio.shield(file)})
             if spec.files is not None:
                 what = "its files"
-                await self._archives.have(spec.files.needed)
-            if spec.files is not None and spec.type == "python":
-                spec = replace(spec, files=None)  # Its process gets them by itself.
-            elif spec.files is not None:
-                argv, env = wrap(
-                    [SHELL, "-c", spec.shell] if spec.shell else spec.argv, cwd=spec.cwd, report=RETURNED_FILE,
-                    socket=self._archives.socket, key=self._archives.key, **asdict(spec.files),
-                    is_path_secret="PATH" in spec.secrets,
-                )  # fmt: skip
-                spec = replace(spec, argv=tuple(argv), shell="", cwd="", env={**spec.env, **env}, files=None)
+                for name in spec.files.needed:
+                    stored.append(await self._archives.open(name))
         except OSError as error:
             self._ends.lacks_files(key, error)
         except TaskdError as error:
@@ -122,7 +114,9 @@ class Inputs:
             problem = error_info("NoInputs", f"{what} are not available: {error.message}")
             self._ends.add(ended(key, outcome, Report(error=problem)))
         else:
-            self.start_now([Begin(key, spec)])
+            self.start_now(Begin(key, spec), stored)
+        finally:
+            close_all(stored)
         del self._waiting[key]
 
     async def _fetch(self, path: str, owner: str, after: tuple[Condition, ...]) -> str:
@@ -137,9 +131,14 @@ class Inputs:
                     await _copy(await ask(ApiRequest("GET", target, {}, caller)), file)
             os.chmod(path, 0o444)
         except BaseException:
-            remove_tree(path)
+            _unlink(path)
             raise
         return path
+
+
+def _unlink(path: str) -> None:
+    with contextlib.suppress(OSError):  # The next daemon tries again.
+        os.unlink(path)
 
 
 async def _copy(response: ApiResponse, file: BinaryIO) -> None:

@@ -38,7 +38,7 @@ from taskd.daemon.hub import TaskWatch
 from taskd.daemon.ids import IdSource
 from taskd.daemon.live import LiveFeed
 from taskd.daemon.relay.calls import Calls
-from taskd.daemon.relay.outputs import ReadOutput, error_of, output_request
+from taskd.daemon.relay.outputs import ReadOutput, output_request, read_answer
 from taskd.daemon.relay.relay import Relay
 from taskd.daemon.shell import Shell, monotonic
 from taskd.errors import Conflict, DiskFull, NoLeader, StoreError, Unavailable
@@ -285,17 +285,11 @@ class DaemonService:
 
     async def output(
         self, id: bytes, attempt: int, worker: int, stream: str, offset: int, follow: bool
-    ) -> AsyncIterator[bytes]:
+    ) -> AsyncIterator[tuple[int, bytes]]:
         if worker == self._node.info.node_id and self._read_output is not None:
             source = self._read_output(id, attempt, stream, offset, follow)
         else:
-            response = await self._calls.ask(worker, output_request(id, attempt, stream, offset, follow))
-            if response.stream is None:
-                if response.status != 200:
-                    raise error_of(response)
-                yield response.body
-                return
-            source = response.stream
+            source = read_answer(await self._calls.ask(worker, output_request(id, attempt, stream, offset, follow)))
         try:
             async for chunk in source:
                 yield chunk

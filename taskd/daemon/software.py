@@ -14,8 +14,10 @@ from taskd.core.effects import Begin
 from taskd.core.tasks.constraints import SOFTWARE_LABEL
 from taskd.core.tasks.spec import ErrorInfo, error_info
 from taskd.daemon.logs import log
+from taskd.programs import SHELL
 from taskd.runner.base import base_environment
-from taskd.runner.commands import SHELL
+
+SLURM_JOB = "slurm-job"  # The software that sbatch asks for.
 
 
 class Software:
@@ -34,7 +36,7 @@ class Software:
             if _is_missing(needed):
                 log("warning", "software is not offered", name=name, reason=f"there is no {needed!r}")
                 del self._known[name]
-        self._known["slurm-job"] = tuple(interpreter.command("slurm-job"))  # For sbatch. Every worker has it.
+        self._known[SLURM_JOB] = tuple(interpreter.command("slurm-job"))  # Every worker has it.
         self.labels = {SOFTWARE_LABEL + name: "yes" for name in self._known}
 
     def into(self, begin: Begin) -> Begin | ErrorInfo:
@@ -53,7 +55,7 @@ class Software:
             problem = f"{spec.software!r} is a command on this worker: functions need a directory with bin/python3"
             return error_info("NoSoftware", problem)
         else:
-            env = interpreter.environment(spec.env) if spec.software == "slurm-job" else spec.env
+            env = interpreter.environment(spec.env) if spec.software == SLURM_JOB else spec.env
             spec = replace(spec, argv=(*given, *(spec.argv or (SHELL, "-c", spec.shell))), shell="", env=env)
         return Begin(begin.key, replace(spec, software=""))
 

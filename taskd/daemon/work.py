@@ -23,6 +23,7 @@ from taskd.daemon.files import Files
 from taskd.daemon.inputs import Inputs
 from taskd.daemon.logs import log
 from taskd.daemon.software import Software
+from taskd.daemon.threads import with_thread_counts
 from taskd.errors import ConfigError
 from taskd.protocol.messages import AttemptEnded, AttemptStarted, Offer
 from taskd.runner.base import OnProgress, Workplace, base_environment
@@ -37,7 +38,7 @@ from taskd.runner.supervisor_client import SupervisorClient
 from taskd.store.journal.journal import Journal
 from taskd.supervisor.cgroups import delegated
 from taskd.supervisor.main import SUBMITTER, SupervisorSettings
-from taskd.supervisor.messages import Connect
+from taskd.supervisor.messages import Configure, Connect
 from taskd.supervisor.task_files import INPUTS_VARIABLE
 from taskd.version import VERSION
 
@@ -65,7 +66,7 @@ class Work:
         self.supervisor = _supervisor_client(place, settings)
         self._devices, self._software = Devices(settings), Software(settings)
         self._is_open = settings.task_user != "" or self.supervisor.is_service  # to tasks of all users
-        self.output = Output(directory, settings.output_stream_bytes_max)
+        self.output = Output(directory)
         slots = offer(settings, ()).slots
         self.pool = HandlerPool(
             place,
@@ -85,16 +86,16 @@ class Work:
         self.runner = Runner(
             self.output,
             self.supervisor,
-            CommandKind(place, self._progressed, self.output, self.supervisor),
+            CommandKind(place, self._progressed, self.output, self.supervisor, (files.socket, files.key)),
             HttpKind(self._progressed),
             self._python,
             self.pool,
             self.inputs,
             on_progress=self._progressed,
             secrets=Secrets(Path(settings.secrets_dir or paths.secrets_directory())),
-            steps=(self._software.into, self._devices.into),
+            steps=(with_thread_counts, self._software.into, self._devices.into),
         )
-        self.inputs.start_now = self.runner.start
+        self.inputs.start_now = self.runner.start_with_inputs
 
     def _progressed(self, started: list[AttemptStarted], ended: list[AttemptEnded]) -> None:
         assert self.on_progress is not None
@@ -134,8 +135,10 @@ class Work:
         own = guards(holds_scheduler_key=self.holds_scheduler_key, is_root=os.geteuid() == 0)
         return replace(found, labels=found.labels | own)
 
-    def read_output(self, task_id: bytes, attempt: int, stream: str, offset: int, follow: bool) -> AsyncIterator[bytes]:
-        """The output of an attempt."""
+    def read_output(
+        self, task_id: bytes, attempt: int, stream: str, offset: int, follow: bool
+    ) -> AsyncIterator[tuple[int, bytes]]:
+        """The output of an attempt: see Output.stream."""
         return self.output.stream(task_id, attempt, "stderr" if stream == "stderr" else "stdout", offset, follow)
 
     async def keep_tidy(self) -> None:
@@ -166,18 +169,15 @@ def task_user(settings: WorkerSection) -> str:
 def _supervisor_client(place: Workplace, settings: WorkerSection) -> SupervisorClient:
     """The connection to the supervisor, and how to start one if no service does. Raises ConfigError."""
     user = "" if settings.task_user == SELF else settings.task_user
-    connect = Connect(
-        VERSION,
-        place.worker,
-        base_environment(settings.environment),
-        user,
-        settings.memory_rlimit,
-        settings.cpu_limit == "share",
-        settings.task_processes_max,
-        settings.nice,
+    connect = Connect(VERSION, place.worker, base_environment(settings.environment), user)
+    configure = Configure(
+        cpus_are_shared=settings.cpu_limit == "share",
+        processes_max=settings.task_processes_max,
+        nice=settings.nice,
+        output_bytes_max=settings.output_stream_bytes_max,
     )
     own = SupervisorSettings(str(place.directory.absolute()), user, processes_max=settings.task_processes_max)
-    supervisor = SupervisorClient(place.directory, connect, own)
+    supervisor = SupervisorClient(place.directory, connect, configure, own)
     if supervisor.is_service:
         return supervisor
     if user == SUBMITTER:

@@ -13,6 +13,7 @@ import io
 import os
 import stat
 import tarfile
+import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
 from itertools import chain
@@ -21,7 +22,10 @@ from typing import BinaryIO, Protocol
 from taskd.errors import InvalidRequest, ProtocolError
 
 NAMES_MAX = 100_000  # Of files and directories in one archive.
+DEPTH_MAX = 200  # Of directories in each other.
 PATH_BYTES_MAX = 4096  # Linux accepts no longer ones.
+INLINE_BYTES_MAX = 64 << 10  # An archive up to this size may travel inside the report of its attempt, compressed.
+GZIP = 16 + 15  # The `wbits` with which zlib reads and writes the format of gzip.
 READ_BYTES = 256 << 10
 OURS = ".taskd-"  # Our own files in a task's directory begin with this.
 
@@ -109,7 +113,12 @@ def tree(path: str, on_problem: OnProblem, top: str = "", name: str = "") -> Ite
         yield top, name, path, status
     elif not name:
         raise InvalidRequest(f"{path} is neither a file nor a directory")
-    for entry in sorted(os.listdir(path)) if stat.S_ISDIR(status.st_mode) else ():
+    if not stat.S_ISDIR(status.st_mode):
+        return
+    if name.count("/") + 2 >= DEPTH_MAX:
+        on_problem(InvalidRequest(f"{name.partition('/')[0]!r} has more than {DEPTH_MAX} levels of directories"))
+        return
+    for entry in sorted(os.listdir(path)):
         is_environment = os.path.exists(f"{path}/{entry}/pyvenv.cfg")
         if not is_environment and entry not in (".git", "__pycache__") and not entry.startswith(OURS):
             try:
@@ -167,6 +176,14 @@ def _leads_out(name: str, target: str) -> bool:
 
 
 # -- Unpacking ---------------------------------------------------------------------------------------------------------
+
+
+def decompress(data: bytes) -> bytes:
+    """A small archive from the report of an attempt. Raises ProtocolError."""
+    try:
+        return zlib.decompressobj(GZIP).decompress(data, INLINE_BYTES_MAX)
+    except zlib.error as error:
+        raise ProtocolError(f"the files of the task are damaged: {error}") from None
 
 
 def unpack(file: BinaryIO, directory_fd: int, wanted: Callable[[str], bool] = bool) -> list[str]:
@@ -241,6 +258,7 @@ def _members(file: BinaryIO) -> Iterator[tarfile.TarInfo]:
     """The headers of an archive. The caller reads the content of each, or seeks behind it. Raises ProtocolError."""
     long: dict[bytes, str] = {}  # The next name, and the next target of a link, if they do not fit into a header.
     count = 0
+    directories: set[int] = set()  # hashes of their names. They are made even if they are not members.
     while any(header := _read(file, tarfile.BLOCKSIZE)):
         try:
             member = tarfile.TarInfo.frombuf(header, "utf-8", "surrogateescape")
@@ -255,12 +273,20 @@ def _members(file: BinaryIO) -> Iterator[tarfile.TarInfo]:
             continue
         name = long.pop(tarfile.GNUTYPE_LONGNAME, member.name)
         member.linkname = long.pop(tarfile.GNUTYPE_LONGLINK, member.linkname)
+        parts = [part for part in name.split("/") if part not in ("", ".")]
+        if len(parts) > DEPTH_MAX:
+            raise ProtocolError(f"the archive has more than {DEPTH_MAX} levels of directories")
+        directories.update(hash(tuple(parts[:depth])) for depth in range(1, len(parts)))
         count += 1
-        if count > NAMES_MAX or member.type in (tarfile.XHDTYPE, tarfile.GNUTYPE_SPARSE, tarfile.LNKTYPE):
+        if max(count, len(directories)) > NAMES_MAX or member.type in (
+            tarfile.XHDTYPE,
+            tarfile.GNUTYPE_SPARSE,
+            tarfile.LNKTYPE,
+        ):
             raise ProtocolError(f"use `tar --format=gnu --hard-dereference`, for at most {NAMES_MAX} files")
         if name.startswith("/") or ".." in name.split("/"):
             raise ProtocolError(f"the archive has a file for another directory: {name!r}")
-        member.name = "/".join(part for part in name.split("/") if part not in ("", "."))
+        member.name = "/".join(parts)
         yield member
 
 

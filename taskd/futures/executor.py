@@ -16,7 +16,7 @@ from typing import Any, TypeVar, Unpack
 
 from taskd.client import Client, submission
 from taskd.client.answers import Result
-from taskd.client.directory import current_directory
+from taskd.client.directory import current_directory, current_umask
 from taskd.client.errors import TaskdError
 from taskd.client.ids import new_id
 from taskd.client.submission import Options
@@ -66,7 +66,7 @@ class Executor(futures.Executor):
         self._client = Client(socket, access=access)
         self._courier = Courier(self._client, self._task, self._settle)
         self._last = Part(None, Chunks(1), self._courier.cancel, [])  # of the calls that were submitted one by one
-        self._options = {"submit_dir": current_directory(), **submission.checked(options)}
+        self._options = {"submit_dir": current_directory(), "umask": current_umask(), **submission.checked(options)}
         self._version = f"{sys.version_info.major}.{sys.version_info.minor}"
         self._python, self._label = python, ""
         if not (python or "software" in options):

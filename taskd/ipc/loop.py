@@ -1,9 +1,11 @@
-"""The event loop of the supervisor and its starters: epoll, timers, and streams. Small, so that it can be forked."""
+"""The event loop of the supervisor: epoll, timers, signals and streams. Small, so that it can be forked."""
 
 from __future__ import annotations
 
 import contextlib
+import os
 import select
+import signal
 import time
 import traceback
 from collections.abc import Callable, Sequence
@@ -38,6 +40,7 @@ class Loop:
         self._timers_made = 0
         self._soon: list[Callable[[], None]] = []
         self._is_running = False
+        self._has_wakeup = False
 
     def watch(self, descriptor: int, on_ready: Callable[[int], None], events: int = select.EPOLLIN) -> None:
         """Call `on_ready` with what is ready, again and again. A second call for a descriptor changes both."""
@@ -62,6 +65,15 @@ class Loop:
     def call_soon(self, call: Callable[[], None]) -> None:
         """Make a call at the end of this turn."""
         self._soon.append(call)
+
+    def on_signal(self, number: int, call: Callable[[], None]) -> None:
+        """Make a call after each signal of this kind. Several signals can lead to one call."""
+        if not self._has_wakeup:
+            self._has_wakeup = True
+            wakeup, signalled = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
+            signal.set_wakeup_fd(signalled, warn_on_full_buffer=False)
+            self.watch(wakeup, lambda _: _discard(wakeup))
+        signal.signal(number, lambda *_: self.call_soon(call))
 
     def run(self) -> None:
         """Serve until `stop`."""
@@ -95,6 +107,10 @@ class Loop:
         soon, self._soon = self._soon, []
         for call in soon:
             _make(call)
+
+
+def _discard(descriptor: int) -> None:
+    os.read(descriptor, 4096)
 
 
 def _make(call: Callable[..., None], *arguments: int) -> None:
@@ -131,9 +147,14 @@ class FrameChannel:
         self._on_frames = on_frames
         self._on_end = on_end
         self._will_flush = False
-        self._is_full = False  # The socket takes no more at the moment.
+        self.is_full = False  # The socket takes no more at the moment.
         self._is_ending = False
         loop.watch(stream.fileno(), self._on_ready)
+
+    @property
+    def is_open(self) -> bool:
+        """False after `close`, and after the end of the other side."""
+        return self.stream.fileno() >= 0
 
     def send(self, body: bytes, descriptors: Sequence[int] = ()) -> None:
         """Send a frame at the end of this turn. The descriptors are given away."""
@@ -171,7 +192,7 @@ class FrameChannel:
                 self._on_end(str(error) or "the connection was closed")
 
     def _flush_soon(self) -> None:
-        if not self._will_flush and not self._is_full:
+        if not self._will_flush and not self.is_full:
             self._will_flush = True
             self._loop.call_soon(self._flush)
 
@@ -181,9 +202,9 @@ class FrameChannel:
             return
         with contextlib.suppress(OSError):  # The other end is gone. `receive` finds what it sent before, and the end.
             self.stream.flush()
-        if self._is_full != self.stream.is_behind:
-            self._is_full = self.stream.is_behind
-            events = select.EPOLLIN | (select.EPOLLOUT if self._is_full else 0)
+        if self.is_full != self.stream.is_behind:
+            self.is_full = self.stream.is_behind
+            events = select.EPOLLIN | (select.EPOLLOUT if self.is_full else 0)
             self._loop.watch(self.stream.fileno(), self._on_ready, events)
-        if self._is_ending and not self._is_full:
+        if self._is_ending and not self.is_full:
             self.stream.end_sending()

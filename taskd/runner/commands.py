@@ -1,19 +1,16 @@
 """Runs `command` tasks: programs in any language, each in a session of its own.
 
-What a task can count on: its argv, or its shell line by /bin/sh; a small environment (base.py) with its own variables
-and TASKD_*; as working directory `cwd`, or else TASKD_TASK_DIR, a private, empty directory that is removed at its end
-and takes its temporary files (a relative `cwd` is relative to it); no input, unless the task has some; output into
-files. It can leave a result and the reason of a failure in small files.
+This is the worker's side: it turns a task into a request to the supervisor, and the supervisor's answer into a report.
+What a command finds is described in docs/commands.md, and done by a shim (supervisor/shim.py).
 
-The supervisor (supervisor/) runs the processes. So they continue while the worker is restarted: the supervisor keeps a
-note of what the next worker has to know. An attempt has ended when its first process has ended and nothing that it
-started is left.
+Commands continue while the worker is restarted: the supervisor keeps a note of what the next worker has to know.
 """
 
 from __future__ import annotations
 
 import asyncio
-import signal
+import os
+from collections.abc import Sequence
 
 import msgspec
 from msgspec import Struct, structs
@@ -21,12 +18,16 @@ from msgspec import Struct, structs
 from taskd.core.effects import Begin
 from taskd.core.events import Held
 from taskd.core.tasks.spec import REPORTS_KEPT, ErrorInfo, Outcome, Report, TaskSpec, decode_report, error_info
+from taskd.files.staging import FileTransfer
+from taskd.ipc.frames import close_all
+from taskd.programs import SHELL
 from taskd.protocol.messages import AttemptEnded, AttemptKey, AttemptProgress, AttemptStarted
 from taskd.runner.base import EndBuffer, OnProgress, Workplace, ended
 from taskd.runner.output.capture import Capture
 from taskd.runner.output.output import Output
 from taskd.runner.supervisor_client import SupervisorClient
 from taskd.supervisor.messages import (
+    UMASK_DEFAULT,
     CommandLine,
     ProcessBegan,
     ProcessEnded,
@@ -35,10 +36,10 @@ from taskd.supervisor.messages import (
 )
 from taskd.supervisor.task_files import INPUTS_VARIABLE
 
-SHELL = "/bin/sh"
-WATCH_S = 0.25  # Between two looks at how much running tasks have written.
 CLOSE_S_MAX = 15.0
 KEPT_VARIABLES = ("TASKD_RESOURCE_", INPUTS_VARIABLE)  # Beginnings of names of which the next worker has to know.
+# Python would hold back what it prints to a pipe, and lose it when it is killed, which is when users need it most.
+DEFAULT_VARIABLES = {"PYTHONUNBUFFERED": "1"}
 NOWHERE = ("", 0)  # A directory that no machine has.
 
 
@@ -49,24 +50,31 @@ class Note(Struct, array_like=True, frozen=True):
     spec: TaskSpec
 
 
-_encode_note = msgspec.msgpack.Encoder().encode
+_encode = msgspec.msgpack.Encoder().encode
 _decode_note = msgspec.msgpack.Decoder(Note).decode
 
 
 class CommandKind:
     """Runs commands; see `Kind` in base.py. `output` and `supervisor` are opened before it and closed after it."""
 
-    def __init__(self, place: Workplace, on_progress: OnProgress, output: Output, supervisor: SupervisorClient) -> None:
+    def __init__(
+        self,
+        place: Workplace,
+        on_progress: OnProgress,
+        output: Output,
+        supervisor: SupervisorClient,
+        files: tuple[str, str],
+    ) -> None:
+        """`files` are the socket of the file process and the key of tasks for it."""
         self.keeps_tasks = False  # They continue after `close`.
         self._place = place
         self._on_progress = on_progress
         self._ends = EndBuffer(on_progress)
         self._output = output
+        self._files = files
         self._supervisor = supervisor
         self._running: dict[str, Capture] = {}  # by fencing token
         self._unwritten: dict[AttemptKey, Capture] = {}  # of attempts whose ends are not in the journal yet
-        self._errors: dict[str, ErrorInfo] = {}  # why we ended them
-        self._watcher: asyncio.TimerHandle | None = None
         self._idle: asyncio.Future[None] | None = None  # awaited by close
 
     async def open(self) -> None:
@@ -76,18 +84,17 @@ class CommandKind:
     def start(self, begins: list[Begin]) -> None:
         """Start these attempts."""
         for begin in begins:
-            self._begin(begin.key, begin.spec)
-        self._watch_soon()
+            self.start_with_files(begin, ())
 
     def terminate(self, key: AttemptKey) -> None:
-        """TERM to the attempt's process group."""
+        """TERM to all processes of the attempt."""
         if (name := key.fence) in self._running:
-            self._supervisor.signal(name, signal.SIGTERM, is_for_all=False)
+            self._supervisor.terminate(name)
 
     def kill(self, key: AttemptKey) -> None:
         """KILL to all that the attempt started."""
         if (name := key.fence) in self._running:
-            self._supervisor.signal(name, signal.SIGKILL, is_for_all=True)
+            self._supervisor.kill(name)
 
     async def close(self) -> None:
         """Kill what still runs, wait for its end and tell of it. Or let it continue."""
@@ -99,8 +106,6 @@ class CommandKind:
                 await asyncio.wait([self._idle], timeout=CLOSE_S_MAX)
             for name in tuple(self._running):
                 self.on_lost(name, error_info("Unkillable", "it was killed and does not end"))
-        if self._watcher is not None:
-            self._watcher.cancel()
         self._ends.close()
 
     def written_down(self, attempts: list[AttemptEnded]) -> None:
@@ -111,34 +116,48 @@ class CommandKind:
         if captures:
             self._supervisor.forget([capture.key.fence for capture in captures])
 
-    def _begin(self, key: AttemptKey, spec: TaskSpec) -> None:
-        name = key.fence
+    def start_with_files(self, begin: Begin, stored: Sequence[int]) -> None:
+        """Start an attempt. `stored` are the open files that `spec.files.needed` names, and stay with the caller."""
+        key, spec = begin.key, begin.spec
+        files: list[int] = []
         try:
-            capture = self._output.begin(key)
-            capture.keeps_short = spec.retries >= REPORTS_KEPT
-            if spec.input:
-                capture.slot.give_input(spec.input)
-            self._supervisor.lend_slot(capture.slot.number, capture.slot.directory)
+            for descriptor in stored:
+                files.append(os.dup(descriptor))
+            capture, streams = self._output.begin(key)
         except OSError as error:
-            return self._ends.lacks_files(key, error)
-        self._running[name] = capture
-        line = CommandLine(
-            (SHELL, "-c", spec.shell) if spec.shell else spec.argv,
-            {**spec.env, **spec.secrets, **self._place.environment(key, spec.entry)},
-            spec.cwd,
-            submit_dir(spec, self._place, self._supervisor),
-            bool(spec.input),
-            "PATH" in spec.secrets,
-        )
+            close_all(files)
+            self._ends.lacks_files(key, error)
+            return
+        files = streams + files
+        capture.keeps_short = spec.retries >= REPORTS_KEPT
+        self._running[key.fence] = capture
         message = StartProcess(
-            name,
-            capture.slot.number,
-            _encode_note(line),
-            _encode_note(note(key, spec)),
-            limits(spec.resources) if spec.resources else None,
-            spec.owner if self._place.runs_as_submitter else "",
+            name=key.fence,
+            command=_encode(self._command_line(key, spec)),
+            descriptors=len(files),
+            is_command=True,
+            note=_encode(note(key, spec)),
+            limits=limits(spec.resources),
+            user=spec.owner if self._place.runs_as_submitter else "",
+            owner=spec.owner,
+            origin=spec.origin,
+            timeout_s=spec.timeout_s,
+            grace_s=spec.grace_s,
         )
-        return self._supervisor.start(message, self)
+        self._supervisor.start(message, self, files)
+
+    def _command_line(self, key: AttemptKey, spec: TaskSpec) -> CommandLine:
+        files = spec.files
+        return CommandLine(
+            argv=(SHELL, "-c", spec.shell) if spec.shell else spec.argv,
+            environment={**DEFAULT_VARIABLES, **spec.env, **spec.secrets, **self._place.environment(key, spec.entry)},
+            cwd=spec.cwd,
+            submit_dir=submit_dir(spec, self._place, self._supervisor),
+            has_secret_path="PATH" in spec.secrets,
+            umask=umask(spec),
+            input=spec.input,
+            files=None if files is None else FileTransfer(*self._files, files.fetch, bool(files.input)),
+        )
 
     # -- Of an earlier worker ------------------------------------------------------------------------------------------
 
@@ -149,7 +168,6 @@ class CommandKind:
             self._running[name] = self._output.resumed(kept.key)
             self._supervisor.resume(name, self)
             found.append(Held(kept.key, kept.spec, started_s))
-        self._watch_soon()
         return found
 
     # -- What the supervisor reports -----------------------------------------------------------------------------------
@@ -171,26 +189,11 @@ class CommandKind:
 
     def _finish(self, name: str, outcome: Outcome, report: Report, started_s: float, ended_s: float | None) -> None:
         capture = self._running.pop(name)
-        written = capture.end()
-        error = self._errors.pop(name, None) or report.error
-        report = structs.replace(report, error=error, **written._asdict())
+        report = structs.replace(report, **capture.end()._asdict())
         self._unwritten[capture.key] = capture
         self._ends.add(ended(capture.key, outcome, report, started_s, ended_s))
         if self._idle is not None and not self._running and not self._idle.done():
             self._idle.set_result(None)
-
-    def _watch_soon(self) -> None:
-        if self._watcher is None and self._running:
-            self._watcher = self._loop.call_later(WATCH_S, self._watch)
-
-    def _watch(self) -> None:
-        """While anything runs: keep the output within its bounds."""
-        for key, error in self._output.bound():
-            if (name := key.fence) in self._running and name not in self._errors:
-                self._errors[name] = error
-                self.kill(key)
-        self._watcher = None
-        self._watch_soon()
 
 
 def submit_dir(spec: TaskSpec, place: Workplace, supervisor: SupervisorClient) -> tuple[str, int] | None:
@@ -199,10 +202,15 @@ def submit_dir(spec: TaskSpec, place: Workplace, supervisor: SupervisorClient) -
     return spec.submit_dir if spec.submit_dir is None or is_same_user else NOWHERE
 
 
+def umask(spec: TaskSpec) -> int:
+    """The umask of a task's process."""
+    return UMASK_DEFAULT if spec.umask is None else spec.umask
+
+
 def note(key: AttemptKey, spec: TaskSpec) -> Note:
     """What the next worker has to know."""
     env = {name: value for name, value in spec.env.items() if name.startswith(KEPT_VARIABLES)} if spec.env else {}
-    kept = TaskSpec(spec.type, resources=spec.resources, timeout_s=spec.timeout_s, grace_s=spec.grace_s, env=env)
+    kept = TaskSpec(spec.type, resources=spec.resources, grace_s=spec.grace_s, env=env)
     return Note(key, kept)
 
 

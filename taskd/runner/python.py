@@ -30,13 +30,12 @@ from taskd.ipc.frames import FrameStream
 from taskd.ipc.loop import FrameChannel
 from taskd.protocol.messages import AttemptKey, AttemptStarted
 from taskd.runner.base import STARTED_AFTER_S, EndBuffer, OnProgress, Workplace, ended, not_started
-from taskd.runner.commands import limits, submit_dir
+from taskd.runner.commands import limits, submit_dir, umask
 from taskd.runner.handlers.fleet import status_words
 from taskd.runner.handlers.printed import Printed, make_file
 from taskd.runner.handlers.spawn import own
 from taskd.runner.supervisor_client import SupervisorClient
 from taskd.supervisor.messages import CommandLine, ProcessBegan, ProcessEnded, StartProcess
-from taskd.supervisor.orphans import HANDLER_VARIABLE
 
 PROGRAM = Path(__file__).with_name("python_program.py")
 # With a namespace of its own, because the user's functions may look for names of theirs in `__main__`.
@@ -61,6 +60,7 @@ class ProcessKind(Struct, frozen=True, array_like=True):
     """Tasks for which this is equal can use the same process."""
 
     owner: str
+    origin: str
     line: CommandLine
     resources: dict[str, int]
     code: str
@@ -137,9 +137,10 @@ class PythonKind:
         python = params.python
         program = python if "/" in python else self.pythons.get(python, f"python{python or 3}")
         environment, directory = {**spec.env, **spec.secrets}, submit_dir(spec, self.place, self.supervisor)
-        is_secret = "PATH" in spec.secrets
-        line = CommandLine((program, "-c", START), environment, spec.cwd, directory, has_secret_path=is_secret)
-        return ProcessKind(spec.owner, line, spec.resources, params.code, params.start)
+        line = CommandLine(
+            (program, "-c", START), environment, spec.cwd, directory, "PATH" in spec.secrets, umask(spec)
+        )
+        return ProcessKind(spec.owner, spec.origin, line, spec.resources, params.code, params.start)
 
     def _process_for(self, kind: ProcessKind) -> PythonProcess:
         """Raises OSError."""
@@ -180,9 +181,15 @@ class PythonProcess:
             self._files = ours.pop_all()
         self._printed = Printed(*streams)
         self._channel = FrameChannel(AsyncioWatcher(), FrameStream(stream), self._on_frames, self._on_end)
-        line = structs.replace(kind.line, environment={**kind.line.environment, HANDLER_VARIABLE: name})
-        user = kind.owner if owner.place.runs_as_submitter else ""
-        start = StartProcess(name, -1, msgspec.msgpack.encode(line), b"", limits(kind.resources), user, len(given))
+        start = StartProcess(
+            name,
+            msgspec.msgpack.encode(kind.line),
+            len(given),
+            limits=limits(kind.resources),
+            user=kind.owner if owner.place.runs_as_submitter else "",
+            owner=kind.owner,
+            origin=kind.origin,
+        )
         owner.supervisor.start(start, self, given)
 
     def make(self, begin: Begin) -> None:
@@ -197,7 +204,10 @@ class PythonProcess:
         """Send it a signal that ends it."""
         self.is_leaving = True
         self._was_told_to_end = True
-        self._owner.supervisor.signal(self._name, number, is_for_all=number == signal.SIGKILL)
+        if number == signal.SIGKILL:
+            self._owner.supervisor.kill(self._name)
+        else:
+            self._owner.supervisor.terminate(self._name)
 
     def leave(self) -> None:
         """Let it end, because it idles."""

@@ -37,7 +37,7 @@ class Runner:
         secrets: Secrets,
         steps: Sequence[Step] = (),
     ) -> None:
-        """`steps` prepare each attempt. What waits for files passes them again with its files."""
+        """`steps` prepare each attempt, in this order."""
         self._refused = EndBuffer(on_progress)
         self._secrets = secrets
         self._steps = steps
@@ -57,9 +57,7 @@ class Runner:
             await self._supervisor.open()
             opened.push_async_callback(self._supervisor.close)
             opened.callback(self._refused.close)
-            notes = held_notes(self._supervisor)
-            await self._output.open({it.key: self._supervisor.held[name].slot for name, (it, _) in notes.items()})
-            opened.push_async_callback(self._output.close)
+            await self._output.open([note.key for note, _ in held_notes(self._supervisor).values()])
             for kind in self._kinds:
                 await kind.open()
                 opened.push_async_callback(kind.close)
@@ -79,29 +77,42 @@ class Runner:
 
     def start(self, begins: list[Begin]) -> None:
         """Start these attempts; each will be heard of as ended, exactly once."""
+        ready: list[Begin] = []
+        for begin in self._apply(self._steps, begins):
+            spec = begin.spec
+            if (spec.after or spec.files is not None) and spec.type != "http":
+                self._inputs.start([begin])  # It comes back to `start_with_inputs`.
+            else:
+                ready.append(begin)
+        self._start_prepared(self._apply((self._secrets.into,), ready))
+
+    def start_with_inputs(self, begin: Begin, stored: Sequence[int]) -> None:
+        """Start an attempt whose files are on this machine. `stored` are these files, and stay with the caller."""
+        for ready in self._apply((self._secrets.into,), [begin]):
+            if ready.spec.type == "command":
+                self._commands.start_with_files(ready, stored)
+            else:
+                self._start_prepared([ready])  # The process of a function asks for its files itself.
+
+    def _start_prepared(self, begins: list[Begin]) -> None:
         by_kind: dict[Kind, list[Begin]] = {}
         for begin in begins:
-            kind, ready = self._prepared(begin)
-            if isinstance(ready, ErrorInfo):
-                self._refused.add(not_started(begin.key, ready))
-            else:
-                by_kind.setdefault(kind, []).append(ready)
+            by_kind.setdefault(self._by_type.get(begin.spec.type, self._handlers), []).append(begin)
         for kind, its_begins in by_kind.items():
             kind.start(its_begins)
 
-    def _prepared(self, begin: Begin) -> tuple[Kind, Begin | ErrorInfo]:
-        """Who runs an attempt, and the attempt with all that it needs, or why it cannot begin."""
-        ready: Begin | ErrorInfo = begin
-        for step in self._steps:
-            if isinstance(ready, Begin):
-                ready = step(ready)
-        if isinstance(ready, Begin):
-            spec = ready.spec
-            if (spec.after or spec.files is not None) and spec.type != "http":
-                return self._inputs, ready  # It comes back with its files.
-            if spec.secrets:
-                ready = self._secrets.into(ready)
-        return self._by_type.get(begin.spec.type, self._handlers), ready
+    def _apply(self, steps: Sequence[Step], begins: list[Begin]) -> list[Begin]:
+        """The attempts after these steps. Those that a step refuses are ended."""
+        for step in steps:
+            passed = []
+            for begin in begins:
+                prepared = step(begin)
+                if isinstance(prepared, ErrorInfo):
+                    self._refused.add(not_started(begin.key, prepared))
+                else:
+                    passed.append(prepared)
+            begins = passed
+        return begins
 
     def terminate(self, key: AttemptKey) -> None:
         """Ask an attempt to end. One that does not run is passed over."""

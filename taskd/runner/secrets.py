@@ -51,6 +51,8 @@ class Secrets:
 
     def into(self, begin: Begin) -> Begin | ErrorInfo:
         """The same attempt with values in the place of the secrets' names, or why there is none."""
+        if not begin.spec.secrets:
+            return begin
         try:
             values = self.values(begin.spec)
         except SecretRefused as error:
@@ -59,8 +61,6 @@ class Secrets:
 
     def values(self, spec: TaskSpec) -> dict[str, str]:
         """What the task's variables are to hold. Raises SecretRefused."""
-        if not spec.secrets:
-            return {}
         directory = self._open()
         try:
             return {variable: _value(directory, name, spec) for variable, name in spec.secrets.items()}

@@ -18,7 +18,7 @@ from taskd import interpreter
 from taskd.core.tasks.spec import ErrorInfo, error_info
 from taskd.errors import ConfigError
 from taskd.ipc.asyncio_loop import AsyncioWatcher
-from taskd.ipc.frames import FrameStream
+from taskd.ipc.frames import FrameStream, close_all
 from taskd.ipc.loop import FrameChannel
 from taskd.runner.base import say
 from taskd.supervisor import messages as msg
@@ -49,7 +49,9 @@ class ProcessOwner(Protocol):
 class SupervisorClient:
     """The processes that the supervisor runs for this worker."""
 
-    def __init__(self, directory: Path, connect: msg.Connect, settings: SupervisorSettings) -> None:
+    def __init__(
+        self, directory: Path, connect: msg.Connect, configure: msg.Configure, settings: SupervisorSettings
+    ) -> None:
         """`directory` is the worker's state directory. `settings` are for a supervisor that it has to start."""
         self.version = ""  # of the supervisor
         self.pid = 0
@@ -58,6 +60,7 @@ class SupervisorClient:
         self.no_groups_because = ""  # why it has no control groups, which hold tasks to their limits
         self.held: dict[str, msg.HeldProcess] = {}  # what it had when the worker started
         self._connect_message = connect
+        self._configure_message = configure
         self._service = os.environ.get(ADDRESS_VARIABLE, "")
         self._directory = directory
         self._settings = msgspec.structs.replace(settings, socket=str(directory.absolute() / SOCKET_NAME))
@@ -65,8 +68,7 @@ class SupervisorClient:
         self._process: subprocess.Popen[bytes] | None = None
         self._owners: dict[str, ProcessOwner] = {}
         self._early: dict[str, msg.ProcessEnded] = {}  # ends of processes that nobody has resumed yet
-        self._slots: dict[int, str] = {}  # directories of the streams of attempts
-        self._unsent: list[tuple[bytes, Sequence[int]]] = []  # for the next supervisor
+        self._unsent: list[tuple[msg.SupervisorMessage, Sequence[int]]] = []  # for the next supervisor
         self._ended: list[str] = []  # processes whose ends are written down
         self._keeper: asyncio.Task[None] | None = None
         self._lost = asyncio.Event()
@@ -120,12 +122,6 @@ class SupervisorClient:
 
     # -- Processes -----------------------------------------------------------------------------------------------------
 
-    def lend_slot(self, number: int, directory: str) -> None:
-        """Attempts may have their streams in this directory. Raises OSError."""
-        if number not in self._slots:
-            self._slots[number] = directory
-            self._send_slot(number)
-
     def start(self, message: msg.StartProcess, owner: ProcessOwner, files: Sequence[int] = ()) -> None:
         """Start a process. The files are given away."""
         self._owners[message.name] = owner
@@ -138,9 +134,13 @@ class SupervisorClient:
         if (ended := self._early.pop(name, None)) is not None:
             self._loop.call_soon(self._on_message, msg.News(ended=(ended,)))
 
-    def signal(self, name: str, number: int, *, is_for_all: bool) -> None:
-        """Send a signal to its process group, or to everything that it has started."""
-        self._send(msg.SendSignal((name,), number, is_for_all))
+    def terminate(self, name: str) -> None:
+        """Send TERM to a process and its descendants."""
+        self._send(msg.TerminateProcess(name))
+
+    def kill(self, name: str) -> None:
+        """Kill a process and its descendants."""
+        self._send(msg.KillProcess(name))
 
     def forget(self, names: Sequence[str]) -> None:
         """The ends of these are written down."""
@@ -155,14 +155,9 @@ class SupervisorClient:
 
     def _send(self, message: msg.SupervisorMessage, files: Sequence[int] = ()) -> None:
         if self._channel is None:
-            self._unsent.append((msg.encode(message), files))
+            self._unsent.append((message, files))
         else:
             self._channel.send(msg.encode(message), files)
-
-    def _send_slot(self, number: int) -> None:
-        if self._channel is not None:
-            directory = os.open(self._slots[number], os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
-            self._send(msg.LendSlot(number), (directory,))
 
     # -- The connection ------------------------------------------------------------------------------------------------
 
@@ -183,11 +178,14 @@ class SupervisorClient:
                 await asyncio.sleep(RETRY_S)
                 continue  # That of the worker before us was just leaving.
             if isinstance(answer, msg.Welcome):
-                is_current = answer.version == self._connect_message.version
-                if is_current or answer.held or self._has_dismissed:
-                    break
-                await self._dismiss(stream)
-                continue
+                is_current = answer.version == self._connect_message.version and answer.protocol == msg.PROTOCOL
+                if not (is_current or answer.held or self._has_dismissed):
+                    await self._dismiss(stream)
+                    continue
+                if answer.protocol == 0:
+                    stream.close()
+                    raise ConfigError(self._too_old(answer))
+                break
             stream.close()
             if not isinstance(answer, msg.Declined) or "still ending" not in answer.reason:
                 raise ValueError(answer.reason if isinstance(answer, msg.Declined) else "its answer is not a welcome")
@@ -195,11 +193,17 @@ class SupervisorClient:
         self.version, self.pid, self.user, self.trouble = answer.version, answer.pid, answer.user, ""
         self.no_groups_because = answer.no_groups_because
         self._channel = FrameChannel(AsyncioWatcher(), stream, self._on_frames, self._on_gone)
-        for number in self._slots:
-            self._send_slot(number)
+        self._send(self._configure_message)
         for message in news:
             self._loop.call_soon(self._on_message, message)
         return answer
+
+    def _too_old(self, welcome: msg.Welcome) -> str:
+        command = "systemctl restart taskd-tasks" if self._service else f"kill {welcome.pid}"
+        return (
+            f"the supervisor of tasks (process {welcome.pid}) is too old for this worker, and still has "
+            f"{len(welcome.held)} tasks: type `{command}`, which ends them so that they run again, and start the worker"
+        )
 
     async def _dismiss(self, stream: FrameStream) -> None:
         """Replace a supervisor of another version that has nothing to do, as after an upgrade."""
@@ -321,7 +325,7 @@ class SupervisorClient:
             try:
                 async with asyncio.timeout(CONNECT_S_MAX):
                     held = {it.name for it in (await self._connect()).held}
-            except (OSError, EOFError, ValueError, TimeoutError) as error:
+            except (OSError, EOFError, ValueError, TimeoutError, ConfigError) as error:
                 self.trouble = _words(error)
                 self._lose(known)
                 await asyncio.sleep(1.0)
@@ -331,8 +335,11 @@ class SupervisorClient:
         self._is_alive = True
         self._lose(known - held)
         waiting, self._unsent = self._unsent, []
-        for frame, files in waiting:
-            self._channel.send(frame, files)
+        for message, files in waiting:
+            if isinstance(message, msg.StartProcess) and message.name not in self._owners:
+                close_all(files)  # It was reported as lost in the meantime, and may run elsewhere.
+            else:
+                self._send(message, files)
 
     def _lose(self, names: set[str]) -> None:
         error = error_info("SupervisorLost", f"the process that starts tasks has died: {self.trouble or 'killed'}")

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import resource
 import signal
 import sys
 import zlib
@@ -16,8 +17,9 @@ from functools import cache
 from io import FileIO
 from typing import NoReturn
 
+from taskd.programs import status_of, why_not_started
 from taskd.slurm.syntax import number_of
-from taskd.stand_in import end_like, spawn, why_not_started
+from taskd.stand_in import end_like, spawn
 
 STEPS = ".slurm_steps"  # The processes srun, in the task's directory.
 COPIED_BYTES_MAX = 1 << 20  # The end of each output file, for `taskd logs`.
@@ -27,6 +29,7 @@ def main(_: list[str]) -> NoReturn:
     """Run the job that sbatch has put together."""
     job, private = json.loads(zlib.decompress(sys.stdin.buffer.read())), os.environ["TASKD_TASK_DIR"]
     os.environ.update(job["environment"] | _identity())
+    _set_open_files(job.get("open_files"))
     steps = open(f"{private}/{STEPS}", "x+")  # noqa: SIM115  # as long as this process
     with open(f"{private}/slurm_script", "x", encoding="utf-8", errors="surrogateescape", newline="") as script:
         os.fchmod(script.fileno(), 0o700)
@@ -37,9 +40,11 @@ def main(_: list[str]) -> NoReturn:
     try:
         pid = spawn([script.name, *job["arguments"]], [(os.POSIX_SPAWN_OPEN, 0, source, os.O_RDONLY, 0), *actions])
     except OSError as error:
-        text = f"taskd: {why_not_started(error, script.name, '', '.')}"
-        os.write(files[2].fileno() if 2 in files else 2, f"{text}\n".encode())
-        sys.exit(text)
+        text = f"taskd: {why_not_started(error, script.name)}"
+        if 2 in files:
+            os.write(files[2].fileno(), f"{text}\n".encode())
+        print(text, file=sys.stderr)
+        sys.exit(status_of(error))
     if job["signal"] and signal.sigtimedwait({signal.SIGCHLD}, job["signal_after_s"]) is None:
         for process in [pid] if job["signals_script"] else map(int, steps.read().split()):
             with suppress(ProcessLookupError):
@@ -50,6 +55,13 @@ def main(_: list[str]) -> NoReturn:
         # If there is one file for both streams, the reason of a failure is in it.
         os.write(2 if file is files.get(2) and (job["error"] or status) else 1, file.read())
     end_like(status)
+
+
+def _set_open_files(wanted: int | None) -> None:
+    """Take the submitter's `ulimit -n`, as far as this machine allows."""
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if wanted is not None:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (min(wanted, hard_limit), hard_limit))
 
 
 def _identity() -> dict[str, str]:

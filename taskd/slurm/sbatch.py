@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import resource
 import shlex
 import signal
 import sys
@@ -16,7 +17,7 @@ from typing import Any
 
 from taskd.client import endpoints
 from taskd.client.call import Call
-from taskd.client.directory import current_directory
+from taskd.client.directory import current_directory, current_umask
 from taskd.client.errors import ApiError
 from taskd.client.transport import Transport
 from taskd.errors import InvalidRequest, TaskdError
@@ -113,7 +114,7 @@ def task_of(options: syntax.SlurmOptions) -> Json:
         "at": syntax.instant_s(options["begin"]) if options["begin"] else 0, "timeout": syntax.limit_s(options["time"]),
         "on_lost": "fail" if options["no-requeue"] else "retry", "array": array,
         "priority": int(options["priority"] or 0) - int(options["nice"].replace("yes", "100") or 0),
-        "constraints": constraints(options), **resources(options),
+        "constraints": constraints(options), "umask": current_umask(), **resources(options),
     }  # fmt: skip
 
 
@@ -127,6 +128,7 @@ def job_of(options: syntax.SlurmOptions, script: str, arguments: Sequence[str], 
         "error": options["error"], "input": options["input"], "appends": options["open-mode"].startswith("a"),
         "signal": int(signal.Signals.__members__.get(f"SIG{short}", short)) if name and runs_s else 0,
         "signals_script": "B:" in name, "signal_after_s": max(0, runs_s - int(before or 60)),
+        "open_files": resource.getrlimit(resource.RLIMIT_NOFILE)[0],
         "call": os.urandom(8).hex(),  # No two submissions are equal, so none takes the number of another.
     }  # fmt: skip
 

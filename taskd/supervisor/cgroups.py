@@ -2,11 +2,11 @@
 
 `memory` becomes memory.max (without swap, the whole task killed together), `pids` pids.max; `cpus` becomes a
 cpu.weight, so that a busy machine shares by what was asked for, and unless cpus are shared a cpu.max as well: more is
-not to be had then even from idle processors. A task that asks for nothing gets no group: its start would cost twice as
-much, and its end is certain without (strays.py).
+not to be had then even from idle processors. A task that asks for nothing gets no group, because its start would cost
+twice as much. Its shim finds all its processes without one.
 
-The process joins its group before it becomes the task. Joining from outside would race with its first children, and
-stall on a kernel-wide lock.
+The first process joins its group before it becomes the command, and the shim stays outside. Joining from outside
+would race with the first children of the command.
 """
 
 from __future__ import annotations
@@ -29,18 +29,15 @@ class Group:
     def __init__(self, path: Path) -> None:
         self.path = path
 
-    def join(self) -> None:
-        """Move this process into it. Raises OSError."""
-        _write(self.path / "cgroup.procs", "0")
+    def open_for_joining(self) -> int:
+        """A descriptor to which a process writes "0" to join. The kernel checks the rights of the process that opened
+        it, so it works for any user. Raises OSError."""
+        return os.open(self.path / "cgroup.procs", os.O_WRONLY | os.O_CLOEXEC)
 
     def kill(self) -> None:
         """Kill every process in it."""
         with contextlib.suppress(OSError):  # Gone, or a kernel before 5.14: then signals have to do.
             _write(self.path / "cgroup.kill", "1")
-
-    def is_empty(self) -> bool:
-        """Whether no process is left in it."""
-        return _fields(self.path / "cgroup.events").get("populated", 0) == 0
 
     def was_out_of_memory(self) -> bool:
         """Whether the kernel killed something in it for want of memory."""
@@ -69,10 +66,9 @@ class Cgroups:
     def __init__(self, path: Path, controllers: frozenset[str]) -> None:
         self.path = path
         self.controllers = controllers
-        self.cpus_are_shared = False  # A task may use what others leave idle.
 
-    def make(self, name: str, limits: ProcessLimits) -> Group:
-        """A group for one attempt, named uniquely. Raises OSError."""
+    def make(self, name: str, limits: ProcessLimits, cpus_are_shared: bool) -> Group:
+        """A group with a unique name. With `cpus_are_shared` it may use idle processors too. Raises OSError."""
         group = Group(self.path / f"{_PREFIX}{name}")
         os.mkdir(group.path)
         try:
@@ -83,7 +79,7 @@ class Cgroups:
                     _write(group.path / "memory.swap.max", "0")
             if limits.cpus is not None and "cpu" in self.controllers:
                 _write(group.path / "cpu.weight", str(min(10_000, max(1, round(limits.cpus * 100)))))
-                if not self.cpus_are_shared:
+                if not cpus_are_shared:
                     quota_us = max(_CPU_QUOTA_US_MIN, round(limits.cpus * _CPU_PERIOD_US))
                     _write(group.path / "cpu.max", f"{quota_us} {_CPU_PERIOD_US}")
             if limits.processes is not None and "pids" in self.controllers:

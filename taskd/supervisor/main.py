@@ -26,8 +26,8 @@ from taskd.ipc.frames import FrameStream
 from taskd.ipc.loop import FrameChannel, Loop
 from taskd.supervisor import messages as msg
 from taskd.supervisor.cgroups import Cgroups, delegated
-from taskd.supervisor.orphans import end_leftovers
-from taskd.supervisor.supervisor import ON_MESSAGE, STOP_GRACE_S, Supervisor
+from taskd.supervisor.process_tree import end_leftovers
+from taskd.supervisor.supervisor import STOP_GRACE_S, Supervisor
 from taskd.supervisor.users import TaskIdentity, prepare
 from taskd.version import VERSION
 
@@ -35,7 +35,8 @@ LISTEN_FD = 3  # The first file descriptor that the service manager passes.
 BACKLOG = 16
 IDLE_S_MAX = 60.0  # Without a worker, tasks and ends.
 LOOK_S = 1.0
-TAKEN_LOOK_S, TAKEN_S_MAX = 0.01, 5.0
+STOP_LOOK_S = 0.01
+STOP_S_MAX = STOP_GRACE_S + 10.0  # Including the time that the worker gets to write down the last ends.
 SUBMITTER = "@submitter"  # The worker's task_user, if tasks run as those who submitted them.
 
 
@@ -64,25 +65,23 @@ class SupervisorServer:
         found = delegated()
         self._no_groups_because = found if isinstance(found, str) else ""
         self._supervisor = Supervisor(
-            self._loop, self._tell, f"{settings.directory}/tasks", self._identity,
-            found if isinstance(found, Cgroups) else None, submitters=settings.submitters,
-        )  # fmt: skip
+            self._loop,
+            self._tell,
+            f"{settings.directory}/tasks",
+            self._identity,
+            found if isinstance(found, Cgroups) else None,
+            submitters=settings.submitters,
+            processes_max=settings.processes_max,
+        )
         self._worker = ""
-        self._killed = 0
         self._needed_at = time.monotonic()
 
     def run(self) -> None:
         """Serve until nobody needs this process."""
-        self._supervisor.open()
         self._listener.setblocking(False)
         self._loop.watch(self._listener.fileno(), lambda _: self._accept())
-        wake, signalled = socket.socketpair()
-        for end in (wake, signalled):
-            end.setblocking(False)
-        signal.set_wakeup_fd(signalled.fileno(), warn_on_full_buffer=False)
         for number in (signal.SIGTERM, signal.SIGINT):
-            signal.signal(number, lambda *_: None)
-        self._loop.watch(wake.fileno(), lambda _: self._on_signal(wake))
+            self._loop.on_signal(number, self._stop)
         self._look()
         gc.collect()
         gc.freeze()  # Forked processes share this memory as long as nobody writes to it.
@@ -91,20 +90,23 @@ class SupervisorServer:
         self._supervisor.close()
 
     def _tell(self, message: msg.SupervisorMessage) -> None:
-        if self._channel is not None:
+        if self._channel is None:
+            return
+        is_progress = isinstance(message, msg.News) and any(began.progress for began in message.began)
+        if not (is_progress and self._channel.is_full):  # For a worker that does not read, it would pile up.
             self._channel.send(msg.encode(message))
 
-    def _on_signal(self, wake: socket.socket) -> None:
-        wake.recv(64)
-        self._supervisor.end_all(self._leave_soon)
-        self._loop.call_later(STOP_GRACE_S + TAKEN_S_MAX, self._loop.stop)
+    def _stop(self) -> None:
+        self._supervisor.stop()
+        self._loop.call_later(STOP_S_MAX, self._loop.stop)
+        self._leave_when_done()
 
-    def _leave_soon(self) -> None:
-        """All tasks have ended. The worker writes that down first, or it would call them lost."""
-        if self._channel is None or self._supervisor.is_idle:
+    def _leave_when_done(self) -> None:
+        """A worker that is connected writes the ends down first, or it would call these attempts lost."""
+        if self._supervisor.is_idle or (self._channel is None and not self._supervisor.has_processes):
             self._loop.stop()
         else:
-            self._loop.call_later(TAKEN_LOOK_S, self._leave_soon)
+            self._loop.call_later(STOP_LOOK_S, self._leave_when_done)
 
     def _look(self) -> None:
         now = time.monotonic()
@@ -115,7 +117,7 @@ class SupervisorServer:
         if now - self._needed_at > IDLE_S_MAX:
             self._loop.stop()
         elif is_lost and self._channel is None:
-            self._supervisor.end_all(self._loop.stop)
+            self._stop()
         else:
             self._loop.call_later(LOOK_S, self._look)
 
@@ -146,13 +148,18 @@ class SupervisorServer:
         elif isinstance(message, msg.Leave):
             if self._supervisor.is_idle:
                 self._loop.stop()
+        elif isinstance(message, msg.Probe):
+            self._tell(msg.Alive())
+        elif isinstance(message, msg.Configure):
+            self._supervisor.on_configure(message)
+        elif isinstance(message, msg.StartProcess):
+            self._supervisor.on_start(message, channel.stream.take_descriptors(message.descriptors))
+        elif isinstance(message, msg.TerminateProcess):
+            self._supervisor.on_terminate(message)
+        elif isinstance(message, msg.KillProcess):
+            self._supervisor.on_kill(message)
         else:
-            files = 0
-            if isinstance(message, msg.LendSlot):
-                files = 1
-            elif isinstance(message, msg.StartProcess):
-                files = message.descriptors
-            ON_MESSAGE[type(message)](self._supervisor, message, channel.stream.take_descriptors(files))
+            self._supervisor.on_forget(message)
 
     def _welcome(self, channel: FrameChannel, message: msg.Connect) -> None:
         if why := self._why_not(message):
@@ -160,20 +167,23 @@ class SupervisorServer:
             return
         if self._channel is not None:
             self._channel.close()
-            self._supervisor.worker_gone()
-        if not self._worker:
-            self._killed = end_leftovers(message.worker)
+            self._channel = None
+            self._supervisor.on_disconnect()
+        killed = 0 if self._worker else end_leftovers(message.worker)
         self._worker = message.worker
-        self._supervisor.begin(message, self._settings.processes_max)
         self._channel = channel
-        self._tell(
-            msg.Welcome(
-                VERSION, os.getpid(), self._identity.name, self._no_groups_because, self._supervisor.held, self._killed,
-                self._settings.submitters,
-            )
-        )  # fmt: skip
-        self._killed = 0
-        self._supervisor.tell_ends()
+        welcome = msg.Welcome(
+            version=VERSION,
+            pid=os.getpid(),
+            user=self._identity.name,
+            no_groups_because=self._no_groups_because,
+            held=self._supervisor.held,
+            killed=killed,
+            submitters=self._settings.submitters,
+            protocol=msg.PROTOCOL,
+        )
+        self._tell(welcome)
+        self._supervisor.on_connect(message)
 
     def _why_not(self, message: msg.Connect) -> str:
         if message.user == SUBMITTER and not self._settings.submitters:
@@ -192,7 +202,7 @@ class SupervisorServer:
         if channel is self._channel:
             _log(f"the worker is gone: {reason}")
             self._channel = None
-            self._supervisor.worker_gone()
+            self._supervisor.on_disconnect()
 
 
 def become(settings: SupervisorSettings) -> NoReturn:
@@ -209,7 +219,7 @@ def main(arguments: list[str]) -> None:
     try:
         prepare()
         most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # For itself: see Surroundings.
+        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # Shims lower it again.
         listener = _listening(settings)
         SupervisorServer(settings, listener).run()
     except (OSError, ConfigError) as error:

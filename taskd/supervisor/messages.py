@@ -1,7 +1,10 @@
-"""What a worker and its supervisor say to each other, on a Unix stream socket: frames of a length and msgpack.
+"""The messages between a worker and its supervisor: msgpack in frames, on a Unix stream socket.
 
-The worker begins with Connect and gets Welcome. After an upgrade an old supervisor serves a newer worker, so messages
-are only extended at their end, by fields with a default. Both sides ignore fields and messages that they do not know.
+The worker sends Connect, gets Welcome, and sends Configure.
+
+After an upgrade, an old supervisor serves a newer worker until its tasks have ended. So a message is only extended at
+its end, by fields with a default, and both sides ignore fields and messages that they do not know. If a worker must not
+have a new field ignored, raise PROTOCOL and look at `Welcome.protocol`.
 """
 
 from __future__ import annotations
@@ -10,6 +13,11 @@ from typing import TypeVar, get_args
 
 import msgspec
 from msgspec import Struct
+
+from taskd.files.staging import FileTransfer
+
+PROTOCOL = 1  # Supervisors without shims report 0.
+UMASK_DEFAULT = 0o022
 
 Kind = TypeVar("Kind")
 
@@ -31,63 +39,74 @@ class ProcessLimits(SupervisorValue, frozen=True):
 
 
 class CommandLine(SupervisorValue, frozen=True):
-    """What a starter runs. The supervisor does not read it, because it contains secrets."""
+    """What a shim runs. The supervisor does not decode it, because a user wrote it and it contains secrets."""
 
     argv: tuple[str, ...]
     environment: dict[str, str]  # added to that of Connect
     cwd: str = ""  # relative to the private directory, where the command starts by default
-    # Where the user stood who submitted the task: a path, and the inode number of the directory there. The command
-    # starts there if this machine has the same directory.
+    # The submitter's current directory: its path and inode number. The command starts there if this machine has the
+    # same directory.
     submit_dir: tuple[str, int] | None = None
-    has_input: bool = False  # The slot has a file `stdin`.
     has_secret_path: bool = False  # PATH must not be in an error message.
+    umask: int = UMASK_DEFAULT
+    input: bytes = b""  # standard input, unless it comes with `files`
+    files: FileTransfer | None = None
 
 
 # -- From the worker ---------------------------------------------------------------------------------------------------
 
 
 class Connect(SupervisorMessage, frozen=True):
-    """The first message: which worker this is, and what holds for all of its tasks."""
+    """The first message: which worker this is. Supervisors of all versions can read it."""
 
     version: str
     worker: str  # its store id, 32 hexadecimal digits
     environment: dict[str, str]  # of every task, before its own variables
     user: str = ""  # the user whom the worker expects tasks to run as. Empty: any
-    has_memory_rlimit: bool = True
-    cpus_are_shared: bool = False
+
+
+class Configure(SupervisorMessage, frozen=True):
+    """The worker's settings for all processes that start from now on."""
+
+    cpus_are_shared: bool = False  # A task may use processors that others leave idle.
     processes_max: int = 16_384  # of all tasks of a user together
     nice: int = 0
-
-
-class LendSlot(SupervisorMessage, frozen=True):
-    """Lends a directory for the streams of one attempt after the other. The open directory comes next to this message.
-    Starters open `stdout`, `stderr` and perhaps `stdin` in it, as the user of the task."""
-
-    number: int
+    output_bytes_max: int = 1 << 30  # of one stream of a command. Beyond it, the oldest output is dropped.
 
 
 class StartProcess(SupervisorMessage, frozen=True):
-    """Start a process in a session of its own."""
+    """Start a process. Open files come with this message: for stdout, for stderr, and more. For a command, the others
+    are those of its FileTransfer. Any other process inherits up to six, as descriptors 3, 4 and so on."""
 
-    name: str  # The fencing token of an attempt, or the mark of a handler process.
-    slot: int  # -1: its streams and up to six other files come next to this message, in this order.
+    name: str  # the fencing token of an attempt, or a unique name for a process of handlers or functions
     command: bytes  # msgpack of a CommandLine
-    note: bytes = b""  # What the next worker has to know about it. Without secrets.
+    descriptors: int  # how many open files come with it
+    # True for an attempt of a command: it outlives the worker, and its output goes through pipes. Other processes
+    # write directly to their files, and are killed when the worker disconnects.
+    is_command: bool = False
+    note: bytes = b""  # what the next worker has to know about it, without secrets
     limits: ProcessLimits | None = None
-    user: str = ""  # Who submitted it, if it is to run as that user. Empty: the task user.
-    descriptors: int = 0  # open files next to this message
+    user: str = ""  # the submitter, if the process is to run as that user. Empty: the task user
+    owner: str = ""
+    origin: str = ""
+    timeout_s: float = 0.0  # from the start until the command has exited. 0: no limit
+    grace_s: float = 0.0  # between TERM and KILL, after the timeout
 
 
-class SendSignal(SupervisorMessage, frozen=True):
-    """Send a signal to the process group of these attempts, or (`is_for_all`) to everything that they started."""
+class TerminateProcess(SupervisorMessage, frozen=True):
+    """Send TERM to a process and its descendants."""
 
-    names: tuple[str, ...]
-    number: int
-    is_for_all: bool = False
+    name: str
+
+
+class KillProcess(SupervisorMessage, frozen=True):
+    """Kill a process and its descendants."""
+
+    name: str
 
 
 class Forget(SupervisorMessage, frozen=True):
-    """The worker has written down how these attempts ended. The supervisor forgets them."""
+    """The ends of these attempts are in the worker's journal, so the supervisor can forget them."""
 
     names: tuple[str, ...]
 
@@ -104,11 +123,10 @@ class Probe(SupervisorMessage, frozen=True):
 
 
 class HeldProcess(SupervisorValue, frozen=True):
-    """An attempt that runs, or whose end was not taken yet."""
+    """An attempt that runs, or whose end no worker has written down yet."""
 
     name: str
     note: bytes
-    slot: int
     started_s: float
 
 
@@ -122,10 +140,11 @@ class Welcome(SupervisorMessage, frozen=True):
     held: tuple[HeldProcess, ...] = ()
     killed: int = 0  # processes of an earlier supervisor that were ended
     submitters: str = ""  # the group whose members' tasks run as themselves. Empty: nobody's do
+    protocol: int = 0
 
 
 class Declined(SupervisorMessage, frozen=True):
-    """The answer of a supervisor that cannot serve. It closes the connection."""
+    """The answer of a supervisor that cannot serve this worker."""
 
     reason: str
 
@@ -139,7 +158,7 @@ class ProcessBegan(SupervisorValue, frozen=True):
 
 
 class ProcessEnded(SupervisorValue, frozen=True):
-    """An attempt has ended with everything that it started. Sent to each new worker until it says Forget."""
+    """A process has ended with all its descendants. For a command, each new worker gets this until one sends Forget."""
 
     name: str
     outcome: int  # an Outcome
@@ -159,10 +178,11 @@ class Alive(SupervisorMessage, frozen=True):
     """Answers a Probe."""
 
 
-FromWorker = Connect | LendSlot | StartProcess | SendSignal | Forget | Leave | Probe
+FromWorker = Connect | Configure | StartProcess | TerminateProcess | KillProcess | Forget | Leave | Probe
 FromSupervisor = Welcome | Declined | News | Alive
 
 encode = msgspec.msgpack.Encoder().encode
+decode_command_line = msgspec.msgpack.Decoder(CommandLine).decode
 FROM_WORKER: msgspec.msgpack.Decoder[FromWorker] = msgspec.msgpack.Decoder(FromWorker)
 FROM_SUPERVISOR: msgspec.msgpack.Decoder[FromSupervisor] = msgspec.msgpack.Decoder(FromSupervisor)
 _TAGS = {each.__name__.lower() for each in get_args(FromWorker | FromSupervisor)}

@@ -1,113 +1,200 @@
-"""One process that the supervisor looks after: what is known of it, and what its end means."""
+"""One attempt, or one process for handlers or functions, as the supervisor sees it: from the request to start it until
+its end is known.
+
+The shim does the work. This side has what needs root (the control group), and steps in if the shim fails.
+"""
 
 from __future__ import annotations
 
 import contextlib
-import os
-import signal
+import math
 import time
+import traceback
+from collections.abc import Callable, Iterator
 
-import msgspec
-from msgspec import Struct
 from msgspec.structs import replace
 
-from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, error_info
-from taskd.supervisor.cgroups import Group
-from taskd.supervisor.messages import HeldProcess
-from taskd.supervisor.oom import OomCounter
-from taskd.supervisor.starter import ELSEWHERE, BegunProcess, ExitedProcess, StartWork
-from taskd.supervisor.starters import Crew, StarterSeen
-from taskd.supervisor.workdirs import PrivateDirectory
+from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, encode, error_info
+from taskd.ipc.frames import close_all
+from taskd.supervisor import messages as msg
+from taskd.supervisor import shim_messages as shim_msg
+from taskd.supervisor.cgroups import Cgroups, Group
+from taskd.supervisor.shim import out_of_memory
+from taskd.supervisor.shim_pool import ShimHandle, ShimKey, ShimPool
 
-SHELL_SAYS_KILLED = 128 + signal.SIGKILL  # With this code a shell ends when what it ran was killed.
+# A shim that has not reported the end this long after its command had to be killed hangs, and is killed itself.
+OVERDUE_S = 5.0
 
 
-class SupervisedProcess(Struct, eq=False):
-    """An attempt, or a process for handlers, from the order to start it until its end is known."""
+class SupervisedProcess:
+    """See the module. `on_end` is called exactly once, and the files are closed or given to the shim."""
 
-    name: str
-    note: bytes
-    slot: int  # -1: it has files of its own, and ends with the worker's connection.
-    start: StartWork
-    crew: Crew
-    directory: PrivateDirectory
-    group: Group | None = None
-    starter: StarterSeen | None = None  # its parent, if that is not the supervisor
-    pid: int = 0  # also of its process group and session. 0: not known yet
-    pidfd: int = -1
-    pipe: int = -1  # If it was forked, it says here why it could not become the command.
-    started_s: float = 0.0
-    is_elsewhere: bool = False  # It did not start where its user stood.
-    is_told: bool = False  # The worker knows that it runs.
-    signals: list[tuple[int, bool]] = []  # to be sent when it is our child
-    was_killed: bool = False  # by us
-    was_told_to_end: bool = False
-    error: ErrorInfo | None = None  # why we ended it
-    exit: ExitedProcess | None = None
-    is_lost: bool = False  # Nobody knows how it ended.
+    def __init__(
+        self,
+        start: msg.StartProcess,
+        files: list[int],
+        shims: ShimPool,
+        on_began: Callable[[msg.ProcessBegan], None],
+        on_end: Callable[[SupervisedProcess, msg.ProcessEnded], None],
+    ) -> None:
+        self.start = start
+        self.started_s = 0.0  # UTC. 0: no shim has it yet
+        self.shim: ShimHandle | None = None
+        self._files = files
+        self._shims = shims
+        self._on_began = on_began
+        self._on_end = on_end
+        self._group: Group | None = None
+        self._timeout_overdue_at = math.inf  # monotonic
+        self._kill_overdue_at = math.inf
+        self._is_preempted = False
+        self._error: ErrorInfo | None = None  # why the supervisor has killed it
+        self._is_ending = False  # The shim no longer decides how it ends.
 
-    def held(self) -> HeldProcess:
-        """What a new worker has to know of it."""
-        return HeldProcess(self.name, self.note, self.slot, self.started_s)
+    def held(self) -> msg.HeldProcess:
+        """What a new worker has to know about it."""
+        return msg.HeldProcess(self.start.name, self.start.note, self.started_s)
 
-    def began(self, begun: BegunProcess, starter: StarterSeen | None) -> None:
-        """A starter has started it, and is its parent if it is given."""
-        self.pid, self.starter = begun.pid, starter
-        self.started_s, self.is_elsewhere = begun.started_s, begun.is_elsewhere
-
-    def signal(self, number: int) -> None:
-        """Send a signal to its group. It must be our child, because then its number cannot be another process's."""
-        with contextlib.suppress(PermissionError):  # All of them run as another user, by setuid.
+    def begin(self, key: ShimKey, cgroups: Cgroups | None) -> None:
+        """Make its control group, and give it to a shim. Does nothing if it was ended in the meantime."""
+        if self._is_ending:
+            return
+        start = self.start
+        memory_bytes = start.limits.memory_bytes if start.limits is not None else None
+        with self._ending_on_error():
             try:
-                os.killpg(self.pid, number)
-            except ProcessLookupError:  # It was forked a moment ago, and has no group yet.
-                os.kill(self.pid, number)
+                if start.limits is not None and cgroups is not None:
+                    self._group = cgroups.make(start.name, start.limits, key.common.settings.cpus_are_shared)
+                    self._files.append(self._group.open_for_joining())
+                    if "memory" in cgroups.controllers:
+                        memory_bytes = None
+                self.shim = self._shims.acquire(key, self)
+            except OSError as error:
+                self.refuse(error_info(type(error).__name__, f"the worker cannot start it: {error}"))
+                return
+            self.started_s = time.time()
+            if start.timeout_s:
+                self._timeout_overdue_at = time.monotonic() + start.timeout_s + start.grace_s + OVERDUE_S
+            self.shim.send(shim_msg.Assign(start, self._group is not None, memory_bytes), self._files)
+            self._files = []
+            self.start = replace(start, command=b"")  # Shims that are forked later need no copy of its secrets.
 
-    def lose(self) -> ExitedProcess:
-        """It has ended, and nobody knows how."""
-        self.is_lost = True
-        self.error = error_info("StarterLost", "the process that had started it was killed: nobody knows how it ended")
-        return ExitedProcess(-signal.SIGKILL, time.time())
+    def refuse(self, error: ErrorInfo) -> None:
+        """It cannot be started."""
+        self._abort(Outcome.SPAWN_FAILED, Report(error=error))
 
-    def take_problem(self) -> ErrorInfo | None:
-        """Why it did not become the command. After it has ended."""
-        if self.pipe < 0:
-            return None
-        with open(self.pipe, "rb") as pipe:
-            self.pipe = -1
-            problem = pipe.read()
-        self.is_elsewhere = problem.startswith(ELSEWHERE)
-        problem = problem.removeprefix(ELSEWHERE)
-        return msgspec.msgpack.decode(problem, type=ErrorInfo) if problem else None
+    def announce(self) -> None:
+        """Report to the worker that it has begun, unless it has already ended."""
+        if self.started_s and not self._is_ending:
+            self._on_began(msg.ProcessBegan(self.start.name, self.started_s))
 
-    def outcome(self, oom: OomCounter) -> Outcome:
-        """What its end means, as far as that can be seen from outside."""
-        assert self.exit is not None
-        status = self.exit.status
-        if self.is_lost:
-            return Outcome.LOST
-        if status == 0:
-            return Outcome.PREEMPTED if self.was_told_to_end else Outcome.OK
-        if self.group is not None and self.group.was_out_of_memory():
-            return Outcome.OOM
-        looks_killed = status in (-signal.SIGKILL, SHELL_SAYS_KILLED) and not self.was_killed
-        if looks_killed and self.error is None and oom.has_risen():
-            return Outcome.OOM
-        return Outcome.SIGNAL if status < 0 else Outcome.EXIT_NONZERO
+    # -- Ending it -----------------------------------------------------------------------------------------------------
 
-    def report(self, found: Report) -> Report:
-        """`found` is what it has left in files. Together with that: how it ended, and what it used."""
-        exited, group = self.exit, self.group
-        assert exited is not None
-        cpu_s, memory_peak_bytes = exited.cpu_s, exited.memory_peak_bytes
+    def terminate(self) -> None:
+        """Have TERM sent to all its processes."""
+        self._signal(msg.TerminateProcess(self.start.name))
+
+    def preempt(self) -> None:
+        """The same, because the supervisor stops. Unless it has already succeeded, it is to run again."""
+        self._is_preempted = True
+        self.terminate()
+
+    def kill(self, error: ErrorInfo | None = None) -> None:
+        """Have all its processes killed. `error` is the reason for the report, if the worker has not asked for this."""
+        self._error = self._error or error
+        self._kill_overdue_at = min(self._kill_overdue_at, time.monotonic() + OVERDUE_S)
+        self._signal(msg.KillProcess(self.start.name))
+        if self._group is not None:
+            self._group.kill()
+
+    def check_deadlines(self, now: float) -> None:
+        """Kill the shim if it is overdue at this monotonic time."""
+        if now >= min(self._timeout_overdue_at, self._kill_overdue_at):
+            outcome = Outcome.TIMEOUT if now >= self._timeout_overdue_at else Outcome.SIGNAL
+            problem = "it did not end in time, perhaps because a file system does not answer; its results are lost"
+            self._abort(outcome, Report(signal=9, error=error_info("Overdue", problem)))
+
+    def _signal(self, message: msg.TerminateProcess | msg.KillProcess) -> None:
+        if self.shim is None:
+            self._abort(Outcome.PREEMPTED, Report())  # Its user is still being looked up.
+        elif not self._is_ending:
+            self.shim.send(message)
+
+    # -- What the shim reports -----------------------------------------------------------------------------------------
+
+    def on_shim_message(self, message: shim_msg.FromShim) -> None:
+        """See ShimListener."""
+        with self._ending_on_error():
+            if isinstance(message, shim_msg.ProgressRead):
+                self._on_began(msg.ProcessBegan(self.start.name, self.started_s, (message.fraction, message.text)))
+            elif isinstance(message, shim_msg.SendingResults):
+                self._timeout_overdue_at = math.inf
+            elif isinstance(message, shim_msg.AssignmentEnded):
+                self.shim = None  # It may get the next assignment.
+                self._finish(message.outcome, message.report, message.ended_s)
+
+    def on_shim_lost(self, how: str) -> None:
+        """See ShimListener. The command may or may not have run, so this attempt is never started again."""
+        self._abort(Outcome.LOST, Report(error=error_info("ShimLost", f"the shim that looked after it {how}")))
+
+    # -- The end -------------------------------------------------------------------------------------------------------
+
+    @contextlib.contextmanager
+    def _ending_on_error(self) -> Iterator[None]:
+        """A bug of ours must not leave an attempt open for ever."""
+        try:
+            yield
+        except Exception as error:
+            traceback.print_exc()
+            problem = error_info(
+                "SupervisorFailed", f"taskd failed while it ran this: {error!r}", traceback.format_exc()
+            )
+            self._abort(Outcome.EXCEPTION, Report(error=problem))
+
+    def _abort(self, outcome: Outcome, report: Report) -> None:
+        """End it without the help of a shim."""
+        if self._is_ending:
+            return
+        self._is_ending = True
+
+        def on_killed(are_gone: bool) -> None:
+            if not are_gone:
+                self._error = error_info("Unkillable", "its processes were killed and do not end")
+            self._finish(outcome, report, time.time())
+
+        if self._group is not None:
+            self._group.kill()
+        if self.shim is None:
+            on_killed(are_gone=True)
+        else:
+            self._shims.destroy(self.shim, on_killed)
+
+    def _finish(self, outcome: Outcome, report: Report, ended_s: float) -> None:
+        files, self._files = self._files, []
+        close_all(files)
+        group, self._group = self._group, None
         if group is not None:
-            cpu_s, memory_peak_bytes = group.cpu_s() or cpu_s, group.memory_peak_bytes() or memory_peak_bytes
-        return replace(
-            found,
-            exit_code=exited.status if exited.status >= 0 else None,
-            signal=-exited.status if exited.status < 0 else None,
-            error=self.error or found.error,
-            memory_peak_bytes=memory_peak_bytes,
-            cpu_s=cpu_s,
-            missed_submit_dir=self.is_elsewhere,
+            outcome, report = self._add_usage(group, outcome, report)
+            group.remove()
+        if outcome is not Outcome.OK and self._error is not None:
+            report = replace(report, error=self._error)
+        started_s = 0.0 if outcome is Outcome.SPAWN_FAILED else self.started_s
+        if outcome is not Outcome.OK and self._is_preempted:
+            outcome = Outcome.PREEMPTED
+        ended = msg.ProcessEnded(self.start.name, int(outcome), started_s, ended_s, encode(report))
+        self._is_ending = True
+        self._on_end(self, ended)
+
+    def _add_usage(self, group: Group, outcome: Outcome, report: Report) -> tuple[Outcome, Report]:
+        """The control group knows the usage better than the shim, and whether the kernel has killed for memory."""
+        report = replace(
+            report,
+            cpu_s=group.cpu_s() or report.cpu_s,
+            memory_peak_bytes=group.memory_peak_bytes() or report.memory_peak_bytes,
         )
+        if not group.was_out_of_memory():
+            return outcome, report
+        limit_bytes = self.start.limits.memory_bytes if self.start.limits is not None else None
+        if limit_bytes:  # The kernel has killed all its processes, so even an exit code of 0 means nothing.
+            return Outcome.OOM, replace(report, error=out_of_memory(limit_bytes))
+        return (outcome if outcome is Outcome.OK else Outcome.OOM), report

@@ -1,21 +1,19 @@
-"""The small files of a task's directory: how a command returns a result, reports progress, and says why it failed.
+"""The directory of an attempt, and the small files by which a command returns a result, progress and an error.
 
-The task made them, so they can be anything: no link is followed, no pipe waited for, no large file read to its end.
+The task made these files, so they can be anything. No link is followed, no pipe is waited for, and no large
+file is read to its end.
 """
 
 from __future__ import annotations
 
-import contextlib
 import os
 import stat
 
 import msgspec
 
-from taskd.core.tasks.spec import RESULT_BYTES_MAX, ErrorInfo, Report, ReturnedFiles, error_info
+from taskd.core.tasks.spec import RESULT_BYTES_MAX, ErrorInfo, error_info
 from taskd.protocol.messages import AttemptProgress
 
-ERROR_FILE, RESULT_FILE, PROGRESS_FILE = ".taskd-error", ".taskd-result", ".taskd-progress"
-RETURNED_FILE = ".taskd-returned"
 INPUTS_VARIABLE = "TASKD_INPUTS"  # Has the path of a file with the results of the tasks that this one waited for.
 ERROR_BYTES_MAX = 64 << 10  # The rest of an error is not read.
 PROGRESS_BYTES_MAX = 4096  # Of the end of the file, with its last line.
@@ -29,26 +27,44 @@ class Fault(msgspec.Struct):
     traceback: str = ""
 
 
-def directory_variables(directory: str) -> dict[str, str]:
-    """The variables by which a task finds its private directory and these files."""
-    return {
-        "TASKD_TASK_DIR": directory,
-        "TASKD_ERROR_FILE": f"{directory}/{ERROR_FILE}",
-        "TASKD_RESULT_FILE": f"{directory}/{RESULT_FILE}",
-        "TASKD_PROGRESS_FILE": f"{directory}/{PROGRESS_FILE}",
-    }
+class AttemptDirectory:
+    """The paths of one attempt, in the empty directory of its shim. The private directory has only the task's files."""
 
+    def __init__(self, path: str) -> None:
+        self.work = f"{path}/work"
+        self.tmp = os.path.join(path, "tmp")
+        self.input = f"{path}/input"
+        self.spool = f"{path}/spool"
+        self._error = f"{path}/error"
+        self._result = f"{path}/result"
+        self._progress = f"{path}/progress"
 
-def read_task_files(directory: str, *, has_failed: bool) -> Report:
-    """The result of a command as JSON, its error, and the files that it returns. A command that succeeded has an error
-    only if its result cannot be used; for one that failed, the error is what it wrote itself."""
-    result, error = _result(_read(f"{directory}/{RESULT_FILE}", RESULT_BYTES_MAX + 1))
-    if has_failed:
-        error = _error(_read(f"{directory}/{ERROR_FILE}", ERROR_BYTES_MAX))
-    files = None
-    with contextlib.suppress(msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        files = msgspec.json.decode(_read(f"{directory}/{RETURNED_FILE}", ERROR_BYTES_MAX), type=ReturnedFiles)
-    return Report(result=result, error=error, files=files)
+    def make(self) -> None:
+        """Make the private directory and TMPDIR. Raises OSError."""
+        os.mkdir(self.work, 0o700)
+        os.mkdir(self.tmp, 0o700)
+
+    def variables(self) -> dict[str, str]:
+        """The variables by which a command finds its private directory and the small files."""
+        return {
+            "TASKD_TASK_DIR": self.work,
+            "TASKD_ERROR_FILE": self._error,
+            "TASKD_RESULT_FILE": self._result,
+            "TASKD_PROGRESS_FILE": self._progress,
+        }
+
+    def read_result(self, *, has_failed: bool) -> tuple[bytes, ErrorInfo | None]:
+        """The result of a command as JSON, and its error. A command that succeeded has an error only if its result
+        cannot be used. For a command that failed, the error is what it wrote itself."""
+        result, error = _result(_read(self._result, RESULT_BYTES_MAX + 1))
+        if has_failed:
+            error = _error(_read(self._error, ERROR_BYTES_MAX))
+        return result, error
+
+    def read_progress(self) -> AttemptProgress | None:
+        """What a running command reports about its progress."""
+        text = _read(self._progress, PROGRESS_BYTES_MAX, is_end=True)
+        return _progress(text) if text else None
 
 
 def _result(text: bytes) -> tuple[bytes, ErrorInfo | None]:
@@ -71,15 +87,9 @@ def _error(text: bytes) -> ErrorInfo | None:
         return None
     try:
         given = msgspec.json.decode(text, type=Fault)
-    except (msgspec.DecodeError, RecursionError):
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return error_info("TaskError", text.decode(errors="replace"))
     return error_info(given.type or "TaskError", given.message, given.traceback)
-
-
-def read_progress(directory: str) -> AttemptProgress | None:
-    """What a running command reports about its progress."""
-    text = _read(f"{directory}/{PROGRESS_FILE}", PROGRESS_BYTES_MAX, is_end=True)
-    return _progress(text) if text else None
 
 
 def _progress(text: bytes) -> AttemptProgress:

@@ -9,8 +9,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from taskd.ipc.loop import Loop
-from taskd.supervisor.forks import run_apart
+from taskd.supervisor.children import ChildProcesses
 from taskd.supervisor.users import TaskIdentity, check_submitter
 
 ANSWER_S_MAX = 5.0
@@ -25,8 +24,8 @@ _decoder: msgspec.msgpack.Decoder[TaskIdentity | str] = msgspec.msgpack.Decoder(
 class UserLookup:
     """The members of `group`, whose tasks may run as themselves."""
 
-    def __init__(self, loop: Loop, group: str) -> None:
-        self._loop = loop
+    def __init__(self, children: ChildProcesses, group: str) -> None:
+        self._children = children
         self._group = group
         self._known: dict[str, tuple[TaskIdentity | str, float]] = {}  # answers, and when they expire
         self._asking: dict[str, list[OnFound]] = {}
@@ -45,7 +44,11 @@ class UserLookup:
             self._ask(name)
 
     def _ask(self, name: str) -> None:
-        read_fd, write_fd = os.pipe2(os.O_CLOEXEC)
+        try:
+            read_fd, write_fd = os.pipe2(os.O_CLOEXEC)
+        except OSError as error:
+            self._take(name, f"the user cannot be looked up: {error.strerror}")
+            return
 
         def on_end() -> None:
             with open(read_fd, "rb") as pipe:
@@ -54,7 +57,7 @@ class UserLookup:
             self._take(name, _decoder.decode(answer) if answer else missing)
 
         try:
-            run_apart(self._loop, lambda: _answer(write_fd, name, self._group), ANSWER_S_MAX, on_end, (write_fd,))
+            self._children.run_helper(lambda: _answer(write_fd, name, self._group), ANSWER_S_MAX, on_end, (write_fd,))
         except OSError as error:
             os.close(read_fd)
             self._take(name, f"no process could be started to look up the user: {error.strerror}")

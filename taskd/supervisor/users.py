@@ -6,25 +6,21 @@ a process is forked first. It loses its capabilities with the change and can nev
 
 from __future__ import annotations
 
-import ctypes
 import grp
 import os
 import pwd
 import resource
 import signal
-import struct
 
 from msgspec import Struct
 
+from taskd import linux
 from taskd.errors import ConfigError
 
 SUBMITTER_UID_MIN = 1000  # Smaller ids belong to services.
 _UMASK = 0o022
-_PR_SET_NO_NEW_PRIVS = 38
-_CAPABILITY_VERSION_3 = 0x20080522
+_RESTORED_BY_POPEN = (signal.SIGPIPE, signal.SIGXFSZ)
 _NO_LOGIN = ("nologin", "false")
-
-_libc = ctypes.CDLL(None, use_errno=True)
 
 
 class TaskIdentity(Struct, frozen=True):
@@ -70,26 +66,19 @@ class TaskIdentity(Struct, frozen=True):
         os.setgroups(self.groups)
         os.setresgid(self.gid, self.gid, self.gid)
         os.setresuid(self.uid, self.uid, self.uid)
-        prctl(_PR_SET_NO_NEW_PRIVS, 1)
+        linux.prctl(linux.PR_SET_NO_NEW_PRIVS, 1)
         # The kernel has cleared all but the inheritable ones, unless somebody asked it to keep them.
-        if _libc.capset(struct.pack("=Ii", _CAPABILITY_VERSION_3, 0), bytes(24)) != 0:
-            raise OSError(ctypes.get_errno(), "capset failed")
+        linux.drop_capabilities()
 
 
 def prepare() -> None:
     """Set once what all tasks inherit from this process. Raises OSError, ValueError."""
     for number in signal.valid_signals():
-        if signal.getsignal(number) is signal.SIG_IGN and number != signal.SIGPIPE:  # Popen restores that one.
+        if signal.getsignal(number) is signal.SIG_IGN and number not in _RESTORED_BY_POPEN:
             signal.signal(number, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     os.umask(_UMASK)
     resource.setrlimit(resource.RLIMIT_CORE, (0, resource.getrlimit(resource.RLIMIT_CORE)[1]))
-
-
-def prctl(option: int, value: int) -> None:
-    """Change this process. Raises OSError."""
-    if _libc.prctl(option, ctypes.c_ulong(value), 0, 0, 0) != 0:
-        raise OSError(ctypes.get_errno(), f"prctl({option}) failed")
 
 
 def check_submitter(name: str, group: str) -> TaskIdentity:

@@ -392,7 +392,7 @@ class FakeService:
 
     async def output(
         self, id: bytes, attempt: int, worker: int, stream: str, offset: int, follow: bool
-    ) -> AsyncIterator[bytes]:
+    ) -> AsyncIterator[tuple[int, bytes]]:
         self.output_calls.append((attempt, stream, offset, follow))
         source = self.outputs.get((attempt, stream))
         if source is None:
@@ -400,7 +400,11 @@ class FakeService:
         self.open_streams += 1
         try:
             async for part in source(offset, follow):
-                yield part
+                if isinstance(part, int):
+                    offset = part
+                else:
+                    yield offset, part
+                    offset += len(part)
         finally:
             self.open_streams -= 1
 
@@ -470,7 +474,7 @@ class FakeService:
         return [row for row in rows if _matches(row, query)][: query.limit]
 
 
-AsyncBytes = Callable[[int, bool], AsyncIterator[bytes]]
+AsyncBytes = Callable[[int, bool], AsyncIterator[bytes | int]]  # A number is the offset of the next bytes.
 
 
 def _matches(row: TaskRow, query: Query) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 from typing import Any
 
 import pytest
@@ -60,10 +61,21 @@ async def test_only_the_owner_and_administrators_see_the_names(service: FakeServ
         _, result = await service.ask("GET", f"/v1/tasks/{task}/result", caller=caller)
         _, waited = await service.ask("POST", "/v1/tasks/wait", {"ids": [task]}, caller)
         assert (SENT in detail["send"], detail["fetch"]) == (is_allowed, ["out/*.csv"])
-        assert result["files"] == {"name": RETURNED if is_allowed else "", "bytes": 4096, "count": 1}
+        assert result["files"] == {"name": RETURNED if is_allowed else "", "bytes": 4096, "count": 1, "data": None}
         assert waited["results"][0]["files"] == result["files"]
 
 
 async def test_archives_pass_through_the_api(service: FakeService) -> None:
     assert await service.ask("PUT", f"/v1/files/{SENT}", b"tar") == (200, {"copies": 1})
     assert (await service.response("GET", f"/v1/files/{SENT}")).body == b"tar"
+
+
+async def test_only_the_owner_and_administrators_get_small_results(service: FakeService) -> None:
+    task = await service.add(TASK, ALICE)
+    assert (await service.ask("GET", f"/v1/tasks/{task}/files", caller=ALICE))[0] == 404
+    service.end(task, Report(exit_code=0, files=ReturnedFiles(RETURNED, 3, 1, gzip.compress(b"tar"))))
+    for caller, is_allowed in ((ALICE, True), (ROOT, True), (BOB, False)):
+        _, result = await service.ask("GET", f"/v1/tasks/{task}/result", caller=caller)
+        status, body = await service.ask("GET", f"/v1/tasks/{task}/files", caller=caller)
+        assert (result["files"]["data"] is not None, body == "tar") == (is_allowed, is_allowed)
+        assert status == (200 if is_allowed else 403)

@@ -27,7 +27,7 @@ class Growing:
     """Output that an attempt is writing: whoever follows gets it part by part."""
 
     def __init__(self) -> None:
-        self._parts: asyncio.Queue[bytes | Exception | None] = asyncio.Queue()
+        self._parts: asyncio.Queue[bytes | int | Exception | None] = asyncio.Queue()
         self.read_from: list[int] = []
 
     async def __call__(self, offset: int, follow: bool) -> AsyncIterator[bytes]:
@@ -38,7 +38,7 @@ class Growing:
                 raise part
             yield part
 
-    def write(self, part: bytes | Exception) -> None:
+    def write(self, part: bytes | int | Exception) -> None:
         self._parts.put_nowait(part)
 
     def end(self) -> None:
@@ -107,9 +107,7 @@ async def test_the_recorded_end_stands_in_for_what_is_gone(service: FakeService,
     status, data = await raw(service, f"/v1/tasks/{task}/output")
     note, tail = data.split(b"\n", 1)
     assert status == 200
-    assert note == b"[taskd: %d bytes are missing here: the worker no longer has them]" % (
-        len(LONG) - OUTPUT_TAIL_BYTES
-    )
+    assert note == b"[taskd: %d bytes are missing here: the worker has not kept them]" % (len(LONG) - OUTPUT_TAIL_BYTES)
     assert tail == LONG[-OUTPUT_TAIL_BYTES:]
 
 
@@ -144,8 +142,8 @@ async def test_both_streams(service: FakeService) -> None:
     task = await service.add()
     service.end(task, report_of(b"out\xff", b"err"))
     lines = [
-        {"stream": "stdout", "data": base64.b64encode(b"out\xff").decode(), "attempt": 1},
-        {"stream": "stderr", "data": base64.b64encode(b"err").decode(), "attempt": 1},
+        {"stream": "stdout", "data": base64.b64encode(b"out\xff").decode(), "attempt": 1, "missing": 0},
+        {"stream": "stderr", "data": base64.b64encode(b"err").decode(), "attempt": 1, "missing": 0},
     ]
     assert await service.ask("GET", f"/v1/tasks/{task}/output?stream=both") == (200, lines)
     assert (await service.ask("GET", f"/v1/tasks/{task}/output?stream=both&follow=1"))[0] == 200
@@ -255,17 +253,17 @@ async def test_follow_from_near_the_end_goes_on_where_it_broke_off(service: Fake
     async def read(offset: int, follow: bool) -> AsyncIterator[bytes]:
         asked.append(offset)
         if offset < 0:
-            yield b"%d" % (len(written) + offset)
-            return
+            offset += len(written)
+            yield offset
         yield bytes(written[offset:])
-        if len(asked) == 2:
+        if len(asked) == 1:
             written.extend(b"abc")
             raise Unavailable()
         service.end(task, report_of(bytes(written)))
 
     service.outputs[1, "stdout"] = read
     assert await raw(service, f"/v1/tasks/{task}/output?follow=1&offset=-4") == (200, b"6789abc")
-    assert asked == [-4, 6, 10]
+    assert asked == [-4, 10]
 
 
 async def test_the_tail_of_both_streams_comes_from_the_record(service: FakeService) -> None:
@@ -303,19 +301,33 @@ async def test_follow_of_an_attempt_that_has_not_begun_at_its_worker(service: Fa
     assert await anext(stream, None) is None
 
 
-async def test_an_end_that_is_not_recorded_yet_repeats_nothing(service: FakeService) -> None:
+async def test_dropped_bytes_are_counted_and_nothing_is_repeated_after_them(service: FakeService) -> None:
+    task = await service.add()
+    service.start(task)
+    output = service.outputs[1, "stdout"] = Growing()
+    stream = await following(service, f"/v1/tasks/{task}/output?follow=1&lines=1")
+    output.write(99)
+    output.write(b"x")
+    assert await anext(stream) == b'{"stream":"stdout","data":"eA==","attempt":1,"missing":99}\n'
+    output.write(Unavailable())
+    output.write(b"y")
+    output.end()
+    assert await anext(stream) == b'{"stream":"stdout","data":"eQ==","attempt":1,"missing":0}\n'
+    service.end(task, report_of(bytes(99) + b"xy"))
+    assert [line async for line in stream if line] == []
+    assert output.read_from == [0, 100]
+
+
+async def test_what_a_worker_has_not_sent_before_the_end_comes_from_the_record(service: FakeService) -> None:
     task = await service.add()
     service.start(task)
     output = service.outputs[1, "stdout"] = Growing()
     stream = await following(service, f"/v1/tasks/{task}/output?follow=1")
-    output.write(b"[taskd: 99 bytes were dropped here]")
+    output.write(b"one")
     output.end()
-    assert await anext(stream) == b"[taskd: 99 bytes were dropped here]"
-    part = asyncio.ensure_future(anext(stream, None))  # type: ignore[arg-type]
-    await service.looked.wait()
-    # What was dropped makes the counted bytes differ from those that were written.
-    service.end(task, Report(stdout_tail=b"tail" * 1000, stdout_bytes=50_000))
-    assert await part is None
+    assert await anext(stream) == b"one"
+    service.end(task, report_of(b"onetwo"))
+    assert [part async for part in stream] == [b"two"]
 
 
 async def test_follow_both(service: FakeService) -> None:
@@ -326,7 +338,7 @@ async def test_follow_both(service: FakeService) -> None:
     stream = await following(service, f"/v1/tasks/{task}/output?stream=both&follow=1")
     for output, name in ((err, b"stderr"), (out, b"stdout"), (err, b"stderr")):
         output.write(b"x")
-        assert await anext(stream) == b'{"stream":"%b","data":"eA==","attempt":1}\n' % name
+        assert await anext(stream) == b'{"stream":"%b","data":"eA==","attempt":1,"missing":0}\n' % name
     out.end()
     err.end()
     service.end(task, report_of(b"x", b"xx"))

@@ -176,7 +176,7 @@ async def test_a_task_in_full(service: FakeService) -> None:
         "outcome": "exit_nonzero", "fence": f"3.7.99.5.1.{task.replace('-', '')}", "exit_code": 2, "signal": None,
         "error": {"type": "ExitStatus", "message": "2"}, "reason": "", "stdout_tail": "café \ufffd", "stderr_tail": "",
         "stdout_bytes": 7, "stderr_bytes": 0, "memory_peak_bytes": 1 << 20, "cpu_s": 0.5,
-        "missed_submit_dir": False,
+        "missed_submit_dir": False, "warnings": [],
     }  # fmt: skip
     assert await service.ask("GET", f"/v1/tasks/{task}/attempts") == (200, {"attempts": [attempt]})
 

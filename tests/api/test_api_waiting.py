@@ -24,7 +24,7 @@ def ended(task: str, **fields: Any) -> dict[str, Any]:
     return {
         "id": task, "state": "succeeded", "result": None, "exit_code": None, "signal": None, "error": None,
         "reason": "", "attempts": 1, "provisional": False, "name": "", "index": None, "array": None,
-        "files": None, "retried_as": None, **fields,
+        "files": None, "retried_as": None, "warnings": [], **fields,
     }  # fmt: skip
 
 

@@ -84,7 +84,7 @@ def target() -> Iterator[Target]:
             assert daemon.is_ready(), "it serves as before"
             assert _rss_bytes(pid) < RSS_BYTES_MAX
             assert daemon.stop() == 0
-            eventually(lambda: not _processes_of(USER, has_starters=True))
+            eventually(lambda: not _processes_of(USER, has_shims=True))
         finally:
             if daemon.process is not None:
                 daemon.kill()
@@ -103,8 +103,8 @@ def _is_told(end: dict[str, Any], output: str) -> bool:
 
 
 def _is_over(end: dict[str, Any], output: str) -> bool:
-    """It may have killed the process that started it before that could say so. Then nobody knows how it ended."""
-    return _is_told(end, output) or end["error"]["type"] == "StarterLost"
+    """It has killed its own shim, in each attempt."""
+    return end["state"] == "failed" and end["error"]["type"] == "ShimLost"
 
 
 def _succeeds(end: dict[str, Any], output: str) -> bool:
@@ -115,6 +115,7 @@ ATTACKS: dict[str, tuple[str, Expected]] = {
     # Against the daemon.
     "kill the daemon": ("kill -9 @PID@ || { echo denied; exit 0; }", _is_told),
     "kill everything that it can": ("kill -9 -1; echo denied", _is_over),
+    "stop its shim": ("kill -STOP $PPID; sleep 1000", _is_over),
     "read the daemon's environment": ("cat /proc/@PID@/environ && echo GOT IT", _fails),
     "read the daemon's memory": ("head -c 1 /proc/@PID@/mem && echo GOT IT", _fails),
     "list the daemon's open files": ("ls /proc/@PID@/fd/ && echo GOT IT", _fails),
@@ -131,7 +132,7 @@ ATTACKS: dict[str, tuple[str, Expected]] = {
     "read the database": ("cat @HOME_OF_TASKD@/scheduler/* && echo GOT IT", _fails),
     "read the journal of results": ("cat @HOME_OF_TASKD@/worker/journal && echo GOT IT", _fails),
     "read what other tasks wrote": (
-        "ls @HOME_OF_TASKD@/worker/output && echo GOT IT; ls @HOME_OF_TASKD@/worker/slots && echo GOT IT",
+        "ls @HOME_OF_TASKD@/worker/output && echo GOT IT; ls @HOME_OF_TASKD@/worker/running && echo GOT IT",
         _fails,
     ),
     "read the secrets": (
@@ -179,14 +180,14 @@ ATTACKS: dict[str, tuple[str, Expected]] = {
     ),
     "cut off its output": (
         "head -c 300000 /dev/zero; : > /proc/self/fd/1; echo denied",
-        lambda end, output: len(output) < 100 and _is_told(end, output),
+        lambda end, output: len(output) == 300_007 and _is_told(end, output),
     ),
     "leave what cannot be removed": (
         "mkdir -p a/b/c && touch a/b/c/d && ln -s /etc a/b/etc && ln -s @HOME_OF_TASKD@ a/home && chmod 0 a/b/c a/b a"
         " && chmod 0 . && echo denied",
         _is_told,
     ),
-    "replace its directory": ('cd / && rmdir "$TASKD_TASK_DIR" || echo denied', _is_told),
+    "replace its directory": ('cd / && rm -r "${TASKD_TASK_DIR%/*}" || echo denied', _is_told),
     "have a file of root's read as its error": (
         "ln -s /etc/shadow $TASKD_ERROR_FILE; exit 1",
         lambda end, output: end["state"] == "failed" and "root:" not in str(end["error"]),
@@ -261,15 +262,15 @@ def test_a_secret_that_one_may_not_have_fails_the_task(target: Target, secret: s
     assert SECRET not in str(end)
 
 
-def _processes_of(name: str, *, has_starters: bool = False) -> list[int]:
-    """Those that live, without starters unless they are asked for."""
+def _processes_of(name: str, *, has_shims: bool = False) -> list[int]:
+    """Those that live, without shims unless they are asked for."""
     uid = pwd.getpwnam(name).pw_uid
     found = []
     for entry in filter(str.isdigit, os.listdir("/proc")):
         try:
             status = Path(f"/proc/{entry}/stat").read_text()
-            is_starter, is_zombie = "(taskd-starter)" in status, status.rpartition(") ")[2].startswith("Z")
-            if os.stat(f"/proc/{entry}").st_uid == uid and not is_zombie and (has_starters or not is_starter):
+            is_shim, is_zombie = "(taskd-shim)" in status, status.rpartition(") ")[2].startswith("Z")
+            if os.stat(f"/proc/{entry}").st_uid == uid and not is_zombie and (has_shims or not is_shim):
                 found.append(int(entry))
         except OSError:
             continue

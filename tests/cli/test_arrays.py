@@ -179,7 +179,7 @@ def test_output_that_is_away_does_not_hide_the_rest(taskd: Taskd, daemon: FakeDa
     for options in ((), ("--to", str(tmp_path))):
         daemon.refuse(f"/v1/tasks/{second}/output", 503, "unavailable", "arm is away")
         ran = taskd("logs", "last", "--stdout", *options)
-        assert ran[::2] == (0, f"taskd: {tmp_path}/2.stdout: arm is away\n" if options else "taskd: 2: arm is away\n")
+        assert ran[::2] == (125, f"taskd: {tmp_path}/2.stdout: arm is away\n" if options else "taskd: 2: arm is away\n")
         assert ran.out == ("" if options else "1\t1\n3\t3\n")
     assert (tmp_path / "3.stdout").read_text() == "3\n"
 

@@ -23,7 +23,7 @@ Start = Callable[..., "subprocess.Popen[bytes]"]
 
 def asked(daemon: FakeDaemon) -> list[dict[str, Any]]:
     """What was submitted, without the ids and the current directory."""
-    left_out = ("id", "submit_dir")
+    left_out = ("id", "submit_dir", "umask")
     return [
         {key: value for key, value in task["asked"].items() if key not in left_out} for task in daemon.tasks.values()
     ]

@@ -571,7 +571,7 @@ class FakeDaemon:
         sent = 0
         while True:
             for written, text in task["written"][sent:]:
-                if stream == "both":
+                if stream == "both" or (stream == written and "lines" in request.query):
                     line = {"stream": written, "data": base64.b64encode(text.encode()).decode()}
                     await response.write(json.dumps(line).encode() + b"\n")
                 elif stream == written:

@@ -224,6 +224,7 @@ def test_options_of_client_and_task_come_together(client: Client, daemon: FakeDa
     common = {"type": "echo", "queue": "bulk", "timeout": 60.0, "id": "", "params": {}}
     assert first == {**common, "retries": 3, "backoff": {"initial": "5s"}}
     assert second == {**common, "retries": 0, "at": 2_000_000_000.0, "backoff": {"initial": 1.0, "factor": 3}}
+    os.umask(umask := os.umask(0o077))
     assert third == {
         "type": "command",
         "argv": ["true"],
@@ -231,9 +232,10 @@ def test_options_of_client_and_task_come_together(client: Client, daemon: FakeDa
         "memory": "2GiB",
         "cwd": "/tmp",
         "submit_dir": here,
+        "umask": umask,
         "id": "",
     }
-    assert fourth == {"type": "command", "shell": "echo hi", "submit_dir": here, "id": ""}
+    assert fourth == {"type": "command", "shell": "echo hi", "submit_dir": here, "umask": umask, "id": ""}
     target = {"url": "http://localhost/sum", "method": "POST", "headers": {"x": "y"}, "expect_status": [200]}
     assert fifth == {"type": "http", "http": target, "params": {"a": 1}, "priority": 2, "id": ""}
 

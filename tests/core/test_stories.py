@@ -270,7 +270,7 @@ def test_a_task_given_back_unstarted_still_has_its_deadline(world: World) -> Non
 
 def test_a_timeout_terminates_then_kills_and_is_recorded_as_such(world: World) -> None:
     world.cluster()
-    (task,) = world.submit(timeout_s=10.0, grace_s=3.0)
+    (task,) = world.submit(type="http", timeout_s=10.0, grace_s=3.0)
     world.run(11)
     assert [type(effect) for effect in world.hosts[11].signals] == [fx.Terminate]
     world.run(3)

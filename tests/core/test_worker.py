@@ -365,7 +365,7 @@ def test_large_reports_go_in_several_messages() -> None:
 
 def test_a_time_limit_counts_from_the_beginning_and_not_from_the_word_of_it(bench: Bench) -> None:
     (key,) = bench.keys()
-    bench.run(key, timeout_s=7.5, grace_s=3.0)
+    bench.run(key, type="http", timeout_s=7.5, grace_s=3.0)
     bench.worker.on_progressed(ev.Progressed([msg.AttemptStarted(key, NOW + 0.5)], []), NOW + 2.0)
     assert bench.worker.next_deadline() == NOW + 8.0
     bench.worker.on_ticked(ev.Ticked(), NOW + 8.0)
@@ -378,7 +378,7 @@ def test_a_time_limit_counts_from_the_beginning_and_not_from_the_word_of_it(benc
 
 def test_a_task_that_had_succeeded_before_the_signal_reached_it_has_succeeded(bench: Bench) -> None:
     (key,) = bench.keys()
-    bench.run(key, timeout_s=10.0)
+    bench.run(key, type="http", timeout_s=10.0)
     bench.progress(started=[key])
     bench.worker.on_ticked(ev.Ticked(), NOW + 10.0)
     assert finished(bench.progress(ended={key: Outcome.OK}, now=NOW + 11.0)) == {key: Outcome.OK}
@@ -464,16 +464,14 @@ def test_what_the_supervisor_has_kept_runs_on_in_its_place() -> None:
     assert begun(effects) == [with_gpu]
 
 
-def test_the_time_limit_counts_from_the_start_of_the_task_and_not_of_the_worker() -> None:
-    bench = Bench(is_registered=False)
+def test_the_time_limit_of_a_command_is_left_to_its_shim(bench: Bench) -> None:
+    """The worker cannot know whether the command still runs, or its results are being sent."""
     (key,) = bench.keys()
-    bench.worker.on_journal_loaded(ev.JournalLoaded(TERM, [key], [], held=[held(key, NOW - 50, timeout_s=60.0)]), NOW)
-    bench.progress(started=[key])  # The last worker was gone before it heard this.
-    assert bench.worker.next_deadline() == NOW + 10
-    bench.worker.on_ticked(ev.Ticked(), NOW + 10)
-    assert of(fx.Terminate, bench.settle()) == [fx.Terminate(key)]
-    assert finished(bench.progress(ended={key: Outcome.SIGNAL})) == {}
-    assert finished(bench.register()) == {key: Outcome.TIMEOUT}
+    bench.run(key, timeout_s=1.0)
+    bench.progress(started=[key])
+    bench.worker.on_ticked(ev.Ticked(), NOW + 2.0)
+    assert bench.settle() == []
+    assert finished(bench.progress(ended={key: Outcome.TIMEOUT})) == {key: Outcome.TIMEOUT}
 
 
 def test_at_a_restart_commands_run_on_and_all_else_goes_back() -> None:
@@ -568,7 +566,7 @@ def test_counts_for_those_who_look(bench: Bench) -> None:
 def test_a_clock_that_was_set_back_ends_nothing() -> None:
     bench = Bench()
     (key,) = bench.keys()
-    bench.run(key, timeout_s=600.0)
+    bench.run(key, type="http", timeout_s=600.0)
     bench.worker.utc = lambda now: now + 3600
     bench.progress(started=[key], now=NOW)
     bench.worker.on_ticked(ev.Ticked(), NOW + 599)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import AsyncIterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -32,11 +33,11 @@ class Stage(Audience):
     def __init__(self, directory: Path) -> None:
         super().__init__()
         self.directory = directory / "inputs"
-        self.archives: Any = SimpleNamespace(have=self.have, socket="/files.sock", key="key")
+        self.archives: Any = SimpleNamespace(open=self.open_archive)
         self.inputs = Inputs(self.directory, self.on_progress, self.archives)
         self.has_files = asyncio.Event()
         self.begun: list[Begin] = []
-        self.inputs.start_now = self.begun.extend
+        self.inputs.start_now = lambda begin, stored: self.begun.append(begin)
         self.inputs.ask.set_result(self.answer)
         self.asked: list[tuple[str, str]] = []
         self.has_leader = True
@@ -46,10 +47,11 @@ class Stage(Audience):
             self.inputs.lent.pop(attempt.key, None)
         super().on_progress(started, ended)
 
-    async def have(self, names: tuple[str, ...]) -> None:
+    async def open_archive(self, name: str) -> int:
         await self.has_files.wait()
-        if names == (LOST,):
+        if name == LOST:
             raise NotFound("they were on lab1 only")
+        return os.open(os.devnull, os.O_RDONLY)
 
     async def answer(self, request: ApiRequest) -> ApiResponse:
         task_id = request.path.split("/")[3]
@@ -160,9 +162,7 @@ async def test_a_command_begins_when_its_files_are_here(stage: Stage) -> None:
     assert not stage.begun, "its time limit does not contain the download"
     stage.has_files.set()
     await until(lambda: bool(stage.begun))
-    (spec,) = (begin.spec for begin in stage.begun)
-    assert (spec.shell, spec.cwd, spec.argv[-3:]) == ("", "", ("/bin/sh", "-c", "ls"))
-    assert not any(SENT in word for word in spec.argv), "every user can see arguments"
+    assert stage.begun == begins[:1]
     end = await stage.end_of(begins[1].key)
     assert (end.outcome, "its files are not available: they were on lab1" in end.error.message) == (
         Outcome.SPAWN_FAILED, True,

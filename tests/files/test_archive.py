@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import io
 import os
 import subprocess
@@ -248,3 +249,17 @@ def test_archives_that_promise_too_much_are_refused_at_once(here, here_fd, monke
         with pytest.raises(ProtocolError):
             unpack(evil, here_fd)
     assert names(here) == []
+
+
+def test_directories_that_an_archive_only_implies_are_bounded_too(here, here_fd, monkeypatch):
+    monkeypatch.setattr(archive, "NAMES_MAX", 10)
+    for evil in (hostile("a/b/c/d/e/f/file", "g/h/i/j/k/l/file", size=1), hostile("d/" * 201 + "file", size=1)):
+        with pytest.raises(ProtocolError):
+            unpack(evil, here_fd)
+    assert names(here) == []
+
+
+def test_a_small_archive_cannot_grow_beyond_its_bound():
+    assert len(archive.decompress(gzip.compress(bytes(1 << 22)))) == archive.INLINE_BYTES_MAX
+    with pytest.raises(ProtocolError, match="damaged"):
+        archive.decompress(b"not gzip")

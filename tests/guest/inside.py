@@ -46,7 +46,7 @@ def enter() -> None:
         (parent / "cgroup.subtree_control").write_text("+cpu +memory +pids")
     (weight,) = re.findall(r"^CPUWeight=(\d+)$", UNIT.read_text(), re.MULTILINE)
     (SLICE / "cpu.weight").write_text(weight)
-    os.setxattr(ours, "trusted.delegate", b"1")
+    os.setxattr(ours, "user.delegate", b"1")
     (ours / "cgroup.procs").write_text(str(os.getpid()))
 
 
@@ -72,6 +72,7 @@ async def test_memory_beyond_the_limit_ends_the_task_as_out_of_memory(stage: Sta
         resources={"memory": limit * 1000},
     )  # fmt: skip
     assert ended.outcome is Outcome.OOM, ended.report
+    assert "raise --memory" in ended.error.message
     assert "survived" not in ended.stdout, "all of the task is ended, the shell too"
     assert limit * 0.8 < ended.report.memory_peak_bytes <= limit
     within = await stage.run(sys.executable, "-c", GROW.format(bytes=limit // 4), resources={"memory": limit * 1000})
@@ -117,6 +118,24 @@ async def test_nothing_of_a_tree_gets_away(stage: Stage) -> None:
     assert (await stage.end_of(key)).outcome is Outcome.SIGNAL
     await until(lambda: not is_there(pid))
     await follower.close()
+
+
+async def test_a_time_limit_and_terminate_end_a_task_in_a_group(stage: Stage) -> None:
+    script, cpus = "trap 'exit 0' TERM; echo ready; sleep 1000 & wait", {"cpus": 1000}
+    timed = await stage.run(shell="trap '' TERM; sleep 1000", resources=cpus, timeout_s=2.0, grace_s=0.5)
+    assert (timed.outcome, timed.report.signal) == (Outcome.TIMEOUT, signal.SIGKILL)
+    key = stage.start(shell=script, resources=cpus, grace_s=0.5)
+    assert await stage.follow(key).line() == "ready"
+    stage.kind.terminate(key)
+    assert (await stage.end_of(key)).outcome is Outcome.PREEMPTED
+
+
+async def test_the_shim_is_outside_the_group_and_its_death_removes_the_group(stage: Stage) -> None:
+    script = "setsid sleep 1000 & kill -9 $PPID; sleep 1000"
+    outside = await stage.run(shell="cat /proc/$PPID/cgroup", resources={"pids": 8_000})
+    assert outside.stdout.endswith("/daemon\n")
+    assert (await stage.run(shell=script, resources={"pids": 8_000})).outcome is Outcome.LOST
+    assert stage.processes() == []
 
 
 async def test_a_limited_task_is_its_user_in_its_group(stage: Stage) -> None:

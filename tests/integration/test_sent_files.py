@@ -6,6 +6,8 @@ import asyncio
 import hashlib
 import os
 import signal
+import tarfile
+from contextlib import closing
 from pathlib import Path
 from tarfile import BLOCKSIZE
 
@@ -16,7 +18,7 @@ from taskd.cli.main import run as taskd
 from taskd.client import AsyncClient, Client
 from taskd.client.files import TaskFiles
 from taskd.errors import Conflict, InvalidRequest
-from tests.integration.cluster import Cluster, Daemon, cluster
+from tests.integration.cluster import Cluster, Daemon, UnixConnection, cluster
 from tests.runner.handler_stage import python_for_everybody
 from tests.runner.stage import USER, needs_root, open_directory
 
@@ -125,3 +127,16 @@ def test_files_that_change_while_they_are_sent_are_sent_again(shared: Cluster, h
         client.files = TaskFiles(client.transport, lambda done, size: Path("data/new").write_text(os.urandom(8).hex()))
         with pytest.raises(InvalidRequest, match="data changed while it was sent: try again"):
             client.submit_command(["true"], send=["data"])
+
+
+@pytest.mark.parametrize("size", [10, 100_000], ids=["in the record", "in the file store"])
+def test_results_of_any_size_come_back_by_the_client_and_by_the_api(shared: Cluster, here: Path, size: int) -> None:
+    Path("data/factor").write_bytes(content := os.urandom(size))
+    worker = shared.daemons[1]
+    with Client(worker.socket) as client, closing(UnixConnection(worker.socket, 60)) as connection:
+        task = client.submit_command(["cp", "data/factor", "copy"], send=["data"], fetch=["copy"])
+        assert task.fetch("back") == ["back/copy"]
+        connection.request("GET", f"/v1/tasks/{task.id}/files")
+        with tarfile.open(fileobj=connection.getresponse(), mode="r|") as archive:
+            assert [archive.extractfile(member).read() for member in archive] == [content]
+    assert Path("back/copy").read_bytes() == content

@@ -126,3 +126,12 @@ def test_sbatch_waits_for_the_end(slurm: Slurm):
 
 def test_the_default_partition_has_a_star(slurm: Slurm):
     assert "default*" in slurm("sinfo", "-o", "%P").splitlines()
+
+
+def test_a_job_has_the_umask_and_open_files_of_its_submitter_and_no_thread_counts(slurm: Slurm):
+    script = "#!/bin/sh\necho $(umask) $(ulimit -n) ${OMP_NUM_THREADS:-unset}; touch made\n"
+    first = slurm("sbatch", "--parsable", "--wrap", "true").strip()
+    line = f"unset OMP_NUM_THREADS; umask 002; ulimit -Sn 2000; sbatch --wait -c 1 -d afterok:{first} -o out"
+    slurm("sh", "-c", line, script=script)
+    assert Path("out").read_text() == "0002 2000 unset\n"
+    assert [Path(name).stat().st_mode & 0o777 for name in ("out", "made")] == [0o664, 0o664]

@@ -25,10 +25,13 @@ from taskd.protocol.messages import AttemptEnded, AttemptKey, AttemptStarted, Te
 from taskd.runner.base import Workplace, base_environment
 from taskd.runner.commands import CommandKind, held_notes
 from taskd.runner.output.archive import Stream
-from taskd.runner.output.output import STREAM_BYTES_MAX, Output
+from taskd.runner.output.output import Output
 from taskd.runner.supervisor_client import SupervisorClient
 from taskd.supervisor.main import SupervisorSettings
-from taskd.supervisor.messages import Connect
+from taskd.supervisor.messages import Configure, Connect
+from taskd.supervisor.process_tree import name_of
+from taskd.supervisor.shim_process import SHIM_NAME
+from taskd.supervisor.workdirs import remove_contents
 from taskd.version import VERSION
 
 WAIT_S = 20.0  # Never reached, unless something is broken.
@@ -113,8 +116,8 @@ class Stage(Audience):
         self,
         directory: Path,
         *,
-        stream_bytes_max: int = STREAM_BYTES_MAX,
-        has_memory_rlimit: bool = True,
+        configure: Configure | None = None,
+        files: tuple[str, str] = ("/nowhere", "key"),
         user: str = "",
         worker: str = "",
     ) -> None:
@@ -123,9 +126,9 @@ class Stage(Audience):
         self.held: list[Held] = []  # what an earlier stage with the same `worker` has left
         self.user = user
         self.place = Workplace(directory, "/run/taskd/taskd.sock", worker or uuid.uuid4().hex)
-        self.output = Output(directory, stream_bytes_max)
-        self.supervisor = supervisor_client(self.place, user, has_memory_rlimit=has_memory_rlimit)
-        self.kind = CommandKind(self.place, self.on_progress, self.output, self.supervisor)
+        self.output = Output(directory)
+        self.supervisor = supervisor_client(self.place, user, configure)
+        self.kind = CommandKind(self.place, self.on_progress, self.output, self.supervisor, files)
 
     def on_progress(self, started: list[AttemptStarted], ended: list[AttemptEnded]) -> None:
         super().on_progress(started, ended)
@@ -133,8 +136,7 @@ class Stage(Audience):
 
     async def __aenter__(self) -> Self:
         await self.supervisor.open()
-        notes = held_notes(self.supervisor)
-        await self.output.open({it.key: self.supervisor.held[name].slot for name, (it, _) in notes.items()})
+        await self.output.open([note.key for note, _ in held_notes(self.supervisor).values()])
         await self.kind.open()
         self.held = self.kind.resume()
         return self
@@ -142,15 +144,17 @@ class Stage(Audience):
     async def __aexit__(self, *_: object) -> None:
         self.kind.keeps_tasks = self.keeps_tasks
         await self.kind.close()
-        await self.output.close()
         await self.supervisor.close()
         if self.keeps_tasks and (process := self.supervisor._process) is not None:
             process.returncode = 0  # Nobody waits for it.
 
     def processes(self) -> list[int]:
         """What its tasks have started and still runs."""
-        own_session = os.getsid(self.supervisor.pid)
-        return [pid for pid in descendants(self.supervisor.pid) if is_alive(pid) and _session(pid) != own_session]
+        return [pid for pid in descendants(self.supervisor.pid) if is_alive(pid) and not is_ours(pid)]
+
+    def shims(self) -> list[int]:
+        """The living shims of its supervisor."""
+        return [pid for pid in descendants(self.supervisor.pid) if is_alive(pid) and name_of(pid) == SHIM_NAME]
 
     def start(self, *argv: str, **spec: Any) -> AttemptKey:
         """Start an attempt of a new task."""
@@ -166,10 +170,12 @@ class Stage(Audience):
         return Follower(self.output.stream(key.task_id, key.number, stream, offset, follow=True))
 
 
-def supervisor_client(place: Workplace, user: str = "", *, has_memory_rlimit: bool = True) -> SupervisorClient:
+def supervisor_client(place: Workplace, user: str = "", configure: Configure | None = None) -> SupervisorClient:
     """The connection of a new worker to a supervisor of its own."""
-    connect = Connect(VERSION, place.worker, base_environment(), user, has_memory_rlimit)
-    return SupervisorClient(place.directory, connect, SupervisorSettings(str(place.directory), user))
+    connect = Connect(VERSION, place.worker, base_environment(), user)
+    return SupervisorClient(
+        place.directory, connect, configure or Configure(), SupervisorSettings(str(place.directory), user)
+    )
 
 
 @contextmanager
@@ -180,36 +186,34 @@ def open_directory() -> Iterator[Path]:
     try:
         yield path
     finally:
+        remove_contents(str(path))
         shutil.rmtree(path)
 
 
 class Follower:
     """Reads a followed output line by line."""
 
-    def __init__(self, parts: Any) -> None:
-        self._parts = parts
+    def __init__(self, chunks: Any) -> None:
+        self._chunks = chunks
         self._rest = b""
 
     async def line(self) -> str:
         """The next line; empty at the end."""
         async with asyncio.timeout(WAIT_S):
-            while b"\n" not in self._rest:
-                part = await anext(self._parts, b"")
-                if not part:
-                    break
-                self._rest += part
+            while b"\n" not in self._rest and (chunk := await anext(self._chunks, None)):
+                self._rest += chunk[1]
         line, _, self._rest = self._rest.partition(b"\n")
         return line.decode()
 
     async def rest(self) -> bytes:
         """Everything up to the end."""
         async with asyncio.timeout(WAIT_S):
-            async for part in self._parts:
-                self._rest += part
+            async for _, data in self._chunks:
+                self._rest += data
         return self._rest
 
     async def close(self) -> None:
-        await self._parts.aclose()
+        await self._chunks.aclose()
 
 
 def new_key(number: int = 1) -> AttemptKey:
@@ -247,10 +251,18 @@ def is_alive(pid: int) -> bool:
         return False
 
 
-def _session(pid: int) -> int:
-    with suppress(ProcessLookupError):
-        return os.getsid(pid)
-    return -1
+def is_ours(pid: int) -> bool:
+    """Whether a process is a fork of the supervisor, such as a shim."""
+    with suppress(OSError):
+        return b"taskd.supervisor.main" in Path(f"/proc/{pid}/cmdline").read_bytes()
+    return False
+
+
+def parent_of(pid: int) -> int:
+    """0 if the process has ended."""
+    with suppress(OSError, IndexError):
+        return int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[1])
+    return 0
 
 
 def end_supervisors(directory: Path) -> None:
@@ -268,10 +280,11 @@ def end_supervisors(directory: Path) -> None:
 
 def descendants(pid: int) -> list[int]:
     """Its children and theirs, those included that nobody has waited for."""
-    children: list[int] = []
-    with suppress(OSError):
-        children = [int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
-    return children + [other for child in children for other in descendants(child)]
+    parents = {int(name): parent_of(int(name)) for name in os.listdir("/proc") if name.isdigit()}
+    found = [pid]
+    for parent in found:
+        found += [child for child, its_parent in parents.items() if its_parent == parent]
+    return found[1:]
 
 
 def own_children() -> list[int]:

@@ -7,20 +7,20 @@ import signal
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 from uuid import UUID
 
 import pytest
 
 from taskd.core.effects import Begin
 from taskd.core.tasks.spec import OUTPUT_TAIL_BYTES, RESULT_BYTES_MAX, Entry, Outcome, TaskSpec
+from taskd.protocol.messages import AttemptKey
 from taskd.supervisor.users import TaskIdentity
-from tests.runner.stage import Stage, new_key, open_directory, until
+from tests.runner.stage import Stage, let_go, new_key, open_directory, until
 
 pytestmark = pytest.mark.asyncio(loop_scope="package")
 PYTHON = "/usr/bin/python3" if os.path.exists("/usr/bin/python3") else sys.executable
-# With so much in its environment a command is not sent to a starter: the process that becomes it is forked.
-FORKED = {"PADDING": "x" * 100_000}
-ways = pytest.mark.parametrize("way", [{}, FORKED], ids=["started", "forked"])
+FOREIGN_PROGRAM = Path("/bin/true").read_bytes().replace(b"/ld-", b"/no-")  # Its dynamic loader is missing.
 # Signals 32 and 33 belong to the C library.
 LIBC_SIGNALS = 1 << 31 | 1 << 32
 
@@ -48,18 +48,16 @@ async def test_an_end_is_told_with_its_times_and_output(stage: Stage) -> None:
     assert long.stdout.endswith("119998\n119999\n")
 
 
-@ways
-async def test_input_is_empty_or_as_given(stage: Stage, way: dict[str, str]) -> None:
-    assert (await stage.run("cat", env=way)).stdout == ""
-    assert (await stage.run("cat", env=way, input=b"5\n")).stdout == "5\n"
-    assert (await stage.run(shell="cat < /dev/stdin", env=way)).stdout == "", "not that of another task"
+async def test_input_is_empty_or_as_given(stage: Stage) -> None:
+    assert (await stage.run("cat")).stdout == ""
+    assert (await stage.run("cat", input=b"5\n")).stdout == "5\n"
+    assert (await stage.run(shell="cat < /dev/stdin")).stdout == "", "not that of another task"
 
 
-@ways
-async def test_a_task_is_its_user_and_nothing_more(stage: Stage, way: dict[str, str]) -> None:
+async def test_a_task_is_its_user_and_nothing_more(stage: Stage) -> None:
     script = "id -u; id -g; id -G; umask; ulimit -c; cat /proc/self/oom_score_adj; echo $HOME $USER"
     script += "; grep -E '^(Cap...|NoNewPrivs|Sig(Blk|Ign)):' /proc/self/status; ls /proc/self/fd"
-    end = await stage.run(shell=script, env=way)
+    end = await stage.run(shell=script)
     who = TaskIdentity.named(stage.user) if stage.user else TaskIdentity.own()
     uid, gid, groups, umask, core, score, names, *rest = end.stdout.splitlines()
     assert (int(uid), int(gid), {int(it) for it in groups.split()} - {who.gid}) == (
@@ -74,9 +72,8 @@ async def test_a_task_is_its_user_and_nothing_more(stage: Stage, way: dict[str, 
         assert {facts[name] for name in ("CapInh", "CapPrm", "CapEff", "CapAmb")} == {0}
 
 
-@ways
-async def test_environment_is_small_and_names_the_attempt(stage: Stage, way: dict[str, str]) -> None:
-    key = stage.start("env", "-0", env={"COLOR": "blue", "TASKD_ATTEMPT": "forged", **way})
+async def test_environment_is_small_and_names_the_attempt(stage: Stage) -> None:
+    key = stage.start("env", "-0", env={"COLOR": "blue", "TASKD_ATTEMPT": "forged"})
     found = {}
     output = stage.follow(key)
     for line in (await output.rest()).decode().split("\0")[:-1]:
@@ -88,13 +85,26 @@ async def test_environment_is_small_and_names_the_attempt(stage: Stage, way: dic
         "TASKD_FENCE": key.fence,
         "TASKD_SOCKET": "/run/taskd/taskd.sock",
         "TASKD_TASK_DIR": directory,
-        "TASKD_ERROR_FILE": f"{directory}/.taskd-error",
-        "TASKD_RESULT_FILE": f"{directory}/.taskd-result",
-        "TASKD_PROGRESS_FILE": f"{directory}/.taskd-progress",
+        "TASKD_ERROR_FILE": f"{os.path.dirname(directory)}/error",
+        "TASKD_RESULT_FILE": f"{os.path.dirname(directory)}/result",
+        "TASKD_PROGRESS_FILE": f"{os.path.dirname(directory)}/progress",
         "TASKD_WORKER": stage.place.worker,
     }
     assert (found["COLOR"], found["PATH"], found["LC_TIME"]) == ("blue", os.environ["PATH"], "C")
     assert "DATABASE_PASSWORD" not in found
+    assert (found["PWD"], found["PYTHONUNBUFFERED"]) == (directory, "1")
+
+
+async def test_a_task_overrides_the_variables_that_it_gets_by_default(stage: Stage) -> None:
+    own = {"TMPDIR": "/elsewhere", "PYTHONUNBUFFERED": ""}
+    assert (await stage.run(shell="echo $TMPDIR,$PYTHONUNBUFFERED", env=own)).stdout == "/elsewhere,\n"
+
+
+async def test_a_task_has_the_umask_of_its_submitter_and_the_next_one_does_not(stage: Stage) -> None:
+    script = "umask; touch made; stat -c %a made"
+    assert (await stage.run(shell=script, umask=0o002)).stdout == "0002\n664\n"
+    assert (await stage.run(shell="umask; pwd >/dev/null", umask=0o777)).stdout == "0777\n"
+    assert (await stage.run(shell=script)).stdout == "0022\n644\n"
 
 
 async def test_an_entry_of_an_array_knows_its_number_and_item(stage: Stage) -> None:
@@ -106,17 +116,25 @@ async def test_an_entry_of_an_array_knows_its_number_and_item(stage: Stage) -> N
 # -- Directories and programs ------------------------------------------------------------------------------------------
 
 
-async def test_each_task_has_an_empty_directory_of_its_own_that_goes_with_it(stage: Stage) -> None:
-    look = "pwd; stat -c '%a %U' .; test $PWD = $TMPDIR -a $PWD = $TASKD_TASK_DIR; echo $? $(ls -A)"
-    for leave in ("mkdir -p a/b; touch a/b/c; chmod 0 a", "echo bad > planted; touch -d @0 .", "mktemp > /dev/null"):
-        end = await stage.run(shell=f"{look}; {leave}")
+@pytest.mark.parametrize(
+    "leave",
+    [
+        "mkdir -p a/b; touch a/b/c; chmod 0 a/b a .. .",
+        "echo bad > planted; touch -d @0 .; mktemp; echo 1 > $TASKD_RESULT_FILE",
+        "cd ..; rm -r work tmp; ln -s /etc work",
+        f'{PYTHON} -c \'import os\nfor _ in range(3000): os.mkdir("deep"); os.chdir("deep")\'',
+    ],
+    ids=["closed", "planted", "replaced", "deep"],
+)
+async def test_each_task_has_empty_directories_of_its_own_that_go_with_it(stage: Stage, leave: str) -> None:
+    look = "pwd; stat -c '%a %U' . $TMPDIR; test $PWD != $TMPDIR -a $PWD = $TASKD_TASK_DIR; echo $?"
+    for script in (leave, "true"):
+        end = await stage.run(shell=f"{look}; find . $TMPDIR -mindepth 1; ({script}) > /dev/null")
         directory, *found = end.stdout.split()
-        assert found == ["700", stage.user or TaskIdentity.own().name, "0"]
-        await until(lambda directory=directory: not os.path.exists(directory))
-    await stage.run(shell="rmdir $PWD")  # Only our own user can.
-    clean = [(await stage.run("stat", "-c", "%i", ".")).stdout for _ in range(3)]
-    assert clean == clean[:1] * 3, "one that nobody has used serves again"
-    assert (await stage.run(shell="echo $TMPDIR", env={"TMPDIR": "/elsewhere"})).stdout == "/elsewhere\n"
+        assert found == [*["700", stage.user or TaskIdentity.own().name] * 2, "0"]
+        assert end.outcome is Outcome.OK
+        await until(lambda directory=directory: not os.listdir(os.path.dirname(directory)))
+    assert end.report.result == b""
 
 
 def _install(directory: Path, words: str) -> None:
@@ -125,52 +143,69 @@ def _install(directory: Path, words: str) -> None:
     (directory / "greet").chmod(0o755)
 
 
-@ways
-async def test_programs_are_found_by_the_tasks_own_path_and_directory(
-    stage: Stage, place: Path, way: dict[str, str]
-) -> None:
+async def test_programs_are_found_by_the_tasks_own_path_and_directory(stage: Stage, place: Path) -> None:
     first, second = place / "first", place / "second"
     _install(first, "first")
     _install(second, "second")
-    path = {"PATH": f"{first}:{second}:/usr/bin:/bin", **way}
+    path = {"PATH": f"{first}:{second}:/usr/bin:/bin"}
     assert (await stage.run("greet", env=path)).stdout == "first\n"
     (first / "greet").unlink()
     assert (await stage.run("greet", env=path)).stdout == "second\n", "it has moved"
     _install(first, "first")
-    while (await stage.run("greet", env=path)).stdout != "first\n":
-        pass  # A program that was installed further ahead is found after a second.
-    assert (await stage.run("./greet", cwd=str(second), env=way)).stdout == "second\n"
+    assert (await stage.run("greet", env=path)).stdout == "first\n"
+    (first / "greet").chmod(0o644)
+    assert (await stage.run("greet", env=path)).stdout == "second\n", "a shell passes over what is not executable"
+    assert (await stage.run("./greet", cwd=str(second))).stdout == "second\n"
     relative = {**path, "PATH": f"second:{first}:/usr/bin:/bin"}
     assert (await stage.run("greet", env=relative, cwd=str(place))).stdout == "second\n"
 
 
-@ways
-async def test_what_cannot_be_started_says_why(stage: Stage, place: Path, way: dict[str, str]) -> None:
-    (place / "plain").write_text("no program\n")
-    (place / "script").write_text("#!/no/such/interpreter\n")
-    (place / "script").chmod(0o755)
-    plain, script = str(place / "plain"), str(place / "script")
-    cases: list[tuple[dict[str, object], str, str]] = [
-        ({"argv": ("no-such-program",)}, "FileNotFoundError", "no program 'no-such-program' on this worker (PATH"),
-        ({"argv": ("/no/such/program",)}, "FileNotFoundError", "no program '/no/such/program'"),
-        ({"argv": (plain,)}, "PermissionError", "Permission denied"),
-        ({"argv": ("/",)}, "PermissionError", "Permission denied"),
-        ({"argv": (script,)}, "FileNotFoundError", "the interpreter that its first line names"),
-        ({"argv": ("true",), "cwd": "/no/such"}, "FileNotFoundError", "enter the working directory '/no/such'"),
-        ({"argv": ("true",), "cwd": plain}, "NotADirectoryError", "cannot enter the working"),
-        ({"argv": ("echo", "a\0b")}, "ValueError", "null byte"),
-        ({"argv": ("true",), "env": {"A=B": "c"}}, "ValueError", "illegal environment variable name"),
-        ({"argv": ("echo", "x" * (4 << 20))}, "OSError", "are too long"),
-        ({}, "ValueError", "nothing to run"),
-        ({"argv": ("",)}, "ValueError", "nothing to run"),
+async def test_what_cannot_be_started_says_why_and_has_the_exit_code_of_a_shell(stage: Stage, place: Path) -> None:
+    contents = {
+        "plain": b"no program\n",
+        "broken": b"#!/no/such/interpreter -x\n",
+        "windows": b"#!/bin/sh\r\necho hello\r\n",
+        "binary": b"\x7fELF\0\0\0\0",
+        "foreign": FOREIGN_PROGRAM,
+        "nested": f"#!{place}/plain\n".encode(),
+    }
+    for name, content in contents.items():
+        (place / name).write_bytes(content)
+        (place / name).chmod(0o644 if name == "plain" else 0o755)
+    (place / "link").symlink_to("/no/such/target")
+    os.mkfifo(place / "pipe", 0o755)
+    cases: list[tuple[dict[str, Any], int, str]] = [
+        ({"argv": ("no-such-program",)}, 127, "no program 'no-such-program' on this worker (PATH is /root/bin:"),
+        ({"argv": ("broken",)}, 127, "write ./broken"),
+        ({"argv": ("ls -l",)}, 127, "use --shell"),
+        ({"argv": ("/no/such/program",)}, 127, "no program '/no/such/program'"),
+        ({"argv": ("./missing",)}, 127, "send it with --send"),
+        ({"argv": ("./link",)}, 127, "a link to '/no/such/target'"),
+        ({"argv": ("./broken",)}, 127, "the interpreter '/no/such/interpreter', which does not exist"),
+        ({"argv": ("./windows",)}, 127, "CR LF"),
+        ({"argv": ("./foreign",)}, 127, "dynamic loader"),
+        ({"argv": ("./plain",)}, 126, "chmod +x"),
+        ({"argv": ("plain",), "env": {"PATH": str(place)}}, 126, "chmod +x"),
+        ({"argv": ("./nested",)}, 126, "may not run its interpreter"),
+        ({"argv": ("./pipe",)}, 126, "may not run it"),
+        ({"argv": ("./binary",)}, 126, "not a program for this kind of machine"),
+        ({"argv": ("/",)}, 126, "it is a directory"),
+        ({"argv": ("true",), "cwd": "/no/such"}, 1, "cannot enter the working directory '/no/such'"),
+        ({"argv": ("true",), "cwd": f"{place}/plain"}, 1, "Not a directory"),
+        ({"argv": ("echo", "a\0b")}, 126, "null byte"),
+        ({"argv": ("true",), "env": {"A=B": "c"}}, 126, "illegal environment variable name"),
+        ({"argv": ("echo", "x" * (4 << 20))}, 126, "are too long"),
+        ({"argv": ("",)}, 127, "nothing to run"),
+        ({"argv": ("missing",), "secrets": {"PATH": "/hidden"}}, 127, "(PATH is a secret)"),
     ]
     if stage.user:
-        cases.append(({"argv": ("true",), "cwd": "/root"}, "PermissionError", "cannot enter the working directory"))
-    for spec, error_type, words in cases:
-        # One with a directory that may not be searched says so instead.
-        env = {"PATH": "/usr/bin:/bin", **way, **spec.pop("env", {})}  # type: ignore[dict-item]
-        end = await stage.run(*spec.pop("argv", ()), env=env, **spec)  # type: ignore[misc]
-        assert (end.outcome, end.told.started_s, end.error.type) == (Outcome.SPAWN_FAILED, 0, error_type), end.error
+        cases.append(({"argv": ("true",), "cwd": "/root"}, 1, "Permission denied"))
+        cases.append(({"argv": ("/root/program",)}, 126, "may not enter one of the directories"))
+    for spec, exit_code, words in cases:
+        # A directory in PATH that the user may not search is not the cause.
+        env = {"PATH": "/root/bin:/usr/bin:/bin", **spec.pop("env", {})}
+        end = await stage.run(*spec.pop("argv"), env=env, **{"cwd": str(place), **spec})
+        assert (end.outcome, end.told.started_s, end.report.exit_code) == (Outcome.SPAWN_FAILED, 0, exit_code), words
         assert words in end.error.message
     assert stage.processes() == []
 
@@ -184,6 +219,7 @@ async def test_what_cannot_be_started_says_why(stage: Stage, place: Path, way: d
         ('{"type": "BadInput", "message": "no such image"}', "BadInput", "no such image"),
         ("it broke", "TaskError", "it broke"),
         ("[1, 2]", "TaskError", "[1, 2]"),
+        ('{"message":"caf\\0351"}', "TaskError", '{"message":"caf\ufffd"}'),
     ],
 )
 async def test_failing_task_may_say_why(stage: Stage, written: str, error_type: str, message: str) -> None:
@@ -231,6 +267,16 @@ async def test_files_that_are_not_the_tasks_own_are_not_read(stage: Stage, place
         assert (await stage.end_of(key)).report.error is None
 
 
+async def test_progress_continues_on_a_worker_where_nothing_else_happens(stage: Stage) -> None:
+    key = stage.start(shell="mkfifo go; exec <> go; echo $$; while read n; do echo $n/10 > $TASKD_PROGRESS_FILE; done")
+    pid = await stage.follow(key).line()
+    for step in (1, 2):
+        let_go(pid, step)
+        await stage.until(lambda step=step: stage.progress.get(key) == f"{step}0%")
+    stage.kind.kill(key)
+    await stage.end_of(key)
+
+
 async def test_a_running_command_reports_progress(stage: Stage) -> None:
     """While others have a progress file that is none."""
     wrong = [stage.start(shell=f"{it} $TASKD_PROGRESS_FILE; sleep 99") for it in ("mkfifo", "ln -s /etc/passwd", ": >")]
@@ -245,23 +291,54 @@ async def test_a_running_command_reports_progress(stage: Stage) -> None:
 # -- What it uses, and many at once ------------------------------------------------------------------------------------
 
 
-async def test_usage_is_the_tasks_own_and_memory_is_bounded(stage: Stage) -> None:
+async def test_usage_is_the_tasks_own(stage: Stage) -> None:
     grow = "import sys; x = b'x' * int(sys.argv[1])"
     big = await stage.run(PYTHON, "-c", grow, str(99 << 20), resources={"memory": 1000 << 30})
     assert (big.outcome, big.report.memory_peak_bytes > 99 << 20, big.report.cpu_s > 0) == (Outcome.OK, True, True)
     # A process starts with the peak of the one that started it, which would be told of every small one.
     assert (await stage.run("true")).report.memory_peak_bytes == 0
-    bounded = await stage.run(PYTHON, "-c", grow, str(99 << 20), resources={"memory": 64_000 << 20})
-    assert (bounded.outcome, b"MemoryError" in bounded.report.stderr_tail) == (Outcome.EXIT_NONZERO, True)
+
+
+# Programs that use less than 100 MiB, and programs that use more.
+WITHIN_LIMIT = {
+    "address space": "room = mmap.mmap(-1, 4 << 30, flags=mmap.MAP_PRIVATE); room[0] = 1",
+    "threads": "[threading.Thread(target=time.sleep, args=(1,)).start() for _ in range(200)]",
+    "shared with forks": "data = b'x' * (50 << 20); os.fork(); os.fork()",
+    "a mapped file": "f = open('f', 'w+b'); f.truncate(200 << 20); m = mmap.mmap(f.fileno(), 0); m.find(b'x')",
+}
+BEYOND_LIMIT = {
+    "one process": "data = b'x' * (150 << 20)",
+    "the sum of three": "os.fork() and os.fork(); data = b'x' * (40 << 20)",
+    "a daemon": "os.fork() and time.sleep(99); os.setsid(); os.fork() and os._exit(0); data = b'x' * (150 << 20)",
+    "shared memory": "room = mmap.mmap(-1, 150 << 20); [room.write(b'x' * (1 << 20)) for _ in range(150)]",
+}
+
+
+async def test_without_control_groups_the_memory_that_all_processes_use_is_limited(stage: Stage) -> None:
+    def start(code: str, sleep_s: float) -> AttemptKey:
+        program = f"import mmap, os, threading, time; {code}; time.sleep({sleep_s})"
+        return stage.start("sh", "-c", '"$0" -c "$1"; true', PYTHON, program, resources={"memory": (100 << 20) * 1000})
+
+    within = {name: start(code, 1.2) for name, code in WITHIN_LIMIT.items()}
+    beyond = {name: start(code, 99) for name, code in BEYOND_LIMIT.items()}
+    for name, key in within.items():
+        end = await stage.end_of(key)
+        assert (end.outcome, end.report.stderr_tail) == (Outcome.OK, b""), name
+    for name, key in beyond.items():
+        end = await stage.end_of(key)
+        assert (end.outcome, end.error.message) == (
+            Outcome.OOM,
+            "it used more than 100MiB and was killed: raise --memory",
+        )
+        assert end.report.memory_peak_bytes > 100 << 20, name
 
 
 async def test_a_hundred_at_once(stage: Stage) -> None:
-    for _ in range(2):
-        opened = [os.listdir(f"/proc/{pid}/fd") for pid in (os.getpid(), stage.supervisor.pid)]
-        keys = [new_key() for _ in range(100)]
-        stage.kind.start([Begin(key, TaskSpec("command", argv=("true",))) for key in keys])
-        assert stage.ended.keys().isdisjoint(keys), "nothing is told from inside start"
-        await stage.until(lambda keys=keys: stage.ended.keys() >= {*keys})
-        assert {stage.ended[key].outcome for key in keys} == {Outcome.OK}
+    opened = len(os.listdir("/proc/self/fd"))
+    keys = [new_key() for _ in range(100)]
+    stage.kind.start([Begin(key, TaskSpec("command", argv=("true",))) for key in keys])
+    assert stage.ended.keys().isdisjoint(keys), "nothing is told from inside start"
+    await stage.until(lambda: stage.ended.keys() >= {*keys})
+    assert {stage.ended[key].outcome for key in keys} == {Outcome.OK}
     assert stage.processes() == []
-    assert [len(os.listdir(f"/proc/{pid}/fd")) for pid in (os.getpid(), stage.supervisor.pid)] == [*map(len, opened)]
+    assert len(os.listdir("/proc/self/fd")) == opened

@@ -5,13 +5,14 @@ from __future__ import annotations
 import os
 import signal
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from taskd.core.effects import Begin
 from taskd.core.tasks.spec import Outcome, TaskSpec
 from taskd.protocol.messages import AttemptKey
-from tests.runner.stage import Stage, is_alive, is_there, needs_root, new_key, until
+from tests.runner.stage import Stage, is_alive, is_there, let_go, needs_root, new_key, until
 from tests.runner.test_command import PYTHON
 
 pytestmark = pytest.mark.asyncio(loop_scope="package")
@@ -28,13 +29,12 @@ FAMILY = f"trap '' TERM; sleep 1000 & echo $!; timeout 1000 sleep 1000 & echo $!
 HIDDEN = DAEMON.replace("cd .", "cd /").replace("env TERM=x", "env -i")
 
 
-async def _start(stage: Stage, script: str, lines: int) -> tuple[AttemptKey, list[int]]:
+async def _start(stage: Stage, script: str, lines: int, **spec: Any) -> tuple[AttemptKey, list[int]]:
     """Start a task that prints process ids."""
-    key = stage.start(shell=script)
+    key = stage.start(shell=script, **spec)
     follower = stage.follow(key)
     pids = [int(await follower.line()) for _ in range(lines)]
     await follower.close()
-    assert all(map(is_alive, pids))
     return key, pids
 
 
@@ -50,6 +50,7 @@ async def test_terminate_is_for_the_whole_group(stage: Stage) -> None:
     key = stage.start(shell=f"trap 'echo parent; wait; exit 9' TERM; {child} & echo; wait")
     follower = stage.follow(key)
     assert [await follower.line(), await follower.line()] == ["", ""]
+    await stage.start_of(key)
     stage.kind.terminate(key)
     end = await stage.end_of(key)
     assert sorted(end.stdout.split()) == ["child", "parent"]
@@ -84,11 +85,67 @@ async def test_kill_takes_the_whole_family_and_no_other(stage: Stage) -> None:
     assert stage.processes() == []
 
 
-@pytest.mark.parametrize(("last", "outcome"), [("exit 0", Outcome.OK), ("exit 4", Outcome.EXIT_NONZERO)])
-async def test_end_of_the_first_process_is_the_end_of_the_family(stage: Stage, last: str, outcome: Outcome) -> None:
-    end = await stage.run(shell=FAMILY + last)
-    assert (end.outcome, end.report.error) == (outcome, None)
-    assert [pid for pid in end.stdout.split() if is_alive(int(pid))] == []
+async def test_what_a_command_leaves_behind_is_killed_and_named_whoever_else_runs(stage: Stage) -> None:
+    other, others = await _start(stage, f"{HIDDEN} sleep 1000", 1)
+    odd_name = (
+        f'{PYTHON} -c \'open("/proc/self/comm", "wb").write(b"\\xff"); import time; time.sleep(1000)\' & echo $!;'
+    )
+    scripts = {
+        f"{FAMILY} exit 0": (Outcome.OK, "sleep"),
+        f"{FAMILY} exit 4": (Outcome.EXIT_NONZERO, "timeout"),
+        HIDDEN: (Outcome.OK, "sleep"),
+        HIDDEN.replace("env -i", f"env -i TASKD_FENCE={other.fence}"): (Outcome.OK, "sleep"),
+        odd_name: (Outcome.OK, "\\xff"),
+    }
+    keys = [stage.start(shell=script) for script in scripts]
+    for key, (outcome, name) in zip(keys, scripts.values(), strict=True):
+        end = await stage.end_of(key)
+        assert (end.outcome, end.report.error) == (outcome, None)
+        assert [pid for pid in end.stdout.split() if is_there(int(pid))] == [], "before the slot is free"
+        [warning] = end.report.warnings
+        assert "were killed after 2 s" in warning
+        assert name in warning
+    assert is_alive(others[0])
+    await _kill(stage, other)
+    assert stage.processes() == []
+
+
+async def test_what_a_command_leaves_behind_may_finish(stage: Stage) -> None:
+    end = await stage.run(shell="mkfifo go; (read line < go; echo late) & exec 3> go")
+    assert (end.outcome, end.stdout, end.report.warnings) == (Outcome.OK, "late\n", ())
+
+
+async def test_after_terminate_a_program_can_save_its_state_although_its_shell_has_died(stage: Stage) -> None:
+    program = "trap 'read line < go; echo saved; exit' TERM; echo $$; sleep 1000 & wait"
+    key, (shell, pid) = await _start(
+        stage, 'mkfifo go; echo $$; setsid sh -c "$PROGRAM"; true', 2, env={"PROGRAM": program}
+    )
+    stage.kind.terminate(key)
+    await until(lambda: not is_there(shell))
+    let_go(pid)
+    end = await stage.end_of(key)
+    assert (end.report.signal, end.stdout.split()[-1]) == (signal.SIGTERM, "saved")
+
+
+async def test_a_command_that_had_exited_before_terminate_has_succeeded(stage: Stage) -> None:
+    key, (shell, pid) = await _start(stage, "mkfifo go; echo $$; (read a < go; echo late) & echo $!; exec sleep 0.2", 2)
+    await until(lambda: not is_there(shell))
+    stage.kind.terminate(key)
+    await stage.run("true")  # So the supervisor has passed it on.
+    let_go(pid)
+    end = await stage.end_of(key)
+    assert (end.outcome, end.stdout.split()[-1]) == (Outcome.OK, "late")
+
+
+@pytest.mark.parametrize(
+    ("script", "exit_code", "number"),
+    [("sleep 1000", None, signal.SIGTERM), ("trap 'exit 0' TERM", 0, None), ("trap '' TERM", None, signal.SIGKILL)],
+)
+async def test_a_command_that_exceeds_its_time_limit_has_timed_out(
+    stage: Stage, script: str, exit_code: int | None, number: int | None
+) -> None:
+    end = await stage.run(shell=f"{script}; sleep 1000 & wait", timeout_s=0.5, grace_s=0.5)
+    assert (end.outcome, end.report.exit_code, end.report.signal) == (Outcome.TIMEOUT, exit_code, number)
     assert stage.processes() == []
 
 
@@ -97,37 +154,6 @@ async def test_stray_that_ends_by_itself_is_reaped(stage: Stage) -> None:
     os.kill(pid, signal.SIGKILL)
     await until(lambda: not is_there(pid))
     await _kill(stage, key)
-
-
-@pytest.mark.parametrize("script", [HIDDEN, HIDDEN.replace("env -i", "env -i TASKD_FENCE=1.2")])
-async def test_a_stray_that_hides_ends_with_the_only_attempt_that_can_have_started_it(
-    stage: Stage, script: str
-) -> None:
-    end = await stage.run(shell=script)
-    assert not is_alive(int(end.stdout)), "before the end was told, and the slot free"
-    key, (pid,) = await _start(stage, f"{script} sleep 1000", 1)
-    await _kill(stage, key)
-    assert not is_alive(pid)
-
-
-async def test_a_stray_in_its_directory_ends_with_its_attempt_whoever_else_runs(stage: Stage) -> None:
-    other, _ = await _start(stage, "echo $$; sleep 1000", 1)
-    end = await stage.run(shell=HIDDEN.replace("cd /;", "mkdir in; cd in;"))
-    assert not is_alive(int(end.stdout))
-    await _kill(stage, other)
-
-
-async def test_a_stray_that_may_be_anothers_lives_as_long_as_that(stage: Stage) -> None:
-    """Nobody can tell which of the two has started it; only one that began later cannot have."""
-    other, _ = await _start(stage, "echo $$; sleep 1000", 1)
-    key, (pid,) = await _start(stage, f"{HIDDEN} sleep 1000", 1)
-    assert (await stage.run("true")).outcome is Outcome.OK, "now it was seen"
-    later, _ = await _start(stage, "echo $$; sleep 1000", 1)
-    await _kill(stage, other)
-    assert is_alive(pid), "its own attempt runs"
-    await _kill(stage, key)
-    assert not is_alive(pid), "the later one cannot have started it"
-    await _kill(stage, later)
 
 
 async def test_attempt_ended_before_its_process_began(stage: Stage) -> None:
@@ -158,18 +184,19 @@ _V1 = Path("/sys/fs/cgroup/memory")
 
 @needs_root
 @pytest.mark.skipif(not (_V1 / "memory.limit_in_bytes").exists(), reason="needs a memory controller of cgroup v1")
-@pytest.mark.parametrize(("exec", "signalled"), [("exec", signal.SIGKILL), ("", None)])
-async def test_killed_for_want_of_memory_is_told_from_killed(stage: Stage, exec: str, signalled: int | None) -> None:
+async def test_the_kernel_killing_another_process_for_memory_changes_no_outcome(stage: Stage) -> None:
+    other, (other_pid,) = await _start(stage, "echo $$; exec sleep 1000", 1)
     group = _V1 / f"taskd-test-{os.getpid()}"
     group.mkdir()
     (group / "memory.limit_in_bytes").write_text(str(32 << 20))
     (group / "tasks").chmod(0o666)
     try:
-        script = f"{exec} {PYTHON} -c 'x = bytearray(512 << 20)'; exit $?"
+        script = f"exec {PYTHON} -c 'x = bytearray(512 << 20)'"
         key = stage.start(shell=f"echo $$; until grep -q taskd-test /proc/$$/cgroup; do sleep 0.01; done; {script}")
         pid = await stage.follow(key).line()
         (group / "tasks").write_text(pid)
-        end = await stage.end_of(key)
-        assert (end.outcome, end.report.signal) == (Outcome.OOM, signalled)
+        assert (await stage.end_of(key)).report.signal == signal.SIGKILL
+        os.kill(other_pid, signal.SIGKILL)
+        assert (await stage.end_of(other)).outcome is Outcome.SIGNAL
     finally:
         group.rmdir()

@@ -14,10 +14,10 @@ import pytest
 
 from taskd.core.tasks.spec import Outcome
 from taskd.runner.commands import limits
-from taskd.supervisor import main as process
+from taskd.supervisor import main
 from taskd.supervisor.cgroups import Cgroups, delegated
 from taskd.supervisor.messages import ProcessLimits
-from tests.runner.stage import Stage, until
+from tests.runner.stage import Stage
 
 FILES = {
     "cgroup.type": "domain\n",
@@ -146,10 +146,9 @@ def test_what_is_not_ours_is_left_alone(kernel: Kernel, tmp_path: Path) -> None:
 def test_idle_processors_are_shared_where_that_is_wished(kernel: Kernel) -> None:
     cgroups = kernel.delegated()
     assert isinstance(cgroups, Cgroups)
-    strict = cgroups.make("x", ProcessLimits(cpus=0.001))
+    strict = cgroups.make("x", ProcessLimits(cpus=0.001), cpus_are_shared=False)
     assert (strict.path / "cpu.max").read_text() == "1000 100000", "the least that the kernel takes"
-    cgroups.cpus_are_shared = True
-    shared = cgroups.make("y", ProcessLimits(cpus=0.001))
+    shared = cgroups.make("y", ProcessLimits(cpus=0.001), cpus_are_shared=True)
     assert (shared.path / "cpu.weight").read_text() == "1"
     assert (shared.path / "cpu.max").read_text() == "max 100000\n"
 
@@ -161,8 +160,8 @@ def test_idle_processors_are_shared_where_that_is_wished(kernel: Kernel) -> None
 def supervised(kernel: Kernel, directory: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     """The directory of a supervisor that has these control groups, because it is forked off this process."""
     found = Cgroups(kernel.root, frozenset({"cpu", "memory", "pids"}))
-    monkeypatch.setattr(process, "delegated", lambda: found)
-    settings = process.SupervisorSettings(str(directory), socket=str(directory / "tasks.sock"))
+    monkeypatch.setattr(main, "delegated", lambda: found)
+    settings = main.SupervisorSettings(str(directory), socket=str(directory / "tasks.sock"))
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(settings.socket)
         listener.listen()
@@ -170,9 +169,9 @@ def supervised(kernel: Kernel, directory: Path, monkeypatch: pytest.MonkeyPatch)
         if pid == 0:
             try:
                 os.setsid()
-                os.dup2(listener.fileno(), process.LISTEN_FD)
+                os.dup2(listener.fileno(), main.LISTEN_FD)
                 os.environ |= {"LISTEN_PID": str(os.getpid()), "LISTEN_FDS": "1"}
-                process.main([msgspec.json.encode(settings).decode()])
+                main.main([msgspec.json.encode(settings).decode()])
             finally:
                 os._exit(0)
     yield directory
@@ -180,7 +179,7 @@ def supervised(kernel: Kernel, directory: Path, monkeypatch: pytest.MonkeyPatch)
     os.waitpid(pid, 0)
 
 
-async def test_limited_task_runs_in_its_group_until_that_is_empty(kernel: Kernel, supervised: Path) -> None:
+async def test_limited_task_runs_in_its_group(kernel: Kernel, supervised: Path) -> None:
     async with Stage(supervised) as stage:
         resources = {"memory": (64 << 20) * 1000, "cpus": 2000, "pids": 10_000}
         key = stage.start("sh", "-c", "echo $0 $1; exit 5", "zero", "one two", resources=resources)
@@ -198,14 +197,9 @@ async def test_limited_task_runs_in_its_group_until_that_is_empty(kernel: Kernel
 
         key = stage.start("sleep", "1000", resources=resources)
         await stage.start_of(key)
-        group = kernel.root / f"attempt-{key.fence}"
-        (group / "cgroup.events").write_text("populated 1\n")
         stage.kind.kill(key)
-        await until(lambda: (group / "cgroup.kill").read_text() == "1")
-        assert (await stage.run("true")).outcome is Outcome.OK
-        assert key not in stage.ended, "its group is not empty yet"
-        (group / "cgroup.events").write_text("populated 0\n")
         assert (await stage.end_of(key)).outcome is Outcome.SIGNAL
+        assert kernel.last(f"attempt-{key.fence}", "cgroup.kill") == "1"
 
 
 async def test_ends_of_limited_tasks_say_why(kernel: Kernel, supervised: Path) -> None:
@@ -220,4 +214,4 @@ async def test_ends_of_limited_tasks_say_why(kernel: Kernel, supervised: Path) -
         assert "cannot enter the working directory" in nowhere.error.message
         assert len(os.listdir(kernel.removed)) == 3
         shutil.rmtree(kernel.root)
-        assert "no control group" in (await stage.run("true", resources=resources)).error.message
+        assert "attempt-" in (await stage.run("true", resources=resources)).error.message

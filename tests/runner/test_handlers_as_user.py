@@ -18,13 +18,13 @@ async def test_calls_run_as_the_user() -> None:
             facts = await stage.result("identity")
             user = pwd.getpwnam(USER)
             assert (facts["uid"], facts["gid"], facts["capabilities"]) == (user.pw_uid, user.pw_gid, 0)
-            assert (facts["directory"], facts["mode"]) == (facts["temporary"], 0o700)
+            assert facts["directory"] != facts["temporary"]
+            assert facts["mode"] == 0o700
             stage.pool.kill(key := stage.start("spin"))
             await stage.end_of(key)
             await stage.until_whole()
             end = await stage.run("vanish", how="kill")
-            # OOM if another test has just made the kernel kill something for its memory.
-            assert end.outcome in (Outcome.SIGNAL, Outcome.OOM)
+            assert end.outcome is Outcome.SIGNAL
             assert end.report.signal == signal.SIGKILL
             await until(lambda: not os.path.exists(facts["directory"]))
             assert await stage.result("add", left=2, right=3) == 5

@@ -182,7 +182,7 @@ async def test_a_process_is_alone_and_holds_nothing_of_the_daemons(
     assert found["pid"] == found["group"] == found["session"] == child.pid
     assert found["main_thread"]
     assert found["stdin"] == ""
-    assert os.path.dirname(found["cwd"]) == str(tmp_path / "tasks")
+    assert Path(found["cwd"]).is_relative_to(tmp_path / "tasks")
     assert "DATABASE_PASSWORD" not in found["env"]
     assert found["env"]["TASKD_SOCKET"] == stage.place.socket
     assert found["env"]["TASKD_WORKER"] == stage.place.worker

@@ -6,12 +6,15 @@ import grp
 import os
 import pwd
 import signal
+from collections.abc import Iterator
 
 import pytest
 
+from taskd import linux
 from taskd.errors import ConfigError
 from taskd.ipc.loop import Loop
 from taskd.supervisor import user_lookup
+from taskd.supervisor.children import ChildProcesses
 from taskd.supervisor.user_lookup import UserLookup
 from taskd.supervisor.users import TaskIdentity, check_submitter
 
@@ -20,13 +23,17 @@ GROUP = grp.getgrgid(NOBODY.pw_gid).gr_name
 
 
 @pytest.fixture
-def loop() -> Loop:
-    return Loop()
+def loop() -> Iterator[Loop]:
+    """It takes over SIGCHLD, and this process becomes a sub-reaper. Both are undone afterwards."""
+    yield Loop()
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    signal.set_wakeup_fd(-1)
+    linux.prctl(linux.PR_SET_CHILD_SUBREAPER, 0)
 
 
 @pytest.fixture
 def members(loop: Loop) -> UserLookup:
-    return UserLookup(loop, GROUP)
+    return UserLookup(ChildProcesses(loop), GROUP)
 
 
 def ask(loop: Loop, members: UserLookup, name: str, times: int = 1) -> list[TaskIdentity | str]:

@@ -3,59 +3,62 @@
 from __future__ import annotations
 
 import asyncio
-import ctypes
 import errno
-import fcntl
 import os
+import resource
 from collections.abc import AsyncIterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from taskd.core.tasks.spec import OUTPUT_TAIL_BYTES, REPORTS_KEPT, Outcome
+from taskd.ipc.frames import close_all
 from taskd.protocol.messages import AttemptKey
-from taskd.runner import commands
-from taskd.runner.handlers import printed
 from taskd.runner.handlers.printed import WrittenOutput
 from taskd.runner.output.archive import Archive, Stream
 from taskd.runner.output.capture import Capture
 from taskd.runner.output.output import Output
-from tests.runner.stage import WAIT_S, Stage, child, let_go, new_key, until
+from taskd.supervisor.messages import Configure
+from taskd.supervisor.output import OutputCopier, OutputLost
+from tests.runner.stage import WAIT_S, Stage, new_key
 
 NOW_S = 1_800_000_000.0
 shared = pytest.mark.asyncio(loop_scope="package")
 
 
 @pytest.fixture
-async def output(tmp_path: Path) -> AsyncIterator[Output]:
+async def output(tmp_path: Path) -> Output:
     output = Output(tmp_path)
-    await output.open({})
-    yield output
-    await output.close()
+    await output.open([])
+    return output
 
 
-def _say(lent: Capture, text: bytes, stream: Stream = "stdout") -> None:
+def _say(capture: Capture, text: bytes, stream: Stream = "stdout") -> None:
     """As its task does."""
-    with open(lent.slot.files[stream].path, "ab") as file:
+    with open(capture.paths[stream], "ab") as file:
         file.write(text)
 
 
-def _write(output: Output, key: AttemptKey, text: bytes) -> None:
-    """An attempt that writes this and ends."""
-    lent = output.begin(key)
-    _say(lent, text)
-    _end(output, lent)
+def _begin(output: Output, key: AttemptKey) -> Capture:
+    capture, files = output.begin(key)
+    close_all(files)
+    return capture
 
 
-def _end(output: Output, lent: Capture) -> WrittenOutput:
-    written = lent.end()
-    output.release(lent)
+def _end(output: Output, capture: Capture) -> WrittenOutput:
+    written = capture.end()
+    output.release(capture)
     return written
 
 
-async def _all(parts: AsyncIterator[bytes]) -> bytes:
+async def _chunks(chunks: AsyncIterator[tuple[int, bytes]]) -> list[tuple[int, bytes]]:
     async with asyncio.timeout(WAIT_S):
-        return b"".join([part async for part in parts])
+        return [chunk async for chunk in chunks]
+
+
+async def _all(chunks: AsyncIterator[tuple[int, bytes]]) -> bytes:
+    return b"".join(data for _, data in await _chunks(chunks))
 
 
 @shared
@@ -120,166 +123,82 @@ async def test_silence_leaves_no_files_and_reads_as_nothing(stage: Stage) -> Non
     assert await _all(stage.output.stream(key.task_id, 1, "stdout", 0, follow=True)) == b""
 
 
-async def test_follower_is_not_shown_what_the_next_attempt_writes(output: Output) -> None:
-    first, second = new_key(), new_key()
-    lent = output.begin(first)
-    parts = output.stream(first.task_id, 1, "stdout", follow=True)
-    reading = asyncio.ensure_future(_all(parts))
-    await asyncio.sleep(0)  # Now it has the file open and waits.
-    _end(output, lent)
-    again = output.begin(second)
-    assert again.slot is lent.slot
-    _say(again, b"secret")
-    assert await reading == b""
-    _end(output, again)
+async def test_an_offset_from_the_end_is_returned_from_the_start(output: Output) -> None:
+    key = new_key()
+    _say(_begin(output, key), b"0123456789")
+    assert await _chunks(output.stream(key.task_id, 1, "stdout", -4)) == [(6, b""), (6, b"6789")]
+    assert await _chunks(output.stream(key.task_id, 1, "stdout", -40)) == [(0, b""), (0, b"0123456789")]
 
 
-async def test_offset_from_the_end_is_told_from_the_start(output: Output) -> None:
-    key, long = new_key(), OUTPUT_TAIL_BYTES + 10
-    lent = output.begin(key)
-    _say(lent, b"0123456789")
-    assert await _all(output.stream(key.task_id, 1, "stdout", -4, follow=True)) == b"6"
-    assert await _all(output.stream(key.task_id, 1, "stdout", -40)) == b"0"
-    _say(lent, bytes(OUTPUT_TAIL_BYTES))
-    _end(output, lent)
-    assert await _all(output.stream(key.task_id, 1, "stdout", -4)) == b"%d" % (long - 4)
-
-
-async def test_file_that_somebody_still_holds_serves_nobody_else(output: Output) -> None:
-    lent = output.begin(new_key())
-    survivor = os.open(lent.slot.files["stdout"].path, os.O_WRONLY | os.O_APPEND)
-    _end(output, lent)
-    again = output.begin(new_key())
-    assert again.slot is lent.slot
-    os.write(survivor, b"late words of another task")
-    os.close(survivor)
-    _say(again, b"own words")
-    assert _end(output, again).stdout_tail == b"own words"
-
-
-async def test_opening_a_file_under_lease_does_no_harm(output: Output) -> None:
-    lent = output.begin(new_key())
-    file = lent.slot.files["stdout"]
-    fcntl.fcntl(file.read_fd, fcntl.F_SETLEASE, fcntl.F_RDLCK)
-    with child(f": > {file.path}"):
-        await until(lambda: fcntl.fcntl(file.read_fd, fcntl.F_GETLEASE) == fcntl.F_UNLCK)
-        fcntl.fcntl(file.read_fd, fcntl.F_SETLEASE, fcntl.F_UNLCK)
-    _end(output, lent)
-
-
-@shared
-async def test_task_that_cuts_off_its_output_starts_again(stage: Stage) -> None:
-    key = stage.start(shell="mkfifo go; echo a long first line $$; read x < go; echo second > /dev/stdout")
-    follower = stage.follow(key)
-    pid = (await follower.line()).split()[-1]
-    let_go(pid)
-    assert await follower.rest() == b"second\n"
-
-
-async def test_long_output_keeps_its_end_and_says_so(tmp_path: Path) -> None:
+async def test_long_output_keeps_its_end_and_the_offsets_show_the_gap(tmp_path: Path) -> None:
     limit, size = 256 << 10, 4 << 20
-    async with Stage(tmp_path, stream_bytes_max=limit) as stage:
-        os.mkfifo(tmp_path / "go")
-        script = f"yes | head -c {size}; echo written >&2; read x < {tmp_path}/go; echo the end"
-        key = stage.start(shell=script)
-        await stage.start_of(key)
-        assert await stage.follow(key, "stderr").line() == "written"
-        assert stage.output.bound() == []
-        (tmp_path / "go").write_text("\n")
+    async with Stage(tmp_path, configure=Configure(output_bytes_max=limit)) as stage:
+        key = stage.start(shell=f"yes | head -c {size}; echo the end")
         end = await stage.end_of(key)
-        assert (end.outcome, end.report.error) == (Outcome.OK, None)
-        assert end.report.stdout_bytes == size + len("the end\n")
-        assert end.stdout.endswith("y\ny\nthe end\n")
-        dropped = size - limit // 2
-        kept = await _all(stage.output.stream(key.task_id, 1, "stdout"))
-        notice, _, rest = kept.partition(b"\n")
-        assert notice.startswith(b"[taskd: %d bytes were dropped" % dropped)
-        assert rest == b"y\n" * (limit // 4) + b"the end\n"
+        assert (end.outcome, end.report.error, end.report.stdout_bytes) == (Outcome.OK, None, size + 8)
+        first, *chunks = await _chunks(stage.output.stream(key.task_id, 1, "stdout"))
+        kept = b"".join(data for _, data in chunks)
+        assert (first, chunks[0][0] + len(kept)) == ((0, b""), size + 8)
+        assert limit // 2 <= len(kept) <= limit
+        assert kept.replace(b"y\n", b"") == b"the end\n"
         [path] = (tmp_path / "output").iterdir()
-        assert path.stat().st_blocks * 512 < limit
+        assert path.stat().st_blocks * 512 <= limit + 4096
 
 
-async def test_nothing_more_is_dropped_before_the_limit_is_reached_again(tmp_path: Path) -> None:
-    output, key, part = Output(tmp_path, 64 << 10), new_key(), b"x" * (16 << 10)
-    await output.open({})
-    lent = output.begin(key)
-    file = lent.slot.files["stdout"]
-    first_kept = []
-    for _ in range(9):
-        _say(lent, part)
-        assert output.bound() == []
-        first_kept.append(os.lseek(file.read_fd, 0, os.SEEK_DATA) >> 10)
-    assert first_kept == [0, 0, 0, 0, 48, 48, 48, 96, 96]
-    os.truncate(file.path, 0)
-    _say(lent, part)
-    assert output.bound() == []
-    assert await _all(output.stream(key.task_id, 1, "stdout")) == part
-    _end(output, lent)
-    await output.close()
+def test_output_waits_for_room_on_a_full_disk_and_then_fails_once() -> None:
+    answers = [True, True, False]
+    with (
+        open("/dev/full", "wb") as full,
+        closing(OutputCopier(full.fileno(), 1 << 20, lambda: answers.pop(0))) as copier,
+    ):
+        os.write(copier.write_end, b"first")
+        with pytest.raises(OutputLost, match="No space left"):
+            copier.copy()
+        os.write(copier.write_end, b"second")
+        assert (copier.copy(), copier.copy(), answers) == (True, False, [])
 
 
-async def test_stream_that_cannot_be_bounded_ends_the_task(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def no_holes(*_: object) -> int:
-        ctypes.set_errno(errno.EOPNOTSUPP)
-        return -1
-
-    monkeypatch.setattr(commands, "WATCH_S", 0.005)
-    monkeypatch.setattr(printed, "_fallocate", no_holes)
-    async with Stage(tmp_path, stream_bytes_max=4096) as stage:
-        end = await stage.run(shell="seq 1 10000; exec sleep 1000")
-    assert end.outcome is Outcome.SIGNAL
-    assert end.error.type == "OutputTooLarge"
-    assert "more than 4096 bytes" in end.error.message
-    assert "not supported" in end.error.message
+async def test_a_command_whose_output_cannot_be_kept_fails_with_the_reason(directory: Path) -> None:
+    async with Stage(directory) as stage:
+        resource.prlimit(stage.supervisor.pid, resource.RLIMIT_FSIZE, (1000, 1000))
+        for script in ("seq 1000; exec sleep 1000", "seq 1000"):
+            end = await stage.run(shell=script)
+            assert end.outcome in (Outcome.SIGNAL, Outcome.EXCEPTION)
+            assert end.error.message == "the worker cannot keep more than 1000 bytes of its output: File too large"
 
 
 async def test_output_of_a_killed_daemon_is_taken_in(tmp_path: Path) -> None:
     dead = Output(tmp_path)
-    await dead.open({})
+    await dead.open([])
     keys = [new_key(number) for number in (1, 2, 3)]
     for key in keys:
-        lent = dead.begin(key)
+        capture = _begin(dead, key)
         if key.number != 3:
-            _say(lent, b"words of %d" % key.number, "stderr")
+            _say(capture, b"words of %d" % key.number, "stderr")
     output = Output(tmp_path)
-    await output.open({})
+    await output.open([])
     assert [await _all(output.stream(key.task_id, key.number, "stderr")) for key in keys] == [
         b"words of 1",
         b"words of 2",
         b"",
     ]
-    assert sorted(os.listdir(tmp_path / "slots")) == ["table"]
-    await output.close()
-    await dead.close()
+    assert os.listdir(tmp_path / "running") == []
 
 
 async def test_what_attempts_wrote_is_kept_until_their_end_is_written_down(tmp_path: Path) -> None:
     """The daemon dies after the end of the first one, while the second one runs."""
     dead = Output(tmp_path)
-    await dead.open({})
+    await dead.open([])
     ended, running = new_key(), new_key()
-    lent = [dead.begin(key) for key in (ended, running)]
-    for capture, text in zip(lent, (b"first", b"second"), strict=True):
+    captures = [_begin(dead, key) for key in (ended, running)]
+    for capture, text in zip(captures, (b"first", b"second"), strict=True):
         _say(capture, text)
-    lent[0].end()
+    captures[0].end()
     output = Output(tmp_path)
-    await output.open({ended: 0, running: 1})
+    await output.open([ended, running])
     _say(output.resumed(running), b" and more")
     written = [_end(output, output.resumed(key)) for key in (ended, running)]
     assert [(it.stdout_bytes, it.stdout_tail) for it in written] == [(5, b"first"), (15, b"second and more")]
-    await output.close()
-    await dead.close()
-
-
-async def test_lending_fails_cleanly(output: Output, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def full(*_: object) -> None:
-        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-
-    with monkeypatch.context() as patch:
-        patch.setattr(os, "mkdir", full)
-        with pytest.raises(OSError, match="No space"):
-            output.begin(new_key())
-    _write(output, new_key(), b"fine again")
 
 
 async def test_output_that_cannot_be_kept_leaves_its_tail(
@@ -288,12 +207,12 @@ async def test_output_that_cannot_be_kept_leaves_its_tail(
     def full(*_: object) -> None:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    lent = output.begin(new_key())
-    _say(lent, b"x" * OUTPUT_TAIL_BYTES + b"words")
+    capture = _begin(output, new_key())
+    _say(capture, b"x" * OUTPUT_TAIL_BYTES + b"words")
     with monkeypatch.context() as patch:
         patch.setattr(os, "rename", full)
-        assert _end(output, lent).stdout_tail.endswith(b"xwords")
-    again = output.begin(new_key())
+        assert _end(output, capture).stdout_tail.endswith(b"xwords")
+    again = _begin(output, new_key())
     _say(again, b"next")
     assert _end(output, again).stdout_tail == b"next"
 
@@ -301,14 +220,14 @@ async def test_output_that_cannot_be_kept_leaves_its_tail(
 # -- The archive -------------------------------------------------------------------------------------------------------
 
 
-async def test_follower_gets_a_short_output_whose_file_serves_the_next(output: Output) -> None:
+async def test_follower_gets_a_short_output_whose_file_is_removed(output: Output) -> None:
     first, second = new_key(), new_key()
-    lent = output.begin(first)
+    capture = _begin(output, first)
     reading = asyncio.ensure_future(_all(output.stream(first.task_id, 1, "stdout", 2, follow=True)))
     await asyncio.sleep(0)  # Now it has the file open and waits.
-    _say(lent, b"first")
-    _end(output, lent)
-    again = output.begin(second)
+    _say(capture, b"first")
+    _end(output, capture)
+    again = _begin(output, second)
     _say(again, b"second, and longer")
     assert await reading == b"rst"
     _end(output, again)

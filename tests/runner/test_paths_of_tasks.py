@@ -4,7 +4,6 @@ then, and root may go there."""
 from __future__ import annotations
 
 import os
-import signal
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
@@ -12,15 +11,10 @@ from typing import Any
 import pytest
 
 from taskd.core.tasks.spec import Outcome
-from taskd.supervisor.starter import QUEUED_BYTES_MAX
 from tests.runner.asking import AskingFiles, asking_files
 from tests.runner.stage import USER, Stage, needs_root, open_directory
 
 pytestmark = needs_root
-# Started by a starter, with a limit, and by a process of its own because the command line is long.
-WAYS: tuple[dict[str, Any], ...] = (
-    {}, {"resources": {"memory": 1000 << 30}}, {"secrets": {"LONG": "x" * QUEUED_BYTES_MAX}},
-)  # fmt: skip
 PROGRAM = b"#!/bin/sh\necho it ran\n"
 
 
@@ -32,7 +26,7 @@ def directory() -> Iterator[Path]:
 
 @pytest.fixture
 def files(directory: Path) -> Iterator[AskingFiles]:
-    with asking_files(directory / "files", place=None, trap=None, program=PROGRAM, link="place") as files:
+    with asking_files(directory / "files", place=None, program=PROGRAM, link="place") as files:
         yield files
 
 
@@ -47,28 +41,11 @@ def docs(directory: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return home / "docs"
 
 
-@pytest.fixture(params=["a start as ever", "a start after one that was disturbed"])
-async def stage(
-    directory: Path, files: AskingFiles, docs: Path, request: pytest.FixtureRequest
-) -> AsyncIterator[Stage]:
+@pytest.fixture
+async def stage(directory: Path, files: AskingFiles, docs: Path) -> AsyncIterator[Stage]:
     (directory / "worker").mkdir(0o711)
     async with Stage(directory / "worker", user=USER) as stage:
-        if "disturbed" in request.param:
-            # A task can kill the process that starts others as its user. Then starts take another way for a while.
-            def kill_parent(user: int, process: int, name: str) -> None:
-                parent = _parent(process)
-                if name == "trap" and parent not in (stage.supervisor.pid, os.getpid()):
-                    os.kill(parent, signal.SIGKILL)
-
-            files.on_request = kill_parent
-            await stage.run("true", cwd=str(files.path / "trap"))
-            files.on_request = lambda user, process, name: None
-            files.askers.clear()
         yield stage
-
-
-def _parent(process: int) -> int:
-    return int(Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()[1])
 
 
 async def test_root_resolves_no_path_of_a_task(stage: Stage, files: AskingFiles) -> None:
@@ -85,11 +62,10 @@ async def test_root_resolves_no_path_of_a_task(stage: Stage, files: AskingFiles)
         (Outcome.EXIT_NONZERO, (), {"shell": f"ln -s {place}/program $TASKD_ERROR_FILE; exit 1"}),
         (Outcome.OK, (), {"shell": f"ln -s {place} link; mkdir -p a; mv link a"}),
     ]  # fmt: skip
-    for way in WAYS:
-        for outcome, argv, spec in runs:
-            end = await stage.run(*argv, **way, **spec)
-            assert end.outcome is outcome, (argv, spec, end.report)
-            assert files.asked_as_root() == [], (argv, spec, way.keys())
+    for outcome, argv, spec in runs:
+        end = await stage.run(*argv, **spec)
+        assert end.outcome is outcome, (argv, spec, end.report)
+        assert files.asked_as_root() == [], (argv, spec)
     assert files.askers
 
 
@@ -105,6 +81,5 @@ async def test_no_path_leads_into_a_closed_directory(stage: Stage, files: Asking
         f"/proc/{stage.supervisor.pid}/cwd",
         f"/proc/{os.getpid()}/cwd",
     ):
-        for way in WAYS:
-            end = await stage.run("cat", "diary", cwd=cwd, **way)
-            assert (end.outcome is Outcome.OK, end.stdout) == (False, ""), cwd
+        end = await stage.run("cat", "diary", cwd=cwd)
+        assert (end.outcome is Outcome.OK, end.stdout) == (False, ""), cwd

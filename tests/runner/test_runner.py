@@ -19,7 +19,7 @@ from taskd.runner.base import PATH_DEFAULT, EndBuffer, Workplace, base_environme
 from taskd.runner.output.output import Output
 from taskd.runner.runner import Runner
 from taskd.runner.secrets import Secrets
-from taskd.supervisor.task_files import read_progress
+from taskd.supervisor.task_files import AttemptDirectory
 from tests.runner.stage import Audience, new_key, own_children, supervisor_client
 
 
@@ -70,8 +70,8 @@ async def test_each_type_has_its_kind(tmp_path: Path) -> None:
     await runner.close()
     assert diary == [
         "command open", "http open", "python open", "handlers open", "inputs open",
-        "handlers start resize count", "command start command command", "http start http",
-        "python start python", "inputs start command",
+        "inputs start command", "handlers start resize count", "command start command command", "http start http",
+        "python start python",
         "command terminate", "http terminate", "python terminate", "handlers terminate", "inputs terminate",
         "command kill", "http kill", "python kill", "handlers kill", "inputs kill",
         "inputs close", "handlers close", "python close", "http close", "command close",
@@ -140,7 +140,7 @@ def test_only_listed_variables_are_inherited_and_none_that_change_code(monkeypat
     ],
 )
 def test_the_last_line_of_the_progress_file_counts(tmp_path: Path, text: str, line: str) -> None:
-    (tmp_path / ".taskd-progress").write_text(text)
-    found = read_progress(str(tmp_path))
+    (tmp_path / "progress").write_text(text)
+    found = AttemptDirectory(str(tmp_path)).read_progress()
     assert found is not None
     assert found.line == line

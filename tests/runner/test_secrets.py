@@ -143,7 +143,7 @@ def test_what_is_no_small_text_in_a_file_is_refused(vault: Vault, tmp_path: Path
 def test_a_worker_without_secrets_says_so(tmp_path: Path) -> None:
     with pytest.raises(SecretRefused, match="this worker has no secrets: there is no directory"):
         Secrets(tmp_path / "none").values(TaskSpec("command", secrets={"A": "b"}))
-    assert Secrets(tmp_path / "none").values(TaskSpec("command")) == {}
+    assert Secrets(tmp_path / "none").into(plain := Begin(new_key(), TaskSpec("command"))) is plain
 
 
 # -- Where they arrive -------------------------------------------------------------------------------------------------

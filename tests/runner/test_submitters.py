@@ -5,7 +5,7 @@ from __future__ import annotations
 import grp
 import os
 import pwd
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
@@ -15,24 +15,17 @@ import pytest
 from taskd.core.effects import Begin
 from taskd.core.tasks.spec import Outcome, TaskSpec
 from taskd.errors import ConfigError
-from taskd.ipc.frames import close_all
-from taskd.ipc.loop import Loop
 from taskd.runner.base import PATH_DEFAULT, Workplace, base_environment
 from taskd.runner.commands import CommandKind
 from taskd.runner.python import PythonKind
 from taskd.runner.supervisor_client import SupervisorClient
 from taskd.supervisor.main import SUBMITTER, SupervisorSettings
-from taskd.supervisor.messages import Connect, StartProcess
-from taskd.supervisor.starter import QUEUED_BYTES_MAX
-from taskd.supervisor.supervisor import Supervisor
-from taskd.supervisor.user_lookup import UserLookup
-from taskd.supervisor.users import TaskIdentity
+from taskd.supervisor.messages import Configure, Connect
 from taskd.version import VERSION
 from tests.runner.stage import USER, WAIT_S, Stage, needs_root, new_key, open_directory
 from tests.runner.test_python import data
 
 FIXED_USER = "daemon"  # of what has no submitter: handlers
-WAYS: tuple[dict[str, Any], ...] = ({}, {"env": {"LONG": "x" * QUEUED_BYTES_MAX}})  # by a starter, and by a fork
 GROUP = grp.getgrgid(pwd.getpwnam(USER).pw_gid).gr_name
 
 
@@ -42,10 +35,10 @@ class LabStage(Stage):
     def __init__(self, directory: Path, submitters: str = GROUP, processes_max: int = 16_384) -> None:
         super().__init__(directory)
         self.place = Workplace(directory, "/run/taskd/taskd.sock", self.place.worker, runs_as_submitter=True)
-        connect = Connect(VERSION, self.place.worker, base_environment(), SUBMITTER, processes_max=processes_max)
+        connect = Connect(VERSION, self.place.worker, base_environment(), SUBMITTER)
         settings = SupervisorSettings(str(directory), FIXED_USER, submitters=submitters)
-        self.supervisor = SupervisorClient(directory, connect, settings)
-        self.kind = CommandKind(self.place, self.on_progress, self.output, self.supervisor)
+        self.supervisor = SupervisorClient(directory, connect, Configure(processes_max=processes_max), settings)
+        self.kind = CommandKind(self.place, self.on_progress, self.output, self.supervisor, ("", ""))
 
 
 @pytest.fixture
@@ -65,12 +58,11 @@ async def test_a_command_is_its_submitter_where_that_one_stood(lab: LabStage) ->
     home.mkdir(0o700)
     os.chown(home, pwd.getpwnam(USER).pw_uid, -1)
     script = "pwd; id -un; echo $HOME; touch mine; test $PWD != $TASKD_TASK_DIR && touch $TASKD_TASK_DIR/x && echo both"
-    for more in WAYS:
-        end = await lab.run(shell=script, owner=USER, **place(home), **more)
-        assert end.stdout.split() == [str(home), USER, pwd.getpwnam(USER).pw_dir, "both"]
-        assert (home / "mine").owner() == USER
-        assert not end.report.missed_submit_dir
-        (home / "mine").unlink()
+    end = await lab.run(shell=script, owner=USER, **place(home))
+    assert end.stdout.split() == [str(home), USER, pwd.getpwnam(USER).pw_dir, "both"]
+    assert (home / "mine").owner() == USER
+    assert not end.report.missed_submit_dir
+    (home / "mine").unlink()
 
 
 @needs_root
@@ -91,9 +83,8 @@ async def test_another_directory_of_the_same_name_is_not_taken_for_it(lab: LabSt
     closed.mkdir(0o700)
     path, inode = place(lab.place.directory)["submit_dir"]
     for there in ((path, inode + 1), ("/nowhere", inode), (str(closed), closed.stat().st_ino), ("\0", 1)):
-        for more in WAYS:
-            end = await lab.run(shell="test $PWD = $TASKD_TASK_DIR", owner=USER, submit_dir=there, **more)
-            assert (end.outcome, end.report.missed_submit_dir) == (Outcome.OK, True), there
+        end = await lab.run(shell="test $PWD = $TASKD_TASK_DIR", owner=USER, submit_dir=there)
+        assert (end.outcome, end.report.missed_submit_dir) == (Outcome.OK, True), there
 
 
 @needs_root
@@ -108,9 +99,8 @@ async def test_the_worker_says_how_many_processes_and_root_how_many_at_most() ->
     for wanted, expected in ((200, "200"), (100_000, "16384")):
         with open_directory() as directory:
             async with LabStage(directory, processes_max=wanted) as stage:
-                for way in WAYS:
-                    end = await stage.run(shell="grep 'Max processes' /proc/self/limits", owner=USER, **way)
-                    assert end.stdout.split()[2:4] == [expected, expected]
+                end = await stage.run(shell="grep 'Max processes' /proc/self/limits", owner=USER)
+                assert end.stdout.split()[2:4] == [expected, expected]
 
 
 @needs_root
@@ -124,25 +114,13 @@ async def test_a_supervisor_without_the_option_runs_nothing_as_submitters() -> N
         stage.supervisor._process.wait(WAIT_S)
 
 
-def test_an_attempt_that_a_new_worker_calls_lost_does_not_start(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The worker has returned while its user was looked up."""
-    found: list[Callable[[TaskIdentity | str], None]] = []
-    monkeypatch.setattr(UserLookup, "find", lambda *arguments: found.append(arguments[-1]))
-    me = TaskIdentity.own()
-    supervisor = Supervisor(Loop(), lambda _: None, str(tmp_path), me, None, submitters=GROUP)
-    for name, is_replaced in (("one", False), ("two", True)):
-        supervisor.begin(Connect(VERSION, "", {}), 100)
-        files = [os.open(os.devnull, os.O_RDWR) for _ in range(2)]
-        supervisor.on_start(StartProcess(name, -1, b"", user="alice"), files)
-        if is_replaced:
-            supervisor.begin(Connect(VERSION, "", {}), 100)
-        begun: list[str] = []
-        monkeypatch.setattr(supervisor, "_begin", lambda message, *_, begun=begun: begun.append(message.name))
-        found.pop()(me)
-        assert begun == [name] * (not is_replaced)
-        close_all(() if is_replaced else files)
+@needs_root
+async def test_an_attempt_that_is_ended_while_its_user_is_looked_up_does_not_start(lab: LabStage) -> None:
+    key = lab.start("echo", "it ran", owner=USER)
+    lab.kind.terminate(key)
+    assert (await lab.run("true", owner=USER)).outcome is Outcome.OK
+    end = await lab.end_of(key)
+    assert (end.outcome, end.told.started_s, end.stdout) == (Outcome.PREEMPTED, 0, "")
 
 
 async def test_a_worker_of_one_user_starts_only_that_users_commands_there(tmp_path: Path) -> None:

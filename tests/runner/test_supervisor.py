@@ -1,13 +1,12 @@
-"""Tasks outlive their worker and the processes that start them, but not the supervisor."""
+"""Tasks outlive their worker, but not their shim or the supervisor. Whatever happens to these, attempts end."""
 
 from __future__ import annotations
 
 import asyncio
 import os
 import signal
-import subprocess
-import sys
 import uuid
+from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -15,25 +14,13 @@ from pathlib import Path
 import pytest
 
 from taskd.core.tasks.spec import Outcome
-from taskd.supervisor.starter import STARTER_NAME
-from taskd.supervisor.starters import LIFE_S
 from tests.runner.asking import AskingFiles, asking_files
-from tests.runner.stage import USER, Stage, descendants, is_alive, is_there, let_go, needs_root, until
-from tests.runner.test_ending import DAEMON
+from tests.runner.stage import USER, Stage, is_alive, is_there, let_go, needs_root, parent_of, until
+from tests.runner.test_ending import DAEMON, HIDDEN
 
 VALUE = "hunter2-hunter2"
 users = pytest.mark.parametrize("user", ["", pytest.param(USER, marks=needs_root)], ids=["self", USER])
 WAITS = "mkfifo go; echo $$; read code < go; echo end; exit $code"
-
-
-def _starters(stage: Stage) -> list[int]:
-    return [pid for pid in descendants(stage.supervisor.pid) if _name(pid) == STARTER_NAME]
-
-
-def _name(pid: int) -> str:
-    with suppress(OSError):
-        return Path(f"/proc/{pid}/comm").read_text().strip()
-    return ""
 
 
 @users
@@ -41,7 +28,7 @@ async def test_commands_outlive_their_worker(directory: Path, user: str) -> None
     worker = uuid.uuid4().hex
     async with Stage(directory, user=user, worker=worker) as first:
         first.keeps_tasks = True
-        known = {"resources": {"gpus": 2000}, "timeout_s": 99.0, "grace_s": 3.0}
+        known = {"resources": {"gpus": 2000}, "grace_s": 3.0}
         private = {"env": {"TASKD_RESOURCE_GPUS": "0,2", "TOKEN": VALUE}, "secrets": {"KEY": VALUE}}
         keys = [first.start(shell=WAITS, **known, **private) for _ in range(2)]
         pids = [int(await first.follow(key).line()) for key in keys]
@@ -54,7 +41,7 @@ async def test_commands_outlive_their_worker(directory: Path, user: str) -> None
         held = {it.key: it for it in second.held}
         for key, start in zip(keys, started, strict=True):
             spec = held[key].spec
-            assert held[key].started_s == start.started_s, "its time limit goes on"
+            assert held[key].started_s == start.started_s
             assert {name: getattr(spec, name) for name in known} == known
             assert spec.env == {"TASKD_RESOURCE_GPUS": "0,2"}
         ended = await second.end_of(keys[0])
@@ -97,7 +84,7 @@ async def test_attempts_of_another_worker_are_ended_and_not_adopted(directory: P
 
 async def test_when_the_supervisor_is_killed_its_tasks_are_lost_and_ended(directory: Path) -> None:
     async with Stage(directory) as stage:
-        key = stage.start(shell=f"{DAEMON} echo $$; sleep 1000")
+        key = stage.start(shell=f"{HIDDEN} echo $$; exec env -i sleep 1000")
         follower = stage.follow(key)
         pids = [int(await follower.line()) for _ in range(2)]
         supervisor = stage.supervisor._process
@@ -111,74 +98,110 @@ async def test_when_the_supervisor_is_killed_its_tasks_are_lost_and_ended(direct
         await follower.close()
 
 
-# -- Starters ----------------------------------------------------------------------------------------------------------
+async def test_when_the_supervisor_and_the_shim_are_killed_the_next_supervisor_ends_the_task(directory: Path) -> None:
+    async with Stage(directory) as stage:
+        key = stage.start(shell="echo $$; exec sleep 1000")
+        pid = int(await stage.follow(key).line())
+        supervisor = stage.supervisor._process
+        assert supervisor is not None
+        supervisor.send_signal(signal.SIGSTOP)
+        os.kill(parent_of(pid), signal.SIGKILL)
+        supervisor.kill()
+        assert (await stage.end_of(key)).outcome is Outcome.LOST
+        assert not is_alive(pid)
+        supervisor.wait()
 
 
-@pytest.mark.parametrize(
-    ("user", "number"), [("", signal.SIGSTOP), pytest.param(USER, signal.SIGKILL, marks=needs_root)]
-)
-async def test_running_commands_do_not_depend_on_their_starters(
-    directory: Path, user: str, number: signal.Signals
+async def test_the_time_limit_holds_without_a_worker_and_a_supervisor(directory: Path) -> None:
+    worker = uuid.uuid4().hex
+    async with Stage(directory, worker=worker) as first:
+        first.keeps_tasks = True
+        key = first.start(shell="trap '' TERM; echo $$; exec sleep 1000", timeout_s=1.0, grace_s=0.1)
+        pid = int(await first.follow(key).line())
+    os.kill(first.supervisor.pid, signal.SIGSTOP)
+    await until(lambda: not is_there(pid))
+    os.kill(first.supervisor.pid, signal.SIGCONT)
+    async with Stage(directory, worker=worker) as second:
+        assert (await second.end_of(key)).outcome is Outcome.TIMEOUT
+
+
+# -- Shims -------------------------------------------------------------------------------------------------------------
+
+
+@users
+async def test_an_attempt_whose_shim_is_killed_or_stopped_ends_with_all_its_processes(
+    directory: Path, user: str
 ) -> None:
     async with Stage(directory, user=user) as stage:
-        keys = [stage.start(shell=WAITS) for _ in range(2)]
-        pids = [int(await stage.follow(key).line()) for key in keys]
-        before = _starters(stage)
-        for pid in before:
-            os.kill(pid, number)
-        assert (await stage.run(shell="exit 5")).report.exit_code == 5
-        for pid, code in zip(pids, (0, 7), strict=True):
-            let_go(pid, code)
-        assert [(await stage.end_of(key)).report.exit_code for key in keys] == [0, 7]
-        assert before
-        assert not {*before} & {*_starters(stage)}
+        other = stage.start(shell=WAITS)
+        other_pid = await stage.follow(other).line()
+        for number in (signal.SIGKILL, signal.SIGSTOP):
+            key = stage.start(shell=f"{HIDDEN} echo $$ $PWD; touch left; exec env -i sleep 1000")
+            follower = stage.follow(key)
+            hidden, (pid, private) = await follower.line(), (await follower.line()).split()
+            os.kill(parent_of(int(pid)), number)
+            end = await stage.end_of(key)
+            assert (end.outcome, end.error.type) == (Outcome.LOST, "ShimLost")
+            assert f"signal {number.value} " in end.error.message
+            assert not is_there(int(hidden))
+            assert not is_there(int(pid))
+            await until(lambda private=private: not os.path.exists(os.path.dirname(private)))
+            await follower.close()
+        let_go(other_pid, 7)
+        assert (await stage.end_of(other)).report.exit_code == 7
 
 
-async def test_no_command_starts_twice_while_starters_are_killed(directory: Path) -> None:
+async def test_a_shim_ignores_ordinary_signals(directory: Path) -> None:
     async with Stage(directory) as stage:
-        for _ in range(3):
-            running = [asyncio.ensure_future(stage.run(shell="echo once; exit 3")) for _ in range(3)]
-            while not all(it.done() for it in running):
-                for pid in _starters(stage):
+        end = await stage.run(shell="for name in TERM INT HUP QUIT USR1 USR2; do kill -$name $PPID; done; exit 3")
+        assert (end.outcome, end.report.exit_code) == (Outcome.EXIT_NONZERO, 3)
+
+
+async def test_no_command_starts_twice_while_shims_are_killed(directory: Path) -> None:
+    async with Stage(directory) as stage:
+        for _ in range(10):
+            keys = [stage.start(shell=f"echo $TASKD_FENCE >> {directory}/starts; exit 3") for _ in range(4)]
+            while not stage.ended.keys() >= {*keys}:
+                for pid in stage.shims():
                     with suppress(ProcessLookupError):
                         os.kill(pid, signal.SIGKILL)
                 await asyncio.sleep(0.005)
-            for it in running:
-                end = it.result()
-                assert (end.outcome, end.stdout) in ((Outcome.EXIT_NONZERO, "once\n"), (Outcome.LOST, end.stdout))
-                assert end.stdout in ("", "once\n")
+            assert {stage.ended[key].outcome for key in keys} <= {Outcome.EXIT_NONZERO, Outcome.LOST}
+        await stage.run("touch", f"{directory}/starts")
+        starts = (directory / "starts").read_text().split()
+        assert len(starts) == len(set(starts))
 
 
-# Starts a process in a session of its own with this id, which must be free.
-STRANGER = """
-import ctypes, os, signal, sys
-wanted = ctypes.c_int(int(sys.argv[1]))
-arguments = (ctypes.c_uint64 * 11)(0, 0, 0, 0, signal.SIGCHLD, 0, 0, 0, ctypes.addressof(wanted), 1, 0)
-if ctypes.CDLL(None).syscall(435, arguments, 88) == 0:  # clone3
-    os.setsid()
-    os.write(1, b"%d" % os.getpid())
-    os.close(1)
-    signal.pause()
-"""
+async def test_a_shim_and_its_directory_serve_one_owner_and_origin_and_go_when_idle(directory: Path) -> None:
+    async with Stage(directory) as stage:
+        opened = len(os.listdir(f"/proc/{stage.supervisor.pid}/fd"))
+        used: dict[tuple[str, str], list[str]] = defaultdict(list)
+        for owner, origin in [("alice", "scheduler"), ("bob", "scheduler"), ("alice", "worker")] * 10:
+            end = await stage.run(shell="echo $PPID $PWD", owner=owner, origin=origin)
+            used[owner, origin] += end.stdout.split()
+        everything = [word for words in used.values() for word in set(words)]
+        assert len(everything) == len(set(everything))
+        assert len(everything) < 2 * 30, "shims are used again"
+        await until(lambda: not os.listdir(directory / "tasks") and not stage.shims())
+        assert len(os.listdir(f"/proc/{stage.supervisor.pid}/fd")) == opened
+        assert os.listdir(directory / "running") == []
 
 
 @needs_root
-async def test_no_signal_goes_to_another_process_with_the_number_of_an_ended_one(directory: Path) -> None:
+async def test_a_task_gets_nothing_through_the_descriptors_of_its_shim(directory: Path) -> None:
+    async with Stage(directory, user=USER) as stage:
+        ends = [await stage.run("pwd", cwd=f"/proc/self/fd/{number}") for number in range(25)]
+        assert {end.outcome for end in ends} == {Outcome.SPAWN_FAILED}
+        end = await stage.run(shell="readlink /proc/self/fd/2; ls /proc/$PPID/fd/ || cat /proc/$PPID/environ")
+        assert (end.outcome, end.stdout.partition(":")[0]) == (Outcome.EXIT_NONZERO, "pipe")
+
+
+async def test_an_exception_in_a_shim_ends_its_attempt(directory: Path) -> None:
     async with Stage(directory) as stage:
-        key = stage.start(shell=WAITS)
-        pid = int(await stage.follow(key).line())
-        await stage.start_of(key)
-        os.kill(stage.supervisor.pid, signal.SIGSTOP)
-        stage.kind.kill(key)
-        await asyncio.sleep(0)  # Now the supervisor has the message.
-        let_go(pid, 3)
-        await until(lambda: not is_there(pid))  # Its starter has waited for it.
-        made = subprocess.run([sys.executable, "-c", STRANGER, str(pid)], stdout=subprocess.PIPE, check=True)  # noqa: ASYNC221
-        assert made.stdout == b"%d" % pid
-        os.kill(stage.supervisor.pid, signal.SIGCONT)
-        assert (await stage.end_of(key)).report.exit_code == 3
-        assert is_alive(pid)
-        os.kill(pid, signal.SIGKILL)
+        end = await stage.run("true", cwd="a\0b")  # The API lets no such directory through.
+        assert (end.outcome, end.error.type) == (Outcome.EXCEPTION, "ShimFailed")
+        assert "null byte" in end.error.traceback
+        assert (await stage.run("true")).outcome is Outcome.OK
 
 
 @pytest.fixture
@@ -197,11 +220,30 @@ async def test_a_disk_that_does_not_answer_holds_up_no_other_command(directory: 
         stuck += [stage.start("program", env=path) for _ in range(3)]
         stuck += [stage.start(shell="echo it ran", cwd=f"{disk.path}/place") for _ in range(3)]
         killed = stage.start(f"{disk.path}/waits")  # A short program could end before the signal reaches it.
+        for _ in range(20):
+            assert (await stage.run("true")).outcome is Outcome.OK
         stage.kind.kill(killed)
-        async with asyncio.timeout(LIFE_S - 1):  # After that time starters are replaced in any case.
-            for _ in range(20):
-                assert (await stage.run("true")).outcome is Outcome.OK
         assert stage.ended.keys().isdisjoint(stuck)
         disk.answers.set()
         assert [(await stage.end_of(key)).stdout for key in stuck] == ["it ran\n"] * 9
         assert (await stage.end_of(killed)).outcome is Outcome.SIGNAL
+
+
+@needs_root
+async def test_an_attempt_that_hangs_on_a_disk_ends_when_it_is_killed_or_out_of_time(
+    directory: Path, disk: AskingFiles
+) -> None:
+    disk.answers.clear()
+    async with Stage(directory, user=USER) as stage:
+        # The file system takes one request. Processes that wait for the others can be killed.
+        first = stage.start("true", cwd=f"{disk.path}/place")
+        await until(lambda: disk.askers)
+        late = stage.start("true", cwd=str(disk.path), timeout_s=0.1, grace_s=0.1)
+        killed = stage.start("true", cwd=str(disk.path))
+        await stage.start_of(killed)
+        await stage.run("true")
+        stage.kind.kill(killed)
+        assert [(await stage.end_of(key)).outcome for key in (late, killed)] == [Outcome.TIMEOUT, Outcome.SIGNAL]
+        assert "a file system does not answer" in stage.ended[late].error.message
+        disk.answers.set()
+        assert (await stage.end_of(first)).outcome is Outcome.OK

@@ -67,7 +67,7 @@ async def test_it_serves_one_worker_after_the_other(service: subprocess.Popen[by
 
 async def test_when_it_is_stopped_its_tasks_end_in_order(service: subprocess.Popen[bytes], directory: Path) -> None:
     async with Stage(directory) as stage:
-        key = stage.start(shell=f"trap 'echo saved; exit 1' TERM; {DAEMON} sleep 1000 & wait")
+        key = stage.start(shell=f"trap 'echo saved; exit 0' TERM; {DAEMON} sleep 1000 & wait")
         follower = stage.follow(key)
         pid = int(await follower.line())
         service.send_signal(signal.SIGTERM)
@@ -96,7 +96,7 @@ async def test_nothing_starts_twice_by_one_name(service: subprocess.Popen[bytes]
         stream = FrameStream(connection)
         null_fd = os.open(os.devnull, os.O_RDWR)
         for _ in range(2):
-            message = msg.StartProcess("name", -1, command, descriptors=2)
+            message = msg.StartProcess("name", command, 2)
             stream.send(msg.encode(message), (os.dup(null_fd), os.dup(null_fd)))
         stream.flush()
         os.close(null_fd)

@@ -1,15 +1,20 @@
 """A Debian machine that boots a real systemd: a root made by debootstrap, kept in a cache, run by systemd-nspawn.
 
-Each machine is the same root under an overlay in memory, with a network of its own that has nothing but `lo`.
+Each machine is the same root under an overlay in memory, by default with a network that has nothing but `lo`.
 """
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shutil
+import signal
 import subprocess
 import time
 from pathlib import Path
+
+from taskd.supervisor.process_tree import name_of
+from tests.runner.stage import descendants
 
 SUITE = "bookworm"
 PACKAGES = "systemd,systemd-sysv,dbus"
@@ -59,15 +64,28 @@ def debian_root() -> Path | str:
     return root
 
 
+def _own_cgroup() -> Path:
+    """Our control group in the unified hierarchy, wherever that is mounted."""
+    mounts = (line.split() for line in Path("/proc/self/mounts").read_text().splitlines())
+    root = next(path for _, path, kind, *_ in mounts if kind == "cgroup2")
+    return Path(root + Path("/proc/self/cgroup").read_text().partition("0::")[2].strip())
+
+
 class Machine:
     """One booted machine."""
 
-    def __init__(self, root: Path, shared: Path) -> None:
-        """`shared`: a directory that the machine sees as /mnt, and cannot write to."""
-        self._log = shared.parent / "machine.log"
+    def __init__(self, root: Path, shared: Path, name: str = "taskd-test", namespace: str = "") -> None:
+        """`shared`: a directory that the machine sees as /mnt, and cannot write to. `namespace`: its network
+        namespace, if it is to reach other machines."""
+        self._log = shared.parent / f"{name}.log"
+        network = f"--network-namespace-path=/run/netns/{namespace}" if namespace else "--private-network"
+        # Each systemd needs a control group of its own, or it would take the services of another machine for its own.
+        self._cgroup = _own_cgroup() / f"{name}-{os.getpid()}"
+        self._cgroup.mkdir()
         command = [
-            "systemd-nspawn", "--quiet", "--boot", f"--directory={root}", "--volatile=overlay", "--private-network",
-            "--register=no", "--keep-unit", "--console=pipe", f"--machine=taskd-test-{os.getpid()}",
+            "sh", "-c", f'echo $$ > {self._cgroup}/cgroup.procs && exec "$@"', "sh",
+            "systemd-nspawn", "--quiet", "--boot", f"--directory={root}", "--volatile=overlay", network,
+            "--register=no", "--keep-unit", "--console=pipe", f"--machine={name}-{os.getpid()}",
             f"--bind-ro={shared}:/mnt", "--link-journal=no",
         ]  # fmt: skip
         with self._log.open("wb") as log:
@@ -112,15 +130,21 @@ class Machine:
                     ["nsenter", "-t", str(self._init), "-a", "-r", "-w", "--", "systemctl", "poweroff"],
                     stdin=subprocess.DEVNULL, stdout=null, stderr=null, timeout=COMMAND_TIMEOUT_S, check=False,
                 )  # fmt: skip
-        try:
+        with contextlib.suppress(subprocess.TimeoutExpired):
             self._process.wait(60)
-        except subprocess.TimeoutExpired:
-            self.kill()
+        self.kill()
 
     def kill(self) -> None:
-        """Everything in it dies with its first process."""
+        """Pull the plug."""
+        if self._process.poll() is None:
+            for pid in descendants(self._process.pid):
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGKILL)
         self._process.kill()
         self._process.wait(60)
+        for group, _, _ in os.walk(self._cgroup, topdown=False):
+            with contextlib.suppress(OSError):
+                os.rmdir(group)
 
     def _shell(self, command: str) -> subprocess.CompletedProcess[str]:
         inside = ["nsenter", "-t", str(self._init), "-a", "-r", "-w", "--", "/bin/sh", "-c", command]
@@ -135,13 +159,9 @@ class Machine:
         end = time.monotonic() + BOOT_TIMEOUT_S
         while time.monotonic() < end:
             assert self._process.poll() is None, f"systemd-nspawn ended:\n{self._log.read_text()}"
-            try:
-                children = Path(f"/proc/{self._process.pid}/task/{self._process.pid}/children").read_text().split()
-                for child in children:
-                    if Path(f"/proc/{child}/comm").read_text().strip() in ("systemd", "init"):
-                        return int(child)
-            except OSError:
-                pass
+            for pid in descendants(self._process.pid):
+                if name_of(pid) in ("systemd", "init"):
+                    return pid
             time.sleep(0.02)
         raise AssertionError(f"systemd did not start:\n{self._log.read_text()}")
 

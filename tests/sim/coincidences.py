@@ -655,13 +655,10 @@ def forgets_an_end_when_it_is_sent(world: World) -> None:
 
 
 @coincidence("17")
-def begins_the_time_limit_anew(world: World) -> None:
-    """A worker is killed shortly before the time of its task is over."""
-    _, w11, _ = _with_a_long_task(world, timeout_s=6.0)
+def leaves_the_time_limit_of_a_call_to_a_shim(world: World) -> None:
+    """An HTTP call takes longer than it may."""
+    _with_a_long_task(world, 4.0, type="http", timeout_s=2.0)
     wait(world, 5.0)
-    w11.kill()
-    w11.start()
-    wait(world, 8.0)
 
 
 @coincidence("18")

@@ -761,15 +761,16 @@ def registers_before_it_knows_what_is_held(patch: Patch) -> None:
 
 
 @plant
-def begins_the_time_limit_anew(patch: Patch) -> None:
-    """The time limit of a task counts from the start of its worker."""
-    on_journal_loaded = Worker.on_journal_loaded
+def leaves_the_time_limit_of_a_call_to_a_shim(patch: Patch) -> None:
+    """The worker keeps no time limit, although only commands have a shim that does."""
+    on_progressed = Worker.on_progressed
 
-    def generous(worker: Worker, event: ev.JournalLoaded, now: float) -> None:
-        held = [replace(it, started_s=worker.utc(now)) for it in event.held]
-        on_journal_loaded(worker, replace(event, held=held), now)
+    def forgetful(worker: Worker, event: ev.Progressed, now: float) -> None:
+        on_progressed(worker, event, now)
+        for started in event.started:
+            worker._limits.clear(("timeout", started.key))
 
-    patch.set(Worker, "on_journal_loaded", generous)
+    patch.set(Worker, "on_progressed", forgetful)
 
 
 @plant

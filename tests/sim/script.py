@@ -97,11 +97,11 @@ def wait_for_lead(world: World, host: Host) -> None:
 def new_tasks(
     world: World, plans: Sequence[Plan], *, priority: int = 0, retries: int = 0,
     on_lost: Literal["retry", "fail"] = "retry", retry_of: bytes = b"", after: Sequence[bytes] = (), cpus: int = 0,
-    timeout_s: float = 0.0, origin: msg.Role = "scheduler",
+    timeout_s: float = 0.0, origin: msg.Role = "scheduler", type: str = "command",
 ) -> list[ev.NewTask]:  # fmt: skip
     """Tasks to be submitted."""
     spec = TaskSpec(
-        "command", priority=priority, submitted_s=world.utc_s, argv=("true",), retries=retries,
+        type, priority=priority, submitted_s=world.utc_s, argv=("true",), retries=retries,
         backoff=Backoff(initial_s=0.2, max_s=2.0), on_lost=on_lost, retry_of=retry_of,
         after=tuple(map(Condition, after)), resources={"cpus": units(cpus)} if cpus else {}, timeout_s=timeout_s,
         grace_s=0.2, origin=origin,

@@ -108,6 +108,14 @@ class Supervisor:
         if duration_s > SHORT_S and outcome is not Outcome.SPAWN_FAILED:
             later(SHORT_S / 2, self._tell_started, key)
         later(duration_s, self._end, key)
+        if begin.spec.timeout_s and self.running[key].survives and outcome is not Outcome.SPAWN_FAILED:
+            # Its shim keeps the time limit.
+            later(
+                begin.spec.timeout_s + (0.01 if plan.obeys_term else begin.spec.grace_s),
+                self._end,
+                key,
+                Outcome.TIMEOUT,
+            )
 
     def _take_down(self, key: msg.AttemptKey) -> None:
         if key in self.running and self._host.is_up:

@@ -100,6 +100,7 @@ class Submission(Wire, frozen=True):
     ] = {}  # variable (or ${VARIABLE} in headers): name of the secret
     cwd: Annotated[str, Meta(max_length=4096)] = ""
     submit_dir: SubmitDirectory | None = None
+    umask: Annotated[int, Meta(ge=0, le=0o777)] | None = None  # of a command or function; null: 18, which is 0o022
     # Of a command: names of archives that are unpacked where it starts, and patterns of the files that it returns.
     send: Annotated[tuple[Annotated[str, Meta(pattern="^[0-9a-f]{64}$")], ...], Meta(max_length=4)] = ()
     fetch: Annotated[tuple[Annotated[str, Meta(min_length=1, max_length=255)], ...], Meta(max_length=100)] = ()
@@ -186,6 +187,7 @@ class AttemptView(Wire, frozen=True, omit_defaults=False):
     memory_peak_bytes: int = 0
     cpu_s: float = 0.0
     missed_submit_dir: bool = False  # It started in its private directory instead.
+    warnings: tuple[str, ...] = ()  # for example, that processes which it left behind were killed
 
 
 class TaskResult(Wire, frozen=True, omit_defaults=False):
@@ -205,6 +207,7 @@ class TaskResult(Wire, frozen=True, omit_defaults=False):
     array: str | None = None  # and the array
     files: ReturnedFiles | None = None
     retried_as: str | None = None
+    warnings: tuple[str, ...] = ()  # of its last attempt
 
 
 class ProgressView(Wire, frozen=True, omit_defaults=False):
@@ -318,11 +321,12 @@ class AcceptedResults(Accepted, frozen=True, omit_defaults=False):
 
 
 class OutputPart(Wire, frozen=True, omit_defaults=False):
-    """A part of the output of both streams: bytes that an attempt wrote, as base64."""
+    """A part of the output: bytes that an attempt wrote, as base64."""
 
     stream: Literal["stdout", "stderr"]
     data: bytes
     attempt: int
+    missing: int = 0  # bytes just before `data` that the worker has dropped or lost
 
 
 class Acted(Wire, frozen=True, omit_defaults=False):

@@ -10,6 +10,7 @@ import click
 
 from taskd.cli.commands.cancel import ENDED_STATES
 from taskd.cli.following import BOTH, Printer, follow, print_output, raw_option, save_output
+from taskd.cli.outcome import OUTPUT_MISSING
 from taskd.cli.output import clean, note, plural, short, warn
 from taskd.cli.selection import id_argument
 from taskd.cli.session import Session, talks
@@ -34,7 +35,8 @@ The output of an array has the number of its task on each line.
 
 \b
 A terminal gets text and colours; other control characters are shown as \\x1b,
-unless you add --raw. Files and pipes get the exact bytes.""",
+unless you add --raw. Files and pipes get the exact bytes.
+The exit code is 125 if the worker has not kept all of the output.""",
 )
 @id_argument
 @click.option(
@@ -54,7 +56,7 @@ def logs(
     attempt: int | None,
     to: str | None,
     is_raw: bool,
-) -> None:
+) -> int:
     """Print the output of a task."""
     streams, printer = (stream,) if stream else BOTH, Printer(is_raw=is_raw)
     if is_following:
@@ -64,7 +66,7 @@ def logs(
             raise click.UsageError(f"follow one task of the array: taskd logs -f {task_id}.1")
         follow(session, whole_id, printer, streams, attempt)
         _explain_silence(session, whole_id, printer)
-        return
+        return printer.exit_code()
     lines = (line for one in spread(task_id) for line in session.transport.lines(endpoints.results(one)))
     names, unfinished = dict[str, str](), 0
     for entry in map(json.loads, lines):
@@ -75,8 +77,7 @@ def logs(
     if unfinished and not is_one:
         warn(f"{plural(unfinished, 'task')} had not ended, so output is missing")
     if to is not None:
-        save_output(session, names, to, streams, attempt)
-        return
+        return 0 if save_output(session, names, to, streams, attempt) else OUTPUT_MISSING
     for one, name in names.items():
         if name != short(one) and not is_one:
             printer.tag = f"{name}\t".encode()
@@ -86,7 +87,9 @@ def logs(
             if len(names) == 1 or error.status == Forbidden.status:
                 raise
             warn(f"{name}: {error.message}")
+            printer.is_incomplete = True
     _explain_silence(session, spread(task_id)[0], printer)
+    return printer.exit_code()
 
 
 def _explain_silence(session: Session, task_id: str, printer: Printer) -> None:

@@ -14,7 +14,7 @@ from taskd.cli.commands.submit import what_to_do
 from taskd.cli.files import check_words, is_input, warn_of_missing
 from taskd.cli.following import Printer, follow, raw_option
 from taskd.cli.grouped_help import GroupedCommand
-from taskd.cli.outcome import exit_code_of, text_of
+from taskd.cli.outcome import exit_code_of, print_warnings, text_of
 from taskd.cli.output import short, warn
 from taskd.cli.session import Session, talks
 from taskd.cli.submission import conditions, encode, refusal, task_options
@@ -43,7 +43,8 @@ Examples:
 The command runs on any worker with room: in your directory, if that machine
 has the same one, otherwise in a new one with the files that you send. It gets
 your standard input if that is a file or a pipe.
-Exit code: that of the command; 128 + N for signal N; 124 after --timeout.
+Exit code: that of the command; 128 + N for signal N; 124 after --timeout;
+125 if output is missing; 126 or 127 if the command cannot be started.
 Ctrl-C cancels the task.""",
 )
 @click.argument("command", nargs=-1, metavar="[--] [CMD]...")
@@ -104,10 +105,13 @@ class Run:
             warn_of_missing(returned.files.collect(self._id, "."))
         if self._signal:
             return 128 + self._signal
-        if result["state"] != "succeeded" and not result["exit_code"]:
+        print_warnings(result)
+        # A command that has failed by itself has printed its own message, as in a shell.
+        has_failed_by_itself = result["state"] == "failed" and result["exit_code"] and not result["error"]
+        if result["state"] != "succeeded" and not has_failed_by_itself:
             verb = "failed: " if result["state"] == "failed" else ""
             warn(f"task {short(self._id)} {verb}{text_of(result)}")
-        return exit_code_of(result)
+        return self._printer.exit_code(exit_code_of(result))
 
     def _result(self) -> Json:
         while True:

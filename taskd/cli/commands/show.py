@@ -159,6 +159,7 @@ def _show_attempt(attempt: Json, now_s: float, *, with_leader: bool) -> None:
         ("peak memory", size_text(attempt["memory_peak_bytes"]) if attempt["memory_peak_bytes"] else ""),
         ("reason", attempt["reason"]),
         ("directory", ELSEWHERE if attempt.get("missed_submit_dir") else ""),
+        *(("warning", text) for text in attempt.get("warnings", ())),
     ]
     if error:
         fields.append(("error", f"{error['type']}: {error.get('message', '')}".rstrip(": ")))

@@ -297,5 +297,7 @@ def _wait(session: Session, ids: list[str], *, as_json: bool, quiet: bool, has_r
     else:
         from taskd.cli.following import Printer, print_output
 
-        print_output(session, ids[0], Printer())
+        printer = Printer()
+        print_output(session, ids[0], printer)
+        return printer.exit_code(waiting.exit_code)
     return waiting.exit_code

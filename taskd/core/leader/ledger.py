@@ -7,6 +7,8 @@ Where they are, in memory or on the disk alone, is in holdings.py.
 
 from __future__ import annotations
 
+import msgspec
+
 from taskd.core.effects import AnnounceNode
 from taskd.core.events import NewTask
 from taskd.core.leader.holdings import Holdings
@@ -34,12 +36,14 @@ from taskd.core.tasks.spec import (
     Outcome,
     Record,
     TaskState,
+    decode_report,
 )
 from taskd.core.tasks.task import Task
 from taskd.protocol.messages import AttemptEnded, AttemptKey, AttemptStarted, TaskRow
 
 # Looked up once, as the states: see task.py.
 _OUTCOMES = {int(outcome): outcome for outcome in Outcome}
+REASON_CHARS_MAX = 200
 _OK, _EXCEPTION, _LOST, _PREEMPTED = Outcome.OK, Outcome.EXCEPTION, Outcome.LOST, Outcome.PREEMPTED
 
 
@@ -207,7 +211,7 @@ class Ledger:
         if outcome is _LOST:
             # Its worker knows from its journal that it had begun, and not when: at this time or later.
             attempt.started_s = attempt.started_s or attempt.dispatched_s
-            self.lose(task, "its worker restarted", "worker_restarted", now_s)
+            self.lose(task, _why_lost(ended.report), "worker_restarted", now_s)
             return
         self._close(task, attempt, outcome)
         if outcome is _OK:
@@ -336,3 +340,14 @@ def _write_result(attempt: Attempt, ended: AttemptEnded) -> None:
     attempt.started_s = ended.started_s or attempt.started_s
     attempt.ended_s = ended.ended_s
     attempt.report = ended.report
+
+
+def _why_lost(report: bytes) -> str:
+    """Why a worker reports an attempt as lost: it has restarted itself, or a process between it and the task died."""
+    try:
+        error = decode_report(report).error
+    except msgspec.DecodeError:
+        error = None
+    if error is None or error.type == "WorkerRestarted":
+        return "its worker restarted"
+    return error.message[:REASON_CHARS_MAX]

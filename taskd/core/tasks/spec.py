@@ -6,6 +6,7 @@ thousandths (`units`), so that sums stay exact; memory too, in thousandths of a 
 
 from __future__ import annotations
 
+import builtins
 from enum import IntEnum
 from typing import Annotated, Literal
 
@@ -152,11 +153,12 @@ class FilesSpec(Struct, frozen=True, omit_defaults=True, gc=False):
 
 
 class ReturnedFiles(Struct, frozen=True, gc=False):
-    """The archive of the files that a command returned. Other users do not see its name."""
+    """The archive of the files that a command returned. Other users see neither its name nor its data."""
 
     name: str
     bytes: Annotated[int, Meta(ge=0, le=1 << 53)]
     count: Annotated[int, Meta(ge=0, le=1 << 53)]
+    data: builtins.bytes | None = None  # A small archive is here, compressed by gzip, and not in the file store.
 
 
 class TaskSpec(Struct, frozen=True, omit_defaults=True, gc=False):
@@ -199,6 +201,7 @@ class TaskSpec(Struct, frozen=True, omit_defaults=True, gc=False):
     software: str = ""  # what a worker calls by this name is put before the command ([worker.software])
     # Where the user stood who submitted it: a path, and the inode number of the directory there.
     submit_dir: tuple[str, int] | None = None
+    umask: int | None = None  # of the submitter
     limits: dict[str, int] = {}  # at most so many tasks that name it run at the same time
     many: bool = False  # `params` of a handler are a list: it is called with each of them
     # Of the node at which it came in, by its certificate: a node with only the worker key may be lying about the owner.
@@ -220,7 +223,12 @@ def error_info(type: str, message: str, traceback: str = "") -> ErrorInfo:
         message = message[: ERROR_TEXT_CHARS_MAX - 1] + "…"
     if len(traceback) > ERROR_TEXT_CHARS_MAX:
         traceback = "…" + traceback[-(ERROR_TEXT_CHARS_MAX - 1) :]
-    return ErrorInfo(type[:255], message, traceback)
+    return ErrorInfo(encodable(type[:255]), encodable(message), encodable(traceback))
+
+
+def encodable(text: str) -> str:
+    """Text without lone surrogates, which cannot be sent. Python makes them of file names that are not UTF-8."""
+    return text if text.isascii() else text.encode(errors="backslashreplace").decode()
 
 
 class Report(Struct, frozen=True, omit_defaults=True):
@@ -239,6 +247,7 @@ class Report(Struct, frozen=True, omit_defaults=True):
     files: ReturnedFiles | None = None
     # It started in its private directory, because the worker lacks the spec's submit_dir or runs it as another user.
     missed_submit_dir: bool = False
+    warnings: tuple[str, ...] = ()  # what its user should know, although it is not an error
 
 
 class Attempt(Struct, array_like=True, gc=False):

@@ -84,9 +84,6 @@ class Worker:
         for held in event.held:
             if held.key not in self._unacknowledged:
                 self._running[held.key] = _Running(held.spec, self._room.resume(held.spec), now, held.started_s)
-                if held.started_s and held.spec.timeout_s:
-                    ran_s = max(0.0, self.utc(now) - held.started_s)
-                    self._limits.set(("timeout", held.key), now + held.spec.timeout_s - ran_s)
         report = encode(Report(error=ErrorInfo("WorkerRestarted", "the worker ended while the task ran")))
         for key in event.interrupted:
             if key not in self._unacknowledged and key not in self._running:
@@ -253,7 +250,8 @@ class Worker:
                 continue  # Its start is known.
             running.started_s = started.started_s
             self._unreported[started.key] = None
-            if running.spec.timeout_s:
+            # The shim of a command keeps its time limit, also while there is no worker.
+            if running.spec.timeout_s and running.spec.type != "command":
                 # Runners report a start a moment later. That moment counts, but a step of the clock does not.
                 ran_s = min(max(0.0, self.utc(now) - started.started_s), now - running.begun)
                 self._limits.set(("timeout", started.key), now + running.spec.timeout_s - ran_s)

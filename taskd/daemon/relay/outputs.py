@@ -8,10 +8,13 @@ import msgspec
 
 from taskd.api.bodies import read_error
 from taskd.api.service import ApiRequest, ApiResponse, Caller
+from taskd.api.streams import close_stream
 from taskd.errors import InvalidRequest, NotFound, TaskdError, Unavailable
+from taskd.ipc.frames import framed, take_frames
 
 PREFIX = "/internal/output/"
-ReadOutput = Callable[[bytes, int, str, int, bool], AsyncIterator[bytes]]
+ReadOutput = Callable[[bytes, int, str, int, bool], AsyncIterator[tuple[int, bytes]]]
+_OFFSET_BYTES = 8  # Each frame of an answer has an offset, big-endian, and the output from there on.
 _NOBODY = Caller("", False)
 
 
@@ -32,8 +35,35 @@ def answer_output(request: ApiRequest, read_output: ReadOutput | None) -> ApiRes
         raise InvalidRequest("not a request for output") from None
     if len(task_id) != 16 or stream not in ("stdout", "stderr") or number < 1:
         raise InvalidRequest("not a request for output")
-    follow = request.query.get("follow") == "1"
-    return ApiResponse(content_type="text/plain", stream=read_output(task_id, number, stream, offset, follow))
+    chunks = read_output(task_id, number, stream, offset, request.query.get("follow") == "1")
+    return ApiResponse(content_type="application/octet-stream", stream=_encode(chunks))
+
+
+async def _encode(chunks: AsyncIterator[tuple[int, bytes]]) -> AsyncIterator[bytes]:
+    try:
+        async for offset, data in chunks:
+            yield framed(offset.to_bytes(_OFFSET_BYTES) + data)
+    finally:
+        await close_stream(chunks)
+
+
+async def read_answer(response: ApiResponse) -> AsyncIterator[tuple[int, bytes]]:
+    """The chunks of output in the answer of a worker, each with its offset. Raises NotFound, Unavailable."""
+    received = bytearray()
+    part: bytes | None = response.body
+    try:
+        if response.status != 200:
+            raise error_of(response)
+        while part is not None:
+            received += part
+            for frame in take_frames(received):
+                yield int.from_bytes(frame[:_OFFSET_BYTES]), frame[_OFFSET_BYTES:]
+            part = await anext(response.stream, None) if response.stream is not None else None
+    except EOFError as error:
+        raise Unavailable(f"the worker's answer cannot be read: {error}") from None
+    finally:
+        if response.stream is not None:
+            await close_stream(response.stream)
 
 
 def error_of(response: ApiResponse) -> TaskdError:

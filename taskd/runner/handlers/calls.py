@@ -137,7 +137,7 @@ class CallRunner:
         return encode(Report(result=result, error=error, signal=signal, **self._printed.take()._asdict()))
 
     def _failed(self, type: str, message: str, *, outcome: Outcome = Outcome.EXCEPTION) -> tuple[Outcome, bytes]:
-        return outcome, self._report(error=error_info(encodable(type), encodable(message)))
+        return outcome, self._report(error=error_info(type, message))
 
     def _raised(self, error: BaseException) -> tuple[Outcome, bytes]:
         if isinstance(error, Terminated):
@@ -230,8 +230,8 @@ def _new_runner() -> asyncio.Runner:
 
 
 def _error_of(error: BaseException) -> ErrorInfo:
-    traceback = "" if isinstance(error, InvalidParams) else encodable(_traceback_of(error))
-    return error_info(encodable(type(error).__name__), encodable(_text_of(error)), traceback)
+    traceback = "" if isinstance(error, InvalidParams) else _traceback_of(error)
+    return error_info(type(error).__name__, _text_of(error), traceback)
 
 
 def _traceback_of(error: BaseException) -> str:
@@ -247,11 +247,6 @@ def _traceback_of(error: BaseException) -> str:
         return "".join(traceback.format_exception(type(error), error, frames, limit=-FRAMES_MAX))
     except Exception:  # An exception of the user's that cannot say what it is.
         return ""
-
-
-def encodable(text: str) -> str:
-    """Text without the halves of characters that Python makes of file names that are no UTF-8: they cannot be sent."""
-    return text if text.isascii() else text.encode(errors="backslashreplace").decode()
 
 
 def _text_of(error: BaseException) -> str:

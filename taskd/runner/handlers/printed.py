@@ -6,7 +6,6 @@ process said last before it died.
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import fcntl
 import os
 import sys
@@ -14,16 +13,10 @@ from io import TextIOWrapper
 from typing import NamedTuple
 
 from taskd.core.tasks.spec import OUTPUT_TAIL_BYTES
+from taskd.linux import drop_before
 
 KEPT_BYTES_MAX = 1 << 20  # Of one stream: beyond this, and outside the tail, what was written goes.
 STDOUT, STDERR = 1, 2
-_FALLOC_KEEP_SIZE, _FALLOC_PUNCH_HOLE = 1, 2
-_BLOCK_BYTES = 4096
-
-_libc = ctypes.CDLL(None, use_errno=True)
-# By this name it takes 64-bit offsets wherever it exists; elsewhere (musl) the plain name does.
-_fallocate = getattr(_libc, "fallocate64", None) or _libc.fallocate
-_fallocate.argtypes = (ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64)
 
 
 class WrittenOutput(NamedTuple):
@@ -106,13 +99,3 @@ def _trimmed(descriptor: int, size: int) -> int:
         os.ftruncate(descriptor, 0)
         return 0
     return size
-
-
-def drop_before(descriptor: int, offset: int) -> int:
-    """Give what is before `offset` back to the disk or the memory, in whole blocks; offsets stay. Returns where the
-    rest begins. Raises OSError."""
-    start = offset // _BLOCK_BYTES * _BLOCK_BYTES
-    if _fallocate(descriptor, _FALLOC_PUNCH_HOLE | _FALLOC_KEEP_SIZE, 0, start) != 0:
-        error = ctypes.get_errno()
-        raise OSError(error, os.strerror(error))
-    return start

@@ -11,7 +11,6 @@ is not known to be short, and by the watcher otherwise. In the meantime it is sa
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import faulthandler
 import gc
 import os
@@ -25,11 +24,12 @@ from collections import deque
 from collections.abc import Iterator
 from types import FrameType
 
-from taskd import interpreter
+from taskd import linux
+from taskd.core.tasks.spec import encodable
 from taskd.handler import load, take_progress
 from taskd.ipc.frames import READ_BYTES, framed, take_frames
 from taskd.protocol.messages import AttemptProgress, HandlerInfo
-from taskd.runner.handlers.calls import CallRunner, Terminated, encodable
+from taskd.runner.handlers.calls import CallRunner, Terminated
 from taskd.runner.handlers.messages import (
     PACKET_BYTES_MAX,
     Advanced,
@@ -59,10 +59,7 @@ TICKS_PROGRESS = 330  # Between two reports of progress: a second.
 TERMINATE_TRIES = 5  # To meet a call that is about to begin.
 WORN_S = 0.1  # Between two looks at the memory that the process takes.
 LEFT_STATUS = 70  # A handler forked, and its child came back to where only the parent belongs.
-_PR_SET_PDEATHSIG, _PR_SET_NAME = 1, 15
 _STATM = "/proc/self/statm"
-
-_libc = ctypes.CDLL(None, use_errno=True)
 
 
 class HandlerProcess:
@@ -331,13 +328,9 @@ class HandlerProcess:
 
 
 def main(arguments: list[str]) -> None:
-    """The program: the descriptors of stream, control socket and page, and the id of the process that must be ours."""
-    stream_fd, control_fd, page_fd, parent = map(int, arguments)
-    # Handlers must not outlive their daemon: nobody would take their results.
-    _libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-    if parent not in interpreter.parents():
-        return
-    _libc.prctl(_PR_SET_NAME, b"taskd-handlers", 0, 0, 0)
+    """The program. Its arguments are the descriptors of the stream, the control socket and the page."""
+    stream_fd, control_fd, page_fd = map(int, arguments)
+    linux.prctl(linux.PR_SET_NAME, b"taskd-handlers")
     for descriptor in (stream_fd, control_fd, page_fd):
         os.set_inheritable(descriptor, False)
     faulthandler.enable(all_threads=False)  # A crash in C code leaves a traceback among what the call has printed.

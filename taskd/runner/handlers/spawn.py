@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import signal
 import socket
 from collections.abc import Mapping
 from contextlib import ExitStack
@@ -15,7 +14,6 @@ from taskd.runner.handlers.page import SharedPage
 from taskd.runner.handlers.printed import make_file
 from taskd.runner.supervisor_client import ProcessOwner, SupervisorClient
 from taskd.supervisor.messages import CommandLine, StartProcess
-from taskd.supervisor.orphans import HANDLER_VARIABLE
 
 _FILES = (3, 4, 5)  # The numbers that the process finds its files at, after its streams.
 _encode = msgspec.msgpack.Encoder().encode
@@ -46,15 +44,15 @@ class Spawned:
             self.control.setblocking(False)
             self._ours = ours.pop_all()
             theirs.pop_all()  # The supervisor gets them.
-        variables = {**environment, HANDLER_VARIABLE: mark}
+        variables = dict(environment)
         if not supervisor.is_for_others:  # Another user cannot read what our executable has unpacked.
             variables = interpreter.environment(variables)
-        line = CommandLine(tuple(interpreter.command("handlers", *_FILES, supervisor.pid)), variables)
-        supervisor.start(StartProcess(self._name, -1, _encode(line), descriptors=len(given)), owner, given)
+        line = CommandLine(tuple(interpreter.command("handlers", *_FILES)), variables)
+        supervisor.start(StartProcess(self._name, _encode(line), len(given)), owner, given)
 
     def kill(self) -> None:
         """End it by force, with everything that it has started."""
-        self._supervisor.signal(self._name, signal.SIGKILL, is_for_all=True)
+        self._supervisor.kill(self._name)
 
     def close(self) -> None:
         """Let go of everything. When it has ended."""

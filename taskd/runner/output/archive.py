@@ -10,8 +10,6 @@ import os
 from pathlib import Path
 from typing import Literal
 
-from taskd.supervisor.workdirs import remove_tree
-
 Stream = Literal["stdout", "stderr"]
 STREAMS: tuple[Stream, ...] = ("stdout", "stderr")
 
@@ -42,5 +40,5 @@ class Archive:
         for ended_s, size, path in sorted(found):
             if excess <= 0 and ended_s >= now_s - age_max_s:
                 break
-            remove_tree(str(path))  # Earlier versions had directories here.
+            path.unlink(missing_ok=True)
             excess -= size

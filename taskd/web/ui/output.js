@@ -61,8 +61,10 @@ export class Output {
     const response = await this.open({ stream: this.stream, follow: 1, offset: -CHARS_MAX / 2 }, signal);
     if (this.stream === "both") {
       for await (const line of lines(response)) {
-        const { error, stream, data, attempt } = JSON.parse(line);
+        const { error, stream, data, attempt, missing } = JSON.parse(line);
         if (error) throw new Error(error.message);
+        const notice = `\n[taskd: ${missing} bytes are missing here: the worker has not kept them]\n`;
+        if (missing) this.take(stream, new TextEncoder().encode(notice), attempt);
         this.take(stream, bytesOf(data), attempt);
       }
     } else for await (const bytes of chunks(response)) this.take(this.stream, bytes, 0);

@@ -166,8 +166,8 @@ function attempts() {
   const known = questions.attempts.value?.attempts ?? [];
   if (!known.length) return html`<p class="empty">It has not begun.</p>`;
   const states = { null: "running", ok: "succeeded", lost: "lost", preempted: "cancelled", timeout: "timed_out" };
-  const cause = ({ exit_code: exit, signal, error, reason }) => html`
-    ${[exit && `exit ${exit}`, signal && `signal ${signal}`, error?.message, reason].filter(Boolean).join(": ")}
+  const cause = ({ exit_code: exit, signal, error, reason, warnings = [] }) => html`
+    ${[exit && `exit ${exit}`, signal && `signal ${signal}`, error?.message, reason, ...warnings].filter(Boolean).join(": ")}
     ${error?.traceback ? html`<details><summary>traceback</summary><pre>${error.traceback}</pre></details>` : ""}`;
   const heads = ["no.", "outcome", "node", "began", "took", "cpu", "memory", "why"];
   return table(heads, known.slice(-500).reverse().map((it) => [
@@ -181,7 +181,7 @@ function attempts() {
 function details(task) {
   const { result, files } = questions.details.value ?? {};
   const isEmpty = (value) => !value || (typeof value === "object" && !Object.keys(value).length);
-  const fields = Object.entries({ ...task, files }).filter(([, value]) => !isEmpty(value));
+  const fields = Object.entries({ ...task, files: files && { ...files, data: undefined } }).filter(([, value]) => !isEmpty(value));
   if (result != null) fields.unshift(["result", result]);
   return facts(fields.map(([name, value]) => [name.replaceAll("_", " "), shown(name, value)]));
 }

@@ -1,0 +1,186 @@
+"""`make soak-real`: the Debian package on two machines with a booted systemd, for half an hour.
+
+The worker `quiet` runs one long task with progress and files, and nothing else. The worker `busy` has 40 slots on a
+machine with few processors, and two users keep them full of short tasks. Checked are: no attempt starts twice, every
+task succeeds at its first attempt with the right result, the progress never stops, and nothing grows.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import subprocess
+import sys
+import tempfile
+import time
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
+from typing import NamedTuple
+
+from tests.integration.lan import Lan
+from tests.service.machine import Machine, debian_root, why_impossible
+
+ROOT = Path(__file__).parents[1]
+SLOTS = 40
+USERS = ("anna", "bert")
+ENTRIES = 200  # Of each sweep.
+SWEEPS = 6  # At the same time, so that the queue is never empty while one is checked.
+SAMPLE_S = 15.0
+STARTS = "/srv/starts"  # Each attempt on the busy machine appends its fencing token.
+
+LONG_TASK = """#!/bin/sh
+for step in $(seq "$1"); do
+    echo "$step/$1 step" > "$TASKD_PROGRESS_FILE"
+    echo "$step" >> result
+    echo "step $step" > /dev/stderr
+    mktemp > /dev/null
+    sleep 1
+done
+"""
+# It computes for some 50 ms. Each tenth result is too large for a report, and goes through the file store.
+SHORT_TASK = f"""#!/bin/bash
+echo "$TASKD_FENCE" >> {STARTS}
+exec > >(tee "result-$1")
+for ((count = 0; count < 10000; count++)); do :; done
+echo "$1 $count"
+if (($1 % 10 == 0)); then head -c 20000 /dev/urandom > "result-$1.bin"; fi
+"""
+# Prints the processes, descriptors, directories and kilobytes of the supervisor and the worker.
+MEASURE = """
+supervisor=$(systemctl show taskd-tasks -p MainPID --value); worker=$(systemctl show taskd@worker -p MainPID --value)
+grep -ls '^Uid:.'$(id -u taskd-task) /proc/[0-9]*/status | wc -l
+ls /proc/$supervisor/fd /proc/$worker/fd | wc -l
+ls /var/lib/taskd-tasks/tasks /var/lib/taskd/worker/running | grep -c '^[0-9]'
+sed -n 's/^VmRSS:[^0-9]*\\([0-9]*\\).*/\\1/p' /proc/$supervisor/status
+"""
+
+
+class Usage(NamedTuple):
+    """What must not grow on a machine."""
+
+    task_processes: int
+    descriptors: int
+    task_files: int
+    supervisor_kib: int
+
+    @classmethod
+    def of(cls, machine: Machine) -> Usage:
+        return cls(*map(int, machine.run(MEASURE, check=False).split()))
+
+
+def install(machine: Machine, name: str, slots: int) -> None:
+    """Install the package, and name the node."""
+    machine.run("dpkg -i /mnt/*.deb")
+    settings = {"name": f'"{name}"', "labels": f'{{ {name} = "yes" }}', "slots": slots, "cpus": slots}
+    for key, value in settings.items():
+        machine.run(f"sed -i 's/^#{key} = .*/{key} = {value}/' /etc/taskd/taskd.toml")
+
+
+def start_cluster(quiet: Machine, busy: Machine) -> None:
+    install(quiet, "quiet", 1)
+    install(busy, "busy", SLOTS)
+    quiet.run("systemctl start taskd@scheduler && systemctl start taskd@worker")
+    busy.run(f"echo '{quiet.run('taskd key show --role worker | grep ^taskd')}' | taskd key import")
+    busy.run(f"systemctl start taskd@worker && install -m 666 /dev/null {STARTS}")
+    for user in USERS:
+        quiet.run(f"useradd --create-home --groups taskd {user}")
+    for name in ("quiet", "busy"):  # The processes that move files start now, before anything is counted.
+        quiet.run(f"cd /tmp && taskd run --constraint {name} --send /mnt/short.sh --fetch out -- cp /bin/sh out")
+
+
+def sweep_until(quiet: Machine, user: str, directory: str, end: float) -> int:
+    """Run one sweep after the other, check all results, and return how many tasks there were."""
+    options = f"--array 1-{ENTRIES} --constraint busy --send /mnt/short.sh --fetch 'result-*' --timeout 10m"
+    expected = [f"{number} 10000" for number in range(1, ENTRIES + 1)]
+    count = 0
+    while time.monotonic() < end:
+        quiet.run(f"install -d -o {user} {directory}")
+        submit = f"cd {directory} && runuser -u {user} -- taskd submit -q {options} -- ./short.sh {{}}"
+        array = quiet.run(submit)
+        quiet.until(f"taskd wait -q --timeout 60s {array}; test $? != 124", timeout_s=1200)
+        quiet.run(f"cd {directory} && taskd wait -q {array} && runuser -u {user} -- taskd fetch {array}")
+        found = quiet.run(f"cd {directory} && for n in $(seq {ENTRIES}); do cat result-$n; done").splitlines()
+        assert found == expected, [line for line in expected if line not in found]
+        assert quiet.run(f"cat {directory}/*.bin | wc -c && rm -r {directory}") == str(ENTRIES // 10 * 20000)
+        count += ENTRIES
+    return count
+
+
+def watch(quiet: Machine, busy: Machine, task: str, end: float) -> None:
+    """Check that the progress of the long task never stops, and print what the machines use."""
+    last_fraction = 0.0
+    while time.monotonic() + SAMPLE_S < end:
+        time.sleep(SAMPLE_S)
+        fraction = json.loads(quiet.run(f"taskd show --json {task}"))["progress"]["fraction"]
+        assert fraction > last_fraction, f"the progress has stopped at {fraction}"
+        last_fraction = fraction
+        load = Path("/proc/loadavg").read_text().split()[0]
+        print(
+            f"{fraction:4.0%}  load {load:>5}  quiet {tuple(Usage.of(quiet))}  busy {tuple(Usage.of(busy))}", flush=True
+        )
+
+
+def idle_usage(machine: Machine) -> Usage:
+    """The usage after the last idle shim has gone."""
+    machine.until('test -z "$(ls /var/lib/taskd-tasks/tasks)"')
+    time.sleep(1.0)
+    return Usage.of(machine)
+
+
+def soak(quiet: Machine, busy: Machine, seconds: int) -> None:
+    start_cluster(quiet, busy)
+    before = [idle_usage(machine) for machine in (quiet, busy)]
+    print("columns:", ", ".join(Usage._fields))
+    end = time.monotonic() + seconds
+    task = quiet.run(f"taskd submit -q --constraint quiet --send /mnt/long.sh --fetch result -- ./long.sh {seconds}")
+    with ThreadPoolExecutor(SWEEPS) as pool:
+        sweeps = [pool.submit(sweep_until, quiet, USERS[n % 2], f"/srv/sweep{n}", end) for n in range(SWEEPS)]
+        watch(quiet, busy, task, end)
+        count = sum(sweep.result() for sweep in sweeps)
+
+    quiet.until(f"taskd wait -q --timeout 60s {task}", timeout_s=seconds)
+    steps = range(1, seconds + 1)
+    assert quiet.run(f"cd /tmp && taskd fetch {task} > /dev/null && cat result").split() == [*map(str, steps)]
+    assert quiet.run(f"taskd logs {task}").splitlines() == [f"step {step}" for step in steps]
+    assert quiet.run("taskd run --constraint quiet -- echo still there") == "still there"
+    starts = Counter(busy.run(f"cat {STARTS}").split())
+    assert max(starts.values()) == 1, f"attempts have started twice: {starts.most_common(3)}"
+    assert len(starts) == count, f"{count} tasks have needed {len(starts)} attempts"
+    for machine, first in zip((quiet, busy), before, strict=True):
+        last = idle_usage(machine)
+        print(f"before {first}\nafter  {last}")
+        assert (last.task_processes, last.task_files) == (0, 0)
+        assert last.descriptors <= first.descriptors + 2
+        assert last.supervisor_kib < first.supervisor_kib + 4096
+        assert "Traceback" not in machine.run("journalctl -u 'taskd*' -o cat")
+    print(f"passed: one task of {seconds} steps, and {count:,} short tasks that each started once")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m bench.soak_real", description=__doc__)
+    parser.add_argument("--minutes", type=float, default=30.0, help="how long (default 30)")
+    options = parser.parse_args()
+    root = why_impossible() or debian_root()
+    if isinstance(root, str):
+        sys.exit(root)
+    with tempfile.TemporaryDirectory(prefix="taskd-soak-") as directory, ExitStack() as stack:
+        shared = Path(directory, "shared")
+        package = ["packaging/deb.py", "--program", "dist/taskd-folder", "--output", str(shared), "--compression=none"]
+        subprocess.run([sys.executable, *package], cwd=ROOT, check=True)
+        for name, script in (("long.sh", LONG_TASK), ("short.sh", SHORT_TASK)):
+            (shared / name).write_text(script)
+            (shared / name).chmod(0o755)
+        lan = Lan(2)
+        stack.callback(lan.down)
+        lan.up()
+        machines = []
+        for number, name in enumerate(("quiet", "busy"), start=1):
+            machines.append(Machine(root, shared, name, lan.host(number)))
+            stack.callback(machines[-1].power_off)
+        soak(machines[0], machines[1], round(options.minutes * 60))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,32 @@
+"""Lets numerical libraries start as many threads as a task has CPUs, and not as many as the machine has."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from taskd.core.effects import Begin
+from taskd.daemon.software import SLURM_JOB
+
+OPENMP_VARIABLE = "OMP_NUM_THREADS"
+THREAD_VARIABLES = (
+    OPENMP_VARIABLE,
+    "OPENBLAS_NUM_THREADS",
+    "MKL_NUM_THREADS",
+    "BLIS_NUM_THREADS",
+    "NUMEXPR_NUM_THREADS",
+    "NUMBA_NUM_THREADS",
+    "RAYON_NUM_THREADS",
+)
+
+
+def with_thread_counts(begin: Begin) -> Begin:
+    """The same attempt with THREAD_VARIABLES, if it asks for CPUs. Variables that the task sets itself are kept."""
+    spec = begin.spec
+    if "cpus" not in spec.resources or spec.type not in ("command", "python"):
+        return begin
+    if spec.software == SLURM_JOB:  # Slurm sets none of them, and job scripts rely on that.
+        return begin
+    if OPENMP_VARIABLE in spec.env:  # The libraries follow this one only if their own variable is not set.
+        return begin
+    count = max(1, spec.resources["cpus"] // 1000)
+    return Begin(begin.key, replace(spec, env={**dict.fromkeys(THREAD_VARIABLES, str(count)), **spec.env}))

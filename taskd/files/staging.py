@@ -1,0 +1,138 @@
+"""Puts the files of one attempt into its directory, and returns its results.
+
+This runs in the shim, as the user of the task. So it can read and write what the command can, and nothing else.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import shutil
+import socket
+import zlib
+from collections.abc import Callable, Sequence
+from typing import BinaryIO
+
+from msgspec import Struct
+
+from taskd.core.tasks.spec import ReturnedFiles
+from taskd.errors import InvalidRequest, TaskdError
+from taskd.files.archive import GZIP, INLINE_BYTES_MAX, Sink, State, Tally, pack_results, state_of, unpack
+
+BUSY = (429, 503, 507)  # The same request can succeed later.
+COMPRESSED_BYTES_MAX = 4096  # Of an archive in a report: no more than its file would take on a disk.
+SPARE_BYTES = 32 << 20  # Large files leave this on the disk. With less, the worker ends the task with the most files.
+
+
+class FileTransfer(Struct, array_like=True, frozen=True):
+    """How the files of a command travel. It gets them as open files: archives, and then perhaps its input."""
+
+    socket: str  # of this machine's file process, for the results
+    key: str  # for that socket
+    fetch: tuple[str, ...] = ()  # patterns of the files to return
+    has_input: bool = False
+
+
+class Staging:
+    """The files of one attempt. All methods raise OSError, TaskdError, and what `wait` raises.
+
+    Args:
+        directory: The private directory of the attempt.
+        wait: Called with the reason while a daemon, a scheduler or disk space is missing. It pauses before the next
+            try, or raises to give up.
+    """
+
+    def __init__(self, transfer: FileTransfer, directory: str, wait: Callable[[str], None]) -> None:
+        self._transfer = transfer
+        self._directory = directory
+        self._wait = wait
+        self._sent: dict[str, State] = {}  # Files that have not changed since they were unpacked are not returned.
+
+    def unpack(self, archives: Sequence[int]) -> None:
+        """Put the files of these open archives into the directory."""
+        directory_fd = os.open(self._directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
+        try:
+            for descriptor in archives:
+                with self._open(descriptor) as archive:
+                    names = unpack(archive, directory_fd)
+                if doubled := self._sent.keys() & names:
+                    raise InvalidRequest(f"two of the files to send have the name {min(doubled)!r}: rename one")
+                self._sent |= {name: state_of(os.lstat(name, dir_fd=directory_fd)) for name in names}
+        finally:
+            os.close(directory_fd)
+
+    def copy_input(self, descriptor: int, file: BinaryIO) -> None:
+        """Copy the standard input of the command. The original belongs to the daemon, and must stay as it is."""
+        with self._open(descriptor) as original:
+            shutil.copyfileobj(original, file)
+
+    def send_results(self, spool: BinaryIO, warn: Callable[[str], None]) -> ReturnedFiles | None:
+        """Return the files that match the patterns; None if there are none. `spool` is an empty file to pack them in.
+
+        A small archive becomes part of the report. A larger one is in the file store when this returns.
+        """
+        tally = _WaitingTally(spool, self._wait_for_room)
+        fetch = self._transfer.fetch
+        count = pack_results(self._directory, fetch, self._sent, tally, lambda error: warn(f"not returned: {error}"))
+        if not count:
+            return None
+        spool.seek(0)
+        if tally.bytes <= INLINE_BYTES_MAX:
+            compressed = zlib.compress(spool.read(), wbits=GZIP)
+            if len(compressed) <= COMPRESSED_BYTES_MAX:
+                return ReturnedFiles(tally.name, tally.bytes, count, compressed)
+        self._store(tally.name, spool)
+        return ReturnedFiles(tally.name, tally.bytes, count)
+
+    def _open(self, descriptor: int) -> BinaryIO:
+        """A stored file for reading, as soon as the disk has room for a copy."""
+        size = os.fstat(descriptor).st_size
+        self._wait_for_room(size, size)
+        return open(descriptor, "rb", closefd=False)
+
+    def _store(self, name: str, archive: BinaryIO) -> None:
+        """Waits while the daemon, a scheduler or space is missing."""
+        while True:
+            status, text = 503, b""
+            with contextlib.suppress(ConnectionError, FileNotFoundError):
+                status, text = self._put(name, archive)
+            if status == 200:
+                return
+            problem = json.loads(text)["error"]["message"] if text[:1] == b"{" else "the local daemon does not answer"
+            if status not in BUSY:
+                raise TaskdError(problem)
+            self._wait(problem)
+
+    def _put(self, name: str, archive: BinaryIO) -> tuple[int, bytes]:
+        """The status and the body of the answer."""
+        head = (
+            f"PUT /v1/files/{name} HTTP/1.0\r\n"
+            "Host: taskd\r\n"
+            f"Content-Length: {os.fstat(archive.fileno()).st_size}\r\n"
+            f"Authorization: Bearer {self._transfer.key}\r\n\r\n"
+        )
+        with socket.socket(socket.AF_UNIX) as connection, connection.makefile("rb") as answer:
+            connection.connect(self._transfer.socket)
+            connection.sendall(head.encode())
+            archive.seek(0)
+            connection.sendfile(archive)
+            _, _, status = answer.readline().partition(b" ")
+            while answer.readline().strip():
+                pass  # The headers.
+            return int(status[:3] or 503), b"" if status.startswith(b"200") else answer.read()
+
+    def _wait_for_room(self, size: int, total: int) -> None:
+        """Wait until the disk has room for `size` more bytes of a file that has `total` bytes."""
+        while (disk := os.statvfs(self._directory)).f_bavail * disk.f_frsize < size + min(total, SPARE_BYTES):
+            self._wait("the disk of this worker is nearly full")
+
+
+class _WaitingTally(Tally):
+    def __init__(self, file: Sink, wait_for_room: Callable[[int, int], None]) -> None:
+        super().__init__(file)
+        self._wait_for_room = wait_for_room
+
+    def write(self, data: bytes, /) -> None:
+        self._wait_for_room(len(data), self.bytes)
+        super().write(data)

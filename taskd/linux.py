@@ -1,0 +1,47 @@
+"""System calls of Linux that the standard library lacks."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import struct
+
+PR_SET_DUMPABLE = 4
+PR_SET_NAME = 15
+PR_SET_CHILD_SUBREAPER = 36
+PR_SET_NO_NEW_PRIVS = 38
+
+_CAPABILITY_VERSION_3 = 0x20080522
+_FALLOC_KEEP_SIZE, _FALLOC_PUNCH_HOLE = 1, 2
+_BLOCK_BYTES = 4096
+
+_libc = ctypes.CDLL(None, use_errno=True)
+# By this name it takes 64-bit offsets wherever it exists; elsewhere (musl) the plain name does.
+_fallocate = getattr(_libc, "fallocate64", None) or _libc.fallocate
+_fallocate.argtypes = (ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64)
+
+
+def prctl(option: int, value: int | bytes) -> None:
+    """Change an attribute of this process: see prctl(2). Raises OSError."""
+    _check(_libc.prctl(option, value if isinstance(value, bytes) else ctypes.c_ulong(value), 0, 0, 0))
+
+
+def drop_capabilities() -> None:
+    """Clear the effective, permitted and inheritable capabilities of this process. Raises OSError."""
+    _check(_libc.capset(struct.pack("=Ii", _CAPABILITY_VERSION_3, 0), bytes(24)))
+
+
+def drop_before(descriptor: int, offset: int) -> int:
+    """Free the whole blocks of a file before `offset`, by punching a hole. The offsets of the rest stay the same.
+
+    Returns the offset at which the rest begins. Raises OSError, also if the file system has no holes.
+    """
+    start = offset // _BLOCK_BYTES * _BLOCK_BYTES
+    _check(_fallocate(descriptor, _FALLOC_PUNCH_HOLE | _FALLOC_KEEP_SIZE, 0, start))
+    return start
+
+
+def _check(returned: int) -> None:
+    if returned != 0:
+        number = ctypes.get_errno()
+        raise OSError(number, os.strerror(number))

@@ -1,0 +1,118 @@
+"""Starts the first process of a task, in a shim, as a shell would start it."""
+
+from __future__ import annotations
+
+import errno
+import os
+import subprocess
+from collections.abc import Callable, Sequence
+
+from taskd import programs
+from taskd.core.tasks.spec import error_info
+from taskd.supervisor.messages import CommandLine
+
+# A shim keeps these descriptors for the files that a process inherits, so that none of its own has such a number.
+INHERITED_DESCRIPTORS = range(3, 9)
+CD_FAILED_STATUS = 1  # as after `cd DIRECTORY && COMMAND`
+SETUP_FAILED_STATUS = 125  # as env(1) and timeout(1) report their own failures
+
+
+class NotStarted(Exception):
+    """The command cannot be started. `status` is the exit code that a shell would give."""
+
+    def __init__(self, kind: str, message: str, status: int) -> None:
+        super().__init__(message)
+        self.error = error_info(kind, message)
+        self.status = status
+
+
+def enter_submit_dir(line: CommandLine) -> str | None:
+    """Change to the submitter's directory and return its path. None if this machine lacks it, or has only another
+    directory of the same name."""
+    if line.submit_dir is None:
+        return None
+    path, inode = line.submit_dir
+    try:
+        os.chdir(path)
+        return path if os.stat(".").st_ino == inode else None
+    except (OSError, ValueError):
+        return None
+
+
+def enter_directory(path: str) -> str:
+    """Change to a directory, and return its path as the variable PWD has it. Raises NotStarted."""
+    try:
+        os.chdir(path)
+        return os.getcwd() if ".." in path.split("/") else os.path.normpath(path)
+    except OSError as error:
+        message = f"cannot enter the working directory {path!r}: {error.strerror}"
+        raise NotStarted(type(error).__name__, message, CD_FAILED_STATUS) from None
+
+
+def start_process(line: CommandLine, environment: dict[str, str], files: Sequence[int], cgroup: int | None) -> int:
+    """Start a process in the current directory and in a new session, and return its id. Raises NotStarted.
+
+    Args:
+        environment: All its variables.
+        files: Its descriptors 0, 1, 2, and any more that it inherits. They stay with the caller.
+        cgroup: The open file `cgroup.procs` of the control group that the process joins before it becomes the command.
+    """
+    if not line.argv or not line.argv[0]:
+        raise NotStarted("ValueError", "there is nothing to run", programs.NOT_FOUND_STATUS)
+    name = line.argv[0]
+    path = environment.get("PATH", os.defpath)
+    program = programs.find_program(name, path)
+    if program is None:
+        # Everybody who may read the task sees this message.
+        message = programs.why_not_found(name, "a secret" if line.has_secret_path else path)
+        raise NotStarted("FileNotFoundError", message, programs.NOT_FOUND_STATUS)
+    try:
+        try:
+            return _spawn(program, line.argv, environment, files, cgroup)
+        except OSError as error:
+            if error.errno != errno.ENOEXEC or not programs.is_shell_script(program):
+                raise
+            return _spawn(programs.SHELL, (programs.SHELL, program, *line.argv[1:]), environment, files, cgroup)
+    except OSError as error:
+        message = programs.why_not_started(error, program)
+        if line.has_secret_path:
+            message = message.replace(repr(program), repr(name))
+        raise NotStarted(type(error).__name__, message, programs.status_of(error)) from None
+    except ValueError as error:  # A NUL character, or "=" in the name of a variable.
+        raise NotStarted("ValueError", f"cannot run {name!r}: {error}", programs.NOT_EXECUTABLE_STATUS) from None
+    except subprocess.SubprocessError:
+        message = "the command cannot join its control group: this needs Linux 5.16, or a current long-term kernel"
+        raise NotStarted("NoControlGroup", message, SETUP_FAILED_STATUS) from None
+
+
+def _spawn(
+    program: str, argv: Sequence[str], environment: dict[str, str], files: Sequence[int], cgroup: int | None
+) -> int:
+    stdin, stdout, stderr, *others = files
+    inherited = INHERITED_DESCRIPTORS[: len(others)]
+    try:
+        for descriptor, number in zip(others, inherited, strict=True):
+            os.dup2(descriptor, number)
+        process = subprocess.Popen(
+            argv,
+            executable=program,
+            stdin=stdin,
+            stdout=stdout,
+            stderr=stderr,
+            pass_fds=inherited,
+            env=environment,
+            start_new_session=True,
+            preexec_fn=_joining(cgroup),  # noqa: PLW1509  # a shim has only one thread
+        )
+    finally:
+        for number in inherited:
+            os.dup2(0, number, inheritable=False)
+    process.returncode = 0  # The shim waits for the process, so Popen must not.
+    return process.pid
+
+
+def _joining(cgroup: int | None) -> Callable[[], object] | None:
+    """What the new process does before exec. Without such a function, Popen can use vfork, which is much quicker."""
+    if cgroup is None:
+        return None
+    return lambda: os.write(cgroup, b"0")

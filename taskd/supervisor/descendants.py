@@ -1,0 +1,72 @@
+"""The processes of one attempt, as their shim sees them: all descendants of the shim."""
+
+from __future__ import annotations
+
+import os
+import resource
+import signal
+import time
+
+from taskd.supervisor import process_tree
+
+
+class Descendants:
+    """The first process of an attempt, and everything that it starts. Until `add_first`, there is none."""
+
+    def __init__(self) -> None:
+        self.first_pid = 0
+        self.status: int | None = None  # of the first process: its exit code, or minus its signal
+        self.ended_s = 0.0  # of the first process, UTC
+        self.are_alive = False  # whether any process is left
+        self.cpu_s = 0.0  # of all that have ended
+        self.memory_peak_bytes = 0  # 0: unknown
+
+    def add_first(self, pid: int) -> None:
+        """The command has started."""
+        self.first_pid = pid
+        self.are_alive = True
+
+    def reap(self) -> None:
+        """Collect the children that have ended, without waiting. Orphans are our children too."""
+        while self.are_alive:
+            try:
+                pid, status, usage = os.wait4(-1, os.WNOHANG)
+            except ChildProcessError:
+                self.are_alive = False
+                return
+            if pid == 0:
+                return
+            self._count(usage)
+            if pid == self.first_pid and self.status is None:
+                self.status = os.waitstatus_to_exitcode(status)
+                self.ended_s = time.time()
+
+    def terminate(self) -> None:
+        """Send TERM to all, and CONT, because a stopped process would not receive it."""
+        pids = process_tree.descendants()
+        process_tree.signal_groups(pids, signal.SIGTERM)
+        process_tree.signal_groups(pids, signal.SIGCONT)
+
+    def kill(self) -> None:
+        """Send KILL to all. A process that has just made a new process group can be missed: call this until none is
+        alive."""
+        process_tree.signal_groups(process_tree.descendants(), signal.SIGKILL)
+
+    def names(self) -> list[str]:
+        """The names of those that are left."""
+        return [name for pid in process_tree.descendants() if (name := process_tree.name_of(pid))]
+
+    def exceed(self, memory_bytes: int) -> bool:
+        """Whether together they use more memory than this."""
+        pids = process_tree.descendants()
+        if sum(map(process_tree.resident_bytes, pids)) <= memory_bytes:
+            return False  # The exact figure takes 10 ms for each GiB, and can only be smaller.
+        used_bytes = sum(map(process_tree.proportional_bytes, pids))
+        self.memory_peak_bytes = max(self.memory_peak_bytes, used_bytes)
+        return used_bytes > memory_bytes
+
+    def _count(self, usage: resource.struct_rusage) -> None:
+        self.cpu_s += usage.ru_utime + usage.ru_stime
+        # A process begins with the peak of its parent. So a peak that does not exceed ours is not the task's.
+        if usage.ru_maxrss > resource.getrusage(resource.RUSAGE_SELF).ru_maxrss:
+            self.memory_peak_bytes = max(self.memory_peak_bytes, usage.ru_maxrss * 1024)

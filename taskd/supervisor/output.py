@@ -1,0 +1,94 @@
+"""Copies stdout or stderr of a command from a pipe to the worker's file.
+
+The command gets a pipe and never the file. So `> /dev/stderr` cannot truncate what it wrote before, and no process that
+it leaves behind can write to the file later.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import time
+from collections.abc import Callable
+
+from taskd.linux import drop_before
+
+CHUNK_BYTES = 64 << 10
+PIPE_BYTES_MAX = 1 << 20  # The default of /proc/sys/fs/pipe-max-size.
+# The command is blocked for this long if the disk is full. Meanwhile the disk guard can end the task that fills it.
+DISK_FULL_S_MAX = 10.0
+
+
+class OutputLost(Exception):
+    """The output cannot be kept. The argument is the reason."""
+
+
+class OutputCopier:
+    """One stream. Raises OSError.
+
+    Args:
+        file: The descriptor to append to. It stays with the caller.
+        bytes_max: If the file holds more, its older half is dropped. Offsets stay the same.
+        wait_for_room: Called while the disk is full. It waits a moment, and returns False to give up.
+    """
+
+    def __init__(self, file: int, bytes_max: int, wait_for_room: Callable[[], bool]) -> None:
+        # The write end stays open here too. The shim waits for the end of processes, not for the end of the pipe.
+        self._read_end, self.write_end = os.pipe2(os.O_CLOEXEC)
+        os.set_blocking(self._read_end, False)
+        self._file = file
+        self._bytes_max = bytes_max
+        self._wait_for_room = wait_for_room
+        self._size = 0
+        self._dropped = 0
+        self._has_failed = False
+
+    def fileno(self) -> int:
+        """The read end of the pipe, for select."""
+        return self._read_end
+
+    def copy(self) -> bool:
+        """Copy one chunk, and return whether there was one. Raises OutputLost once, and then discards all output."""
+        try:
+            data = os.read(self._read_end, CHUNK_BYTES)
+        except BlockingIOError:
+            return False
+        self.write(data)
+        return True
+
+    def copy_rest(self) -> None:
+        """Copy what is in the pipe now, even if a process outside the task keeps writing. Raises OutputLost."""
+        for _ in range(PIPE_BYTES_MAX // CHUNK_BYTES):
+            if not self.copy():
+                return
+
+    def write(self, data: bytes) -> None:
+        """Append to the file. Raises OutputLost once, and then discards all output."""
+        if self._has_failed:
+            return
+        try:
+            self._append(data)
+            if self._size - self._dropped > self._bytes_max:
+                self._dropped = drop_before(self._file, self._size - self._bytes_max // 2)
+        except OSError as error:
+            self._has_failed = True
+            problem = f"the worker cannot keep more than {self._size} bytes of its output: {error.strerror}"
+            raise OutputLost(problem) from None
+
+    def close(self) -> None:
+        """Close the pipe."""
+        os.close(self._read_end)
+        os.close(self.write_end)
+
+    def _append(self, data: bytes) -> None:
+        give_up_at = time.monotonic() + DISK_FULL_S_MAX
+        while data:
+            try:
+                written = os.write(self._file, data)
+            except OSError as error:
+                is_full = error.errno in (errno.ENOSPC, errno.EDQUOT)
+                if not is_full or time.monotonic() > give_up_at or not self._wait_for_room():
+                    raise
+            else:
+                self._size += written
+                data = data[written:]

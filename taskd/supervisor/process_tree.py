@@ -1,0 +1,155 @@
+"""Finds, measures and signals processes through /proc. Everything there is read as bytes, because tasks choose the
+names of their processes."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import resource
+import signal
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
+
+LEFTOVERS_S_MAX = 5.0  # How long a new supervisor waits for killed processes. The kernel may never release them.
+LEFTOVERS_POLL_S = 0.01
+
+# Some kernels lack these lists (CONFIG_PROC_CHILDREN). Then all processes of the machine have to be read.
+_HAS_CHILDREN_LISTS = os.path.exists("/proc/thread-self/children")
+
+
+def children() -> list[int]:
+    """The children of this process, including zombies."""
+    return _children_finder()(os.getpid())
+
+
+def descendants() -> list[int]:
+    """The children of this process, their children, and so on. Parents come before their children."""
+    children_of = _children_finder()
+    found = children_of(os.getpid())
+    for pid in found:  # The list grows meanwhile.
+        found += children_of(pid)
+    return found
+
+
+def signal_groups(pids: Iterable[int], number: int) -> None:
+    """Send a signal once to the process group of each of these processes, but never to our own group.
+
+    A signal to a group also reaches a process that is being forked at this moment.
+    """
+    signalled: set[int] = set()
+    for pid in pids:
+        # The process may have ended, or have become another user by sudo.
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            group = os.getpgid(pid)
+            if group == os.getpgrp():
+                os.kill(pid, number)
+            elif group not in signalled:
+                signalled.add(group)
+                os.killpg(group, number)
+
+
+def name_of(pid: int) -> str:
+    """The name of a process as `ps` shows it; empty if it has ended."""
+    return _read(pid, "comm").removesuffix(b"\n").decode(errors="backslashreplace")
+
+
+def resident_bytes(pid: int) -> int:
+    """The resident set size (RSS). It is quick to read, and never less than `proportional_bytes`."""
+    fields = _read(pid, "statm").split()
+    return int(fields[1]) * resource.getpagesize() if fields else 0
+
+
+def proportional_bytes(pid: int) -> int:
+    """The proportional set size (PSS), in which a page that N processes share counts as 1/N for each.
+
+    Pages of mapped files are left out where the kernel lists them, because it can drop them at any time. A control
+    group does not kill a task for such pages either. See proc(5), smaps_rollup.
+    """
+    sizes_kib = {}
+    for line in _read(pid, "smaps_rollup").splitlines():
+        if line.startswith(b"Pss"):
+            name, size_kib, _ = line.split()
+            sizes_kib[name] = int(size_kib)
+    if not sizes_kib:  # The process is not dumpable, or has ended.
+        return resident_bytes(pid)
+    return (sizes_kib[b"Pss:"] - sizes_kib.get(b"Pss_File:", 0)) * 1024
+
+
+def end_leftovers(worker: str) -> int:
+    """Kill the processes that tasks of this worker have left under an earlier supervisor. Returns how many.
+
+    There are only any if that supervisor and their shim were both killed. Then no parent knows them any more, and
+    TASKD_WORKER in their environment is the only trace.
+    """
+    mark = f"TASKD_WORKER={worker}".encode()
+    spared = set(_ancestors())
+    killed: set[int] = set()
+    deadline = time.monotonic() + LEFTOVERS_S_MAX
+    while alive := [pid for pid in _all_processes() if pid not in spared and _kill_if_marked(pid, mark)]:
+        killed.update(alive)
+        if time.monotonic() > deadline:
+            break
+        time.sleep(LEFTOVERS_POLL_S)
+    return len(killed)
+
+
+def _kill_if_marked(pid: int, mark: bytes) -> bool:
+    try:
+        # Opened first, so that the signal cannot reach another process that gets this number.
+        pidfd = os.pidfd_open(pid)
+    except OSError:
+        return False
+    try:
+        if mark not in _read(pid, "environ").split(b"\0"):
+            return False
+        signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+    except OSError:
+        return False
+    finally:
+        os.close(pidfd)
+    return True
+
+
+def _children_finder() -> Callable[[int], list[int]]:
+    if _HAS_CHILDREN_LISTS:
+        return _listed_children
+    by_parent: defaultdict[int, list[int]] = defaultdict(list)
+    for pid in _all_processes():
+        by_parent[_parent_of(pid)].append(pid)
+    return lambda parent: by_parent.pop(parent, [])
+
+
+def _listed_children(pid: int) -> list[int]:
+    try:
+        threads = os.listdir(f"/proc/{pid}/task")
+    except OSError:
+        return []
+    return [int(child) for thread in threads for child in _read(pid, f"task/{thread}/children").split()]
+
+
+def _all_processes() -> Iterator[int]:
+    return (int(name) for name in os.listdir("/proc") if name.isdigit())
+
+
+def _ancestors() -> Iterator[int]:
+    """This process, its parent, and so on."""
+    pid = os.getpid()
+    while pid > 0:
+        yield pid
+        pid = _parent_of(pid)
+
+
+def _parent_of(pid: int) -> int:
+    """0 if the process has ended."""
+    fields_after_name = _read(pid, "stat").rpartition(b")")[2].split()
+    return int(fields_after_name[1]) if fields_after_name else 0
+
+
+def _read(pid: int, name: str) -> bytes:
+    """Empty if the process has ended, or the file may not be read."""
+    try:
+        with open(f"/proc/{pid}/{name}", "rb", buffering=0) as file:
+            return file.readall()
+    except OSError:
+        return b""

@@ -1,0 +1,380 @@
+"""A shim: the process that looks after one attempt at a time, from its directory to its report.
+
+The supervisor forks it, and it becomes the user of the task. It is a child sub-reaper, so all processes of the attempt
+stay its descendants, and it has no others. It may block: if a file system hangs, only this attempt waits.
+
+A shim imports nothing after the fork, because its user may not be allowed to read our files.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import signal
+import time
+import traceback
+from collections.abc import Callable
+
+from msgspec import Struct
+
+from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, ReturnedFiles, encodable, error_info
+from taskd.errors import TaskdError
+from taskd.files.staging import FileTransfer, Staging
+from taskd.ipc.frames import close_all
+from taskd.supervisor import command
+from taskd.supervisor import messages as msg
+from taskd.supervisor import shim_messages as shim_msg
+from taskd.supervisor.children import KILL_POLL_S, KILL_S_MAX
+from taskd.supervisor.descendants import Descendants
+from taskd.supervisor.output import OutputCopier, OutputLost
+from taskd.supervisor.shim_process import SupervisorConnection
+from taskd.supervisor.task_files import AttemptDirectory
+from taskd.supervisor.workdirs import remove_contents
+from taskd.values import format_size
+
+CHECK_S = 1.0  # Between two checks of progress and memory.
+RETRY_S = 1.0  # Between two tries while files cannot be moved, or output cannot be written.
+LEFTOVERS_S = 2.0  # For processes that a command leaves behind, such as `tee` after `exec > >(tee log)`.
+WARNINGS_MAX = 10
+WARNING_CHARS_MAX = 1000
+NO_FILES = FileTransfer(socket="", key="")
+
+
+class ProcessEnvironment(Struct, frozen=True):
+    """What all processes of one worker's tasks have in common."""
+
+    variables: dict[str, str]
+    settings: msg.Configure
+
+
+def serve(supervisor: SupervisorConnection, directory: str, common: ProcessEnvironment) -> None:
+    """Run one assignment after the other, until there is no more or one has left something behind."""
+    while (assignment := supervisor.next_assignment()) is not None:
+        attempt = ShimAttempt(supervisor, AttemptDirectory(directory), common, *assignment)
+        supervisor.send(attempt.run())
+        if not remove_contents(directory) or attempt.processes.are_alive:
+            return
+        supervisor.send(shim_msg.ShimIdle())
+
+
+class Interrupted(Exception):
+    """The attempt has to end before its command has started, or before its results are sent."""
+
+
+class ShimAttempt:
+    """One attempt of a command, or one process for handlers or functions. `run` lists the steps."""
+
+    def __init__(
+        self,
+        supervisor: SupervisorConnection,
+        directory: AttemptDirectory,
+        common: ProcessEnvironment,
+        assignment: shim_msg.Assign,
+        files: list[int],
+    ) -> None:
+        self.processes = Descendants()
+        self._supervisor = supervisor
+        self._directory = directory
+        self._common = common
+        self._start = assignment.start
+        self._line = msg.decode_command_line(assignment.start.command)
+        self._memory_bytes_max = assignment.memory_bytes
+        self._given = files[: assignment.start.descriptors]  # see StartProcess
+        self._cgroup = files[-1] if assignment.has_cgroup else None
+        self._open_files = files
+        self._outputs: list[OutputCopier] = []
+        self._transfer = self._line.files or NO_FILES
+        self._staging = Staging(self._transfer, directory.work, self._wait_for_files)
+        self._needs_autogroup = common.settings.nice != 0
+
+        # Monotonic times at which something is due.
+        self._timeout_at = time.monotonic() + (self._start.timeout_s or math.inf)
+        self._kill_at = math.inf
+        self._check_at = time.monotonic() + CHECK_S
+
+        self._signal = 0  # the last one that was meant to end the command while it ran
+        self._must_hurry = False  # The supervisor has asked for KILL, or is gone.
+        self._ends_as: Outcome | None = None  # whatever the exit code is
+        self._error: ErrorInfo | None = None
+        self._warnings: list[str] = []
+        self._notices: set[str] = set()  # that were written to stderr
+        self._returned: ReturnedFiles | None = None
+        self._missed_submit_dir = False
+
+    def run(self) -> shim_msg.AssignmentEnded:
+        """Run the attempt to its end. An exception in any step ends the attempt, and is in its report."""
+        try:
+            stdin = self._prepare()
+            self._start_command(stdin)
+            self._wait_for_command()
+            self._wait_for_leftovers()
+            self._kill_leftovers()
+            self._send_results()
+            status = self.processes.status
+        except Interrupted:
+            status = -self._signal  # As if the signal had reached the command at its first instruction.
+        except command.NotStarted as problem:
+            status = problem.status
+            self._ends_as = Outcome.SPAWN_FAILED
+            self._error = problem.error
+        except Exception as error:
+            status = None
+            self._ends_as = Outcome.EXCEPTION
+            self._error = error_info("ShimFailed", f"taskd failed while it ran this: {error!r}", traceback.format_exc())
+            self._kill_leftovers()
+        self._close()
+        return self._report(status)
+
+    # -- The steps -----------------------------------------------------------------------------------------------------
+
+    def _prepare(self) -> int:
+        """Make the directories and pipes, and put the files in place. Returns the descriptor of the standard input."""
+        try:
+            os.umask(0o077)
+            self._directory.make()
+            if self._start.is_command:
+                for file in self._given[:2]:
+                    self._outputs.append(
+                        OutputCopier(file, self._common.settings.output_bytes_max, self._wait_a_moment)
+                    )
+            stdin = self._make_input()
+            os.umask(self._line.umask)
+            if self._line.files is not None:
+                self._staging.unpack(self._given[2 : -1 if self._transfer.has_input else None])
+        except (OSError, TaskdError) as error:
+            message = f"its files cannot be put in place: {_describe(error)}"
+            raise command.NotStarted(type(error).__name__, message, command.SETUP_FAILED_STATUS) from None
+        return stdin
+
+    def _make_input(self) -> int:
+        if not self._line.input and not self._transfer.has_input:
+            return 0  # Our own standard input is /dev/null.
+        with open(self._directory.input, "xb") as file:
+            if self._transfer.has_input:
+                self._staging.copy_input(self._given[-1], file)
+            else:
+                file.write(self._line.input)
+        self._open_files.append(os.open(self._directory.input, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC))
+        return self._open_files[-1]
+
+    def _start_command(self, stdin: int) -> None:
+        line = self._line
+        working_directory = command.enter_submit_dir(line)
+        if working_directory is None:
+            self._missed_submit_dir = line.submit_dir is not None
+            working_directory = command.enter_directory(os.path.join(self._directory.work, line.cwd))
+        environment = {
+            **self._common.variables,
+            "PWD": working_directory,
+            "TMPDIR": self._directory.tmp,
+            **line.environment,
+        }
+        files = self._given
+        if self._start.is_command:
+            environment |= self._directory.variables()
+            files = [output.write_end for output in self._outputs]
+        self._handle_events(0)
+        if self._signal:
+            raise Interrupted
+        self.processes.add_first(command.start_process(line, environment, [stdin, *files], self._cgroup))
+        os.chdir("/")  # A file system cannot be unmounted while we stand in it.
+
+    def _wait_for_command(self) -> None:
+        self._wait_while(lambda: self.processes.status is None)
+        self._timeout_at = math.inf
+
+    def _wait_for_leftovers(self) -> None:
+        """After TERM they get the whole grace period: a shell dies at once, while its program saves a checkpoint."""
+        wait_s = max(LEFTOVERS_S, self._start.grace_s) if self._signal == signal.SIGTERM else LEFTOVERS_S
+        if self._signal != signal.SIGKILL:
+            until = min(time.monotonic() + wait_s, self._kill_at)
+            self._wait_while(lambda: self.processes.are_alive and not self._must_hurry, until)
+        if self.processes.are_alive and not self._signal and (names := self.processes.names()):
+            self._warn(
+                f"the command left processes behind, which were killed after {LEFTOVERS_S:g} s: {', '.join(names)}. "
+                "If they have work to do, end the script with `wait`"
+            )
+
+    def _kill_leftovers(self) -> None:
+        give_up_at = time.monotonic() + KILL_S_MAX
+        while self.processes.are_alive and time.monotonic() < give_up_at:
+            self.processes.kill()
+            self._supervisor.wait(KILL_POLL_S)
+            self.processes.reap()
+        if self.processes.are_alive:
+            self._fail(
+                error_info("Unkillable", f"it left processes that do not end: {', '.join(self.processes.names())}")
+            )
+        for output in self._outputs:
+            self._write_output(output.copy_rest)
+
+    def _send_results(self) -> None:
+        if not self._transfer.fetch:
+            return
+        self._supervisor.send(shim_msg.SendingResults())
+        try:
+            with open(self._directory.spool, "x+b") as spool:
+                os.unlink(spool.name)  # The disk guard must not count the results twice.
+                self._returned = self._staging.send_results(spool, self._warn)
+        except (OSError, TaskdError, Interrupted) as error:
+            message = f"its results cannot be returned: {_describe(error)}"
+            if self.processes.status == 0:
+                self._fail(error_info(type(error).__name__, message))
+            else:
+                self._warn(message)  # The command's own failure is the error.
+
+    def _close(self) -> None:
+        os.chdir("/")
+        close_all(self._open_files)
+        for output in self._outputs:
+            output.close()
+
+    def _report(self, status: int | None) -> shim_msg.AssignmentEnded:
+        result, error = b"", self._error
+        if self._start.is_command and self.processes.status is not None:
+            result, own_error = self._directory.read_result(has_failed=status != 0)
+            error = error or own_error
+        report = Report(
+            exit_code=status if status is not None and status >= 0 else None,
+            signal=-status if status is not None and status < 0 else None,
+            result=result,
+            error=error,
+            memory_peak_bytes=self.processes.memory_peak_bytes,
+            cpu_s=self.processes.cpu_s,
+            files=self._returned,
+            missed_submit_dir=self._missed_submit_dir,
+            warnings=tuple(self._warnings),
+        )
+        return shim_msg.AssignmentEnded(self._outcome(report), self.processes.ended_s or time.time(), report)
+
+    def _outcome(self, report: Report) -> Outcome:
+        if self._ends_as is not None:
+            return self._ends_as
+        if report.signal:
+            return Outcome.SIGNAL
+        if report.exit_code:
+            return Outcome.EXIT_NONZERO
+        if report.error is not None:
+            return Outcome.EXCEPTION
+        # A command that saves its state on TERM and exits with 0 has not done its work.
+        return Outcome.PREEMPTED if self._signal else Outcome.OK
+
+    # -- Waiting -------------------------------------------------------------------------------------------------------
+
+    def _wait_while(self, condition: Callable[[], bool], until: float = math.inf) -> None:
+        while condition() and (now := time.monotonic()) < until:
+            self._handle_events(max(0.0, min(until, self._timeout_at, self._kill_at, self._check_at) - now))
+
+    def _handle_events(self, timeout_s: float) -> None:
+        """Wait for an event, and do everything that is due."""
+        readable = self._supervisor.wait(timeout_s, self._outputs)
+        self.processes.reap()
+        self._obey_supervisor()
+        for output in readable:
+            self._write_output(output.copy)
+        now = time.monotonic()
+        if now >= self._timeout_at:
+            self._timeout_at = math.inf
+            self._on_timeout(now)
+        if now >= self._kill_at:
+            self._kill_at = math.inf
+            self._send_signal(signal.SIGKILL)
+        if now >= self._check_at:
+            self._check()
+            self._check_at = time.monotonic() + CHECK_S
+
+    def _obey_supervisor(self) -> None:
+        while self._supervisor.received:
+            if isinstance(self._supervisor.received.popleft(), msg.KillProcess):
+                self._must_hurry = True
+            else:
+                self._send_signal(signal.SIGTERM)
+        if self._supervisor.is_closed:
+            self._must_hurry = True  # The worker calls this attempt lost, so it will run elsewhere.
+        if self._must_hurry:
+            self._send_signal(signal.SIGKILL)
+
+    def _wait_a_moment(self) -> bool:
+        """Pause before another try. Returns False if there is no time for one."""
+        if not self._must_hurry:
+            self._supervisor.wait(RETRY_S)
+            self.processes.reap()
+            self._obey_supervisor()
+        return not self._must_hurry
+
+    def _wait_for_files(self, reason: str) -> None:
+        """Pause because files cannot be moved at the moment. Raises Interrupted."""
+        if reason not in self._notices:
+            self._notices.add(reason)
+            self._write_output(lambda: self._outputs[1].write(f"taskd: files have to wait: {reason}\n".encode()))
+        if not self._must_hurry:
+            self._handle_events(RETRY_S)
+        if self._must_hurry or (self._signal and not self.processes.first_pid):
+            raise Interrupted(f"the task was ended while its files had to wait: {reason}")
+
+    # -- Limits --------------------------------------------------------------------------------------------------------
+
+    def _on_timeout(self, now: float) -> None:
+        if self.processes.status is None:
+            self._ends_as = self._ends_as or Outcome.TIMEOUT
+            self._kill_at = now + self._start.grace_s
+            self._send_signal(signal.SIGTERM)
+
+    def _check(self) -> None:
+        """Once a second: pass on the progress, and keep the memory limit."""
+        if not self.processes.are_alive:
+            return
+        # The command must not wait for a supervisor that does not read.
+        if self._start.is_command and self._supervisor.is_writable and (found := self._directory.read_progress()):
+            self._supervisor.send(shim_msg.ProgressRead(found.fraction, found.text))
+        if self._memory_bytes_max is not None and self.processes.exceed(self._memory_bytes_max):
+            self._ends_as = self._ends_as or Outcome.OOM
+            self._fail(out_of_memory(self._memory_bytes_max))
+        if self._needs_autogroup:
+            self._set_autogroup()
+
+    def _set_autogroup(self) -> None:
+        """Without control groups the kernel shares processors between sessions, and `nice` only counts within each."""
+        with contextlib.suppress(OSError):  # The kernel allows ten such changes a second. The next check tries again.
+            with open(f"/proc/{self.processes.first_pid}/autogroup", "w") as file:
+                file.write(str(self._common.settings.nice))
+            self._needs_autogroup = False
+
+    # -- Ending --------------------------------------------------------------------------------------------------------
+
+    def _send_signal(self, number: int) -> None:
+        """End the command with TERM or KILL, each at most once. Nothing changes for a command that has exited."""
+        if self.processes.status is not None or self._signal in (number, signal.SIGKILL):
+            return
+        self._signal = number
+        if number == signal.SIGTERM:
+            self.processes.terminate()
+        else:
+            self.processes.kill()
+
+    def _write_output(self, write: Callable[[], object]) -> None:
+        try:
+            write()
+        except OutputLost as problem:
+            self._fail(error_info("OutputLost", str(problem)))
+
+    def _fail(self, error: ErrorInfo) -> None:
+        """End the attempt with this error, unless it already has one."""
+        self._error = self._error or error
+        self._send_signal(signal.SIGKILL)
+
+    def _warn(self, text: str) -> None:
+        if len(self._warnings) < WARNINGS_MAX:
+            self._warnings.append(encodable(text[:WARNING_CHARS_MAX]))
+
+
+def out_of_memory(limit_bytes: int) -> ErrorInfo:
+    """The error of an attempt that was killed because it exceeded its limit."""
+    return error_info("OutOfMemory", f"it used more than {format_size(limit_bytes)} and was killed: raise --memory")
+
+
+def _describe(error: Exception) -> str:
+    if isinstance(error, OSError) and error.strerror:
+        return f"{error.filename}: {error.strerror}" if error.filename else error.strerror
+    return error.message if isinstance(error, TaskdError) else str(error)

@@ -1,0 +1,46 @@
+"""The messages between the supervisor and its shims. A shim is a fork of the supervisor, so both have one version."""
+
+from __future__ import annotations
+
+import msgspec
+
+from taskd.core.tasks.spec import Outcome, Report
+from taskd.supervisor.messages import KillProcess, StartProcess, SupervisorMessage, TerminateProcess
+
+
+class Assign(SupervisorMessage, frozen=True):
+    """Run this process. Its open files come with the message, and after them `cgroup.procs` if it has a group."""
+
+    start: StartProcess
+    has_cgroup: bool
+    memory_bytes: int | None  # a limit that the shim has to keep, because no control group does
+
+
+class ProgressRead(SupervisorMessage, frozen=True):
+    """The last line of the command's progress file."""
+
+    fraction: float | None
+    text: str
+
+
+class SendingResults(SupervisorMessage, frozen=True):
+    """The command has ended, so its time limit no longer applies."""
+
+
+class AssignmentEnded(SupervisorMessage, frozen=True):
+    """The process and its descendants have ended, and its results are stored."""
+
+    outcome: Outcome
+    ended_s: float
+    report: Report
+
+
+class ShimIdle(SupervisorMessage, frozen=True):
+    """Nothing is left of the last assignment, so the shim can take another one."""
+
+
+ToShim = Assign | TerminateProcess | KillProcess
+FromShim = ProgressRead | SendingResults | AssignmentEnded | ShimIdle
+
+TO_SHIM: msgspec.msgpack.Decoder[ToShim] = msgspec.msgpack.Decoder(ToShim)
+FROM_SHIM: msgspec.msgpack.Decoder[FromShim] = msgspec.msgpack.Decoder(FromShim)
