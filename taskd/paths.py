@@ -72,6 +72,11 @@ def secrets_directory() -> str:
     return f"{places().config}/secrets"
 
 
+def cache_directory() -> str:
+    """The directory for what the commands of this user remember, and can do without."""
+    return f"{_xdg(os.environ, 'XDG_CACHE_HOME') or _home(os.environ, '.cache')}/taskd"
+
+
 def checked_socket_path(path: str) -> str:
     """The absolute path of a socket. Raises ConfigError if it is too long for the kernel."""
     absolute = os.path.abspath(path)

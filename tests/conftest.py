@@ -1,6 +1,7 @@
 """What holds for all tests."""
 
 import gc
+from collections.abc import Iterator
 
 import pytest
 from hypothesis import settings
@@ -28,3 +29,11 @@ def pytest_collection_finish() -> None:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Begin with real daemons and the simulator: these files take longest, and the last one would run alone."""
     items.sort(key=lambda item: item.path.parent.name not in ("integration", "sim"))
+
+
+@pytest.fixture(scope="session", autouse=True)
+def own_cache(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Clients remember `fetch` patterns in the user's cache directory. Tests leave the real one alone."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("XDG_CACHE_HOME", str(tmp_path_factory.mktemp("cache")))
+        yield

@@ -64,7 +64,7 @@ ALLOWED: dict[str, tuple[str, ...]] = {
         "taskd.tokens",
     ),
     "taskd.daemon": ("taskd",),
-    "taskd.client": (*COMMON, "taskd.paths", "taskd.files.archive"),
+    "taskd.client": (*COMMON, "taskd.paths", "taskd.files.archive", "taskd.files.patterns"),
     "taskd.futures": ("taskd.errors", "taskd.client", "taskd.files.archive"),
     "taskd.cli": (
         *COMMON,

@@ -6,7 +6,7 @@ from __future__ import annotations
 import asyncio
 import re
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import islice, pairwise
 
 import msgspec
@@ -26,8 +26,12 @@ RANGES_MAX = 30_000
 COMMAS_MAX = 100_000  # In `items`, because decoding more takes too long.
 ENTRY_BYTES_MAX = 64 << 10  # Of one task of an array, because the leader makes a thousand at once.
 CHECKED_PARAMS = 1000  # Those of later tasks are checked by the worker.
+LITERAL = "For the braces themselves, write {{}}"
 
 _RANGE = re.compile(r" *([0-9]{1,8})(?:-([0-9]{1,8}))? *")
+_SHELL = re.compile(r"(.*/)?(a|ba|c|da|fi|k|mk|rba|tc|ya|z)?sh")
+_OPTION_C = re.compile(r"-[A-Za-z]*c[A-Za-z]*|--command")
+_TAKES_VALUE = re.compile(r"[-+][A-Za-z]*[oO]|--rcfile|--init-file")  # as in `bash -o pipefail`
 _list = msgspec.json.Decoder(list[msgspec.Raw])
 
 
@@ -44,9 +48,12 @@ async def new_array(task: NewTask, asked: ArrayRequest, check: ParamsCheck | Non
         raise InvalidRequest("give one of `numbers`, `items` and `packed`", field="array")
     if spec.deadline_s:
         raise InvalidRequest("an array has no deadline; `timeout` limits each of its tasks", field="deadline")
-    if "{}" in spec.shell or "{#}" in spec.shell:
+    if arrays.placeholders(spec.shell):
         text = "`{}` is not filled into shell lines, where a file name could become code"
-        raise InvalidRequest(f'{text}: write "$TASKD_ITEM", or $TASKD_INDEX for the number', field="shell")
+        raise InvalidRequest(f'{text}: write "$TASKD_ITEM", or $TASKD_INDEX for the number. {LITERAL}', field="shell")
+    if not asked.numbers and any("{}" in arrays.placeholders(code) for code in shell_code(spec.argv)):
+        text = "`{}` is not filled into the text after -c of a shell, where a line could run as code"
+        raise InvalidRequest(f'{text}: write "$TASKD_ITEM". {LITERAL}', field="argv")
     if len(task.spec_bytes) > ENTRY_BYTES_MAX:
         raise TooLarge(f"one task of an array takes at most {ENTRY_BYTES_MAX} bytes: put the rest into a file")
     array = await (_read_numbers(asked.numbers, service) if asked.numbers else _read_items(asked, task))
@@ -67,6 +74,22 @@ async def new_array(task: NewTask, asked: ArrayRequest, check: ParamsCheck | Non
 
     await service.turns.each(check_entry, list(islice(arrays.numbers_from(array, 0), CHECKED_PARAMS)))
     return new
+
+
+def shell_code(argv: Sequence[str]) -> Iterator[str]:
+    """The arguments that a shell anywhere in a command runs as code: the first operand after its option -c."""
+    is_in_options = has_option_c = False
+    previous = ""
+    for word in argv:
+        takes_value = _TAKES_VALUE.fullmatch(previous) is not None
+        previous = word
+        if is_in_options and word.startswith(("-", "+")) and " " not in word:
+            has_option_c |= _OPTION_C.fullmatch(word) is not None
+        elif not (is_in_options and takes_value):
+            if has_option_c:
+                yield word
+            is_in_options = _SHELL.fullmatch(word) is not None
+            has_option_c = False
 
 
 def check_each(task: Submission, check: ParamsCheck | None) -> None:

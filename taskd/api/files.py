@@ -53,6 +53,9 @@ def directory_of(task: Submission, files: FilesSpec | None) -> str:
     """The working directory of a command. Raises InvalidRequest."""
     if not (task.cwd.startswith("/") or files is not None):
         raise InvalidRequest("give an absolute path: it is one on the worker", field="cwd")
+    if task.fetch and task.cwd.startswith("/"):
+        text = "only files in the task's own directory can be fetched, and this command would write to another one"
+        raise InvalidRequest(f"{text}: leave out `cwd` or `fetch`", field="cwd")
     if "\0" in task.cwd:
         raise InvalidRequest("a NUL character cannot be part of a path", field="cwd")
     return task.cwd

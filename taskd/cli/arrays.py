@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import codecs
+import re
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import click
@@ -16,9 +18,11 @@ from taskd.client.endpoints import encode
 Json = dict[str, Any]
 
 
-def array_of(task: Json, *, numbers: str | None, each_line: str | None, **limits: int | None) -> Json:
+def array_of(task: Json, *, numbers: str | None, each_line: str | None, null: bool, **limits: int | None) -> Json:
     """The field `array` for these options; empty without them. Raises UsageError."""
     limits = {name: limit for name, limit in limits.items() if limit is not None}
+    if null and (each_line is None or "type" in task):
+        raise click.UsageError("--null goes with --each-line, for a command")
     if numbers is None and each_line is None:
         if limits:
             raise click.UsageError("--at-once and --max-failures go with --array or --each-line")
@@ -34,9 +38,9 @@ def array_of(task: Json, *, numbers: str | None, each_line: str | None, **limits
     if numbers and numbers.isdecimal():
         note(f"this is one task, number {numbers}; for {numbers} tasks: --array 1-{numbers}")
     command = task.get("argv", ["{}"])
-    if each_line and command[0].endswith("sh") and command[1:2] == ["-c"] and "{}" in "".join(command[2:3]):
-        raise click.UsageError("a line could run as code here. Write \"$TASKD_ITEM\" instead of {}, and --shell 'LINE'")
-    if not any("{}" in word or "{#}" in word for word in command):
+    if any(re.search(r'":\s*\{\}', word) for word in command):
+        note("{} is replaced in JSON too. For an empty object, write {{}}")
+    if not any(re.search(r"\{#?\}|TASKD_ITEM", word.replace("{{}}", "")) for word in command):
         if each_line:
             raise click.UsageError(
                 f"the command does not say where each line belongs. Write: -- {shlex.join(command)} {{}}\n"
@@ -45,7 +49,7 @@ def array_of(task: Json, *, numbers: str | None, each_line: str | None, **limits
         note("each task runs the same command. If it needs its number, write {}, not $TASKD_INDEX")
     if each_line is None:
         return {"array": {"numbers": numbers, **limits}}
-    items: Iterator[Any] = objects_in(each_line, '{"seed": 1}') if "type" in task else _lines(each_line)
+    items: Iterator[Any] = objects_in(each_line, '{"seed": 1}') if "type" in task else _items(each_line, null)
     try:
         return {"array": {"packed": packed(items, encode), **limits}}
     except UnicodeDecodeError:
@@ -54,18 +58,26 @@ def array_of(task: Json, *, numbers: str | None, each_line: str | None, **limits
         raise click.UsageError(f"--each-line {each_line}: {error}") from None
 
 
-def _lines(source: str) -> Iterator[str]:
-    """The lines of a file without their ends. Empty lines at its end do not count."""
-    with click.open_file(source, encoding="utf-8-sig") as file:
+def _items(source: str, null: bool) -> Iterator[str]:
+    """The items in a file: lines, or with `null` texts that end with a NUL. Empty ones at its end do not count."""
+    with click.open_file(source, "rb") as file:
         if file.isatty():
             note("type one line for each task, then Ctrl-D")
         empty = 0
-        for number, line in enumerate(file, 1):
-            text = line.rstrip("\r\n")
-            if text and empty:
+        for number, raw in enumerate(file.read().split(b"\0") if null else _lines(file), 1):
+            if raw and empty:
                 text = "to leave it out: grep '\\S' FILE | taskd submit --each-line - ..."  # Also before a \\r.
                 raise ValueError(f"line {empty} is empty; {text}")
-            if text:
-                yield text
+            if b"\0" in raw:
+                raise ValueError(f"line {number} contains a NUL character: for the output of find -print0, add -0")
+            if raw:
+                yield raw.decode()
             else:
                 empty = empty or number
+
+
+def _lines(file: Iterable[bytes]) -> Iterator[bytes]:
+    """Without LF or CR LF at their ends, and without a byte order mark. A CR anywhere else is part of its line."""
+    for number, line in enumerate(file):
+        text = line.removesuffix(b"\r\n" if line.endswith(b"\r\n") else b"\n")
+        yield text if number else text.removeprefix(codecs.BOM_UTF8)

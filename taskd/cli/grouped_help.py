@@ -34,7 +34,7 @@ class GroupedCommand(click.Command):
     )  # fmt: skip
     GROUPS: ClassVar[Mapping[str, tuple[str, ...]]] = {
         "What to run": ("shell", "type", "params", "http", "http_method", "http_header", "from_json", "from_toml"),
-        "Many times": ("array", "each_line", "at_once", "max_failures"),
+        "Many times": ("array", "each_line", "null", "at_once", "max_failures"),
         "Files and variables": ("send", "fetch", "input", "no_input", "cwd", "env", "secret"),
         "Where": ("cpus", "memory", "gpus", "resource", "software", "constraint"),
         "When": ("after", "queue", "limit", "priority", "delay", "at", "deadline"),

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import signal
+from collections import Counter
 from typing import Any
 
 from taskd.cli.output import clean, name_of, warn
 
 TIMED_OUT = 124  # as in the command `timeout`
-OUTPUT_MISSING = 125  # as `timeout` and `env` report their own failures
+OUTPUT_MISSING = 125  # or files are. As `timeout` and `env` report their own failures.
+WARNINGS_SHOWN_MAX = 10
 
 Json = dict[str, Any]
 
@@ -55,10 +57,12 @@ def sentence(result: Json) -> str:
     return f"task {name_of(result)}{name}: {text_of(result)}"
 
 
-def print_warnings(result: Json) -> None:
-    """Print the warnings of a task's last attempt to stderr."""
-    for text in result.get("warnings", ()):
-        warn(f"task {name_of(result)}: {clean(text)}")
+def print_warnings(counts: Counter[str]) -> None:
+    """Print warnings of tasks to stderr, each once, with the number of tasks that have it."""
+    for text, count in counts.most_common(WARNINGS_SHOWN_MAX):
+        warn(clean(text if count == 1 else f"{count:,} tasks: {text}"))
+    if len(counts) > WARNINGS_SHOWN_MAX:
+        warn(f"and {len(counts) - WARNINGS_SHOWN_MAX:,} other warnings: `taskd show ID` prints those of a task")
 
 
 def signal_text(number: int) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from contextlib import closing
 from itertools import chain
 from operator import itemgetter
@@ -14,7 +14,7 @@ import msgspec
 from taskd.cli.commands.cancel import RETRIED_STATES
 from taskd.cli.commands.list import reason_text
 from taskd.cli.files import warn_of_missing
-from taskd.cli.outcome import TIMED_OUT, exit_code_of, print_warnings, sentence, text_of
+from taskd.cli.outcome import OUTPUT_MISSING, TIMED_OUT, exit_code_of, print_warnings, sentence, text_of
 from taskd.cli.output import note, plural, print_json, print_lines, short, warn
 from taskd.cli.progress import ProgressLine
 from taskd.cli.session import Session
@@ -39,7 +39,7 @@ class Waiting:
         self._session, self._ids, self._run = session, ids, run
         self._is_quiet = is_quiet
         self._is_timed_out = False
-        self._warned = 0  # tasks with warnings
+        self._warnings = Counter[str]()
         self._progress = ProgressLine(ids, is_quiet)
         session.before_warning = self._progress.clear
         self.results: dict[str, Json] = {}
@@ -53,8 +53,7 @@ class Waiting:
         try:
             with closing(ResultFlow(self._session.transport, window, deadline).results()) as results:
                 for result in results:
-                    if result.warnings:
-                        self._warn_about(msgspec.to_builtins(result))
+                    self._warnings.update(result.warnings)
                     if self._returned and (result.files or (result.is_success and not is_array(result.id))):
                         self._returned.take(result)
                     if self._returned and result.array is not None:
@@ -68,6 +67,8 @@ class Waiting:
             self._is_timed_out = True
         finally:
             self._progress.clear()
+        if self._returned is not None or not self._is_quiet:
+            print_warnings(self._warnings)
         if self._returned is not None:
             if self._run:
                 self._returned.gaps.clear()  # Not all tasks of a TOML file have `fetch`.
@@ -77,12 +78,12 @@ class Waiting:
 
     @property
     def exit_code(self) -> int:
-        """For one task its exit code. For several tasks 0 if all succeeded, else 1. 124 if the time was up."""
+        """For one task its exit code. For several tasks 0 if all succeeded, else 1. 124 if the time was up,
+        125 if returned files were not written."""
         if self._is_timed_out:
             return TIMED_OUT
-        if len(self._ids) == 1:
-            return exit_code_of(self.results[self._ids[0]])
-        return 1 if self._failures() else 0
+        code = exit_code_of(self.results[self._ids[0]]) if len(self._ids) == 1 else int(bool(self._failures()))
+        return code or (OUTPUT_MISSING if self._returned is not None and self._returned.problem else 0)
 
     def print_json(self) -> None:
         """Print one document for one task, or a line for each of several."""
@@ -97,16 +98,6 @@ class Waiting:
         for result in self.results.values():
             if result["state"] == "succeeded":
                 print_json(result["result"])
-
-    def _warn_about(self, result: Json) -> None:
-        self._warned += 1
-        if self._is_quiet or self._warned > FAILURES_SHOWN_MAX + 1:
-            return
-        self._progress.clear()
-        if self._warned <= FAILURES_SHOWN_MAX:
-            print_warnings(result)
-        else:
-            warn("more tasks have warnings: `taskd show ID` prints them")
 
     def _failures(self) -> list[Json]:
         return [result for result in self.results.values() if result["state"] != "succeeded"]

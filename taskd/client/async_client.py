@@ -113,10 +113,12 @@ class AsyncHandle(TaskReference["AsyncClient"]):
             if not entry.is_success:
                 yield entry
 
-    async def fetch(self, directory: str | os.PathLike[str] = ".") -> list[str]:
+    async def fetch(
+        self, directory: str | os.PathLike[str] = ".", patterns: Sequence[str] = (), *, force: bool = False
+    ) -> list[str]:
         """Wait for the end of the task, write the files that it returns, and return their paths. See Handle.fetch."""
         await self.wait()
-        return await asyncio.to_thread(self._client.files.fetch, self.id, directory)
+        return await asyncio.to_thread(self._client.files.fetch, self.id, directory, patterns, force=force)
 
 
 class AsyncClient(AnyClient[AsyncTransport]):
@@ -233,7 +235,7 @@ class AsyncClient(AnyClient[AsyncTransport]):
 
     async def _accept(self, body: bytes) -> bytes:
         call = endpoints.submit(body)
-        if b'"send":["' in body or b'"input_file":"' in body:
+        if b'"send":["' in body or b'"input_file":"' in body or b'"fetch":["' in body:
             return await asyncio.to_thread(self.files.submit, call)
         return await self.transport.request(call)
 

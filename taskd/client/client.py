@@ -114,11 +114,17 @@ class Handle(TaskReference["Client"]):
             if not entry.is_success:
                 yield entry
 
-    def fetch(self, directory: str | os.PathLike[str] = ".") -> list[str]:
-        """Wait for the end of the task, write the files that match its `fetch`, and return their paths. For an array,
-        "runs/{#}" gives each entry a directory. Otherwise files with equal names raise Conflict in the end."""
+    def fetch(
+        self, directory: str | os.PathLike[str] = ".", patterns: Sequence[str] = (), *, force: bool = False
+    ) -> list[str]:
+        """Wait for the end of the task, write the files that it has returned, and return their paths.
+
+        For an array, the directory "runs/{#}" gives each entry its own. `patterns` selects some of the files. Existing
+        files are overwritten, and dot files are written, only if you give `patterns` or `force`, or have submitted the
+        task on this machine. Raises Conflict, after writing the other files, if one was not written.
+        """
         self.wait()
-        return self._client.files.fetch(self.id, directory)
+        return self._client.files.fetch(self.id, directory, patterns, force=force)
 
 
 class AnyClient(Generic[_Transport]):

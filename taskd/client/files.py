@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import hashlib
 import io
+import json
 import os
 import re
 import shlex
@@ -15,17 +16,19 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
+from tarfile import TarInfo
 from typing import Any, BinaryIO
 
-from taskd.client import endpoints
-from taskd.client.answers import UNFINISHED, Result, decode_detail, decode_result
+from taskd.client import endpoints, typed_patterns
+from taskd.client.answers import UNFINISHED, Result, TaskDetail, decode_detail, decode_result
 from taskd.client.arrays import short_id
 from taskd.client.call import Call
 from taskd.client.errors import ApiError
 from taskd.client.http1 import quote
 from taskd.client.transport import Transport
 from taskd.errors import Conflict, Forbidden, InvalidRequest, ProtocolError
-from taskd.files.archive import Sink, Tally, decompress, matches, unpack, write
+from taskd.files.archive import Sink, Tally, decompress, unpack, write
+from taskd.files.patterns import matches
 from taskd.paths import files_socket
 
 NOT_OWN = "only the owner of a task and administrators can fetch its files"
@@ -33,6 +36,7 @@ ALONE_MAX = 3  # The first files are archives of their own, so that a change of 
 REMEMBERED_MAX = 1000
 INPUT_BYTES_MAX = 1 << 20  # A larger input is a file, so that the leader does not have to keep it in memory.
 ENTRY_INPUT_BYTES_MAX = 32 << 10  # The same for arrays, because each of their tasks has a copy.
+RETRIES_FOLLOWED_MAX = 20
 SENDINGS_MAX = 3  # For one submission, because the leader may change meanwhile.
 
 Packer = Callable[[Sink], object]  # Writes an archive, or an input.
@@ -96,6 +100,8 @@ class TaskFiles:
             answer = self.api.request(call)
             for name in _INPUT.findall(call.body):  # It may be large, and is not needed any more.
                 self._archives.pop(name.decode(), None)
+            if call.method == "POST" and b'"fetch":' in call.body:
+                _remember_patterns(call.body, answer)
             return answer
         except ApiError as error:
             names = re.findall("[0-9a-f]{64}", error.message)
@@ -143,29 +149,52 @@ class TaskFiles:
         path = files_socket(self.api.path)
         return Transport(path, patience_s=self.api.patience_s, on_trouble=self.api.on_trouble)
 
-    def fetch(self, task: str, to: str | os.PathLike[str]) -> list[str]:
+    def fetch(
+        self, task: str, to: str | os.PathLike[str], patterns: Sequence[str] = (), *, force: bool = False
+    ) -> list[str]:
         """The same as `collect`. Returns the paths. Raises Conflict if a file was not written."""
-        returned = self.collect(task, to)
+        returned = self.collect(task, to, patterns, force=force)
         if returned.problem:
             raise Conflict(returned.problem)
         return list(returned.written)
 
-    def collect(self, task: str, to: str | os.PathLike[str]) -> Returned:
+    def collect(
+        self, task: str, to: str | os.PathLike[str], patterns: Sequence[str] = (), *, force: bool = False
+    ) -> Returned:
         """Write the files of a task, or of all entries of an array that have ended; the newest of what was retried.
-        `task`: an id, ID.17, or ID.1-20."""
+
+        `task` is an id, ID.17, or ID.1-20. Without `patterns`, those of the task apply. If this user has not typed them
+        on this machine, files are overwritten and dot files are written only with `force`.
+        """
         array, _, numbers = task.rpartition(".")
         detail = decode_detail(self.api.request(endpoints.task(array or task)))
         first, _, last = (numbers if array else str(detail.index or 0)).partition("-")
         wanted = range(int(first), int(last or first) + 1) if array or detail.array else None
+        typed = patterns or self._typed_for(detail)
         while detail.retried_as:
             detail = decode_detail(self.api.request(endpoints.task(detail.retried_as)))
         if not detail.type:
             raise Forbidden(NOT_OWN)  # The setting [api] read hides whether it has any.
-        returned = Returned(self, detail.fetch, to)
+        returned = Returned(self, typed or detail.fetch, to, is_trusted=force or bool(typed))
         for result in map(decode_result, self.api.lines(endpoints.results(detail.array or detail.id))):
             if wanted is None or result.index in wanted:
+                if result.is_success or result.files:  # Otherwise its failure explains what is missing.
+                    returned.warnings.update(result.warnings)
                 returned.take(result)
         return returned
+
+    def _typed_for(self, detail: TaskDetail) -> list[str] | None:
+        """The patterns that this user has typed for a task, or for the one that it retries."""
+        for _ in range(RETRIES_FOLLOWED_MAX):
+            typed = typed_patterns.recall(detail.array or detail.id)
+            original = detail.retry_of
+            if typed is not None or not original:
+                return typed
+            try:
+                detail = decode_detail(self.api.request(endpoints.task(original)))
+            except ApiError:  # It was purged.
+                return typed_patterns.recall(original)
+        return None
 
     def forget(self, name: str) -> None:
         """Say that an archive is needed by nobody but tasks that have not ended. Raises ApiError, NoDaemon."""
@@ -184,15 +213,31 @@ class TaskFiles:
         file.seek(0)
 
 
-class Returned:
-    """Writes files that match the user's patterns to one directory, or to one for each entry (`{#}` in `to`)."""
+def _remember_patterns(body: bytes, answer: bytes) -> None:
+    tasks = json.loads(body)
+    pairs = zip(json.loads(answer)["ids"], tasks if isinstance(tasks, list) else [tasks], strict=True)
+    if patterns_by_id := {task_id: task["fetch"] for task_id, task in pairs if task.get("fetch")}:
+        typed_patterns.remember(patterns_by_id)
 
-    def __init__(self, files: TaskFiles, patterns: Sequence[str], to: str | os.PathLike[str]) -> None:
+
+class Returned:
+    """Writes files that match the patterns to one directory, or to one for each entry (`{#}` in `to`).
+
+    `is_trusted`: the user has typed the patterns. Otherwise somebody else may have chosen them, so no file is
+    overwritten, no dot file is written, and no link is followed.
+    """
+
+    def __init__(
+        self, files: TaskFiles, patterns: Sequence[str], to: str | os.PathLike[str], *, is_trusted: bool = True
+    ) -> None:
         self.written: dict[str, None] = {}  # paths, in this order
-        self.problem = ""  # about the last file that was not written, because its name is taken
+        self.problem = ""  # about the last file that was not written
         self.gaps = Counter[str]()  # how many tasks have no files, by reason
-        self.files, self._to = files, os.fspath(to)
+        self.warnings = Counter[str]()  # how many tasks have each warning
+        self.files = files
         self.patterns = [pattern.replace("{#}", "*").replace("{}", "*") for pattern in patterns]
+        self._to = os.fspath(to)
+        self._is_trusted = is_trusted
 
     def sentences(self) -> list[str]:
         """What is missing."""
@@ -200,37 +245,64 @@ class Returned:
         return [*filter(None, [self.problem]), *gaps]
 
     def take(self, result: Result) -> list[str]:
-        """Write the files of one task, also over older ones, and return their paths. Raises TaskdError, OSError."""
+        """Write the files of one task, and return their paths. Raises TaskdError, OSError."""
         name = short_id(result.array or result.id)
         if result.files is None:
             why = f"not ended: taskd wait {name}" if result.state in UNFINISHED else "not succeeded"
             if result.is_success:
                 why = f"returned no file that matches --fetch {shlex.join(self.patterns)}"
-            self.gaps[why if self.patterns else "been submitted without --fetch"] += 1
+            if not (result.is_success and result.warnings):  # They name the patterns.
+                self.gaps[why if self.patterns else "been submitted without --fetch"] += 1
             return []
         if not result.files["name"]:
             raise Forbidden(NOT_OWN)
         directory = self._to.replace("{#}", result.id if result.index is None else str(result.index))
 
-        def is_wanted(file: str) -> bool:
-            path = os.path.join(directory, file)
-            if is_taken := path in self.written or os.path.isdir(path):
-                why = "came from several tasks" if path in self.written else "is a directory here"
-                self.problem = f"{os.path.normpath(path)} {why}. To get all: taskd fetch {name} --to 'runs/{{#}}'"
-            return not is_taken and matches(file, self.patterns)
+        def is_wanted(member: TarInfo) -> bool:
+            if not matches(member.name, self.patterns):
+                return False
+            problem = self._why_not(member, directory, name)
+            self.problem = problem or self.problem
+            return not problem
 
         os.makedirs(directory, exist_ok=True)
         directory_fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
             with self._archive(result.files, directory) as file:
-                paths = [os.path.join(directory, name) for name in unpack(file, directory_fd, is_wanted)]
+                names = unpack(file, directory_fd, is_wanted, follows_links=self._is_trusted)
         except OSError as error:
             again = f"{error.strerror or error}. To try again: taskd fetch {name}"
             raise OSError(error.errno, again, os.path.join(directory, error.filename or "")) from None
         finally:
             os.close(directory_fd)
+        paths = [os.path.join(directory, file) for file in names]
         self.written.update(dict.fromkeys(paths))
         return paths
+
+    def _why_not(self, member: TarInfo, directory: str, task: str) -> str:
+        """Why a file that matches is not written; empty if it is."""
+        path = os.path.join(directory, member.name)
+        shown = os.path.normpath(path)
+        if member.issym():  # A worker sends the content instead. A link could redirect the files of the next task.
+            return f"{shown} is a link, which is not written"
+        if not member.isdir() and (path in self.written or os.path.isdir(path)):
+            why = "came from several tasks" if path in self.written else "is a directory here"
+            return f"{shown} {why}. To get all: taskd fetch {task} --to 'runs/{{#}}'"
+        if self._is_trusted:
+            return ""
+        parts = member.name.split("/")
+        if any(part.startswith(".") for part in parts):
+            why = "is hidden"
+        elif any(os.path.islink(os.path.join(directory, *parts[:depth])) for depth in range(1, len(parts) + 1)):
+            why = "would go through a link"
+        elif os.path.lexists(path) and not member.isdir():
+            why = "already exists"
+        else:
+            return ""
+        return (
+            f"{shown} {why}, and was not written because you have not typed the patterns of this task here. "
+            f"If you want it: taskd fetch {task} {shlex.quote(member.name)}; for all files: --force"
+        )
 
     @contextmanager
     def _archive(self, returned: Mapping[str, Any], directory: str) -> Iterator[BinaryIO]:

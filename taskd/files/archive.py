@@ -8,18 +8,20 @@ it is not safe before Python 3.11.5, and we support 3.11.0.
 from __future__ import annotations
 
 import contextlib
+import errno
 import hashlib
 import io
 import os
+import shlex
 import stat
 import tarfile
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from fnmatch import fnmatchcase
 from itertools import chain
 from typing import BinaryIO, Protocol
 
 from taskd.errors import InvalidRequest, ProtocolError
+from taskd.files.patterns import matches, may_contain_match
 
 NAMES_MAX = 100_000  # Of files and directories in one archive.
 DEPTH_MAX = 200  # Of directories in each other.
@@ -27,7 +29,7 @@ PATH_BYTES_MAX = 4096  # Linux accepts no longer ones.
 INLINE_BYTES_MAX = 64 << 10  # An archive up to this size may travel inside the report of its attempt, compressed.
 GZIP = 16 + 15  # The `wbits` with which zlib reads and writes the format of gzip.
 READ_BYTES = 256 << 10
-OURS = ".taskd-"  # Our own files in a task's directory begin with this.
+OURS = ".taskd-"  # A file has such a name until it is complete.
 
 State = tuple[int, int, int]
 Found = tuple[str, str, str, os.stat_result]  # Its name is that of the tree and that below it; its path; its status.
@@ -73,32 +75,69 @@ def write(paths: Sequence[str], file: Sink) -> None:
 
 
 def pack_results(
-    directory: str, patterns: Sequence[str], skip: Mapping[str, State], file: Sink, on_problem: OnProblem
+    directory: str, patterns: Sequence[str], skip: Mapping[str, State], file: Sink, warn: Callable[[str], object]
 ) -> int:
-    """Write the archive of the files that match, without those that are still in the state that `skip` names. Returns
-    how many there are. `on_problem` hears of each that cannot be sent. Raises InvalidRequest, OSError."""
-    found = (
-        (top, name, path, status)
-        for top, name, path, status in tree(directory, on_problem)
-        if not stat.S_ISDIR(status.st_mode) and matches(name, patterns) and state_of(status) != skip.get(name)
-    )
-    return _pack(found, file, on_problem)
+    """Write the archive of the files that match, and return how many there are. Links are followed.
+
+    Files that are still in the state that `skip` names are left out. `warn` gets a sentence for each file that cannot
+    be packed, and for each pattern that matches nothing. Raises InvalidRequest, OSError.
+    """
+    unmatched = dict.fromkeys(patterns)
+
+    def on_problem(error: Exception) -> None:
+        warn(f"not returned: {error}")
+
+    def wanted() -> Iterator[Found]:
+        for name, path, status in _results(directory, "", patterns, on_problem, ()):
+            for pattern in [pattern for pattern in unmatched if matches(name, [pattern])]:
+                del unmatched[pattern]
+            if state_of(status) != skip.get(name):
+                yield "", name, path, status
+
+    count = _pack(wanted(), file, on_problem)
+    if unmatched:
+        warn(f"no file matches --fetch {', '.join(map(shlex.quote, unmatched))}")
+    return count
+
+
+def _results(
+    path: str, name: str, patterns: Sequence[str], on_problem: OnProblem, parents: tuple[os.stat_result, ...]
+) -> Iterator[tuple[str, str, os.stat_result]]:
+    """The files and empty directories below a directory that match: name, path without links, and status."""
+    parents = (*parents, os.stat(path))
+    entries = sorted(os.listdir(path))
+    if name and not entries and matches(name, patterns):
+        yield name, path, parents[-1]
+    for entry in entries:
+        inner_name = f"{name}/{entry}" if name else entry
+        is_match = matches(inner_name, patterns)
+        if not is_match and not may_contain_match(inner_name, patterns):
+            continue
+        inner = f"{path}/{entry}"
+        try:
+            # By its text. The links in /proc/self/fd would otherwise lead to files that the task cannot reach.
+            inner = os.path.realpath(inner, strict=True) if os.path.islink(inner) else inner
+            status = os.lstat(inner)
+            if not stat.S_ISDIR(status.st_mode):
+                if is_match and stat.S_ISREG(status.st_mode):
+                    yield inner_name, inner, status
+                elif is_match:
+                    raise InvalidRequest(f"{inner_name!r} is neither a file nor a directory")
+            elif any(os.path.samestat(status, parent) for parent in parents):
+                raise InvalidRequest(f"{inner_name!r} is a link to a directory that contains it")
+            elif len(parents) + 1 >= DEPTH_MAX:
+                raise InvalidRequest(f"{name.partition('/')[0]!r} has more than {DEPTH_MAX} levels of directories")
+            else:
+                yield from _results(inner, inner_name, patterns, on_problem, parents)
+        except InvalidRequest as error:
+            on_problem(error)
+        except OSError as error:
+            if is_match or error.errno != errno.ENOENT:
+                on_problem(InvalidRequest(f"{inner_name!r} cannot be read: {error.strerror}"))
 
 
 def _raise(error: Exception) -> None:
     raise error
-
-
-def matches(name: str, patterns: Sequence[str]) -> bool:
-    """Whether a file matches one of the patterns, or is below a directory that does. `*` matches neither a slash nor a
-    dot at the beginning."""
-    parts = name.split("/")
-    wanted = ([part for part in pattern.split("/") if part not in ("", ".")] or ["*"] for pattern in patterns)
-    return any(len(likes) <= len(parts) and all(map(_is_like, parts, likes)) for likes in wanted)
-
-
-def _is_like(part: str, like: str) -> bool:
-    return fnmatchcase(part, like) and (part[0] != "." or like[0] == ".")
 
 
 def state_of(status: os.stat_result) -> State:
@@ -186,10 +225,15 @@ def decompress(data: bytes) -> bytes:
         raise ProtocolError(f"the files of the task are damaged: {error}") from None
 
 
-def unpack(file: BinaryIO, directory_fd: int, wanted: Callable[[str], bool] = bool) -> list[str]:
-    """Write the files of an archive into a directory, never outside of it or through a link, and return their names.
-    Replaces older files. Drops devices, owners and set-user bits. A file that can seek is checked before anything is
-    written. Raises ProtocolError, and OSError with the name in the archive."""
+def unpack(
+    file: BinaryIO, directory_fd: int, wanted: Callable[[tarfile.TarInfo], bool] = bool, *, follows_links: bool = False
+) -> list[str]:
+    """Write the files of an archive into a directory, and return their names.
+
+    Older files are replaced. Devices, owners and set-user bits are dropped. A file that can seek is checked before
+    anything is written. Nothing is written through a link, unless `follows_links` allows those to directories that are
+    already there. Raises ProtocolError, and OSError with the name in the archive.
+    """
     if file.seekable():
         start = file.tell()
         for member in _members(file):
@@ -199,37 +243,38 @@ def unpack(file: BinaryIO, directory_fd: int, wanted: Callable[[str], bool] = bo
     links: list[tarfile.TarInfo] = []
     for member in _members(file):
         content = _content(file, member.size)
-        if member.name and wanted(member.name):
+        if member.name and wanted(member):
             if member.issym() and not _leads_out(member.name, member.linkname):
                 links.append(member)
             elif member.isdir():
-                with _place(directory_fd, f"{member.name}/"):
+                with _place(directory_fd, f"{member.name}/", follows_links):
                     pass
             elif member.isreg():
-                with _place(directory_fd, member.name) as (name, parent_fd):
+                with _place(directory_fd, member.name, follows_links) as (name, parent_fd):
                     _write_file(name, parent_fd, member, content)
                 written.append(member.name)
         for _ in content:
             pass
     for link in links:  # Last, so that no file of this archive meets one.
-        with _place(directory_fd, link.name) as (name, parent_fd):
+        with _place(directory_fd, link.name, follows_links) as (name, parent_fd):
             os.symlink(link.linkname, name, dir_fd=parent_fd)
         written.append(link.name)
     return written
 
 
 @contextlib.contextmanager
-def _place(directory_fd: int, path: str) -> Iterator[tuple[str, int]]:
+def _place(directory_fd: int, path: str, follows_links: bool) -> Iterator[tuple[str, int]]:
     """Where to make a new file: a name, and the open directory that it is in. It is renamed when it is complete. Makes
-    missing directories, and follows no links."""
+    missing directories."""
     *parents, last = path.split("/")
     name = f"{OURS}{os.urandom(8).hex()}"
+    flags = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC | (0 if follows_links else os.O_NOFOLLOW)
     fd = os.dup(directory_fd)
     try:
         for parent in parents:
             with contextlib.suppress(FileExistsError):
                 os.mkdir(parent, dir_fd=fd)
-            inner = os.open(parent, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=fd)
+            inner = os.open(parent, flags, dir_fd=fd)
             os.close(fd)
             fd = inner
         yield name, fd

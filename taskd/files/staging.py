@@ -58,7 +58,7 @@ class Staging:
                     names = unpack(archive, directory_fd)
                 if doubled := self._sent.keys() & names:
                     raise InvalidRequest(f"two of the files to send have the name {min(doubled)!r}: rename one")
-                self._sent |= {name: state_of(os.lstat(name, dir_fd=directory_fd)) for name in names}
+                self._sent |= {name: _state_behind_link(name, directory_fd) for name in names}
         finally:
             os.close(directory_fd)
 
@@ -73,8 +73,7 @@ class Staging:
         A small archive becomes part of the report. A larger one is in the file store when this returns.
         """
         tally = _WaitingTally(spool, self._wait_for_room)
-        fetch = self._transfer.fetch
-        count = pack_results(self._directory, fetch, self._sent, tally, lambda error: warn(f"not returned: {error}"))
+        count = pack_results(self._directory, self._transfer.fetch, self._sent, tally, warn)
         if not count:
             return None
         spool.seek(0)
@@ -136,3 +135,11 @@ class _WaitingTally(Tally):
     def write(self, data: bytes, /) -> None:
         self._wait_for_room(len(data), self.bytes)
         super().write(data)
+
+
+def _state_behind_link(name: str, directory_fd: int) -> State:
+    """Results follow links, so a link that was sent has changed only if its target has."""
+    try:
+        return state_of(os.stat(name, dir_fd=directory_fd))
+    except OSError:
+        return state_of(os.lstat(name, dir_fd=directory_fd))

@@ -365,8 +365,8 @@ class ShimAttempt:
         self._send_signal(signal.SIGKILL)
 
     def _warn(self, text: str) -> None:
-        if len(self._warnings) < WARNINGS_MAX:
-            self._warnings.append(encodable(text[:WARNING_CHARS_MAX]))
+        self._warnings[WARNINGS_MAX - 1 :] = []  # The last ones are summaries, so the newest is always kept.
+        self._warnings.append(encodable(text[:WARNING_CHARS_MAX]))
 
 
 def out_of_memory(limit_bytes: int) -> ErrorInfo:

@@ -45,6 +45,26 @@ async def test_an_array_of_numbers(service: FakeService) -> None:
     assert is_array(service.submissions[0][0].id)
 
 
+@pytest.mark.parametrize(
+    "before",
+    ["sh -c", "/bin/bash -lc", "bash -ec", "bash -o pipefail -c", "bash -c -e", "env A=1 bash -c", "timeout 9 zsh -c"],
+)
+async def test_an_item_is_never_filled_into_the_code_of_a_shell(service: FakeService, before: str) -> None:
+    shell = before.split()
+    _, _, message = await refused(service, {"argv": [*shell, "echo {}"], "array": {"items": ["a; id"]}})
+    assert "could run as code" in message
+    (entry,) = await entries_of(service, 1, argv=[*shell, 'echo "$1" {#}', "-", "{}"], array={"items": ["a; id"]})
+    assert entry.argv[-3:] == ('echo "$1" 1', "-", "a; id")
+
+
+async def test_doubled_braces_stand_for_themselves(service: FakeService) -> None:
+    argv = ["run", '{"options":{{}}}', "{{#}}", "{}{#}"]
+    (entry,) = await entries_of(service, 1, argv=argv, array={"items": ["{#}"]})
+    assert entry.argv == ("run", '{"options":{}}', "{#}", "{#}1")
+    (entry,) = await entries_of(service, 1, shell="find . -exec wc {{}} +", array={"numbers": "1"})
+    assert entry.shell == "find . -exec wc {} +"
+
+
 async def test_items_of_a_command_and_of_a_handler(service: FakeService) -> None:
     names = [f"{number}.png" for number in range(1, 1502)]
     plain = await entries_of(service, 1, 1501, argv=["show", "{}"], name="{#}", array={"items": names})

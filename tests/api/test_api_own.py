@@ -18,7 +18,7 @@ from tests.api.fakes import ALICE, BOB, NOW_S, ROOT, FakeService, written
 WORD = "hush"
 ARCHIVE = "5ec7e7" * 10 + "5ec7"  # A name that opens files. It can have no word in it.
 COMMAND: dict[str, Any] = {
-    "argv": [WORD, "{}"], "name": WORD, "labels": {WORD: WORD}, "env": {WORD: WORD}, "cwd": f"/{WORD}",
+    "argv": [WORD, "{}"], "name": WORD, "labels": {WORD: WORD}, "env": {WORD: WORD}, "cwd": WORD,
     "constraints": [WORD], "software": WORD, "secrets": {WORD.upper(): WORD}, "fetch": [WORD], "send": [ARCHIVE],
     "input_file": ARCHIVE,
 }  # fmt: skip

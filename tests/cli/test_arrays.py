@@ -51,6 +51,21 @@ def test_a_task_for_each_line(taskd: Taskd, daemon: FakeDaemon, stdin: Callable[
     assert items(daemon.bodies[0]) == ["a b", "c"]
 
 
+@pytest.mark.parametrize(
+    ("options", "text", "expected"),
+    [
+        ((), b" a \n\tb\rc\n\x0cd\xe2\x80\xa8e", [" a ", "\tb\rc", "\x0cd\u2028e"]),
+        (("-0",), b"two\nlines\r\n\0b\0", ["two\nlines\r\n", "b"]),
+    ],
+)
+def test_items_arrive_as_they_are(
+    taskd: Taskd, daemon: FakeDaemon, tmp_path: Path, options: tuple[str, ...], text: bytes, expected: list[str]
+) -> None:
+    (tmp_path / "items").write_bytes(text)
+    assert taskd("submit", *options, "--each-line", str(tmp_path / "items"), "--", "x", "{}").code == 0
+    assert items(daemon.bodies[0]) == expected
+
+
 def test_lines_are_packed_in_blocks(taskd: Taskd, daemon: FakeDaemon, tmp_path: Path) -> None:
     (tmp_path / "lines").write_text("".join(f'{{"value": {n}}}\n' for n in range(2500)))
     assert taskd("submit", "--each-line", str(tmp_path / "lines"), "--type", "echo").code == 0
@@ -72,7 +87,8 @@ def test_lines_are_packed_in_blocks(taskd: Taskd, daemon: FakeDaemon, tmp_path: 
             "line 2 is empty; to leave it out: grep '\\S' FILE | taskd submit --each-line -",
         ),
         (("--each-line", "-", "--", "x", "{}"), b"a\xff\n", "this is not UTF-8 text"),
-        (("--each-line", "-", "--", "sh", "-c", "echo {}"), b"$(id)", "a line could run as code here"),
+        (("--each-line", "-", "--", "x", "{}"), b"a\0b\0", "for the output of find -print0, add -0"),
+        (("-0", "--", "x"), b"", "--null goes with --each-line"),
         (("--depend", "afterok:7", "--", "x"), b"", "--after ID"),
         (("nightly.toml",), b"", "taskd submit --from-toml nightly.toml"),
         (("--each-line", "-", "--type", "echo"), b"7\n", "line 1 is not an object such as"),

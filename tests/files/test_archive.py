@@ -13,7 +13,8 @@ import pytest
 
 from taskd.errors import InvalidRequest, ProtocolError
 from taskd.files import archive
-from taskd.files.archive import Tally, matches, pack_results, state_of, unpack, write
+from taskd.files.archive import Tally, pack_results, state_of, unpack, write
+from taskd.files.patterns import matches
 
 
 def packed(*paths: object) -> io.BytesIO:
@@ -119,7 +120,13 @@ def test_two_files_with_one_name_are_not_sent(tmp_path):
         ("out/", "out/deep/.hidden", "outer"),
         ("out", "out/x", "x/out"),
         ("*", "deep/file", ".bashrc"),
-        (".", "deep/file", ".bashrc"),
+        (".", ".git/HEAD", ""),
+        ("**/*.csv", "top.csv", "top.txt"),
+        ("**/*.csv", "a/b/c/deep.csv", "a/.hidden/deep.csv"),
+        ("a/**/x", "a/x", "b/x"),
+        ("a/**", "a/b/c", "a/.b"),
+        ("v[1].txt", "v[1].txt", "v[2].txt"),
+        ("v[1].txt", "v1.txt", "v2.txt"),
         ("[.]bashrc", "", ".bashrc"),
         ("?ssh/*", "", ".ssh/authorized_keys"),
         ("*/*.csv", "a/b.csv", "b.csv"),
@@ -128,23 +135,65 @@ def test_two_files_with_one_name_are_not_sent(tmp_path):
 )
 def test_patterns(pattern, wanted, not_wanted):
     assert not wanted or matches(wanted, [pattern])
-    assert not matches(not_wanted, [pattern])
+    assert not not_wanted or not matches(not_wanted, [pattern])
 
 
-def test_results_are_what_matches_and_is_new(here, here_fd):
+def results(directory, *patterns, skip=None):
+    """The contents of the files that would be returned, by name, and the warnings."""
+    file, warnings = io.BytesIO(), []
+    count = pack_results(str(directory), patterns, skip or {}, file, warnings.append)
+    file.seek(0)
+    with tarfile.open(fileobj=file) as tar:
+        files = {member.name: (tar.extractfile(member) or io.BytesIO()).read() for member in tar}
+    assert count == len(files)
+    return files, warnings
+
+
+def test_results_are_what_matches_and_is_new(here):
     fill(here, {"sent": "1", "changed": "1", "out/new": "22", "private": ""})
     before = {name: state_of((here / name).stat()) for name in ("sent", "changed")}
     (here / "changed").write_text("2")
+    assert results(here, "sent", "changed", "out/", skip=before) == ({"changed": b"2", "out/new": b"22"}, [])
+
+
+def test_links_among_results_bring_their_content(here, tmp_path):
+    scratch = fill(tmp_path / "scratch", {"far": "1"})
+    fill(here, {"checkpoints/7.pt": "7"})
+    (here / "best.pt").symlink_to("checkpoints/7.pt")
+    (here / "out").symlink_to(scratch)
+    assert results(here, "best.pt", "out/*") == ({"best.pt": b"7", "out/far": b"1"}, [])
+
+
+def test_nothing_is_left_out_of_results(here):
+    fill(here, {"repo/.git/HEAD": "1", "repo/venv/pyvenv.cfg": "2", "repo/__pycache__/a.pyc": "3"})
+    (here / "repo/empty").mkdir()
+    files, warnings = results(here, "repo/")
+    assert sorted(files) == ["repo/.git/HEAD", "repo/__pycache__/a.pyc", "repo/empty", "repo/venv/pyvenv.cfg"]
+    assert not warnings
+
+
+def test_each_result_that_is_missing_is_named(here):
+    fill(here, {"out/good": "1"})
     os.mkfifo(here / "out/pipe")
-    (here / "out/passwd").symlink_to("/etc/passwd")
-    (here / "out/latest").symlink_to("new")
-    file, said = io.BytesIO(), []
-    assert pack_results(str(here), ["sent", "changed", "out/"], before, file, said.append) == 3
-    file.seek(0)
-    with tarfile.open(fileobj=file) as tar:
-        assert tar.getnames() == ["changed", "out/latest", "out/new"]
-    problem = "is a link that leads out of the directory: replace it by a copy"
-    assert [str(error) for error in said] == [f"'{here}/out/passwd' {problem}"]
+    (here / "out/dangling").symlink_to("nowhere")
+    (here / "out/loop").symlink_to(here / "out")
+    files, warnings = results(here, "out", "model.pt", "*.log")
+    assert files == {"out/good": b"1"}
+    assert warnings == [
+        "not returned: 'out/dangling' cannot be read: No such file or directory",
+        "not returned: 'out/loop' is a link to a directory that contains it",
+        "not returned: 'out/pipe' is neither a file nor a directory",
+        "no file matches --fetch model.pt, '*.log'",
+    ]
+
+
+@pytest.mark.parametrize("pattern", ["*", "*.csv", "**/*.csv", "a/**/c*", "*/*", "**/.h*", "?/[bc]/*", "**/b/*"])
+def test_patterns_select_what_bash_selects(here, pattern):
+    names = ["1.csv", ".h.csv", "a/2.csv", "a/.hid/3.csv", "a/b/4.csv", "a/b/c/5.txt", "a/c.txt", "d/b/.h", "d/c/6"]
+    fill(here, dict.fromkeys(names, ""))
+    line = f"for match in {pattern}; do case $match in */) ;; *) find $match -type f;; esac; done"
+    found = subprocess.check_output(["bash", "-O", "globstar", "-O", "nullglob", "-c", line], cwd=here, text=True)
+    assert results(here, pattern)[0].keys() == set(found.split())
 
 
 @pytest.mark.parametrize(("text", "sent"), [("123456", b"1234"), ("1", b"1\0\0\0")])
@@ -202,7 +251,7 @@ def test_nothing_is_written_elsewhere(here, here_fd, name):
 
 def test_only_what_was_asked_for_is_written(here, here_fd):
     evil = hostile(".bashrc", "result.csv", "result.csv.sh", ".ssh/authorized_keys", size=1)
-    assert unpack(evil, here_fd, lambda name: matches(name, ["*.csv"])) == ["result.csv"]
+    assert unpack(evil, here_fd, lambda member: matches(member.name, ["*.csv"])) == ["result.csv"]
     assert names(here) == ["result.csv"]
 
 

@@ -154,7 +154,7 @@ class Observed(NamedTuple):
     exit_code: int
     stdout: bytes
     stderr: bytes
-    files: dict[str, tuple[int, bytes]]  # mode, and content or target
+    files: dict[str, tuple[int, bytes]]  # mode and content
 
 
 class Comparison:
@@ -199,10 +199,8 @@ def snapshot(directory: Path) -> dict[str, tuple[int, bytes]]:
     """The files that a command has made or changed."""
     found = {}
     for path in directory.rglob("*"):
-        name, mode = str(path.relative_to(directory)), path.lstat().st_mode
-        if stat.S_ISLNK(mode):
-            found[name] = mode, bytes(path.readlink())
-        elif stat.S_ISREG(mode) and (name not in FILES or path.read_text() != FILES[name]):
+        name, mode = str(path.relative_to(directory)), path.stat().st_mode  # A link returns as its content.
+        if stat.S_ISREG(mode) and (name not in FILES or path.read_text() != FILES[name]):
             found[name] = mode, path.read_bytes()
     return found
 

@@ -17,7 +17,7 @@ from taskd.cli.main import INTERRUPTED
 from taskd.cli.main import run as taskd
 from taskd.client import AsyncClient, Client
 from taskd.client.files import TaskFiles
-from taskd.errors import Conflict, InvalidRequest
+from taskd.errors import Conflict, InvalidRequest, TaskdError
 from tests.integration.cluster import Cluster, Daemon, UnixConnection, cluster
 from tests.runner.handler_stage import python_for_everybody
 from tests.runner.stage import USER, needs_root, open_directory
@@ -69,6 +69,50 @@ def test_only_what_the_user_asked_for_is_written(shared: Cluster, here: Path) ->
 
     assert sorted(asyncio.run(run())) == [f"{here}/back/{name}" for name in ("a.txt", "data/factor")]
     assert Path("data/factor").read_text() == "5\n"
+
+
+def test_patterns_of_somebody_else_overwrite_nothing(
+    shared: Cluster, here: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("TASKD_SOCKET", str(shared.head.socket))
+    with monkeypatch.context() as other, Client(shared.head.socket) as client:
+        other.setenv("XDG_CACHE_HOME", str(here / "other"))
+        line = "mkdir .ssh link; echo evil | tee .ssh/authorized_keys sim.sh link/file result.csv"
+        task = client.submit_command(line, fetch=[".ssh", "sim.sh", "link", "result.csv"])
+        task.result()
+    Path("link").symlink_to("data")
+
+    assert taskd(["fetch", task.id]) == 1
+    out, err = capfd.readouterr()
+    assert (out, Path("sim.sh").read_text()) == ("result.csv\n", SCRIPT)
+    assert "you have not typed the patterns" in err
+    assert not Path(".ssh").exists()
+    assert not Path("data/file").exists()
+
+    assert taskd(["fetch", task.id, "*.sh"]) == 0
+    assert Path("sim.sh").read_text() == "evil\n"
+    assert not Path(".ssh").exists()
+    assert taskd(["fetch", task.id, "--force"]) == 0
+    assert Path(".ssh/authorized_keys").read_text() == Path("data/file").read_text() == "evil\n"
+
+
+def test_patterns_that_were_typed_at_the_submission_are_remembered(
+    shared: Cluster, here: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("TASKD_SOCKET", str(shared.head.socket))
+    patterns = ["--fetch", "sim.sh", "--fetch", ".state", "--fetch", "model.pt"]
+    assert taskd(["submit", *patterns, "--shell", "echo new | tee sim.sh .state"]) == 0
+    task = capfd.readouterr().out.strip()
+    assert taskd(["wait", task]) == 0
+    capfd.readouterr()
+    assert taskd(["fetch", task]) == 0
+    assert Path("sim.sh").read_text() == Path(".state").read_text() == "new\n"
+    assert "no file matches --fetch model.pt" in capfd.readouterr().err
+
+
+def test_files_of_a_directory_that_is_not_the_task_s_own_are_refused_before_the_work(shared: Cluster) -> None:
+    with Client(shared.head.socket) as client, pytest.raises(TaskdError, match="leave out `cwd` or `fetch`"):
+        client.submit_command("touch out.txt", cwd="/tmp", fetch=["out.txt"])
 
 
 def test_input_arrives_whole(

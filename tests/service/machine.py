@@ -38,8 +38,7 @@ def why_impossible() -> str:
 
 def cache() -> Path:
     """Where roots are kept between runs."""
-    home = os.environ.get("XDG_CACHE_HOME")
-    return Path(home, "taskd-tests") if home else Path("/var/cache/taskd-tests")
+    return Path(os.environ.get("TASKD_TESTS_CACHE", "/var/cache/taskd-tests"))
 
 
 def debian_root() -> Path | str:

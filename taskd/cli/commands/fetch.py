@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import os
+import shlex
 
 import click
 
 from taskd.cli.files import show_bytes, warn_of_missing
+from taskd.cli.outcome import print_warnings
 from taskd.cli.output import clean
 from taskd.cli.selection import id_argument
 from taskd.cli.session import Session, talks
@@ -19,22 +21,32 @@ from taskd.errors import NotFound
 Examples:
   taskd fetch last
   taskd fetch 5b3f2a1c.17 --to 'runs/{#}'
+  taskd fetch 5b3f2a1c 'result-*.csv'
 
 \b
 These are the files that match --fetch of `taskd submit`. Of an array, you get
-those of all tasks that have ended. After a retry, you get the newest results.""",
+those of all tasks that have ended. After a retry, you get the newest results.
+
+\b
+Files here are overwritten, and dot files are written, only if you have typed
+the pattern: in this command, or when you submitted the task on this machine.""",
 )
 @id_argument
+@click.argument("patterns", nargs=-1, metavar="[PATTERN]...")
 @click.option("--to", default=".", metavar="DIR", help="Write to this directory; {#} is the number of each task.")
+@click.option("--force", is_flag=True, help="Write all files, even if somebody else has chosen their names.")
 @talks
-def fetch(session: Session, task_id: str, to: str) -> int:
+def fetch(session: Session, task_id: str, patterns: tuple[str, ...], to: str, *, force: bool) -> int:
     """Write the files that a task has returned, and print their names."""
     from taskd.client.files import TaskFiles
 
-    returned = TaskFiles(session.transport, show_bytes).collect(task_id, to)
+    returned = TaskFiles(session.transport, show_bytes).collect(task_id, to, patterns, force=force)
     for path in returned.written:
         click.echo(clean(os.path.normpath(path)))
+    print_warnings(returned.warnings)
     warn_of_missing(returned)
-    if not (returned.written or returned.sentences()):
-        raise NotFound(f"there is no task {task_id}")
+    if not (returned.written or returned.warnings or returned.sentences()):
+        raise NotFound(
+            f"no file of {task_id} matches {shlex.join(patterns)}" if patterns else f"there is no task {task_id}"
+        )
     return 0 if returned.written and not returned.problem else 1

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import sys
+from collections import Counter
 from types import FrameType
 from typing import Any
 
@@ -14,7 +15,7 @@ from taskd.cli.commands.submit import what_to_do
 from taskd.cli.files import check_words, is_input, warn_of_missing
 from taskd.cli.following import Printer, follow, raw_option
 from taskd.cli.grouped_help import GroupedCommand
-from taskd.cli.outcome import exit_code_of, print_warnings, text_of
+from taskd.cli.outcome import OUTPUT_MISSING, exit_code_of, print_warnings, text_of
 from taskd.cli.output import short, warn
 from taskd.cli.session import Session, talks
 from taskd.cli.submission import conditions, encode, refusal, task_options
@@ -44,7 +45,7 @@ The command runs on any worker with room: in your directory, if that machine
 has the same one, otherwise in a new one with the files that you send. It gets
 your standard input if that is a file or a pipe.
 Exit code: that of the command; 128 + N for signal N; 124 after --timeout;
-125 if output is missing; 126 or 127 if the command cannot be started.
+125 if output or files are missing; 126 or 127 if it cannot be started.
 Ctrl-C cancels the task.""",
 )
 @click.argument("command", nargs=-1, metavar="[--] [CMD]...")
@@ -102,16 +103,18 @@ class Run:
         sys.stdout.flush()
         returned = self._session.returned
         if returned and returned.patterns and (result.get("files") or result["state"] == "succeeded"):
-            warn_of_missing(returned.files.collect(self._id, "."))
+            returned = returned.files.collect(self._id, ".", returned.patterns)
+            warn_of_missing(returned)
         if self._signal:
             return 128 + self._signal
-        print_warnings(result)
+        print_warnings(Counter(result.get("warnings", ())))
         # A command that has failed by itself has printed its own message, as in a shell.
         has_failed_by_itself = result["state"] == "failed" and result["exit_code"] and not result["error"]
         if result["state"] != "succeeded" and not has_failed_by_itself:
             verb = "failed: " if result["state"] == "failed" else ""
             warn(f"task {short(self._id)} {verb}{text_of(result)}")
-        return self._printer.exit_code(exit_code_of(result))
+        lacks_files = returned is not None and returned.problem
+        return self._printer.exit_code(exit_code_of(result)) or (OUTPUT_MISSING if lacks_files else 0)
 
     def _result(self) -> Json:
         while True:

@@ -47,6 +47,7 @@ _WORK = (
     ),
     click.option("--array", "numbers", metavar="N-M", help="Submit a task for each number, which replaces {}."),
     click.option("--each-line", metavar="FILE", help="Submit a task for each line, which replaces {}; - for a pipe."),
+    click.option("-0", "--null", is_flag=True, help="These lines end with NUL characters, as after find -print0."),
     click.option(
         "--at-once", type=count(10_000, 1), metavar="N", help="Run at most N tasks of the array at the same time."
     ),
@@ -78,7 +79,7 @@ def read_work(
     verb: str = "submit", **work: Any,
 ) -> WantedWork:  # fmt: skip
     """What the command line asks for. Raises UsageError."""
-    array = {name: work.pop(name) for name in ("numbers", "each_line", "at_once", "max_failures")}
+    array = {name: work.pop(name) for name in ("numbers", "each_line", "null", "at_once", "max_failures")}
     task = what_to_do(command, from_json=source, from_toml=toml, verb=verb, **work)
     options.update(array_of(task, **array))
     check_words(session, {**task, **options})

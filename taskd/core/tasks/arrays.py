@@ -9,6 +9,7 @@ that any leader writes the same tasks. Clients can only choose ids of version 7,
 
 from __future__ import annotations
 
+import re
 import zlib
 from bisect import bisect_right
 from collections.abc import Iterator
@@ -28,6 +29,7 @@ FAMILY_BYTES = 13  # What the ids of all entries of an array begin with.
 _KIND, _ARRAY, _ENTRY = 0xF8, 0x80, 0x88  # Of the seventh byte of an id.
 _VARIANT = 0b10 << 62
 
+_BRACES = re.compile(r"\{\{#?\}\}|\{#?\}")
 _NO_TIME_S = TaskSpec("").not_before_s  # The same object, because the encoder leaves out only that.
 _read_block = msgspec.json.Decoder(list[msgspec.Raw]).decode
 _read_text = msgspec.json.Decoder(str).decode
@@ -100,29 +102,33 @@ def has_number(array: ArraySpec, number: int) -> bool:
 class Entries:
     """Makes the specs of an array's entries. `{}` stands for the item and `{#}` for the number, in arguments and in the
     name. Without items, the number is the item too, and a param that is only `"{}"` becomes the number. The item of a
-    handler is an object that is merged over the common params."""
+    handler is an object that is merged over the common params. `{{}}` and `{{#}}` stand for the braces themselves."""
 
     def __init__(self, array: bytes, spec: TaskSpec) -> None:
         assert spec.array is not None
         self._array, self._blocks = array, spec.array.items
         self._common = replace(spec, array=None, not_before_s=_NO_TIME_S, retry_of=b"")
-        self._has_places = any("{" in text for text in (spec.name, *spec.argv))
+        self._has_places = any("{" in text for text in (spec.name, spec.shell, *spec.argv))
         self._block: tuple[int, list[msgspec.Raw]] = (-1, [])  # the one that was unpacked last
 
     def spec(self, number: int) -> TaskSpec:
         """The entry with this number. Raises ValueError if its item cannot be read."""
         common = self._common
-        name, argv, params, item = common.name, common.argv, common.params, str(number)
+        name, argv, shell, params = common.name, common.argv, common.shell, common.params
+        item = str(number)
         if self._blocks and common.type == "command":
             item = _read_text(self._item(number))
         elif self._blocks:
             params, item = _encode_json(_read_object(params) | _read_object(self._item(number))), ""
         elif b'"{' in params:
             params = params.replace(b'"{}"', item.encode()).replace(b'"{#}"', item.encode())
+            params = params.replace(b'"{{}}"', b'"{}"').replace(b'"{{#}}"', b'"{#}"')
         if self._has_places:
             name = _filled(name, number, item)
             argv = tuple([_filled(argument, number, item) for argument in argv])
-        return replace(common, name=name, argv=argv, params=params, entry=Entry(self._array, number, item))
+            shell = shell.replace("{{}}", "{}").replace("{{#}}", "{#}")  # An item never becomes code.
+        entry = Entry(self._array, number, item)
+        return replace(common, name=name, argv=argv, shell=shell, params=params, entry=entry)
 
     def _item(self, number: int) -> msgspec.Raw:
         index, place = divmod(number - 1, BLOCK_ITEMS)
@@ -132,7 +138,13 @@ class Entries:
 
 
 def _filled(text: str, number: int, item: str) -> str:
-    return text.replace("{#}", str(number)).replace("{}", item) if "{" in text else text
+    values = {"{}": item, "{#}": str(number), "{{}}": "{}", "{{#}}": "{#}"}
+    return _BRACES.sub(lambda found: values[found[0]], text) if "{" in text else text
+
+
+def placeholders(text: str) -> list[str]:
+    """Each `{}` and `{#}` in a text that an entry replaces."""
+    return [found for found in _BRACES.findall(text) if not found.startswith("{{")]
 
 
 def unpacked(block: bytes) -> list[msgspec.Raw]:

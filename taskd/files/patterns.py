@@ -1,0 +1,49 @@
+"""The patterns of `--fetch`. They mean what they mean in bash with `globstar`, and a directory stands for all in it.
+
+`*`, `?` and `[...]` match within one name, and `**` matches any number of directories. None of them matches a dot at
+the beginning of a name. A name also matches a pattern that is exactly this name, such as `Film [1080p].mkv`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from fnmatch import fnmatchcase
+
+ANY_DIRECTORIES = "**"
+
+
+def matches(name: str, patterns: Sequence[str]) -> bool:
+    """Whether a relative path matches one of the patterns, or is below a directory that does."""
+    return any(_follow(name, pattern)[0] for pattern in patterns)
+
+
+def may_contain_match(directory: str, patterns: Sequence[str]) -> bool:
+    """Whether something below this directory can match, although the directory itself does not."""
+    return any(_follow(directory, pattern)[1] for pattern in patterns)
+
+
+def _follow(name: str, pattern: str) -> tuple[bool, bool]:
+    """Whether the pattern matches the path or one of its parents, and whether a longer path could match."""
+    steps = [step for step in pattern.split("/") if step not in ("", ".")]
+    if steps[-1:] == [ANY_DIRECTORIES]:
+        steps.append("*")
+    places = _with_empty_matches({0}, steps)  # How many steps the path so far can have used.
+    for part in name.split("/"):
+        if len(steps) in places:
+            break
+        staying = {place for place in places if steps[place] == ANY_DIRECTORIES and not part.startswith(".")}
+        advancing = {place + 1 for place in places if _is_like(part, steps[place])}
+        places = _with_empty_matches(staying | advancing, steps)
+    return len(steps) in places, bool(places)
+
+
+def _with_empty_matches(places: set[int], steps: list[str]) -> set[int]:
+    """`**` also matches no directory at all."""
+    for place, step in enumerate(steps):
+        if step == ANY_DIRECTORIES and place in places:
+            places.add(place + 1)
+    return places
+
+
+def _is_like(part: str, step: str) -> bool:
+    return part == step or (fnmatchcase(part, step) and (not part.startswith(".") or step.startswith(".")))
