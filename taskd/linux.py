@@ -14,6 +14,10 @@ PR_SET_NO_NEW_PRIVS = 38
 _CAPABILITY_VERSION_3 = 0x20080522
 _FALLOC_KEEP_SIZE, _FALLOC_PUNCH_HOLE = 1, 2
 _BLOCK_BYTES = 4096
+_KCMP_VM = 1
+# The C library has no function for kcmp(2), and its number depends on the processor.
+_KCMP_NUMBERS = {"x86_64": 312, "aarch64": 272, "riscv64": 272, "armv7l": 378, "armv6l": 378, "ppc64le": 354}
+_KCMP = _KCMP_NUMBERS.get(os.uname().machine)
 
 _libc = ctypes.CDLL(None, use_errno=True)
 # By this name it takes 64-bit offsets wherever it exists; elsewhere (musl) the plain name does.
@@ -29,6 +33,12 @@ def prctl(option: int, value: int | bytes) -> None:
 def drop_capabilities() -> None:
     """Clear the effective, permitted and inheritable capabilities of this process. Raises OSError."""
     _check(_libc.capset(struct.pack("=Ii", _CAPABILITY_VERSION_3, 0), bytes(24)))
+
+
+def share_memory(pid: int, other_pid: int) -> bool:
+    """Whether two processes have one address space, as between vfork and exec. False if the kernel does not say."""
+    arguments = (_KCMP or 0, pid, other_pid, _KCMP_VM, 0, 0)
+    return _KCMP is not None and _libc.syscall(*map(ctypes.c_long, arguments)) == 0
 
 
 def drop_before(descriptor: int, offset: int) -> int:

@@ -21,6 +21,7 @@ from taskd.cli.terminal import TerminalFilter
 from taskd.client import endpoints
 from taskd.client.call import IDLE_MAX, Call, Patience, is_worth_repeating
 from taskd.client.errors import ApiError, ConnectionLost
+from taskd.streams import discard
 
 BOTH = ("stdout", "stderr")
 SILENCE_S = 1.0  # After this time without output, the reason why a task is waiting is shown.
@@ -200,6 +201,13 @@ class Printer:
 
     def _put(self, stream: str, data: bytes) -> None:
         file = self._files[stream]
-        file.flush()
-        file.buffer.write(data)
-        file.buffer.flush()
+        try:
+            file.flush()
+            file.buffer.write(data)
+            file.buffer.flush()
+        except BrokenPipeError:
+            raise
+        except OSError as error:
+            self.is_incomplete = True
+            discard(file)
+            warn(f"{stream} cannot be written: {error.strerror}. The task goes on, and `taskd logs` has its output")

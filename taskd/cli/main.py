@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 import os
 import sys
 from collections.abc import Collection
@@ -12,6 +11,7 @@ from typing import Any, NamedTuple
 import click
 
 from taskd.errors import NoDaemon, TaskdError
+from taskd.streams import discard, prepare_standard_streams
 from taskd.version import VERSION
 
 WRONG_CALL = 2
@@ -171,8 +171,7 @@ def run(args: list[str]) -> int:
         error.show()
         return error.exit_code
     except (ReaderGone, BrokenPipeError):
-        # Buffered output must not fail again at exit.
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        discard(sys.stdout)
         return BROKEN_PIPE
     except Exception as error:
         if os.environ.get(DEBUG_VARIABLE):
@@ -196,7 +195,8 @@ def _print_error(error: Exception) -> int:
         click.echo(f"taskd: {about}{error.strerror or error}", err=True)
         return 1
     if isinstance(error, UnicodeEncodeError):  # Arguments and variables are bytes, and requests are UTF-8.
-        text = error.object[max(0, error.start - 40) : error.end].encode("utf-8", "surrogateescape")
+        before = error.object[max(0, error.start - 40) : error.end]
+        text = before.rpartition('"')[2].encode("utf-8", "surrogateescape")  # Without the JSON around it.
         click.echo(f"taskd: this is not UTF-8 text: {text.decode('utf-8', 'backslashreplace')}", err=True)
         return WRONG_CALL
     click.echo(
@@ -209,13 +209,11 @@ def _print_error(error: Exception) -> int:
 
 def main() -> None:
     """Run the command line and end the process."""
-    if isinstance(sys.stdout, io.TextIOWrapper):
-        # The encoding of the locale may lack characters of task names.
-        sys.stdout.reconfigure(errors="backslashreplace")
     args = sys.argv[1:]
-    code = run(args)
     if args[:1] in (["start"], ["supervisor"]):
-        sys.exit(code)
+        sys.exit(run(args))
+    prepare_standard_streams()
+    code = run(args)
     # An orderly exit of the interpreter would take a tenth of the time of `taskd submit`.
     sys.stderr.flush()
     os._exit(code)

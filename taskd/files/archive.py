@@ -1,8 +1,8 @@
 """Archives: the files that travel with a task, and the results that come back.
 
-An archive is a tar file in the GNU format. Its name is the SHA-256 of its bytes. The same files give the same bytes, so
-they are sent once. Hostile archives are read here too. So `tarfile` only decodes single headers: extracting files with
-it is not safe before Python 3.11.5, and we support 3.11.0.
+An archive is a tar file, in the pax or the GNU format. Its name is the SHA-256 of its bytes. The same files give the
+same bytes, so they are sent once. Hostile archives are read here too. So `tarfile` only decodes single headers:
+extracting files with it is not safe before Python 3.11.5, and we support 3.11.0.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import errno
 import hashlib
 import io
 import os
+import re
 import shlex
 import stat
 import tarfile
@@ -29,9 +30,17 @@ PATH_BYTES_MAX = 4096  # Linux accepts no longer ones.
 INLINE_BYTES_MAX = 64 << 10  # An archive up to this size may travel inside the report of its attempt, compressed.
 GZIP = 16 + 15  # The `wbits` with which zlib reads and writes the format of gzip.
 READ_BYTES = 256 << 10
+NS_PER_S = 10**9
+EXTENSION_BYTES_MAX = 16 << 10  # Of a pax header, or of a long name of GNU tar.
+TIME_S_MAX = 1 << 33  # A later time of a file would be an error.
 OURS = ".taskd-"  # A file has such a name until it is complete.
+PAX_KEYS_MAX = 100  # For one member.
 
-State = tuple[int, int, int]
+_GNU_KEYS = {tarfile.GNUTYPE_LONGNAME: "path", tarfile.GNUTYPE_LONGLINK: "linkpath"}  # as pax calls them
+_PAX_RECORD = re.compile(rb"([0-9]{1,8}) ([^=]+)=")
+_NUMBER = re.compile(r"-?[0-9]{1,20}(\.[0-9]{0,30})?")
+
+State = tuple[int, int, int, int]
 Found = tuple[str, str, str, os.stat_result]  # Its name is that of the tree and that below it; its path; its status.
 OnProblem = Callable[[Exception], object]
 
@@ -141,8 +150,8 @@ def _raise(error: Exception) -> None:
 
 
 def state_of(status: os.stat_result) -> State:
-    """What changes with the content of a file."""
-    return status.st_ino, status.st_size, status.st_mtime_ns
+    """What changes with the content or the mode of a file, even if a program restores its modification time."""
+    return status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
 
 
 def tree(path: str, on_problem: OnProblem, top: str = "", name: str = "") -> Iterator[Found]:
@@ -195,11 +204,15 @@ def _add(info: tarfile.TarInfo, name: str, path: str, status: os.stat_result, fi
     elif stat.S_ISDIR(status.st_mode):  # Without its time, which changes with files that stay here.
         info.type, info.mode = tarfile.DIRTYPE, 0o755
     else:
-        info.size, info.mtime, info.mode = status.st_size, int(status.st_mtime), status.st_mode & 0o777
+        info.size = status.st_size
+        info.mode = status.st_mode & 0o777
+        seconds, nanoseconds = divmod(max(0, status.st_mtime_ns), NS_PER_S)
+        info.mtime = seconds
+        info.pax_headers = {"mtime": f"{seconds}.{nanoseconds:09}"}  # `make` compares fractions of seconds too.
     # Something else may be there by now: do not follow a link, and do not wait for a pipe.
     flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
     with open(os.open(path, flags), "rb") if info.isreg() else io.BytesIO() as source:
-        file.write(info.tobuf(tarfile.GNU_FORMAT, "utf-8", "surrogateescape"))
+        file.write(info.tobuf(tarfile.PAX_FORMAT, "utf-8", "surrogateescape"))
         for start in range(0, info.size, READ_BYTES):
             size = min(READ_BYTES, info.size - start)
             file.write(source.read(size).ljust(size, b"\0"))  # The file may be shorter by now.
@@ -295,44 +308,75 @@ def _write_file(name: str, directory_fd: int, member: tarfile.TarInfo, content: 
     with open(os.open(name, flags, member.mode & 0o777, dir_fd=directory_fd), "wb") as file:
         file.writelines(content)
         file.flush()
-        modified_s = max(0, min(int(member.mtime), 1 << 33))  # A greater number would be an error.
-        os.utime(file.fileno(), (modified_s, modified_s))
+        seconds, _, fraction = member.pax_headers.get("mtime", str(member.mtime)).partition(".")
+        modified_ns = min(int(seconds), TIME_S_MAX) * NS_PER_S + int(fraction.ljust(9, "0")[:9])
+        os.utime(file.fileno(), ns=(max(0, modified_ns),) * 2)
 
 
 def _members(file: BinaryIO) -> Iterator[tarfile.TarInfo]:
-    """The headers of an archive. The caller reads the content of each, or seeks behind it. Raises ProtocolError."""
-    long: dict[bytes, str] = {}  # The next name, and the next target of a link, if they do not fit into a header.
-    count = 0
+    """The members of an archive. The caller reads the content of each, or seeks behind it. Raises ProtocolError."""
     directories: set[int] = set()  # hashes of their names. They are made even if they are not members.
+    for count, member in enumerate(_headers(file), 1):
+        name = member.name
+        parts = [part for part in name.split("/") if part not in ("", ".")]
+        if len(parts) > DEPTH_MAX:
+            raise ProtocolError(f"the archive has more than {DEPTH_MAX} levels of directories")
+        directories.update(hash(tuple(parts[:depth])) for depth in range(1, len(parts)))
+        if max(count, len(directories)) > NAMES_MAX:
+            raise ProtocolError(f"the archive has more than {NAMES_MAX} files")
+        is_sparse = member.type == tarfile.GNUTYPE_SPARSE or any("sparse" in key for key in member.pax_headers)
+        if is_sparse or member.islnk():
+            raise ProtocolError("the archive has hard links or sparse files: use `tar --hard-dereference`, without -S")
+        if name.startswith("/") or ".." in name.split("/"):
+            raise ProtocolError(f"the archive has a file for another directory: {name!r}")
+        member.name = "/".join(parts)
+        yield member
+
+
+def _headers(file: BinaryIO) -> Iterator[tarfile.TarInfo]:
+    """The header of each member, with what the extension headers before it say. Raises ProtocolError."""
+    extended: dict[str, str] = {}
     while any(header := _read(file, tarfile.BLOCKSIZE)):
         try:
             member = tarfile.TarInfo.frombuf(header, "utf-8", "surrogateescape")
         except tarfile.HeaderError as error:
             raise ProtocolError(f"this is not a tar archive: {error}") from None
-        is_long = member.type in (tarfile.GNUTYPE_LONGNAME, tarfile.GNUTYPE_LONGLINK)
-        if not 0 <= member.size <= (PATH_BYTES_MAX if is_long else 1 << 50):
-            raise ProtocolError("the archive is damaged: a size in it is impossible")
-        if is_long:
-            text = b"".join(_content(file, member.size)).partition(b"\0")[0]
-            long[member.type] = text.decode("utf-8", "surrogateescape")
+        if member.type == tarfile.XHDTYPE or member.type in _GNU_KEYS:
+            if not 0 <= member.size <= EXTENSION_BYTES_MAX or len(extended) > PAX_KEYS_MAX:
+                raise ProtocolError("the archive is damaged: a size in it is impossible")
+            data = b"".join(_content(file, member.size))
+            is_gnu = member.type in _GNU_KEYS
+            extended |= {_GNU_KEYS[member.type]: _text(data.partition(b"\0")[0])} if is_gnu else _pax_records(data)
             continue
-        name = long.pop(tarfile.GNUTYPE_LONGNAME, member.name)
-        member.linkname = long.pop(tarfile.GNUTYPE_LONGLINK, member.linkname)
-        parts = [part for part in name.split("/") if part not in ("", ".")]
-        if len(parts) > DEPTH_MAX:
-            raise ProtocolError(f"the archive has more than {DEPTH_MAX} levels of directories")
-        directories.update(hash(tuple(parts[:depth])) for depth in range(1, len(parts)))
-        count += 1
-        if max(count, len(directories)) > NAMES_MAX or member.type in (
-            tarfile.XHDTYPE,
-            tarfile.GNUTYPE_SPARSE,
-            tarfile.LNKTYPE,
-        ):
-            raise ProtocolError(f"use `tar --format=gnu --hard-dereference`, for at most {NAMES_MAX} files")
-        if name.startswith("/") or ".." in name.split("/"):
-            raise ProtocolError(f"the archive has a file for another directory: {name!r}")
-        member.name = "/".join(parts)
+        if not all(_NUMBER.fullmatch(extended.get(key, "0")) for key in ("size", "mtime")):
+            raise ProtocolError("the archive is damaged: a size or a time in it is not a number")
+        member.name = extended.get("path", member.name)
+        member.linkname = extended.get("linkpath", member.linkname)
+        member.size = int(float(extended.get("size", member.size)))
+        member.pax_headers = extended
+        extended = {}
+        if not 0 <= member.size <= 1 << 50 or max(len(member.name), len(member.linkname)) > PATH_BYTES_MAX:
+            raise ProtocolError("the archive is damaged: a size in it is impossible")
+        if "\0" in member.name + member.linkname:
+            raise ProtocolError("the archive is damaged: a name in it contains a NUL character")
         yield member
+
+
+def _pax_records(data: bytes) -> dict[str, str]:
+    """The records `LENGTH KEY=VALUE` of a pax header: see pax(1p). Raises ProtocolError."""
+    records = {}
+    while data:
+        start = _PAX_RECORD.match(data)
+        if start is None or not start.end() < int(start[1]) <= len(data):
+            raise ProtocolError("the archive is damaged: a pax header in it cannot be read")
+        length = int(start[1])
+        records[_text(start[2])] = _text(data[start.end() : length - 1])
+        data = data[length:]
+    return records
+
+
+def _text(data: bytes) -> str:
+    return data.decode("utf-8", "surrogateescape")
 
 
 def _content(file: BinaryIO, size: int) -> Iterator[bytes]:

@@ -67,35 +67,39 @@ class Staging:
         with self._open(descriptor) as original:
             shutil.copyfileobj(original, file)
 
-    def send_results(self, spool: BinaryIO, warn: Callable[[str], None]) -> ReturnedFiles | None:
-        """Return the files that match the patterns; None if there are none. `spool` is an empty file to pack them in.
+    def send_results(self, warn: Callable[[str], None]) -> ReturnedFiles | None:
+        """Return the files that match the patterns; None if there are none.
 
-        A small archive becomes part of the report. A larger one is in the file store when this returns.
+        A small archive becomes part of the report. A larger one is in the file store when this returns. It is packed
+        twice, for its name and then for sending, so that it needs no room on this disk.
         """
-        tally = _WaitingTally(spool, self._wait_for_room)
-        count = pack_results(self._directory, self._transfer.fetch, self._sent, tally, warn)
+        archive = _SmallCopy()
+        count = self._pack(archive, warn)
         if not count:
             return None
-        spool.seek(0)
-        if tally.bytes <= INLINE_BYTES_MAX:
-            compressed = zlib.compress(spool.read(), wbits=GZIP)
+        if archive.bytes <= INLINE_BYTES_MAX:
+            compressed = zlib.compress(archive.content, wbits=GZIP)
             if len(compressed) <= COMPRESSED_BYTES_MAX:
-                return ReturnedFiles(tally.name, tally.bytes, count, compressed)
-        self._store(tally.name, spool)
-        return ReturnedFiles(tally.name, tally.bytes, count)
+                return ReturnedFiles(archive.name, archive.bytes, count, compressed)
+        self._store(archive)
+        return ReturnedFiles(archive.name, archive.bytes, count)
+
+    def _pack(self, file: Sink, warn: Callable[[str], None] = lambda _: None) -> int:
+        return pack_results(self._directory, self._transfer.fetch, self._sent, file, warn)
 
     def _open(self, descriptor: int) -> BinaryIO:
         """A stored file for reading, as soon as the disk has room for a copy."""
         size = os.fstat(descriptor).st_size
-        self._wait_for_room(size, size)
+        while (disk := os.statvfs(self._directory)).f_bavail * disk.f_frsize < size + min(size, SPARE_BYTES):
+            self._wait("the disk of this worker is nearly full")
         return open(descriptor, "rb", closefd=False)
 
-    def _store(self, name: str, archive: BinaryIO) -> None:
+    def _store(self, archive: Tally) -> None:
         """Waits while the daemon, a scheduler or space is missing."""
         while True:
             status, text = 503, b""
             with contextlib.suppress(ConnectionError, FileNotFoundError):
-                status, text = self._put(name, archive)
+                status, text = self._put(archive)
             if status == 200:
                 return
             problem = json.loads(text)["error"]["message"] if text[:1] == b"{" else "the local daemon does not answer"
@@ -103,38 +107,37 @@ class Staging:
                 raise TaskdError(problem)
             self._wait(problem)
 
-    def _put(self, name: str, archive: BinaryIO) -> tuple[int, bytes]:
+    def _put(self, archive: Tally) -> tuple[int, bytes]:
         """The status and the body of the answer."""
         head = (
-            f"PUT /v1/files/{name} HTTP/1.0\r\n"
+            f"PUT /v1/files/{archive.name} HTTP/1.0\r\n"
             "Host: taskd\r\n"
-            f"Content-Length: {os.fstat(archive.fileno()).st_size}\r\n"
+            f"Content-Length: {archive.bytes}\r\n"
             f"Authorization: Bearer {self._transfer.key}\r\n\r\n"
         )
         with socket.socket(socket.AF_UNIX) as connection, connection.makefile("rb") as answer:
             connection.connect(self._transfer.socket)
-            connection.sendall(head.encode())
-            archive.seek(0)
-            connection.sendfile(archive)
+            # If the daemon stops reading, its answer has the reason.
+            with contextlib.suppress(ConnectionError), connection.makefile("wb") as request:
+                request.write(head.encode())
+                self._pack(sent := Tally(request))
+                if sent.name != archive.name:
+                    raise TaskdError("a file changed while it was sent: copy it into the task's directory first")
             _, _, status = answer.readline().partition(b" ")
             while answer.readline().strip():
                 pass  # The headers.
             return int(status[:3] or 503), b"" if status.startswith(b"200") else answer.read()
 
-    def _wait_for_room(self, size: int, total: int) -> None:
-        """Wait until the disk has room for `size` more bytes of a file that has `total` bytes."""
-        while (disk := os.statvfs(self._directory)).f_bavail * disk.f_frsize < size + min(total, SPARE_BYTES):
-            self._wait("the disk of this worker is nearly full")
 
+class _SmallCopy(Tally):
+    """Keeps the content of an archive, unless that is too large for a report."""
 
-class _WaitingTally(Tally):
-    def __init__(self, file: Sink, wait_for_room: Callable[[int, int], None]) -> None:
-        super().__init__(file)
-        self._wait_for_room = wait_for_room
+    content = b""
 
     def write(self, data: bytes, /) -> None:
-        self._wait_for_room(len(data), self.bytes)
         super().write(data)
+        if self.bytes <= INLINE_BYTES_MAX:
+            self.content += data
 
 
 def _state_behind_link(name: str, directory_fd: int) -> State:

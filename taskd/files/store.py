@@ -20,7 +20,7 @@ from math import inf
 from pathlib import Path
 
 from taskd.config.settings import Config
-from taskd.errors import Conflict, DiskFull
+from taskd.errors import Conflict, DiskFull, TooLarge
 from taskd.files.archive import Tally
 from taskd.private_files import sync_directory
 
@@ -95,9 +95,16 @@ class ArchiveStore:
         self, name: str, size: int, *, source: str = "", is_result: bool = False, used_s: float | None = None
     ) -> Arrival:
         """Take in an archive. `source`: the machine, if it has only a worker key. `is_result`: a task returns it, or
-        the leader has accepted it. Raises DiskFull, OSError."""
+        the leader has accepted it. Raises DiskFull, OSError, and TooLarge if it would not fit into an empty store."""
         size += FILE_BYTES
         limit = self._bytes_max * (1.0 if is_result or self._is_cache else SENT_SHARE)
+        own_limit = self._bytes_max * SOURCE_SHARE if source else inf
+        if not self._is_cache and size > min(limit, own_limit):
+            raise TooLarge(
+                f"these files have {size >> 20} MiB. [node] files_max on {os.uname().nodename} is "
+                f"{self._bytes_max >> 20} MiB, which allows {int(min(limit, own_limit)) >> 20} MiB for them: "
+                "raise it, or use a shared disk"
+            )
         disk = os.statvfs(self._directory.parent)
         free = disk.f_bavail * disk.f_frsize - self._free_min_bytes
         if self._is_cache:  # It shrinks if the disk is nearly full. Tasks unpack the files on the same disk.
@@ -106,7 +113,6 @@ class ArchiveStore:
         if free < size:
             raise DiskFull(f"the disk of {self._directory} on {os.uname().nodename} is nearly full: make room there")
         self._directory.mkdir(mode=0o700, exist_ok=True)
-        own_limit = self._bytes_max * SOURCE_SHARE if source else inf
 
         def excess() -> float:
             return max(self._taken.total() + size - limit, self._taken[source] + size - own_limit)

@@ -69,6 +69,8 @@ class SupervisorClient:
         self._owners: dict[str, ProcessOwner] = {}
         self._early: dict[str, msg.ProcessEnded] = {}  # ends of processes that nobody has resumed yet
         self._unsent: list[tuple[msg.SupervisorMessage, Sequence[int]]] = []  # for the next supervisor
+        self._signals: dict[str, msg.SupervisorMessage] = {}  # the last one for each process, to send it again
+        self._abandoned: set[str] = set()  # processes that were reported as lost, and were found again
         self._ended: list[str] = []  # processes whose ends are written down
         self._keeper: asyncio.Task[None] | None = None
         self._lost = asyncio.Event()
@@ -136,11 +138,16 @@ class SupervisorClient:
 
     def terminate(self, name: str) -> None:
         """Send TERM to a process and its descendants."""
-        self._send(msg.TerminateProcess(name))
+        self._signal(name, msg.TerminateProcess(name))
 
     def kill(self, name: str) -> None:
         """Kill a process and its descendants."""
-        self._send(msg.KillProcess(name))
+        self._signal(name, msg.KillProcess(name))
+
+    def _signal(self, name: str, message: msg.SupervisorMessage) -> None:
+        if name in self._owners:
+            self._signals[name] = message
+        self._send(message)
 
     def forget(self, names: Sequence[str]) -> None:
         """The ends of these are written down."""
@@ -291,8 +298,12 @@ class SupervisorClient:
                 if (owner := self._owners.get(began.name)) is not None:
                     owner.on_began(began)
             for ended in message.ended:
+                self._signals.pop(ended.name, None)
                 if (owner := self._owners.pop(ended.name, None)) is not None:
                     owner.on_ended(ended)
+                elif ended.name in self._abandoned:
+                    self._abandoned.remove(ended.name)
+                    self.forget([ended.name])
                 elif ended.name in self.held:
                     self._early[ended.name] = ended
 
@@ -334,6 +345,11 @@ class SupervisorClient:
         self._lost.clear()
         self._is_alive = True
         self._lose(known - held)
+        for name in (known & held) - self._owners.keys():  # It must not run on while its retry runs.
+            self._abandoned.add(name)
+            self.kill(name)
+        for signal in self._signals.values():  # It may have been on its way when the connection broke.
+            self._send(signal)
         waiting, self._unsent = self._unsent, []
         for message, files in waiting:
             if isinstance(message, msg.StartProcess) and message.name not in self._owners:
@@ -344,6 +360,7 @@ class SupervisorClient:
     def _lose(self, names: set[str]) -> None:
         error = error_info("SupervisorLost", f"the process that starts tasks has died: {self.trouble or 'killed'}")
         for name in names & self._owners.keys():
+            self._signals.pop(name, None)
             self._owners.pop(name).on_lost(name, error)
 
 

@@ -22,6 +22,7 @@ from taskd.errors import InvalidRequest, TaskdError
 from taskd.slurm import syntax
 from taskd.slurm.sbatch import PATIENCE_S, sbatch
 from taskd.slurm.srun import srun
+from taskd.streams import prepare_standard_streams
 
 KEPT = "300s"  # squeue -t all shows jobs for so long after their end.
 
@@ -249,6 +250,7 @@ COMMANDS = {command.__name__: command for command in (sacct, sbatch, scancel, si
 
 def main(arguments: list[str]) -> NoReturn:
     """Run one command and end the process. The first argument is the name by which the program was called."""
+    prepare_standard_streams()
     try:
         code = COMMANDS[arguments[0]](arguments[1:])
         sys.stdout.flush()

@@ -12,6 +12,7 @@ would race with the first children of the command.
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 from pathlib import Path
 
@@ -69,6 +70,8 @@ class Cgroups:
 
     def make(self, name: str, limits: ProcessLimits, cpus_are_shared: bool) -> Group:
         """A group with a unique name. With `cpus_are_shared` it may use idle processors too. Raises OSError."""
+        if "/" in name:  # The worker chooses the name, and must not make root write anywhere else.
+            raise OSError(errno.EINVAL, f"{name!r} cannot be the name of a control group")
         group = Group(self.path / f"{_PREFIX}{name}")
         os.mkdir(group.path)
         try:

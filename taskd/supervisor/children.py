@@ -117,7 +117,8 @@ def _run_child(work: Callable[[], None], keep: Sequence[int]) -> NoReturn:
         for descriptor in sorted(keep):
             os.closerange(first, descriptor)
             first = descriptor + 1
-        os.closerange(first, 1 << 30)
+        # Without the system call close_range, Python closes each number of the range, so it must be short.
+        os.closerange(first, max(map(int, os.listdir("/proc/self/fd"))) + 1)
         work()
         os._exit(0)
     except BaseException:

@@ -50,7 +50,7 @@ def enter_directory(path: str) -> str:
 
 
 def start_process(line: CommandLine, environment: dict[str, str], files: Sequence[int], cgroup: int | None) -> int:
-    """Start a process in the current directory and in a new session, and return its id. Raises NotStarted.
+    """Start a process in the current directory and in a new process group, and return its id. Raises NotStarted.
 
     Args:
         environment: All its variables.
@@ -101,7 +101,7 @@ def _spawn(
             stderr=stderr,
             pass_fds=inherited,
             env=environment,
-            start_new_session=True,
+            process_group=0,
             preexec_fn=_joining(cgroup),  # noqa: PLW1509  # a shim has only one thread
         )
     finally:

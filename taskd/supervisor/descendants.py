@@ -61,7 +61,9 @@ class Descendants:
         pids = process_tree.descendants()
         if sum(map(process_tree.resident_bytes, pids)) <= memory_bytes:
             return False  # The exact figure takes 10 ms for each GiB, and can only be smaller.
-        used_bytes = sum(map(process_tree.proportional_bytes, pids))
+        used_bytes = process_tree.used_bytes(pids)
+        if used_bytes > memory_bytes:  # A process that ends during the count shifts its share to the others.
+            used_bytes = min(used_bytes, process_tree.used_bytes(process_tree.descendants()))
         self.memory_peak_bytes = max(self.memory_peak_bytes, used_bytes)
         return used_bytes > memory_bytes
 

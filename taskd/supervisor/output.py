@@ -7,6 +7,7 @@ it leaves behind can write to the file later.
 from __future__ import annotations
 
 import errno
+import fcntl
 import os
 import time
 from collections.abc import Callable
@@ -14,7 +15,6 @@ from collections.abc import Callable
 from taskd.linux import drop_before
 
 CHUNK_BYTES = 64 << 10
-PIPE_BYTES_MAX = 1 << 20  # The default of /proc/sys/fs/pipe-max-size.
 # The command is blocked for this long if the disk is full. Meanwhile the disk guard can end the task that fills it.
 DISK_FULL_S_MAX = 10.0
 
@@ -47,20 +47,20 @@ class OutputCopier:
         """The read end of the pipe, for select."""
         return self._read_end
 
-    def copy(self) -> bool:
-        """Copy one chunk, and return whether there was one. Raises OutputLost once, and then discards all output."""
+    def copy(self) -> int:
+        """Copy one chunk, and return its size or 0. Raises OutputLost once, and then discards all output."""
         try:
             data = os.read(self._read_end, CHUNK_BYTES)
         except BlockingIOError:
-            return False
+            return 0
         self.write(data)
-        return True
+        return len(data)
 
     def copy_rest(self) -> None:
         """Copy what is in the pipe now, even if a process outside the task keeps writing. Raises OutputLost."""
-        for _ in range(PIPE_BYTES_MAX // CHUNK_BYTES):
-            if not self.copy():
-                return
+        bytes_left = fcntl.fcntl(self._read_end, fcntl.F_GETPIPE_SZ)
+        while bytes_left > 0 and (copied := self.copy()):
+            bytes_left -= copied
 
     def write(self, data: bytes) -> None:
         """Append to the file. Raises OutputLost once, and then discards all output."""

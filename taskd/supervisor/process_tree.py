@@ -11,6 +11,8 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 
+from taskd import linux
+
 LEFTOVERS_S_MAX = 5.0  # How long a new supervisor waits for killed processes. The kernel may never release them.
 LEFTOVERS_POLL_S = 0.01
 
@@ -55,25 +57,46 @@ def name_of(pid: int) -> str:
 
 
 def resident_bytes(pid: int) -> int:
-    """The resident set size (RSS). It is quick to read, and never less than `proportional_bytes`."""
-    fields = _read(pid, "statm").split()
+    """The resident set size (RSS). It is quick to read, and never less than `used_bytes`."""
+    fields = _read_memory(pid, "statm").split()
     return int(fields[1]) * resource.getpagesize() if fields else 0
 
 
-def proportional_bytes(pid: int) -> int:
+def used_bytes(pids: Iterable[int]) -> int:
+    """The memory of these processes together, with each shared page counted once. In doubt it is too low."""
+    total = 0
+    largest_hidden = 0  # Processes that are not dumpable do not show what they share with each other.
+    for pid in pids:
+        if not linux.share_memory(pid, _parent_of(pid)):
+            size = _proportional_bytes(pid)
+            if size is None:
+                largest_hidden = max(largest_hidden, resident_bytes(pid))
+            else:
+                total += size
+    return total + largest_hidden
+
+
+def _proportional_bytes(pid: int) -> int | None:
     """The proportional set size (PSS), in which a page that N processes share counts as 1/N for each.
 
     Pages of mapped files are left out where the kernel lists them, because it can drop them at any time. A control
-    group does not kill a task for such pages either. See proc(5), smaps_rollup.
+    group does not kill a task for such pages either. See proc(5), smaps_rollup. None if it cannot be read.
     """
     sizes_kib = {}
-    for line in _read(pid, "smaps_rollup").splitlines():
+    for line in _read_memory(pid, "smaps_rollup").splitlines():
         if line.startswith(b"Pss"):
             name, size_kib, _ = line.split()
             sizes_kib[name] = int(size_kib)
-    if not sizes_kib:  # The process is not dumpable, or has ended.
-        return resident_bytes(pid)
-    return (sizes_kib[b"Pss:"] - sizes_kib.get(b"Pss_File:", 0)) * 1024
+    return (sizes_kib[b"Pss:"] - sizes_kib.get(b"Pss_File:", 0)) * 1024 if sizes_kib else None
+
+
+def _read_memory(pid: int, name: str) -> bytes:
+    """A file about the memory of a process. A main thread that has exited shows none, so another thread is asked."""
+    for thread in _threads(pid):
+        text = _read(pid, f"task/{thread}/{name}")
+        if text and not text.startswith(b"0 "):
+            return text
+    return b""
 
 
 def end_leftovers(worker: str) -> int:
@@ -121,11 +144,14 @@ def _children_finder() -> Callable[[int], list[int]]:
 
 
 def _listed_children(pid: int) -> list[int]:
+    return [int(child) for thread in _threads(pid) for child in _read(pid, f"task/{thread}/children").split()]
+
+
+def _threads(pid: int) -> list[str]:
     try:
-        threads = os.listdir(f"/proc/{pid}/task")
+        return os.listdir(f"/proc/{pid}/task")
     except OSError:
         return []
-    return [int(child) for thread in threads for child in _read(pid, f"task/{thread}/children").split()]
 
 
 def _all_processes() -> Iterator[int]:

@@ -214,9 +214,7 @@ class ShimAttempt:
             return
         self._supervisor.send(shim_msg.SendingResults())
         try:
-            with open(self._directory.spool, "x+b") as spool:
-                os.unlink(spool.name)  # The disk guard must not count the results twice.
-                self._returned = self._staging.send_results(spool, self._warn)
+            self._returned = self._staging.send_results(self._warn)
         except (OSError, TaskdError, Interrupted) as error:
             message = f"its results cannot be returned: {_describe(error)}"
             if self.processes.status == 0:

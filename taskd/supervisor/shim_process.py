@@ -23,7 +23,12 @@ from taskd.supervisor.users import TaskIdentity
 SHIM_NAME = "taskd-shim"
 OOM_SCORE = 500  # From -1000 to 1000. With 500, the kernel kills a task before any daemon.
 OPEN_FILES = 1024  # The usual soft limit. Programs that need more ask for it, and old ones break with more.
-_HARMLESS_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
+# What programs send to their parent, and people to all processes of a user. KILL and STOP cannot be caught.
+_HARMLESS_SIGNALS = (
+    *(signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGTSTP),
+    *(signal.SIGALRM, signal.SIGUSR1, signal.SIGUSR2),
+    *range(signal.SIGRTMIN, signal.SIGRTMAX + 1),
+)
 
 
 def become_shim(connection: socket.socket, user: TaskIdentity, settings: msg.Configure) -> SupervisorConnection:

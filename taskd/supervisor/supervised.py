@@ -175,6 +175,7 @@ class SupervisedProcess:
         group, self._group = self._group, None
         if group is not None:
             outcome, report = self._add_usage(group, outcome, report)
+            group.kill()  # For processes that the shim could not end.
             group.remove()
         if outcome is not Outcome.OK and self._error is not None:
             report = replace(report, error=self._error)

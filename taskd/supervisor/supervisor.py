@@ -26,6 +26,7 @@ from taskd.supervisor.user_lookup import UserLookup
 from taskd.supervisor.users import TaskIdentity
 from taskd.supervisor.workdirs import Workdirs
 
+NICE_MAX = 19
 ANNOUNCE_S = 0.01  # A process that ends sooner is only reported as ended.
 MONITOR_S = 0.25
 STOP_GRACE_S = 10.0  # Between TERM and KILL when the supervisor itself is stopped.
@@ -128,8 +129,9 @@ class Supervisor:
     # -- Requests of the worker ----------------------------------------------------------------------------------------
 
     def on_configure(self, message: msg.Configure) -> None:
-        """Take the settings for processes that start from now on."""
-        settings = replace(message, processes_max=min(message.processes_max, self._processes_max))
+        """Take the settings for processes that start from now on. A worker can only make them stricter than ours."""
+        processes_max = max(1, min(message.processes_max, self._processes_max))  # -1 would mean no limit
+        settings = replace(message, processes_max=processes_max, nice=max(0, min(message.nice, NICE_MAX)))
         self._common = replace(self._common, settings=settings)
 
     def on_start(self, message: msg.StartProcess, files: list[int]) -> None:

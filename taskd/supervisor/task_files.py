@@ -6,6 +6,7 @@ file is read to its end.
 
 from __future__ import annotations
 
+import errno
 import os
 import stat
 
@@ -34,7 +35,6 @@ class AttemptDirectory:
         self.work = f"{path}/work"
         self.tmp = os.path.join(path, "tmp")
         self.input = f"{path}/input"
-        self.spool = f"{path}/spool"
         self._error = f"{path}/error"
         self._result = f"{path}/result"
         self._progress = f"{path}/progress"
@@ -56,26 +56,33 @@ class AttemptDirectory:
     def read_result(self, *, has_failed: bool) -> tuple[bytes, ErrorInfo | None]:
         """The result of a command as JSON, and its error. A command that succeeded has an error only if its result
         cannot be used. For a command that failed, the error is what it wrote itself."""
-        result, error = _result(_read(self._result, RESULT_BYTES_MAX + 1))
+        result, error = _result(self._result)
         if has_failed:
-            error = _error(_read(self._error, ERROR_BYTES_MAX))
+            error = _error(_read_if_possible(self._error, ERROR_BYTES_MAX))
         return result, error
 
     def read_progress(self) -> AttemptProgress | None:
         """What a running command reports about its progress."""
-        text = _read(self._progress, PROGRESS_BYTES_MAX, is_end=True)
+        text = _read_if_possible(self._progress, PROGRESS_BYTES_MAX, is_end=True)
         return _progress(text) if text else None
 
 
-def _result(text: bytes) -> tuple[bytes, ErrorInfo | None]:
+def _result(path: str) -> tuple[bytes, ErrorInfo | None]:
     """JSON without line breaks, because answers have one result in a line; or what is wrong with it."""
-    if not text:
+    if not os.path.lexists(path):
         return b"", None
-    if len(text) > RESULT_BYTES_MAX:
+    try:
+        text = _read(path, RESULT_BYTES_MAX + 2)  # a line end, and one byte too many
+    except OSError as error:
+        problem = "it is a link" if error.errno == errno.ELOOP else error.strerror
+        return b"", ErrorInfo("UnreadableResult", f"$TASKD_RESULT_FILE cannot be read: {problem}")
+    if len(text.removesuffix(b"\n")) > RESULT_BYTES_MAX:
         return b"", ErrorInfo("ResultTooLarge", f"the command wrote more than {RESULT_BYTES_MAX} bytes as its result")
+    if not text.strip():
+        return b"", None
     try:
         msgspec.json.decode(text)
-        return msgspec.json.format(text, indent=-1), None
+        return msgspec.json.format(text.strip(), indent=-1), None
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         return b"", ErrorInfo("InvalidJson", f"the command wrote a result that is not valid JSON: {error}")
 
@@ -104,18 +111,21 @@ def _progress(text: bytes) -> AttemptProgress:
     return AttemptProgress.bounded(fraction, rest) if 0 <= fraction <= 1 else AttemptProgress.bounded(None, line)
 
 
-def _read(path: str, bytes_max: int, *, is_end: bool = False) -> bytes:
-    """The first bytes of a file (`is_end`: the last ones), without white space around them; none if there is no such
-    file."""
+def _read_if_possible(path: str, bytes_max: int, *, is_end: bool = False) -> bytes:
+    """The same as `_read`, without white space around the bytes. Empty after an error."""
     try:
-        fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW | os.O_CLOEXEC)
+        return _read(path, bytes_max, is_end=is_end).strip()
     except OSError:
         return b""
+
+
+def _read(path: str, bytes_max: int, *, is_end: bool = False) -> bytes:
+    """The first bytes of a file (`is_end`: the last ones). Raises OSError."""
+    fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW | os.O_CLOEXEC)
     try:
         status = os.fstat(fd)
-        start = max(0, status.st_size - bytes_max) if is_end else 0
-        return os.pread(fd, bytes_max, start).strip() if stat.S_ISREG(status.st_mode) else b""
-    except OSError:
-        return b""
+        if not stat.S_ISREG(status.st_mode):
+            raise OSError(errno.EINVAL, "it is not a regular file")
+        return os.pread(fd, bytes_max, max(0, status.st_size - bytes_max) if is_end else 0)
     finally:
         os.close(fd)

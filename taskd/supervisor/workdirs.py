@@ -11,6 +11,7 @@ import errno
 import os
 from collections import defaultdict
 
+from taskd import linux
 from taskd.supervisor.children import ChildProcesses
 
 REMOVE_S_MAX = 600.0  # A million files take 20 s.
@@ -61,6 +62,7 @@ class Workdirs:
                 os.setgroups(())
                 os.setresgid(_NO_GROUP, _NO_GROUP, _NO_GROUP)
                 os.setresuid(uid, uid, uid)
+            linux.prctl(linux.PR_SET_DUMPABLE, 0)  # Its memory is a copy of the supervisor's.
             for path in paths:
                 remove_contents(path)
 

@@ -68,7 +68,7 @@ def test_files_arrive_under_their_last_names(tmp_path, here, here_fd):
     assert names(here) == ["alone", "sim", "sim/lib", "sim/lib/data", "sim/main", "sim/run"]
     assert os.access(here / "sim/main", os.X_OK)
     assert (here / "sim/run").readlink() == Path("./main")
-    assert (here / "alone").stat().st_mtime == 1e9
+    assert (here / "alone").stat().st_mtime == 1e9 + 0.5
     assert packed(f"{tmp_path}/sim/.").getvalue() != packed(f"{tmp_path}/sim").getvalue()
 
 
@@ -156,6 +156,35 @@ def test_results_are_what_matches_and_is_new(here):
     assert results(here, "sent", "changed", "out/", skip=before) == ({"changed": b"2", "out/new": b"22"}, [])
 
 
+@pytest.mark.parametrize("name", ["plain", "é" * 100, "caf\udce9"])
+def test_times_keep_their_fractions(here, here_fd, tmp_path, name):
+    source = fill(tmp_path / "source", {name: "1"})
+    os.utime(source / name, ns=(0, 1_700_000_000_000_000_001))
+    file = io.BytesIO()
+    pack_results(str(source), ["."], {}, file, print)
+    assert unpack(io.BytesIO(file.getvalue()), here_fd) == [name]
+    assert (here / name).stat().st_mtime_ns == 1_700_000_000_000_000_001
+
+
+@pytest.mark.parametrize(
+    "headers",
+    [
+        {"path": "../x"},
+        {"path": "a\0b"},
+        {"mtime": "nan"},
+        {"size": "-1"},
+        {"GNU.sparse.size": "9"},
+        {"x": "y" * 99_999},
+    ],
+)
+def test_hostile_pax_headers_are_refused(here, here_fd, headers):
+    member = tarfile.TarInfo("file")
+    member.pax_headers = headers
+    with pytest.raises(ProtocolError):
+        unpack(io.BytesIO(member.tobuf(tarfile.PAX_FORMAT) + bytes(1024)), here_fd)
+    assert not names(here)
+
+
 def test_links_among_results_bring_their_content(here, tmp_path):
     scratch = fill(tmp_path / "scratch", {"far": "1"})
     fill(here, {"checkpoints/7.pt": "7"})
@@ -207,7 +236,7 @@ def test_a_file_that_changes_meanwhile_has_the_size_that_it_had(here, text, sent
 
     file = Meddler()
     assert pack_results(str(here), ["*"], {}, file, print) == 1
-    assert file.getvalue()[512:] == sent.ljust(512 + 1024, b"\0")
+    assert file.getvalue()[-(512 + 1024) :] == sent.ljust(512 + 1024, b"\0")
 
 
 def test_what_is_unpacked_replaces_files_and_does_not_write_into_them(here, here_fd, tmp_path):

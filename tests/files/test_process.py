@@ -97,8 +97,8 @@ def test_a_refused_upload_says_why(make: Make) -> None:
         status, answer = node.ask("PUT", "0" * 64, b"other bytes")
         assert (status, json.loads(answer)["error"]["code"]) == (409, "conflict")
     status, answer = hand.ask("PUT", NAME, CONTENT)
-    assert (status, json.loads(answer)["error"]["code"]) == (507, "disk_full")
-    assert "a quarter" in json.loads(answer)["error"]["message"]
+    assert (status, json.loads(answer)["error"]["code"]) == (413, "too_large")
+    assert "allows 1 MiB" in json.loads(answer)["error"]["message"]
     assert list(head.files.iterdir()) == []
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from taskd.config.settings import Config, NodeSection, SchedulerSection
-from taskd.errors import Conflict, DiskFull
+from taskd.errors import Conflict, DiskFull, TooLarge
 from taskd.files.store import FILE_BYTES, UNNAMED_S, ArchiveStore, Arrival
 from tests.files.nodes import named
 
@@ -129,3 +129,11 @@ def test_archives_that_no_task_names_go_after_an_hour(tmp_path: Path, monkeypatc
     for name in (sent, used, result):
         store.purge(name)  # It may have been renewed a moment ago.
     assert [name for name, _, _ in store.all()] == [used]
+
+
+def test_what_could_never_fit_is_not_told_to_wait(tmp_path: Path) -> None:
+    store = opened(tmp_path)
+    with pytest.raises(TooLarge, match="allows 20 MiB"):
+        store.receive("0" * 64, 21 * MIB, is_result=True)
+    with pytest.raises(TooLarge, match="allows 5 MiB"):
+        store.receive("0" * 64, 6 * MIB, is_result=True, source="lab2")

@@ -133,7 +133,7 @@ def test_returned_files_wait_for_room_at_the_worker_and_at_the_user(disk: Path, 
         assert (status, "is nearly full: make room there" in answer) == (507, True)
         os.truncate(disk / "big", (disk / "big").stat().st_size - (1 << 20))  # For what the task writes to stderr.
         may_end.touch()
-        eventually(lambda: b"the disk of this worker is nearly full" in task.output("stderr"))
+        eventually(lambda: b"files have to wait" in task.output("stderr"))
         (disk / "big").unlink()
         task.result()
         fill(disk)

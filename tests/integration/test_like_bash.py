@@ -5,7 +5,9 @@ Where the two differ on purpose, docs/commands.md says so, under "Differences fr
 
 from __future__ import annotations
 
+import json
 import os
+import re
 import shlex
 import shutil
 import stat
@@ -115,6 +117,7 @@ SCRIPTS = {
     "changed file": "sed -i s/apple/plum/ words",
     "odd names": "touch 'a b' $'line\\nbreak' -- -dash é; ln -s words link; mkdir -p d/e; echo > d/e/f",
     "script that it writes": "printf '#!/bin/sh\\necho made' > made; chmod +x made; ./made",
+    "changes that keep size and time": "cp -p words old; tr a-z A-Z < old > words; touch -r old words",
     "missing program in a script": "no-such-program",
     "tar": "tar c words bin | tar t | sort",
     "make in parallel": "make -j4",
@@ -222,7 +225,8 @@ def assert_same(comparison: Comparison, argv: list[str], *options: str) -> None:
     found = comparison.in_taskd(argv, *options)
     if b"ended by signal" in found.stderr:  # An interactive bash prints such a line too.
         found = found._replace(stderr=found.stderr.rpartition(b"taskd: task ")[0])
-    assert found == expected
+    stderr = re.sub(rb"taskd: task \w+ waits: .*\n", b"", found.stderr)  # On a busy machine.
+    assert found._replace(stderr=stderr) == expected
 
 
 @pytest.mark.parametrize("name", SCRIPTS)
@@ -285,6 +289,34 @@ def test_output_that_a_slow_reader_misses_is_reported_and_the_exit_code_is_not_0
         missing = sum(int(warning.split()[1].replace(",", "")) for warning in done.stderr.splitlines())
         assert (done.returncode, len(done.stdout) + missing, done.stdout.strip("\0")) == (125, size, "")
         assert "bytes of stdout are missing" in done.stderr
+
+
+@pytest.mark.parametrize("unbuffered", ["", "1"])
+def test_output_that_cannot_be_written_here_is_reported(comparison: Comparison, unbuffered: str) -> None:
+    command = f"PYTHONUNBUFFERED={unbuffered} taskd run -n -- head -c 30000 /dev/zero"
+    for line in (f"trap '' XFSZ; ulimit -f 10; {command} > file", f"{command} >&-"):
+        done = run_line(comparison, line)
+        assert (done.returncode, "stdout cannot be written" in done.stderr) == (125, True), line
+
+
+def test_output_arrives_through_a_pipe_that_does_not_block_and_without_stderr(comparison: Comparison) -> None:
+    unblock = f"{PYTHON} -Sc 'import fcntl, os; os.set_blocking(1, False); fcntl.fcntl(1, fcntl.F_SETPIPE_SZ, 4096)'"
+    done = run_line(
+        comparison, f"({unblock}; PYTHONUNBUFFERED=1 taskd run -n -- head -c 200000 /dev/zero 2>&-) | wc -c"
+    )
+    assert done.stdout == "200000\n"
+
+
+def test_a_command_can_make_its_own_process_group(comparison: Comparison) -> None:
+    assert run_line(comparison, f"taskd run -n -- {PYTHON} -Sc 'import os; os.setpgrp()'").returncode == 0
+
+
+def test_a_hangup_cancels_the_task(comparison: Comparison) -> None:
+    command = f"{PYTHON} -m taskd run -n --grace 1m --shell 'echo started; sleep 1000'"
+    start = f"mkfifo out; {command} > out & exec 3< out; read <&3"
+    done = run_line(comparison, f"{start}; kill -HUP $!; wait $!; echo $?; taskd show last --json")
+    code, _, task = done.stdout.partition("\n")
+    assert (code, json.loads(task)["state"], json.loads(task)["grace"]) == ("129", "cancelled", 60)
 
 
 def test_what_python_prints_is_not_lost_at_a_timeout(comparison: Comparison) -> None:

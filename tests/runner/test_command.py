@@ -252,12 +252,32 @@ async def test_a_result_that_cannot_be_used_is_a_failure(stage: Stage, script: s
     assert (end.outcome, end.report.error, end.report.exit_code) == (Outcome.EXIT_NONZERO, None, 4)
 
 
+@pytest.mark.parametrize(
+    ("script", "error_type"),
+    [
+        ("mkfifo $FILE", "UnreadableResult"),
+        ("echo 1 > one; ln -s $PWD/one $FILE", "UnreadableResult"),
+        ("(echo 1; head -c 2000000 /dev/zero | tr '\\0' ' '; echo 2) > $FILE", "ResultTooLarge"),
+    ],
+)
+async def test_a_result_that_cannot_be_read_whole_is_a_failure(stage: Stage, script: str, error_type: str) -> None:
+    end = await stage.run(shell=f"FILE=$TASKD_RESULT_FILE; {script}")
+    assert (end.outcome, end.error.type) == (Outcome.EXCEPTION, error_type)
+
+
+async def test_all_output_arrives_from_a_large_pipe_of_small_packets(stage: Stage) -> None:
+    program = (
+        "import fcntl, os, signal; fcntl.fcntl(1, fcntl.F_SETPIPE_SZ, 1 << 20); "
+        "fcntl.fcntl(1, fcntl.F_SETFL, os.O_DIRECT); [os.write(1, b'x' * 100) for _ in range(200)]; os._exit(0)"
+    )
+    assert len((await stage.run(PYTHON, "-Sc", program)).stdout) == 20_000
+
+
 async def test_files_that_are_not_the_tasks_own_are_not_read(stage: Stage, place: Path) -> None:
     """Links, pipes, and files that only the supervisor may read."""
     for script in ("mkfifo $FILE", "ln -s /etc/passwd $FILE", ": > $FILE"):
-        for name, code in (("ERROR", 1), ("RESULT", 0)):
-            end = await stage.run(shell=f"FILE=$TASKD_{name}_FILE; {script}; exit {code}")
-            assert (end.report.exit_code, end.report.error, end.report.result) == (code, None, b"")
+        end = await stage.run(shell=f"for FILE in $TASKD_ERROR_FILE $TASKD_RESULT_FILE; do {script}; done; exit 1")
+        assert (end.report.exit_code, end.report.error, end.report.result) == (1, None, b"")
     if stage.user:
         (place / "secret").write_text("root's own")
         (place / "secret").chmod(0o600)
@@ -304,19 +324,30 @@ WITHIN_LIMIT = {
     "address space": "room = mmap.mmap(-1, 4 << 30, flags=mmap.MAP_PRIVATE); room[0] = 1",
     "threads": "[threading.Thread(target=time.sleep, args=(1,)).start() for _ in range(200)]",
     "shared with forks": "data = b'x' * (50 << 20); os.fork(); os.fork()",
+    "shared with forks that are not dumpable": "libc.prctl(4, 0); data = b'x' * (50 << 20); os.fork(); os.fork()",
+    "shared as after vfork": (
+        "data = b'x' * (60 << 20); stack = ctypes.create_string_buffer(1 << 16); CLONE_VM = 0x100; "
+        "libc.clone(libc.sleep, ctypes.byref(stack, 1 << 15), CLONE_VM | signal.SIGCHLD, 2); os.wait()"
+    ),
     "a mapped file": "f = open('f', 'w+b'); f.truncate(200 << 20); m = mmap.mmap(f.fileno(), 0); m.find(b'x')",
 }
 BEYOND_LIMIT = {
     "one process": "data = b'x' * (150 << 20)",
     "the sum of three": "os.fork() and os.fork(); data = b'x' * (40 << 20)",
     "a daemon": "os.fork() and time.sleep(99); os.setsid(); os.fork() and os._exit(0); data = b'x' * (150 << 20)",
+    "after the end of the main thread": (
+        "data = b'x' * (20 << 20); threading.Timer(0.1, lambda: (data * 7, time.sleep(99))).start(); "
+        "libc.pthread_exit(None)"
+    ),
     "shared memory": "room = mmap.mmap(-1, 150 << 20); [room.write(b'x' * (1 << 20)) for _ in range(150)]",
 }
 
 
 async def test_without_control_groups_the_memory_that_all_processes_use_is_limited(stage: Stage) -> None:
     def start(code: str, sleep_s: float) -> AttemptKey:
-        program = f"import mmap, os, threading, time; {code}; time.sleep({sleep_s})"
+        program = (
+            f"import ctypes, mmap, os, signal, threading, time; libc = ctypes.CDLL(None); {code}; time.sleep({sleep_s})"
+        )
         return stage.start("sh", "-c", '"$0" -c "$1"; true', PYTHON, program, resources={"memory": (100 << 20) * 1000})
 
     within = {name: start(code, 1.2) for name, code in WITHIN_LIMIT.items()}

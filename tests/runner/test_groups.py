@@ -143,6 +143,13 @@ def test_what_is_not_ours_is_left_alone(kernel: Kernel, tmp_path: Path) -> None:
     assert not set(kernel.root.rglob("*")) - set(before)
 
 
+def test_the_name_of_a_group_cannot_lead_anywhere_else(tmp_path: Path) -> None:
+    groups = Cgroups(tmp_path, frozenset())
+    groups.make("a", ProcessLimits(), cpus_are_shared=False)
+    with pytest.raises(OSError, match="cannot be the name"):
+        groups.make("a/../elsewhere", ProcessLimits(), cpus_are_shared=False)
+
+
 def test_idle_processors_are_shared_where_that_is_wished(kernel: Kernel) -> None:
     cgroups = kernel.delegated()
     assert isinstance(cgroups, Cgroups)

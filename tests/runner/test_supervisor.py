@@ -10,6 +10,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -98,6 +99,40 @@ async def test_when_the_supervisor_is_killed_its_tasks_are_lost_and_ended(direct
         await follower.close()
 
 
+async def test_a_kill_that_was_on_its_way_when_the_connection_broke_is_sent_again(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with Stage(directory) as stage:
+        key = stage.start(shell="echo started; sleep 1000")
+        follower = stage.follow(key)
+        await follower.line()
+        client = stage.supervisor
+        with monkeypatch.context() as patch:
+            patch.setattr(client, "_send", lambda *_: None)
+            client.kill(next(iter(client._owners)))
+        client._disconnect()
+        client._on_gone("broken")
+        assert (await stage.end_of(key)).report.signal == signal.SIGKILL
+        await follower.close()
+
+
+async def test_an_attempt_that_was_reported_as_lost_is_killed_when_it_is_found_again(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with Stage(directory) as stage:
+        key = stage.start(shell="echo $$; exec sleep 1000")
+        follower = stage.follow(key)
+        pid = int(await follower.line())
+        client = stage.supervisor
+        with monkeypatch.context() as patch:
+            patch.setattr(client, "_reach", AsyncMock(side_effect=OSError("too many open files")))
+            client._disconnect()
+            client._on_gone("broken")
+            assert (await stage.end_of(key)).outcome is Outcome.LOST
+        await until(lambda: not is_alive(pid))
+        await follower.close()
+
+
 async def test_when_the_supervisor_and_the_shim_are_killed_the_next_supervisor_ends_the_task(directory: Path) -> None:
     async with Stage(directory) as stage:
         key = stage.start(shell="echo $$; exec sleep 1000")
@@ -153,7 +188,9 @@ async def test_an_attempt_whose_shim_is_killed_or_stopped_ends_with_all_its_proc
 
 async def test_a_shim_ignores_ordinary_signals(directory: Path) -> None:
     async with Stage(directory) as stage:
-        end = await stage.run(shell="for name in TERM INT HUP QUIT USR1 USR2; do kill -$name $PPID; done; exit 3")
+        end = await stage.run(
+            shell="for name in TERM INT HUP QUIT USR1 USR2 ALRM TSTP 35; do kill -$name $PPID; done; exit 3"
+        )
         assert (end.outcome, end.report.exit_code) == (Outcome.EXIT_NONZERO, 3)
 
 

@@ -248,7 +248,7 @@ def test_a_command_outlives_crashes_restarts_and_an_upgrade_of_its_worker(machin
     task = machine.run(f"taskd submit -q -- sh -c '{script}'")
     machine.until(f"taskd show {task} | grep -q running")
     supervisor = shown(machine, "taskd-tasks", "MainPID")
-    for _ in range(3):
+    for _ in range(20):
         worker = shown(machine, "taskd@worker", "MainPID")
         machine.run(f"kill -9 {worker}")
         machine.until(f"! test -e /proc/{worker} && systemctl is-active taskd@worker")

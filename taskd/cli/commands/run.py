@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import signal
 import sys
@@ -80,7 +81,10 @@ class Run:
 
     def run(self) -> int:
         """Submit the task, print its output, and return its exit code. Raises ApiError, NoDaemon."""
-        before = {number: signal.signal(number, self._on_signal) for number in (signal.SIGINT, signal.SIGTERM)}
+        numbers = [signal.SIGINT, signal.SIGTERM, signal.SIGQUIT]
+        if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # as under nohup
+            numbers.append(signal.SIGHUP)
+        before = {number: signal.signal(number, self._on_signal) for number in numbers}
         try:
             return self._run()
         except BrokenPipeError:
@@ -125,12 +129,16 @@ class Run:
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
         """The first signal cancels the task and waits for its end. The second one, or one before there is a task, ends
         this command."""
+        if self._signal and number == signal.SIGHUP:  # The shell and the terminal each send one.
+            return
         if self._signal or (self._session.returned and self._session.returned.files.is_sending):
             raise KeyboardInterrupt
         self._signal = number
         if self._is_submitted:
             # Not with sys.stderr, because the signal may have interrupted a write to it.
-            os.write(2, f"taskd: cancelling task {short(self._id)}; press Ctrl-C again to leave it running\n".encode())
+            text = f"taskd: cancelling task {short(self._id)}; press Ctrl-C again to leave it running\n"
+            with contextlib.suppress(OSError):  # After HUP, the terminal is gone.
+                os.write(2, text.encode())
             self._cancel()
 
     def _cancel(self) -> None:
