@@ -21,7 +21,7 @@ LINT = $(BIN)/ruff check . && { $(BIN)/ruff format --check --quiet . || { echo "
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: executables help venv demo test test-guest test-others test-workflows test-postgres test-web web-libs web-pictures check format integration sim fuzz bench bench-run bench-takeover bench-depth bench-scale bench-compare bench-jobs bench-event-loop soak soak-real bench-flood bench-bulk bench-arrays bench-dashboard bench-executor bench-slurm soak-postgres binary deb clean
+.PHONY: executables help venv demo test test-faults test-guest test-others test-workflows test-postgres test-web web-libs web-pictures check format integration sim fuzz bench bench-run bench-takeover bench-depth bench-scale bench-compare bench-jobs bench-event-loop soak soak-real bench-flood bench-bulk bench-arrays bench-dashboard bench-executor bench-slurm soak-postgres binary deb clean
 
 help: ## Show this
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -40,6 +40,9 @@ test: $(VENV)/.develops ## Everything: lint, types, layers, units, real daemons,
 	@log=$$(mktemp); { $(LINT); } >$$log 2>&1 & lint=$$!; \
 	$(BIN)/pytest -n $(TESTS_AT_ONCE) --dist loadfile --no-loadscope-reorder -r s $(ARGS); tests=$$?; \
 	wait $$lint; lint=$$?; cat $$log; rm $$log; exit $$((tests ? tests : lint))
+
+test-faults: $(VENV)/.develops ## Real clusters whose leaders die and whose links fail, also while files move; some five minutes
+	$(BIN)/pytest -n $(TESTS_AT_ONCE) --dist loadfile -r s -m slow tests/integration $(ARGS)
 
 test-guest: $(VENV)/.develops ## Limits of tasks in a real cgroup v2: a guest of QEMU's, in a minute or two; skipped where there is none
 	@$(BIN)/python -m tests.guest; code=$$?; [ $$code = 77 ] || exit $$code

@@ -39,6 +39,7 @@ ALLOWED: dict[str, tuple[str, ...]] = {
         "taskd.ipc",
         "taskd.linux",
         "taskd.programs",
+        "taskd.files.keys",
         "taskd.files.staging",
         "taskd.supervisor",
     ),
@@ -83,6 +84,7 @@ ALLOWED: dict[str, tuple[str, ...]] = {
     "taskd.files": (
         *WORLD,
         "taskd.api.server",
+        "taskd.api.service",
         "taskd.net",
     ),
     # The modules at the top.

@@ -16,12 +16,12 @@ from taskd.files.archive import decompress
 
 async def put_files(request: ApiRequest, service: Service) -> ApiResponse:
     """Store an archive."""
-    return await service.archive("PUT", request.argument, request.body)
+    return await service.archive(request.caller, "PUT", request.argument, request.body)
 
 
 async def get_files(request: ApiRequest, service: Service) -> ApiResponse:
     """An archive."""
-    return await service.archive("GET", request.argument)
+    return await service.archive(request.caller, "GET", request.argument)
 
 
 async def returned_files(request: ApiRequest, service: Service) -> ApiResponse:
@@ -34,7 +34,7 @@ async def returned_files(request: ApiRequest, service: Service) -> ApiResponse:
         raise Forbidden("only the owner of a task and administrators can fetch its files")
     if files.data is not None:
         return ApiResponse(content_type=TAR_TYPE, body=decompress(files.data))
-    return await service.archive("GET", files.name)
+    return await service.archive(request.caller, "GET", files.name)
 
 
 def implied_by(task: Submission) -> tuple[str, ...]:

@@ -118,7 +118,9 @@ async def _schedule(asked: ScheduleRequest, owner: str, request: ApiRequest, ser
     body = bytes(asked.tasks)
     if len(split_list(body)) > WHOLE_TASKS:
         raise TooLarge(f"a schedule has at most {WHOLE_TASKS} tasks, because each run is accepted as a whole")
-    service.need_files(await new_tasks(_submission(body, owner, request), service, lambda place: place.to_bytes(16)))
+    await service.need_files(
+        await new_tasks(_submission(body, owner, request), service, lambda place: place.to_bytes(16))
+    )
     for task in map(_decode_submission, split_list(body)):
         if task.id or task.at:
             raise InvalidRequest("each run of a schedule has its own", field="id" if task.id else "at")

@@ -133,8 +133,8 @@ class Service(Protocol):
     async def set_named(self, kind: NamedKind, owner: str, name: str, value: bytes) -> None:
         """Replace one of these durably. Without a value it is deleted. Raises DiskFull, NoLeader."""
 
-    def need_files(self, tasks: list[NewTask], /) -> None:
-        """Keep the files of these tasks from now on. Raises FilesMissing."""
+    async def need_files(self, tasks: list[NewTask], /) -> bool:
+        """Keep the files of these tasks from now on, and return whether each has a second copy. Raises FilesMissing."""
 
     async def submit(self, tasks: list[NewTask], run: ScheduledRun | None = None) -> Receipt:
         """Accept all tasks that are not known, durably. Raises Overloaded, DiskFull and FilesMissing before that. After
@@ -230,7 +230,7 @@ class Service(Protocol):
         """Let this node's worker take no new tasks for a while, or take them again (None). Raises Conflict if it has
         none."""
 
-    async def archive(self, method: str, name: str, body: bytes = b"") -> ApiResponse:
+    async def archive(self, caller: Caller, method: str, name: str, body: bytes = b"") -> ApiResponse:
         """Store or get files of tasks, up to the size of a request."""
 
     def live(self) -> AsyncIterator[bytes]:

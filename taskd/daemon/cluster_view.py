@@ -34,7 +34,6 @@ from taskd.values import format_duration, format_size
 from taskd.version import VERSION
 
 CLOCK_OFFSET_S_MAX = 1.0  # From here on, times from different nodes are confusing.
-NO_SCHEDULER = "no scheduler is connected: none is running, or the network blocks the way"
 NO_STANDBY = "new tasks are refused: no standby keeps a copy, and min_replicas asks for one"
 NO_COPY = "new tasks are refused: min_replicas asks for a copy, and the database has no synchronous_standby_names"
 ONE_DISK = "no standby is in sync, so accepted tasks are on one disk only"
@@ -49,14 +48,20 @@ class Views:
     """The cluster as one node sees it."""
 
     def __init__(
-        self, shell: Shell, cluster: str, peers: Callable[[], Sequence[PeerView]], state_dir: str,
+        self,
+        shell: Shell,
+        cluster: str,
+        peers: Callable[[], Sequence[PeerView]],
+        state_dir: str,
         supervisor: SupervisorClient | None,
-    ) -> None:  # fmt: skip
+        files_problem: Callable[[], str],
+    ) -> None:
         self.disk_full = ""  # which disk is nearly full, and how much space is free and needed
         self._shell = shell
         self._node = shell.node
         self._cluster = cluster
         self._peers = peers
+        self._files_problem = files_problem
         self._state_dir, self._supervisor = state_dir, supervisor
         # Schedulers by id: their names, and when they were last connected, UTC.
         self._noticed: dict[int, tuple[str, float]] = {}
@@ -303,6 +308,8 @@ class Views:
                 # A refused task is on no disk.
                 what = "no standby is in sync" if refused else ONE_DISK
                 wrong.append(f"{what} ({stages})")
+            if problem := self._files_problem():
+                wrong.append(problem)
             if not workers:
                 wrong.append("no worker is connected")
             elif all(worker.drain_reason is not None for worker in workers):
@@ -339,7 +346,10 @@ class Views:
     def _why_nobody_leads(self, scheduler: Scheduler | None) -> str:
         if scheduler is None:
             names = sorted(peer.node.name for peer in self._peers() if "scheduler" in peer.node.roles)
-            return f"no scheduler leads yet, of those that are connected: {', '.join(names)}" if names else NO_SCHEDULER
+            if names:
+                return f"no scheduler leads yet, of those that are connected: {', '.join(names)}"
+            obstacles = "; ".join(self._shell.mesh.obstacles.sentences(monotonic()))
+            return f"no scheduler is connected: {obstacles or 'none is running, or the network blocks the way'}"
         if scheduler.is_loading:
             return "this scheduler is becoming the leader and still reads its tasks"
         return scheduler.election.why_not(monotonic())

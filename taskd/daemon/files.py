@@ -6,12 +6,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import os
 import re
 import secrets
 import socket
 import subprocess
 from collections.abc import Callable, Iterable, Sequence
+from http import HTTPStatus
 from pathlib import Path
 from urllib.parse import quote
 
@@ -22,7 +24,7 @@ from msgspec.structs import replace
 from taskd import interpreter, paths
 from taskd.api.dispatch import error_response
 from taskd.api.server.unix_socket import open_socket
-from taskd.api.service import ApiResponse
+from taskd.api.service import ApiResponse, Caller
 from taskd.config.settings import Config
 from taskd.core.disk.named import Named
 from taskd.core.events import NewTask
@@ -31,8 +33,10 @@ from taskd.daemon.logs import log
 from taskd.daemon.relay.outputs import error_of
 from taskd.daemon.shell import Shell, monotonic
 from taskd.errors import DiskFull, FilesMissing, Overloaded, StoreError, TooLarge, Unavailable
-from taskd.files.process import Cluster, FilesPort, Setup
-from taskd.files.store import ArchiveStore
+from taskd.files.copies import Comparison
+from taskd.files.process import MESSAGE_BYTES_MAX, Setup, user_headers
+from taskd.files.schedulers import Cluster, FilesPort
+from taskd.files.store import RELEASED_S, ArchiveStore
 from taskd.net.acceptor import listener, reset
 from taskd.net.dialing import split_address
 from taskd.net.mesh import ALL_ADDRESSES, Mesh
@@ -58,12 +62,12 @@ class Files:
 
     def __init__(self, directory: Path, api_socket: str, config: Config, node: NodeInfo) -> None:
         """Raises ConfigError."""
-        # Tasks show it. It is kept, because they continue while the daemon is restarted.
+        # The keys of tasks are signed with it. It is kept, because they continue while the daemon is restarted.
         key_path = directory.with_name("files.key")
-        self.key = (read_private(key_path) or "").strip()
-        if not self.key:
-            self.key = secrets.token_hex(32)
-            save_private(key_path, self.key, force=True)
+        self.secret = (read_private(key_path) or "").strip()
+        if not self.secret:
+            self.secret = secrets.token_hex(32)
+            save_private(key_path, self.secret, force=True)
         self.port = 0  # 0: this node is no scheduler
         self.is_reachable = False  # whether the leader's port accepts connections from here
         self.on_reachable: Callable[[], object] = lambda: None  # called when that changes
@@ -82,6 +86,8 @@ class Files:
         self._process: subprocess.Popen[bytes] | None = None
         self._control: socket.socket  # to the process
         self._told: Setup | Cluster | None = None
+        self._cluster = Cluster(None, ())
+        self._comparison: Comparison | None = None  # the last one of the process
 
     # -- For tasks -----------------------------------------------------------------------------------------------------
 
@@ -99,8 +105,8 @@ class Files:
         raise DiskFull("the worker's cache is too small for the files of its tasks: raise [node] files_max")
 
     async def _download(self, name: str) -> None:
-        until, key = monotonic() + PATIENCE_S, f"Bearer {self.key}"
-        while (response := await self.ask("GET", name, Authorization=key, Range="bytes=0-0")).status >= 400:
+        until = monotonic() + PATIENCE_S
+        while (response := await self.ask("GET", name, Range="bytes=0-0")).status >= 400:
             problem = error_of(response)
             if not isinstance(problem, Unavailable) or monotonic() > until:
                 raise problem
@@ -120,11 +126,34 @@ class Files:
         except (aiohttp.ClientError, OSError) as error:
             return error_response(Unavailable(f"the file process of this machine does not answer: {error!r}"))
 
-    def need(self, tasks: Iterable[NewTask]) -> None:
-        """Keep the files of these tasks from now on. Raises FilesMissing."""
+    async def ask_for(self, caller: Caller, method: str, name: str, body: bytes = b"") -> ApiResponse:
+        """The same for a user of the API."""
+        return await self.ask(method, name, body, **user_headers(caller.user, is_admin=caller.is_admin))
+
+    async def need(self, tasks: Iterable[NewTask]) -> bool:
+        """Keep the files of these tasks from now on, and return whether each has a second copy.
+
+        What this scheduler lacks is fetched from the others. Raises FilesMissing.
+        """
         names = {name for task in tasks if task.spec.files is not None for name in task.spec.files.needed}
-        if missing := [name for name in names if not ArchiveStore(self._directory, self.config).renew(name)]:
+        if not names:
+            return True
+        store = ArchiveStore(self._directory, self.config)
+        has_copies = bool(self._cluster.schedulers)
+        for name in names if self._cluster.schedulers else ():
+            response = await self.ask("POST", name)
+            has_copies &= response.status == HTTPStatus.OK and json.loads(response.body)["copies"] > 1
+        if missing := [name for name in names if not store.renew(name)]:
             raise FilesMissing(f"the leader lacks files of this task; submit it again: {', '.join(missing)}")
+        return has_copies
+
+    def problem(self) -> str:
+        """Why some archives may not be on all connected schedulers; empty if they are."""
+        if self._process is None or not self._cluster.schedulers:
+            return ""
+        if self._comparison is None or self._comparison.cluster != self._cluster:
+            return "the schedulers are comparing their files"
+        return self._comparison.problem
 
     # -- The process ---------------------------------------------------------------------------------------------------
 
@@ -133,12 +162,16 @@ class Files:
         probed, probe_at = None, 0.0
         while True:
             ports = [
-                FilesPort(peer.node.node_id, split_address(peer.address)[0], peer.files_port, peer.fingerprint)
+                FilesPort(
+                    peer.node.node_id, peer.node.name, split_address(peer.address)[0], peer.files_port, peer.fingerprint
+                )
                 for peer in mesh.peers()
                 if peer.files_port
             ]
-            cluster = Cluster(shell.leader, tuple(ports))
-            if self._process is None:
+            cluster = self._cluster = Cluster(shell.leader, tuple(ports))
+            if self._process is None and self.port and ports and self._has_archives():
+                self._start(mesh, cluster)  # Its first request starts the processes of the other schedulers.
+            elif self._process is None:
                 for each in self._listeners:
                     asyncio.get_running_loop().add_reader(each, self._start, mesh, cluster)
             elif cluster != self._told:
@@ -166,12 +199,17 @@ class Files:
             asyncio.get_running_loop().remove_reader(each)
             each.close()
 
+    def _has_archives(self) -> bool:
+        with contextlib.suppress(OSError), os.scandir(self._directory) as entries:
+            return next(entries, None) is not None
+        return False
+
     def _start(self, mesh: Mesh, cluster: Cluster) -> None:
         loop = asyncio.get_running_loop()
         for each in self._listeners:
             loop.remove_reader(each)
         self._control, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
-        self._tell(Setup(self._node, mesh.ring.keys.text, str(self._directory), self.config, self.key))
+        self._tell(Setup(self._node, mesh.ring.keys.text, str(self._directory), self.config, self.secret))
         self._tell(cluster)
         files = [each.fileno() for each in (theirs, *self._listeners)]
         try:
@@ -186,7 +224,7 @@ class Files:
         except OSError as error:  # `run` tries again.
             log("error", "the process that moves files cannot be started", reason=str(error))
         else:
-            loop.add_reader(self._control, self._ended)
+            loop.add_reader(self._control, self._on_readable)
         theirs.close()
 
     def _tell(self, what: Setup | Cluster) -> None:
@@ -194,12 +232,25 @@ class Files:
             self._control.send(msgspec.msgpack.encode(what))
             self._told = what
 
+    def _on_readable(self) -> None:
+        try:
+            message = self._control.recv(MESSAGE_BYTES_MAX)
+        except BlockingIOError:
+            return
+        except OSError:
+            message = b""
+        if message:
+            self._comparison = msgspec.msgpack.decode(message, type=Comparison)
+        else:
+            self._ended()
+
     def _ended(self) -> None:
         assert self._process is not None
         asyncio.get_running_loop().remove_reader(self._control)
         self._control.close()
         self._process.kill()  # It may still wait for its disk.
         self._process.wait()
+        self._comparison = None
         self._process = None
 
     # -- Old archives --------------------------------------------------------------------------------------------------
@@ -214,17 +265,22 @@ class Files:
                 log("error", "old files of tasks cannot be deleted", reason=str(error))
 
     async def purge(self, store: Store, named: Named) -> None:
-        """Delete archives that were not used for a long time, unless an unfinished task or a schedule names them.
-        Raises OSError, StoreError, Overloaded."""
+        """Delete archives that were not used for a long time, unless a task that is still listed or a schedule names
+        them. One that its client has released is only kept for unfinished tasks. Raises OSError, StoreError,
+        Overloaded."""
         archives = ArchiveStore(self._directory, self.config)
         for schedule in named.of("schedule"):
             for found in _NAMES.findall(schedule.value):
                 archives.renew(found.decode())
-        expired = set(await asyncio.to_thread(archives.expired))
-        query = Query(states=_UNFINISHED, limit=ROWS_MAX)
+        expired = await asyncio.to_thread(archives.expired)
+        are_all_released = all(used_s == RELEASED_S for used_s in expired.values())
+        query = Query(states=_UNFINISHED if are_all_released else (), limit=ROWS_MAX, with_entries=True)
         while expired and (rows := await store.list(query)):
-            for name in {found.decode() for row in rows for found in _NAMES.findall(row.spec)} & expired:
-                archives.renew(name)
+            for row in rows:
+                for name in expired.keys() & map(bytes.decode, _NAMES.findall(row.spec + b" " + row.record)):
+                    if expired[name] != RELEASED_S or row.state in _UNFINISHED:
+                        archives.extend(name)
+                        del expired[name]
             query = replace(query, before=rows[-1].id)
         for name in expired:
             archives.purge(name)

@@ -67,7 +67,7 @@ class DaemonService:
     ) -> None:  # fmt: skip
         self._shell, self._node = shell, shell.node
         self._calls = calls
-        self._peers, self._views = peers, Views(shell, cluster, peers, state_dir, supervisor)
+        self._peers, self._views = peers, Views(shell, cluster, peers, state_dir, supervisor, files.problem)
         self._read_output, self._backups, self._audit_log = read_output, backups, audit_log
         self._free_disk_min_bytes = free_disk_min_bytes
         self._away_checked_s = 0.0
@@ -81,7 +81,7 @@ class DaemonService:
         # What others do as it is asked for.
         self.relay = Relay(shell, calls, lambda request: dispatch(request, self, is_relayed=True)).ask
         self.now_s, self.events, self.live, self.metrics = shell.utc, shell.hub.stream, self.feed.read, metrics
-        self.archive, self.need_files, self.set_pause = files.ask, files.need, set_pause
+        self.archive, self.need_files, self.set_pause = files.ask_for, files.need, set_pause
         self.nodes, self.node_name, self.ready = self._views.nodes, self._views.node_name, self._views.ready
         self.handlers, self.queues, self.limits = self._views.handlers, self._views.queues, self._views.limits
         self.handler = lambda type: find_handler(type, self._scheduler.roster)
@@ -139,7 +139,15 @@ class DaemonService:
     async def submit(self, tasks: list[ev.NewTask], run: ScheduledRun | None = None) -> Receipt:
         """Accept all unknown tasks durably, up to WHOLE_TASKS at once. A longer list is written in parts, with tasks of
         other users in between. Everything that can refuse it is checked before the first part."""
-        self.need_files(tasks)
+        has_copies = await self.need_files(tasks)
+        if not has_copies and self._scheduler.settings.min_replicas and not self._scheduler.lacks_copies:
+            raise Unavailable(
+                "new tasks are refused: no standby takes a copy of their files, and min_replicas asks for one"
+            )
+        receipt = await self._submit(tasks, run)
+        return receipt if has_copies else Receipt(receipt.known, "local")
+
+    async def _submit(self, tasks: list[ev.NewTask], run: ScheduledRun | None) -> Receipt:
         if len(tasks) <= FEW or run is not None:
             return await self._take(tasks, run=run)
         size = len(tasks) if len(tasks) <= WHOLE_TASKS else PART_TASKS

@@ -79,14 +79,14 @@ class Work:
             memory_max=settings.handler_memory_max,
         )
         path = base_environment(settings.environment)["PATH"]
-        self._python = PythonKind(place, self._progressed, self.supervisor, (files.socket, files.key), slots, path)
+        self._python = PythonKind(place, self._progressed, self.supervisor, (files.socket, files.secret), slots, path)
         # The user of tasks cannot reach the state directory of a service, but its cache.
         directory = Path(os.environ.get("CACHE_DIRECTORY", directory))
         self.inputs = Inputs(directory / f"inputs-{place.worker}", self._progressed, files)
         self.runner = Runner(
             self.output,
             self.supervisor,
-            CommandKind(place, self._progressed, self.output, self.supervisor, (files.socket, files.key)),
+            CommandKind(place, self._progressed, self.output, self.supervisor, (files.socket, files.secret)),
             HttpKind(self._progressed),
             self._python,
             self.pool,

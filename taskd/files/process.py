@@ -1,9 +1,9 @@
 """The file process: moves archives between this machine, the leader and the standbys, so that gigabytes never pass
 through the event loop that sends heartbeats. The daemon starts it at the first connection (daemon/files.py).
 
-It answers `HEAD`, `GET` and `PUT /v1/files/NAME` on files.sock and, on schedulers, on the file port with TLS. A node
-that does not lead asks the leader for what it lacks, and passes on what it gets. The leader sends each archive to all
-standbys.
+It answers `HEAD`, `GET`, `PUT` and `DELETE /v1/files/NAME` on files.sock and, on schedulers, on the file port with TLS.
+A node that does not lead passes on what it gets to the leader. Schedulers can also ask each other for the list of their
+archives, `GET /v1/files/`, and the daemon of the leader asks with `POST /v1/files/NAME` how many copies one has.
 """
 
 from __future__ import annotations
@@ -11,56 +11,51 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import secrets
 import signal
 import socket
 import ssl
 from collections import Counter
-from collections.abc import AsyncIterator
-from http import HTTPStatus
 from pathlib import Path
 from typing import Any
+from urllib.parse import quote, unquote
 
-import aiohttp
 import msgspec
 from aiohttp import web
 from msgspec import Struct
-from yarl import URL
 
 from taskd.api.server import peers
 from taskd.api.server.https import TlsListener, plain_host
 from taskd.api.server.incoming import accept_body
+from taskd.api.service import Caller
 from taskd.config.settings import Config
 from taskd.errors import (
-    Conflict,
     Forbidden,
     InvalidRequest,
     NoLeader,
     NotFound,
     Refused,
     TaskdError,
-    TooSlow,
     Unavailable,
 )
-from taskd.files.store import NAME, ArchiveStore, Arrival
+from taskd.files import copies
+from taskd.files.keys import TaskRights, rights_of
+from taskd.files.schedulers import PART_BYTES, Cluster, OtherSchedulers
+from taskd.files.store import NAME, NO_SENDER, ArchiveStore, Sender
 from taskd.net.gate import source_of
-from taskd.net.keyring import Ring, parse_keys, server_name
+from taskd.net.keyring import Ring, parse_keys
 from taskd.protocol.messages import NodeInfo
 
 NICE = 10
-SILENCE_S = 60.0  # Then a transfer without any progress is given up.
 IDLE_S = 75.0  # For the head of a request.
-CONNECT_S = 10.0  # The file process there may have to start first.
 LINGER_S = 600.0  # For a body that we refuse. Simple clients read the answer only when they have sent everything.
 CONNECTIONS_MAX = 250  # Of one machine, or of one local user. Another file process opens at most CALLS_MAX.
-CALLS_MAX = 100
-SUPPLY_S = 60.0  # How often the leader looks for archives that a standby lacks.
-PART_BYTES = 1 << 20
+COUNT_COPIES_S = 5.0  # A submission waits this long for copies of its files.
 MESSAGE_BYTES_MAX = 1 << 18
 
-# Headers between file processes.
-_RESULT = "X-Taskd-Result"  # A task sends this archive.
-_USED = "X-Taskd-Used"  # To a standby: the time of last use at the leader.
+# Headers from the daemon and from other file processes.
+USER_HEADER = "X-Taskd-User"  # Whom the archive counts for, percent-encoded.
+ADMIN_HEADER = "X-Taskd-Admin"  # That user is an administrator.
+_RESULT_HEADER = "X-Taskd-Result"  # A task sends this archive.
 
 
 class Setup(Struct, frozen=True):
@@ -70,23 +65,7 @@ class Setup(Struct, frozen=True):
     keys: str  # the content of the key file
     directory: str
     config: Config
-    task_key: str  # A request with this key comes from a task.
-
-
-class FilesPort(Struct, frozen=True):
-    """The file port of another scheduler, and the cluster key that it accepts."""
-
-    node_id: int
-    host: str
-    port: int
-    fingerprint: str
-
-
-class Cluster(Struct, frozen=True):
-    """Who leads, and the other schedulers. Told after Setup, and at each change."""
-
-    leader: int | None
-    schedulers: tuple[FilesPort, ...]
+    secret: str  # with which the keys of tasks are signed
 
 
 class FilesConnection(web.RequestHandler):
@@ -102,7 +81,7 @@ class FilesConnection(web.RequestHandler):
         self.node_id = 0  # 0: a process of this machine
         self.is_scheduler = False
         self.has_worker_key = False  # and no other
-        self.is_welcome = True  # else only with the key of tasks
+        self.caller: Caller | None = None  # a user of this machine who may use the API
         self._home = home
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -112,7 +91,7 @@ class FilesConnection(web.RequestHandler):
         try:
             self._identify(transport.get_extra_info("socket"), transport.get_extra_info("ssl_object"))
         except Forbidden:
-            self.is_welcome = False
+            pass  # It may have the key of a task.
         except (Refused, OSError):
             transport.abort()
         self._home.connections[self.source] += 1
@@ -122,13 +101,13 @@ class FilesConnection(web.RequestHandler):
     def _identify(self, peer: socket.socket, tls: ssl.SSLObject | None) -> None:
         if tls is None:
             self.source = peers.source_of(peer).partition("uid")[2]
-            self._home.door.admit(peer)
+            self.caller = self._home.door.admit(peer)
         else:
             self.source = source_of(plain_host(peer.getpeername()[0]))
             self.node_id, roles, key_role = self._home.ring.of(tls.context).identify(tls.getpeercert(True))
             self.is_scheduler, self.has_worker_key = "scheduler" in roles, key_role == "worker"
             # For a reader that stops.
-            peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, round(SILENCE_S * 1000))
+            peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, round(copies.SILENCE_S * 1000))
 
     def connection_lost(self, exc: BaseException | None) -> None:
         """It is closed."""
@@ -143,69 +122,31 @@ class FileProcess:
         self.ring = Ring(parse_keys(setup.keys), setup.node)
         self.door = peers.Door(setup.config.api.socket_group, setup.config.api.socket_mode)
         self.connections: Counter[str] = Counter()  # by source
-        self._node = setup.node
-        self._bearer = f"Bearer {setup.task_key}".encode()
-        is_cache = "scheduler" not in setup.node.roles
-        self._store = ArchiveStore(Path(setup.directory), setup.config, is_cache=is_cache)
-        self._cluster = Cluster(None, ())
-        self._told = asyncio.Event()
-        self._sessions: dict[int, aiohttp.ClientSession] = {}  # to other schedulers by node id
-        self._supplied: dict[tuple[int, str], float] = {}  # by standby and archive: the time of last use that it knows
-        self._downloads: dict[str, asyncio.Task[None]] = {}
-        self._copying: dict[str, asyncio.Task[int]] = {}
+        self._secret = setup.secret
+        self._is_cache = "scheduler" not in setup.node.roles
+        self._store = ArchiveStore(Path(setup.directory), setup.config, is_cache=self._is_cache)
+        self._others = OtherSchedulers(setup.node.node_id, self.ring)
+        self._copies = copies.Copies(self._store, self._others)
 
     async def serve(self, control: socket.socket, local: socket.socket, remote: socket.socket | None) -> None:
         """Serve until the daemon closes the control socket."""
+
+        def report(comparison: copies.Comparison) -> None:
+            with contextlib.suppress(OSError):
+                control.send(msgspec.msgpack.encode(comparison))
+
         loop = asyncio.get_running_loop()
         self._store.open()
         http = web.Server(self._handle, handler_cancellation=True)
         serving: list[object] = [  # Kept until the end.
             await loop.create_unix_server(lambda: FilesConnection(self, http), sock=local),
-            loop.create_task(self._supply()),
         ]
         if remote is not None and (tls := self.ring.current.server) is not None:
             serving.append(TlsListener(remote, tls, lambda: FilesConnection(self, http)))
+            serving.append(loop.create_task(self._copies.keep_complete(report)))
         while message := await loop.sock_recv(control, MESSAGE_BYTES_MAX):
-            self._cluster = msgspec.msgpack.decode(message, type=Cluster)
-            self._told.set()
-            for lost in self._sessions.keys() - {port.node_id for port in self._cluster.schedulers}:
-                await self._sessions.pop(lost).close()  # Its transfers fail now, not when TCP gives up.
-                self._supplied = {key: used_s for key, used_s in self._supplied.items() if key[0] != lost}
-
-    # -- Other schedulers ----------------------------------------------------------------------------------------------
-
-    @property
-    def _leads(self) -> bool:
-        return self._cluster.leader == self._node.node_id
-
-    def _leader(self) -> FilesPort:
-        """Raises NoLeader."""
-        for port in self._cluster.schedulers:
-            if port.node_id == self._cluster.leader:
-                return port
-        raise NoLeader
-
-    @contextlib.asynccontextmanager
-    async def _ask(
-        self, port: FilesPort, method: str, name: str, **options: Any
-    ) -> AsyncIterator[aiohttp.ClientResponse]:
-        """Send a request to another scheduler. Raises Unavailable, also if the transfer breaks off."""
-        url = URL.build(scheme="https", host=port.host, port=port.port, path=f"/v1/files/{name}")
-        if port.node_id not in self._sessions:
-            self._sessions[port.node_id] = aiohttp.ClientSession(
-                connector=aiohttp.TCPConnector(limit=CALLS_MAX), timeout=aiohttp.ClientTimeout(sock_connect=CONNECT_S),
-                auto_decompress=False, read_bufsize=PART_BYTES,
-            )  # fmt: skip
-        try:
-            credentials = self.ring.to_dial((port.fingerprint,))
-            async with self._sessions[port.node_id].request(
-                method, url, ssl=credentials.client, server_hostname=server_name(credentials), **options
-            ) as response:
-                yield response
-        except (Refused, aiohttp.ClientError, ConnectionError, TimeoutError) as error:
-            raise Unavailable(f"no files can be sent to or from {port.host}, port {port.port}: {error!r}") from error
-
-    # -- Requests ------------------------------------------------------------------------------------------------------
+            await self._others.change(msgspec.msgpack.decode(message, type=Cluster))
+            self._copies.compare_now.set()
 
     async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
         try:
@@ -218,132 +159,123 @@ class FileProcess:
         """Raises TaskdError."""
         client = request.protocol
         assert isinstance(client, FilesConnection)
-        authorization = request.headers.get("Authorization", "").encode()
-        is_task = not client.node_id and secrets.compare_digest(authorization, self._bearer)
-        if not (client.is_welcome or is_task):
-            raise Forbidden("this user may not use this socket")
         name = request.path.removeprefix("/v1/files/")
-        if not NAME.fullmatch(name) or request.method not in ("HEAD", "GET", "PUT", "DELETE"):
+        task = None
+        if not client.node_id:
+            task = rights_of(self._secret, request.headers.get("Authorization", "").removeprefix("Bearer "))
+        if not (client.node_id or client.caller):
+            if task is None:
+                raise Forbidden("this user may not use this socket")
+            if request.method != "PUT" and (request.method != "GET" or name not in task.readable):
+                raise Forbidden("a task may only read its own files, and store its results")
+        if client.is_scheduler and not name and request.method == "GET":
+            if client.node_id == self._others.cluster.leader:  # It asks often if we lack something.
+                self._copies.compare_now.set()
+            return web.Response(body=await self._copies.listing())
+        if not NAME.fullmatch(name):
             raise NotFound
-        used_s = float(request.headers[_USED]) if client.is_scheduler and _USED in request.headers else None
-        if request.method == "DELETE":  # Nobody needs it, except tasks that have not ended. `_supply` tells standbys.
-            self._store.renew(name, 0.0)
-            if not (self._leads or client.node_id):
-                async with self._ask(self._leader(), "DELETE", name):
-                    pass
-            return web.Response()
-        if request.method == "PUT":
-            is_result = is_task or used_s is not None or (client.node_id != 0 and _RESULT in request.headers)
-            return await self._put(request, client, name, is_result, used_s)
-        if request.method == "GET" and not client.is_scheduler:  # Those ask each of us.
-            await self._fetch(name)
-        elif used_s is not None:
+        used = request.headers.get(copies.USED_HEADER) if client.is_scheduler else None
+        used_s = None if used is None else float(used)
+        match request.method:
+            case "GET" | "HEAD":
+                return await self._get(request, client, name, used_s)
+            case "PUT" if used_s is not None:
+                await self._receive(request, name, NO_SENDER, is_result=True, used_s=used_s)
+                return web.Response()
+            case "PUT":
+                is_result = task is not None or (client.node_id != 0 and _RESULT_HEADER in request.headers)
+                return await self._put(request, name, _sender(request, client, task), is_result)
+            case "DELETE":
+                return await self._delete(client, name)
+            case "POST" if client.caller is not None and client.caller.is_admin:
+                return await self._count_copies(name)
+        raise NotFound
+
+    async def _get(
+        self, request: web.BaseRequest, client: FilesConnection, name: str, used_s: float | None
+    ) -> web.StreamResponse:
+        if request.method == "GET" and not client.is_scheduler:  # A scheduler asks each of us itself.
+            await self._copies.fetch(name)
+        if used_s is not None:
             self._store.renew(name, used_s)
-        elif name in self._copying:
-            await asyncio.shield(self._copying[name])
+        elif self._is_cache:
+            self._store.renew(name)
         return web.FileResponse(self._store.path(name), PART_BYTES)
 
-    async def _put(
-        self, request: web.BaseRequest, client: FilesConnection, name: str, is_result: bool, used_s: float | None
-    ) -> web.StreamResponse:
-        size = request.content_length
-        if size is None:
-            raise InvalidRequest("the request needs a Content-Length")
-        if not self._leads and used_s is None:
-            if client.node_id:
-                raise NoLeader
-            headers = {"Content-Length": str(size)} | ({_RESULT: "1"} if is_result else {})
-            accept_body(request)
-            async with self._ask(
-                self._leader(), "PUT", name, data=request.content, headers=headers, expect100=True
-            ) as response:
-                return web.Response(status=response.status, body=await response.read(), content_type="application/json")
-        if is_result and used_s is None:
+    async def _put(self, request: web.BaseRequest, name: str, sender: Sender, is_result: bool) -> web.StreamResponse:
+        if not self._others.is_led_from_here:
+            return await self._pass_on(request, name, sender, is_result)
+        if is_result:
             self._store.renew(name)  # The same bytes may have come before, and be about to go.
+        await self._receive(request, name, sender, is_result=is_result)
+        return web.json_response({"copies": await self._copies.copy(name)})
+
+    async def _receive(
+        self, request: web.BaseRequest, name: str, sender: Sender, *, is_result: bool, used_s: float | None = None
+    ) -> None:
+        size = _size_of(request)
         if not self._store.path(name).exists():
-            source = client.source if client.has_worker_key else ""
-            arrival = self._store.receive(name, size, source=source, is_result=is_result, used_s=used_s)
+            arrival = self._store.receive(name, size, sender=sender, is_result=is_result, used_s=used_s)
             accept_body(request)
-            await self._fill(arrival, request.content)
-            if used_s is None:
-                self._copying[name] = asyncio.create_task(self._copy(name, arrival.used_s))
-                self._copying[name].add_done_callback(lambda _: self._copying.pop(name, None))
-        copying = self._copying.get(name)
-        return web.json_response({"copies": await asyncio.shield(copying) if copying is not None else 1})
+            await self._copies.fill(arrival, request.content)
 
-    async def _fill(self, arrival: Arrival, content: aiohttp.StreamReader) -> None:
-        """Receive an archive. Raises TaskdError, OSError, aiohttp.ClientError."""
-        try:
-            while True:
-                async with asyncio.timeout(SILENCE_S):
-                    part = await content.readany()
-                if not part:
-                    break
-                await asyncio.to_thread(arrival.write, part)
-            await asyncio.to_thread(arrival.keep)
-        except TimeoutError:
-            raise TooSlow from None
-        finally:
-            await asyncio.to_thread(arrival.drop)
-            self._store.end(arrival)
+    async def _pass_on(self, request: web.BaseRequest, name: str, sender: Sender, is_result: bool) -> web.Response:
+        client = request.protocol
+        assert isinstance(client, FilesConnection)
+        if client.node_id:
+            raise NoLeader
+        headers = {"Content-Length": str(_size_of(request)), **user_headers(sender.user, is_admin=sender.is_admin)}
+        if is_result:
+            headers[_RESULT_HEADER] = "1"
+        accept_body(request)
+        async with self._others.ask(
+            self._others.leader(), "PUT", name, data=request.content, headers=headers, expect100=True
+        ) as response:
+            if (response.content_length or MESSAGE_BYTES_MAX) >= MESSAGE_BYTES_MAX:
+                raise Unavailable("the leader's answer is too long")
+            body = await response.read()
+            return web.Response(status=response.status, body=body, content_type="application/json")
 
-    # -- Copies --------------------------------------------------------------------------------------------------------
+    async def _delete(self, client: FilesConnection, name: str) -> web.Response:
+        """Only tasks that have not ended need this archive. Standbys learn that from the leader's list."""
+        self._store.release(name)
+        if not (self._others.is_led_from_here or client.node_id):
+            async with self._others.ask(self._others.leader(), "DELETE", name):
+                pass
+        return web.Response()
 
-    async def _fetch(self, name: str) -> None:
-        """Have this archive here. Raises TaskdError."""
-        if self._store.renew(name):
-            return
-        download = self._downloads.get(name)
-        if download is None:
-            download = self._downloads[name] = asyncio.create_task(self._download(name))
-            download.add_done_callback(lambda _: self._downloads.pop(name))
-        await asyncio.shield(download)
+    async def _count_copies(self, name: str) -> web.Response:
+        """A new task needs this archive."""
+        await self._copies.fetch(name)
+        self._store.renew(name)
+        count = 1
+        with contextlib.suppress(TimeoutError):
+            count = await asyncio.wait_for(self._copies.copy(name), COUNT_COPIES_S)
+        return web.json_response({"copies": count})
 
-    async def _download(self, name: str) -> None:
-        problem: TaskdError = NotFound(f"no scheduler that answers has the files {name}: submit the task again")
-        for port in self._cluster.schedulers if self._leads else (self._leader(),):
-            try:
-                async with self._ask(port, "GET", name) as response:
-                    if response.status == HTTPStatus.OK:
-                        size = response.content_length or 0
-                        arrival = self._store.receive(name, size, is_result=True)
-                        return await self._fill(arrival, response.content)
-                    if response.status != HTTPStatus.NOT_FOUND:
-                        problem = Unavailable(f"{port.host} does not send the files {name}: {response.status}")
-            except (Unavailable, Conflict) as error:  # Conflict: its copy is damaged.
-                problem = error
-        raise problem
 
-    async def _copy(self, name: str, used_s: float) -> int:
-        """Send a new archive to all standbys. Returns how many copies there are."""
-        return 1 + sum(await asyncio.gather(*(self._send(port, name, used_s) for port in self._cluster.schedulers)))
+def user_headers(user: str, *, is_admin: bool) -> dict[str, str]:
+    """The headers of a request that is made for somebody else."""
+    return {USER_HEADER: quote(user), **({ADMIN_HEADER: "1"} if is_admin else {})}
 
-    async def _supply(self) -> None:
-        """While we lead, send each standby what it lacks, and the times of last use."""
-        while True:
-            for port in self._cluster.schedulers if self._leads else ():
-                for name, used_s, _ in reversed(await asyncio.to_thread(self._store.all)):
-                    is_known = self._supplied.get((port.node_id, name)) == used_s
-                    if not is_known and not await self._send(port, name, used_s):
-                        break
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._told.wait(), SUPPLY_S)
-            self._told.clear()
 
-    async def _send(self, port: FilesPort, name: str, used_s: float) -> bool:
-        """Whether this standby has the archive now."""
-        headers = {_USED: str(used_s)}
-        with contextlib.suppress(TaskdError, FileNotFoundError):
-            async with self._ask(port, "HEAD", name, headers=headers) as response:
-                is_there = response.ok
-            if not is_there:
-                with self._store.path(name).open("rb") as file:
-                    async with self._ask(port, "PUT", name, headers=headers, data=file, expect100=True) as response:
-                        is_there = response.ok
-            if is_there:
-                self._supplied[port.node_id, name] = used_s
-            return is_there
-        return False
+def _sender(request: web.BaseRequest, client: FilesConnection, task: TaskRights | None) -> Sender:
+    """Administrators and other nodes are believed if they speak for a user. A worker key makes no administrator."""
+    if task is not None:
+        return Sender(task.owner)
+    caller = client.caller
+    if caller is not None and not (caller.is_admin and USER_HEADER in request.headers):
+        return Sender(caller.user, caller.is_admin)
+    user = unquote(request.headers.get(USER_HEADER, "?"))
+    if client.has_worker_key:
+        return Sender(user, machine=client.source)
+    return Sender(user, ADMIN_HEADER in request.headers)
+
+
+def _size_of(request: web.BaseRequest) -> int:
+    if request.content_length is None:
+        raise InvalidRequest("the request needs a Content-Length")
+    return request.content_length
 
 
 async def _serve(control: socket.socket, local: socket.socket, remote: socket.socket | None = None) -> None:

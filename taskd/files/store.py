@@ -18,6 +18,7 @@ from collections import Counter
 from collections.abc import Iterator
 from math import inf
 from pathlib import Path
+from typing import NamedTuple
 
 from taskd.config.settings import Config
 from taskd.errors import Conflict, DiskFull, TooLarge
@@ -27,10 +28,29 @@ from taskd.private_files import sync_directory
 NAME = re.compile(r"[0-9a-f]{64}")
 UNNAMED_S = 3600.0
 FOR_EVER_S = 3660 * 86_400.0  # If finished tasks are never deleted, their archives are not either.
+RELEASED_S = 0.0  # The time of an archive that its client has given up.
+USER_SHARE = 0.75  # For one user, of what the others leave. So there is always room for the next one.
+USERS_SENT_SHARE = 0.85  # Of the store, for what all users send. Administrators can send more.
 SENT_SHARE = 0.9  # Of the store. The rest is for results, so that finished work has room when submissions fill it.
 SOURCE_SHARE = 0.25  # Of the store, for one machine that has only a worker key.
 FILE_BYTES = 4096  # What a file takes in addition to its content, so that the number of archives is bounded too.
 RECOUNT_S = 5.0  # How often we look for what the daemon has purged, if there is no room.
+
+
+class Sender(NamedTuple):
+    """Whom an archive counts for. Without a user it is a copy. `machine` is set if that has only a worker key."""
+
+    user: str = ""
+    is_admin: bool = False
+    machine: str = ""
+
+    @property
+    def is_limited(self) -> bool:
+        """Whether the shares of users apply."""
+        return bool(self.user) and not self.is_admin
+
+
+NO_SENDER = Sender()
 
 
 class ArchiveStore:
@@ -42,8 +62,12 @@ class ArchiveStore:
         self._free_min_bytes = config.scheduler.free_disk_min_bytes
         self._keep_s = config.scheduler.finished_age_max or FOR_EVER_S
         self._is_cache = is_cache
-        self._sizes: dict[str, tuple[int, str]] = {}  # by file name: what it takes, and the source
-        self._taken: Counter[str] = Counter()  # bytes by source; forgotten when the process ends
+        self.count_max = self._bytes_max // FILE_BYTES
+        self._sizes: dict[str, tuple[int, Sender]] = {}  # by file name: what it takes, and who has sent it
+        self._taken_bytes = 0
+        # Bytes by user and by machine. They are forgotten when the process ends.
+        self._by_user: Counter[str] = Counter()
+        self._by_machine: Counter[str] = Counter()
         self._counted_at = 0.0
 
     def open(self) -> None:
@@ -51,7 +75,7 @@ class ArchiveStore:
         for path in self._directory.glob("*.new"):
             path.unlink()
         for name, _, size in self.all():
-            self._note(name, size + FILE_BYTES, "")
+            self._note(name, size + FILE_BYTES, NO_SENDER)
 
     def path(self, name: str) -> Path:
         """Where an archive is, if it is here."""
@@ -78,82 +102,136 @@ class ArchiveStore:
             return False
         return True
 
-    def expired(self) -> list[str]:
-        """Archives that can go, unless an unfinished task names them."""
-        latest = time.time() - self._keep_s
-        return [name for name, used_s, _ in self.all() if used_s < latest]
+    def release(self, name: str) -> None:
+        """Let an archive go at the next purge, unless an unfinished task names it."""
+        self.renew(name, RELEASED_S)
+
+    def extend(self, name: str) -> None:
+        """Keep an expired archive for another hour."""
+        self.renew(name, self._hour_left_s())
+
+    def is_expired(self, used_s: float) -> bool:
+        """Whether an archive with this time of last use can go, unless a task names it."""
+        return used_s < time.time() - self._keep_s
+
+    def expired(self) -> dict[str, float]:
+        """Those archives, with their times."""
+        return {name: used_s for name, used_s, _ in self.all() if self.is_expired(used_s)}
 
     def purge(self, name: str) -> None:
         """Remove an expired archive, unless somebody has renewed it meanwhile."""
         path = self.path(name)
-        if path.exists() and path.stat().st_mtime < time.time() - self._keep_s:
+        if path.exists() and self.is_expired(path.stat().st_mtime):
             path.unlink()
+
+    def _hour_left_s(self) -> float:
+        return time.time() + UNNAMED_S - self._keep_s
 
     # -- Arrival -------------------------------------------------------------------------------------------------------
 
     def receive(
-        self, name: str, size: int, *, source: str = "", is_result: bool = False, used_s: float | None = None
+        self, name: str, size: int, *, sender: Sender = NO_SENDER, is_result: bool = False, used_s: float | None = None
     ) -> Arrival:
-        """Take in an archive. `source`: the machine, if it has only a worker key. `is_result`: a task returns it, or
-        the leader has accepted it. Raises DiskFull, OSError, and TooLarge if it would not fit into an empty store."""
+        """Begin to take in an archive. `is_result`: a task returns it, or the leader has accepted it.
+
+        Raises DiskFull, OSError, and TooLarge if it would not even fit into an empty store.
+        """
         size += FILE_BYTES
-        limit = self._bytes_max * (1.0 if is_result or self._is_cache else SENT_SHARE)
-        own_limit = self._bytes_max * SOURCE_SHARE if source else inf
-        if not self._is_cache and size > min(limit, own_limit):
-            raise TooLarge(
-                f"these files have {size >> 20} MiB. [node] files_max on {os.uname().nodename} is "
-                f"{self._bytes_max >> 20} MiB, which allows {int(min(limit, own_limit)) >> 20} MiB for them: "
-                "raise it, or use a shared disk"
-            )
         disk = os.statvfs(self._directory.parent)
         free = disk.f_bavail * disk.f_frsize - self._free_min_bytes
-        if self._is_cache:  # It shrinks if the disk is nearly full. Tasks unpack the files on the same disk.
-            free += self._taken.total() - size
-            limit = min(limit, free)
-        if free < size:
-            raise DiskFull(f"the disk of {self._directory} on {os.uname().nodename} is nearly full: make room there")
+        if self._is_cache:
+            self._evict(size, free)
+        else:
+            self._check_room(size, free, sender, is_result)
         self._directory.mkdir(mode=0o700, exist_ok=True)
-
-        def excess() -> float:
-            return max(self._taken.total() + size - limit, self._taken[source] + size - own_limit)
-
-        if excess() > 0 and time.monotonic() - self._counted_at > RECOUNT_S:
-            self._counted_at = time.monotonic()
-            for gone in self._sizes.keys() - set(os.listdir(self._directory)):
-                self._forget(gone)
-        for old, _, _ in self.all() if self._is_cache and excess() > 0 and size <= limit else ():
-            if excess() <= 0:
-                break
-            self.path(old).unlink(missing_ok=True)
-            self._forget(old)
-        if excess() > 0:
-            which = f"a quarter of it, the most for {source}," if self._taken[source] + size > own_limit else "it"
-            raise DiskFull(
-                f"no room for these files: [node] files_max on {os.uname().nodename} is {self._bytes_max >> 20} MiB, "
-                f"and {which} is full. Wait until old files are deleted, or raise it"
-            )
         if used_s is None:
-            used_s = time.time() + (0.0 if is_result or self._is_cache else UNNAMED_S - self._keep_s)
+            used_s = time.time() if is_result or self._is_cache else self._hour_left_s()
         with _explained():
             arrival = Arrival(self.path(name), used_s)
-        self._note(arrival.temporary.name, size, source)
+        self._note(arrival.temporary.name, size, sender)
         return arrival
+
+    def _check_room(self, size: int, free: int, sender: Sender, is_result: bool) -> None:
+        share = 1.0 if is_result else USERS_SENT_SHARE if sender.is_limited else SENT_SHARE
+        user_share = USER_SHARE if sender.is_limited else 1.0
+        machine_share = SOURCE_SHARE if sender.machine else 1.0
+        size_max = int(self._bytes_max * min(share, user_share, machine_share))
+        if size > size_max:
+            raise TooLarge(
+                f"these files have {size >> 20} MiB. {self._setting()}, which allows {size_max >> 20} MiB for them: "
+                "raise it, or use a shared disk"
+            )
+        if free < size:
+            raise self._nearly_full()
+
+        def full_part() -> str:
+            own = self._by_user[sender.user]
+            if self._taken_bytes + size > self._bytes_max * share:
+                return "it"
+            if own + size > user_share * (self._bytes_max - self._taken_bytes + own):
+                return f"the share of {sender.user}"
+            if self._by_machine[sender.machine] + size > self._bytes_max * machine_share:
+                return f"a quarter of it, the most for {sender.machine},"
+            return ""
+
+        if full_part():
+            self._recount()
+        if part := full_part():
+            raise self._full(part)
+
+    def _evict(self, size: int, free: int) -> None:
+        """Make room in a cache. It shrinks if the disk is nearly full, because tasks unpack the files on that disk."""
+        free += self._taken_bytes - size
+        limit = min(self._bytes_max, free)
+        if free < size:
+            raise self._nearly_full()
+        if size <= limit < self._taken_bytes + size:
+            self._recount()
+            for old, _, _ in self.all():
+                if self._taken_bytes + size > limit:
+                    self.path(old).unlink(missing_ok=True)
+                    self._forget(old)
+        if self._taken_bytes + size > limit:
+            raise self._full("it")
+
+    def _recount(self) -> None:
+        if time.monotonic() - self._counted_at > RECOUNT_S:
+            self._counted_at = time.monotonic()
+            for gone in self._sizes.keys() - {path.name for path in self._directory.glob("*")}:
+                self._forget(gone)
+
+    def _setting(self) -> str:
+        return f"[node] files_max on {os.uname().nodename} is {self._bytes_max >> 20} MiB"
+
+    def _full(self, part: str) -> DiskFull:
+        advice = "Wait until old files are deleted, or raise it"
+        return DiskFull(f"no room for these files: {self._setting()}, and {part} is full. {advice}")
+
+    def _nearly_full(self) -> DiskFull:
+        return DiskFull(f"the disk of {self._directory} on {os.uname().nodename} is nearly full: make room there")
 
     def end(self, arrival: Arrival) -> None:
         """It is here, or was given up."""
-        size, source = self._forget(arrival.temporary.name)
+        size, sender = self._forget(arrival.temporary.name)
         if arrival.is_kept:
-            self._note(arrival.path.name, size, source)
+            self._note(arrival.path.name, size, sender)
 
-    def _note(self, name: str, size: int, source: str) -> None:
+    def _note(self, name: str, size: int, sender: Sender) -> None:
         self._forget(name)
-        self._sizes[name] = size, source
-        self._taken[source] += size
+        self._sizes[name] = size, sender
+        self._count(size, sender)
 
-    def _forget(self, name: str) -> tuple[int, str]:
-        size, source = self._sizes.pop(name, (0, ""))
-        self._taken[source] -= size
-        return size, source
+    def _forget(self, name: str) -> tuple[int, Sender]:
+        size, sender = self._sizes.pop(name, (0, NO_SENDER))
+        self._count(-size, sender)
+        return size, sender
+
+    def _count(self, size: int, sender: Sender) -> None:
+        self._taken_bytes += size
+        for taken, key in ((self._by_user, sender.user), (self._by_machine, sender.machine)):
+            taken[key] += size
+            if not taken[key]:
+                del taken[key]
 
 
 class Arrival:

@@ -13,6 +13,7 @@ from typing import Protocol, cast
 from taskd.errors import ProtocolError, Refused
 from taskd.net.gate import source_of
 from taskd.net.keyring import Ring, server_name
+from taskd.net.obstacles import Obstacles
 from taskd.protocol.frames import encode
 from taskd.protocol.messages import Goodbye, Message, NodeInfo, Role
 from taskd.protocol.session import PeerSession, State
@@ -37,6 +38,7 @@ class Home(Protocol):
     port: int
     heartbeat_s: float
     peer_timeout_s: float
+    obstacles: Obstacles
 
     @property
     def ring(self) -> Ring: ...

@@ -14,6 +14,7 @@ from random import Random
 from taskd.net.connection import Connection, Home, monotonic
 from taskd.net.gate import Bucket
 from taskd.net.hints import Hints
+from taskd.net.obstacles import REMEMBERED_S
 
 DIAL_TIMEOUT_S = 3.0
 DIAL_STAGGER_S = 0.1  # Before the next address of a node is also tried.
@@ -128,6 +129,7 @@ class Dialer:
             async with asyncio.timeout(DIAL_TIMEOUT_S):
                 await asyncio.get_running_loop().create_connection(lambda: connection, host, port)
         except (OSError, ValueError, OverflowError):  # Down, silent, or without an address.
+            self._home.obstacles.note(address, "does not answer", monotonic() + REMEMBERED_S)
             return None
         connection.address = address
         self._home.begun(connection)

@@ -62,6 +62,7 @@ class HintTaker(Protocol):
     def add_hint(self, node_id: int, addresses: Sequence[str], name: str) -> None: ...
     def remove_hint(self, node_id: int, name: str) -> None: ...
     def add_twin(self, addresses: Sequence[str]) -> None: ...
+    def add_stranger(self, address: str) -> None: ...
 
 
 Adapters = Iterable[ifaddr.Adapter]
@@ -264,11 +265,12 @@ class Discovery:
             return
         clusters = (info.properties.get(b"cluster") or b"").decode(errors="replace").split(",")
         if not set(clusters) & set(self._fingerprints()):
+            address = next(iter(info.parsed_addresses(IPVersion.All)), "?")
+            self._mesh.add_stranger(address)
             # For a person who starts a second cluster by mistake: logged once, and not if a worker already has a
             # leader.
             if not self._has_other and ("scheduler" in self._node.roles or not self._has_leader()):
                 self._has_other = True
-                address = next(iter(info.parsed_addresses(IPVersion.All)), "?")
                 is_here = address in lan_addresses(self._interfaces)
                 where = "on this machine" if is_here else "on this network"
                 self._log("info", f"another cluster runs {where}", address=address)

@@ -27,6 +27,7 @@ from taskd.net.gate import Gate, source_of
 from taskd.net.hints import Hints
 from taskd.net.keyring import Keys, Ring
 from taskd.net.neighbours import Neighbours
+from taskd.net.obstacles import REMEMBERED_S, Obstacles
 from taskd.net.refusals import Refusals
 from taskd.net.rotation import Rotation
 from taskd.protocol import messages as msg
@@ -94,6 +95,7 @@ class Mesh:
         self.gate = Gate(monotonic())
         self.refusals = Refusals(log)
         self.hints = Hints()
+        self.obstacles = Obstacles()
         self._dialer = Dialer(self, self.hints, redial_max_s, random)
         self._neighbours = Neighbours(self)
         self._acceptors: list[Acceptor] = []
@@ -226,6 +228,10 @@ class Mesh:
     def remove_hint(self, node_id: int, name: str = "") -> None:
         """An announcement was withdrawn."""
         self.hints.remove(node_id, name)
+
+    def add_stranger(self, address: str) -> None:
+        """A scheduler with another cluster key has announced itself."""
+        self.obstacles.note(address, "runs a scheduler with another cluster key", inf)
 
     def add_twin(self, addresses: Sequence[str]) -> None:
         """Another store or process announces itself with our node id. Connect to it once, so that both sides notice."""
@@ -395,6 +401,8 @@ class Mesh:
         self._half_open.pop(connection, None)
         if is_refusal:
             self.refusals.note(connection.source, connection.address, reason, monotonic())
+            if connection.is_dialled:
+                self.obstacles.note(connection.address, f"answers, but: {reason}", monotonic() + REMEMBERED_S)
         node = connection.peer
         if node is not None and self._open.get(node.node_id) is connection:
             del self._open[node.node_id]

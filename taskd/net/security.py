@@ -185,6 +185,8 @@ def parse_key(text: str) -> Key:
             return WorkerKey(raw[:SECRET_BYTES], raw[SECRET_BYTES:])
     except ValueError:
         pass
+    if text.startswith((_SCHEDULER_PREFIX, _WORKER_PREFIX)):
+        raise ConfigError("this cluster key is cut off or damaged: copy all of it, as one line")
     raise ConfigError(
         f"this is not a cluster key: it must begin with {_SCHEDULER_PREFIX} or {_WORKER_PREFIX} and is one line"
     )

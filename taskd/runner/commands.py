@@ -18,6 +18,7 @@ from msgspec import Struct, structs
 from taskd.core.effects import Begin
 from taskd.core.events import Held
 from taskd.core.tasks.spec import REPORTS_KEPT, ErrorInfo, Outcome, Report, TaskSpec, decode_report, error_info
+from taskd.files.keys import task_key
 from taskd.files.staging import FileTransfer
 from taskd.ipc.frames import close_all
 from taskd.programs import SHELL
@@ -65,7 +66,7 @@ class CommandKind:
         supervisor: SupervisorClient,
         files: tuple[str, str],
     ) -> None:
-        """`files` are the socket of the file process and the key of tasks for it."""
+        """`files` are the socket of the file process and the secret for keys of tasks."""
         self.keeps_tasks = False  # They continue after `close`.
         self._place = place
         self._on_progress = on_progress
@@ -148,6 +149,7 @@ class CommandKind:
 
     def _command_line(self, key: AttemptKey, spec: TaskSpec) -> CommandLine:
         files = spec.files
+        socket, secret = self._files
         return CommandLine(
             argv=(SHELL, "-c", spec.shell) if spec.shell else spec.argv,
             environment={**DEFAULT_VARIABLES, **spec.env, **spec.secrets, **self._place.environment(key, spec.entry)},
@@ -156,7 +158,9 @@ class CommandKind:
             has_secret_path="PATH" in spec.secrets,
             umask=umask(spec),
             input=spec.input,
-            files=None if files is None else FileTransfer(*self._files, files.fetch, bool(files.input)),
+            files=None
+            if files is None
+            else FileTransfer(socket, task_key(secret, spec.owner), files.fetch, bool(files.input)),
         )
 
     # -- Of an earlier worker ------------------------------------------------------------------------------------------

@@ -25,6 +25,7 @@ from msgspec import Struct, structs
 
 from taskd.core.effects import Begin
 from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, TaskSpec, decode_report, error_info
+from taskd.files.keys import task_key
 from taskd.ipc.asyncio_loop import AsyncioWatcher
 from taskd.ipc.frames import FrameStream
 from taskd.ipc.loop import FrameChannel
@@ -87,7 +88,7 @@ class PythonKind:
         self, place: Workplace, on_progress: OnProgress, supervisor: SupervisorClient, files: tuple[str, str],
         processes_max: int, path: str,
     ) -> None:  # fmt: skip
-        """`files` are the socket for files and the key of tasks for it, `path` is the PATH of tasks."""
+        """`files` are the socket for files and the secret for keys of tasks, `path` is the PATH of tasks."""
         self.pythons = _pythons(path)  # programs by version
         self.on_progress = on_progress
         self.files = files
@@ -197,7 +198,9 @@ class PythonProcess:
         self.begin, self.started_s = begin, time.time()
         self._set_timer(STARTED_AFTER_S, partial(self._watch, [AttemptStarted(begin.key, self.started_s)]))
         variables = self._owner.place.environment(begin.key.unsealed, begin.spec.entry)
-        task = {"params": msgspec.Raw(begin.spec.params), "variables": variables, "files": self._owner.files}
+        files_socket, secret = self._owner.files
+        files_key = task_key(secret, begin.spec.owner, begin.spec.files.needed if begin.spec.files else ())
+        task = {"params": msgspec.Raw(begin.spec.params), "variables": variables, "files": (files_socket, files_key)}
         self._channel.send(_encode_json(task))
 
     def signal(self, number: int) -> None:

@@ -306,8 +306,8 @@ class FakeService:
             row = NamedRow(kind, owner, name, value, 0.0, self.now, Dot(TERM, self._last))
             self.named_rows[row.key] = row
 
-    def need_files(self, tasks: list[NewTask], /) -> None:
-        pass
+    async def need_files(self, tasks: list[NewTask], /) -> bool:
+        return True
 
     async def submit(self, tasks: list[NewTask], run: ScheduledRun | None = None) -> Receipt:
         if run is not None:
@@ -451,7 +451,7 @@ class FakeService:
     def metrics(self) -> bytes:
         return b"taskd_is_leader 1\n"
 
-    async def archive(self, method: str, name: str, body: bytes = b"") -> ApiResponse:
+    async def archive(self, caller: Caller, method: str, name: str, body: bytes = b"") -> ApiResponse:
         if method == "PUT":
             self.archives[name] = body
             return ApiResponse(body=b'{"copies":1}')

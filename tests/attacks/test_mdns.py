@@ -73,6 +73,9 @@ class Listener:
     def remove_hint(self, node_id: int, name: str) -> None:
         self.removed.append(name)
 
+    def add_stranger(self, address: str) -> None:
+        pass
+
     def add_twin(self, addresses: Sequence[str]) -> None:
         self.told.put_nowait((-1, len(addresses)))
 

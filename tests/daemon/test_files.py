@@ -17,7 +17,7 @@ from taskd.config.settings import Config, NetworkSection
 from taskd.core.disk.named import Named
 from taskd.core.disk.outbox import Outbox
 from taskd.core.events import NewTask
-from taskd.core.tasks.spec import FilesSpec, TaskSpec, TaskState, encode
+from taskd.core.tasks.spec import FilesSpec, Report, ReturnedFiles, TaskSpec, TaskState, encode
 from taskd.daemon import files as files_module
 from taskd.daemon.files import Files
 from taskd.daemon.hub import Hub
@@ -50,7 +50,7 @@ def put(directory: Path, content: bytes, age_s: float) -> str:
     return path.name
 
 
-async def test_old_archives_go_unless_an_unfinished_task_names_them(
+async def test_old_archives_go_unless_a_listed_task_names_them(
     files: Files, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(files_module, "ROWS_MAX", 2)  # So the oldest task is in the last slice.
@@ -58,9 +58,12 @@ async def test_old_archives_go_unless_an_unfinished_task_names_them(
     waiting, nightly, finished, unknown = (
         put(tmp_path, content, MONTH_S) for content in (b"waiting", b"nightly", b"finished", b"unknown")
     )
+    returned = put(tmp_path, b"returned", MONTH_S)
+    released = put(tmp_path, b"released", 0)
+    os.utime(tmp_path / "files" / released, (0, 0))
     both = TaskSpec("command", files=FilesSpec((new, missing := named(b"missing"))))
     with pytest.raises(FilesMissing) as caught:
-        files.need([NewTask(b"", both, b"")])
+        await files.need([NewTask(b"", both, b"")])
     assert (new in caught.value.message, missing in caught.value.message) == (False, True)
 
     def spec(name: str) -> bytes:
@@ -68,6 +71,8 @@ async def test_old_archives_go_unless_an_unfinished_task_names_them(
 
     rows = [task_row(number) for number in range(3, 8)]
     rows += [task_row(1, spec=spec(waiting)), task_row(2, TaskState.SUCCEEDED, finished_s=1.0, spec=spec(finished))]
+    done = task_row(9, TaskState.SUCCEEDED, finished_s=1.0, spec=spec(released))
+    rows.append(replace(done, record=encode(Report(files=ReturnedFiles(returned, 1, 1)))))
     schedule = NamedRow(
         "schedule", "ana", "job", b'{"tasks":{"send":["%b"]}}' % nightly.encode(), 0.0, 0.0, rows[0].dot
     )
@@ -80,7 +85,7 @@ async def test_old_archives_go_unless_an_unfinished_task_names_them(
     finally:
         store.close()
     left = {path.name for path in (tmp_path / "files").iterdir()}
-    assert left == {new, waiting, nightly}
+    assert left == {new, waiting, nightly, finished, returned}
     assert unknown not in left
 
 

@@ -13,14 +13,17 @@ from pathlib import Path
 import msgspec
 
 from taskd.config.settings import Config, NodeSection, SchedulerSection
-from taskd.files.process import Cluster, FilesPort, Setup, main
+from taskd.files.copies import Comparison
+from taskd.files.keys import task_key
+from taskd.files.process import MESSAGE_BYTES_MAX, Setup, main
+from taskd.files.schedulers import Cluster, FilesPort
 from taskd.net.keyring import Keys, Ring, server_name
 from taskd.net.security import Key, SchedulerKey
 from taskd.protocol.messages import NodeInfo, Role
 
 KEY = SchedulerKey(bytes(range(32)))
-TASK_KEY = "secret-of-tasks"
-TASK = {"Authorization": f"Bearer {TASK_KEY}"}
+SECRET = "secret-of-the-daemon"
+TASK = {"Authorization": f"Bearer {task_key(SECRET, 'ana')}"}
 
 
 def named(content: bytes) -> str:
@@ -46,7 +49,7 @@ class Node:
         self._control, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         info = NodeInfo(node_id, f"n{node_id}", roles, b"s" * 16, 1, "1")
         config = Config(NodeSection(files_max=files_max), scheduler=SchedulerSection(free_disk_min_bytes=0))
-        self._control.send(msgspec.msgpack.encode(Setup(info, Keys(key).text, str(self.files), config, TASK_KEY)))
+        self._control.send(msgspec.msgpack.encode(Setup(info, Keys(key).text, str(self.files), config, SECRET)))
         self._ring = Ring(Keys(key), info)
         self._pid = os.fork()  # Not a new Python, which would take half a second.
         if self._pid == 0:
@@ -68,8 +71,20 @@ class Node:
 
     def tell(self, leader: Node | None, *schedulers: Node) -> None:
         """The daemon says who leads and which schedulers it is connected to."""
-        ports = (FilesPort(it.node_id, "127.0.0.1", it.port, KEY.fingerprint) for it in schedulers if it is not self)
+        ports = (
+            FilesPort(it.node_id, f"n{it.node_id}", "127.0.0.1", it.port, KEY.fingerprint)
+            for it in schedulers
+            if it is not self
+        )
         self._control.send(msgspec.msgpack.encode(Cluster(leader.node_id if leader else None, tuple(ports))))
+
+    def wait_for_report(self, text: str) -> None:
+        """Wait until the process reports a comparison with others whose problem has this text, or none for ""."""
+        self._control.settimeout(30)
+        while True:
+            found = msgspec.msgpack.decode(self._control.recv(MESSAGE_BYTES_MAX), type=Comparison)
+            if found.cluster.schedulers and (text in found.problem if text else not found.problem):
+                return
 
     def ask(
         self, method: str, name: str, content: bytes | None = None, *, at: Node | None = None, **headers: str

@@ -9,13 +9,17 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from taskd.api.server.https import HANDSHAKES_MAX
-from taskd.files import process
+from taskd.api.server.peers import Door
+from taskd.errors import Forbidden
+from taskd.files import copies, process
+from taskd.files.keys import task_key
 from taskd.protocol.messages import Role
-from tests.files.nodes import KEY, TASK, Node, named
+from tests.files.nodes import KEY, SECRET, TASK, Node, named
 from tests.integration.cluster import eventually
 
 Make = Callable[..., Node]
@@ -74,6 +78,70 @@ def test_a_standby_gets_what_it_lacks_and_gives_it_back(make: Make) -> None:
     assert head.ask("GET", NAME) == (200, CONTENT)
 
 
+def test_a_leader_with_a_new_disk_fetches_everything_and_reports_it_until_then(make: Make) -> None:
+    head, standby = make(1, "scheduler"), make(2, "scheduler")
+    (standby.files / NAME).write_bytes(CONTENT)
+    head.tell(head, standby)
+    head.wait_for_report("the leader still has to fetch 1 archive with files of tasks from n2")
+    head.wait_for_report("")
+    assert head.has(CONTENT)
+
+
+def test_a_copy_that_fails_is_counted_and_reported(make: Make) -> None:
+    head, standby = make(1, "scheduler"), make(2, "scheduler", files_max=1000)
+    for node in (head, standby):
+        node.tell(head, head, standby)
+    assert head.ask("PUT", NAME, CONTENT) == head.ask("POST", NAME) == (200, b'{"copies": 1}')
+    head.wait_for_report("n2 lacks 1 archive")
+
+
+def test_a_worker_fetches_from_a_standby_while_nobody_leads(make: Make) -> None:
+    standby, hand = make(2, "scheduler"), make(11, "worker", key=KEY.worker_key)
+    (standby.files / NAME).write_bytes(CONTENT)
+    hand.tell(None, standby)
+    assert hand.ask("GET", NAME) == (200, CONTENT)
+    assert hand.ask("GET", "0" * 64)[0] == 503, "the next leader may have it"
+
+
+def test_one_user_cannot_take_the_whole_store(make: Make) -> None:
+    head, _ = cluster(make, 1, 1, files_max=5 * len(CONTENT))
+    with ExitStack() as stack:
+        statuses = []
+        for number in range(5):  # Each announces an archive, and sends nothing.
+            hostile = stack.enter_context(socket.socket(socket.AF_UNIX))
+            hostile.connect(head.socket)
+            head_lines = f"Content-Length: {len(CONTENT)}\r\nExpect: 100-continue\r\n{process.USER_HEADER}: bob"
+            hostile.sendall(f"PUT /v1/files/{number:064} HTTP/1.1\r\nHost: x\r\n{head_lines}\r\n\r\n".encode())
+            statuses.append(int(hostile.recv(100).split()[1]))
+        assert statuses == [100, 100, 100, 507, 507]
+        assert head.ask("PUT", NAME, CONTENT, **process.user_headers("ana", is_admin=False))[0] == 200
+
+
+def test_reading_an_archive_does_not_make_it_last(make: Make) -> None:
+    (head,) = cluster(make, 1, 0)
+    head.ask("PUT", NAME, CONTENT)
+    before_s = (head.files / NAME).stat().st_mtime
+    assert head.ask("GET", NAME)[0] == 200
+    assert (head.files / NAME).stat().st_mtime == before_s
+
+
+def test_the_key_of_a_task_reads_only_its_own_files(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Door, "admit", Mock(side_effect=Forbidden()))
+    (head,) = cluster(make, 1, 0)
+    own = task_key(SECRET, "ana", [NAME])
+    forged = own.replace(NAME, "0" * 64)
+    for method, name, key, status in (
+        ("PUT", NAME, task_key(SECRET, "ana"), 200),
+        ("GET", NAME, task_key(SECRET, "ana"), 403),
+        ("GET", NAME, own, 200),
+        ("DELETE", NAME, own, 403),
+        ("GET", "0" * 64, forged, 403),
+        ("PUT", NAME, task_key("guessed", "ana"), 403),
+    ):
+        body = CONTENT if method == "PUT" else None
+        assert head.ask(method, name, body, Authorization=f"Bearer {key}")[0] == status, (method, key)
+
+
 def test_a_result_stays_though_the_same_bytes_were_sent_before(make: Make) -> None:
     head, hand = cluster(make, 1, 1)
     hand.ask("PUT", NAME, CONTENT)
@@ -83,7 +151,7 @@ def test_a_result_stays_though_the_same_bytes_were_sent_before(make: Make) -> No
 
 
 def test_what_its_client_has_read_can_go(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(process, "SUPPLY_S", 0.05)
+    monkeypatch.setattr(copies, "COMPARE_S", 0.05)
     head, standby, hand = cluster(make, 2, 1)
     hand.ask("PUT", NAME, CONTENT, **TASK)
     assert hand.ask("DELETE", NAME)[0] == 200
@@ -156,7 +224,7 @@ def is_served(node: Node, head: Node) -> bool:
 
 
 def test_transfers_that_stop_are_given_up(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(process, "SILENCE_S", 0.05)
+    monkeypatch.setattr(copies, "SILENCE_S", 0.05)
     monkeypatch.setattr(process, "CONNECTIONS_MAX", 1)
     head, hand = cluster(make, 1, 1)
     with hand.connect(head) as sender:

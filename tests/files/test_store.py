@@ -11,7 +11,7 @@ import pytest
 
 from taskd.config.settings import Config, NodeSection, SchedulerSection
 from taskd.errors import Conflict, DiskFull, TooLarge
-from taskd.files.store import FILE_BYTES, UNNAMED_S, ArchiveStore, Arrival
+from taskd.files.store import FILE_BYTES, UNNAMED_S, ArchiveStore, Arrival, Sender
 from tests.files.nodes import named
 
 MIB = 1 << 20
@@ -29,7 +29,7 @@ def opened(directory: Path, *, is_cache: bool = False, free_min_bytes: int = 0) 
 
 
 def add(store: ArchiveStore, content: bytes, *, source: str = "", is_result: bool = False) -> str:
-    arrival = store.receive(named(content), len(content), source=source, is_result=is_result)
+    arrival = store.receive(named(content), len(content), sender=Sender(machine=source), is_result=is_result)
     try:
         arrival.write(content)
         arrival.keep()
@@ -120,9 +120,9 @@ def test_archives_that_no_task_names_go_after_an_hour(tmp_path: Path, monkeypatc
     result = add(store, b"result", is_result=True)
     assert store.renew(used)
     assert not store.renew(named(b"something else"))
-    assert store.expired() == []
+    assert not store.expired()
     monkeypatch.setattr(time, "time", lambda: now + UNNAMED_S + 10)
-    assert store.expired() == [sent]
+    assert list(store.expired()) == [sent]
     monkeypatch.setattr(time, "time", lambda: now + DAY_S + 10)
     assert set(store.expired()) == {sent, used, result}
     store.renew(used)
@@ -136,4 +136,4 @@ def test_what_could_never_fit_is_not_told_to_wait(tmp_path: Path) -> None:
     with pytest.raises(TooLarge, match="allows 20 MiB"):
         store.receive("0" * 64, 21 * MIB, is_result=True)
     with pytest.raises(TooLarge, match="allows 5 MiB"):
-        store.receive("0" * 64, 6 * MIB, is_result=True, source="lab2")
+        store.receive("0" * 64, 6 * MIB, is_result=True, sender=Sender(machine="lab2"))

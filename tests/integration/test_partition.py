@@ -19,6 +19,7 @@ from tests.integration.replicas import Replicas, leader_at, replicas, wipe
 
 REASON = why_not()
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.namespaces,
     pytest.mark.skipif(REASON is not None, reason=str(REASON)),
 ]

@@ -11,6 +11,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+from taskd.net.keyring import Keys
+from taskd.net.security import SchedulerKey
 from tests.integration.cluster import LOOPBACK, Cluster, Daemon, eventually, free_port
 
 ALONE = {**LOOPBACK, "TASKD_NETWORK_MDNS": "false"}
@@ -169,3 +171,18 @@ def test_a_worker_with_a_worker_key_alone(fresh: Cluster) -> None:
     assert scheduler.process is not None
     assert scheduler.process.wait(20) != 0
     assert "worker key" in scheduler.log.read_text()
+
+
+def test_a_worker_that_cannot_join_names_the_cause(fresh: Cluster) -> None:
+    head = fresh.add("head", "scheduler", "--listen", address := f"127.0.0.1:{free_port()}").start()
+    other_key = fresh.directory / "other.key"
+    Keys(SchedulerKey.generate().worker_key).save(other_key)
+    closed = f"127.0.0.1:{free_port()}"
+    options = ("--key-file", str(other_key), "--join", address, "--join", closed)
+    worker = fresh.add("worker", "worker", *options).start(wait=False)
+
+    def why() -> str:
+        return str(worker.ok("GET", "/v1/cluster")["why"]) if worker.socket.exists() else ""
+
+    eventually(lambda: f"{closed} does not answer" in why() and "cluster key" in why())
+    assert head.is_ready()

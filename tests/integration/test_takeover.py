@@ -14,6 +14,8 @@ from tests.integration.cluster import Events, eventually
 from tests.integration.load import Load
 from tests.integration.replicas import Replicas, leader_at, long_command, replicas, replication, store_of, wipe
 
+pytestmark = pytest.mark.slow
+
 Build = Callable[..., Replicas]
 
 

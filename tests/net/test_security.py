@@ -77,7 +77,7 @@ def test_the_worker_key_does_not_hold_the_secret() -> None:
     ],
 )
 def test_what_is_no_key_is_refused_without_repeating_it(text: str) -> None:
-    with pytest.raises(ConfigError, match="not a cluster key") as caught:
+    with pytest.raises(ConfigError, match="is cut off" if "-key-v1:" in text else "not a cluster key") as caught:
         parse_key(text)
     secret = text.partition(":")[2]
     assert not secret or secret not in caught.value.message

@@ -19,6 +19,7 @@ import pytest
 from taskd.core.effects import Begin
 from taskd.core.tasks.spec import FilesSpec, Outcome, TaskSpec
 from taskd.files.archive import Tally, decompress, write
+from taskd.files.keys import rights_of
 from taskd.protocol.messages import AttemptKey
 from tests.runner.stage import End, Stage, new_key, until
 from tests.runner.test_command import PYTHON
@@ -52,7 +53,7 @@ class Handler(BaseHTTPRequestHandler):
 
     def do_PUT(self) -> None:
         body = self.rfile.read(int(self.headers["Content-Length"]))
-        assert self.headers["Authorization"] == f"Bearer {KEY}"
+        assert rights_of(KEY, self.headers["Authorization"].removeprefix("Bearer ")) is not None
         assert self.path == f"/v1/files/{hashlib.sha256(body).hexdigest()}"
         self.server.requests += 1
         status = self.server.refusals.pop(0) if self.server.refusals else 200

@@ -87,7 +87,7 @@ def _daemon(session: Session, found: Json) -> Iterator[Finding]:
         advice = "restart the daemon after an upgrade"
         yield Finding(WARN, "version", f"the daemon has {found['version']}, this command {VERSION}", advice)
     if found["health"] == "down":
-        yield Finding(FAIL, "leader", found["why"] or "nobody leads", "start a scheduler, or see its log")
+        yield Finding(FAIL, "leader", found["why"] or "nobody leads", _advice_without_leader(found["why"]))
         return
     text = f"{found['leader_name']} leads cluster {found['cluster']}"
     if found["health"] == OK:
@@ -209,3 +209,11 @@ def _socket(path: str) -> Finding:
         advice = "every user may submit: see [api] socket_mode and socket_group"
         return Finding(WARN, "socket", f"{path} is open to every user ({stat.filemode(mode)})", advice)
     return Finding(OK, "socket", stat.filemode(mode))
+
+
+def _advice_without_leader(why: str) -> str:
+    if "cluster key" in why:
+        return "if that is your scheduler: `taskd key show --role worker` there, and `taskd key import --force` here"
+    if "does not answer" in why:
+        return "start the scheduler there, or open its port in the firewall"
+    return "start a scheduler, or see its log"

@@ -1,0 +1,33 @@
+"""The keys with which tasks use files.sock. Their users may have no other right to it."""
+
+from __future__ import annotations
+
+import hmac
+from collections.abc import Iterable
+from typing import NamedTuple
+
+
+class TaskRights(NamedTuple):
+    """What the holder of a key may do: store results, which count for `owner`, and read these archives."""
+
+    owner: str
+    readable: tuple[str, ...]
+
+
+def task_key(secret: str, owner: str, readable: Iterable[str] = ()) -> str:
+    """A key for these rights, signed with the daemon's secret."""
+    rights = ".".join([owner.encode().hex(), *readable])
+    return f"{rights}.{_signature(secret, rights)}"
+
+
+def rights_of(secret: str, key: str) -> TaskRights | None:
+    """The rights in a key; None if it was not made with this secret."""
+    rights, _, signature = key.rpartition(".")
+    if not key.isascii() or not hmac.compare_digest(signature, _signature(secret, rights)):
+        return None
+    owner, *readable = rights.split(".")
+    return TaskRights(bytes.fromhex(owner).decode(), tuple(readable))
+
+
+def _signature(secret: str, rights: str) -> str:
+    return hmac.digest(secret.encode(), rights.encode(), "sha256").hex()

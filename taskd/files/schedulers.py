@@ -1,0 +1,93 @@
+"""The other schedulers, as the file process sees them: who leads, and requests to their file ports."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import AsyncIterator
+from typing import Any
+
+import aiohttp
+from msgspec import Struct
+from yarl import URL
+
+from taskd.errors import NoLeader, Refused, Unavailable
+from taskd.net.keyring import Ring, server_name
+
+CONNECT_S = 10.0  # The file process there may have to start first.
+CALLS_MAX = 100  # Connections to one scheduler.
+PART_BYTES = 1 << 20
+
+
+class FilesPort(Struct, frozen=True):
+    """The file port of another scheduler, and the cluster key that it accepts."""
+
+    node_id: int
+    name: str
+    host: str
+    port: int
+    fingerprint: str
+
+
+class Cluster(Struct, frozen=True):
+    """Who leads, and the other schedulers that are connected. The daemon tells it at each change."""
+
+    leader: int | None
+    schedulers: tuple[FilesPort, ...]
+
+
+class OtherSchedulers:
+    """Keeps one HTTP session for each."""
+
+    def __init__(self, own_id: int, ring: Ring) -> None:
+        self.cluster = Cluster(None, ())
+        self._own_id = own_id
+        self._ring = ring
+        self._sessions: dict[int, aiohttp.ClientSession] = {}
+
+    @property
+    def is_led_from_here(self) -> bool:
+        """Whether this node leads."""
+        return self.cluster.leader == self._own_id
+
+    def leader(self) -> FilesPort:
+        """The leader, if that is another node. Raises NoLeader."""
+        for port in self.cluster.schedulers:
+            if port.node_id == self.cluster.leader:
+                return port
+        raise NoLeader
+
+    async def change(self, cluster: Cluster) -> None:
+        """Transfers with a scheduler that is gone fail now, and not when TCP gives up."""
+        self.cluster = cluster
+        for lost in self._sessions.keys() - {port.node_id for port in cluster.schedulers}:
+            await self._sessions.pop(lost).close()
+
+    @contextlib.asynccontextmanager
+    async def ask(
+        self, port: FilesPort, method: str, name: str, **options: Any
+    ) -> AsyncIterator[aiohttp.ClientResponse]:
+        """Send a request to another scheduler. Raises Unavailable, also if the transfer breaks off."""
+        problem = f"no files can be sent to or from {port.name} ({port.host}, port {port.port})"
+        if port not in self.cluster.schedulers:
+            raise Unavailable(f"{problem}: it is gone")
+        if port.node_id not in self._sessions:
+            self._sessions[port.node_id] = aiohttp.ClientSession(
+                connector=aiohttp.TCPConnector(limit=CALLS_MAX),
+                timeout=aiohttp.ClientTimeout(sock_connect=CONNECT_S),
+                auto_decompress=False,
+                read_bufsize=PART_BYTES,
+            )
+        session = self._sessions[port.node_id]
+        url = URL.build(scheme="https", host=port.host, port=port.port, path=f"/v1/files/{name}")
+        try:
+            credentials = self._ring.to_dial((port.fingerprint,))
+            async with session.request(
+                method, url, ssl=credentials.client, server_hostname=server_name(credentials), **options
+            ) as response:
+                yield response
+        except (Refused, aiohttp.ClientError, ConnectionError, TimeoutError) as error:
+            raise Unavailable(f"{problem}: {str(error) or 'no answer'}") from error
+        except (AssertionError, RuntimeError) as error:  # That is how aiohttp notices that its session was closed.
+            if not session.closed:
+                raise
+            raise Unavailable(f"{problem}: it is gone") from error
