@@ -1,7 +1,8 @@
 """The paths of configuration, state and sockets on this machine. Imports very little, so that commands start quickly.
 
 For root: /etc/taskd, /var/lib/taskd, /run/taskd. For a systemd service: the directories in its unit. For a user: the
-XDG directories, and without XDG_RUNTIME_DIR a private directory below the state directory for sockets.
+XDG directories, and without XDG_RUNTIME_DIR a private directory below the state directory for sockets. Several machines
+may share a home directory, so each has its own state directory in it.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ def places(environ: Mapping[str, str] | None = None, is_root: bool | None = None
     state = _xdg(environ, "XDG_STATE_HOME") or _home(environ, ".local/state")
     config = _xdg(environ, "XDG_CONFIG_HOME") or _home(environ, ".config")
     runtime = _xdg(environ, "XDG_RUNTIME_DIR")
-    of_user = f"{state}/taskd"
+    of_user = f"{state}/taskd/{host_name()}"
     state_taskd = _of_service(environ, "STATE_DIRECTORY") or of_user
     runtime_taskd = f"{runtime}/taskd" if runtime else f"{of_user}/run"
     return Places(
@@ -55,6 +56,11 @@ def places(environ: Mapping[str, str] | None = None, is_root: bool | None = None
         state_taskd,
         _of_service(environ, "RUNTIME_DIRECTORY") or runtime_taskd,
     )
+
+
+def host_name() -> str:
+    """The name of this machine without its domain, which can change with the network."""
+    return os.uname().nodename.partition(".")[0].replace("/", "-") or "localhost"
 
 
 def config_file() -> str:

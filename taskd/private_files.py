@@ -93,7 +93,7 @@ def _give(file: int, directory: Path) -> None:
 
 
 def try_lock(path: Path) -> int | None:
-    """An open file that holds the lock, with our process id in it; None if another process holds it. Raises OSError.
+    """An open file that holds the lock, and names our process and machine; None if another holds it. Raises OSError.
 
     Only the owner can open the file. A lock on the directory could be taken by everybody who can list it. The file is
     never removed, because then two processes could hold a lock with the same name.
@@ -103,7 +103,7 @@ def try_lock(path: Path) -> int | None:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         with contextlib.suppress(OSError):  # The disk is full. The process id is only for people.
             os.ftruncate(file, 0)
-            os.write(file, b"%d\n" % os.getpid())
+            os.write(file, os.fsencode(f"{os.getpid()} {os.uname().nodename}\n"))
         _give(file, path.parent)
     except BlockingIOError:
         os.close(file)

@@ -37,7 +37,7 @@ from taskd.daemon.parts import (
 )
 from taskd.daemon.relay.calls import Calls
 from taskd.daemon.search import report_leader
-from taskd.daemon.service_manager import Manager, Notifier, Vitals
+from taskd.daemon.service_manager import Manager, Notifier, Startup, Vitals
 from taskd.daemon.shell import Shell
 from taskd.daemon.state import StateDirectory, choose_socket, identify
 from taskd.daemon.work import Work
@@ -106,6 +106,7 @@ class Daemon:
         self._key_path = key_path(config)
         self._reload_config = reload
         self._notifier = Notifier(os.environ)
+        self._startup = Startup(self._notifier)
         self._is_founder = False  # this process has made the cluster key
         self._is_restarting = False
         self._stop_wanted = asyncio.Event()
@@ -157,7 +158,7 @@ class Daemon:
                 return Keys(made)
         if keys is None:
             log("warning", "waiting for the cluster key", path=str(path), advice="taskd key import")
-            self._notifier.status(f"waiting for the cluster key: bring it with `taskd key import` ({path})")
+            self._startup.waits_for(f"the cluster key: bring it with `taskd key import` ({path})")
         while keys is None:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._stop_wanted.wait(), KEY_POLL_S)
@@ -181,7 +182,7 @@ class Daemon:
         stack.callback(place.close)
         opened: tuple[Store, ev.Loaded] | None = None
         if "scheduler" in roles:
-            opened = await open_store(stack, state, self._stop_wanted, config.store.url, identity)
+            opened = await open_store(stack, state, self._stop_wanted, config.store.url, identity, self._startup)
             if opened is None:
                 return 0
         store = opened[0] if opened is not None else None
@@ -222,6 +223,7 @@ class Daemon:
         commit_age_s = shell.commit_age_s if not config.store.url else lambda: 0.0
         vitals = Vitals(place.path, commit_age_s, mesh.silence_s, config.network.peer_timeout_s)
         manager = Manager(self._notifier, service, vitals, shell.node.worker)
+        self._startup.end()
         background.start(manager.run())
         background.start(self._reload_when_wanted(shell, work, files, mesh, manager, audit))
         return await self._until_stopped(shell, manager, work, mesh)
@@ -234,8 +236,7 @@ class Daemon:
         await self._stop_wanted.wait()
         if not shell.exited.done():
             grace_s = self._config.worker.stop_grace_s
-            # The service manager also ends a start that takes too long, as it does when there is no scheduler.
-            is_restarting = self._is_restarting or manager.still_waits
+            is_restarting = self._is_restarting
             if not is_restarting:
                 mesh.is_restarting = False
                 if work is not None:

@@ -43,6 +43,7 @@ from taskd.daemon.relay.calls import Calls
 from taskd.daemon.relay.outputs import PREFIX, answer_output
 from taskd.daemon.search import report_search
 from taskd.daemon.service import DaemonService
+from taskd.daemon.service_manager import Startup
 from taskd.daemon.shell import Shell
 from taskd.daemon.state import Identity, StateDirectory
 from taskd.daemon.work import Work
@@ -84,7 +85,12 @@ class Background:
 
 
 async def open_store(
-    stack: AsyncExitStack, state: StateDirectory, stop_wanted: asyncio.Event, url: str, identity: Identity
+    stack: AsyncExitStack,
+    state: StateDirectory,
+    stop_wanted: asyncio.Event,
+    url: str,
+    identity: Identity,
+    startup: Startup,
 ) -> tuple[Store, ev.Loaded] | None:
     """Open the database as soon as its disk has room for that, or its server answers, and read what a scheduler needs
     at start. Returns None if told to stop first. Raises StoreError."""
@@ -105,6 +111,7 @@ async def open_store(
             if not is_told:
                 what = "free space on the disk of the database" if isinstance(error, NoRoom) else "the database"
                 log("error", f"waiting for {what}", reason=error.message)
+                startup.waits_for(f"{what}: {error.message}")
             is_told = True
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(stop_wanted.wait(), ROOM_CHECK_S)

@@ -10,9 +10,13 @@ from pathlib import Path
 
 from msgspec import Struct
 
+from taskd.api.server.https import CERTIFICATE_NAME
 from taskd.backup_file import BackupFile, Manifest
+from taskd.config.settings import Config, key_path, tokens_path
 from taskd.daemon.state import Identity, StateDirectory, known_identity, write_identity
 from taskd.errors import Conflict, StoreError
+from taskd.net.keyring import load_keys
+from taskd.net.security import SchedulerKey
 from taskd.store.sqlite.snapshot import adopt, settle
 
 DATABASE = "taskd.db"
@@ -60,6 +64,29 @@ def restore(backup: Path, state_dir: Path, *, is_forced: bool, is_new_node: bool
         write_identity(state, None if is_new_node else Identity(node_id, manifest.made))
         make_durable(directory, state_dir)
     return Restored(manifest, directory, node_id, moved_to)
+
+
+def require_key(path: Path) -> None:
+    """Raises Conflict unless the scheduler key is there. Otherwise the scheduler would make a new one."""
+    keys = load_keys(path)
+    if keys is None or not isinstance(keys.current, SchedulerKey):
+        raise Conflict(
+            f"there is no scheduler key in {path}, and a backup contains none. Without it no worker could join. "
+            "First type `taskd key import` and paste it. If it is lost, start and stop the scheduler once: "
+            "it makes a new key, which all other machines have to import"
+        )
+
+
+def not_restored(directory: Path, config: Config) -> list[str]:
+    """What a backup does not contain and this scheduler lacks, as sentences."""
+    missing = []
+    if not any(directory.glob("files/*")):
+        missing.append("files of tasks are not in a backup: add schedules with --send again, and repeat such tasks")
+    if config.api.listen and not tokens_path(config).exists():
+        missing.append(f"{tokens_path(config)} is missing: copy it back, or make new tokens with `taskd token create`")
+    if config.api.listen and not config.api.certificate and not key_path(config).with_name(CERTIFICATE_NAME).exists():
+        missing.append("the HTTPS certificate will be new: other machines need new access files")
+    return missing
 
 
 def _copy(source: BackupFile, directory: Path) -> Path:

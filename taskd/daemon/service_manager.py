@@ -1,8 +1,8 @@
 """What this daemon reports to the service manager: ready, its status, alive, reloading, stopping.
 
-Ready is reported once, when a leader is known and the socket answers. Alive is reported only while the daemon works, so
-that a process that is alive but stuck is restarted like one that has died. It works when a commit in progress ends,
-connected peers are heard, and its own socket answers.
+Ready is reported as soon as the socket answers, or the daemon has to wait for its key or its database. A missing leader
+is only a status. Alive is reported only while the daemon works, so that a process that is alive but stuck is restarted
+like one that has died. It works when a commit in progress ends, connected peers are heard, and its own socket answers.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from taskd.core.worker.worker import Worker
 from taskd.daemon.logs import log
 from taskd.daemon.service import DaemonService
 
-READY_POLL_S = 0.1
 STATUS_S = 5.0
+LEADERLESS_STATUS_S = 0.2
 UNWELL_POLL_S = 1.0  # More often than signs of life are due, because most problems pass.
 # A very busy disk may need this long for a commit. A stuck writer never finishes.
 COMMIT_S_MAX = 20.0
@@ -34,6 +34,30 @@ STATUS_CHARS_MAX = 200
 _REQUEST = b"GET /healthz HTTP/1.1\r\nHost: taskd\r\nConnection: close\r\n\r\n"
 
 
+class Startup:
+    """Reports a daemon that waits for something before it can open its socket. The wait may take days."""
+
+    def __init__(self, notifier: Notifier) -> None:
+        self._notifier = notifier
+        self._timer: asyncio.TimerHandle | None = None
+
+    def waits_for(self, what: str) -> None:
+        """Report ready, with this in the status. Signs of life follow until `end`."""
+        self._notifier.ready(f"waiting for {what}")
+        if self._timer is None:
+            self._show_life()
+
+    def end(self) -> None:
+        """The Manager takes over."""
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _show_life(self) -> None:
+        if self._notifier.watchdog_s is not None:
+            self._notifier.watchdog()
+            self._timer = asyncio.get_running_loop().call_later(self._notifier.watchdog_s, self._show_life)
+
+
 class Manager:
     """Reports one daemon to the service manager."""
 
@@ -42,23 +66,13 @@ class Manager:
         self._service = service
         self._vitals = vitals
         self._worker = worker
-        self._is_ready = False
         self._told = ""
         self._trouble = ""
-
-    @property
-    def still_waits(self) -> bool:
-        """Whether a service manager still waits for the start to succeed."""
-        return self._notifier.is_heard and not self._is_ready
 
     async def run(self) -> None:
         """Report until cancelled. Returns at once without a service manager."""
         if not self._notifier.is_heard:
             return
-        while not self._service.ready().ready:
-            self._tell_status()
-            await asyncio.sleep(READY_POLL_S)
-        self._is_ready = True
         self._notifier.ready(self._text())
         async with asyncio.TaskGroup() as group:
             group.create_task(self._keep_status())
@@ -67,7 +81,7 @@ class Manager:
 
     async def _keep_status(self) -> None:
         while True:
-            await asyncio.sleep(STATUS_S)
+            await asyncio.sleep(STATUS_S if self._service.ready().ready else LEADERLESS_STATUS_S)
             self._tell_status()
 
     async def _show_life(self, every_s: float) -> None:
@@ -85,13 +99,11 @@ class Manager:
 
     def reloading(self) -> None:
         """The settings are being read again. `reloaded` follows."""
-        if self._is_ready:  # Earlier, the service manager is waiting for the start, and READY would end that.
-            self._notifier.reloading()
+        self._notifier.reloading()
 
     def reloaded(self) -> None:
         """The settings were read."""
-        if self._is_ready:
-            self._notifier.ready(self._text())
+        self._notifier.ready(self._text())
 
     def stopping(self, within_s: float) -> None:
         """The daemon stops and asks for this much time."""

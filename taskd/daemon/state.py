@@ -55,7 +55,10 @@ class StateDirectory:
     @classmethod
     def opened(cls, settings: NodeSection, roles: Sequence[Role]) -> StateDirectory:
         """The directory in the settings, or the default one."""
-        return cls(Path(settings.state_dir or paths.places().state), roles)
+        path = Path(settings.state_dir or paths.places().state)
+        if not settings.state_dir and "scheduler" in roles and path.name == paths.host_name():
+            _warn_if_renamed(path)
+        return cls(path, roles)
 
     def of(self, role: Role) -> Path:
         """The directory of a role."""
@@ -90,6 +93,14 @@ class StateDirectory:
                 "stop it first, or give this one a directory of its own with --state-dir"
             )
         self._locks.append(lock)
+
+
+def _warn_if_renamed(path: Path) -> None:
+    """A machine with a new name gets a new state directory, and its tasks seem to be gone."""
+    others = [found.parent for found in path.parent.glob("*/scheduler")]
+    if others and path not in others:
+        advice = f"if {others[0].name} was the name of this machine, stop taskd and move {others[0]} to {path}"
+        log("warning", "this scheduler starts with an empty state directory", advice=advice)
 
 
 # -- Identity ----------------------------------------------------------------------------------------------------------
@@ -228,12 +239,13 @@ def _claim(path: str) -> SocketPlace | None:
 
 
 def _holder(path: Path) -> str:
-    """The process that holds a lock, if it can be found out."""
+    """The process that holds a lock, and its machine if that is another one, if they can be found out."""
     try:
-        digits = path.read_text().strip()
+        digits, _, host = path.read_text().strip().partition(" ")
     except (OSError, UnicodeDecodeError):
         return ""
-    return f" (process {digits})" if digits.isdigit() else ""
+    where = f" on {host}" if host and host != os.uname().nodename else ""
+    return f" (process {digits}{where})" if digits.isdigit() else ""
 
 
 @contextlib.contextmanager

@@ -40,13 +40,14 @@ def test_root_has_the_system_places() -> None:
 
 def test_a_user_has_the_xdg_places() -> None:
     environ = {"XDG_CONFIG_HOME": "/c", "XDG_STATE_HOME": "/s", "XDG_RUNTIME_DIR": "/r", "HOME": "/h"}
-    assert paths.places(environ, is_root=False) == ("/c/taskd", "/s/taskd", "/r/taskd")
+    assert paths.places(environ, is_root=False) == ("/c/taskd", f"/s/taskd/{paths.host_name()}", "/r/taskd")
 
 
 def test_a_user_without_xdg_folders_has_those_below_home() -> None:
     # Relative folders are invalid and are passed over.
     places = paths.places({"HOME": "/h/", "XDG_STATE_HOME": "state"}, is_root=False)
-    assert places == ("/h/.config/taskd", "/h/.local/state/taskd", "/h/.local/state/taskd/run")
+    state = f"/h/.local/state/taskd/{os.uname().nodename.partition('.')[0]}"  # Machines may share the home directory.
+    assert places == ("/h/.config/taskd", state, f"{state}/run")
 
 
 def test_a_service_has_the_directories_of_its_unit() -> None:

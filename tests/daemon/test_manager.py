@@ -15,7 +15,7 @@ import pytest
 
 from taskd.api.schema.cluster import ClusterView, Ready, SchedulerView
 from taskd.daemon import service_manager as manager_module
-from taskd.daemon.service_manager import Manager, Notifier, Vitals, status_text
+from taskd.daemon.service_manager import Manager, Notifier, Startup, Vitals, status_text
 
 WATCHDOG_US = 20_000
 
@@ -87,17 +87,25 @@ async def told(
         listener.channel.close()
 
 
-async def test_ready_is_said_once_there_is_a_leader_and_life_is_shown_from_then_on(tmp_path: Path) -> None:
+async def test_a_daemon_is_ready_without_a_leader_and_its_status_says_so(tmp_path: Path) -> None:
     looks = Looks()
     looks.is_ready, looks.view = False, view(leader=None, why="they look for each other", by_leader=False)
     async with told(tmp_path, looks, Signs()) as (_, listener):
-        assert await listener.hear() == "STATUS=scheduler: no leader; they look for each other"
+        assert await listener.hear() == "READY=1\nSTATUS=scheduler: no leader; they look for each other"
+        assert await listener.hear() == "WATCHDOG=1"
         looks.is_ready, looks.view = True, view()
-        ready = "READY=1\nSTATUS=scheduler: leads; 2 workers, 3 tasks running, 120 waiting"
-        heard = await listener.hear_until("READY")
-        assert heard == [ready], "the same status is not said twice"
-        assert await listener.hear() == "WATCHDOG=1"
-        assert await listener.hear() == "WATCHDOG=1"
+        heard = await listener.hear_until("STATUS")
+        assert heard[-1] == "STATUS=scheduler: leads; 2 workers, 3 tasks running, 120 waiting"
+
+
+async def test_a_daemon_that_waits_for_its_key_is_ready_and_alive(tmp_path: Path) -> None:
+    listener = Listener(tmp_path / "notify")
+    startup = Startup(Notifier({"NOTIFY_SOCKET": str(tmp_path / "notify"), "WATCHDOG_USEC": str(WATCHDOG_US)}))
+    with listener.channel:
+        startup.waits_for("the cluster key")
+        heard = [await listener.hear() for _ in range(3)]
+        startup.end()
+    assert heard == ["READY=1\nSTATUS=waiting for the cluster key", "WATCHDOG=1", "WATCHDOG=1"]
 
 
 async def test_a_status_is_told_where_it_has_changed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -140,15 +148,11 @@ async def test_no_life_is_shown_while_something_stands_still(
     ]
 
 
-async def test_a_reload_before_the_start_is_done_does_not_end_the_start(tmp_path: Path) -> None:
+async def test_a_reload_works_without_a_leader(tmp_path: Path) -> None:
     looks = Looks()
     looks.is_ready = False
     async with told(tmp_path, looks, Signs()) as (manager, listener):
-        await listener.hear()
-        manager.reloading()
-        manager.reloaded()
-        looks.is_ready = True
-        assert len(await listener.hear_until("READY=1")) == 1
+        await listener.hear_until("READY=1")
         manager.reloading()
         manager.reloaded()
         heard = await listener.hear_until("READY=1")

@@ -92,6 +92,7 @@ class Daemon:
         prefix: tuple[str, ...] = (),
     ) -> None:
         self.home = home
+        self.key = key
         self.role = role
         self.socket = home / "taskd.sock"
         self.log = home / "log"

@@ -24,7 +24,7 @@ def taskd(*args: str, socket: Path | None = None) -> subprocess.CompletedProcess
 
 def restore(daemon: Daemon, backup: Path, *options: str) -> None:
     """Restore a daemon's state from a backup; it must have ended."""
-    done = taskd("restore", str(backup), "--state-dir", str(daemon.home), *options)
+    done = taskd("restore", str(backup), "--state-dir", str(daemon.home), "--key-file", str(daemon.key), *options)
     assert done.returncode == 0, done.stderr
 
 
@@ -51,7 +51,7 @@ def test_a_single_scheduler_goes_on_from_its_backup(fresh: Cluster, tmp_path: Pa
     assert json.loads(made.stdout)["node_name"] == "node"
     assert file.stat().st_mode & 0o777 == 0o600
     assert taskd("backup", str(file), socket=node.socket).returncode == 1, "it exists"
-    refused = taskd("restore", str(file), "--state-dir", str(node.home), "--force")
+    refused = taskd("restore", str(file), "--state-dir", str(node.home), "--key-file", str(node.key), "--force")
     assert refused.returncode == 1
     assert "another daemon" in refused.stderr
 
@@ -104,6 +104,9 @@ def test_a_copy_does_not_lead_beside_the_node_that_it_was_made_of(fresh: Cluster
     assert taskd("backup", str(file), socket=node.socket).returncode == 0
     listening = next(line for line in node.log.read_text().splitlines() if "listening" in line).split("address=")[1]
     copy = fresh.add("copy", "scheduler", "--join", listening.split()[0], env=settings)
+    without_key = taskd("restore", str(file), "--state-dir", str(copy.home), "--key-file", str(tmp_path / "lost"))
+    assert (without_key.returncode, "taskd key import" in without_key.stderr) == (1, True)
+    assert not (copy.home / "scheduler").exists()
     restore(copy, file)
     copy.start(wait=False)
     assert copy.wait_exit() == 1

@@ -62,6 +62,7 @@ def backup(session: Session, file: str, *, force: bool, as_json: bool) -> None:
     epilog="""\b
 Examples:
   systemctl stop taskd@scheduler
+  taskd key import                  if the key was lost too
   taskd restore /var/backups/taskd-2026-03-01.tar --force
   systemctl start taskd@scheduler
 
@@ -70,28 +71,39 @@ copies everything from the other.""",
 )
 @click.argument("file", type=click.Path(dir_okay=False))
 @click.option("--state-dir", metavar="D", type=click.Path(file_okay=False), help="Where the scheduler keeps its state.")
+@click.option("--key-file", metavar="F", type=click.Path(dir_okay=False), help="Where the scheduler has its key.")
 @click.option("--force", is_flag=True, help="Move existing state aside.")
 @click.option(
     "--new-node", is_flag=True, help="Use a new node id, because the node of the backup still runs elsewhere."
 )
 @click.option("--json", "as_json", is_flag=True, help="Print what was done as JSON.")
-def restore(file: str, state_dir: str | None, *, force: bool, new_node: bool, as_json: bool) -> None:
+def restore(
+    file: str, state_dir: str | None, key_file: str | None, *, force: bool, new_node: bool, as_json: bool
+) -> None:
     """Put a backup into the state directory of a scheduler that is stopped."""
     from taskd import paths
     from taskd.config import settings as config
+    from taskd.daemon.restore import not_restored, require_key
     from taskd.daemon.restore import restore as put_in_place
 
-    directory = state_dir or config.load().node.state_dir or paths.places().state
+    settings = config.load(None, os.environ, {"node.key_file": key_file} if key_file else {})
+    require_key(config.key_path(settings))
+    directory = state_dir or settings.node.state_dir or paths.places().state
     done = put_in_place(Path(file), Path(directory), is_forced=force, is_new_node=new_node)
+    missing = not_restored(done.directory, settings)
     manifest = done.manifest
     if as_json:
         moved_to = None if done.moved_to is None else str(done.moved_to)
-        print_json({"directory": str(done.directory), "node_id": done.node_id, "moved_to": moved_to})
+        print_json(
+            {"directory": str(done.directory), "node_id": done.node_id, "moved_to": moved_to, "missing": missing}
+        )
         return
     who = f"node {done.node_id}" if done.node_id else "a new node"
     click.echo(f"restored the state of {manifest.made} into {done.directory}, as {who}")
     if done.moved_to is not None:
         note(f"the previous state is now in {done.moved_to}")
+    for sentence in missing:
+        note(sentence)
 
 
 def _receive(session: Session, partial: Path) -> None:
