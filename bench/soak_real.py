@@ -50,7 +50,7 @@ if (($1 % 10 == 0)); then head -c 20000 /dev/urandom > "result-$1.bin"; fi
 # Prints the processes, descriptors, directories and kilobytes of the supervisor and the worker.
 MEASURE = """
 supervisor=$(systemctl show taskd-tasks -p MainPID --value); worker=$(systemctl show taskd@worker -p MainPID --value)
-grep -ls '^Uid:.'$(id -u taskd-task) /proc/[0-9]*/status | wc -l
+grep -lsE "^Uid:.($(grep ^taskd-task /etc/passwd | cut -d: -f3 | paste -sd'|'))[^0-9]" /proc/[0-9]*/status | wc -l
 ls /proc/$supervisor/fd /proc/$worker/fd | wc -l
 ls /var/lib/taskd-tasks/tasks /var/lib/taskd/worker/running | grep -c '^[0-9]'
 sed -n 's/^VmRSS:[^0-9]*\\([0-9]*\\).*/\\1/p' /proc/$supervisor/status

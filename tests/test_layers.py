@@ -53,6 +53,7 @@ ALLOWED: dict[str, tuple[str, ...]] = {
         "taskd.linux",
         "taskd.programs",
         "taskd.files.staging",
+        "taskd.user_pool",
     ),
     "taskd.ipc": (),
     "taskd.api": (
@@ -63,6 +64,7 @@ ALLOWED: dict[str, tuple[str, ...]] = {
         "taskd.cron",
         "taskd.files.archive",
         "taskd.tokens",
+        "taskd.user_pool",
     ),
     "taskd.daemon": ("taskd",),
     "taskd.client": (*COMMON, "taskd.paths", "taskd.files.archive", "taskd.files.patterns"),
@@ -76,10 +78,11 @@ ALLOWED: dict[str, tuple[str, ...]] = {
         "taskd.backup_file",
         "taskd.streams",
         "taskd.tokens",
+        "taskd.user_pool",
     ),
     "taskd.web": ("taskd.errors", "taskd.version", "taskd.client", "taskd.paths"),
     "taskd.forwarder": (*COMMON, "taskd.client"),
-    "taskd.service": ("taskd.errors",),
+    "taskd.service": ("taskd.errors", "taskd.user_pool"),
     "taskd.slurm": (*COMMON, "taskd.client", "taskd.programs", "taskd.stand_in", "taskd.streams"),
     "taskd.files": (
         *WORLD,
@@ -95,6 +98,7 @@ ALLOWED: dict[str, tuple[str, ...]] = {
     "taskd.handler": ("taskd.values",),
     "taskd.testing": ("taskd.handler",),
     "taskd.config": ("taskd.errors", "taskd.paths", "taskd.values"),
+    "taskd.user_pool": ("taskd.private_files",),
     "taskd.tokens": ("taskd.errors", "taskd.private_files"),
 }
 

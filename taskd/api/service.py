@@ -36,6 +36,7 @@ class Caller(Struct, frozen=True):
     is_admin: bool  # root, the daemon's own user, a member of taskd-admin, a token with that role
     may_change: bool = True  # else only read
     is_remote: bool = False  # with a token, over HTTPS
+    origin: Role = "scheduler"  # "worker" for a task with this origin, which can submit only such tasks
 
 
 class ApiRequest(Struct, frozen=True):

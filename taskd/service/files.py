@@ -16,7 +16,7 @@ from msgspec import Struct
 from taskd.errors import ConfigError
 
 ROLES = ("scheduler", "worker")
-USERS = ("taskd", "taskd-task", "taskd-forward")
+USERS = ("taskd", "taskd-task", "taskd-task-NN", "taskd-forward")
 CONFIG = "etc/taskd/taskd.toml"
 NEEDRESTART = "etc/needrestart/conf.d/taskd.conf"
 STATE = ("var/lib/taskd", "var/lib/taskd-tasks", "var/cache/taskd")
@@ -25,7 +25,6 @@ PROGRAM = "/usr/bin/taskd"
 # Where a service differs from a daemon that somebody starts by hand.
 SETTINGS = {
     "key_file": '"/var/lib/taskd/cluster.key"',
-    "task_user": '"taskd-task"',
 }
 
 # Paths that a unit cannot see: these units hide home directories and have their own /tmp.

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import gc
 import os
+import pwd
 import resource
 import signal
 import socket
@@ -20,12 +21,13 @@ from typing import NoReturn
 import msgspec
 from msgspec import Struct
 
-from taskd import interpreter
+from taskd import interpreter, user_pool
 from taskd.errors import ConfigError
 from taskd.ipc.frames import FrameStream
 from taskd.ipc.loop import FrameChannel, Loop
 from taskd.supervisor import messages as msg
 from taskd.supervisor.cgroups import Cgroups, delegated
+from taskd.supervisor.owner_users import OwnerUsers
 from taskd.supervisor.process_tree import end_leftovers
 from taskd.supervisor.supervisor import STOP_GRACE_S, Supervisor
 from taskd.supervisor.users import TaskIdentity, prepare
@@ -69,6 +71,7 @@ class SupervisorServer:
             self._tell,
             f"{settings.directory}/tasks",
             self._identity,
+            _owner_users(settings, self._identity),
             found if isinstance(found, Cgroups) else None,
             submitters=settings.submitters,
             processes_max=settings.processes_max,
@@ -247,6 +250,17 @@ def _listening(settings: SupervisorSettings) -> socket.socket:
         os.chown(settings.socket, settings.allowed_uid, -1)
     listener.listen(BACKLOG)
     return listener
+
+
+def _owner_users(settings: SupervisorSettings, task_user: TaskIdentity) -> OwnerUsers | None:
+    """The pool, for the supervisor of the service only: daemons look for leases in its directory."""
+    if f"{settings.directory}/users" != user_pool.DIRECTORY:
+        return None
+    groups = task_user.groups
+    if settings.allowed_uid:  # The group of the daemon's socket, so that tasks can submit tasks.
+        groups += (pwd.getpwuid(settings.allowed_uid).pw_gid,)
+    users = OwnerUsers(user_pool.Leases(), tuple(group for group in groups if group))
+    return users if users.exist else None
 
 
 def _require_way(directory: str, identity: TaskIdentity) -> None:

@@ -19,12 +19,14 @@ from taskd.supervisor import messages as msg
 from taskd.supervisor.cgroups import Cgroups
 from taskd.supervisor.children import ChildProcesses
 from taskd.supervisor.disk_guard import DiskGuard
+from taskd.supervisor.owner_users import OwnerUsers
 from taskd.supervisor.shim import ProcessEnvironment
 from taskd.supervisor.shim_pool import ShimKey, ShimPool
 from taskd.supervisor.supervised import SupervisedProcess
 from taskd.supervisor.user_lookup import UserLookup
 from taskd.supervisor.users import TaskIdentity
 from taskd.supervisor.workdirs import Workdirs
+from taskd.user_pool import Lease
 
 NICE_MAX = 19
 ANNOUNCE_S = 0.01  # A process that ends sooner is only reported as ended.
@@ -43,7 +45,8 @@ class Supervisor:
     Args:
         tell: Sends news to the worker, if one is connected.
         directory: Where the private directories of tasks are made.
-        task_user: The user of processes that do not run as their submitter.
+        task_user: The user of handlers, and of all tasks if the worker names it or there is no pool.
+        owner_users: The pool.
         submitters: The group whose members' tasks may run as themselves.
         processes_max: The most processes for each user that a worker can configure.
     """
@@ -54,6 +57,7 @@ class Supervisor:
         tell: Callable[[msg.News], None],
         directory: str,
         task_user: TaskIdentity,
+        owner_users: OwnerUsers | None,
         cgroups: Cgroups | None,
         *,
         submitters: str,
@@ -63,6 +67,8 @@ class Supervisor:
         self._loop = loop
         self._tell = tell
         self._task_user = task_user
+        self._owner_users = owner_users
+        self._is_user_named = False  # by the settings of the worker
         self._cgroups = cgroups
         self._processes_max = processes_max
         self._users = UserLookup(children, submitters)
@@ -97,6 +103,7 @@ class Supervisor:
     def on_connect(self, message: msg.Connect) -> None:
         """A worker has been welcomed. It gets the ends that no worker has written down."""
         self._common = replace(self._common, variables={**message.environment, "TASKD_WORKER": message.worker})
+        self._is_user_named = bool(message.user)
         for ended in self._ended.values():
             self._tell(msg.News(ended=(ended.end,)))
 
@@ -144,7 +151,7 @@ class Supervisor:
 
         def begin(user: TaskIdentity | str) -> None:
             if isinstance(user, str):
-                problem = f"tasks of {message.user!r} cannot run as this user here: {user}"
+                problem = f"tasks of {message.user!r} cannot run as this user here: {user}" if message.user else user
                 process.refuse(error_info("NoSuchUser", problem))
                 return
             process.begin(ShimKey(user, message.owner, message.origin, self._common), self._cgroups)
@@ -154,6 +161,8 @@ class Supervisor:
             process.preempt()
         elif message.user:
             self._users.find(message.user, begin)
+        elif message.owner and self._owner_users is not None and not self._is_user_named:
+            begin(self._owner_users.user_for(Lease(message.owner, message.origin)))
         else:
             begin(self._task_user)
 

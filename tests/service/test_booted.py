@@ -7,6 +7,7 @@ before the tests.
 from __future__ import annotations
 
 import hashlib
+import json
 import re
 import shutil
 import subprocess
@@ -131,12 +132,13 @@ def test_nothing_runs_before_somebody_starts_it(machine: Machine) -> None:
     ]
 
 
-def test_started_means_that_it_serves(machine: Machine) -> None:
+def test_a_service_starts_at_once_and_says_what_it_waits_for(machine: Machine) -> None:
+    machine.run("systemctl enable --now taskd@worker && systemctl reload taskd@worker")
+    assert shown(machine, "taskd@worker", "StatusText").startswith("waiting for the cluster key")
     machine.run("systemctl enable --now taskd@scheduler")
-    assert '"epoch"' not in machine.run("taskd cluster status")
-    assert shown(machine, "taskd@scheduler", "StatusText").startswith("scheduler: leads; 0 workers")
-    machine.run("systemctl enable --now taskd@worker")
-    assert shown(machine, "taskd@worker", "StatusText").startswith("worker: follows ")
+    assert machine.run("taskd run -- echo at once") == "at once"
+    machine.until("systemctl show taskd@scheduler -p StatusText | grep 'scheduler: leads; 1 worker'")
+    machine.until("systemctl show taskd@worker -p StatusText | grep 'worker: follows '")
     for unit in UNITS:
         assert shown(machine, unit, "NRestarts") == "0"
 
@@ -153,7 +155,7 @@ def test_the_forwarder_runs_as_a_user_who_may_submit(machine: Machine) -> None:
 
 
 def test_a_task_runs_as_a_user_who_may_nothing(machine: Machine) -> None:
-    assert "(taskd-task)" in machine.run("taskd run -- id")
+    assert machine.run("taskd run -- id -un").startswith("taskd-task-")
     assert "Permission denied" in machine.fails("taskd run -- cat /var/lib/taskd/cluster.key")
     assert machine.run("taskd run -- sh -c 'echo $((6 * 7)) > made && cat made'") == "42"
     machine.run("cd /srv && echo sent > there && timeout 60 taskd run --send there --fetch back -- cp there back")
@@ -163,6 +165,43 @@ def test_a_task_runs_as_a_user_who_may_nothing(machine: Machine) -> None:
 def test_the_group_may_use_it_and_nobody_else(machine: Machine) -> None:
     assert machine.run("runuser -u anna -- taskd run -- echo hello") == "hello"
     assert "group taskd" in machine.fails("runuser -u bert -- taskd run -- echo hello")
+
+
+def test_tasks_of_one_user_cannot_reach_those_of_another(machine: Machine) -> None:
+    machine.run("useradd --groups taskd carl")
+    work = "echo cached > $HOME/cache; echo private > data; echo $$ $PWD $HOME $TMPDIR $PPID; exec sleep 1000"
+    task = machine.run(f"runuser -u anna -- taskd submit -q --cpus 0.1 --env TOKEN=hidden --shell '{work}'")
+    pid, directory, home, temporary, shim = machine.until(f"taskd logs {task} | grep /").split()
+    for attack in (
+        *(f"cat {path}" for path in (f"{directory}/data", f"{home}/cache", f"/proc/{pid}/environ")),
+        *(f"touch {path}/zipfile.py" for path in (directory, home, temporary, "/var/lib/taskd-tasks/tasks")),
+        *(f"kill -0 {number}" for number in (pid, shim)),
+        f"echo forged > /proc/{pid}/fd/1",
+        f"ls /proc/{shim}/fd/",
+        f"taskd cancel {task}",
+    ):
+        said = machine.fails(f"runuser -u carl -- taskd run --cpus 0.1 --shell '{attack}'")
+        assert re.search("Permission denied|not permitted|belongs to|only ", said), attack
+    machine.run(f"taskd cancel {task}")
+    assert machine.run("runuser -u anna -- taskd run --shell 'cat $HOME/cache'") == "cached"
+
+
+def test_a_task_submits_as_its_owner_and_never_as_an_administrator(machine: Machine) -> None:
+    for user in ("anna", "root"):
+        inner = machine.run(f"runuser -u {user} -- taskd run -- taskd submit -q -- true")
+        assert json.loads(machine.run(f"taskd show {inner} --json"))["owner"] == user
+    assert "administrator" in machine.fails("taskd run -- taskd queue pause default")
+
+
+def test_a_user_that_was_freed_keeps_nothing_of_its_owner(machine: Machine) -> None:
+    user = machine.run("runuser -u carl -- taskd run --shell 'touch $HOME/secret /tmp/secret /dev/shm/secret; id -un'")
+    assert {"user": user, "owner": "carl", "origin": "scheduler"} in json.loads(
+        machine.run("taskd service users --json")
+    )
+    machine.until(f"taskd service free-user {user}")  # Its shim stays for some seconds.
+    machine.run("useradd --groups taskd dora")
+    look = "id -un; find $HOME /tmp /dev/shm -name secret"
+    assert machine.run(f"runuser -u dora -- taskd run --shell '{look}'") == user
 
 
 def test_who_may_submit_cannot_read_secrets(machine: Machine) -> None:

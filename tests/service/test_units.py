@@ -73,7 +73,6 @@ def test_the_settings_of_a_service_differ_where_they_must_and_nowhere_else(tmp_p
     changed = {key: value for key, value in values.items() if value != config.value_of(config.Config(), key)}
     assert changed == {
         "node.key_file": "/var/lib/taskd/cluster.key",
-        "worker.task_user": "taskd-task",
     }
 
 

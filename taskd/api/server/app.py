@@ -154,7 +154,8 @@ class ApiServer:
             raise RateLimited
         path, query = target_of(request)
         body = await read_body(request, self._body_bytes_max, caller.user, self._budgets.bodies, held)
-        return await dispatch(ApiRequest(request.method, path, query, caller, body, source=source), self._service)
+        asked = ApiRequest(request.method, path, query, caller, body, source=source, origin=caller.origin)
+        return await dispatch(asked, self._service)
 
 
 def _authorization(request: web.BaseRequest) -> str | None:

@@ -21,6 +21,7 @@ from asyncio import BaseTransport
 from collections.abc import Callable
 from typing import Any
 
+from taskd import user_pool
 from taskd.api.service import Caller
 from taskd.errors import Forbidden
 
@@ -58,6 +59,8 @@ class Door:
         user: str = self._look_up("user", user_name, uid)
         if uid in (0, self._own_uid):
             return Caller(user, True)
+        if user in user_pool.NAMES:
+            return _owner_of(user)
         members, admins = (self._look_up("group", group_id, name) for name in (self._group, ADMIN_GROUP))
         groups = _groups(peer, user, gid)
         if admins in groups:
@@ -76,6 +79,14 @@ class Door:
             found = find(key)
             self._known[kind, key] = found, now + KNOWN_FOR_S
         return found
+
+
+def _owner_of(pool_user: str) -> Caller:
+    """A task counts as its owner, but never as an administrator. Raises Forbidden, OSError."""
+    lease = user_pool.Leases().of(pool_user)
+    if lease is None:
+        raise Forbidden(f"the user {pool_user} is not lent to any owner of tasks")
+    return Caller(lease.owner, False, origin="scheduler" if lease.origin == "scheduler" else "worker")
 
 
 def source_of(peer: socket.socket) -> str:

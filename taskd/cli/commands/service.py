@@ -10,6 +10,7 @@ from pathlib import Path
 import click
 
 from taskd.cli.commands.start import ROLE, Role
+from taskd.cli.output import clean, note, print_json, print_table
 
 _roles = click.option(
     "--role", "roles", type=ROLE, required=True, metavar="ROLE", help="scheduler, worker, or scheduler,worker."
@@ -83,3 +84,44 @@ def _own_words() -> list[str]:
         own = shutil.which(sys.argv[0])
         return [os.path.abspath(own)] if own is not None else [sys.executable]
     return [sys.executable, "-m", "taskd"]
+
+
+@service.command(
+    "users",
+    epilog="""\b
+Examples:
+  taskd service users
+
+The service runs the tasks of each owner as a system user of their own. There are 64 of them on each worker.""",
+)
+@click.option("--json", "as_json", is_flag=True, help="Print the users as JSON.")
+def users(*, as_json: bool) -> None:
+    """List which system user runs whose tasks on this machine."""
+    from taskd.user_pool import Leases
+
+    leases = Leases().all()
+    if as_json:
+        print_json([{"user": user, **lease._asdict()} for user, lease in leases.items()])
+    elif leases:
+        rows = [[user, clean(lease.owner), clean(lease.origin)] for user, lease in leases.items()]
+        print_table(["USER", "OWNER", "SUBMITTED ON A"], rows, flexible="OWNER")
+    else:
+        note("no system user is lent on this machine")
+
+
+@service.command(
+    "free-user",
+    epilog="""\b
+Examples:
+  sudo taskd service free-user taskd-task-07
+
+This deletes its home directory and its temporary files. Its next owner can read
+the files that it has made anywhere else.""",
+)
+@click.argument("name")
+def free_user(name: str) -> None:
+    """Let a system user run the tasks of another owner."""
+    from taskd.service import pool
+
+    pool.free_user(name)
+    click.echo(f"{name} is free")

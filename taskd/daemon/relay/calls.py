@@ -126,7 +126,15 @@ class Calls:
         sent = msg.CHUNK_BYTES_MAX
         first, is_last = body[:sent], len(body) <= sent
         message = msg.Request(
-            call, caller.user, caller.is_admin, request.method, target, first, is_last, request.first_id
+            call,
+            caller.user,
+            caller.is_admin,
+            request.method,
+            target,
+            first,
+            is_last,
+            request.first_id,
+            request.origin == "worker",
         )
         if not self.mesh.send(node_id, message):
             raise PeerLost(f"node {node_id} is not connected")
@@ -206,7 +214,7 @@ class Calls:
         body, incoming.body = bytes(incoming.body), b""
         request = ApiRequest(
             message.method, path, fields, caller, body, first_id=message.first_id, source=f"node {node_id}",
-            origin=origin,
+            origin="worker" if message.has_worker_origin else origin,
         )  # fmt: skip
         try:
             await self._send_response(incoming, await self.answer(request))

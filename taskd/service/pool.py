@@ -1,0 +1,47 @@
+"""Frees a user of the pool (user_pool.py), so that it can be lent to another owner."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import pwd
+import signal
+import subprocess
+
+from taskd.errors import Conflict, Forbidden, NotFound
+from taskd.user_pool import NAMES, Leases
+
+TEMPORARY = ("/tmp", "/var/tmp", "/dev/shm")  # noqa: S108  # The private ones of the service are below these.
+
+
+def free_user(name: str) -> None:
+    """End its lease, and delete its home and its temporary files. Raises TaskdError, OSError."""
+    leases = Leases()
+    if name not in NAMES or leases.is_free(name):
+        raise NotFound(f"{name} is not a lent user: see `taskd service users`")
+    if os.geteuid() != 0:
+        raise Forbidden("only root can free a user: use sudo")
+    uid = pwd.getpwnam(name).pw_uid
+    if count := len(_processes_of(uid)):
+        raise Conflict(f"{name} still has {count} processes: cancel the tasks of its owner, and wait ten seconds")
+    leases.end(name)
+    while pids := _processes_of(uid):  # A task has started in the meantime.
+        for pid in pids:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+    # These programs follow no links, and cope with any depth.
+    subprocess.run(["find", *TEMPORARY, "-xdev", "-uid", str(uid), "-delete"], check=False)  # noqa: S607
+    if subprocess.run(["rm", "-rf", "--one-file-system", leases.directory_of(name)], check=False).returncode:  # noqa: S607
+        raise Conflict(f"{name} stays out of use until {leases.directory_of(name)} is removed")
+
+
+def _processes_of(uid: int) -> list[int]:
+    """Those that can still do anything, so without zombies."""
+    found = []
+    for pid in filter(str.isdigit, os.listdir("/proc")):
+        with contextlib.suppress(OSError), open(f"/proc/{pid}/status", "rb") as file:
+            status = file.read()
+            is_zombie = b"\nState:\tZ" in status and b"\nThreads:\t1\n" in status
+            if b"\nUid:\t%d\t" % uid in status and not is_zombie:
+                found.append(int(pid))
+    return found

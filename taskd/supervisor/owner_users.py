@@ -1,0 +1,57 @@
+"""Gives the tasks of each owner a system user of their own, from the pool (user_pool.py)."""
+
+from __future__ import annotations
+
+import contextlib
+import pwd
+
+from taskd.supervisor.users import TaskIdentity
+from taskd.user_pool import FROM_WORKERS_MAX, NAMES, Lease, Leases
+
+ADVICE = "root can list them there with `taskd service users`, and free one with `taskd service free-user NAME`"
+
+
+class OwnerUsers:
+    """The users of the pool that exist on this machine.
+
+    Args:
+        groups: What each has in addition to its own group.
+    """
+
+    def __init__(self, leases: Leases, groups: tuple[int, ...]) -> None:
+        self._leases = leases
+        self._identities: dict[str, TaskIdentity] = {}
+        for name in NAMES:
+            with contextlib.suppress(KeyError):
+                entry = pwd.getpwnam(name)
+                if entry.pw_uid and entry.pw_gid:
+                    own = tuple(dict.fromkeys((entry.pw_gid, *groups)))
+                    home = leases.home_of(name)
+                    self._identities[name] = TaskIdentity(name, entry.pw_uid, entry.pw_gid, own, home, "/bin/sh")
+        self._lent = {lease: name for name, lease in leases.all().items() if name in self._identities}
+
+    @property
+    def exist(self) -> bool:
+        """Whether this machine has a pool."""
+        return bool(self._identities)
+
+    def user_for(self, lease: Lease) -> TaskIdentity | str:
+        """The user of this owner and origin, which is lent now if it has none. Or the reason why there is none."""
+        try:
+            name = self._lent.get(lease)
+            if name is None or self._leases.of(name) != lease:  # An administrator may have freed it.
+                return self._lend(lease)
+        except OSError as error:
+            return f"no system user can be lent to its owner: {error}"
+        return self._identities[name]
+
+    def _lend(self, lease: Lease) -> TaskIdentity | str:
+        from_workers = sum(other.origin != "scheduler" for other in self._leases.all().values())
+        if lease.origin != "scheduler" and from_workers >= FROM_WORKERS_MAX:
+            return f"all {FROM_WORKERS_MAX} system users for tasks that were submitted on workers are lent: {ADVICE}"
+        for name, identity in self._identities.items():
+            if self._leases.is_free(name):
+                self._leases.lend(name, identity.uid, identity.gid, lease)
+                self._lent = {other: user for other, user in self._lent.items() if user != name} | {lease: name}
+                return identity
+        return f"all {len(self._identities)} system users for tasks on this worker are lent: {ADVICE}"
