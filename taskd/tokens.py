@@ -33,6 +33,11 @@ class Token(Struct, frozen=True):
     expires_s: float
     sha256: str
 
+    @property
+    def id(self) -> str:
+        """Identifies this token, also if a later token gets the same name."""
+        return self.sha256[:16]
+
     def is_over(self, now_s: float) -> bool:
         """Whether it has expired."""
         return bool(self.expires_s) and self.expires_s <= now_s

@@ -16,6 +16,7 @@ from taskd.api.schema.cluster import EventFilter, EventView
 from taskd.api.schema.tasks import Explanation, ProgressView
 from taskd.api.service import Caller, NamedRows, Service, Watch
 from taskd.core.effects import Change
+from taskd.core.tasks.schedule import Access
 from taskd.core.tasks.spec import ArraySpec, Entry, TaskSpec, decode_record, decode_spec, encode
 from taskd.errors import Forbidden
 from taskd.protocol.messages import TaskRow
@@ -85,6 +86,8 @@ class _OwnView:
         self.handler, self.handlers = service.handler, service.handlers
         self.queues, self.limits = service.queues, service.limits
         self.cluster, self.ready, self.metrics = service.cluster, service.ready, service.metrics
+        self.node_id = service.node_id
+        self.key_ids = service.key_ids
         self.live = service.live  # The same for everybody.
 
     @property
@@ -95,6 +98,9 @@ class _OwnView:
     def named(self) -> NamedRows:
         """See Service. Handlers look at the owner first."""
         return self._service.named
+
+    async def has_ended(self, access: Access, /) -> bool:
+        return await self._service.has_ended(access)
 
     async def rows(self, ids: list[bytes]) -> list[TaskRow]:
         return [visible(row, self._user) for row in await self._service.rows(ids)]

@@ -19,11 +19,11 @@ from taskd.api.schema.tasks import Accepted, Submission
 from taskd.api.service import ApiRequest, ApiResponse, Caller, Service
 from taskd.api.submission import new_tasks
 from taskd.core.events import RunLeftOut
-from taskd.core.tasks.schedule import Schedule, ScheduledRun, decode_schedule, mark_name
+from taskd.core.tasks.schedule import Access, Schedule, ScheduledRun, decode_schedule, mark_name
 from taskd.core.tasks.spec import SUCCEEDED, TaskState
 from taskd.cron import find_next, find_zone, next_after
 from taskd.errors import Forbidden, InvalidRequest, NotFound, TaskdError, TooLarge
-from taskd.protocol.messages import NAMED_BYTES_MAX, NamedRow, id_text
+from taskd.protocol.messages import NAMED_BYTES_MAX, NamedRow, Role, id_text
 from taskd.values import duration_s
 
 OWNER = TextLine("owner", "Whose schedule it is, for administrators", 255)
@@ -55,10 +55,11 @@ async def put_schedule(request: ApiRequest, service: Service) -> ApiResponse:
     name, owner = request.argument, _owner(request)
     if not _NAME.fullmatch(name):
         raise InvalidRequest(f"{name!r}: up to 63 letters, digits, dots, hyphens and underscores make a name")
-    row = service.named.get("schedule", owner, name)
     schedule = await _schedule(decode(_request, request.body), owner, request, service)
-    if row is not None:
-        before = decode_schedule(row.value)
+    row = service.named.get("schedule", owner, name)
+    before = decode_schedule(row.value) if row is not None else None
+    schedule = _with_rights(schedule, before, owner, request, service)
+    if row is not None and before is not None:
         if replace(before, since_s=schedule.since_s, ran_s=0.0) == schedule:
             return answer(await _view(row, service))
         schedule = replace(schedule, ran_s=_last_s(row, before, service))
@@ -82,7 +83,8 @@ async def run_schedule(request: ApiRequest, service: Service) -> ApiResponse:
     row = _find(request, service)
     RequestIds(request.first_id, service.now_s())  # It checks the time in it.
     at_s = int.from_bytes(request.first_id[:6]) / 1000
-    accepted = await _submit(ScheduledRun(row.owner, row.name, row.dot, at_s, is_due=False), row, service)
+    run = ScheduledRun(row.owner, row.name, row.dot, at_s, is_due=False)
+    accepted = await _submit(run, row, service, request.origin)
     return answer(accepted, did=f"ran the schedule {row.name} of {row.owner}: {accepted.ids[0]}")
 
 
@@ -118,9 +120,8 @@ async def _schedule(asked: ScheduleRequest, owner: str, request: ApiRequest, ser
     body = bytes(asked.tasks)
     if len(split_list(body)) > WHOLE_TASKS:
         raise TooLarge(f"a schedule has at most {WHOLE_TASKS} tasks, because each run is accepted as a whole")
-    await service.need_files(
-        await new_tasks(_submission(body, owner, request), service, lambda place: place.to_bytes(16))
-    )
+    submission = _submission(body, owner, request.origin)
+    await service.need_files(await new_tasks(submission, service, lambda place: place.to_bytes(16)))
     for task in map(_decode_submission, split_list(body)):
         if task.id or task.at:
             raise InvalidRequest("each run of a schedule has its own", field="id" if task.id else "at")
@@ -128,6 +129,29 @@ async def _schedule(asked: ScheduleRequest, owner: str, request: ApiRequest, ser
         int(service.now_s()), asked.tasks, " ".join(asked.cron.split()), every_s, asked.zone, asked.missed,
         asked.overlap, asked.paused, origin=request.origin,
     )  # fmt: skip
+
+
+def _with_rights(
+    schedule: Schedule, before: Schedule | None, owner: str, request: ApiRequest, service: Service
+) -> Schedule:
+    """The schedule with the origin and the access that it has after this request."""
+    caller = request.caller
+    origin = _lowest(request.origin, before.origin) if before is not None else request.origin
+    node_id = service.node_id if request.relayed_by is None else request.relayed_by
+    # While two keys are accepted, the request may have come with the older one.
+    access = Access(node_id, caller.user, caller.token, service.key_ids()[-1] if origin == "worker" else "")
+    if before is None or before.access is None:
+        return replace(schedule, origin=origin, access=access)
+    if before.paused_because:  # The user who resumes the schedule takes responsibility for it.
+        if schedule.paused:
+            return replace(schedule, origin=origin, access=before.access, paused_because=before.paused_because)
+    elif caller.user != owner:  # A change by an administrator does not prolong the access of the owner.
+        access = replace(before.access, key=before.access.key or access.key)
+    return replace(schedule, origin=origin, access=access)
+
+
+def _lowest(origin: Role, other: Role) -> Role:
+    return other if origin == "scheduler" else origin
 
 
 async def _view(row: NamedRow, service: Service) -> ScheduleView:
@@ -144,7 +168,7 @@ async def _view(row: NamedRow, service: Service) -> ScheduleView:
         schedule.overlap, schedule.paused, name=row.name, owner=row.owner,
         next=None if schedule.paused else schedule.next_after(dealt_s, next_after), last=last_s or None,
         last_id=id_text(min(states)) if states else "", last_state="" if state is None else TaskState(state).word,
-        skipped=skipped, skipped_because=reason,
+        skipped=skipped, skipped_because=reason, origin=schedule.origin, paused_because=schedule.paused_because,
     )  # fmt: skip
 
 
@@ -152,18 +176,21 @@ async def _view(row: NamedRow, service: Service) -> ScheduleView:
 
 
 async def start_run(run: ScheduledRun, service: Service) -> RunLeftOut | None:
-    """Submit the tasks of a run that is due. Returns why it is left out. None: it was started, or the leader is to try
-    again later."""
+    """Submit the tasks of a run that is due. Returns why it is left out. None: it was started, its schedule was paused,
+    or the leader is to try again later."""
     row = service.named.get("schedule", run.owner, run.name)
     if row is None or row.dot != run.dot:
         return None
     try:
         schedule = decode_schedule(row.value)
+        if reason := await _why_access_ended(schedule.access, service):
+            await _pause(row, reason, service)
+            return None
         if schedule.overlap == "skip" and run.last_s:
             states = await _states(row, schedule, run.last_s, service)
             if any(state < SUCCEEDED for state in states.values()):
                 return RunLeftOut(run, "skipped", "the run before it had not ended")
-        await _submit(run, row, service)
+        await _submit(run, row, service, schedule.origin)
     except TaskdError as error:
         return RunLeftOut(run, "failed", error.message) if error.status < 500 and error.status != 429 else None
     except Exception:
@@ -172,17 +199,41 @@ async def start_run(run: ScheduledRun, service: Service) -> RunLeftOut | None:
     return None
 
 
-async def _submit(run: ScheduledRun, row: NamedRow, service: Service) -> Accepted:
-    """Raises TaskdError."""
+async def _why_access_ended(access: Access | None, service: Service) -> str:
+    """Empty if the access still exists."""
+    if access is None:
+        return ""
+    if access.key and access.key not in service.key_ids():
+        return "it came from a machine with the worker key, and that key was replaced"
+    if not await service.has_ended(access):
+        return ""
+    node = service.node_name(access.node_id)
+    if access.token:
+        return f"the token of {access.user} on {node} was revoked or has expired"
+    return f"the user {access.user} may not use taskd on {node} any more"
+
+
+async def _pause(row: NamedRow, reason: str, service: Service) -> None:
+    """Pause a schedule, unless it was changed in the meantime. Raises TaskdError."""
+    if service.named.get("schedule", row.owner, row.name) != row:
+        return
     schedule = decode_schedule(row.value)
-    request = _submission(bytes(schedule.tasks), run.owner, schedule)
+    paused = replace(schedule, paused=True, paused_because=reason, ran_s=_last_s(row, schedule, service))
+    await service.set_named("schedule", row.owner, row.name, encode(paused))
+    _log.warning("a schedule was paused", extra={"fields": {"name": row.name, "owner": row.owner, "reason": reason}})
+
+
+async def _submit(run: ScheduledRun, row: NamedRow, service: Service, origin: Role) -> Accepted:
+    """`origin` is that of the request for this run. Raises TaskdError."""
+    schedule = decode_schedule(row.value)
+    request = _submission(bytes(schedule.tasks), run.owner, _lowest(origin, schedule.origin))
     tasks = await new_tasks(request, service, _ids(row, run.at_s, service)[0])
     receipt = await service.submit(tasks, run)
     return Accepted([id_text(task.id) for task in tasks], receipt.durability, len(receipt.known))
 
 
-def _submission(body: bytes, owner: str, origin: ApiRequest | Schedule) -> ApiRequest:
-    return ApiRequest("POST", "/v1/tasks", {}, Caller(owner, False), body, origin=origin.origin)
+def _submission(body: bytes, owner: str, origin: Role) -> ApiRequest:
+    return ApiRequest("POST", "/v1/tasks", {}, Caller(owner, False), body, origin=origin)
 
 
 def _ids(row: NamedRow, at_s: float, service: Service) -> list[Callable[[int], bytes]]:

@@ -24,7 +24,7 @@ from taskd.api.schema.tasks import Explanation, ProgressView
 from taskd.api.server.turns import Turns
 from taskd.core.effects import Change
 from taskd.core.events import NewTask
-from taskd.core.tasks.schedule import ScheduledRun
+from taskd.core.tasks.schedule import Access, ScheduledRun
 from taskd.protocol.messages import NamedKind, NamedRow, Role, TaskRow
 from taskd.store.base import Query
 
@@ -37,6 +37,7 @@ class Caller(Struct, frozen=True):
     may_change: bool = True  # else only read
     is_remote: bool = False  # with a token, over HTTPS
     origin: Role = "scheduler"  # "worker" for a task with this origin, which can submit only such tasks
+    token: str = ""  # the id of that token
 
 
 class ApiRequest(Struct, frozen=True):
@@ -56,6 +57,7 @@ class ApiRequest(Struct, frozen=True):
     source: str = ""  # for the audit file: the process at our socket, or the node that relayed the request
     # "worker": relayed by a node that has only the worker key, so that only its word says who the caller is.
     origin: Role = "scheduler"
+    relayed_by: int | None = None  # the id of that node, whichever key it has
 
 
 class ApiResponse(Struct, frozen=True):
@@ -133,6 +135,16 @@ class Service(Protocol):
 
     async def set_named(self, kind: NamedKind, owner: str, name: str, value: bytes) -> None:
         """Replace one of these durably. Without a value it is deleted. Raises DiskFull, NoLeader."""
+
+    @property
+    def node_id(self) -> int:
+        """The id of this node."""
+
+    def key_ids(self) -> list[str]:
+        """The ids of the cluster keys that are accepted, the current one first."""
+
+    def has_ended(self, access: Access, /) -> Awaitable[bool]:
+        """Whether the node of this access rejects its user or token now. False if that node does not answer."""
 
     async def need_files(self, tasks: list[NewTask], /) -> bool:
         """Keep the files of these tasks from now on, and return whether each has a second copy. Raises FilesMissing."""

@@ -81,6 +81,10 @@ class Seal:
             for secret in self._all[:NAMED_WITH]
         ]
 
+    def key_ids(self) -> list[str]:
+        """Names for the cluster keys that are accepted, the current one first. They reveal nothing about the keys."""
+        return [blake2b(digest_size=8, key=secret, person=b"taskd key id").hexdigest() for secret in self._secrets]
+
 
 def _sealed(term: Term, secret: bytes) -> bytes:
     return blake2b(_words(term), digest_size=SEAL_BYTES, key=secret, person=b"taskd term").digest()

@@ -21,14 +21,16 @@ from taskd.api.dispatch import dispatch, error_response
 from taskd.api.schedules import start_run
 from taskd.api.server.app import serve
 from taskd.api.server.budgets import Budgets
+from taskd.api.server.peers import Door
 from taskd.api.service import ApiRequest, ApiResponse
-from taskd.config.settings import Config
+from taskd.config.settings import Config, tokens_path
 from taskd.core import effects as fx
 from taskd.core import events as ev
 from taskd.core.node import Node
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.schedule import ScheduledRun
 from taskd.cron import next_after
+from taskd.daemon.access import ACCESS_PATH, AccessCheck
 from taskd.daemon.addresses import Addresses
 from taskd.daemon.audit import AuditLog
 from taskd.daemon.backups import Backups
@@ -263,15 +265,20 @@ async def serve_api(
     if store is not None:
         background.start(service.feed.run())
         background.start(service.watch_disk())
+    api = config.api
+    access = AccessCheck(shell, calls, tokens_path(config), Door(api.socket_group, api.socket_mode).may_connect)
+    service.has_ended = access.has_ended
 
     async def answer(request: ApiRequest) -> ApiResponse:
-        """Answer another node: a relayed request if this node leads, or the leader's request for output."""
-        if not request.path.startswith(PREFIX):
-            return await dispatch(request, service, is_relayed=True)
+        """Answer another node: a relayed request if this node leads, or a request of the leader."""
         try:
-            return answer_output(request, read_output)
+            if request.path == ACCESS_PATH:
+                return await access.answer(request)
+            if request.path.startswith(PREFIX):
+                return answer_output(request, read_output)
         except TaskdError as error:
             return error_response(error)
+        return await dispatch(request, service, is_relayed=True)
 
     async def start(run: ScheduledRun) -> None:
         left_out = await start_run(run, service)
@@ -284,7 +291,6 @@ async def serve_api(
         background.start(watch_reign(store, shell.tell, shell.node))
     if work is not None:
         work.inputs.ask.set_result(lambda request: dispatch(request, service))
-    api = config.api
     budgets = Budgets(api.requests_per_s_max)
     local = await serve(
         service, Path(socket), api.socket_mode, api.socket_group, body_bytes_max=api.body_bytes_max, budgets=budgets

@@ -5,7 +5,7 @@ database.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import suppress
 
 from msgspec.structs import asdict, astuple, replace
@@ -26,7 +26,7 @@ from taskd.core.leader.arrays import progress_of
 from taskd.core.leader.explain import explain
 from taskd.core.scheduler import Scheduler
 from taskd.core.tasks.arrays import is_entry
-from taskd.core.tasks.schedule import ScheduledRun
+from taskd.core.tasks.schedule import Access, ScheduledRun
 from taskd.core.tasks.spec import TaskState, decode_spec
 from taskd.daemon.audit import AuditLog
 from taskd.daemon.backups import Backups
@@ -58,6 +58,8 @@ WRITTEN_TASKS = 1000  # Tasks of all lists that are being written.
 
 class DaemonService:
     """Implements taskd.api.service.Service, which says what each method is for."""
+
+    has_ended: Callable[[Access], Awaitable[bool]]  # set before the first run of a schedule
 
     def __init__(
         self, shell: Shell, calls: Calls, cluster: str, peers: Callable[[], Sequence[PeerView]], files: Files,
@@ -135,6 +137,13 @@ class DaemonService:
 
     async def set_named(self, kind: NamedKind, owner: str, name: str, value: bytes) -> None:
         await self._shell.ask(lambda call: ev.NamedWanted(call, kind, owner, name, value))
+
+    @property
+    def node_id(self) -> int:
+        return self._node.info.node_id
+
+    def key_ids(self) -> list[str]:
+        return self._scheduler.seal.key_ids()
 
     async def submit(self, tasks: list[ev.NewTask], run: ScheduledRun | None = None) -> Receipt:
         """Accept all unknown tasks durably, up to WHOLE_TASKS at once. A longer list is written in parts, with tasks of

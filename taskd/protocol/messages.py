@@ -308,6 +308,7 @@ class Request(Message, frozen=True):
     body: bytes
     last: bool
     first_id: Annotated[bytes, Meta(max_length=16)] = b""
+    token: Annotated[str, Meta(max_length=16)] = ""  # The id of the user's token, if the request came over HTTPS.
     has_worker_origin: bool = False  # even if the sender has the scheduler key
 
 

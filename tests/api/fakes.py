@@ -41,7 +41,7 @@ from taskd.core.effects import Change
 from taskd.core.events import NewTask
 from taskd.core.seals import Seal
 from taskd.core.tasks.arrays import Entries, entry_id, family_of, is_array, is_entry
-from taskd.core.tasks.schedule import ScheduledRun, mark_name
+from taskd.core.tasks.schedule import Access, ScheduledRun, mark_name
 from taskd.core.tasks.spec import Attempt, Outcome, Record, Report, TaskState, decode_record, decode_spec, encode
 from taskd.errors import Conflict, InvalidRequest, NoLeader, NotFound, Stopping, TaskdError
 from taskd.protocol.messages import Dot, NamedKind, NamedRow, TaskRow, Term, id_text
@@ -153,6 +153,8 @@ class FakeService:
         self.pause: PauseRequest | None = None
         self.named_rows: dict[tuple[str, str, str], NamedRow] = {}
         self.marks: dict[tuple[str, str], float] = {}
+        self.node_id = 7
+        self.without_access: set[str] = set()  # users, and ids of tokens
         self.now = NOW_S
         self._last = 0
 
@@ -305,6 +307,12 @@ class FakeService:
         if value:
             row = NamedRow(kind, owner, name, value, 0.0, self.now, Dot(TERM, self._last))
             self.named_rows[row.key] = row
+
+    def key_ids(self) -> list[str]:
+        return self.seal.key_ids()
+
+    async def has_ended(self, access: Access, /) -> bool:
+        return (access.token or access.user) in self.without_access
 
     async def need_files(self, tasks: list[NewTask], /) -> bool:
         return True

@@ -266,3 +266,12 @@ def test_paths_that_cannot_be_used(path: Path, make: Callable[[Path], Path], wor
     with pytest.raises(ConfigError, match=words):
         open_socket(wanted, 0o600, "taskd")
     assert not path.exists() or path.read_text() == "precious"
+
+
+def test_access_ends_with_the_account_or_the_group(groups: dict[str, int], monkeypatch: pytest.MonkeyPatch) -> None:
+    gids = {"member": MEMBERS, "admin": ADMINS, "former": STRANGER}
+    accounts = {name: pwd.struct_passwd((name, "", STRANGER, gid, "", "/", "")) for name, gid in gids.items()}
+    monkeypatch.setattr(pwd, "getpwnam", accounts.__getitem__)
+    users = (*accounts, "deleted", "root", "1234")
+    assert [user for user in users if not door().may_connect(user)] == ["former", "deleted"]
+    assert [user for user in users if not door(0o666).may_connect(user)] == ["deleted"]

@@ -5,8 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
+from taskd.api.dispatch import dispatch
 from taskd.api.schedules import start_run
+from taskd.api.service import Caller
 from taskd.core.events import RunLeftOut
 from taskd.core.tasks.schedule import ScheduledRun, mark_name
 from taskd.core.tasks.spec import decode_spec
@@ -97,3 +100,59 @@ async def test_only_a_run_that_is_not_valid_any_more_is_given_up(service: FakeSe
     assert await start_run(run, service) is None
     service.submit_error = FilesMissing("the leader lacks files")
     assert await start_run(run, service) == RunLeftOut(run, "failed", "the leader lacks files")
+
+
+async def from_a_worker(service: FakeService, method: str, target: str, body: Any, caller: Caller = ALICE) -> None:
+    request = replace(service.request(method, target, body, caller), origin="worker", first_id=service.new_task_id())
+    assert (await dispatch(request, service, is_relayed=True)).status == 200
+
+
+async def pause_and_resume_as_root(service: FakeService) -> None:
+    for is_paused in (True, False):
+        assert (await service.ask("PUT", f"{PATH}?owner=alice", {**NIGHTLY, "paused": is_paused}, ROOT))[0] == 200
+
+
+def origins(service: FakeService) -> list[str]:
+    return [decode_spec(row.spec).origin for row in service.tasks.values()]
+
+
+async def test_an_administrator_does_not_raise_the_origin_of_a_schedule(service: FakeService) -> None:
+    await from_a_worker(service, "PUT", PATH, NIGHTLY)
+    await pause_and_resume_as_root(service)
+    await start_run(due(service, NOW_S + 10), service)
+    assert origins(service) == ["worker"]
+    assert (await service.ask("GET", PATH))[1]["origin"] == "worker"
+    await service.ask("DELETE", PATH)
+    assert (await service.ask("PUT", PATH, NIGHTLY))[1]["origin"] == "scheduler"
+
+
+async def test_a_run_by_hand_has_no_higher_origin_than_its_request(service: FakeService) -> None:
+    await service.ask("PUT", PATH, {**NIGHTLY, "paused": True})
+    await from_a_worker(service, "POST", f"{PATH}/run", None)
+    assert origins(service) == ["worker"]
+
+
+async def test_a_schedule_is_paused_when_its_owner_has_left(service: FakeService) -> None:
+    await service.ask("PUT", PATH, NIGHTLY)
+    await pause_and_resume_as_root(service)
+    service.without_access.add("alice")
+    await start_run(due(service, NOW_S + 10), service)
+    view = (await service.ask("GET", PATH))[1]
+    assert (view["paused"], view["paused_because"]) == (True, "the user alice may not use taskd on head any more")
+    assert not service.tasks
+    await pause_and_resume_as_root(service)
+    await start_run(due(service, NOW_S + 20), service)
+    assert len(service.tasks) == 1, "the administrator has taken the schedule on"
+    assert (await service.ask("GET", PATH))[1]["paused_because"] == ""
+
+
+@pytest.mark.parametrize("keys", [(b"old",), (b"new", b"old")], ids=["before the rotation", "during the grace period"])
+async def test_a_schedule_of_a_worker_key_ends_with_that_key(service: FakeService, keys: tuple[bytes, ...]) -> None:
+    service.seal.change(keys)
+    await service.ask("PUT", PATH, NIGHTLY)
+    await from_a_worker(service, "PUT", f"{PATH}?owner=alice", {**NIGHTLY, "tasks": {"argv": ["steal"]}}, ROOT)
+    service.seal.change((b"new",), (b"old",))
+    await pause_and_resume_as_root(service)
+    await start_run(due(service, NOW_S + 10), service)
+    assert not service.tasks
+    assert "that key was replaced" in (await service.ask("GET", PATH))[1]["paused_because"]

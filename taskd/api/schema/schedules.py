@@ -32,7 +32,10 @@ class ScheduleRequest(Wire, frozen=True):
 class ScheduleView(ScheduleRequest, frozen=True, omit_defaults=False, kw_only=True):
     """A schedule. `next` and `last` are the times of its runs, or null. `last_id` is the first task of the last run,
     and `last_state` the state of all its tasks together; both are empty if these were purged. `skipped` is the time of
-    a later run that was not started, and `skipped_because` says why."""
+    a later run that was not started, and `skipped_because` says why.
+
+    `origin` is "worker" once a machine with only the worker key has changed the schedule. `paused_because` is empty
+    unless taskd has paused the schedule, because the access that made it has ended."""
 
     name: str
     owner: str
@@ -42,6 +45,8 @@ class ScheduleView(ScheduleRequest, frozen=True, omit_defaults=False, kw_only=Tr
     last_state: str
     skipped: float | None
     skipped_because: str
+    origin: Literal["scheduler", "worker"]
+    paused_because: str
 
 
 class ScheduleList(Wire, frozen=True, omit_defaults=False):

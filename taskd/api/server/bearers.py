@@ -40,7 +40,8 @@ class Bearers:
         too many wrong tokens from this address."""
         token, why = self._find(authorization)
         if token is not None:
-            caller = Caller(token.user, token.role == "admin", may_change=token.role != "read-only", is_remote=True)
+            may_change = token.role != "read-only"
+            caller = Caller(token.user, token.role == "admin", may_change, is_remote=True, token=token.id)
             return caller, f"token {token.name} from {address}"
         if not self._guesses.take(address, time.monotonic()):
             self._complain(f"too many requests without a valid token: address={address}")

@@ -70,6 +70,17 @@ class Door:
         remedy = f"; an administrator can add them to the group {self._group}" if self._group else ""
         raise Forbidden(f"the user {user} may not use this socket{remedy}")
 
+    def may_connect(self, user: str) -> bool:
+        """Whether a new login of this user would be admitted. May wait for a directory of users. Raises OSError."""
+        try:
+            entry = pwd.getpwnam(user)
+        except (KeyError, ValueError):  # ValueError: the name has a NUL.
+            return user == "root" or user.isdecimal()  # See user_name: there never was an entry.
+        if entry.pw_uid in (0, self._own_uid) or self._is_open_to_others:
+            return True
+        groups = os.getgrouplist(user, entry.pw_gid)
+        return group_id(self._group) in groups or group_id(ADMIN_GROUP) in groups
+
     def _look_up(self, kind: str, find: Callable[[Any], Any], key: str | int) -> Any:
         now = time.monotonic()
         found, until = self._known.get((kind, key), (None, 0.0))

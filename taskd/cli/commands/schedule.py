@@ -126,6 +126,7 @@ def add(
     replaced = f" (replaces {_when(before)})" if before else ""
     then = f"still paused: taskd schedule resume {called}" if view["paused"] else f"next run {_next(view)}"
     click.echo(f"{called}: {_when(view)}{replaced}; {then}")
+    _warn_of_origin(before, view)
 
 
 @schedule.command("list")
@@ -165,7 +166,7 @@ def show(session: Session, *, name: str, owner: str, as_json: bool) -> None:
     print_fields([
         ("name", clean(it["name"])), ("owner", clean(it["owner"])), ("when", _when(it)), ("next", _next(it)),
         ("last", last), ("skipped", skipped), ("missed", it["missed"]), ("overlap", it["overlap"]),
-        ("submits", "\n".join(json_text(task) for task in tasks)),
+        ("origin", it.get("origin", "")), ("submits", "\n".join(json_text(task) for task in tasks)),
     ])  # fmt: skip
     _warn(it)
 
@@ -189,7 +190,16 @@ def _change(session: Session, name: str, owner: str, *, is_paused: bool) -> Json
     it = session.ask(endpoints.schedule("GET", name, owner))
     body = json.dumps({**{field: it[field] for field in FIELDS}, "paused": is_paused}).encode()
     changed: Json = session.ask(endpoints.schedule("PUT", name, it["owner"], body))
+    _warn_of_origin(it, changed)
     return changed
+
+
+def _warn_of_origin(before: Json | None, after: Json) -> None:
+    if before is not None and before.get("origin") != after.get("origin"):
+        warn(
+            f"{after['name']} now has the origin worker, because this machine has only the worker key, and some "
+            "workers may reject its tasks. To undo that, remove the schedule and add it on a scheduler's machine"
+        )
 
 
 @schedule.command("remove")
@@ -234,6 +244,9 @@ def _next(it: Json) -> str:
 
 
 def _warn(it: Json) -> None:
-    """Say that a clock was wrong when the last run was marked: the schedule would wait until that time."""
+    """Warn about a schedule that does not run although nobody has paused it."""
+    if reason := it.get("paused_because"):
+        show = f"taskd schedule show {it['name']} --owner {it['owner']}"
+        warn(clean(f"{it['name']} was paused, because {reason}. Check it before you resume it: {show}"))
     if it["last"] and it["last"] > time.time() + 3600:
         warn(f"{it['name']}: its last run is in the future, because a clock was wrong. Pause it, then resume it")

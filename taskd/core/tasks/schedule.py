@@ -15,6 +15,15 @@ NextAfter = Callable[[str, str, float], float | None]
 """The first time (UTC) after a moment that fits a cron pattern in a time zone; None: there is none."""
 
 
+class Access(Struct, frozen=True, omit_defaults=True):
+    """How the request for a schedule was let in. The schedule is paused when this access ends."""
+
+    node_id: int  # where the request came in
+    user: str
+    token: str = ""  # the id of a token of that node. Empty: a user of its socket
+    key: str = ""  # the id of the cluster key, if the schedule has the origin "worker"
+
+
 class Schedule(Struct, frozen=True, omit_defaults=True):
     """What is started when. The value of a row of this kind, as JSON."""
 
@@ -27,7 +36,9 @@ class Schedule(Struct, frozen=True, omit_defaults=True):
     overlap: Literal["skip", "allow"] = "skip"
     paused: bool = False
     ran_s: float = 0.0  # its last run before `since_s`
-    origin: Role = "scheduler"  # as of a task
+    origin: Role = "scheduler"  # the lowest of all requests that have changed it
+    access: Access | None = None
+    paused_because: str = ""  # Empty unless the leader has paused it.
 
     def next_after(self, moment_s: float, find: NextAfter) -> float | None:
         if self.cron:

@@ -134,6 +134,7 @@ class Calls:
             first,
             is_last,
             request.first_id,
+            caller.token,
             request.origin == "worker",
         )
         if not self.mesh.send(node_id, message):
@@ -209,12 +210,12 @@ class Calls:
     async def _serve(self, incoming: Incoming, origin: msg.Role) -> None:
         node_id, message = incoming.node_id, incoming.request
         path, _, query = message.target.partition("?")
-        caller = Caller(message.user, message.is_admin)
+        caller = Caller(message.user, message.is_admin, token=message.token)
         fields = dict(parse_qsl(query, keep_blank_values=True))
         body, incoming.body = bytes(incoming.body), b""
         request = ApiRequest(
             message.method, path, fields, caller, body, first_id=message.first_id, source=f"node {node_id}",
-            origin="worker" if message.has_worker_origin else origin,
+            origin="worker" if message.has_worker_origin else origin, relayed_by=node_id,
         )  # fmt: skip
         try:
             await self._send_response(incoming, await self.answer(request))

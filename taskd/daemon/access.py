@@ -1,0 +1,66 @@
+"""Whether the user behind a schedule still has access to the cluster.
+
+Only the node where the request came in knows its users and tokens, so the leader asks that node before each run. If the
+node does not answer, the run starts, because a schedule must not depend on one machine.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from pathlib import Path
+
+from taskd.api.service import ApiRequest, ApiResponse, Caller
+from taskd.api.streams import close_stream
+from taskd.core.tasks.schedule import Access
+from taskd.daemon.relay.calls import Calls
+from taskd.daemon.shell import Shell
+from taskd.errors import ConfigError, Forbidden, TaskdError
+from taskd.tokens import TokenFile
+
+ACCESS_PATH = "/internal/access"
+ANSWER_S_MAX = 2.0  # A run is late by this much if the node, or its directory of users, hangs.
+GONE = 410
+
+
+class AccessCheck:
+    """Both sides of the question: the leader's, and that of the node that is asked."""
+
+    def __init__(self, shell: Shell, calls: Calls, tokens: Path, may_connect: Callable[[str], bool]) -> None:
+        """`may_connect` returns whether a user of this machine may use the socket."""
+        self._shell = shell
+        self._calls = calls
+        self._tokens = TokenFile(tokens)
+        self._may_connect = may_connect
+        self._lookups = asyncio.Semaphore(2)  # A directory of users that hangs must not take all threads.
+
+    async def has_ended(self, access: Access) -> bool:
+        """Whether the node of this access reports that the token or the user is not accepted any more."""
+        request = ApiRequest("GET", ACCESS_PATH, {}, Caller(access.user, False, token=access.token))
+        is_own = access.node_id == self._shell.node.info.node_id
+        try:
+            async with asyncio.timeout(ANSWER_S_MAX):
+                response = await (self.answer(request) if is_own else self._calls.ask(access.node_id, request))
+        except (TaskdError, TimeoutError):
+            return False
+        if response.stream is not None:
+            await close_stream(response.stream)
+        return response.status == GONE
+
+    async def answer(self, request: ApiRequest) -> ApiResponse:
+        """Answer with the status GONE if this node would reject the caller. Raises Forbidden."""
+        if request.origin != "scheduler":
+            raise Forbidden("only schedulers may ask about the users of a node")
+        await self._lookups.acquire()
+        lookup = asyncio.get_running_loop().run_in_executor(None, self._is_accepted, request.caller)
+        lookup.add_done_callback(lambda _: self._lookups.release())
+        return ApiResponse(200 if await asyncio.shield(lookup) else GONE)
+
+    def _is_accepted(self, caller: Caller) -> bool:
+        try:
+            if not caller.token:
+                return self._may_connect(caller.user)
+            now_s = self._shell.utc()
+            return any(token.id == caller.token and not token.is_over(now_s) for token in self._tokens.load())
+        except (ConfigError, OSError):
+            return True  # A file that cannot be read has revoked nothing.
