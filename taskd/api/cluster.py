@@ -191,8 +191,11 @@ async def end_pause(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 async def _set_pause(request: ApiRequest, service: Service, wanted: PauseRequest | None) -> ApiResponse:
-    if request.caller.is_remote and not request.caller.is_admin:
-        raise Forbidden("only administrators may do this from another machine")
+    if not (request.caller.is_admin or request.caller.may_pause):
+        raise Forbidden(
+            "only administrators may pause or resume this worker, and on its own machine the members of the group "
+            "that [worker] pause_group names"
+        )
     own = await service.set_pause(request.caller.user, wanted)
     did = "resumed" if wanted is None else "paused and stopped" if wanted.stop else "paused"
     return answer(own, did=f"{did} {own.name}")

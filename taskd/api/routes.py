@@ -137,7 +137,8 @@ ROUTES: tuple[Route, ...] = (
         {JSON: (ct.NodeView,)}, needs_admin=True, errors=_TASK_ERRORS, changes=True,
     ),
     Route(
-        "POST", "/v1/node/pause", cluster.pause, "Start no new tasks on the node that is asked, for some hours",
+        "POST", "/v1/node/pause", cluster.pause,
+        "Start no new tasks on the node that is asked, for some hours. For administrators and [worker] pause_group",
         {JSON: (ct.OwnWorker,)}, body=ct.PauseRequest, body_may_be_empty=True, by_leader=False, errors=(409,),
         changes=True,
     ),

@@ -38,6 +38,7 @@ class Caller(Struct, frozen=True):
     is_remote: bool = False  # with a token, over HTTPS
     origin: Role = "scheduler"  # "worker" for a task with this origin, which can submit only such tasks
     token: str = ""  # the id of that token
+    may_pause: bool = False  # this node's worker: a local member of [worker] pause_group
 
 
 class ApiRequest(Struct, frozen=True):

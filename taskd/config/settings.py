@@ -39,6 +39,7 @@ _VARIABLE = rules.text(
     r"(?!LD_|PYTHON|TASKD_|BASH_ENV|ENV$)[A-Za-z_][A-Za-z0-9_]{0,254}\*?",
     "the name of a variable, or the beginning of names and a *; none of LD_*, PYTHON*, TASKD_*, ENV, BASH_ENV",
 )
+_GROUP = rules.text(r"|[A-Za-z_][A-Za-z0-9_.-]{0,31}", "the name of a group")
 _INHERITED = ("PATH", "HOME", "LANG", "LC_*", "TZ", "USER", "LOGNAME", "SHELL")
 _MODULE = rules.text(r"[^\W\d]\w*(\.[^\W\d]\w*)*", "the name of a Python module such as myapp.tasks")
 
@@ -121,6 +122,7 @@ class WorkerSection(Struct, frozen=True):
     hours: Annotated[
         tuple[str, ...], rules.list_of(rules.text(HOURS, 'days and times such as "Mon-Fri 19:00-07:00" or "Sat-Sun"'))
     ] = ()
+    pause_group: Annotated[str, _GROUP] = ""
     nice: Annotated[int, rules.whole(0, 19)] = 0
     handlers: Annotated[tuple[str, ...], rules.list_of(_MODULE, most=256)] = ()
     handler_path: Annotated[tuple[str, ...], rules.list_of(rules.file_path())] = ()
@@ -144,7 +146,7 @@ class ApiSection(Struct, frozen=True):
     """[api] The local socket, and HTTPS for other machines."""
 
     socket_mode: Annotated[int, rules.file_mode()] = 0o660
-    socket_group: Annotated[str, rules.text(r"|[A-Za-z_][A-Za-z0-9_.-]{0,31}", "the name of a group")] = "taskd"
+    socket_group: Annotated[str, _GROUP] = "taskd"
     read: Annotated[str, rules.word("all", "own")] = "all"
     body_bytes_max: Annotated[int, rules.size(1 << 16, 64 << 20)] = 16 << 20
     requests_per_s_max: Annotated[int, rules.whole(0, 1_000_000)] = 1000

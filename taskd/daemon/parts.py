@@ -293,7 +293,13 @@ async def serve_api(
         work.inputs.ask.set_result(lambda request: dispatch(request, service))
     budgets = Budgets(api.requests_per_s_max)
     local = await serve(
-        service, Path(socket), api.socket_mode, api.socket_group, body_bytes_max=api.body_bytes_max, budgets=budgets
+        service,
+        Path(socket),
+        api.socket_mode,
+        api.socket_group,
+        body_bytes_max=api.body_bytes_max,
+        budgets=budgets,
+        pause_group=config.worker.pause_group,
     )
     stack.push_async_callback(local.close)
     if api.listen:

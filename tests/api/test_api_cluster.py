@@ -54,15 +54,16 @@ async def test_drains_that_are_refused(service: FakeService) -> None:
     assert service.nodes_by_id[8].state == "up"
 
 
-async def test_a_pause_is_for_people_at_the_machine(service: FakeService) -> None:
-    status, answer = await service.ask("POST", "/v1/node/pause", {"duration": 60}, ALICE)
+async def test_a_pause_is_for_administrators_and_the_pause_group(service: FakeService) -> None:
+    assert (await service.ask("POST", "/v1/node/pause", None, ALICE))[0] == 403, "any task could ask for this"
+    at_the_desk = replace(ALICE, may_pause=True)
+    status, answer = await service.ask("POST", "/v1/node/pause", {"duration": 60}, at_the_desk)
     assert (status, answer["closed"], service.pause) == (200, "paused by alice", PauseRequest(60))
-    elsewhere = replace(ALICE, is_remote=True)
-    assert (await service.ask("POST", "/v1/node/resume", None, elsewhere))[0] == 403
+    assert (await service.ask("POST", "/v1/node/resume", None, ALICE))[0] == 403
     assert service.pause is not None
     assert (await service.ask("POST", "/v1/node/resume", None, replace(ROOT, is_remote=True)))[0] == 200
     assert service.pause is None
-    assert (await service.ask("POST", "/v1/node/pause", None, ALICE))[0] == 200
+    assert (await service.ask("POST", "/v1/node/pause", None, at_the_desk))[0] == 200
     assert service.pause == PauseRequest(8 * 3600)
 
 

@@ -77,7 +77,8 @@ async def test_what_only_the_leader_can_answer_is_relayed_as_it_came(route: Any)
 async def test_what_any_node_answers_is_not_relayed(route: Any) -> None:
     follower = FakeService(leads=False)
     target = route.path + ("?own=1" if any(parameter.name == "own" for parameter in route.parameters) else "")
-    status, _ = await follower.ask(route.method, target, caller=ROOT if route.needs_admin else ALICE)
+    caller = ROOT if route.needs_admin else Caller("alice", False, may_pause=True)
+    status, _ = await follower.ask(route.method, target, caller=caller)
     assert status == 200
     assert follower.relayed == []
 

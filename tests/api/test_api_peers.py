@@ -275,3 +275,11 @@ def test_access_ends_with_the_account_or_the_group(groups: dict[str, int], monke
     users = (*accounts, "deleted", "root", "1234")
     assert [user for user in users if not door().may_connect(user)] == ["former", "deleted"]
     assert [user for user in users if not door(0o666).may_connect(user)] == ["deleted"]
+
+
+def test_only_members_of_the_pause_group_may_pause(groups: dict[str, int]) -> None:
+    groups["desk"] = 5002
+    member, other = FakePeer(STRANGER, groups=(MEMBERS, 5002)), FakePeer(STRANGER, groups=(MEMBERS,))
+    entrance = Door("taskd", 0o660, "desk")
+    assert [entrance.admit(peer).may_pause for peer in (member, other)] == [True, False]
+    assert not door().admit(member).may_pause

@@ -64,11 +64,12 @@ async def serve(
     *,
     body_bytes_max: int = BODY_BYTES_MAX,
     budgets: Budgets | None = None,
+    pause_group: str = "",
 ) -> ApiServer:
     """Serve on a Unix socket until closed. `mode` and `group` belong to its file and decide who may connect (peers.py).
     Raises ConfigError if the path cannot be used or is not free."""
     listener, mode = open_socket(path, mode, group)
-    server = ApiServer(service, Door(group, mode), body_bytes_max, budgets)
+    server = ApiServer(service, Door(group, mode, pause_group), body_bytes_max, budgets)
     server.file = path
     # Listen again, because asyncio's backlog of a hundred would refuse a crowd.
     loop = asyncio.get_running_loop()

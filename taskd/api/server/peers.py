@@ -3,6 +3,7 @@
 - Root, the daemon's own user and members of the admin group may do everything.
 - Members of the socket's group may submit and read, and cancel or retry their own tasks. So may all users for whom the
   mode of the socket's file allows "others", because an operator who sets that wants to let everybody in.
+- Those of them who are in the pause group may also pause this node's worker.
 - Nobody else may connect. The kernel checks the file mode first, so members of the admin group need the socket's group
   too.
 
@@ -38,8 +39,9 @@ _GROUPS_BYTES_MAX = 1024  # The most that Python's getsockopt returns: 256 group
 class Door:
     """Accepts connections on the Unix socket, each as the user of the connecting process."""
 
-    def __init__(self, group: str, mode: int) -> None:
+    def __init__(self, group: str, mode: int, pause_group: str = "") -> None:
         self._group = group
+        self._pause_group = pause_group
         self._is_open_to_others = bool(mode & 0o002)
         self._own_uid = os.geteuid()
         self._known: dict[tuple[str, str | int], tuple[Any, float]] = {}
@@ -66,7 +68,8 @@ class Door:
         if admins in groups:
             return Caller(user, True)
         if members in groups or self._is_open_to_others:
-            return Caller(user, False)
+            may_pause = bool(self._pause_group) and self._look_up("group", group_id, self._pause_group) in groups
+            return Caller(user, False, may_pause=may_pause)
         remedy = f"; an administrator can add them to the group {self._group}" if self._group else ""
         raise Forbidden(f"the user {user} may not use this socket{remedy}")
 

@@ -19,7 +19,10 @@ from taskd.client.errors import ApiError
 @click.option("--stop", is_flag=True, help="Also end the tasks that run here. They start again on other machines.")
 @talks
 def pause(session: Session, duration_s: float, stop: bool) -> None:
-    """Start no new tasks on this machine for some hours. Running tasks continue."""
+    """Start no new tasks on this machine for some hours. Running tasks continue.
+
+    For administrators, and for members of the group in the setting [worker] pause_group.
+    """
     found = _ask(session, endpoints.pause(duration_s, stop))
     count = found["running"]
     goes_on = f" {plural(count, 'task')} {'continues' if count == 1 else 'continue'}."
