@@ -24,6 +24,7 @@ PROGRAMS = {
     "store": "taskd.store.sqlite.process",
     "snapshot": "taskd.store.sqlite.snapshot",
     "handlers": "taskd.runner.handlers.process",
+    "http": "taskd.runner.http_program",
     "files": "taskd.files.process",
     "supervisor": "taskd.supervisor.main",
     "slurm": "taskd.slurm.main",

@@ -29,7 +29,8 @@ from taskd.protocol.messages import AttemptEnded, AttemptStarted, Offer
 from taskd.runner.base import OnProgress, Workplace, base_environment
 from taskd.runner.commands import CommandKind
 from taskd.runner.handlers.pool import HandlerPool
-from taskd.runner.http import HttpKind
+from taskd.runner.http import DirectCalls, HttpKind
+from taskd.runner.http_processes import CallsAsTaskUser
 from taskd.runner.output.output import Output
 from taskd.runner.python import PythonKind
 from taskd.runner.runner import Runner
@@ -83,11 +84,12 @@ class Work:
         # The user of tasks cannot reach the state directory of a service, but its cache.
         directory = Path(os.environ.get("CACHE_DIRECTORY", directory))
         self.inputs = Inputs(directory / f"inputs-{place.worker}", self._progressed, files)
+        calls = CallsAsTaskUser(place, self.supervisor) if self.supervisor.is_for_others else DirectCalls()
         self.runner = Runner(
             self.output,
             self.supervisor,
             CommandKind(place, self._progressed, self.output, self.supervisor, (files.socket, files.secret)),
-            HttpKind(self._progressed),
+            HttpKind(self._progressed, calls),
             self._python,
             self.pool,
             self.inputs,

@@ -17,6 +17,7 @@ import re
 import signal
 import time
 from functools import partial
+from typing import Protocol
 
 import aiohttp
 import msgspec
@@ -59,17 +60,26 @@ class _RunningCall(Struct):
     broken_off_by: signal.Signals = signal.SIGTERM  # if it was
 
 
-class HttpKind:
-    """Runs HTTP calls; see `Kind` in base.py. How many at once is bounded by the worker's slots."""
-
-    def __init__(self, on_progress: OnProgress) -> None:
-        self._on_progress = on_progress
-        self._ends = EndBuffer(on_progress)
-        self._session: aiohttp.ClientSession | None = None
-        self._running: dict[AttemptKey, _RunningCall] = {}
+class HttpCalls(Protocol):
+    """Makes calls: in this process (DirectCalls), or as another user (http_processes.py)."""
 
     async def open(self) -> None:
-        """Get ready to run."""
+        """Get ready."""
+
+    async def call(self, key: AttemptKey, spec: TaskSpec) -> bytes:
+        """Make the call of an attempt and return its result as JSON. Raises CallFailed."""
+
+    async def close(self) -> None:
+        """Close all connections, after all calls have ended."""
+
+
+class DirectCalls:
+    """Makes calls in this process; see HttpCalls."""
+
+    def __init__(self) -> None:
+        self._session: aiohttp.ClientSession | None = None
+
+    async def open(self) -> None:
         self._session = aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(limit=0),
             cookie_jar=aiohttp.DummyCookieJar(),
@@ -79,12 +89,33 @@ class HttpKind:
             headers={"Accept-Encoding": "identity", "User-Agent": f"taskd/{VERSION}"},
         )
 
+    async def call(self, key: AttemptKey, spec: TaskSpec) -> bytes:
+        assert self._session is not None
+        return await _call(self._session, key, spec)
+
+    async def close(self) -> None:
+        if self._session is not None:
+            await self._session.close()
+
+
+class HttpKind:
+    """Runs HTTP calls; see `Kind` in base.py. How many at once is bounded by the worker's slots."""
+
+    def __init__(self, on_progress: OnProgress, calls: HttpCalls) -> None:
+        self._on_progress = on_progress
+        self._ends = EndBuffer(on_progress)
+        self._calls = calls
+        self._running: dict[AttemptKey, _RunningCall] = {}
+
+    async def open(self) -> None:
+        """Get ready to run."""
+        await self._calls.open()
+
     def start(self, begins: list[Begin]) -> None:
         """Start these attempts."""
-        assert self._session is not None
         loop, started_s = asyncio.get_running_loop(), time.time()
         for begin in begins:
-            task = asyncio.create_task(_call(self._session, begin.key, begin.spec))
+            task = asyncio.create_task(self._calls.call(begin.key, begin.spec))
             started = AttemptStarted(begin.key, started_s)
             timer = loop.call_later(STARTED_AFTER_S, self._on_progress, [started], [])
             self._running[begin.key] = _RunningCall(task, started_s, timer)
@@ -105,8 +136,7 @@ class HttpKind:
         while self._running:
             await asyncio.wait([running.task for running in self._running.values()])
         self._ends.close()
-        if self._session is not None:
-            await self._session.close()
+        await self._calls.close()
 
     def _break_off(self, key: AttemptKey, number: signal.Signals) -> None:
         running = self._running.get(key)
@@ -122,9 +152,13 @@ class HttpKind:
         elif (error := task.exception()) is None:
             outcome, report = Outcome.OK, Report(result=task.result())
         else:
-            info = error.info if isinstance(error, CallFailed) else error_info(type(error).__name__, str(error))
-            outcome, report = Outcome.EXCEPTION, Report(error=info)
+            outcome, report = Outcome.EXCEPTION, Report(error=failure_info(error))
         self._ends.add(ended(key, outcome, report, running.started_s))
+
+
+def failure_info(error: BaseException) -> ErrorInfo:
+    """The error of an attempt whose call has raised this exception."""
+    return error.info if isinstance(error, CallFailed) else error_info(type(error).__name__, str(error))
 
 
 async def _call(session: aiohttp.ClientSession, key: AttemptKey, spec: TaskSpec) -> bytes:

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
+import pwd
 import signal
 import socket
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -16,8 +19,12 @@ from aiohttp.test_utils import TestServer
 from taskd.core.effects import Begin
 from taskd.core.tasks.spec import RESULT_BYTES_MAX, HttpCall, Outcome, TaskSpec
 from taskd.protocol.messages import AttemptKey
-from taskd.runner.http import HttpKind
-from tests.runner.stage import Audience, End, new_key
+from taskd.runner.base import Workplace
+from taskd.runner.http import DirectCalls, HttpCalls, HttpKind
+from taskd.runner.http_processes import CallsAsTaskUser
+from taskd.web.peer import user_of
+from tests.runner.handler_stage import python_for_everybody
+from tests.runner.stage import USER, WAIT_S, Audience, End, descendants, is_ours, needs_root, new_key, supervisor_client
 
 
 class Service:
@@ -41,6 +48,11 @@ class Service:
 
     async def echo(self, request: web.Request) -> web.Response:
         return web.json_response({"method": request.method, "params": json.loads(self.bodies[-1] or "null")})
+
+    async def user(self, request: web.Request) -> web.Response:
+        assert request.transport is not None
+        ends = (request.transport.get_extra_info(name) for name in ("peername", "sockname"))
+        return web.json_response(user_of(*ends))
 
     async def text(self, _: web.Request) -> web.Response:
         return web.Response(text="grüße\n", content_type="text/html", charset="latin-1")
@@ -110,9 +122,9 @@ class Service:
 class Calls(Audience):
     """HTTP calls on the stage."""
 
-    def __init__(self) -> None:
+    def __init__(self, calls: HttpCalls) -> None:
         super().__init__()
-        self.kind = HttpKind(self.on_progress)
+        self.kind = HttpKind(self.on_progress, calls)
         self.service = Service()
 
     def start(self, name: str, params: bytes = b"", **call: Any) -> AttemptKey:
@@ -130,7 +142,7 @@ class Calls(Audience):
 
 @pytest.fixture
 async def calls() -> AsyncIterator[Calls]:
-    calls = Calls()
+    calls = Calls(DirectCalls())
     await calls.service.server.start_server()
     await calls.kind.open()
     yield calls
@@ -273,7 +285,7 @@ async def test_breaking_off_before_the_first_step(calls: Calls) -> None:
 
 
 async def test_close_breaks_off_all(calls: Calls) -> None:
-    kind = HttpKind(calls.on_progress)
+    kind = HttpKind(calls.on_progress, DirectCalls())
     await kind.open()
     keys = [new_key() for _ in range(20)]
     call = HttpCall(str(calls.service.server.make_url("/hangs")))
@@ -281,3 +293,37 @@ async def test_close_breaks_off_all(calls: Calls) -> None:
     await calls.service.is_called.wait()
     await kind.close()
     assert {calls.ended[key].outcome for key in keys} == {Outcome.SIGNAL}
+
+
+@pytest.fixture
+def readable_python() -> Iterator[None]:
+    with python_for_everybody():
+        yield
+
+
+@needs_root
+@pytest.mark.usefixtures("readable_python")
+async def test_a_worker_of_root_calls_as_the_task_user(directory: Path) -> None:
+    place = Workplace(directory, "/nowhere", "0" * 32)
+    supervisor = supervisor_client(place, USER)
+    await supervisor.open()
+    calls = Calls(CallsAsTaskUser(place, supervisor))
+    await calls.service.server.start_server()
+    try:
+        cancelled = calls.start("hangs")
+        await asyncio.wait_for(calls.service.is_called.wait(), WAIT_S)
+        calls.kind.terminate(cancelled)
+        assert (await calls.end_of(cancelled)).outcome is Outcome.SIGNAL
+        assert int((await calls.run("user")).report.result) == pwd.getpwnam(USER).pw_uid
+        assert (await calls.run("fault")).error.type == "OutOfPaper"
+
+        interrupted = calls.start("hangs")
+        await calls.start_of(interrupted)
+        (pid,) = (pid for pid in descendants(supervisor.pid) if not is_ours(pid))
+        os.kill(pid, signal.SIGKILL)
+        assert (await calls.end_of(interrupted)).error.type == "ProcessEnded"
+        assert len((await calls.run("just_fits")).report.result) == RESULT_BYTES_MAX, "a new process makes the call"
+    finally:
+        await calls.kind.close()
+        await supervisor.close()
+        await calls.service.server.close()

@@ -1,0 +1,173 @@
+"""Makes HTTP calls in processes of the task user, on workers where that is not the daemon's user.
+
+The kernel and local services decide by the user of a connection what it may do, so the daemon must not connect for a
+task. Each pair of owner and origin has one process (http_program.py), which makes any number of calls at once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+from collections.abc import Callable
+from contextlib import ExitStack
+
+import msgspec
+
+from taskd import interpreter
+from taskd.core.tasks.spec import RESULT_BYTES_MAX, ErrorInfo, TaskSpec, decode_report
+from taskd.ipc.asyncio_loop import AsyncioWatcher
+from taskd.ipc.frames import FrameStream
+from taskd.ipc.loop import FrameChannel
+from taskd.protocol.messages import AttemptKey
+from taskd.runner.base import Workplace
+from taskd.runner.handlers.printed import make_file
+from taskd.runner.handlers.spawn import own
+from taskd.runner.http import CallFailed
+from taskd.runner.http_program import WORKER_DESCRIPTOR, CallEnded, CancelCall, StartCall
+from taskd.runner.supervisor_client import SupervisorClient
+from taskd.supervisor.messages import CommandLine, ProcessBegan, ProcessEnded, StartProcess
+
+IDLE_S = 60.0
+IDLE_PROCESSES_MAX = 4  # Each takes about 40 MB. The slots of the worker limit the busy ones.
+CLOSE_S_MAX = 5.0
+PRINTED_BYTES_MAX = 4096  # Shown of what a process printed before it died.
+_TRUST_VARIABLES = ("SSL_CERT_FILE", "SSL_CERT_DIR")  # The authorities that the operator has chosen for the daemon.
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(CallEnded).decode
+
+
+class CallsAsTaskUser:
+    """The processes of one worker; see `HttpCalls` in http.py."""
+
+    def __init__(self, place: Workplace, supervisor: SupervisorClient) -> None:
+        self._place = place
+        self._supervisor = supervisor
+        self._processes: list[HttpProcess] = []  # oldest first
+        self._started = 0
+
+    async def open(self) -> None:
+        """Nothing is started before it is needed."""
+
+    async def call(self, key: AttemptKey, spec: TaskSpec) -> bytes:
+        """See HttpCalls."""
+        return await self._process_for(spec.owner, spec.origin).call(key, spec)
+
+    async def close(self) -> None:
+        """End all processes."""
+        for process in self._processes:
+            process.stop()
+        if self._processes:
+            await asyncio.wait([process.gone for process in self._processes], timeout=CLOSE_S_MAX)
+
+    def _process_for(self, owner: str, origin: str) -> HttpProcess:
+        """Raises OSError."""
+        usable = [process for process in self._processes if process.is_usable]
+        for process in usable:
+            if (process.owner, process.origin) == (owner, origin):
+                return process
+        idle = [process for process in usable if process.is_idle]
+        for process in idle[:-IDLE_PROCESSES_MAX]:
+            process.stop()
+        self._started += 1
+        name = f"{self._place.worker}.http.{self._started}"
+        process = HttpProcess(self._supervisor, name, owner, origin, self._processes.remove)
+        self._processes.append(process)
+        return process
+
+
+class HttpProcess:
+    """One process and its calls. Its answers are not trusted, because it runs as the same user as other tasks."""
+
+    def __init__(
+        self, supervisor: SupervisorClient, name: str, owner: str, origin: str, on_exit: Callable[[HttpProcess], None]
+    ) -> None:
+        """Raises OSError."""
+        self.owner = owner
+        self.origin = origin
+        self.is_usable = True
+        self._supervisor = supervisor
+        self._name = name
+        self._on_exit = on_exit
+        self._loop = asyncio.get_running_loop()
+        self.gone = self._loop.create_future()
+        self._calls: dict[int, asyncio.Future[CallEnded]] = {}
+        self._last_number = 0
+        self._idle_timer: asyncio.TimerHandle | None = None
+        with ExitStack() as opened:  # It closes everything if something fails.
+            self._printed = own(opened, make_file("taskd-http-output"))
+            stdout = own(opened, os.dup(self._printed))
+            stderr = own(opened, os.dup(self._printed))
+            ours, theirs = socket.socketpair()
+            opened.pop_all()
+        self._channel = FrameChannel(AsyncioWatcher(), FrameStream(ours), self._on_frames, self._on_closed)
+        variables = {variable: os.environ[variable] for variable in _TRUST_VARIABLES if variable in os.environ}
+        variables["PYTHONNOUSERSITE"] = "1"  # Tasks may be able to write modules into the home of this user.
+        line = CommandLine(tuple(interpreter.command("http")), variables)
+        files = [stdout, stderr, theirs.detach()]
+        assert len(files) == WORKER_DESCRIPTOR
+        supervisor.start(StartProcess(name, _encode(line), len(files), owner=owner, origin=origin), self, files)
+
+    @property
+    def is_idle(self) -> bool:
+        return not self._calls
+
+    async def call(self, key: AttemptKey, spec: TaskSpec) -> bytes:
+        """Make a call and return its result as JSON. Raises CallFailed."""
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
+        self._last_number += 1
+        number = self._last_number
+        self._calls[number] = self._loop.create_future()
+        try:
+            self._channel.send(_encode(StartCall(number, key.unsealed, spec)))
+            ended = await self._calls[number]
+        except asyncio.CancelledError:
+            if self.is_usable:
+                self._channel.send(_encode(CancelCall(number)))
+            raise
+        finally:
+            del self._calls[number]
+            if self.is_idle and self.is_usable:
+                self._idle_timer = self._loop.call_later(IDLE_S, self.stop)
+        if ended.error is not None:
+            raise CallFailed(ended.error.type, ended.error.message, ended.error.traceback)
+        return ended.result
+
+    def stop(self) -> None:
+        """Kill the process. Its calls fail."""
+        self.is_usable = False
+        self._supervisor.kill(self._name)
+
+    def _on_frames(self, frames: list[bytes]) -> None:
+        for ended in map(_decode, frames):  # After a DecodeError, the channel closes.
+            if len(ended.result) > RESULT_BYTES_MAX:
+                self.stop()
+            elif (call := self._calls.get(ended.number)) is not None and not call.done():
+                call.set_result(ended)
+
+    def _on_closed(self, _reason: str) -> None:
+        self.stop()
+
+    def on_began(self, began: ProcessBegan) -> None:
+        """See ProcessOwner."""
+
+    def on_ended(self, ended: ProcessEnded) -> None:
+        """See ProcessOwner."""
+        printed = os.pread(self._printed, PRINTED_BYTES_MAX, 0).decode(errors="replace")
+        died = ErrorInfo("ProcessEnded", "the process that makes HTTP calls has died", printed)
+        self.on_lost(ended.name, decode_report(ended.report).error or died)
+
+    def on_lost(self, name: str, error: ErrorInfo) -> None:
+        """See ProcessOwner."""
+        self.is_usable = False
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
+        self._channel.close()
+        os.close(self._printed)
+        for number, call in self._calls.items():
+            if not call.done():
+                call.set_result(CallEnded(number, error=error))
+        self._on_exit(self)
+        self.gone.set_result(None)

@@ -1,0 +1,82 @@
+"""The process that makes the HTTP calls of one owner as the task user, and its messages.
+
+It gets a socket to the worker as descriptor 3, and exits when the worker closes that socket.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+
+import msgspec
+from msgspec import Struct
+
+from taskd import linux
+from taskd.core.tasks.spec import ErrorInfo, TaskSpec
+from taskd.ipc.asyncio_loop import AsyncioWatcher
+from taskd.ipc.frames import FrameStream
+from taskd.ipc.loop import FrameChannel
+from taskd.protocol.messages import AttemptKey
+from taskd.runner.http import DirectCalls, failure_info
+
+WORKER_DESCRIPTOR = 3
+
+
+class StartCall(Struct, frozen=True, tag=True):
+    """Make the call of an attempt. The answer has the same number."""
+
+    number: int
+    key: AttemptKey
+    spec: TaskSpec
+
+
+class CancelCall(Struct, frozen=True, tag=True):
+    """Close the connection of a call. There is no answer."""
+
+    number: int
+
+
+class CallEnded(Struct, frozen=True):
+    """The result of a call as JSON, or its error."""
+
+    number: int
+    result: bytes = b""
+    error: ErrorInfo | None = None
+
+
+_decode = msgspec.msgpack.Decoder(StartCall | CancelCall).decode
+
+
+def main(_arguments: list[str]) -> None:
+    """Run the program."""
+    linux.prctl(linux.PR_SET_DUMPABLE, 0)  # Other tasks of this user must not read secrets from its memory.
+    asyncio.run(_serve(socket.socket(fileno=WORKER_DESCRIPTOR)))
+
+
+async def _serve(worker: socket.socket) -> None:
+    calls = DirectCalls()
+    running: dict[int, asyncio.Task[None]] = {}
+    is_closed = asyncio.Event()
+
+    async def make(start: StartCall) -> None:
+        try:
+            ended = CallEnded(start.number, await calls.call(start.key, start.spec))
+        except Exception as error:  # It becomes the error of the task.
+            ended = CallEnded(start.number, error=failure_info(error))
+        running.pop(start.number, None)
+        channel.send(msgspec.msgpack.encode(ended))
+
+    def on_frames(frames: list[bytes]) -> None:
+        for message in map(_decode, frames):
+            if isinstance(message, StartCall):
+                running[message.number] = group.create_task(make(message))
+            elif message.number in running:
+                running.pop(message.number).cancel()
+
+    await calls.open()
+    async with asyncio.TaskGroup() as group:
+        channel = FrameChannel(AsyncioWatcher(), FrameStream(worker), on_frames, lambda _reason: is_closed.set())
+        await is_closed.wait()
+        for task in running.values():
+            task.cancel()
+    await calls.close()
