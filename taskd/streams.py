@@ -1,16 +1,32 @@
-"""Makes stdout and stderr of a command line program safe to write to, whatever it has inherited."""
+"""Makes stdout and stderr of a command line program safe to write to, whatever it has inherited.
+
+This is also the one place that keeps control sequences of other users away from a terminal. Text and colours pass, and
+other control characters are escaped. That holds for pipes too, because they often end at a terminal. Only bytes that
+are written to `buffer` stay as they are: for those, there is TerminalFilter.
+"""
 
 from __future__ import annotations
 
+import codecs
 import io
 import os
+import re
 import select
 import sys
 from typing import Any, TextIO
 
+# Longer than any colour sequence. This limits the text that is held back.
+_PARAMETERS_CHARS_MAX = 64
+_PARAMETERS = rf"[0-9;:]{{0,{_PARAMETERS_CHARS_MAX}}}"
+
+# Harmless: colours (SGR), erasing a line, tab, line feed, carriage return and backspace. C1 controls are escaped too,
+# because they are short forms of control sequences. Bytes that are not UTF-8 have been escaped before.
+_CONTROL = re.compile(rf"(\x1b\[{_PARAMETERS}[mK])|[\x00-\x07\x0b\x0c\x0e-\x1f\x7f-\x9f]")
+_BEGUN = re.compile(rf"\x1b(?:\[{_PARAMETERS})?")
+
 
 def prepare_standard_streams() -> None:
-    """After this, a write is complete or raises OSError.
+    """After this, a write is complete or raises OSError, and control sequences in text are escaped.
 
     Python's own streams lose bytes: with PYTHONUNBUFFERED after a short write, and on a pipe that does not block.
     """
@@ -27,6 +43,38 @@ def discard(stream: TextIO) -> None:
     _open_null_device(stream.fileno(), os.O_WRONLY)
 
 
+def unescaped(stream: TextIO) -> TextIO:
+    """The same file for our own control sequences. The caller must have cleaned all text from others."""
+    stream.flush()
+    return io.TextIOWrapper(_writer(stream.fileno()), encoding=stream.encoding, errors=stream.errors)
+
+
+class TerminalFilter:
+    """Filters one stream of bytes that arrives in any pieces. The result is UTF-8 text."""
+
+    def __init__(self) -> None:
+        self._decoder = codecs.getincrementaldecoder("utf-8")("backslashreplace")
+        self._begun = ""  # a sequence without its end
+
+    def feed(self, data: bytes) -> bytes:
+        """Take in bytes and return what can be printed. An incomplete sequence or character is held back."""
+        text = self._begun + self._decoder.decode(data)
+        begin = text.rfind("\x1b")
+        is_begun = begin >= 0 and _BEGUN.fullmatch(text, begin) is not None
+        self._begun = text[begin:] if is_begun else ""
+        return _escaped(text[:begin] if is_begun else text).encode()
+
+    def end(self) -> bytes:
+        """Return the text that was held back, because no more bytes follow."""
+        text = self._begun + self._decoder.decode(b"", final=True)
+        self._begun = ""
+        return _escaped(text).encode()
+
+
+def _escaped(text: str) -> str:
+    return _CONTROL.sub(lambda found: found[1] or f"\\x{ord(found[0]):02x}", text)
+
+
 def _open_null_device(number: int, flags: int) -> None:
     opened = os.open(os.devnull, flags)
     if opened != number:
@@ -35,12 +83,24 @@ def _open_null_device(number: int, flags: int) -> None:
 
 
 def _text_stream(number: int, old: Any) -> TextIO:
-    return io.TextIOWrapper(
-        io.BufferedWriter(_BlockingFile(number, "w", closefd=False)),
-        encoding=old.encoding if old else "utf-8",
+    encoding = old.encoding if old else "utf-8"
+    return _EscapingStream(
+        _writer(number),
+        # Click would replace an ASCII stream by one of its own with UTF-8, which escapes nothing.
+        encoding="utf-8" if codecs.lookup(encoding).name == "ascii" else encoding,
         errors="backslashreplace",  # The encoding of the locale may lack characters of task names.
         line_buffering=old is None or old.line_buffering or old.write_through,
     )
+
+
+def _writer(number: int) -> io.BufferedWriter:
+    return io.BufferedWriter(_BlockingFile(number, "w", closefd=False))
+
+
+class _EscapingStream(io.TextIOWrapper):
+    def write(self, text: str, /) -> int:
+        super().write(_escaped(text))
+        return len(text)
 
 
 class _BlockingFile(io.FileIO):

@@ -17,11 +17,10 @@ import click
 from taskd.cli.outcome import OUTPUT_MISSING
 from taskd.cli.output import clean, short, warn
 from taskd.cli.session import Session
-from taskd.cli.terminal import TerminalFilter
 from taskd.client import endpoints
 from taskd.client.call import IDLE_MAX, Call, Patience, is_worth_repeating
 from taskd.client.errors import ApiError, ConnectionLost
-from taskd.streams import discard
+from taskd.streams import TerminalFilter, discard
 
 BOTH = ("stdout", "stderr")
 SILENCE_S = 1.0  # After this time without output, the reason why a task is waiting is shown.

@@ -60,7 +60,10 @@ def warn(text: str) -> None:
 
 
 def clean(text: str, allowed: str = "") -> str:
-    """Text from other people, safe for a terminal: control characters are escaped, except for those in `allowed`."""
+    """Text from other people, for one line or cell: control characters are escaped, except for those in `allowed`.
+
+    The streams themselves stop what could harm a terminal (streams.py). This also stops colours and line breaks.
+    """
     if text.isprintable():
         return text
     return "".join(char if char.isprintable() or char in allowed else ascii(char)[1:-1] for char in text)

@@ -5,13 +5,14 @@ from __future__ import annotations
 import os
 import re
 import subprocess
+import sys
 from collections.abc import Callable
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from taskd.cli.terminal import TerminalFilter
+from taskd.streams import TerminalFilter
 from tests.cli.conftest import Taskd
 from tests.client.fake_daemon import FakeDaemon
 
@@ -121,3 +122,22 @@ def test_a_pipe_gets_the_exact_bytes(start: Start, taskd: Taskd, daemon: FakeDae
     taskd("submit", "--", "print", EVIL)
     for command in (("logs", "last"), ("run", "--", "print", EVIL)):
         assert start(*command).communicate(timeout=20)[0] == EVIL.encode() + b"\n"
+
+
+def test_a_command_need_not_clean_what_it_prints(start: Start, daemon: FakeDaemon) -> None:
+    daemon.nodes[0]["name"] = EVIL
+    shown = on_terminal(start, "node", "show", str(daemon.nodes[0]["node_id"]))
+    assert HARMLESS in shown
+    assert b"\x1b]" not in shown
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "ascii"])
+def test_errors_are_escaped_in_pipes_too(start: Start, daemon: FakeDaemon, encoding: str) -> None:
+    process = start("node", "show", "\x1b]0;owned\x07", env={**os.environ, "PYTHONIOENCODING": encoding})
+    assert rb"\x1b]0;owned\x07" in process.communicate(timeout=20)[1]
+
+
+def test_the_commands_of_slurm_escape_too() -> None:
+    program = "import sys; from taskd.slurm.main import main; main(sys.argv[1:])"
+    command = [sys.executable, "-c", program, "sbatch", "/nowhere/\x1b[2J"]
+    assert rb"/nowhere/\x1b[2J" in subprocess.run(command, capture_output=True, timeout=20, check=False).stderr

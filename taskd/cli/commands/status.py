@@ -21,6 +21,7 @@ from taskd.cli.session import Session, talks
 from taskd.client import endpoints
 from taskd.client.call import is_worth_repeating
 from taskd.errors import TaskdError
+from taskd.streams import unescaped
 
 QUIET_S = 2.0  # After this time without news, ask whether anybody leads.
 AGAIN_S = 0.5  # Before the next try, while nobody answers.
@@ -69,7 +70,7 @@ def _screen() -> Iterator[Callable[[str], None]]:
     from rich.text import Text
 
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # The terminal must get its cursor back.
-    with Live(console=Console(highlight=False), screen=True, auto_refresh=False) as screen:
+    with Live(console=Console(file=unescaped(sys.stdout), highlight=False), screen=True, auto_refresh=False) as screen:
         yield lambda text: screen.update(Text.from_ansi(text, no_wrap=True), refresh=True)
 
 
