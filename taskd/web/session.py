@@ -1,7 +1,7 @@
 """How a browser shows that its user started the dashboard.
 
-The address that the browser opens has a code. Other users may read it in the list of processes, so it works only once,
-and only for a minute. The page exchanges it for a secret, which it sends with each request.
+The address that the browser opens has a code. It stays in the terminal and in the browser's history, so it works only
+once, and only for a minute. The page exchanges it for a secret, which it sends with each request.
 """
 
 from __future__ import annotations

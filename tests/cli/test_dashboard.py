@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import json
+import os
 import signal
 import subprocess
 import urllib.request
 from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 
 from taskd.cli.commands import dashboard
 from tests.cli.conftest import Taskd
 from tests.client.fake_daemon import FakeDaemon
-from tests.integration.cluster import free_port
+from tests.integration.cluster import eventually, free_port
 
 Start = Callable[..., "subprocess.Popen[bytes]"]
 
@@ -33,6 +35,25 @@ def test_it_serves_the_api_until_ctrl_c(start: Start, daemon: FakeDaemon) -> Non
     out, err = process.communicate(timeout=20)
     assert (process.returncode, out) == (0, b"")
     assert err.decode().splitlines() == ["Ctrl-C ends the dashboard.", "", "The dashboard has ended."]
+
+
+def test_the_browser_gets_the_code_in_a_private_file(start: Start, daemon: FakeDaemon, tmp_path: Path) -> None:
+    browser, arguments = tmp_path / "browser", tmp_path / "arguments"
+    browser.write_text(f'#!/bin/sh\necho "$@" >{arguments}\n')
+    browser.chmod(0o755)
+    variables = {**os.environ, "BROWSER": str(browser), "DISPLAY": ":0", "HOME": str(tmp_path)}
+    variables.pop("SSH_CONNECTION", None)
+    process = start("dashboard", env=variables)
+    assert process.stdout is not None
+    address = process.stdout.readline().decode().strip()
+    opened = eventually(lambda: arguments.read_text().strip() if arguments.exists() else "")
+    assert address.partition("#code=")[2] not in opened
+    page = Path(opened.removeprefix("file://"))
+    assert f'url={address}"' in page.read_text()
+    assert page.stat().st_mode & 0o777 == 0o600
+    process.send_signal(signal.SIGINT)
+    assert process.wait(20) == 0
+    assert not page.exists()
 
 
 def test_it_ends_when_the_ssh_that_started_it_ends(start: Start, daemon: FakeDaemon) -> None:

@@ -8,8 +8,11 @@ import select
 import signal
 import socket
 import sys
+import tempfile
 import webbrowser
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
 
 import click
 
@@ -48,11 +51,12 @@ async def _serve(session: Session, port: int, may_open: bool) -> None:
         loop.add_signal_handler(number, end.set)
     gateway = Gateway(session.for_asyncio(), warn)
     await gateway.open(port)
+    files = ExitStack()
     try:
         address = gateway.new_address()
         click.echo(address)
         sys.stdout.flush()
-        if may_open and not (_has_screen() and await asyncio.to_thread(webbrowser.open, address)):
+        if may_open and not (_has_screen() and await _open_browser(address, files)):
             command = _ssh_command(gateway.port)
             click.echo(f"To see it on another computer, run this there, then open the address:\n  {command}", err=True)
         click.echo("Ctrl-C ends the dashboard.", err=True)
@@ -60,8 +64,37 @@ async def _serve(session: Session, port: int, may_open: bool) -> None:
             with suppress(TimeoutError):
                 await asyncio.wait_for(end.wait(), READER_CHECK_S)
     finally:
+        files.close()
         await gateway.close()
     click.echo("\nThe dashboard has ended.", err=True)
+
+
+async def _open_browser(address: str, files: ExitStack) -> bool:
+    """Whether a browser was started. It gets a file, because all users can read the arguments of a program."""
+    from taskd.web.session import CODE_S
+
+    try:
+        page = files.enter_context(_redirecting_page(address))
+    except OSError as error:
+        warn(f"no browser was started, because its start page cannot be written: {error.strerror}")
+        return False
+    asyncio.get_running_loop().call_later(CODE_S, files.close)
+    return await asyncio.to_thread(webbrowser.open, page.as_uri())
+
+
+@contextmanager
+def _redirecting_page(address: str) -> Iterator[Path]:
+    """A temporary file that only this user can read. Raises OSError."""
+    # Browsers from Snap packages can read neither /tmp nor hidden directories.
+    home = os.path.expanduser("~")
+    directory = home if os.access(home, os.W_OK) else None
+    descriptor, name = tempfile.mkstemp(prefix="taskd-dashboard-", suffix=".html", dir=directory)
+    try:
+        with open(descriptor, "w", encoding="utf-8") as file:
+            file.write(f'<!doctype html><meta http-equiv="refresh" content="0;url={address}"><title>taskd</title>\n')
+        yield Path(name)
+    finally:
+        Path(name).unlink(missing_ok=True)
 
 
 def _has_screen() -> bool:
