@@ -11,7 +11,7 @@ from taskd.client import endpoints, submission
 from taskd.client.call import Call
 from taskd.client.files import TaskFiles
 from taskd.client.submission import Options
-from taskd.client.zone import local_zone
+from taskd.client.zone import default_zone
 
 Sent = TypeVar("Sent")  # of the blocking client: the answer. Of the other one: to be awaited
 
@@ -45,5 +45,6 @@ class Scheduled(Generic[Sent]):
         return self._put(submission.command(command, self._files.named(wanted)))
 
     def _put(self, head: bytes) -> Sent:
-        body = {"zone": local_zone(), **self._times, "tasks": msgspec.Raw(head + b"}")}
+        zone = self._times.get("zone") or default_zone(has_cron="cron" in self._times)
+        body = {**self._times, "zone": zone, "tasks": msgspec.Raw(head + b"}")}
         return self._send(endpoints.schedule("PUT", self._name, body=msgspec.json.encode(body)))

@@ -1,15 +1,72 @@
-"""The time zone of this machine, by its name."""
+"""The time zone of this machine, by its name in the IANA database, such as "Europe/Berlin"."""
 
 from __future__ import annotations
 
 import os
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from datetime import datetime, timedelta
 from pathlib import Path
 
+from taskd.errors import InvalidRequest
 
-def local_zone() -> str:
-    """For example "Europe/Berlin". UTC if the machine has none."""
-    if name := os.environ.get("TZ", "").lstrip(":"):
-        return name
-    name = os.path.realpath("/etc/localtime").partition("/zoneinfo/")[2]
-    path = Path("/etc/timezone")  # If the file of the zone was copied.
-    return name or (path.read_text().strip() if path.exists() else "") or "UTC"
+LOCALTIME = "/etc/localtime"
+TIMEZONE = Path("/etc/timezone")
+
+_HOUR_S = 3600
+_YEAR_S = 366 * 24 * _HOUR_S
+_STEPS_S = (30 * 24 * _HOUR_S, 24 * _HOUR_S, _HOUR_S)  # Long steps first: they rule out most zones at once.
+
+
+def default_zone(*, has_cron: bool) -> str:
+    """The zone of a schedule that names none. Raises InvalidRequest if a pattern needs it and it cannot be found."""
+    zone = local_zone()
+    if zone is None and has_cron:
+        raise InvalidRequest(
+            "the clock of this machine fits no known time zone: name one, such as Europe/Berlin", field="zone"
+        )
+    return zone or "UTC"
+
+
+def local_zone() -> str | None:
+    """The zone that the system names. If it names none, as with a copied file or a rule such as TZ=JST-9, a zone whose
+    clocks show the same as ours for the next year. None if there is no such zone."""
+    known = _known_zones()
+    for name in _names_in(os.environ.get("TZ", LOCALTIME).removeprefix(":")):
+        if name in known:
+            return name
+    likely = [time.tzname[0]]
+    with suppress(OSError, UnicodeDecodeError):
+        likely.insert(0, TIMEZONE.read_text().strip())  # It may be out of date.
+    fixed = [name for name in known if name.startswith("Etc/GMT")]
+    return next((name for name in (*likely, *fixed, *known) if name in known and _fits_our_clock(name)), None)
+
+
+def _known_zones() -> list[str]:
+    """The names that the daemon accepts."""
+    from importlib.resources import files  # noqa: PLC0415  # Most clients never need it, and it loads slowly.
+
+    return sorted(files("tzdata").joinpath("zones").read_text().split())
+
+
+def _names_in(setting: str) -> Iterator[str]:
+    """Possible names in a value of TZ, which may be a path: its ends, longest first."""
+    is_path = os.path.isabs(setting)
+    parts = (os.path.realpath(setting) if is_path else setting).split("/")
+    for start in range(len(parts)):
+        yield "/".join(parts[start:])
+
+
+def _fits_our_clock(name: str) -> bool:
+    from importlib.resources import files  # noqa: PLC0415  # as above
+    from zoneinfo import ZoneInfo  # noqa: PLC0415  # as above
+
+    with files("tzdata").joinpath("zoneinfo", *name.split("/")).open("rb") as file:
+        zone = ZoneInfo.from_file(file)
+    now_s = int(time.time())
+    return all(
+        datetime.fromtimestamp(at_s, zone).utcoffset() == timedelta(seconds=time.localtime(at_s).tm_gmtoff)
+        for step_s in _STEPS_S
+        for at_s in range(now_s, now_s + _YEAR_S, step_s)
+    )

@@ -6,6 +6,7 @@ import json
 import time
 from collections.abc import Callable, Sequence
 from datetime import date, datetime
+from functools import cache
 from typing import Any, ClassVar
 
 import click
@@ -30,13 +31,14 @@ from taskd.cli.session import Session, talks
 from taskd.cli.submission import refusal
 from taskd.client import endpoints
 from taskd.client.errors import ApiError
-from taskd.client.zone import local_zone
+from taskd.client.zone import default_zone, local_zone
 from taskd.values import format_instant
 
 EXAMPLE = "taskd schedule add nightly --cron '30 2 * * *' -- /srv/backup.sh"
 FIELDS = ("tasks", "cron", "every", "zone", "missed", "overlap", "paused")  # that a request has, of a schedule
 
 Json = dict[str, Any]
+_local_zone = cache(local_zone)  # A list asks for each schedule.
 _owner = click.option("--owner", default="", metavar="USER", help="Whose schedule it is. For administrators.")
 _json = click.option("--json", "as_json", is_flag=True, help="Print the answer as JSON.")
 
@@ -115,7 +117,8 @@ def add(
     else:
         found = read_work(session, verb=f"schedule add {called} --cron '30 2 * * *'", **work)
         names, tasks = found.names, list(found.tasks) if found.one is None else {"name": called, **found.one}
-        body = {"tasks": tasks, "zone": local_zone(), "paused": before is not None and before["paused"]}
+        zone = zone or default_zone(has_cron=cron is not None)
+        body = {"tasks": tasks, "paused": before is not None and before["paused"]}
     given = {"cron": cron or "", "every": every or 0.0, "zone": zone, "missed": missed, "overlap": overlap}
     body.update((field, value) for field, value in given.items() if value is not None)
     try:
@@ -221,7 +224,7 @@ def run(session: Session, *, name: str, owner: str) -> None:
 def _when(it: Json) -> str:
     if not it["cron"]:
         return f"every {duration_text(it['every'])}"
-    return it["cron"] if it["zone"] == local_zone() else f"{it['cron']}, {it['zone']}"
+    return it["cron"] if it["zone"] == _local_zone() else f"{it['cron']}, {it['zone']}"
 
 
 def _soon(it: Json) -> str:
