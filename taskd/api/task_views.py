@@ -144,7 +144,7 @@ def command_text(spec: TaskSpec) -> str:
         text = spec.shell
     elif spec.http is not None:
         text = f"{spec.http.method} {spec.http.url}"
-    elif spec.params in (b"", b"{}"):
+    elif spec.params in (b"", b"{}") or spec.type == "python":  # The params of a function name its files.
         text = spec.type or HIDDEN  # See own.py.
     else:
         text = f"{spec.type} {spec.params[: COMMAND_CHARS_MAX * 4].decode(errors='replace')}"
@@ -157,13 +157,15 @@ def command_text(spec: TaskSpec) -> str:
 
 def task_detail(row: TaskRow, service: Service, caller: Caller) -> TaskDetail:
     """A task with all its fields. Only its owner and administrators see the values of its variables, which may contain
-    passwords, and the names of its files, because whoever knows a name can read them."""
+    passwords, and the names of its files, because whoever knows a name can read them. The params of a function are such
+    names."""
     spec, record = decode_spec(row.spec), decode_record(row.record)
     if spec.owner != caller.user and not caller.is_admin:
         files = spec.files
         if files is not None:
             files = replace(files, send=(HIDDEN,) * len(files.send), input=HIDDEN if files.input else "")
-        spec = replace(spec, env=dict.fromkeys(spec.env, HIDDEN), files=files)
+        params = encode(HIDDEN) if spec.type == "python" else spec.params
+        spec = replace(spec, env=dict.fromkeys(spec.env, HIDDEN), files=files, params=params)
     deciding = deciding_attempt(record)
     report = _report(deciding.report) if deciding is not None else _NO_REPORT
     is_waiting = row.state in _WAITING_FOR_A_TIME

@@ -79,3 +79,10 @@ async def test_only_the_owner_and_administrators_get_small_results(service: Fake
         status, body = await service.ask("GET", f"/v1/tasks/{task}/files", caller=caller)
         assert (result["files"]["data"] is not None, body == "tar") == (is_allowed, is_allowed)
         assert status == (200 if is_allowed else 403)
+
+
+async def test_other_users_do_not_learn_the_names_of_a_functions_modules(service: FakeService) -> None:
+    task = await service.add({"type": "python", "params": {"code": SENT}, "send": [SENT]})
+    assert (await service.ask("GET", f"/v1/tasks/{task}"))[1]["params"] == {"code": SENT}
+    for path in (f"/v1/tasks/{task}", "/v1/tasks"):
+        assert SENT[:16] not in str(await service.ask("GET", path, caller=BOB))
