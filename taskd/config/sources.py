@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import stat
 import tomllib
 from collections.abc import Mapping, Sequence
@@ -40,7 +41,7 @@ class Sources:
         try:
             with path.open("rb") as file:
                 raw = file.read(FILE_BYTES_MAX + 1)
-                if _is_open_to_all(file.fileno()):
+                if os.geteuid() == 0 and _is_open_to_all(file.fileno()):
                     self._problem("", f"{path}: every user can write to it, and root would obey: chmod o-w {path}")
         except FileNotFoundError:
             if must_exist:
@@ -99,10 +100,10 @@ class Sources:
         self._problem(next(iter(values)), f"{shown}: {why}")
 
     def refuse_open(self, key: str, directories: Sequence[str]) -> None:
-        """Report directories of programs that every user can change, if root would run the programs."""
+        """Report directories of programs that every user can change."""
         for path in directories:
             if os.path.exists(path) and _is_open_to_all(path):
-                self._problem(key, f"{key}: every user can write to {path}, and root would run it: chmod o-w {path}")
+                self._problem(key, f"{key}: every user can write to {path}, and taskd would run it: chmod o-w {path}")
 
     def check(self) -> None:
         """Raise ConfigError with one line for each problem, if there are any."""
@@ -158,10 +159,16 @@ class Sources:
         return [_section(key) for key in self._settings if _name(key) == name]
 
 
+def without_password(url: str) -> str:
+    """A URL for people to read. It need not be valid, because errors show it too."""
+    url = re.sub(r"(password=)[^&]*", r"\1***", url, flags=re.IGNORECASE)
+    return re.sub(r"^([^:]*://[^:]*:).*@", r"\1***@", url, flags=re.DOTALL)
+
+
 def _is_open_to_all(file: int | str) -> bool:
-    """Whether every user can change what root is about to run or read. Raises OSError."""
+    """Whether every user can change a file or a directory. Raises OSError."""
     status = os.stat(file)
-    return os.geteuid() == 0 and bool(status.st_mode & stat.S_IWOTH) and not stat.S_ISCHR(status.st_mode)
+    return bool(status.st_mode & stat.S_IWOTH) and not stat.S_ISCHR(status.st_mode)
 
 
 def _section(key: str) -> str:
@@ -173,8 +180,8 @@ def _name(key: str) -> str:
 
 
 def _shown(value: object) -> str:
-    """A value as it was written, on one line and shortened. Keys are never shown."""
-    text = json.dumps(value, ensure_ascii=False, default=str)
+    """A value as it was written, on one line and shortened. Keys and passwords are never shown."""
+    text = json.dumps(without_password(value) if isinstance(value, str) else value, ensure_ascii=False, default=str)
     return "(a key)" if KEY_MARK in text else _printable(text)
 
 

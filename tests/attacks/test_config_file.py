@@ -157,6 +157,32 @@ def test_root_does_not_obey_what_everybody_can_write(tmp_path: Path, checked: Ch
     assert (code, f"{path}: every user can write to it" in text) == (1, True), text
 
 
+def test_no_user_runs_handlers_that_everybody_can_write(
+    tmp_path: Path, checked: Checked, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(os, "geteuid", lambda: 999)
+    path, handlers = tmp_path / "taskd.toml", tmp_path / "handlers"
+    handlers.mkdir()
+    handlers.chmod(0o777)
+    path.write_text(f'[worker]\nhandler_path = ["{handlers}"]\n')
+    assert f"every user can write to {handlers}" in checked(path)[1]
+
+
+@pytest.mark.parametrize(
+    "url", ["postgresql://taskd:hunter2@db1/taskd", "postgres://db1/taskd?password=hunter2", "pg://a:hunter2 @@db1"]
+)
+@pytest.mark.parametrize("command", [("check",), ("show",), ("show", "--json")])
+def test_the_password_of_the_database_is_not_printed(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], url: str, command: tuple[str, ...]
+) -> None:
+    path = tmp_path / "taskd.toml"
+    path.write_text(f'[store]\nurl = "{url}"\n')
+    main.run(["config", *command, "--config", str(path)])
+    printed = "".join(capsys.readouterr())
+    assert "db1" in printed
+    assert "hunter2" not in printed
+
+
 def test_a_daemon_does_not_begin_with_it(tmp_path: Path) -> None:
     path = tmp_path / "taskd.toml"
     path.write_bytes(ROWS["a key of 100,000 parts, which would take 40 GB"][0] + b"\n[node]\nnaem = 1")

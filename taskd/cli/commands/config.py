@@ -60,11 +60,13 @@ def show(file: str | None, as_json: bool) -> None:
 
 
 def _load(file: str | None) -> dict[str, Any]:
-    """All settings by key. Raises ConfigError."""
+    """All settings by key, without passwords. Raises ConfigError."""
     from taskd.config import settings
+    from taskd.config.sources import without_password
 
     found = settings.load(file or None)
-    return {key: settings.value_of(found, key) for key in settings.SETTINGS}
+    values = {key: settings.value_of(found, key) for key in settings.SETTINGS}
+    return {**values, "store.url": without_password(found.store.url)}
 
 
 def _text(key: str, value: object) -> str:
