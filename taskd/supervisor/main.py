@@ -37,6 +37,7 @@ LISTEN_FD = 3  # The first file descriptor that the service manager passes.
 BACKLOG = 16
 IDLE_S_MAX = 60.0  # Without a worker, tasks and ends.
 LOOK_S = 1.0
+COLLECT_S = 30.0
 STOP_LOOK_S = 0.01
 STOP_S_MAX = STOP_GRACE_S + 10.0  # Including the time that the worker gets to write down the last ends.
 SUBMITTER = "@submitter"  # The worker's task_user, if tasks run as those who submitted them.
@@ -86,11 +87,16 @@ class SupervisorServer:
         for number in (signal.SIGTERM, signal.SIGINT):
             self._loop.on_signal(number, self._stop)
         self._look()
-        gc.collect()
+        self._collect_garbage()
         gc.freeze()  # Forked processes share this memory as long as nobody writes to it.
         self._loop.run()
         self._listener.close()  # Before the connection: a worker that sees its end connects to the next supervisor.
         self._supervisor.close()
+
+    def _collect_garbage(self) -> None:
+        """Each shim that has ended leaves reference cycles. Python alone would let megabytes of them pile up."""
+        gc.collect()
+        self._loop.call_later(COLLECT_S, self._collect_garbage)
 
     def _tell(self, message: msg.SupervisorMessage) -> None:
         if self._channel is None:
