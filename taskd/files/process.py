@@ -83,6 +83,7 @@ class FilesConnection(web.RequestHandler):
         self.has_worker_key = False  # and no other
         self.caller: Caller | None = None  # a user of this machine who may use the API
         self._home = home
+        self._tls: ssl.SSLObject | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Find out who it is. Connections above the limit are closed."""
@@ -103,11 +104,20 @@ class FilesConnection(web.RequestHandler):
             self.source = peers.source_of(peer).partition("uid")[2]
             self.caller = self._home.door.admit(peer)
         else:
+            self._tls = tls
             self.source = source_of(plain_host(peer.getpeername()[0]))
             self.node_id, roles, key_role = self._home.ring.of(tls.context).identify(tls.getpeercert(True))
             self.is_scheduler, self.has_worker_key = "scheduler" in roles, key_role == "worker"
             # For a reader that stops.
             peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, round(copies.SILENCE_S * 1000))
+
+    def check_key(self) -> None:
+        """Raises Forbidden if the grace period of the peer's cluster key has ended since it has connected."""
+        try:
+            if self._tls is not None:
+                self._home.ring.of(self._tls.context)
+        except Refused:
+            raise Forbidden("this cluster key is no longer accepted") from None
 
     def connection_lost(self, exc: BaseException | None) -> None:
         """It is closed."""
@@ -159,6 +169,7 @@ class FileProcess:
         """Raises TaskdError."""
         client = request.protocol
         assert isinstance(client, FilesConnection)
+        client.check_key()
         name = request.path.removeprefix("/v1/files/")
         task = None
         if not client.node_id:

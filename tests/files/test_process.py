@@ -6,7 +6,8 @@ import json
 import socket
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
+from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -18,6 +19,7 @@ from taskd.api.server.peers import Door
 from taskd.errors import Forbidden
 from taskd.files import copies, process
 from taskd.files.keys import task_key
+from taskd.net.keyring import Keys
 from taskd.protocol.messages import Role
 from tests.files.nodes import KEY, SECRET, TASK, Node, named
 from tests.integration.cluster import eventually
@@ -190,6 +192,21 @@ def test_a_worker_key_reads_only_what_it_can_name(make: Make) -> None:
         ("DELETE", "0" * 64, 200),
     ):
         assert hand.ask(method, name, at=head)[0] == status, (method, name)
+
+
+def test_an_open_connection_is_refused_when_its_key_has_ended(
+    make: Make, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setattr(Keys, "valid", lambda keys, now_s: () if (tmp_path / "ended").exists() else (keys.current,))
+    head, hand = cluster(make, 1, 1)
+    with closing(HTTPConnection("files")) as connection:
+        connection.sock = hand.connect(head)
+        for status in (404, 403):
+            connection.request("GET", f"/v1/files/{NAME}")
+            with connection.getresponse() as answer:
+                assert answer.status == status
+                answer.read()
+            (tmp_path / "ended").touch()
 
 
 def test_a_damaged_copy_is_not_accepted(make: Make) -> None:
