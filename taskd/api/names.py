@@ -8,6 +8,7 @@ from taskd.core.tasks.spec import LIMIT_MAX
 from taskd.errors import InvalidRequest
 
 NAME_CHARS_MAX = 255
+OWN = "own/"  # The beginning of the name of a limit that belongs to one owner.
 _NAMES_KEPT = 4096
 _NAME = re.compile(r"[^\s,\x00-\x1f\x7f](?:[^,\x00-\x1f\x7f]*[^\s,\x00-\x1f\x7f])?")
 
@@ -23,14 +24,23 @@ def check_name(name: str, field: str) -> None:
     checked.add(name)
 
 
-def limits_of(texts: tuple[str, ...]) -> dict[str, int]:
-    """The limits of a task, such as "matlab:5". Raises InvalidRequest."""
+def limits_of(texts: tuple[str, ...], owner: str) -> dict[str, int]:
+    """The limits of a task, such as "matlab:5". "own/scan" becomes "own/alice/scan", which no other owner can name.
+    Raises InvalidRequest."""
     limits: dict[str, int] = {}
     for place, text in enumerate(texts):
         name, colon, count = text.rpartition(":")
+        if name.startswith(OWN):
+            name = _own_limit(name.removeprefix(OWN), owner, f"limits[{place}]")
         if not (colon and count.isascii() and count.isdigit() and 1 <= int(count) <= LIMIT_MAX) or name in limits:
             problem = "is there twice" if name in limits else f"must be like matlab:2, from 1 to {LIMIT_MAX:,}"
             raise InvalidRequest(f"{text!r} {problem}", field=f"limits[{place}]")
         check_name(name, f"limits[{place}]")
         limits[name] = int(count)
     return limits
+
+
+def _own_limit(name: str, owner: str, field: str) -> str:
+    if not name or "/" in name:  # Otherwise the name could contain a part of another owner's name.
+        raise InvalidRequest(f"a limit of your own is like {OWN}scan:2, with only one slash", field=field)
+    return f"{OWN}{owner}/{name}"

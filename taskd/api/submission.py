@@ -178,7 +178,7 @@ def _spec(task: Submission, owner: str, origin: Role, now_s: float, defaults: Ha
         task.software,
         submit_dir_of(task, task.submit_dir) if task.submit_dir is not None else None,
         task.umask if kind in ("command", "python") else None,
-        limits_of(task.limits) if task.limits else {},
+        limits_of(task.limits, owner) if task.limits else {},
         task.many,
         origin,
     )

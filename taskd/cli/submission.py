@@ -28,7 +28,7 @@ _OPTIONS = (
     click.option("--priority", type=int, metavar="N", help="Of your tasks, higher ones start first; default 0."),
     click.option(
         "--limit", "limits", multiple=True, metavar="NAME:N",
-        help="Start only while fewer than N tasks that name NAME run.",
+        help="Start only while fewer than N tasks that name NAME run. With own/NAME, only your tasks count.",
     ),
     click.option("--cpus", type=QUANTITY, metavar="N", help="CPUs to reserve."),
     click.option("--memory", type=SIZE, metavar="SIZE", help="Memory to reserve, such as 2GiB."),

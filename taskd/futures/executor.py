@@ -74,7 +74,7 @@ class Executor(futures.Executor):
             self._label = f"python.{self._python}"
             self._options["constraints"] = [*options.get("constraints", ()), self._label]
         if max_workers is not None:
-            self._options["limits"] = [*options.get("limits", ()), f"executor-{new_id()[-8:]}:{max_workers}"]
+            self._options["limits"] = [*options.get("limits", ()), f"own/executor-{new_id()[-8:]}:{max_workers}"]
         self._workers_wanted = max_workers
         try:
             self._max_workers = self._count_workers()  # Dask reads it.

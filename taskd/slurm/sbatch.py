@@ -186,7 +186,7 @@ def conditions(options: syntax.SlurmOptions) -> tuple[list[str], list[str]]:
     for part in filter(None, options["dependency"].split(",")):
         kind, *jobs = part.split(":")
         if kind == "singleton":  # Slurm means jobs of one user with one name. Everybody sees names of limits.
-            limits.append(f"{os.environ.get('USER', '')}.singleton-{zlib.crc32(os.fsencode(options['job-name']))}:1")
+            limits.append(f"own/singleton-{zlib.crc32(os.fsencode(options['job-name']))}:1")
         elif kind not in ("afterok", "afterany") or "?" in part:
             raise InvalidRequest(f"--dependency={part} is not supported: use afterok, afterany or singleton")
         after += ["any:" * (kind == "afterany") + one for job in jobs for one in syntax.ids_of(job)]

@@ -40,6 +40,12 @@ async def refused(service: FakeService, *tasks: dict[str, Any]) -> tuple[int, st
 # -- Good ones ---------------------------------------------------------------------------------------------------------
 
 
+async def test_an_own_limit_is_not_shared_with_other_users(service: FakeService) -> None:
+    for caller in (ALICE, BOB):
+        await service.ask("POST", "/v1/tasks", {"argv": ["a"], "limits": ["own/scan:1"]}, caller)
+    assert [tasks[0].spec.limits for tasks in service.submissions] == [{"own/alice/scan": 1}, {"own/bob/scan": 1}]
+
+
 async def test_a_plain_command(service: FakeService) -> None:
     status, answer = await service.ask("POST", "/v1/tasks", {"argv": ["echo", "hi"]})
     task = id_text(service.submissions[0][0].id)
@@ -357,6 +363,7 @@ async def test_keyed_ids_are_uuids_of_version_7_and_of_about_now(service: FakeSe
         ({"argv": ["a"], "limits": ["a:1000001"]}, "limits[0]", "from 1 to 1,000,000"),
         ({"argv": ["a"], "limits": [":5"]}, "limits[0]", "printable"),
         ({"argv": ["a"], "limits": ["a:1", "a:2"]}, "limits[1]", "twice"),
+        ({"argv": ["a"], "limits": ["own/bob/scan:1"]}, "limits[0]", "only one slash"),
         ({"argv": ["a"], "cpus": -1}, "cpus", "must be a number of at least 0"),
         ({"argv": ["a"], "cpus": "2"}, "cpus", "must be a number, not text"),
         ({"argv": ["a"], "cpus": 0.0001}, "cpus", "0.001"),

@@ -63,10 +63,11 @@ def test_what_would_change_the_result_is_refused(words, text):
         asked(words)
 
 
-def test_the_limit_of_a_singleton_does_not_show_its_name():
+def test_the_limit_of_a_singleton_belongs_to_its_user_and_does_not_show_its_name():
     first, same, other = (asked(f"-d singleton -J {name}")["limits"] for name in ("secret", "secret", "other"))
     assert first == same != other
     assert "secret" not in str(first)
+    assert "'own/singleton-" in str(first)
 
 
 def test_directives_end_at_the_first_command():
