@@ -49,7 +49,7 @@ class MethodNotAllowed(TaskdError):
 
 
 class Ambiguous(TaskdError):
-    """Several task ids end in these characters; give more of the id."""
+    """Several task ids end in these characters, or several Slurm jobs have this number; give more of the id."""
 
     code, status = "ambiguous", 409
 

@@ -106,7 +106,6 @@ ALLOWED: dict[str, tuple[str, ...]] = {
 EXCEPTIONS: dict[tuple[str, str], str] = {
     ("taskd.cli", "taskd.forwarder"): "`taskd forward` needs asyncpg, which is not everywhere",
     ("taskd.cli", "taskd.daemon.main"): "`taskd start` becomes the daemon",
-    ("taskd.cli", "taskd.slurm.syntax"): "a task can be named by the number that sbatch has printed",
     ("taskd.cli", "taskd.web"): "`taskd dashboard` becomes the server for the browser",
     ("taskd.cli", "taskd.supervisor.main"): "`taskd supervisor` becomes the supervisor",
     (

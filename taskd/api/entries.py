@@ -6,7 +6,6 @@ from collections import defaultdict
 
 from msgspec.structs import replace
 
-from taskd.api.arrays import array_ids
 from taskd.api.schema.tasks import Explanation
 from taskd.api.service import Service, Watch
 from taskd.core.effects import Change
@@ -19,13 +18,11 @@ TOO_LATE = "its array ended before its turn"
 
 
 async def rows_of(ids: list[bytes], service: Service) -> list[TaskRow]:
-    """The rows of those tasks that exist. Entries that have none yet get one, made from that of their array. An
-    array is also found by the id that the client has sent with it."""
+    """The rows of those tasks that exist. Entries that have none yet get one, made from that of their array."""
     rows = await service.rows(ids)
     if len(rows) < len(ids):
         known = {row.id for row in rows}
         missing = [task_id for task_id in ids if task_id not in known]
-        rows += await service.rows([array for task_id in missing for array in array_ids(task_id, service)])
         for array, spec, absent in await _arrays_of(missing, service):
             entries = Entries(array.id, spec)
             rows += [_row_to_come(task_id, array, entries.spec(number_of(task_id))) for task_id in absent]

@@ -17,7 +17,7 @@ from taskd.api.schema.tasks import Explanation, ProgressView
 from taskd.api.service import Caller, NamedRows, Service, Watch
 from taskd.core.effects import Change
 from taskd.core.tasks.schedule import Access
-from taskd.core.tasks.spec import ArraySpec, Entry, TaskSpec, decode_record, decode_spec, encode
+from taskd.core.tasks.spec import ArraySpec, TaskSpec, decode_record, decode_spec, encode
 from taskd.errors import Forbidden
 from taskd.protocol.messages import TaskRow
 from taskd.store.base import Query
@@ -25,7 +25,8 @@ from taskd.store.base import Query
 
 def visible(row: TaskRow, user: str) -> TaskRow:
     """A task as this user may see it. Of another user's task there remain its id, state, queue, owner, times, resources
-    and newest worker, and the numbers of an array. It has no type, and all other tasks have one."""
+    and newest worker, the numbers of an array, and the number of a Slurm job. It has no type, and all other tasks have
+    one."""
     if row.owner == user:
         return row
     spec, record = decode_spec(row.spec), decode_record(row.record)
@@ -39,7 +40,8 @@ def visible(row: TaskRow, user: str) -> TaskRow:
         deadline_s=spec.deadline_s,
         retry_of=spec.retry_of,
         array=ArraySpec(spec.array.numbers) if spec.array is not None else None,
-        entry=Entry(spec.entry.array, spec.entry.number) if spec.entry is not None else None,
+        entry=replace(spec.entry, item="") if spec.entry is not None else None,
+        job_number=spec.job_number,
     )
     attempts = [replace(attempt, report=b"", reason="") for attempt in record.attempts[-1:]]
     record = replace(record, attempts=attempts, reason="")
@@ -77,6 +79,7 @@ class _OwnView:
         self.need_files, self.archive, self.backup = service.need_files, service.archive, service.backup
         # Ids and states, which everybody may know.
         self.new_task_id, self.digests, self.ending_in = service.new_task_id, service.digests, service.ending_in
+        self.jobs = service.jobs
         self.newest, self.states, self.progress, self.count = (
             service.newest, service.states, service.progress, service.count
         )  # fmt: skip

@@ -1,4 +1,5 @@
-"""Finds the tasks that a request means: one by its id or the end of it, or several by ids or properties."""
+"""Finds the tasks that a request means: one by its id, the end of it or its job number, or several by ids or
+properties."""
 
 from __future__ import annotations
 
@@ -9,7 +10,7 @@ from typing import cast
 
 from msgspec.structs import replace
 
-from taskd.api.arrays import array_ids, read_range
+from taskd.api.arrays import read_range
 from taskd.api.entries import rows_of
 from taskd.api.ids import parse_id
 from taskd.api.schema.tasks import Selection
@@ -24,7 +25,9 @@ IDS_MAX = 100_000  # In one request.
 ENDINGS_MAX = 100  # Ids given by their end, because each needs a search.
 ENTRIES_NAMED_MAX = 10_000  # By one range of numbers.
 ROWS_AT_ONCE = 200  # In memory: each may have some MiB of params and output.
+JOBS_SHOWN = 10  # Of those that have the same number.
 
+_JOB_NUMBER = re.compile(r"[0-9]{9,10}")
 _ENDING = re.compile(r"[0-9a-f-]{4,36}")
 _FORMS = "give a task's id, at least the last 4 characters of it, or `last` for your newest"
 _STATE_WORDS = {state.word: tuple(int(it) for it in TaskState if it.word == state.word) for state in TaskState} | {
@@ -78,8 +81,6 @@ async def _find_each(text: str, request: ApiRequest, service: Service, field: st
     task_id = await _find_task(text, request, service, field, only_arrays=bool(dot))
     if not dot:
         return [task_id]
-    if not is_array(task_id):  # The id that the client has sent with the array.
-        task_id = next((row.id for row in await service.rows(array_ids(task_id, service))), task_id)
     first, last = read_range(numbers, field)
     if last - first >= ENTRIES_NAMED_MAX:
         raise TooLarge(f"at most {ENTRIES_NAMED_MAX} tasks can be named by their numbers", field=field)
@@ -93,6 +94,8 @@ async def _find_task(text: str, request: ApiRequest, service: Service, field: st
         if newest is None:
             raise NotFound(f"you have no {'arrays' if only_arrays else 'tasks'} yet", field=field)
         return newest
+    if _JOB_NUMBER.fullmatch(text):
+        return await _find_job(int(text), service, field)
     lowered = text.lower()
     task_id = parse_id(lowered)
     if task_id is not None:
@@ -105,6 +108,18 @@ async def _find_task(text: str, request: ApiRequest, service: Service, field: st
         raise NotFound(f"no task's id ends in {text}", field=field)
     if len(found) > 1:
         raise Ambiguous(f"the ids of several tasks end in {text}; give more of it", field=field)
+    return found[0]
+
+
+async def _find_job(number: int, service: Service, field: str) -> bytes:
+    """The Slurm job with this number. Ends of ids are not searched, because any user can choose the end of an id."""
+    found = await service.jobs(number, JOBS_SHOWN)
+    if not found:
+        raise NotFound(f"there is no job {number}", field=field)
+    if len(found) > 1:
+        ids = " and ".join(map(id_text, found))
+        advice = f"Use the id instead, for example: taskd show {id_text(found[0])}"
+        raise Ambiguous(f"the number {number} names several jobs: {ids}. {advice}", field=field)
     return found[0]
 
 

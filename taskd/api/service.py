@@ -185,6 +185,9 @@ class Service(Protocol):
     async def ending_in(self, suffix: str, limit: int) -> list[bytes]:
         """Ids that end with these hexadecimal digits."""
 
+    async def jobs(self, number: int, limit: int) -> list[bytes]:
+        """Ids of the Slurm jobs with this number."""
+
     async def newest(self, owner: str, *, only_arrays: bool) -> bytes | None:
         """The task, or array, that this user submitted last."""
 

@@ -180,6 +180,7 @@ def _spec(task: Submission, owner: str, origin: Role, now_s: float, defaults: Ha
         task.umask if kind in ("command", "python") else None,
         limits_of(task.limits, owner) if task.limits else {},
         task.many,
+        0,
         origin,
     )
 

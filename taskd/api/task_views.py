@@ -103,6 +103,8 @@ def _common(row: TaskRow, spec: TaskSpec, record: Record, service: Service) -> d
         "array": id_text(spec.entry.array) if spec.entry is not None else None,
         "index": spec.entry.number if spec.entry is not None else None,
         "progress": service.reported(row.id),
+        "job_number": spec.job_number or None,
+        "array_job_number": (spec.entry.array_job_number or None) if spec.entry is not None else None,
     }
 
 

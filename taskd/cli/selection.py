@@ -64,13 +64,8 @@ def filters(function: Function) -> Function:
 
 
 def _task_id(text: str) -> str:
-    """An ID as it was typed. For a job number of sbatch, such as 6186400123 or 6186400123_7, the whole id."""
-    if (found := re.fullmatch(r"(\d{10,11})(?:_(\d+))?", text)) is None:
-        return text
-    from taskd.slurm.syntax import id_of
-
-    # Without hyphens it is no whole id for Session.whole_ids: an array gets another one.
-    return id_of(int(found[1])).replace("-", "") + (f".{found[2]}" if found[2] else "")
+    """An ID as the API takes it: Slurm's 100000420_7 for an entry of an array becomes 100000420.7."""
+    return text.replace("_", ".") if re.fullmatch(r"\d{9,10}_\d+", text) else text
 
 
 def ids_argument(required: bool = False) -> Callable[[Function], Function]:

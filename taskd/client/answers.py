@@ -155,6 +155,8 @@ class Task(View, frozen=True):
     index: int | None = None  # the number of an entry of `array`
     array: str | None = None
     progress: Progress | None = None
+    job_number: int | None = None  # of a Slurm job; it can be used in place of the id
+    array_job_number: int | None = None  # of an entry: the `job_number` of its array
 
     @property
     def is_finished(self) -> bool:

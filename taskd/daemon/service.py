@@ -90,6 +90,7 @@ class DaemonService:
         if (store := shell.store) is not None:
             self.rows, self.states, self.scan, self.list = store.rows, store.states, store.scan, store.list
             self.ending_in = store.ending_in
+            self.jobs = store.jobs
 
     # -- The leader ----------------------------------------------------------------------------------------------------
 

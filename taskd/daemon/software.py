@@ -12,12 +12,11 @@ from taskd import interpreter
 from taskd.config.settings import WorkerSection
 from taskd.core.effects import Begin
 from taskd.core.tasks.constraints import SOFTWARE_LABEL
-from taskd.core.tasks.spec import ErrorInfo, error_info
+from taskd.core.tasks.job_numbers import SLURM_JOB
+from taskd.core.tasks.spec import ErrorInfo, TaskSpec, error_info
 from taskd.daemon.logs import log
 from taskd.programs import SHELL
 from taskd.runner.base import base_environment
-
-SLURM_JOB = "slurm-job"  # The software that sbatch asks for.
 
 
 class Software:
@@ -55,9 +54,17 @@ class Software:
             problem = f"{spec.software!r} is a command on this worker: functions need a directory with bin/python3"
             return error_info("NoSoftware", problem)
         else:
-            env = interpreter.environment(spec.env) if spec.software == SLURM_JOB else spec.env
+            env = _job_environment(spec) if spec.software == SLURM_JOB else spec.env
             spec = replace(spec, argv=(*given, *(spec.argv or (SHELL, "-c", spec.shell))), shell="", env=env)
         return Begin(begin.key, replace(spec, software=""))
+
+
+def _job_environment(spec: TaskSpec) -> dict[str, str]:
+    """The variables for the first process of a Slurm job, with the numbers that the leader has given."""
+    numbers = {"SLURM_JOB_ID": str(spec.job_number)}
+    if spec.entry is not None:
+        numbers["SLURM_ARRAY_JOB_ID"] = str(spec.entry.array_job_number)
+    return interpreter.environment(spec.env) | numbers
 
 
 def _is_missing(path: str) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from taskd.core.effects import Begin
-from taskd.daemon.software import SLURM_JOB
+from taskd.core.tasks.job_numbers import SLURM_JOB
 
 OPENMP_VARIABLE = "OMP_NUM_THREADS"
 THREAD_VARIABLES = (

@@ -134,6 +134,7 @@ class TaskRow(Part, frozen=True):
     spec: bytes  # msgpack of a TaskSpec
     record: bytes  # msgpack of a Record
     retried_as: bytes = b""  # id of the newest task that a user started as a retry of this one
+    job_number: Annotated[int, Meta(ge=0, lt=1 << 31)] = 0  # of a Slurm job
 
     @property
     def dot(self) -> Dot:

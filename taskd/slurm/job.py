@@ -18,7 +18,6 @@ from io import FileIO
 from typing import NoReturn
 
 from taskd.programs import status_of, why_not_started
-from taskd.slurm.syntax import number_of
 from taskd.stand_in import end_like, spawn
 
 STEPS = ".slurm_steps"  # The processes srun, in the task's directory.
@@ -65,15 +64,22 @@ def _set_open_files(wanted: int | None) -> None:
 
 
 def _identity() -> dict[str, str]:
-    """The variables SLURM_* that depend on where the job runs."""
-    host, index = os.uname().nodename, os.environ.get("TASKD_INDEX")
-    number = str(number_of(os.environ["TASKD_TASK_ID"]))
-    own = f"{number}{index:0>8}" if index else number  # See syntax.ids_of.
+    """The variables SLURM_* that depend on where the job runs. The worker has set the numbers of job and array."""
+    host = os.uname().nodename
     found = {
-        "JOB_ID": own, "JOBID": own, "JOB_NODELIST": host, "NODELIST": host, "JOB_NUM_NODES": "1", "NNODES": "1",
-        "NODEID": "0", "PROCID": "0", "LOCALID": "0",
-    } | ({"ARRAY_JOB_ID": number, "ARRAY_TASK_ID": index} if index else {})  # fmt: skip
-    return {"SLURMD_NODENAME": host} | {f"SLURM_{name}": value for name, value in found.items()}
+        "SLURMD_NODENAME": host,
+        "SLURM_JOBID": os.environ["SLURM_JOB_ID"],
+        "SLURM_JOB_NODELIST": host,
+        "SLURM_NODELIST": host,
+        "SLURM_JOB_NUM_NODES": "1",
+        "SLURM_NNODES": "1",
+        "SLURM_NODEID": "0",
+        "SLURM_PROCID": "0",
+        "SLURM_LOCALID": "0",
+    }
+    if "TASKD_INDEX" in os.environ:
+        found["SLURM_ARRAY_TASK_ID"] = os.environ["TASKD_INDEX"]
+    return found
 
 
 def filled(pattern: str, task: int = 0) -> str:

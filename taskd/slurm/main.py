@@ -13,7 +13,7 @@ from operator import itemgetter
 from typing import Any, NoReturn
 
 from taskd.client import endpoints
-from taskd.client.arrays import is_array
+from taskd.client.arrays import is_array, short_id
 from taskd.client.call import Call
 from taskd.client.endpoints import Filters
 from taskd.client.errors import ApiError
@@ -137,9 +137,23 @@ def state_of(task: Json) -> tuple[str, str]:
     return STATES.get(outcome, STATES[task["state"]])
 
 
+def job_id(job: Json) -> str:
+    """Such as 100000420, or 100000420_7 in an array. A task that only has the label of jobs is shown by its id."""
+    number = job["array_job_number"] or job["job_number"] or short_id(job["array"] or job["id"])
+    return str(number) if job["index"] is None else f"{number}_{job['index']}"
+
+
+def task_ids(job: Json) -> list[str]:
+    """What the API calls a job of a list. Its number is not used, because another job may have the same."""
+    if job["array"] or job["index"] is None:
+        return [job["id"]]
+    numbers = str(job["index"]).strip("[]").partition("%")[0]  # Entries that wait: see Jobs.spread.
+    return [f"{job['id']}.{part}" for part in numbers.split(",")]
+
+
 # By the names of sacct; the last ones are for squeue.
 FIELDS: dict[str, Callable[[Json], Any]] = {
-    "JobID": lambda task: f"{syntax.number_of(task['id'])}" + f"_{task['index']}" * (task["index"] is not None),
+    "JobID": job_id,
     "JobName": lambda task: task["name"], "Partition": lambda task: task["queue"], "User": lambda task: task["owner"],
     "State": lambda task: state_of(task)[1], "NodeList": lambda task: task["worker_name"] or "None assigned",
     "Submit": lambda task: syntax.instant(task["submitted"]), "Start": lambda task: syntax.instant(task["started"]),
@@ -224,12 +238,14 @@ def scancel(args: Sequence[str]) -> int:
         tasks = jobs.named(",".join(words)) if words else jobs.tasks({**filters_of(options), "states": ("unfinished",)})
         if options.keys() & {"states", "nodelist"}:  # These differ between the jobs of an array.
             tasks = jobs.chosen(tasks, options, ACTIVE)
-        words = [FIELDS["JobID"](task) for task in tasks if fits(task, options)]
-    elif not words:
+        chosen = [(job_id(task), task_ids(task)) for task in tasks if fits(task, options)]
+    elif words:
+        chosen = [(word, syntax.ids_of(word)) for word in words]
+    else:
         raise InvalidRequest("no job is named: scancel NUMBER, or scancel --me")
-    for word in reversed(words):  # Otherwise later jobs would start in the slots that become free.
+    for word, ids in reversed(chosen):  # Otherwise later jobs would start in the slots that become free.
         try:
-            for task_id in syntax.ids_of(word):
+            for task_id in ids:
                 jobs.ask(endpoints.cancel({"ids": [task_id]}))
         except ApiError as error:
             print(f"scancel: error: Kill job error on job id {word}: {error.message}", file=sys.stderr)

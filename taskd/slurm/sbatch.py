@@ -18,7 +18,7 @@ from typing import Any
 from taskd.client import endpoints
 from taskd.client.call import Call
 from taskd.client.directory import current_directory, current_umask
-from taskd.client.errors import ApiError
+from taskd.client.ids import new_id
 from taskd.client.transport import Transport
 from taskd.errors import InvalidRequest, TaskdError
 from taskd.slurm import syntax
@@ -47,7 +47,8 @@ def sbatch(args: Sequence[str]) -> int:
     with Transport(patience_s=PATIENCE_S) as transport:
         task_id = submit(transport, task, zlib.compress(json.dumps(job).encode()))
         if not options["quiet"]:
-            print(f"{'' if options['parsable'] else 'Submitted batch job '}{syntax.number_of(task_id)}", flush=True)
+            number = json.loads(transport.request(endpoints.task(task_id)))["job_number"]
+            print(number if options["parsable"] else f"Submitted batch job {number}", flush=True)
         if sys.stderr.isatty():  # Programs may read the number from both streams.
             entry = f".{syntax.numbers_in(task['array']['numbers'])[0]}" if task["array"] else ""
             with suppress(TaskdError):  # The job is accepted in any case.
@@ -61,7 +62,7 @@ def sbatch(args: Sequence[str]) -> int:
 
 
 def submit(transport: Transport, task: Json, job: bytes) -> str:
-    """Submit the task with this input under a number that is free. Returns its id."""
+    """Submit the task with this input. Returns its id."""
     send: Callable[[Call], bytes] = transport.request
     if len(job) <= INLINE_BYTES_MAX:
         task["input"] = b2a_base64(job, newline=False).decode()
@@ -73,14 +74,8 @@ def submit(transport: Transport, task: Json, job: bytes) -> str:
 
         files = TaskFiles(transport)
         task, send = task | files.named({"input": job}, is_array=True), files.submit
-    for tries in range(50):  # The second number is nearly always free.
-        task["id"] = syntax.id_of(syntax.new_number(tries, is_array=task["array"] is not None))
-        try:
-            return str(json.loads(send(endpoints.submit(endpoints.encode(task))))["ids"][0])
-        except ApiError as error:
-            if error.code != "conflict":
-                raise
-    raise InvalidRequest("no number is free: try again")
+    answer = send(endpoints.submit(endpoints.encode(task | {"id": new_id()})))
+    return str(json.loads(answer)["ids"][0])
 
 
 def given_by(script: str) -> syntax.SlurmOptions:
@@ -129,7 +124,6 @@ def job_of(options: syntax.SlurmOptions, script: str, arguments: Sequence[str], 
         "signal": int(signal.Signals.__members__.get(f"SIG{short}", short)) if name and runs_s else 0,
         "signals_script": "B:" in name, "signal_after_s": max(0, runs_s - int(before or 60)),
         "open_files": resource.getrlimit(resource.RLIMIT_NOFILE)[0],
-        "call": os.urandom(8).hex(),  # No two submissions are equal, so none takes the number of another.
     }  # fmt: skip
 
 

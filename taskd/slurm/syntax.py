@@ -2,13 +2,10 @@
 
 An option is written "long,s" with its short form; "=": it takes a value; "?": it may have one. The table in
 docs/slurm.md is made from this file.
-The number of a job is the time in the id of its task, in hundredths of a second. The id ends with it, so `taskd logs`
-takes it too. Arrays get another id from the leader, so they have odd numbers: otherwise one number could mean two jobs.
 """
 
 from __future__ import annotations
 
-import os
 import re
 import time
 from collections.abc import Iterable, Sequence
@@ -49,8 +46,7 @@ REFUSED = {
 }  # fmt: skip
 SBATCH = " ".join([*DONE, NO_EFFECT, *REFUSED])
 LABELS = {"slurm": "job"}  # Of all jobs.
-_START_MS = 1_735_689_600_000  # The year 2025.
-_JOB = re.compile(r"(\d{10,11})(?:(\d{8})|_(\d+)|_\[([\d,-]+)(?:%\d+)?\])?(?:\.(\w+))?")
+_JOB = re.compile(r"(\d{9,10})(?:_(\d+)|_\[([\d,-]+)(?:%\d+)?\])?(?:\.(\w+))?")
 _LIMIT = re.compile(r"(?:(\d+)-)?(\d+)(?::(\d+))?(?::(\d+))?")
 
 
@@ -101,33 +97,15 @@ def parse(args: Sequence[str], known: str, *, stops: bool = False) -> tuple[Slur
     return options, words
 
 
-def new_number(tries: int, *, is_array: bool) -> int:
-    """A number for a job that is submitted now. After each collision the choice is twice as large."""
-    now = (time.time_ns() // 1_000_000 - _START_MS) // 10
-    return (now & ~1) + is_array + 2 * (int.from_bytes(os.urandom(8)) & (1 << tries) - 1)
-
-
-def id_of(number: int) -> str:
-    """The id that is sent for this number: a UUID of version 7."""
-    digits = f"{_START_MS + number * 10:012x}"
-    return f"{digits[:8]}-{digits[8:]}-7000-8000-{number:012}"
-
-
-def number_of(task_id: str) -> int:
-    """The number of a job, or of the array that an entry belongs to."""
-    return (int(task_id[:8] + task_id[9:13], 16) - _START_MS) // 10
-
-
 def ids_of(text: str) -> list[str]:
-    """What the API calls the job that a user calls 6186400123, 6186400123_7 or 6186400123_[1-3,7]. An entry also has a
-    number of its own, for SLURM_JOB_ID: that of the array and eight digits. Raises InvalidRequest."""
+    """What the API calls the job that a user calls 100000420, 100000420_7 or 100000420_[1-3,7]. Raises
+    InvalidRequest."""
     if (found := _JOB.fullmatch(text)) is None:
         raise InvalidRequest(f"Invalid job id specified: {text}")
-    entries = f"{int(found[2])}" if found[2] else found[3] or found[4]
-    task_id = id_of(int(found[1]))
-    if found[5] not in (None, "0", "batch"):  # There are no steps. Snakemake asks the first ones why a job has failed.
+    if found[4] not in (None, "0", "batch"):  # There are no steps. Snakemake asks the first ones why a job has failed.
         return []
-    return [f"{task_id}.{part}" for part in entries.split(",")] if entries else [task_id]
+    entries = found[2] or found[3]
+    return [f"{found[1]}.{part}" for part in entries.split(",")] if entries else [found[1]]
 
 
 def numbers_in(text: str) -> list[int]:

@@ -103,6 +103,9 @@ class Store(Protocol):
         """Ids whose hexadecimal form, without hyphens, ends with this text; newest first, at most `limit`. No entries
         of arrays."""
 
+    async def jobs(self, number: int, limit: int) -> list[bytes]:
+        """Ids of the Slurm jobs with this number, newest first, at most `limit`."""
+
     async def scan(self, query: Query) -> tuple[list[TaskRow], bytes | None]:
         """Some tasks, newest first, after a short search; and `before` of the next search, None at the end."""
 

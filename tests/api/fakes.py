@@ -381,6 +381,9 @@ class FakeService:
     async def ending_in(self, suffix: str, limit: int) -> list[bytes]:
         return [task_id for task_id in sorted(self.tasks, reverse=True) if task_id.hex().endswith(suffix)][:limit]
 
+    async def jobs(self, number: int, limit: int) -> list[bytes]:
+        return sorted((row.id for row in self.tasks.values() if row.job_number == number), reverse=True)[:limit]
+
     async def newest(self, owner: str, *, only_arrays: bool) -> bytes | None:
         own = [row.id for row in self.tasks.values() if row.owner == owner and not is_entry(row.id)]
         return max((task_id for task_id in own if is_array(task_id) or not only_arrays), default=None)

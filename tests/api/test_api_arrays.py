@@ -14,7 +14,6 @@ from msgspec.structs import replace
 from taskd.api import waiting
 from taskd.api.after import WHOLE_TASKS
 from taskd.api.dispatch import dispatch
-from taskd.client.ids import new_id
 from taskd.core.tasks.arrays import BLOCK_ITEMS, Entries, entry_id, is_array
 from taskd.core.tasks.spec import ArraySpec, Condition, Outcome, Report, TaskSpec, TaskState, decode_spec
 from taskd.protocol.messages import id_text
@@ -84,7 +83,7 @@ async def test_the_same_request_makes_the_same_array(service: FakeService) -> No
     second = await service.ask("POST", "/v1/tasks", task)
     assert (first[1]["ids"], first[1]["existing"]) == (second[1]["ids"], 0)
     assert (second[1]["existing"], len(service.tasks)) == (1, 1)
-    assert (await service.ask("GET", f"/v1/tasks/{own}"))[1]["id"] == first[1]["ids"][0]
+    assert (await service.ask("GET", f"/v1/tasks/{own}"))[0] == 404, "only the id in the answer names the array"
     for _ in range(2):
         assert (await service.ask("POST", "/v1/tasks?idempotency_key=k", {"argv": ["a"], "array": {"numbers": "1"}}))[
             0
@@ -258,17 +257,6 @@ async def test_entries_are_selected_by_array_and_number(service: FakeService) ->
     assert (await service.ask("POST", "/v1/tasks/cancel", {"in": array}))[1]["ids"] == [ids[0]]
     for wrong, status in ((f"{array}.4-6", 404), (f"{array}.1-20000", 413), (f"{array}.2-1", 400)):
         assert (await service.ask("POST", "/v1/tasks/cancel", {"ids": [wrong]}))[0] == status
-
-
-async def test_an_array_is_also_named_by_the_id_that_was_sent(service: FakeService) -> None:
-    sent = new_id()
-    array = await service.add({"argv": ["a"], "array": {"numbers": "1-5"}, "id": sent})
-    ids = service.write(array, 1, 2)
-    assert array != sent
-    assert (await service.ask("GET", f"/v1/tasks/{sent}.2"))[1]["id"] == ids[1]
-    assert (await service.ask("POST", "/v1/tasks", {"argv": ["b"], "after": [f"{sent}.1"]}))[0] == 200
-    assert (await service.ask("POST", "/v1/tasks/cancel", {"ids": [f"{sent}.2"]}))[1]["ids"] == [ids[1]]
-    assert (await service.ask("POST", "/v1/tasks/cancel", {"ids": [sent]}))[1]["ids"] == [array]
 
 
 async def test_waiting_for_entries_before_they_are_written(service: FakeService) -> None:

@@ -11,6 +11,8 @@ from hashlib import sha256
 from random import Random
 from uuid import UUID
 
+from msgspec.structs import replace
+
 from taskd.core import effects as fx
 from taskd.core import events as ev
 from taskd.core.node import Node
@@ -67,13 +69,15 @@ class Host:
         self.term = commit.term or self.term
         for row in commit.inserted:
             assert row.id not in self.rows, "inserted twice"
-        for row in commit.updated:
-            assert row.id in self.rows, "updated what does not exist"
-        self.rows.update((row.id, row) for row in (*commit.inserted, *commit.updated))
+        self.rows.update((row.id, row) for row in commit.inserted)
         for row in commit.taken:
             old = self.rows.get(row.id)
             if old is None or old.dot.rank() < row.dot.rank():
                 self.rows[row.id] = row
+        for row in commit.updated:
+            assert row.id in self.rows, "updated what does not exist"
+            old = self.rows[row.id]
+            self.rows[row.id] = replace(row, spec=old.spec, job_number=old.job_number)  # Stores do not update these.
         for task_id in commit.purged:
             self.rows.pop(task_id, None)
         for purge in commit.purges:

@@ -89,7 +89,7 @@ class FakeRoster(list[Any]):
 
 
 class FakeStore:
-    states = scan = list = ending_in = None  # Passed on as they are.
+    states = scan = list = ending_in = jobs = None  # Passed on as they are.
     is_shared = False
 
     def __init__(self) -> None:

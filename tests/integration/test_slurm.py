@@ -7,14 +7,19 @@ import subprocess
 import sys
 from collections.abc import Callable
 from functools import partial
+from itertools import product
 from pathlib import Path
 
 import pytest
 
 from taskd.cli.main import run
+from taskd.slurm.sbatch import sbatch
 from tests.integration.cluster import Cluster, eventually
+from tests.integration.lan import lan, why_not
+from tests.integration.replicas import replicas
 
 Slurm = Callable[..., str]
+NO_LAN = why_not()
 
 
 @pytest.fixture
@@ -61,7 +66,8 @@ exit 3
 def test_an_array_is_shown_followed_and_cancelled(slurm: Slurm):
     first = slurm("sbatch", "--parsable", "-a", "1,3%1", "--wrap", "echo $SLURM_ARRAY_TASK_ID $SLURM_JOB_ID").strip()
     assert sorted(eventually(lambda: ended(slurm, first))) == [f"{first}_1|COMPLETED|0:0", f"{first}_3|COMPLETED|0:0"]
-    assert Path(f"slurm-{first}_3.out").read_text() == f"3 {first}00000003\n"
+    assert Path(f"slurm-{first}_3.out").read_text() == f"3 {int(first) + 20}\n"
+    assert ended(slurm, str(int(first) + 20)) == [f"{first}_3|COMPLETED|0:0"]
     second = slurm("sbatch", "-d", f"afterok:{first}_3", "-a", "5-8%1", "--wrap", "sleep 60").split()[-1]
     running = f"{second}_5 R\n{second}_[6-8%1] PD\n"
     eventually(lambda: slurm("squeue", "-h", "-j", second, "-o", "%i %t") == running)
@@ -135,3 +141,26 @@ def test_a_job_has_the_umask_and_open_files_of_its_submitter_and_no_thread_count
     slurm("sh", "-c", line, script=script)
     assert Path("out").read_text() == "0002 2000 unset\n"
     assert [Path(name).stat().st_mode & 0o777 for name in ("out", "made")] == [0o664, 0o664]
+
+
+@pytest.mark.namespaces
+@pytest.mark.skipif(NO_LAN is not None, reason=str(NO_LAN))
+def test_jobs_on_both_sides_of_a_divided_network_have_different_numbers(
+    slurm: Slurm, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+):
+    """sbatch runs in this process, because that is faster. So the sides submit within milliseconds."""
+    names: dict[str, str] = {}  # by number
+
+    with lan(4) as network, replicas(tmp_path, 2, 2, network) as made:
+        network.divide([1, 3], [2, 4])
+        made.wait_leader(2, made.schedulers[1], made.workers[1])
+        for count, side in product(range(60), made.schedulers):
+            monkeypatch.setenv("TASKD_SOCKET", str(side.socket))
+            sbatch(["--parsable", "--wrap", f"echo {side.home.name}-{count}"])
+            names[capsys.readouterr().out.strip()] = f"{side.home.name}-{count}"
+        assert len(names) == 120
+        network.heal()
+        made.wait_until_whole()
+        lines = eventually(lambda: ended(slurm, ",".join(names)))
+    assert set(lines) == {f"{number}|COMPLETED|0:0" for number in names}
+    assert {number: Path(f"slurm-{number}.out").read_text().strip() for number in names} == names

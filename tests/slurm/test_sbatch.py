@@ -9,9 +9,9 @@ import pytest
 
 from taskd.errors import InvalidRequest
 from taskd.slurm.sbatch import environment, given_by, task_of
-from taskd.slurm.syntax import SBATCH, SlurmOptions, id_of, ids_of, limit_s, new_number, number_of, parse
+from taskd.slurm.syntax import SBATCH, SlurmOptions, ids_of, limit_s, parse
 
-JOB = 6186400122
+JOB = 100000420
 MAIN = "import sys; from taskd.slurm.main import main; main(sys.argv[1:])"
 
 
@@ -35,7 +35,7 @@ def asked(words: str) -> dict[str, object]:
             "constraints": ["ssd", "intel", "host in lab8,big", "host!=old", "host!=older"],
         }),
         (f"-d afterok:{JOB}:{JOB + 1}_7,afterany:{JOB}", {
-            "after": [id_of(JOB), f"{id_of(JOB + 1)}.7", f"any:{id_of(JOB)}"],
+            "after": [f"{JOB}", f"{JOB + 1}.7", f"any:{JOB}"],
         }),
         ("--nice --no-requeue -A physics", {
             "priority": -100, "on_lost": "fail", "labels": {"slurm": "job", "account": "physics"},
@@ -52,7 +52,7 @@ def test_options_become_fields_of_a_task(words, fields):
     [
         ("-N 2", "one machine"),
         ("--hold", "taskd queue pause"),
-        ("-d afternotok:6186400122", "afterok, afterany or singleton"),
+        ("-d afternotok:100000420", "afterok, afterany or singleton"),
         ("-C a|b", "joined? by &|join labels"),
         ("--mem=1.5G", "not a size such as"),
         ("-t soon", "not a time limit"),
@@ -105,16 +105,9 @@ def test_time_limits(text, minutes):
     assert limit_s(text) == minutes * 60
 
 
-def test_a_number_leads_to_its_task():
-    number = new_number(0, is_array=False)
-    assert number_of(id_of(number)) == number
-    assert id_of(number).endswith(str(number))
-    assert (number % 2, new_number(3, is_array=True) % 2) == (0, 1)
-
-
-@pytest.mark.parametrize("text", [f"{JOB}_7", f"{JOB}00000007", f"{JOB}_[7]", f"{JOB}_7.batch"])
+@pytest.mark.parametrize("text", [f"{JOB}_7", f"{JOB}_[7]", f"{JOB}_7.batch"])
 def test_all_ways_to_name_an_entry(text):
-    assert ids_of(text) == [f"{id_of(JOB)}.7"]
+    assert ids_of(text) == [f"{JOB}.7"]
 
 
 def test_a_missing_script_is_named_without_numbers_of_errors():

@@ -165,6 +165,14 @@ async def test_rows_come_in_the_order_asked_and_unknown_ones_are_left_out(store:
     assert await store.rows([]) == []
 
 
+async def test_jobs_by_their_number(store: Store):
+    job_numbers = (0, 100_000_000, 100_000_010, 100_000_000)
+    await store.commit(commit([task_row(place, job_number=number) for place, number in enumerate(job_numbers)]))
+    assert await store.jobs(100_000_000, 5) == [task_id(3), task_id(1)]
+    assert await store.jobs(100_000_000, 1) == [task_id(3)]
+    assert await store.jobs(0, 5) == await store.jobs(9_999_999_999, 5) == []
+
+
 async def test_which_ids_are_taken_for_any_number_of_ids(store: Store):
     await store.commit(commit([task_row(number) for number in range(0, 2000, 2)]))
     asked = [task_id(number) for number in range(40_000)]

@@ -240,7 +240,7 @@ def test_a_failed_migration_changes_nothing(path: Path, request):
         schema.prepare(path)
     connection = schema.open_reader(path)
     assert connection.pragma("user_version") == version
-    assert connection.execute("SELECT * FROM tasks").description[-1][0] == "retried_as"
+    assert connection.execute("SELECT * FROM tasks").description[-1][0] == "job_number"
     connection.close()
 
 
@@ -259,7 +259,7 @@ async def test_the_first_version_becomes_the_second_and_keeps_everything(path: P
     connection = apsw.Connection(os.fspath(path))
     connection.pragma("journal_mode", "wal")
     connection.execute(schema._migrations()[0])
-    connection.executemany(INSERT.replace("?, ", "", 1), [astuple(row)[:-1] for row in rows])
+    connection.executemany(INSERT.replace("?, ", "", 2), [astuple(row)[:-2] for row in rows])
     connection.execute("INSERT INTO nodes VALUES (5, 'a', 'scheduler', NULL, 1.5)")
     connection.execute("INSERT INTO meta VALUES ('store_id', ?), ('term', ?)", (bytes(16), b"[2,5,8]"))
     connection.pragma("application_id", schema.APPLICATION_ID)

@@ -246,6 +246,8 @@ class TaskView(Wire, frozen=True, omit_defaults=False):
     array: str | None = None  # of an entry of an array: the array
     index: int | None = None  # and its number
     progress: ProgressView | None = None  # while it runs, if it reports any
+    job_number: int | None = None  # of a Slurm job; it can be used in place of the id
+    array_job_number: int | None = None  # of an entry: the `job_number` of its array
 
 
 class TaskDetail(TaskView, frozen=True):

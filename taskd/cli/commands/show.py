@@ -93,6 +93,7 @@ def _what(task: Json) -> list[tuple[str, str]]:
         ("array", pairs_text({name: value for name, value in (task.get("array_spec") or {}).items() if value})),
         ("progress", progress_text(task)),
         ("number", f"{task['index']} of {task['array']}" if task.get("array") else ""),
+        ("Slurm job", str(task.get("job_number") or "")),
         ("item", _cut(task.get("item") or "")),
         ("after", _cut(", ".join(task.get("after", [])))),
         ("params", _cut(json.dumps(task["params"], ensure_ascii=False)) if has_params else ""),

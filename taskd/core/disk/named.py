@@ -1,4 +1,5 @@
 """What users have named: queues, schedules, and marks of how far these have come. Written down and copied like nodes.
+The counter of Slurm jobs is a mark too.
 
 All of it is in memory, because there is little of it: at most NAMED_BYTES_MAX for each row, and TOTAL_BYTES_MAX in all.
 """

@@ -69,6 +69,8 @@ class Adoption:
         """Take over what a merge has found out about a task, which was `mine` here: it goes on from there."""
         now_s = self._reign.utc(now)
         if mine is not None:
+            if row.job_number != mine.job_number:  # An update would leave the spec as it is.
+                self._outbox.take([row.at(self._outbox.dot)])
             self._ledger.holdings.load_back(mine)
             if mine.finished_s and is_entry(mine.id):
                 self._ledger.holdings.families.leave(mine.id, TaskState(mine.state))

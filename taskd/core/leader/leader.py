@@ -20,6 +20,7 @@ from taskd.core.leader.caution import Caution
 from taskd.core.leader.dependencies import Dependencies
 from taskd.core.leader.dispatch import STUCK_EVERY_S, Dispatch
 from taskd.core.leader.holdings import Holdings
+from taskd.core.leader.jobs import with_job_number
 from taskd.core.leader.late_results import LateResults
 from taskd.core.leader.ledger import Ledger
 from taskd.core.leader.order import Order
@@ -318,7 +319,8 @@ class Leader:
     def _accept(self, event: ev.Submitted, now: float, rows: Container[bytes] = ()) -> None:
         """Take the tasks, except those that have a row: the same request came twice, and they have ended since."""
         accept, now_s = self.ledger.accept, self.reign.utc(now)
-        known = [new.id for new in event.tasks if new.id in rows or not accept(new, now_s)]
+        tasks = [with_job_number(new, self.reign.common, now_s) for new in event.tasks]
+        known = [new.id for new in tasks if new.id in rows or not accept(new, now_s)]
         if event.run is not None:
             self.schedules.started(event.run, now)
         self.outbox.then(Reply(event.call, known, promises=True))

@@ -82,6 +82,8 @@ class Ledger:
             task = fresh
         else:
             self.holdings.take_out(task)
+            task.spec = fresh.spec
+            task.spec_bytes = fresh.spec_bytes
             task.state, task.record, task.key = fresh.state, fresh.record, fresh.key
             task.changed_s, task.finished_s, task.retried_as = fresh.changed_s, fresh.finished_s, fresh.retried_as
         if is_new:

@@ -46,8 +46,17 @@ def join(mine: TaskRow, theirs: TaskRow, dot: Dot) -> TaskRow:
         record = Record(attempts, cancel_wanted, due_s, "", accepted, None)
         state, finished_s = int(_open_state(record, current, max(mine.state, theirs.state))), 0.0
     changed_s, retried_as = max(mine.changed_s, theirs.changed_s), max(mine.retried_as, theirs.retried_as)
-    joined = replace(mine, state=state, changed_s=changed_s, finished_s=finished_s, retried_as=retried_as)
+    base = _with_valid_number(mine, theirs)
+    joined = replace(base, state=state, changed_s=changed_s, finished_s=finished_s, retried_as=retried_as)
     return replace(joined, record=encode(record)).at(dot)
+
+
+def _with_valid_number(mine: TaskRow, theirs: TaskRow) -> TaskRow:
+    """The row whose spec is kept. If two leaders have accepted one Slurm job, each has given it a number. The client
+    asked the second leader because the first one did not answer, so the user knows the later number."""
+    if mine.job_number == theirs.job_number or mine.owner != theirs.owner:
+        return mine
+    return max(mine, theirs, key=lambda row: (row.submitted_s, row.job_number))
 
 
 def _open_state(record: Record, current: Attempt | None, further: int) -> TaskState:

@@ -41,7 +41,8 @@ def _problem(row: TaskRow) -> str:
         return f"a constraint of it cannot be read: {error}"
     if row.state not in _STATES:
         return f"there is no state {row.state}"
-    if (row.queue, row.type, row.owner, row.priority) != (spec.queue, spec.type, spec.owner, spec.priority):
+    columns = (row.queue, row.type, row.owner, row.priority, row.job_number)
+    if columns != (spec.queue, spec.type, spec.owner, spec.priority, spec.job_number):
         return "its columns are not those of its specification"
     if abs(spec.priority) > PRIORITY_MAX:
         return f"its priority is {spec.priority}"

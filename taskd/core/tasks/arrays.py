@@ -13,10 +13,13 @@ import re
 import zlib
 from bisect import bisect_right
 from collections.abc import Iterator
+from functools import cached_property
+from itertools import accumulate
 
 import msgspec
 from msgspec.structs import replace
 
+from taskd.core.tasks.job_numbers import later_number
 from taskd.core.tasks.spec import ArraySpec, Entry, TaskSpec
 
 NUMBER_MAX = (1 << 24) - 1
@@ -107,6 +110,7 @@ class Entries:
     def __init__(self, array: bytes, spec: TaskSpec) -> None:
         assert spec.array is not None
         self._array, self._blocks = array, spec.array.items
+        self._ranges = spec.array.numbers
         self._common = replace(spec, array=None, not_before_s=_NO_TIME_S, retry_of=b"")
         self._has_places = any("{" in text for text in (spec.name, spec.shell, *spec.argv))
         self._block: tuple[int, list[msgspec.Raw]] = (-1, [])  # the one that was unpacked last
@@ -127,8 +131,19 @@ class Entries:
             name = _filled(name, number, item)
             argv = tuple([_filled(argument, number, item) for argument in argv])
             shell = shell.replace("{{}}", "{}").replace("{{#}}", "{#}")  # An item never becomes code.
-        entry = Entry(self._array, number, item)
-        return replace(common, name=name, argv=argv, shell=shell, params=params, entry=entry)
+        entry = Entry(self._array, number, item, common.job_number)
+        spec = replace(common, name=name, argv=argv, shell=shell, params=params, entry=entry)
+        if common.job_number:
+            return replace(spec, job_number=later_number(common.job_number, 1 + self._entries_before(number)))
+        return spec
+
+    def _entries_before(self, number: int) -> int:
+        index = bisect_right(self._ranges, (number, NUMBER_MAX + 1)) - 1
+        return self._entries_before_range[index] + number - self._ranges[index][0]
+
+    @cached_property
+    def _entries_before_range(self) -> list[int]:
+        return list(accumulate((last - first + 1 for first, last in self._ranges), initial=0))
 
     def _item(self, number: int) -> msgspec.Raw:
         index, place = divmod(number - 1, BLOCK_ITEMS)

@@ -137,6 +137,7 @@ class Entry(Struct, frozen=True, omit_defaults=True, gc=False):
     array: bytes
     number: int
     item: str = ""  # of a command
+    array_job_number: int = 0  # the `job_number` of the array
 
 
 class FilesSpec(Struct, frozen=True, omit_defaults=True, gc=False):
@@ -204,6 +205,7 @@ class TaskSpec(Struct, frozen=True, omit_defaults=True, gc=False):
     umask: int | None = None  # of the submitter
     limits: dict[str, int] = {}  # at most so many tasks that name it run at the same time
     many: bool = False  # `params` of a handler are a list: it is called with each of them
+    job_number: int = 0  # of a Slurm job; set by the leader that accepts it (see job_numbers.py)
     # Of the node at which it came in, by its certificate: a node with only the worker key may be lying about the owner.
     # The last field (see backlog.py).
     origin: Role = "scheduler"

@@ -72,7 +72,7 @@ class Task:
         return TaskRow(
             self.id, int(self.state), spec.priority, spec.queue, spec.type, spec.name, spec.owner, spec.submitted_s,
             self.changed_s, self.finished_s, term.epoch, term.node_id, term.boot, dot.lsn, self.spec_bytes,
-            encode(record), self.retried_as,
+            encode(record), self.retried_as, spec.job_number,
         )  # fmt: skip
 
     @classmethod

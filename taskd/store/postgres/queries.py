@@ -28,16 +28,16 @@ def _upsert(table: str, key: str, columns: str, types: str, first: int, changing
 
 _TASKS = _upsert(
     "tasks", "id", COLUMNS,
-    "bytea int int text text text text float8 float8 float8 int8 int8 int8 int8 bytea bytea bytea", 5,
+    "bytea int int text text text text float8 float8 float8 int8 int8 int8 int8 bytea bytea bytea int8", 5,
     "state changed_s finished_s epoch node_id boot lsn record retried_as",
 )  # fmt: skip
 _NODES = _upsert(
     "nodes", "node_id", "node_id, name, roles, drain_reason, seen_s, has_stopped", "int8 text text text float8 bool",
-    23, "name roles drain_reason seen_s has_stopped",
+    24, "name roles drain_reason seen_s has_stopped",
 )  # fmt: skip
 _NAMED = _upsert(
     "named", "kind, owner, name", "kind, owner, name, value, number, changed_s, epoch, node_id, boot, lsn",
-    "text text text bytea float8 float8 int8 int8 int8 int8", 29,
+    "text text text bytea float8 float8 int8 int8 int8 int8", 30,
     "value number changed_s epoch node_id boot lsn",
 )  # fmt: skip
 
@@ -45,7 +45,7 @@ _NAMED = _upsert(
 COMMIT = f"""WITH lead AS (
     UPDATE taskd.reign SET lsn = $4 WHERE epoch = $1 AND node_id = $2 AND boot = $3 AND lsn = $4 - 1 RETURNING 1
 ), tasks AS ({_TASKS}), nodes AS ({_NODES}), named AS ({_NAMED}), purged AS (
-    DELETE FROM taskd.tasks WHERE id = ANY ($22::bytea[]) AND EXISTS (SELECT FROM lead)
+    DELETE FROM taskd.tasks WHERE id = ANY ($23::bytea[]) AND EXISTS (SELECT FROM lead)
 ) SELECT EXISTS (SELECT FROM lead)"""
 
 SKIP = "UPDATE taskd.reign SET lsn = $4 WHERE epoch = $1 AND node_id = $2 AND boot = $3"
@@ -70,6 +70,7 @@ TIDY = f"""DELETE FROM taskd.nodes WHERE roles = '' AND node_id NOT IN (
         AND changed_s < (SELECT max(changed_s) FROM taskd.named) - {FORGOTTEN_S}"""
 
 ROWS = f"SELECT {COLUMNS} FROM taskd.tasks WHERE id = ANY ($1)"
+JOBS = "SELECT id FROM taskd.tasks WHERE job_number > 0 AND job_number = $1 ORDER BY id DESC LIMIT $2"
 BACKLOG = """SELECT id, state, priority, queue, type, owner, submitted_s, spec, record
     FROM taskd.tasks WHERE is_open AND id > $1 ORDER BY id LIMIT $2"""
 ENTRIES = """SELECT state, count(*), (array_agg(id ORDER BY id DESC))[1]

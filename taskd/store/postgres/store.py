@@ -211,7 +211,7 @@ class PostgresStore:
         rows = [astuple(row) for row in (*commit.inserted, *commit.updated)]
         nodes, named = list(map(node_values, commit.nodes)), list(map(named_values, commit.named))
         has_written: bool = await connection.fetchval(
-            queries.COMMIT, *astuple(dot.term), dot.lsn, *_columns(rows, 17), commit.purged, *_columns(nodes, 6),
+            queries.COMMIT, *astuple(dot.term), dot.lsn, *_columns(rows, 18), commit.purged, *_columns(nodes, 6),
             *_columns(named, 10),
         )  # fmt: skip
         return has_written
@@ -318,6 +318,9 @@ class PostgresStore:
             return []
         found = await self._fetch(queries.ENDING, 17 - len(whole), whole, len(digits), digits, limit)
         return [it[0] for it in found]
+
+    async def jobs(self, number: int, limit: int) -> list[bytes]:
+        return [it[0] for it in await self._fetch(queries.JOBS, number, limit)]
 
     async def scan(self, query: Query) -> tuple[list[TaskRow], bytes | None]:
         """Looks at SCANNED tasks, because a search for something rare would read the whole table."""

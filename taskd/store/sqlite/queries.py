@@ -36,6 +36,8 @@ IDS = 20_000  # In one answer.
 _GET = f"SELECT {COLUMNS} FROM carray(?) CROSS JOIN tasks ON id = value"  # CROSS JOIN keeps the order of the array.
 _STATES = "SELECT id, state FROM carray(?) CROSS JOIN tasks ON id = value"
 _EXISTING = "SELECT value FROM carray(?) CROSS JOIN tasks ON id = value"
+_JOBS = """SELECT id FROM tasks INDEXED BY tasks_job_number WHERE job_number > 0 AND job_number = ?
+    ORDER BY id DESC LIMIT ?"""
 
 _BY_ID = "INDEXED BY sqlite_autoindex_tasks_1 WHERE true"
 # SQLite uses a partial index only if the query repeats its condition word for word (sql/*.sql).
@@ -117,6 +119,11 @@ def existing(connection: apsw.Connection, ids: list[bytes]) -> set[bytes]:
     if not ids:
         return set()
     return {id for (id,) in connection.execute(_EXISTING, (apsw.carray(tuple(ids)),))}
+
+
+def jobs(connection: apsw.Connection, number: int, limit: int) -> list[bytes]:
+    """Ids of the Slurm jobs with this number, newest first."""
+    return [id for (id,) in connection.execute(_JOBS, (number, limit))]
 
 
 def cover(seen: Sequence[Dot]) -> bytes:

@@ -126,6 +126,11 @@ class SQLiteStore:
         with self._reading():
             return queries.existing(self._reader, ids)
 
+    async def jobs(self, number: int, limit: int) -> list[bytes]:
+        """Ids of the Slurm jobs with this number, newest first, at most `limit`. Raises StoreError."""
+        with self._reading():
+            return queries.jobs(self._reader, number, limit)
+
     @contextlib.contextmanager
     def _reading(self) -> Iterator[None]:
         try:

@@ -110,6 +110,7 @@ function summary(task) {
   const { owner, queue, worker_name: node, submitted, started, count, progress, retried_as: retry, provisional } = task;
   const peak = questions.attempts.value?.attempts.at(-1)?.memory_peak_bytes;
   return [
+    task.job_number && `Slurm job ${task.job_number}`,
     short(owner), short(queue), node && html`on ${short(node)}`, html`submitted ${when(submitted)}`,
     started && !count && `waited ${span(started - submitted)}`, ranFor(task) && `ran ${ranFor(task)}`,
     peak && `peak ${size(peak)}`, progress && html`${bar(progress.fraction ?? 0, 1, "done")} ${progress.text}`,

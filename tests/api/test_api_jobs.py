@@ -1,0 +1,61 @@
+"""Slurm jobs by their numbers: a number never leads to another task."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from taskd.client.ids import new_id
+from taskd.core.tasks.spec import decode_spec, encode
+from tests.api.fakes import BOB, FakeService, raw_id
+
+NUMBER = 100_000_420
+
+
+async def add_job(service: FakeService, **fields: Any) -> str:
+    """Submit a task of Alice, and give it NUMBER as a leader does. Returns its id."""
+    task_id = await service.add({"argv": ["job"], **fields})
+    row = service.tasks[raw_id(task_id)]
+    spec = replace(decode_spec(row.spec), job_number=NUMBER)
+    service.tasks[row.id] = replace(row, spec=encode(spec), job_number=NUMBER)
+    return task_id
+
+
+async def test_a_number_names_its_job_and_the_entries_of_its_array(service: FakeService) -> None:
+    array = await add_job(service, array={"numbers": "5-9"})
+    _, job = await service.ask("GET", f"/v1/tasks/{NUMBER}")
+    _, entry = await service.ask("GET", f"/v1/tasks/{NUMBER}.7")
+    assert (job["id"], job["job_number"], job["array_job_number"]) == (array, NUMBER, None)
+    assert (entry["array"], entry["job_number"], entry["array_job_number"]) == (array, NUMBER + 30, NUMBER)
+
+
+async def test_another_user_cannot_take_over_a_number(service: FakeService) -> None:
+    sent = new_id()
+    array = await add_job(service, id=sent, array={"numbers": "1-3"})
+    ends_like_the_number = f"{sent[:-9]}{NUMBER}"
+    for task_id in (sent, ends_like_the_number):
+        status, _ = await service.ask("POST", "/v1/tasks", {"argv": ["true"], "id": task_id}, BOB)
+        assert status == 200
+    await service.add({"argv": ["report"], "after": [str(NUMBER)]})
+    assert [condition.id for condition in service.submissions[-1][0].spec.after] == [raw_id(array)]
+    del service.tasks[raw_id(array)]
+    assert (await service.ask("GET", f"/v1/tasks/{NUMBER}"))[0] == 404
+
+
+@pytest.mark.parametrize(
+    ("method", "target", "body"),
+    [
+        ("GET", f"/v1/tasks/{NUMBER}", None),
+        ("POST", "/v1/tasks", {"argv": ["report"], "after": [f"any:{NUMBER}"]}),
+        ("POST", "/v1/tasks/cancel", {"ids": [str(NUMBER)]}),
+    ],
+)
+async def test_a_number_of_two_jobs_is_refused_with_both_ids(
+    service: FakeService, method: str, target: str, body: Any
+) -> None:
+    ids = [await add_job(service), await add_job(service)]
+    status, answer = await service.ask(method, target, body)
+    assert (status, answer["error"]["code"]) == (409, "ambiguous")
+    assert all(task_id in answer["error"]["message"] for task_id in ids)
