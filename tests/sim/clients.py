@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from taskd.core import effects as fx
 from taskd.core import events as ev
 from taskd.core.tasks import arrays
+from taskd.core.tasks.job_numbers import SLURM_JOB
 from taskd.core.tasks.schedule import ScheduledRun
 from taskd.core.tasks.spec import Backoff, Outcome, TaskSpec, encode
 from taskd.errors import Conflict, NoLeader, TaskdError, Unavailable
@@ -370,6 +371,7 @@ class Clients:
             backoff=Backoff(initial_s=0.2, max_s=2.0),
             on_lost="fail" if random.random() < 0.15 else "retry",
             origin="worker" if len(self.wishes) % 3 == 1 else "scheduler",
+            software=SLURM_JOB if len(self.wishes) % 6 == 4 else "",
         )
         return self.world.neighbours.dress(spec)
 

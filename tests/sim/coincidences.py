@@ -12,8 +12,10 @@ from typing import Any
 from msgspec.structs import replace
 
 from taskd.core import effects as fx
+from taskd.core import events as ev
 from taskd.core.tasks.access import SUBMITTERS_LABEL
-from taskd.core.tasks.spec import Outcome, TaskState
+from taskd.core.tasks.job_numbers import SLURM_JOB
+from taskd.core.tasks.spec import Outcome, TaskSpec, TaskState, encode
 from taskd.protocol import messages as msg
 from tests.sim.disk import covers
 from tests.sim.host import Host
@@ -850,3 +852,21 @@ def believes_a_worker_key_about_users(world: World) -> None:
     wait(world, 1.0)
     other.start()
     wait_for_state(world, leader, ids, TaskState.SUCCEEDED)
+
+
+@coincidence("23")
+def makes_ids_from_the_time_alone(world: World) -> None:
+    """Two users submit a Slurm job in the same moment, one on each side of a cut."""
+    s1, s2 = (world.add(node_id, "scheduler", settings=settings()) for node_id in (1, 2))
+    worker = world.add(11, "worker")
+    lead_and_follow(world, s1, s2)
+    cut(world, s1, s2)
+    wait_for_lead(world, s2)
+    wishes = []
+    for host in (s1, s2):
+        spec = TaskSpec("command", name=f"job at {host.name}", submitted_s=world.utc_s, software=SLURM_JOB)
+        wishes.append(world.clients.submit_as([ev.NewTask(world.new_id(), spec, encode(spec))], host))
+    until(world, lambda: all(wish.is_done for wish in wishes), "both jobs are accepted")
+    mend(world, s1, s2)
+    wait_for_copies(world, s1, s2)
+    worker.start()

@@ -6,6 +6,8 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TypeVar
 
+from msgspec.structs import replace
+
 from taskd.core import effects as fx
 from taskd.core import events as ev
 from taskd.core.tasks.arrays import family_of, is_array, is_entry, number_of
@@ -49,13 +51,14 @@ class Database:
         for new in commit.inserted:
             assert new.id not in rows, "a task is inserted twice"
             rows[new.id] = new
-        for new in commit.updated:
-            assert new.id in rows, "a task that does not exist is changed"
-            rows[new.id] = new
         for new in commit.taken:
             old = rows.get(new.id)
             if old is None or new.dot.rank() > old.dot.rank():
                 rows[new.id] = new
+        for new in commit.updated:
+            assert new.id in rows, "a task that does not exist is changed"
+            stored = rows[new.id]
+            rows[new.id] = replace(new, spec=stored.spec, job_number=stored.job_number)  # Stores do not update these.
         for task_id in commit.purged:
             rows.pop(task_id, None)
         for purge in commit.purges:

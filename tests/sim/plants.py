@@ -69,6 +69,7 @@ from tests.sim.host import Host
 from tests.sim.shared import SharedDatabase
 from tests.sim.timetable import Timetable
 from tests.sim.work import Supervisor
+from tests.sim.world import World
 
 # Which function takes which event or message: a function that is replaced has to be replaced here as well.
 TABLES: tuple[dict[Any, Any], ...] = (
@@ -1156,6 +1157,12 @@ def moves_the_mark_later(patch: Patch) -> None:
 def names_runs_at_random(patch: Patch) -> None:
     """The ids of a run do not follow from its moment, so two leaders that start it make two tasks."""
     patch.set(Timetable, "task_id", lambda timetable, name, at_s: timetable.world.new_id())
+
+
+@plant
+def makes_ids_from_the_time_alone(patch: Patch) -> None:
+    """The id of a job is only the time of its submission, so jobs on both sides of a cut become one task."""
+    patch.set(World, "new_id", lambda world: int(world.utc_s * 50).to_bytes(6) + b"\x70" + bytes(9))
 
 
 @plant

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from taskd.core.tasks.arrays import entry_id, family_of, is_array, is_entry, number_of, numbers_from
 from taskd.core.tasks.spec import TaskState
 from taskd.protocol.messages import TaskRow
@@ -111,6 +113,7 @@ def check_end(world: World) -> None:
     for task_id, durability in referee.accepted.items():
         if task_id not in rows and task_id not in referee.purged and task_id not in referee.excused:
             raise Violation("1", f"{short(task_id)} was accepted ({durability}) and is lost")
+    _check_nothing_is_merged(world)
     may_be_purged = world.schedulers[0].settings.may_be_purged
     for row in rows.values():
         repeated = rows.get(spec_of(row.spec).retry_of)
@@ -132,6 +135,16 @@ def check_end(world: World) -> None:
             raise Violation("5", f"{host.name} has changed decisions that were told, and tells nobody: {list(due)}")
     world.neighbours.check_end()
     _check_memory(world)
+
+
+def _check_nothing_is_merged(world: World) -> None:
+    """The row of each accepted task is what its client submitted, and not another task with the same id."""
+    rows = world.schedulers[0].database.rows
+    for wish in world.clients.wishes:
+        for task in wish.tasks:
+            row = rows.get(task.id)
+            if row is not None and replace(spec_of(row.spec), job_number=0) != task.spec:
+                raise Violation("23", f"{short(task.id)} was merged with another task")
 
 
 def _check_entries(world: World, array: TaskRow) -> None:
