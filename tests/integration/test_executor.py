@@ -65,6 +65,13 @@ def test_modules_beside_the_program_travel(shared: Cluster, tmp_path, monkeypatc
     del sys.modules["squares"]
 
 
+def test_the_limit_for_max_workers_belongs_to_the_user(shared: Cluster):
+    with Executor(1, socket=shared.head.socket, ship=False) as executor:
+        assert executor.submit(abs, -1).result() == 1
+    task = shared.head.ok("GET", "/v1/tasks/last")
+    assert task["limits"][0].startswith(f"own/{task['owner']}/executor-")
+
+
 def test_a_running_call_can_be_cancelled(executor, tmp_path):
     future = executor.submit(sleeper(tmp_path / "pid"))
     eventually((tmp_path / "pid").exists)
