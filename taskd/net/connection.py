@@ -270,9 +270,16 @@ class Connection(asyncio.Protocol):
     # -- Sending -------------------------------------------------------------------------------------------------------
 
     def send(self, message: Message) -> None:
-        """Send a message, together with everything else of this turn."""
-        if self._reason is None:
-            self._queue(encode(message))
+        """Send a message, together with everything else of this turn. A message that is too large for a frame ends the
+        connection, because the peer must not get later messages without it."""
+        if self._reason is not None:
+            return
+        try:
+            frame = encode(message)
+        except ProtocolError as error:
+            self.close(str(error), is_refusal=True)
+        else:
+            self._queue(frame)
 
     def probe(self) -> int:
         """Ask the peer whether it is alive. When it is, `answered` of the session reaches the returned number."""

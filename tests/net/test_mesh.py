@@ -26,7 +26,7 @@ from taskd.net.dialing import Dialer, split_address
 from taskd.net.neighbours import _may_dial
 from taskd.net.security import Authority, Credentials, _derive
 from taskd.protocol import messages as msg
-from taskd.protocol.frames import FrameReader, encode
+from taskd.protocol.frames import FRAME_BYTES_MAX, FrameReader, encode
 from tests.net.peers import KEY, OTHER_KEY, WAIT_S, Node, Peers, until
 
 TERM = msg.Term(3, 1, 99)
@@ -266,6 +266,16 @@ async def test_goodbye_is_an_orderly_end(peers: Peers) -> None:
     await peers.stop(hand, "the machine is shut down")
     await head.until(head.downs)
     assert head.downs() == [PeerDown(2, "the machine is shut down", True)]
+
+
+async def test_a_message_that_is_too_large_ends_only_the_connection(peers: Peers) -> None:
+    head = await peers.start(1, "scheduler")
+    hand = await peers.start(2, "worker", key=KEY.worker_key, join=[head])
+    await head.until_peers(2)
+    head.mesh.send(2, msg.ResponsePart(1, bytes(FRAME_BYTES_MAX), True))
+    assert not head.mesh.send(2, msg.Registered(TERM)), "later messages must not arrive without it"
+    assert "does not fit into a frame" in head.downs()[0].reason
+    await hand.until(lambda: len(hand.ups()) == 2)
 
 
 async def test_a_peer_that_restarts_is_dialled_again_and_known_by_its_boot(peers: Peers) -> None:
