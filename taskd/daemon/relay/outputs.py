@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Callable
 
 import msgspec
@@ -14,6 +15,7 @@ from taskd.ipc.frames import framed, take_frames
 
 PREFIX = "/internal/output/"
 ReadOutput = Callable[[bytes, int, str, int, bool], AsyncIterator[tuple[int, bytes]]]
+STEP_BYTES = 8 << 10  # Of an answer at a time, because a hostile worker can fill it with tiny frames.
 _OFFSET_BYTES = 8  # Each frame of an answer has an offset, big-endian, and the output from there on.
 _NOBODY = Caller("", False)
 
@@ -55,9 +57,13 @@ async def read_answer(response: ApiResponse) -> AsyncIterator[tuple[int, bytes]]
         if response.status != 200:
             raise error_of(response)
         while part is not None:
-            received += part
-            for frame in take_frames(received):
-                yield int.from_bytes(frame[:_OFFSET_BYTES]), frame[_OFFSET_BYTES:]
+            for start in range(0, len(part), STEP_BYTES):
+                received += part[start : start + STEP_BYTES]
+                frames = take_frames(received)
+                for frame in frames:
+                    yield int.from_bytes(frame[:_OFFSET_BYTES]), frame[_OFFSET_BYTES:]
+                if frames:
+                    await asyncio.sleep(0)
             part = await anext(response.stream, None) if response.stream is not None else None
     except EOFError as error:
         raise Unavailable(f"the worker's answer cannot be read: {error}") from None

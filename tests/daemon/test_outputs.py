@@ -1,0 +1,53 @@
+"""A worker's answer about output is read with a bound, whatever the worker sends."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import aclosing
+from typing import Any, cast
+
+import pytest
+
+from taskd.api.service import ApiResponse
+from taskd.daemon.relay.outputs import read_answer
+from taskd.errors import Unavailable
+from taskd.ipc.frames import FRAME_BYTES_MAX, framed
+from taskd.protocol.messages import CHUNK_BYTES_MAX
+
+
+class EndlessWorker:
+    """Answers with the same part again and again."""
+
+    def __init__(self, part: bytes) -> None:
+        self.part = part
+        self.sent_bytes = 0
+
+    async def parts(self) -> AsyncIterator[bytes]:
+        while True:
+            self.sent_bytes += len(self.part)
+            assert self.sent_bytes <= 2 * FRAME_BYTES_MAX, "the answer is read without a bound"
+            yield self.part
+
+
+async def test_an_endless_answer_is_read_only_as_fast_as_it_is_passed_on() -> None:
+    worker = EndlessWorker(framed(bytes(8) + b"x" * 1000))
+    async with aclosing(cast(Any, read_answer(ApiResponse(stream=worker.parts())))) as chunks:
+        assert await anext(chunks) == (0, b"x" * 1000)
+    assert worker.sent_bytes == len(worker.part)
+
+
+async def test_an_endless_chunk_is_refused() -> None:
+    worker = EndlessWorker(b"\xff" * CHUNK_BYTES_MAX)
+    with pytest.raises(Unavailable, match="cannot be read"):
+        await anext(read_answer(ApiResponse(stream=worker.parts())))
+
+
+async def test_other_requests_are_served_between_many_empty_chunks() -> None:
+    count = 0
+    counts_at_turns: list[int] = []
+    asyncio.get_running_loop().call_soon(lambda: counts_at_turns.append(count))
+    async for _ in read_answer(ApiResponse(body=framed(b"") * 10_000)):
+        count += 1
+    assert counts_at_turns
+    assert counts_at_turns[0] < 3000
