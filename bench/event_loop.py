@@ -15,6 +15,9 @@ import pytest
 
 from bench.slow_turns import UNIT_S, slow_turns, unit
 from taskd.core import events as ev
+from taskd.core.disk.named import SCHEDULE_BYTES, TOTAL_BYTES_MAX
+from taskd.core.shares import share
+from taskd.core.tasks.shape import SHAPES_MAX
 from taskd.core.tasks.spec import Outcome, TaskSpec
 from taskd.core.tasks.spec import encode as encode_value
 from taskd.errors import ProtocolError
@@ -128,3 +131,33 @@ def test_no_message_of_a_leader_holds_up_its_worker(busy: World, make: FromLeade
     keys = tuple(unknown(task) for task in range(msg.ATTEMPTS_MAX))
     assert busy.scheduler.leader is not None
     assert turn_ms(busy, 11, 1, make(busy.scheduler.leader.term, keys)) < TURN_MS_MAX
+
+
+# -- One user who takes all that is allowed ----------------------------------------------------------------------------
+
+RARE = {"tasks": {"argv": ["true"]}, "cron": "* * */28 2 6#5"}  # Its next time is years away, and slow to find.
+
+
+def test_many_schedules_and_shapes_hold_up_no_event_loop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """As many as a user may have. The test asks as an administrator, so it has to stop there by itself."""
+    monkeypatch.setattr(Daemon, "module", "bench.slow_turns")
+    monkeypatch.setattr(Daemon, "is_forked", False)
+    with replicas(tmp_path, 2, 1) as made:
+        leader, standby = made.schedulers
+        count = share(TOTAL_BYTES_MAX, 0, may_use_reserve=False) // SCHEDULE_BYTES
+        for number in range(count):
+            leader.ok("PUT", f"/v1/schedules/rare{number}", RARE)
+        assert len(leader.ok("GET", "/v1/schedules")["schedules"]) == count
+        unmet = [{"argv": ["true"], "constraints": [f"rack={number}"]} for number in range(30_000)]
+        assert leader.ask("POST", "/v1/tasks", unmet)[0] == 429
+        leader.submit(*unmet[: share(SHAPES_MAX, 0, may_use_reserve=False)])
+        for _ in range(20):
+            leader.wait(leader.submit({"argv": ["true"]}))
+        assert leader.ok("GET", "/v1/cluster")["term"] == 1
+        leader.kill()
+        made.wait_leader(2)
+        assert len(standby.ok("GET", "/v1/schedules")["schedules"]) == count
+        standby.wait(standby.submit({"argv": ["true"]}))
+        turns = {node.home.name: slow_turns(node.log)[:5] for node in made.schedulers}
+        print(count, "schedules", turns)
+        assert not [turn for slowest in turns.values() for turn in slowest if turn[0] > TURN_MS_MAX]

@@ -68,7 +68,8 @@ async def _repeat(rows: list[TaskRow], request: ApiRequest, service: Service, *,
             raise Conflict(why)
         earlier, new = len(made) - len(repeats.new), await repeats.link()
         if new:
-            await service.submit(await service.turns.each(lambda it: NewTask(*it, encode(it[1])), new))
+            tasks = await service.turns.each(lambda it: NewTask(*it, encode(it[1])), new)
+            await service.submit(tasks, may_use_reserve=request.may_use_reserve)
     return [*list(made.values())[:earlier], *(task_id for task_id, _ in new)]
 
 

@@ -42,7 +42,11 @@ async def list_schedules(request: ApiRequest, service: Service) -> ApiResponse:
     caller = request.caller
     rows = [row for row in service.named.of("schedule") if caller.is_admin or row.owner == caller.user]
     rows.sort(key=lambda row: (row.name, row.owner))
-    return answer(ScheduleList([await _view(row, service) for row in rows]))
+    views = []
+    for row in rows:
+        await service.turns.wait()  # Finding the next time of one schedule may take milliseconds.
+        views.append(await _view(row, service))
+    return answer(ScheduleList(views))
 
 
 async def show_schedule(request: ApiRequest, service: Service) -> ApiResponse:
@@ -66,7 +70,7 @@ async def put_schedule(request: ApiRequest, service: Service) -> ApiResponse:
     value = encode(schedule)
     if len(value) > NAMED_BYTES_MAX:
         raise TooLarge(f"a schedule takes at most {NAMED_BYTES_MAX >> 10} KiB: put the rest into a file")
-    await service.set_named("schedule", owner, name, value)
+    await service.set_named("schedule", owner, name, value, may_use_reserve=request.may_use_reserve)
     return answer(await _view(_find(request, service), service), did=f"set the schedule {name} of {owner}")
 
 
@@ -219,7 +223,7 @@ async def _pause(row: NamedRow, reason: str, service: Service) -> None:
         return
     schedule = decode_schedule(row.value)
     paused = replace(schedule, paused=True, paused_because=reason, ran_s=_last_s(row, schedule, service))
-    await service.set_named("schedule", row.owner, row.name, encode(paused))
+    await service.set_named("schedule", row.owner, row.name, encode(paused), may_use_reserve=True)
     _log.warning("a schedule was paused", extra={"fields": {"name": row.name, "owner": row.owner, "reason": reason}})
 
 

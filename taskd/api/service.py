@@ -60,6 +60,11 @@ class ApiRequest(Struct, frozen=True):
     origin: Role = "scheduler"
     relayed_by: int | None = None  # the id of that node, whichever key it has
 
+    @property
+    def may_use_reserve(self) -> bool:
+        """Whether the caller is an administrator for certain. A worker key can say that of anybody."""
+        return self.caller.is_admin and self.origin == "scheduler"
+
 
 class ApiResponse(Struct, frozen=True):
     """An answer: a body, or a stream of parts. If a stream raises an error, it must not look complete to the client."""
@@ -134,7 +139,9 @@ class Service(Protocol):
     def named(self) -> NamedRows:
         """Settings of queues, and schedules and how far they are."""
 
-    async def set_named(self, kind: NamedKind, owner: str, name: str, value: bytes) -> None:
+    async def set_named(
+        self, kind: NamedKind, owner: str, name: str, value: bytes, *, may_use_reserve: bool = False
+    ) -> None:
         """Replace one of these durably. Without a value it is deleted. Raises DiskFull, NoLeader."""
 
     @property
@@ -150,7 +157,9 @@ class Service(Protocol):
     async def need_files(self, tasks: list[NewTask], /) -> bool:
         """Keep the files of these tasks from now on, and return whether each has a second copy. Raises FilesMissing."""
 
-    async def submit(self, tasks: list[NewTask], run: ScheduledRun | None = None) -> Receipt:
+    async def submit(
+        self, tasks: list[NewTask], run: ScheduledRun | None = None, *, may_use_reserve: bool = False
+    ) -> Receipt:
         """Accept all tasks that are not known, durably. Raises Overloaded, DiskFull and FilesMissing before that. After
         NoLeader and Unavailable it is unknown which were accepted; if they are sent again, those are known."""
 

@@ -84,7 +84,7 @@ async def submit(request: ApiRequest, service: Service) -> ApiResponse:
         )
         tasks = await new_tasks(request, service, id_of)
         compared = await count_known(tasks, service) if is_known else 0
-        receipt = await service.submit(tasks)
+        receipt = await service.submit(tasks, may_use_reserve=request.may_use_reserve)
         known = receipt.known
 
         def is_older(place: int) -> bool:

@@ -10,6 +10,7 @@ from taskd.core.effects import Commit
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.backlog import Backlog
 from taskd.core.tasks.schedule import ScheduledRun
+from taskd.core.tasks.shape import ShapeKey
 from taskd.core.tasks.spec import TaskSpec
 from taskd.protocol import messages as msg
 
@@ -218,12 +219,16 @@ class Submitted(Event, frozen=True):
 
     `room`: for how many tasks the queue must have room, where it is not just for these. A long list comes in parts:
     with the first the queue needs room for all of it, with later ones for none. `run`: they are this run of a
-    schedule."""
+    schedule. `shapes`: those of the whole list, with its first part. `promised`: how many tasks of other owners' lists
+    are still to come. `may_use_reserve`: see shares.py."""
 
     call: int
     tasks: list[NewTask]
     room: int | None = None
     run: ScheduledRun | None = None
+    shapes: frozenset[ShapeKey] = frozenset()
+    promised: int = 0
+    may_use_reserve: bool = False
 
 
 class RunLeftOut(Event, frozen=True):
@@ -250,6 +255,7 @@ class NamedWanted(Event, frozen=True):
     owner: str
     name: str
     value: bytes
+    may_use_reserve: bool = False  # see shares.py
 
 
 class DrainWanted(Event, frozen=True):

@@ -5,6 +5,7 @@ database.
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import suppress
 
@@ -27,6 +28,7 @@ from taskd.core.leader.explain import explain
 from taskd.core.scheduler import Scheduler
 from taskd.core.tasks.arrays import is_entry
 from taskd.core.tasks.schedule import Access, ScheduledRun
+from taskd.core.tasks.shape import SHAPES_MAX, ShapeKey, shape_key
 from taskd.core.tasks.spec import TaskState, decode_spec
 from taskd.daemon.audit import AuditLog
 from taskd.daemon.backups import Backups
@@ -76,7 +78,7 @@ class DaemonService:
         self._away: list[NodeRow] = []  # schedulers that are away
         self._ids = IdSource()
         self._writing = FairShare(WRITTEN_TASKS, PART_TASKS)
-        self._to_come = 0  # tasks of lists whose first part was accepted, or is about to be
+        self._to_come: Counter[str] = Counter()  # by owner: the remaining tasks of lists that are written in parts
         self.turns = Turns()
         self.reads_own = reads_own
         self.feed = LiveFeed(shell, self.cluster, reads_own=reads_own)
@@ -136,8 +138,10 @@ class DaemonService:
     def named(self) -> Named:
         return self._scheduler.named
 
-    async def set_named(self, kind: NamedKind, owner: str, name: str, value: bytes) -> None:
-        await self._shell.ask(lambda call: ev.NamedWanted(call, kind, owner, name, value))
+    async def set_named(
+        self, kind: NamedKind, owner: str, name: str, value: bytes, *, may_use_reserve: bool = False
+    ) -> None:
+        await self._shell.ask(lambda call: ev.NamedWanted(call, kind, owner, name, value, may_use_reserve))
 
     @property
     def node_id(self) -> int:
@@ -146,7 +150,9 @@ class DaemonService:
     def key_ids(self) -> list[str]:
         return self._scheduler.seal.key_ids()
 
-    async def submit(self, tasks: list[ev.NewTask], run: ScheduledRun | None = None) -> Receipt:
+    async def submit(
+        self, tasks: list[ev.NewTask], run: ScheduledRun | None = None, *, may_use_reserve: bool = False
+    ) -> Receipt:
         """Accept all unknown tasks durably, up to WHOLE_TASKS at once. A longer list is written in parts, with tasks of
         other users in between. Everything that can refuse it is checked before the first part."""
         has_copies = await self.need_files(tasks)
@@ -154,37 +160,53 @@ class DaemonService:
             raise Unavailable(
                 "new tasks are refused: no standby takes a copy of their files, and min_replicas asks for one"
             )
-        receipt = await self._submit(tasks, run)
+        receipt = await self._submit(tasks, run, may_use_reserve)
         return receipt if has_copies else Receipt(receipt.known, "local")
 
-    async def _submit(self, tasks: list[ev.NewTask], run: ScheduledRun | None) -> Receipt:
+    async def _submit(self, tasks: list[ev.NewTask], run: ScheduledRun | None, may_use_reserve: bool) -> Receipt:
         if len(tasks) <= FEW or run is not None:
-            return await self._take(tasks, run=run)
+            return await self._take(tasks, may_use_reserve, run=run)
         size = len(tasks) if len(tasks) <= WHOLE_TASKS else PART_TASKS
         parts = [tasks[start : start + size] for start in range(0, len(tasks), size)]
         new = []  # If a list is sent again, some or all of it may be known. That part needs no space.
+        shapes: set[ShapeKey] = set()
         for part in parts:
-            new.append(len(part) - len(await self._known(part)))
+            found = await self._known(part)
+            new.append(len(part) - len(found))
+            if len(shapes) <= SHAPES_MAX:  # More are refused in any case.
+                shapes.update(shape_key(task.spec) for task in part if task.id not in found)
             await asyncio.sleep(0)
         left = sum(new)
-        self._to_come += left
+        owner = tasks[0].spec.owner
+        self._to_come[owner] += left
         known: set[bytes] = set()
         try:
             for number, part in enumerate(parts):
                 async with self._writing.hold(part[0].spec.owner, len(part)):
                     left -= new[number]
-                    self._to_come -= new[number]
-                    receipt = await self._take(part, to_come=None if number else left)
+                    self._to_come[owner] -= new[number]
+                    if number:
+                        receipt = await self._take(part, may_use_reserve, to_come=None)
+                    else:
+                        receipt = await self._take(part, may_use_reserve, to_come=left, shapes=frozenset(shapes))
                 known |= receipt.known
         finally:
-            self._to_come -= left
+            self._to_come[owner] -= left
+            if not self._to_come[owner]:
+                del self._to_come[owner]
         return Receipt(known, receipt.durability)  # If the last part is copied, so are all parts before it.
 
     async def _take(
-        self, tasks: list[ev.NewTask], *, to_come: int | None = 0, run: ScheduledRun | None = None
+        self,
+        tasks: list[ev.NewTask],
+        may_use_reserve: bool,
+        *,
+        to_come: int | None = 0,
+        shapes: frozenset[ShapeKey] = frozenset(),
+        run: ScheduledRun | None = None,
     ) -> Receipt:
         """Accept all tasks that are not known, or none. `to_come`: how many new ones follow in the same list; None for
-        its later parts, which were already checked."""
+        its later parts, which were already checked. `shapes`: those of the whole list."""
         shell, term = self._shell, self._shell.term
         with self._scheduler.outbox.recent.reading():  # A task may be accepted and end while the store is asked for it.
             known = await self._known(tasks)
@@ -192,15 +214,19 @@ class DaemonService:
                 raise NoLeader()  # What another leader has accepted since is not in `known`.
             new = [task for task in tasks if task.id not in known] if known else tasks
             shell.newest_id = max(shell.newest_id, *(task.id for task in tasks))
+            own_to_come = self._to_come[tasks[0].spec.owner]
+            promised = self._to_come.total() - own_to_come
             room = 0
             if to_come is not None and (new or to_come):
                 if shell.is_store_away:
                     raise Unavailable(f"{NO_DATABASE}. Submit again when it is back")
                 if self._views.disk_full:
                     raise DiskFull(f"{self._views.disk_full}. New tasks are accepted again when there is enough")
-                room = len(new) + self._to_come
+                room = len(new) + own_to_come
             # Also asked if all are known, because tasks from a moment ago may still have to wait for their copy.
-            answered = await shell.ask(lambda call: ev.Submitted(call, new, room, run))
+            answered = await shell.ask(
+                lambda call: ev.Submitted(call, new, room, run, shapes, promised, may_use_reserve)
+            )
         known.update(answered.value)
         durability = answered.durability or self._scheduler.durability
         return Receipt(known, "replicated" if durability == "replicated" else "local")

@@ -438,7 +438,7 @@ class Page(Message, frozen=True):
     present: tuple[TaskId, ...] | None = None
     after: Annotated[bytes, Meta(max_length=16)] = b""
     until: Annotated[bytes, Meta(max_length=16)] = b""
-    named: tuple[NamedRow, ...] = ()  # all, with the last page
+    named: tuple[NamedRow, ...] = ()  # all of them, in the last pages
 
 
 class PageTaken(Message, frozen=True):

@@ -301,7 +301,9 @@ class FakeService:
     def marked(self, owner: str, name: str) -> float:
         return self.marks.get((owner, name), 0.0)
 
-    async def set_named(self, kind: NamedKind, owner: str, name: str, value: bytes) -> None:
+    async def set_named(
+        self, kind: NamedKind, owner: str, name: str, value: bytes, *, may_use_reserve: bool = False
+    ) -> None:
         self._last += 1
         self.named_rows.pop((kind, owner, name), None)
         if value:
@@ -317,7 +319,9 @@ class FakeService:
     async def need_files(self, tasks: list[NewTask], /) -> bool:
         return True
 
-    async def submit(self, tasks: list[NewTask], run: ScheduledRun | None = None) -> Receipt:
+    async def submit(
+        self, tasks: list[NewTask], run: ScheduledRun | None = None, *, may_use_reserve: bool = False
+    ) -> Receipt:
         if run is not None:
             self.marks[run.owner, mark_name("ran", run)] = run.at_s
         if self.submit_error is not None:

@@ -456,11 +456,11 @@ async def test_stopping_in_good_order(service: FakeService, path: Path) -> None:
     is_durable = asyncio.Event()
     submit = service.submit
 
-    async def slow_submit(tasks: Any) -> set[bytes]:
+    async def slow_submit(tasks: Any, **options: Any) -> set[bytes]:
         service.looked.clear()
         service.looked.set()
         await is_durable.wait()
-        return await submit(tasks)
+        return await submit(tasks, **options)
 
     service.looked.clear()
     service.submit = slow_submit  # type: ignore[method-assign]

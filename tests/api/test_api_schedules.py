@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+from itertools import pairwise
 from typing import Any
 
 import pytest
@@ -9,12 +11,12 @@ from msgspec.structs import replace
 
 from taskd.api.dispatch import dispatch
 from taskd.api.schedules import start_run
-from taskd.api.service import Caller
+from taskd.api.service import ApiRequest, Caller
 from taskd.core.events import RunLeftOut
 from taskd.core.tasks.schedule import ScheduledRun, mark_name
 from taskd.core.tasks.spec import decode_spec
 from taskd.errors import FilesMissing, Overloaded
-from taskd.protocol.messages import NamedRow
+from taskd.protocol.messages import NamedRow, Role
 from tests.api.fakes import ALICE, BOB, NOW_S, ROOT, FakeService
 
 TASK = {"argv": ["true"]}
@@ -156,3 +158,28 @@ async def test_a_schedule_of_a_worker_key_ends_with_that_key(service: FakeServic
     await start_run(due(service, NOW_S + 10), service)
     assert not service.tasks
     assert "that key was replaced" in (await service.ask("GET", PATH))[1]["paused_because"]
+
+
+async def test_other_requests_are_served_while_schedules_are_listed(
+    service: FakeService, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for number in range(10):
+        await service.ask("PUT", f"{PATH}{number}", NIGHTLY)
+    found: list[object] = []
+    monkeypatch.setattr("taskd.api.schedules.next_after", lambda *arguments: found.append(arguments))
+    listings = asyncio.gather(*(service.ask("GET", "/v1/schedules") for _ in range(3)))
+    counts = [0]
+    while not listings.done():
+        await asyncio.sleep(0)
+        counts.append(len(found))
+    assert counts[-1] == 30
+    assert max(later - earlier for earlier, later in pairwise(counts)) == 1
+
+
+@pytest.mark.parametrize(
+    ("caller", "origin", "may"), [(ROOT, "scheduler", True), (ROOT, "worker", False), (ALICE, "scheduler", False)]
+)
+def test_the_reserve_is_for_administrators_that_a_scheduler_vouches_for(
+    caller: Caller, origin: Role, may: bool
+) -> None:
+    assert ApiRequest("PUT", PATH, {}, caller, origin=origin).may_use_reserve == may

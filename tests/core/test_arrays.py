@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from taskd.core import events as ev
-from taskd.core.leader import arrays
+from taskd.core.leader import admission, arrays
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.arrays import array_id, entry_id, is_entry, number_of
 from taskd.core.tasks.spec import ArraySpec, Outcome, TaskSpec, TaskState, encode
@@ -170,11 +170,11 @@ def test_a_full_queue_stops_the_entries_of_an_array_for_a_while():
     world = World().cluster(settings=SchedulerSettings(queued_max=2500))
     submit(world, 10_000)
     world.run(1.0)
-    assert len(entries(world)) == 2499  # And the array itself.
+    assert len(entries(world)) == 1124  # With the array itself, this is the share of one owner.
 
 
 def test_the_items_of_open_arrays_have_room_in_memory_or_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(arrays, "ITEMS_BYTES_MAX", 1000)
+    monkeypatch.setattr(admission, "ITEMS_BYTES_MAX", 2000)
     world = World().cluster()
     block = zlib.compress(json.dumps(["x" * 600]).encode(), 0)
     spec = TaskSpec("command", argv=("run",), submitted_s=world.utc, array=ArraySpec(((1, 1),), items=(block,)))

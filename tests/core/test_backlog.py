@@ -79,7 +79,7 @@ def test_queued_tasks_still_name_their_upstreams(origin: msg.Role, is_any: bool)
     spec = TaskSpec("command", argv=("true",), submitted_s=1.0, after=after, origin=origin)
     task = Task(b"\x02" * 16, spec, encode(spec), TaskState.QUEUED, Record([]))
     found = sort_out([task.row(msg.Dot(msg.Term(1, 1, 1), 1))])
-    assert found.dependents == [backlog.Dependent(task.id, TaskState.QUEUED, "default", after)]
+    assert found.dependents == [backlog.Dependent(task.id, TaskState.QUEUED, after)]
 
 
 # What of a spec has no part in when and where a task begins, or has a column of its own.

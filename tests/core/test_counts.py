@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections import Counter
 
-from taskd.core.tasks.spec import Backoff, Outcome, TaskState
+from taskd.core.tasks.shape import shape_key
+from taskd.core.tasks.spec import Backoff, Outcome, TaskState, decode_spec
 from tests.core.world import World, offer
 
 
@@ -15,6 +16,7 @@ def check(world: World) -> dict[str, int]:
     found = Counter((TaskState(row.state).word, row.queue) for row in unfinished)
     assert len(holdings) == len(unfinished)
     assert holdings.counts.as_dict() == dict(found), "nothing forgotten, nothing twice, no zeros"
+    assert holdings.counts.shapes == Counter(shape_key(decode_spec(row.spec)) for row in unfinished)
     by_state: Counter[str] = Counter()
     for (state, _queue), count in found.items():
         by_state[state] += count

@@ -120,7 +120,7 @@ def test_what_takes_longer_than_others_did_makes_room_at_the_worker(world: World
 
 
 def test_only_so_many_names_of_limits_are_in_use(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("taskd.core.leader.leader.LIMITS_MAX", 3)
+    monkeypatch.setattr("taskd.core.leader.admission.LIMITS_MAX", 6)
     ids = [world.submit(1, limits={f"x{number}": 1})[0] for number in range(3)]
     world.submit(1, limits={"x1": 9, "y": 1})
     assert isinstance(world.replies[max(world.replies)], Overloaded)

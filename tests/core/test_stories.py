@@ -333,7 +333,7 @@ def test_the_same_submission_twice_makes_one_task(world: World) -> None:
 
 
 def test_a_full_queue_refuses_the_whole_submission(world: World) -> None:
-    world.cluster(settings=SchedulerSettings(queued_max=5))
+    world.cluster(settings=SchedulerSettings(queued_max=11))  # The share of one owner is five.
     world.submit(4)
     world.submit(2)
     assert isinstance(world.replies[world._calls], Overloaded)

@@ -67,8 +67,8 @@ class FakeScheduler:
         self.nodes = KnownNodes(Outbox())
         self.election = FakeElection()
         counts = Counts()
-        counts.add(TaskState.QUEUED, "q", 2)
-        counts.add(TaskState.RUNNING, "q")
+        counts.add(TaskState.QUEUED, TaskSpec("command", queue="q"), 2)
+        counts.add(TaskState.RUNNING, TaskSpec("command", queue="q"))
         self.holdings = SimpleNamespace(tasks={})
         self.counts = counts.as_dict
         self.leadership = SimpleNamespace(files_port=0)
@@ -457,7 +457,7 @@ async def test_a_list_is_not_accepted_where_leadership_ends_in_the_middle(
     stage.shell.ask = ask
     with pytest.raises(NoLeader):
         await stage.service.submit(new(*range(1, 151)))
-    assert stage.service._to_come == 0
+    assert not stage.service._to_come
 
 
 async def test_a_full_disk_takes_nothing_new_and_knows_what_it_has(stage: Stage) -> None:

@@ -67,6 +67,8 @@ def _fields(thing: Any) -> str:
         value = getattr(thing, field)
         if name == "Commit" and field == "dot":
             continue  # `seen` has it.
+        if field in ("shapes", "promised", "may_use_reserve") and not value:
+            continue  # They matter only near a bound.
         if value is None or (value in ([], (), "", b"") and not isinstance(value, bool)):
             continue
         if field == "fields":

@@ -367,10 +367,11 @@ async def test_who_waits_comes_in_brief(store: Store):
     assert numbers(part.rows) == [6, 7, 9]
     one, two, three, eight = (entry_of(SUBMITTED_S, task_id(number)) for number in (1, 2, 3, 8))
     assert sorted(ready.entries for ready in part.ready) == [one + eight, two, three]
-    entries = [(delayed.state, delayed.queue, delayed.entries) for delayed in part.delayed]
+    entries = [(delayed.state, delayed.spec, delayed.entries) for delayed in part.delayed]
     assert sorted(entries) == [
-        (S.SCHEDULED, "default", entry_of(5.0, task_id(4))), (S.RETRYING, "night", entry_of(5.0, task_id(5))),
-    ]  # fmt: skip
+        (S.SCHEDULED, rows[3].spec, entry_of(5.0, task_id(4))),
+        (S.RETRYING, rows[4].spec, entry_of(5.0, task_id(5))),
+    ]
     assert part.deadlines == entry_of(9.0, task_id(2)) + entry_of(8.0, task_id(4))
 
 

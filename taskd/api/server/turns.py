@@ -48,6 +48,11 @@ class Turns:
                 await asyncio.sleep(0)
         return results
 
+    async def wait(self) -> None:
+        """Wait until it is the caller's turn for one step."""
+        async with self._turn:
+            await asyncio.sleep(0)
+
     async def shared(self, key: object, age_s: float, make: Callable[[], Coroutine[None, None, Result]]) -> Result:
         """What `make` returns, or what it returned or will return for a request that came less than `age_s` ago."""
         now_s = perf_counter()

@@ -2,19 +2,27 @@
 The counter of Slurm jobs is a mark too.
 
 All of it is in memory, because there is little of it: at most NAMED_BYTES_MAX for each row, and TOTAL_BYTES_MAX in all.
+Each owner has a share of that. Deleted rows count until they are forgotten.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from math import inf
 
+from taskd.core.deadlines import Deadlines
 from taskd.core.disk.outbox import Outbox
+from taskd.core.shares import share
 from taskd.core.tasks.schedule import mark_name
 from taskd.errors import DiskFull
 from taskd.protocol.messages import FORGOTTEN_S, Dot, NamedKind, NamedRow
 
-TOTAL_BYTES_MAX = 4 << 20
+TOTAL_BYTES_MAX = 8 << 20
+ROW_BYTES = 256  # What a row counts in addition to its owner, name and value.
+SCHEDULE_BYTES = 4 << 10  # What a schedule counts in addition: for its marks, and for the work of starting its runs.
+
+NamedKey = tuple[str, str, str]  # kind, owner and name
 
 
 class Named:
@@ -22,19 +30,28 @@ class Named:
 
     def __init__(self, outbox: Outbox) -> None:
         self._outbox = outbox
-        self._rows: dict[tuple[str, str, str], NamedRow] = {}
+        self._rows: dict[NamedKey, NamedRow] = {}
+        self._bytes: Counter[str] = Counter()  # by owner
+        self._deleted: Deadlines[NamedKey] = Deadlines()  # when they were deleted, UTC
         self.version = 0  # changes with every queue and schedule
-        self._before: dict[tuple[str, str, str], NamedRow | None] = {}  # what our next commit replaces
+        self._before: dict[NamedKey, NamedRow | None] = {}  # what our next commit replaces
         self._dot: Dot | None = None  # of that commit
 
     def load(self, rows: Iterable[NamedRow]) -> None:
         """What the disk holds at start."""
-        self._rows = {row.key: row for row in rows}
+        for key in list(self._rows):
+            self._remove(key)
+        for row in rows:
+            self._put(row)
         self.version += 1
 
     def rows(self) -> tuple[NamedRow, ...]:
         """All of them, also those that were deleted lately."""
         return tuple(self._rows.values())
+
+    def row(self, key: NamedKey) -> NamedRow | None:
+        """One of them, also if it was deleted lately."""
+        return self._rows.get(key)
 
     def of(self, kind: NamedKind) -> Iterator[NamedRow]:
         """Those of one kind that exist."""
@@ -50,16 +67,36 @@ class Named:
         row = self._rows.get(("mark", owner, name))
         return row.number if row is not None else 0.0
 
-    def change(self, kind: NamedKind, owner: str, name: str, value: bytes, now_s: float) -> None:
-        """Write one with the next commit of ours. Without a value it is deleted. Raises DiskFull."""
+    def change(
+        self, kind: NamedKind, owner: str, name: str, value: bytes, now_s: float, *, may_use_reserve: bool = False
+    ) -> None:
+        """Write one with the next commit of ours. Without a value it is deleted, which always works if it exists.
+        Raises DiskFull."""
+        self._forget_deleted(now_s)
         before = self._rows.get((kind, owner, name))
-        size = sum(len(row.value) for row in self._rows.values()) - (len(before.value) if before is not None else 0)
-        if value and size + len(value) > TOTAL_BYTES_MAX:
-            raise DiskFull(f"all queues and schedules together may take {TOTAL_BYTES_MAX >> 20} MiB: remove some")
+        if value or before is None:
+            row = NamedRow(kind, owner, name, value, 0.0, now_s, self._outbox.dot)
+            self._check_room(row, before, may_use_reserve=may_use_reserve)
         self._decide(kind, owner, name, value, 0.0, now_s)
         if kind == "schedule" and before is not None and before.value and before.dot != self._rows[before.key].dot:
             for mark in (mark_name("dealt", before), mark_name("ran", before)):
                 self.mark(owner, mark, inf, now_s)
+
+    def _check_room(self, row: NamedRow, before: NamedRow | None, *, may_use_reserve: bool) -> None:
+        """Raises DiskFull if the owner's share has no room for this row instead of the one before it."""
+        more = _counted_bytes(row)
+        if before is not None:
+            more -= _counted_bytes(before)
+            if before.kind == "schedule" and before.value:  # Its two marks stay as deleted rows.
+                more += 2 * (ROW_BYTES + len(row.owner) + len(mark_name("dealt", before)))
+        own = self._bytes[row.owner]
+        most = share(TOTAL_BYTES_MAX, self._bytes.total() - own, may_use_reserve=may_use_reserve)
+        if more > 0 and own + more > most:
+            what = f"the schedules of {row.owner}" if row.kind == "schedule" else "the settings of queues"
+            raise DiskFull(
+                f"{what} may take {most >> 10:,} KiB at the moment, and take {own >> 10:,} KiB: remove some. "
+                f"Each change and removal counts a little for {FORGOTTEN_S / 86_400:.0f} days"
+            )
 
     def mark(self, owner: str, name: str, number: float, now_s: float, value: bytes = b"") -> None:
         """Set a mark with the next commit of ours. It never goes back. Infinite: it is needed no more."""
@@ -77,7 +114,7 @@ class Named:
         """We lead no more: what the next commit was to change is as it was, because the outbox drops its tasks, too."""
         for key, row in self._before.items() if self._dot == self._outbox.dot else ():
             if key in self._rows and self._rows[key].dot == self._dot:
-                del self._rows[key]
+                self._remove(key)
                 self._outbox.forget_name(key)
                 if row is not None:
                     self._write(row)
@@ -94,15 +131,47 @@ class Named:
         return lost
 
     def _write(self, row: NamedRow) -> None:
-        self._rows[row.key] = row
+        self._put(row)
         self._outbox.name(row)
-        if row.kind == "mark" and row.number < inf:
-            return
         self.version += row.kind != "mark"
-        for key, old in list(self._rows.items()):
-            is_deleted = old.number == inf if old.kind == "mark" else not old.value
-            if is_deleted and old.changed_s < row.changed_s - FORGOTTEN_S:
-                del self._rows[key]
+        if row.kind != "mark" or row.number == inf:
+            self._forget_deleted(row.changed_s)
+
+    def _put(self, row: NamedRow) -> None:
+        before = self._rows.get(row.key)
+        self._rows[row.key] = row
+        self._bytes[row.owner] += _counted_bytes(row) - (0 if before is None else _counted_bytes(before))
+        if _is_deleted(row):
+            self._deleted.set(row.key, row.changed_s)
+        else:
+            self._deleted.clear(row.key)
+
+    def _remove(self, key: NamedKey) -> None:
+        row = self._rows.pop(key)
+        self._deleted.clear(key)
+        self._bytes[row.owner] -= _counted_bytes(row)
+        if not self._bytes[row.owner]:
+            del self._bytes[row.owner]
+
+    def _forget_deleted(self, now_s: float) -> None:
+        for key in self._deleted.pop_due(now_s - FORGOTTEN_S):
+            self._remove(key)
+
+
+def row_bytes(row: NamedRow) -> int:
+    """About what a row takes in memory. In a message it takes less, unless its names are far from ASCII."""
+    return ROW_BYTES + len(row.owner) + len(row.name) + len(row.value)
+
+
+def _counted_bytes(row: NamedRow) -> int:
+    """What a row counts in its owner's share. Marks that are in use cannot be refused, so their schedule pays ahead."""
+    if _is_deleted(row) or row.kind == "queue":
+        return row_bytes(row)
+    return row_bytes(row) + SCHEDULE_BYTES if row.kind == "schedule" else 0
+
+
+def _is_deleted(row: NamedRow) -> bool:
+    return row.number == inf if row.kind == "mark" else not row.value
 
 
 def _wins(row: NamedRow, other: NamedRow) -> bool:

@@ -21,7 +21,6 @@ from taskd.core.tasks.spec import CANCELLED, CANCELLING, FAILED, RUNNING, SUCCEE
 from taskd.core.tasks.task import Task
 
 WINDOW = 8000  # Unfinished entries of an array at most. So many of one shape stay in memory (settings.window).
-ITEMS_BYTES_MAX = 256 << 20  # Of all open arrays, because they are in memory.
 BATCH = 1000  # Entries that are written, or cancelled, in one turn.
 
 
@@ -38,14 +37,14 @@ class Progress(Struct, frozen=True):
 
 
 class Arrays:
-    """Those of one reign. `cancel` cancels tasks by their ids. `room`: how many entries may be written now; None
-    while nothing of arrays may be decided."""
+    """Those of one reign. `cancel` cancels tasks by their ids. `room`: how many entries of an owner may be written
+    now; None while nothing of arrays may be decided."""
 
     def __init__(
         self,
         reign: Reign,
         ledger: Ledger,
-        room: Callable[[], int | None],
+        room: Callable[[str], int | None],
         cancel: Callable[[list[bytes], Callable[[list[bytes], float], None], float], None],
     ) -> None:
         self._reign = reign
@@ -66,16 +65,6 @@ class Arrays:
             return "its entries are being counted"
         left = progress.to_come + progress.queued
         return f"{progress.running:,} of its tasks are running, {left:,} are waiting"
-
-    def why_no_room(self, tasks: list[NewTask]) -> str | None:
-        """Why the items of new arrays do not fit into memory beside those of open ones; None if they do."""
-        new = sum(_items_bytes(task.spec) for task in tasks if task.spec.array is not None)
-        if not new:
-            return None
-        open_now = sum(_items_bytes(array.spec) for _, array in self._families.with_array())
-        if new + open_now <= ITEMS_BYTES_MAX:
-            return None
-        return f"the items of unfinished arrays take {open_now >> 20} of {ITEMS_BYTES_MAX >> 20} MiB; try again later"
 
     # -- At the beginning of a reign -----------------------------------------------------------------------------------
 
@@ -121,8 +110,8 @@ class Arrays:
 
     def settle(self, now: float) -> None:
         """At the end of a turn: write the next entries, and end what is complete."""
-        stirred, room = self._families.stirred, self._room()
-        left = min(BATCH, room or 0)
+        stirred = self._families.stirred
+        left = BATCH
         for family in list(stirred):
             array = family.array
             if family.is_reading:
@@ -134,8 +123,8 @@ class Arrays:
             elif array.record.cancel_wanted or self._has_failed(family, array):
                 del stirred[family]
                 self._end_early(family, array, now)
-            elif room is not None:
-                left -= self._write_next(family, array, left, now)
+            elif (room := self._room(array.spec.owner)) is not None:
+                left -= self._write_next(family, array, min(left, room), now)
 
     def _write_next(self, family: Family, array: Task, left: int, now: float) -> int:
         """Write the next entries, `left` at most. Returns how many."""
@@ -259,10 +248,6 @@ class Arrays:
         }  # fmt: skip
         reason = ", ".join(f"{count} {word}" for word, count in counts.items() if count)
         self._ledger.finish(array, state, self._reign.utc(now), reason)
-
-
-def _items_bytes(spec: TaskSpec) -> int:
-    return sum(map(len, spec.array.items)) if spec.array is not None else 0
 
 
 def _failed(counts: Sequence[int]) -> int:

@@ -20,7 +20,17 @@ from taskd.core.tasks.counts import Counts
 from taskd.core.tasks.line import Line
 from taskd.core.tasks.packed import PackedSet
 from taskd.core.tasks.ready import PAGE_TASKS, ReadyQueue
-from taskd.core.tasks.spec import OPEN, QUEUED, RETRYING, SCHEDULED, SUCCEEDED, WAITING, TaskState, decode_spec
+from taskd.core.tasks.spec import (
+    OPEN,
+    QUEUED,
+    RETRYING,
+    SCHEDULED,
+    SUCCEEDED,
+    WAITING,
+    TaskSpec,
+    TaskState,
+    decode_spec,
+)
 from taskd.core.tasks.task import Task
 from taskd.protocol.messages import TaskRow
 
@@ -58,21 +68,23 @@ class Holdings:
         for task in tasks:
             self.add(task)
         for ready in backlog.ready:
-            self.queue.load(decode_spec(ready.spec), ready.entries)
-            self._count(QUEUED, ready.queue, ready.entries)
+            spec = decode_spec(ready.spec)
+            self.queue.load(spec, ready.entries)
+            self._count(QUEUED, spec, ready.entries)
         for delayed in backlog.delayed:
             self.calendar.load(Due.READY, delayed.entries)
-            self._count(TaskState(delayed.state), delayed.queue, delayed.entries)
+            self._count(TaskState(delayed.state), decode_spec(delayed.spec), delayed.entries)
         self.calendar.load(Due.TOO_LATE, backlog.deadlines)
         for dependent in backlog.dependents:
             if dependent.state == WAITING:
                 self._waiting_on_disk.add(dependent.id)
-                self.counts.add(WAITING, dependent.queue)
+        for waiting in backlog.waiting:
+            self.counts.add(WAITING, decode_spec(waiting.spec), waiting.count)
         return tasks
 
-    def _count(self, state: TaskState, queue: str, entries: bytes) -> None:
+    def _count(self, state: TaskState, spec: TaskSpec, entries: bytes) -> None:
         """Count tasks that are on the disk alone: either all are entries of arrays, or none is."""
-        self.counts.add(state, queue, len(entries) // ENTRY_BYTES)
+        self.counts.add(state, spec, len(entries) // ENTRY_BYTES)
         if is_entry(due_of(entries[:ENTRY_BYTES])[1]):
             for start in range(0, len(entries), ENTRY_BYTES):
                 self.families.enter(due_of(entries[start : start + ENTRY_BYTES])[1], state)
@@ -82,7 +94,7 @@ class Holdings:
     def add(self, task: Task) -> None:
         """Have an unfinished task in memory, where its state belongs: the queue, or the calendar."""
         self.tasks[task.id] = task
-        self.counts.add(task.state, task.spec.queue)
+        self.counts.add(task.state, task.spec)
         if task.spec.entry is not None and is_entry(task.id):
             self.families.enter(task.id, task.state)
         elif task.spec.array is not None:
@@ -129,7 +141,7 @@ class Holdings:
             self.queue.remove(task)
         self._take_off(task)
         del self.tasks[task.id]
-        self.counts.add(task.state, task.spec.queue, -1)
+        self.counts.add(task.state, task.spec, -1)
 
     def move(self, task: Task, state: TaskState, now_s: float) -> None:
         """Change a task's state, and with it where the task waits. It leaves the memory when it has ended."""
@@ -139,12 +151,12 @@ class Holdings:
                 self.queue.remove(task)
             self._take_off(task)
         task.move(state, now_s)
-        counts = self.counts.of(task.spec.queue)
-        counts[before] -= 1
         if state < SUCCEEDED:
+            counts = self.counts.of(task.spec.queue)
+            counts[before] -= 1
             counts[state] += 1
         else:
-            self.counts.total -= 1
+            self.counts.add(before, task.spec, -1)
             del self.tasks[task.id]
         if task.spec.entry is not None and is_entry(task.id):
             self.families.move(task.id, before, state)

@@ -14,6 +14,7 @@ from typing import Any
 from taskd.core import events as ev
 from taskd.core.deadlines import Deadlines, earliest
 from taskd.core.effects import AnnounceNode, Log, ReadOld, Reply
+from taskd.core.leader.admission import room_for_entries, why_refused
 from taskd.core.leader.adoption import Adoption
 from taskd.core.leader.arrays import Arrays
 from taskd.core.leader.caution import Caution
@@ -36,7 +37,6 @@ from taskd.core.tasks.task import Task
 from taskd.errors import Conflict, DiskFull, NoLeader, NotFound, Overloaded
 from taskd.protocol import messages as msg
 
-LIMITS_MAX = 1000  # Names in use. Each is a shape of its own at least, and placement looks at all shapes.
 AWAIT_WORKERS_S = 2.0  # A new leader waits so long for connected workers to say what they run already.
 
 
@@ -75,7 +75,6 @@ class Leader:
         self._awaited: dict[int, None] = {}  # workers whose word placement waits for
         self.schedules = Schedules(reign)
         self._named_version = -1  # of the settings of queues that we go by
-        self._limits: set[str] = set()  # at least those in use
         self._purged_up_to = b""  # the id where the next look for old tasks begins
         # Nodes that come and go.
         self._grace: Deadlines[int] = Deadlines()  # by worker: its open attempts are lost then,
@@ -273,12 +272,7 @@ class Leader:
         if event.run is not None and not self.schedules.wants(event.run):
             self.outbox.then(Reply(event.call, Conflict("the schedule has changed")))
             return
-        room = len(event.tasks) if event.room is None else event.room
-        count, count_max = len(self.holdings), self.reign.settings.queued_max
-        if room and count + room > count_max:
-            why: str | None = f"{count} tasks are unfinished already, of at most {count_max}; try again later"
-        else:
-            why = self.arrays.why_no_room(event.tasks) or self._why_no_limit(event.tasks)
+        why = why_refused(event, self.holdings.counts, self.reign.settings.queued_max)
         if why is not None:
             self.outbox.then(Reply(event.call, Overloaded(why)))
             return
@@ -289,16 +283,6 @@ class Leader:
             self.reign.read_rows(ids, partial(self._accept_repeated, event), now, but=self.ledger.tasks)
         else:
             self._accept(event, now)
-
-    def _why_no_limit(self, tasks: list[ev.NewTask]) -> str | None:
-        """Why no more names of limits can be used."""
-        wanted = {name for task in tasks if task.spec.limits for name in task.spec.limits}
-        if not wanted <= self._limits:
-            self._limits = self.limits_in_use()
-            if len(self._limits | wanted) > LIMITS_MAX:
-                return f"unfinished tasks name {len(self._limits)} limits already, of at most {LIMITS_MAX}"
-            self._limits |= wanted
-        return None
 
     def limits_in_use(self) -> set[str]:
         """The names of all limits of tasks that wait for a worker or run."""
@@ -380,8 +364,10 @@ class Leader:
 
     def on_named_wanted(self, event: ev.NamedWanted, now: float) -> None:
         """Write down a queue or a schedule, and go by it from now on."""
+        named = self.reign.common.named
+        now_s = self.reign.utc(now)
         try:
-            self.reign.common.named.change(event.kind, event.owner, event.name, event.value, self.reign.utc(now))
+            named.change(event.kind, event.owner, event.name, event.value, now_s, may_use_reserve=event.may_use_reserve)
         except DiskFull as error:
             self.outbox.then(Reply(event.call, error))
         else:
@@ -410,13 +396,14 @@ class Leader:
 
     # -- What other leaders have decided -------------------------------------------------------------------------------
 
-    def _room_for_entries(self) -> int | None:
-        """How many entries arrays may get now; None: rows of another scheduler come in, which may be entries."""
+    def _room_for_entries(self, owner: str) -> int | None:
+        """How many entries this owner's arrays may get now; None: rows of another scheduler come in, which may be
+        entries."""
         if self.merger.is_busy:
             return None
         if self.is_stopping or self.outbox.is_disk_low:
             return 0
-        return max(0, self.reign.settings.queued_max - len(self.holdings))
+        return room_for_entries(owner, self.holdings.counts, self.reign.settings.queued_max)
 
     def _merged(self, now: float) -> None:
         """Another scheduler has given us everything that we lacked: judge what workers run for it, or will bring."""

@@ -16,6 +16,7 @@ from taskd.protocol.messages import NamedRow
 MISSED_S = 60.0  # What is later was missed. What is not runs in any case, because changes of leaders take seconds.
 AGAIN_S = 10.0  # While a run cannot be submitted, for example because the cluster is full.
 REASON_CHARS_MAX = 500
+AT_ONCE = 5  # Schedules in one turn, because finding the next time of a rare pattern takes milliseconds.
 
 Key = tuple[str, str]  # owner and name
 
@@ -35,7 +36,7 @@ class Schedules:
         """When the next run is due, UTC."""
         return self._due.next()
 
-    def _follow(self) -> None:
+    def _follow(self, now_s: float) -> None:
         """Schedules have changed, here or in a merge."""
         self._version = self._named.version
         rows = {(row.owner, row.name): row for row in self._named.of("schedule")}
@@ -45,7 +46,7 @@ class Schedules:
         for key, row in rows.items():
             if key not in self._known or self._known[key][0] is not row:
                 self._known[key] = row, decode_schedule(row.value)
-                self._wait(key)
+                self._due.set(key, now_s)  # Its real time is found when it comes up.
 
     def _wait(self, key: Key) -> None:
         """Wait for the next moment that nobody has dealt with."""
@@ -58,15 +59,14 @@ class Schedules:
             self._due.set(key, due_s)
 
     def settle(self, now: float) -> None:
-        if self._version != self._named.version:
-            self._follow()
         now_s = self._reign.utc(now)
-        while keys := self._due.pop_due(now_s):
-            for key in keys:
-                self._wait(key)  # In a merge another leader may have dealt with it.
-                first_s = self._due.get(key)
-                if first_s is not None and first_s <= now_s:
-                    self._start(key, first_s, now)
+        if self._version != self._named.version:
+            self._follow(now_s)
+        for key in self._due.pop_due(now_s, AT_ONCE):
+            self._wait(key)  # In a merge another leader may have dealt with it.
+            first_s = self._due.get(key)
+            if first_s is not None and first_s <= now_s:
+                self._start(key, first_s, now)
 
     def _start(self, key: Key, at_s: float, now: float) -> None:
         (row, schedule), now_s = self._known[key], self._reign.utc(now)

@@ -7,18 +7,19 @@ is durable over there, so that nothing piles up.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Any
 
 from msgspec import Struct
 
-from taskd.core.disk.named import Named
+from taskd.core.disk.named import Named, NamedKey, row_bytes
 from taskd.core.disk.outbox import Outbox
 from taskd.core.disk.reads import ReadEffect, Reads
 from taskd.core.disk.seen import Seen
 from taskd.core.effects import ReadIds, ReadLacking, ReadRows
 from taskd.core.events import IdsRead, RowsRead
-from taskd.protocol.messages import Dot, NodeRow, Page, PageTaken, TaskRow, Term
+from taskd.protocol.messages import Dot, NamedRow, NodeRow, Page, PageTaken, TaskRow, Term
 
 PAGE_ROWS = 500
 PAGE_BYTES = 1 << 20  # Of specs and records, unless a single row is larger: far below a frame.
@@ -77,8 +78,23 @@ class PageSender:
             after = stream.swept
             self._read(stream, lambda call: ReadIds(call, after), self._on_ids)
         else:
-            self._send(stream, (), is_last=True)
-            self._streams.pop(stream.receiver, None)
+            named = self._take_named(stream)
+            self._send(stream, (), named=named, is_last=not stream.named)
+            if not stream.named:
+                self._streams.pop(stream.receiver, None)
+
+    def _take_named(self, stream: _Stream) -> tuple[NamedRow, ...]:
+        """The next page of queues, schedules and marks. They come after all tasks, as they are at this moment."""
+        if stream.named is None:
+            stream.named = deque(row.key for row in self._named.rows())
+        rows: list[NamedRow] = []
+        size = 0
+        while stream.named and len(rows) < PAGE_ROWS and size < PAGE_BYTES:
+            row = self._named.row(stream.named.popleft())
+            if row is not None:
+                rows.append(row)
+                size += row_bytes(row)
+        return tuple(rows)
 
     def _read(self, stream: _Stream, make: ReadEffect, then: Callable[[_Stream, Any], None]) -> None:
         def answered(event: Any, now: float) -> None:
@@ -103,6 +119,7 @@ class PageSender:
         stream: _Stream,
         rows: tuple[TaskRow, ...],
         *,
+        named: tuple[NamedRow, ...] = (),
         is_last: bool = False,
         present: tuple[bytes, ...] | None = None,
         after: bytes = b"",
@@ -112,7 +129,6 @@ class PageSender:
         stream.is_sent = True
         stream.given += len(rows)
         nodes = tuple(self._nodes.values()) if is_last else ()
-        named = self._named.rows() if is_last else ()
         page = Page(stream.term, stream.number, rows, nodes, stream.ours, is_last, present, after, until, named)
         self._outbox.send(stream.receiver, page)
 
@@ -132,6 +148,7 @@ class _Stream(Struct, eq=False):
     rows: list[TaskRow] = []  # read, not sent yet
     after: bytes | None = b""  # where to go on looking; None: at the end
     swept: bytes = b""  # up to there the ids were told
+    named: deque[NamedKey] | None = None  # to be sent; None until all tasks are
 
     def take_rows(self) -> tuple[TaskRow, ...]:
         """The rows of the next page."""

@@ -31,16 +31,22 @@ class ReadyEntries(Struct, array_like=True):
     submitted."""
 
     spec: bytes
-    queue: str
     entries: bytes
 
 
 class DelayedEntries(Struct, array_like=True):
-    """Tasks of one queue that wait for their time: the entries of when it comes."""
+    """Tasks of one shape that wait for their time: the spec of one of them, and the entries of when it comes."""
 
     state: int
-    queue: str
+    spec: bytes
     entries: bytes
+
+
+class WaitingCount(Struct, array_like=True):
+    """Tasks of one shape that wait for other tasks: the spec of one of them, and how many they are."""
+
+    spec: bytes
+    count: int
 
 
 class Dependent(Struct, array_like=True):
@@ -48,7 +54,6 @@ class Dependent(Struct, array_like=True):
 
     id: bytes
     state: int
-    queue: str
     after: tuple[Condition, ...]
 
 
@@ -62,6 +67,7 @@ class Backlog(Struct, array_like=True):
     delayed: list[DelayedEntries]
     deadlines: bytes
     dependents: list[Dependent] = []
+    waiting: list[WaitingCount] = []
 
 
 class _ShapeOfSpec(Struct):
@@ -91,8 +97,9 @@ class Sorter:
     def __init__(self) -> None:
         self.count = 0  # of the tasks looked at
         self.last_id = b""
-        self._ready: dict[tuple[object, ...], tuple[bytes, str, bytearray]] = {}
-        self._delayed: dict[tuple[int, str, bool], bytearray] = {}
+        self._ready: dict[tuple[object, ...], tuple[bytes, bytearray]] = {}
+        self._delayed: dict[tuple[object, ...], tuple[int, bytes, bytearray]] = {}
+        self._waiting: dict[tuple[object, ...], WaitingCount] = {}
         self._deadlines = bytearray()
         self._dependents: list[Dependent] = []
 
@@ -119,8 +126,8 @@ class Sorter:
                 key = type, priority, queue, owner, spec.endswith(_FROM_WORKER), task_id[6] >= 0x80
                 group = ready.get(key)
                 if group is None:
-                    group = ready[key] = (spec, queue, bytearray())
-                group[2].extend(entry_of(submitted_s, task_id))
+                    group = ready[key] = (spec, bytearray())
+                group[1].extend(entry_of(submitted_s, task_id))
             elif not self._takes(parts):
                 yield parts
         self.count += count
@@ -139,21 +146,22 @@ class Sorter:
             self._deadlines += entry_of(shape.deadline_s, task_id)
         is_of_array = is_entry(task_id)
         if shape.after and not is_of_array:
-            self._dependents.append(Dependent(task_id, state, queue, shape.after))
-        if state == _WAITING:
-            return True
-        if state in _DELAYED:
-            key = (state, queue, is_of_array)
-            self._delayed.setdefault(key, bytearray()).extend(entry_of(known.due_s, task_id))
-            return True
+            self._dependents.append(Dependent(task_id, state, shape.after))
         kinds = kinds_of(type, owner, shape.origin)
-        amounts = (*shape.resources.items(), *sorted(shape.limits.items()))
-        group = (type, priority, queue, owner, kinds, is_of_array, shape.on_lost, shape.constraints, *amounts)
-        self._ready.setdefault(group, (spec, queue, bytearray()))[2].extend(entry_of(submitted_s, task_id))
+        amounts = (tuple(shape.resources.items()), tuple(sorted(shape.limits.items())))
+        group = (type, queue, owner, kinds, is_of_array, shape.on_lost, shape.constraints, amounts)
+        if state == _WAITING:
+            self._waiting.setdefault(group, WaitingCount(spec, 0)).count += 1
+        elif state in _DELAYED:
+            delayed = self._delayed.setdefault((state, group), (state, spec, bytearray()))
+            delayed[2].extend(entry_of(known.due_s, task_id))
+        else:
+            ready = self._ready.setdefault((priority, group), (spec, bytearray()))
+            ready[1].extend(entry_of(submitted_s, task_id))
         return True
 
     def backlog(self, whole: list[TaskRow]) -> Backlog:
         """All that were taken, and with them those that are needed whole."""
-        ready = [ReadyEntries(spec, queue, bytes(entries)) for spec, queue, entries in self._ready.values()]
-        delayed = [DelayedEntries(state, queue, bytes(entries)) for (state, queue, _), entries in self._delayed.items()]
-        return Backlog(whole, ready, delayed, bytes(self._deadlines), self._dependents)
+        ready = [ReadyEntries(spec, bytes(entries)) for spec, entries in self._ready.values()]
+        delayed = [DelayedEntries(state, spec, bytes(entries)) for state, spec, entries in self._delayed.values()]
+        return Backlog(whole, ready, delayed, bytes(self._deadlines), self._dependents, list(self._waiting.values()))

@@ -1,8 +1,13 @@
-"""How many tasks are unfinished, by queue and state. Updated as tasks move: counting millions takes too long."""
+"""How many tasks are unfinished: by queue and state, by owner, and by shape. Updated as tasks move, because counting
+millions takes too long."""
 
 from __future__ import annotations
 
-from taskd.core.tasks.spec import TaskState
+from collections import Counter
+from collections.abc import Collection
+
+from taskd.core.tasks.shape import ShapeKey, shape_key
+from taskd.core.tasks.spec import TaskSpec, TaskState
 
 QUEUES_KEPT = 1024  # At least, before those that are empty are forgotten.
 
@@ -14,13 +19,47 @@ class Counts:
 
     def __init__(self) -> None:
         self.total = 0
+        self.shapes: dict[ShapeKey, int] = {}  # none is zero
+        self.arrays: Counter[str] = Counter()  # by owner
+        self.items_bytes: Counter[str] = Counter()  # of arrays, by owner
+        self._owners: dict[str, int] = {}  # none is zero
+        self._shapes_by_owner: dict[str, set[ShapeKey]] = {}
         self._queues: dict[str, OfQueue] = {}
         self._queues_max = QUEUES_KEPT
 
-    def add(self, state: TaskState, queue: str, number: int = 1) -> None:
-        """Count tasks in, or with a negative number out."""
-        self.of(queue)[state] += number
+    def add(self, state: TaskState, spec: TaskSpec, number: int = 1) -> None:
+        """Count tasks of one shape in, or with a negative number out."""
+        self.of(spec.queue)[state] += number
         self.total += number
+        owner = spec.owner
+        key = shape_key(spec)
+        before = self.shapes.get(key, 0)
+        self.shapes[key] = before + number
+        self._owners[owner] = self._owners.get(owner, 0) + number
+        if spec.array is not None:
+            self.arrays[owner] += number
+            self.items_bytes[owner] += number * items_bytes_of(spec)
+        if not before:
+            self._shapes_by_owner.setdefault(owner, set()).add(key)
+        if not before + number:
+            self._forget(owner, key)
+
+    def _forget(self, owner: str, key: ShapeKey) -> None:
+        del self.shapes[key]
+        self._shapes_by_owner[owner].remove(key)
+        if not self._shapes_by_owner[owner]:
+            del self._shapes_by_owner[owner]
+            del self._owners[owner]
+            self.arrays.pop(owner, None)
+            self.items_bytes.pop(owner, None)
+
+    def of_owner(self, owner: str) -> int:
+        """How many unfinished tasks this owner has."""
+        return self._owners.get(owner, 0)
+
+    def shapes_of(self, owner: str) -> Collection[ShapeKey]:
+        """The shapes of this owner's unfinished tasks."""
+        return self._shapes_by_owner.get(owner, ())
 
     def of(self, queue: str) -> OfQueue:
         """The counts of a queue by state. Code that moves a task changes them directly."""
@@ -40,3 +79,8 @@ class Counts:
             for state, count in enumerate(counts)
             if count and state != TaskState.OPEN
         }
+
+
+def items_bytes_of(spec: TaskSpec) -> int:
+    """What the items of an array take in memory; 0 for other tasks."""
+    return sum(map(len, spec.array.items)) if spec.array is not None else 0

@@ -6,10 +6,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from math import inf
 
-from taskd.core.tasks.access import kinds_of
 from taskd.core.tasks.backlog import due_of
 from taskd.core.tasks.line import Line, rank_of
-from taskd.core.tasks.shape import Cap, Shape
+from taskd.core.tasks.shape import Cap, Shape, ShapeKey, shape_key
 from taskd.core.tasks.spec import TaskSpec
 from taskd.core.tasks.task import Task
 
@@ -38,19 +37,13 @@ class ReadyQueue:
         # all workers all the time. So these only wait where this line left a slot free.
         self.limit_behind = inf
         self._window = window
-        self._shapes: dict[tuple[object, ...], Shape] = {}
+        self._shapes: dict[ShapeKey, Shape] = {}
         self._lines: dict[Shape, Line] = {}
         self._shapes_max = SHAPES_KEPT
 
     def shape_of(self, spec: TaskSpec) -> Shape:
         """The shape that a spec has, the same object for equal ones. Raises ValueError for a damaged constraint."""
-        resources, constraints = spec.resources, spec.constraints
-        key: tuple[object, ...] = (spec.type, spec.queue, spec.owner)
-        # Most tasks ask for nothing special.
-        runs_once, limits = spec.on_lost == "fail", spec.limits
-        if resources or constraints or runs_once or limits or spec.origin != "scheduler":
-            kinds = kinds_of(spec.type, spec.owner, spec.origin)
-            key = (*key, kinds, runs_once, constraints, *resources.items(), *sorted(limits.items()))
+        key = shape_key(spec)
         shape = self._shapes.get(key)
         if shape is None:
             if len(self._shapes) >= self._shapes_max:

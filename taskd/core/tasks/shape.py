@@ -8,6 +8,24 @@ from taskd.core.tasks.constraints import Constraint, parse
 from taskd.core.tasks.spec import TaskSpec
 
 Cap = tuple[str, str]  # ("queue", its name) or ("limit", its name): see leader/order.py
+Limits = tuple[tuple[str, int], ...]
+ShapeKey = tuple[str, Limits, str, str, tuple[object, ...]]  # owner, limits, type, queue, and what else it asks for
+
+SHAPES_MAX = 4000  # Of all unfinished tasks, because placement may have to look at every shape in one turn.
+
+
+def shape_key(spec: TaskSpec) -> ShapeKey:
+    """A value that is equal for all tasks of one shape."""
+    runs_once = spec.on_lost == "fail"
+    if not (spec.resources or spec.constraints or runs_once or spec.limits or spec.origin != "scheduler"):
+        return (spec.owner, (), spec.type, spec.queue, ())  # Most tasks ask for nothing special.
+    limits = tuple(sorted(spec.limits.items())) if spec.limits else ()
+    wishes = (spec.origin, runs_once, spec.constraints, *spec.resources.items())
+    return (spec.owner, limits, spec.type, spec.queue, wishes)
+
+
+def limits_of(key: ShapeKey) -> Limits:
+    return key[1]
 
 
 class Shape:
