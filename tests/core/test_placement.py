@@ -13,7 +13,7 @@ from taskd.core.leader.roster import PREFETCH_TASK_S_MAX, KnownWorker, Roster
 from taskd.core.tasks.constraints import matches
 from taskd.core.tasks.line import rank_of
 from taskd.core.tasks.ready import ReadyQueue
-from taskd.core.tasks.shape import Shape
+from taskd.core.tasks.shape import NO_WORKER, Shape
 from taskd.core.tasks.spec import Attempt, Record, TaskSpec, TaskState
 from taskd.core.tasks.task import Task
 from taskd.protocol.messages import ATTEMPTS_MAX, HandlerInfo, NodeInfo, NodeRow, Offer, Term
@@ -78,7 +78,7 @@ class Floor:
                 without = share if name == "cpus" else 0
                 counted = sum(task.spec.resources.get(name, without) for task in worker.assigned.values())
                 assert amount == counted, (name, worker.used)
-        for line in (*self.queue.fresh, *self.queue.stuck):
+        for line in (*self.queue.fresh, *self.queue.stuck, *self.queue.parked.get(NO_WORKER, ())):
             assert len(line)
             for worker in self.roster:
                 assert not (worker.may_take and worker.could_run(line.shape) and worker.load_with(line.shape) <= 1)

@@ -10,10 +10,11 @@ import pytest
 from taskd.core import events as ev
 from taskd.core.disk import named
 from taskd.core.leader import admission, schedules
+from taskd.core.leader.roster import KnownWorker
 from taskd.core.replication import sender
 from taskd.core.tasks.arrays import array_id
 from taskd.core.tasks.schedule import Schedule
-from taskd.core.tasks.shape import shape_key
+from taskd.core.tasks.shape import Shape, shape_key
 from taskd.core.tasks.spec import ArraySpec, Condition, TaskSpec, encode
 from taskd.errors import DiskFull, Overloaded
 from taskd.protocol import messages as msg
@@ -112,6 +113,27 @@ def test_a_long_list_with_too_many_shapes_is_refused_at_its_first_part(monkeypat
     part = [ev.NewTask(world.fresh_id(), specs[0], encode(specs[0]))]
     reply = world.ask(lambda call: ev.Submitted(call, part, 10, shapes=frozenset(map(shape_key, specs))))
     assert isinstance(reply, Overloaded)
+
+
+def test_shapes_that_no_worker_could_run_cost_nothing_until_such_a_worker_comes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    world = cluster(World(), 1, 1)
+    unmet = [world.submit(owner="bob", constraints=(f"rack={number}",))[0] for number in range(20)]
+    asked_for: set[str] = set()
+    could_run = KnownWorker.could_run
+
+    def counted(worker: KnownWorker, shape: Shape) -> bool:
+        asked_for.add(shape.owner)
+        return could_run(worker, shape)
+
+    monkeypatch.setattr(KnownWorker, "could_run", counted)
+    world.end(world.submit(owner="alice")[0])
+    assert asked_for == {"alice"}
+    world.add(12, "worker", offer=msg.Offer(1, {}, {"rack": "7"}, ("command",)))
+    assert world.where(unmet[7]) == [12]
+    world.cancel(*unmet)
+    assert not any(world.scheduler.holdings.queue.parked.values())
 
 
 def test_an_owner_has_a_share_of_the_names_of_limits(monkeypatch: pytest.MonkeyPatch) -> None:

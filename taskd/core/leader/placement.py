@@ -15,7 +15,7 @@ from math import inf
 from taskd.core.leader.roster import KnownWorker, Roster, load_max
 from taskd.core.tasks.line import Line, Rank
 from taskd.core.tasks.ready import ReadyQueue
-from taskd.core.tasks.shape import Shape
+from taskd.core.tasks.shape import NO_WORKER, Shape
 from taskd.core.tasks.spec import ASSIGNED
 from taskd.core.tasks.task import Task
 
@@ -69,6 +69,7 @@ def place(  # noqa: PLR0915  # one loop, and every task passes through it
     order = roster.order
     roster.count_totals()
     queue.unpark(order.take_freed())
+    _unpark_for_new_offers(queue, roster)
     grown = [worker for worker in roster.take_grown() if worker.may_take]
     everyone = [worker for worker in roster if worker.may_take] if queue.fresh else []
     groups = _Group(grown), _Group(everyone)
@@ -108,6 +109,10 @@ def place(  # noqa: PLR0915  # one loop, and every task passes through it
                 options = []
             else:
                 options = group.options(shape)
+                if not options and not _has_worker(line, roster):
+                    queue.park(line, NO_WORKER)
+                    heappop(heads)
+                    continue
             asked[line] = options
         worker = _least_loaded(options, shape, limit, behind, free)
         if worker is None:
@@ -126,6 +131,19 @@ def place(  # noqa: PLR0915  # one loop, and every task passes through it
             heapreplace(heads, (priority, share, next_rank, line, limit, group))
     for _, _, _, line, limit, _ in heads:
         queue.found_no_room(line, limit)
+
+
+def _unpark_for_new_offers(queue: ReadyQueue, roster: Roster) -> None:
+    for worker in roster.grown.values():
+        if worker.has_new_offer:
+            worker.has_new_offer = False
+            queue.unpark_for(worker.could_run)
+
+
+def _has_worker(line: Line, roster: Roster) -> bool:
+    """Whether any known worker could run these tasks. A yes is remembered, because it only saves parking them."""
+    line.had_worker = line.had_worker or any(worker.could_run(line.shape) for worker in roster)
+    return line.had_worker
 
 
 def _with_free_slots(workers: list[KnownWorker]) -> set[KnownWorker]:

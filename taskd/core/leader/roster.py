@@ -40,6 +40,7 @@ class KnownWorker:
         self.is_here = False  # registered on an open connection
         self.drain_reason: str | None = None  # None: may get tasks
         self.offer = NOTHING_OFFERED
+        self.has_new_offer = False  # since placement last looked at the shapes that no worker could run
         self.types: frozenset[str] = frozenset()
         self.refuses = 0  # kinds of tasks that it keeps away
         self.assigned: dict[bytes, Task] = {}  # in the order given
@@ -70,6 +71,7 @@ class KnownWorker:
     def takes(self, offer: Offer) -> None:
         """Learn what it offers, newly or changed. What it has is counted anew: shares may be others now."""
         self.offer = offer = bounded(offer)
+        self.has_new_offer = True
         self._order.totals = {}
         self._grown[self.node_id] = self
         self.refuses = refused_by(offer.labels, trusts_workers=self._roster.trusts_workers)

@@ -29,11 +29,23 @@ GARBAGE_MIN = 64  # Heap entries of removed tasks: fewer are not worth clearing 
 class Line:
     """The ready tasks of one shape, in the order of their turn."""
 
-    __slots__ = ("_coming", "_heap", "_limit", "_on_disk", "_spilled", "_waiting", "_window", "parked_by", "shape")
+    __slots__ = (
+        "_coming",
+        "_heap",
+        "_limit",
+        "_on_disk",
+        "_spilled",
+        "_waiting",
+        "_window",
+        "had_worker",
+        "parked_by",
+        "shape",
+    )
 
     def __init__(self, shape: Shape, window: int) -> None:
         self.shape = shape
         self.parked_by: Cap | None = None
+        self.had_worker = False  # one that could run its tasks
         self._window = window
         self._heap: list[Rank] = []
         self._waiting: dict[bytes, Task] = {}  # the head, by entry

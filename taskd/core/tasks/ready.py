@@ -8,7 +8,7 @@ from math import inf
 
 from taskd.core.tasks.backlog import due_of
 from taskd.core.tasks.line import Line, rank_of
-from taskd.core.tasks.shape import Cap, Shape, ShapeKey, shape_key
+from taskd.core.tasks.shape import NO_WORKER, Cap, Shape, ShapeKey, shape_key
 from taskd.core.tasks.spec import TaskSpec
 from taskd.core.tasks.task import Task
 
@@ -86,6 +86,9 @@ class ReadyQueue:
         if not line.is_ready:
             self.fresh.pop(line, None)
             self.stuck.pop(line, None)
+            if line.parked_by == NO_WORKER:  # Such a worker may never come, and the line would be kept for ever.
+                del self.parked[NO_WORKER][line]
+                line.parked_by = None
         elif line not in self.fresh and line not in self.stuck and line.parked_by is None:
             self.fresh[line] = None
         if line.needs_refill:
@@ -161,7 +164,7 @@ class ReadyQueue:
             self.stuck[line] = None
 
     def park(self, line: Line, cap: Cap) -> None:
-        """This queue or limit lets none of these tasks begin. Nobody looks at them until it is freed."""
+        """This queue or limit, or NO_WORKER, lets none of these tasks begin. They are skipped until that changes."""
         self.fresh.pop(line, None)
         self.stuck.pop(line, None)
         line.parked_by = cap
@@ -173,6 +176,13 @@ class ReadyQueue:
             for line in self.parked.pop(cap, ()):
                 line.parked_by = None
                 self._look_at(line)
+
+    def unpark_for(self, could_run: Callable[[Shape], bool]) -> None:
+        """A worker is new, or offers something else: ask again for the lines that only it could run."""
+        for line in [line for line in self.parked.get(NO_WORKER, ()) if could_run(line.shape)]:
+            del self.parked[NO_WORKER][line]
+            line.parked_by = None
+            self._look_at(line)
 
     def is_kept_back(self, shape: Shape) -> bool:
         """Whether its tasks may have run, as far as we know, and must not run twice."""

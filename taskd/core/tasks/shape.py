@@ -8,6 +8,7 @@ from taskd.core.tasks.constraints import Constraint, parse
 from taskd.core.tasks.spec import TaskSpec
 
 Cap = tuple[str, str]  # ("queue", its name) or ("limit", its name): see leader/order.py
+NO_WORKER: Cap = ("worker", "")  # Stops the shapes that no known worker could run.
 Limits = tuple[tuple[str, int], ...]
 ShapeKey = tuple[str, Limits, str, str, tuple[object, ...]]  # owner, limits, type, queue, and what else it asks for
 
