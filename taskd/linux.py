@@ -35,6 +35,12 @@ def drop_capabilities() -> None:
     _check(_libc.capset(struct.pack("=Ii", _CAPABILITY_VERSION_3, 0), bytes(24)))
 
 
+def release_free_memory() -> None:
+    """Give the unused pages inside the heap back to the kernel: see malloc_trim(3). Only glibc needs and has this."""
+    if hasattr(_libc, "malloc_trim"):
+        _libc.malloc_trim(ctypes.c_size_t(0))
+
+
 def share_memory(pid: int, other_pid: int) -> bool:
     """Whether two processes have one address space, as between vfork and exec. False if the kernel does not say."""
     arguments = (_KCMP or 0, pid, other_pid, _KCMP_VM, 0, 0)

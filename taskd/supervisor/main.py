@@ -21,7 +21,7 @@ from typing import NoReturn
 import msgspec
 from msgspec import Struct
 
-from taskd import interpreter, user_pool
+from taskd import interpreter, linux, user_pool
 from taskd.errors import ConfigError
 from taskd.ipc.frames import FrameStream
 from taskd.ipc.loop import FrameChannel, Loop
@@ -94,8 +94,9 @@ class SupervisorServer:
         self._supervisor.close()
 
     def _collect_garbage(self) -> None:
-        """Each shim that has ended leaves reference cycles. Python alone would let megabytes of them pile up."""
+        """Shims that have ended leave reference cycles, and gaps in the heap. Under load these grow to megabytes."""
         gc.collect()
+        linux.release_free_memory()
         self._loop.call_later(COLLECT_S, self._collect_garbage)
 
     def _tell(self, message: msg.SupervisorMessage) -> None:
