@@ -71,9 +71,7 @@ def files_of(task: Submission) -> FilesSpec:
     for pattern in task.fetch:
         if pattern.startswith("/") or ".." in pattern.split("/"):
             raise InvalidRequest(f"{pattern!r} is not below the directory of the task", field="fetch")
-    # In an array, each task has only its own files in its directory.
-    fetch = (pattern.replace("{#}", "*").replace("{}", "*") for pattern in task.fetch)
-    return FilesSpec(tuple(dict.fromkeys(task.send)), tuple(fetch), task.input_file)
+    return FilesSpec(tuple(dict.fromkeys(task.send)), tuple(task.fetch), task.input_file)
 
 
 def submit_dir_of(task: Submission, directory: SubmitDirectory) -> tuple[str, int] | None:

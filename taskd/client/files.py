@@ -28,7 +28,7 @@ from taskd.client.http1 import quote
 from taskd.client.transport import Transport
 from taskd.errors import Conflict, Forbidden, InvalidRequest, ProtocolError
 from taskd.files.archive import Sink, Tally, decompress, unpack, write
-from taskd.files.patterns import matches
+from taskd.files.patterns import for_any_entry, matches
 from taskd.paths import files_socket
 
 NOT_OWN = "only the owner of a task and administrators can fetch its files"
@@ -235,7 +235,8 @@ class Returned:
         self.gaps = Counter[str]()  # how many tasks have no files, by reason
         self.warnings = Counter[str]()  # how many tasks have each warning
         self.files = files
-        self.patterns = [pattern.replace("{#}", "*").replace("{}", "*") for pattern in patterns]
+        self.patterns = list(patterns)
+        self._allowed = [*patterns, *(wider for pattern in patterns for wider in for_any_entry(pattern))]
         self._to = os.fspath(to)
         self._is_trusted = is_trusted
 
@@ -259,7 +260,11 @@ class Returned:
         directory = self._to.replace("{#}", result.id if result.index is None else str(result.index))
 
         def is_wanted(member: TarInfo) -> bool:
-            if not matches(member.name, self.patterns):
+            if not matches(member.name, self._allowed):
+                if any("{}" in pattern for pattern in self.patterns) and "/." in f"/{member.name}":
+                    self.problem = (
+                        f"{member.name} is hidden, and was not written: taskd fetch {name} {shlex.quote(member.name)}"
+                    )
                 return False
             problem = self._why_not(member, directory, name)
             self.problem = problem or self.problem

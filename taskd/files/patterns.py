@@ -1,4 +1,4 @@
-"""The patterns of `--fetch`. They mean what they mean in bash with `globstar`, and a directory stands for all in it.
+"""The patterns of `--fetch`. Their wildcards are those of bash with `globstar`, and a directory stands for all in it.
 
 `*`, `?` and `[...]` match within one name, and `**` matches any number of directories. None of them matches a dot at
 the beginning of a name. A name also matches a pattern that is exactly this name, such as `Film [1080p].mkv`.
@@ -8,8 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from fnmatch import fnmatchcase
+from itertools import product
+from operator import add
 
 ANY_DIRECTORIES = "**"
+ITEMS_MAX = 4  # `{}` in one pattern. Each doubles the work.
 
 
 def matches(name: str, patterns: Sequence[str]) -> bool:
@@ -20,6 +23,12 @@ def matches(name: str, patterns: Sequence[str]) -> bool:
 def may_contain_match(directory: str, patterns: Sequence[str]) -> bool:
     """Whether something below this directory can match, although the directory itself does not."""
     return any(_follow(directory, pattern)[1] for pattern in patterns)
+
+
+def for_any_entry(pattern: str) -> list[str]:
+    """Patterns that match at least what this one matches in any entry of an array. An item can contain slashes."""
+    parts = pattern.replace("{#}", "*").split("{}", ITEMS_MAX)
+    return ["".join(map(add, parts, (*items, ""))) for items in product(("*", "*/**/*"), repeat=len(parts) - 1)]
 
 
 def _follow(name: str, pattern: str) -> tuple[bool, bool]:
@@ -46,4 +55,6 @@ def _with_empty_matches(places: set[int], steps: list[str]) -> set[int]:
 
 
 def _is_like(part: str, step: str) -> bool:
-    return part == step or (fnmatchcase(part, step) and (not part.startswith(".") or step.startswith(".")))
+    return part == step or (
+        fnmatchcase(part, step.replace("[^", "[!")) and (not part.startswith(".") or step.startswith("."))
+    )

@@ -168,7 +168,8 @@ FIELDS: dict[str, Callable[[Json], Any]] = {
     "WorkDir": lambda task: task["cwd"] or task["submit_dir"], "ST": lambda task: state_of(task)[0],
     "NodeList(Reason)": lambda task: task["worker_name"] or f"({REASONS.get(task['state'], 'None')})",
 }  # fmt: skip
-FIELDS |= {"JobIDRaw": FIELDS["JobID"], "Name": FIELDS["JobName"], "Time": FIELDS["Elapsed"]}
+FIELDS["JobIDRaw"] = lambda job: job["job_number"] or job_id(job)
+FIELDS |= {"Name": FIELDS["JobName"], "Time": FIELDS["Elapsed"]}
 FIELDS |= {"NCPUS": FIELDS["AllocCPUS"], "ReqCPUS": FIELDS["AllocCPUS"], "NNodes": FIELDS["Nodes"]}
 # The letters of squeue.
 LETTERS = {

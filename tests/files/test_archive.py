@@ -126,6 +126,7 @@ def test_two_files_with_one_name_are_not_sent(tmp_path):
         ("a/**/x", "a/x", "b/x"),
         ("a/**", "a/b/c", "a/.b"),
         ("v[1].txt", "v[1].txt", "v[2].txt"),
+        ("[^A].log", "b.log", "A.log"),
         ("v[1].txt", "v1.txt", "v2.txt"),
         ("[.]bashrc", "", ".bashrc"),
         ("?ssh/*", "", ".ssh/authorized_keys"),

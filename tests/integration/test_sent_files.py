@@ -71,6 +71,14 @@ def test_only_what_the_user_asked_for_is_written(shared: Cluster, here: Path) ->
     assert Path("data/factor").read_text() == "5\n"
 
 
+def test_an_item_in_a_pattern_means_exactly_that_item(shared: Cluster, here: Path) -> None:
+    Path("notes.out").write_text("mine")
+    with Client(shared.head.socket, send=["data"], fetch=["{}.out"]) as client:
+        sweep = client.array(["touch", "{}.out", "notes.out"], items=["data/factor", "*", "v[1]"])
+        assert sorted(sweep.fetch()) == ["./*.out", "./data/factor.out", "./v[1].out"]
+    assert Path("notes.out").read_text() == "mine"
+
+
 def test_patterns_of_somebody_else_overwrite_nothing(
     shared: Cluster, here: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:

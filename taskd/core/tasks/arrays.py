@@ -33,6 +33,7 @@ _KIND, _ARRAY, _ENTRY = 0xF8, 0x80, 0x88  # Of the seventh byte of an id.
 _VARIANT = 0b10 << 62
 
 _BRACES = re.compile(r"\{\{#?\}\}|\{#?\}")
+_WILDCARD = re.compile(r"[*?[]")
 _NO_TIME_S = TaskSpec("").not_before_s  # The same object, because the encoder leaves out only that.
 _read_block = msgspec.json.Decoder(list[msgspec.Raw]).decode
 _read_text = msgspec.json.Decoder(str).decode
@@ -103,16 +104,20 @@ def has_number(array: ArraySpec, number: int) -> bool:
 
 
 class Entries:
-    """Makes the specs of an array's entries. `{}` stands for the item and `{#}` for the number, in arguments and in the
-    name. Without items, the number is the item too, and a param that is only `"{}"` becomes the number. The item of a
-    handler is an object that is merged over the common params. `{{}}` and `{{#}}` stand for the braces themselves."""
+    """Makes the specs of an array's entries. `{}` stands for the item and `{#}` for the number: in arguments, in
+    `fetch` and in the name. `{{}}` and `{{#}}` stand for the braces themselves.
+
+    Without items, the number is the item too, and a param that is only `"{}"` becomes the number. The item of a handler
+    is an object that is merged over the common params.
+    """
 
     def __init__(self, array: bytes, spec: TaskSpec) -> None:
         assert spec.array is not None
         self._array, self._blocks = array, spec.array.items
         self._ranges = spec.array.numbers
         self._common = replace(spec, array=None, not_before_s=_NO_TIME_S, retry_of=b"")
-        self._has_places = any("{" in text for text in (spec.name, spec.shell, *spec.argv))
+        fetch = spec.files.fetch if spec.files is not None else ()
+        self._has_places = any("{" in text for text in (spec.name, spec.shell, *spec.argv, *fetch))
         self._block: tuple[int, list[msgspec.Raw]] = (-1, [])  # the one that was unpacked last
 
     def spec(self, number: int) -> TaskSpec:
@@ -131,6 +136,10 @@ class Entries:
             name = _filled(name, number, item)
             argv = tuple([_filled(argument, number, item) for argument in argv])
             shell = shell.replace("{{}}", "{}").replace("{{#}}", "{#}")  # An item never becomes code.
+            if common.files is not None:
+                literal = _WILDCARD.sub(r"[\g<0>]", item)
+                fetch = tuple([_filled(pattern, number, literal) for pattern in common.files.fetch])
+                common = replace(common, files=replace(common.files, fetch=fetch))
         entry = Entry(self._array, number, item, common.job_number)
         spec = replace(common, name=name, argv=argv, shell=shell, params=params, entry=entry)
         if common.job_number:
