@@ -119,6 +119,8 @@ def error_response(error: TaskdError) -> ApiResponse:
 
 
 def _check(route: Route, request: ApiRequest, *, is_relayed: bool) -> None:
+    if is_relayed and not request.caller.user:  # Rows and processes without an owner belong to the cluster itself.
+        raise Forbidden("a request must name its user")
     if is_relayed and not (route.by_leader or route.by_node_for_nodes):
         # A node never sends this to another node. Whoever does has a key and wants more than the key allows.
         raise Forbidden(f"{route.path} is only for clients of this node: use its own socket")

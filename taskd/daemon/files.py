@@ -34,7 +34,7 @@ from taskd.daemon.relay.outputs import error_of
 from taskd.daemon.shell import Shell, monotonic
 from taskd.errors import DiskFull, FilesMissing, Overloaded, StoreError, TooLarge, Unavailable
 from taskd.files.copies import Comparison
-from taskd.files.process import MESSAGE_BYTES_MAX, Setup, user_headers
+from taskd.files.process import MESSAGE_BYTES_MAX, Setup, sender_headers, sender_of
 from taskd.files.schedulers import Cluster, FilesPort
 from taskd.files.store import RELEASED_S, ArchiveStore
 from taskd.net.acceptor import listener, reset
@@ -128,7 +128,7 @@ class Files:
 
     async def ask_for(self, caller: Caller, method: str, name: str, body: bytes = b"") -> ApiResponse:
         """The same for a user of the API."""
-        return await self.ask(method, name, body, **user_headers(caller.user, is_admin=caller.is_admin))
+        return await self.ask(method, name, body, **sender_headers(sender_of(caller)))
 
     async def need(self, tasks: Iterable[NewTask]) -> bool:
         """Keep the files of these tasks from now on, and return whether each has a second copy.

@@ -16,10 +16,11 @@ import aiohttp
 from msgspec import Struct
 
 from taskd.errors import Conflict, NoLeader, NotFound, TaskdError, TooSlow, Unavailable
-from taskd.files.schedulers import Cluster, FilesPort, OtherSchedulers
+from taskd.files.schedulers import CONNECT_S, Cluster, FilesPort, OtherSchedulers
 from taskd.files.store import NAME, ArchiveStore, Arrival
 
 SILENCE_S = 60.0  # Then a transfer without any progress is given up.
+COPY_BYTES_PER_S_MIN = 1 << 20  # A slower standby has to fetch the archive later.
 COMPARE_S = 60.0
 COMPARE_AGAIN_S = 2.0  # While copies are missing.
 USED_HEADER = "X-Taskd-Used"  # To a standby: the time of last use at the leader.
@@ -57,8 +58,11 @@ class Copies:
         except TimeoutError:
             raise TooSlow from None
         finally:
-            await asyncio.to_thread(arrival.drop)
-            self._store.end(arrival)
+            await asyncio.shield(self._end(arrival))  # Otherwise a client that leaves now would not be charged.
+
+    async def _end(self, arrival: Arrival) -> None:
+        await asyncio.to_thread(arrival.drop)
+        self._store.end(arrival)
 
     # -- One archive ---------------------------------------------------------------------------------------------------
 
@@ -78,7 +82,7 @@ class Copies:
             problem = NoLeader()
         for port in sorted(cluster.schedulers, key=lambda port: port.node_id != cluster.leader):
             try:
-                async with self._others.ask(port, "GET", name) as response:
+                async with self._others.ask(port, "GET", name, timeout=_until_silent()) as response:
                     if response.status == HTTPStatus.OK:
                         size = response.content_length or 0
                         arrival = self._store.receive(name, size, is_result=True, used_s=used_s)
@@ -100,13 +104,17 @@ class Copies:
     async def _send(self, port: FilesPort, name: str) -> bool:
         """Whether this standby has the archive now."""
         path = self._store.path(name)
-        with contextlib.suppress(TaskdError, FileNotFoundError):
-            headers = {USED_HEADER: str(path.stat().st_mtime)}
-            async with self._others.ask(port, "HEAD", name, headers=headers) as response:
+        with contextlib.suppress(TaskdError, OSError):
+            status = path.stat()
+            headers = {USED_HEADER: str(status.st_mtime)}
+            async with self._others.ask(port, "HEAD", name, headers=headers, timeout=_until_silent()) as response:
                 if response.ok:
                     return True
+            timeout = aiohttp.ClientTimeout(SILENCE_S + status.st_size / COPY_BYTES_PER_S_MIN, sock_connect=CONNECT_S)
             with path.open("rb") as file:
-                async with self._others.ask(port, "PUT", name, headers=headers, data=file, expect100=True) as response:
+                async with self._others.ask(
+                    port, "PUT", name, headers=headers, data=file, expect100=True, timeout=timeout
+                ) as response:
                     return response.ok
         return False
 
@@ -123,7 +131,10 @@ class Copies:
             self.compare_now.clear()
             cluster = self._others.cluster
             lacking: dict[str, float] = {}
-            problems = [await self._compare(port, lacking) for port in cluster.schedulers]
+            try:
+                problems = [await self._compare(port, lacking) for port in cluster.schedulers]
+            except OSError as error:
+                problems = [f"the leader cannot use its files: {error}"]
             problem = "; ".join(filter(None, problems))
             report(Comparison(cluster, problem))
             fetched = 0
@@ -147,8 +158,7 @@ class Copies:
         if port.node_id == self._others.cluster.leader:
             for name in ours.keys() & theirs.keys():
                 if ours[name] != theirs[name]:
-                    with contextlib.suppress(OSError):  # A disk that has failed must not end the comparisons.
-                        self._store.renew(name, theirs[name])
+                    self._store.renew(name, theirs[name])
         only_theirs = [name for name in self._wanted(theirs) - ours.keys() if not self._store.path(name).exists()]
         only_ours = self._wanted(ours) - theirs.keys() - on_their_way - self._copying.keys()
         lacking.update((name, theirs[name]) for name in only_theirs)
@@ -174,6 +184,10 @@ class Copies:
             except ValueError:
                 raise Unavailable(f"the list of files on {port.name} is damaged, or too long for files_max") from None
         return listing
+
+
+def _until_silent() -> aiohttp.ClientTimeout:
+    return aiohttp.ClientTimeout(sock_connect=CONNECT_S, sock_read=SILENCE_S)
 
 
 def _archives(count: int) -> str:

@@ -11,12 +11,13 @@ class TaskRights(NamedTuple):
     """What the holder of a key may do: store results, which count for `owner`, and read these archives."""
 
     owner: str
+    origin: str
     readable: tuple[str, ...]
 
 
-def task_key(secret: str, owner: str, readable: Iterable[str] = ()) -> str:
+def task_key(secret: str, owner: str, origin: str, readable: Iterable[str] = ()) -> str:
     """A key for these rights, signed with the daemon's secret."""
-    rights = ".".join([owner.encode().hex(), *readable])
+    rights = ".".join([owner.encode().hex(), origin, *readable])
     return f"{rights}.{_signature(secret, rights)}"
 
 
@@ -25,8 +26,8 @@ def rights_of(secret: str, key: str) -> TaskRights | None:
     rights, _, signature = key.rpartition(".")
     if not key.isascii() or not hmac.compare_digest(signature, _signature(secret, rights)):
         return None
-    owner, *readable = rights.split(".")
-    return TaskRights(bytes.fromhex(owner).decode(), tuple(readable))
+    owner, origin, *readable = rights.split(".")
+    return TaskRights(bytes.fromhex(owner).decode(), origin, tuple(readable))
 
 
 def _signature(secret: str, rights: str) -> str:

@@ -18,6 +18,7 @@ from collections import Counter
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote, unquote
+from weakref import WeakValueDictionary
 
 import msgspec
 from aiohttp import web
@@ -49,12 +50,15 @@ NICE = 10
 IDLE_S = 75.0  # For the head of a request.
 LINGER_S = 600.0  # For a body that we refuse. Simple clients read the answer only when they have sent everything.
 CONNECTIONS_MAX = 250  # Of one machine, or of one local user. Another file process opens at most CALLS_MAX.
+UPLOADS_MAX = 8  # Of one user at a time, to the leader. Slow ones must not use up the connections of all.
+FROM_WORKERS = "tasks that were submitted on workers"  # They count as one machine with a worker key.
 COUNT_COPIES_S = 5.0  # A submission waits this long for copies of its files.
 MESSAGE_BYTES_MAX = 1 << 18
 
 # Headers from the daemon and from other file processes.
 USER_HEADER = "X-Taskd-User"  # Whom the archive counts for, percent-encoded.
-ADMIN_HEADER = "X-Taskd-Admin"  # That user is an administrator.
+_ADMIN_HEADER = "X-Taskd-Admin"  # That user is an administrator.
+_WORKER_HEADER = "X-Taskd-Worker-Origin"  # A worker key may have invented that user.
 _RESULT_HEADER = "X-Taskd-Result"  # A task sends this archive.
 
 
@@ -133,6 +137,7 @@ class FileProcess:
         self.door = peers.Door(setup.config.api.socket_group, setup.config.api.socket_mode)
         self.connections: Counter[str] = Counter()  # by source
         self._secret = setup.secret
+        self._uploads: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()  # by user
         self._is_cache = "scheduler" not in setup.node.roles
         self._store = ArchiveStore(Path(setup.directory), setup.config, is_cache=self._is_cache)
         self._others = OtherSchedulers(setup.node.node_id, self.ring)
@@ -215,7 +220,8 @@ class FileProcess:
 
     async def _put(self, request: web.BaseRequest, name: str, sender: Sender, is_result: bool) -> web.StreamResponse:
         if not self._others.is_led_from_here:
-            return await self._pass_on(request, name, sender, is_result)
+            async with self._uploads.setdefault(sender.user, asyncio.Semaphore(UPLOADS_MAX)):
+                return await self._pass_on(request, name, sender, is_result)
         if is_result:
             self._store.renew(name)  # The same bytes may have come before, and be about to go.
         await self._receive(request, name, sender, is_result=is_result)
@@ -235,7 +241,7 @@ class FileProcess:
         assert isinstance(client, FilesConnection)
         if client.node_id:
             raise NoLeader
-        headers = {"Content-Length": str(_size_of(request)), **user_headers(sender.user, is_admin=sender.is_admin)}
+        headers = {"Content-Length": str(_size_of(request)), **sender_headers(sender)}
         if is_result:
             headers[_RESULT_HEADER] = "1"
         accept_body(request)
@@ -265,22 +271,32 @@ class FileProcess:
         return web.json_response({"copies": count})
 
 
-def user_headers(user: str, *, is_admin: bool) -> dict[str, str]:
+def sender_of(caller: Caller) -> Sender:
+    """Whom the archives of a user of the API count for."""
+    return Sender(caller.user, caller.is_admin, FROM_WORKERS if caller.origin == "worker" else "")
+
+
+def sender_headers(sender: Sender) -> dict[str, str]:
     """The headers of a request that is made for somebody else."""
-    return {USER_HEADER: quote(user), **({ADMIN_HEADER: "1"} if is_admin else {})}
+    headers = {USER_HEADER: quote(sender.user)}
+    if sender.is_admin:
+        headers[_ADMIN_HEADER] = "1"
+    if sender.machine:
+        headers[_WORKER_HEADER] = "1"
+    return headers
 
 
 def _sender(request: web.BaseRequest, client: FilesConnection, task: TaskRights | None) -> Sender:
     """Administrators and other nodes are believed if they speak for a user. A worker key makes no administrator."""
     if task is not None:
-        return Sender(task.owner)
+        return Sender(task.owner, machine=FROM_WORKERS if task.origin == "worker" else "")
     caller = client.caller
     if caller is not None and not (caller.is_admin and USER_HEADER in request.headers):
-        return Sender(caller.user, caller.is_admin)
-    user = unquote(request.headers.get(USER_HEADER, "?"))
+        return sender_of(caller)
+    user = unquote(request.headers.get(USER_HEADER, "")) or "?"
     if client.has_worker_key:
         return Sender(user, machine=client.source)
-    return Sender(user, ADMIN_HEADER in request.headers)
+    return Sender(user, _ADMIN_HEADER in request.headers, FROM_WORKERS if _WORKER_HEADER in request.headers else "")
 
 
 def _size_of(request: web.BaseRequest) -> int:

@@ -14,7 +14,7 @@ from taskd.errors import NoLeader, Refused, Unavailable
 from taskd.net.keyring import Ring, server_name
 
 CONNECT_S = 10.0  # The file process there may have to start first.
-CALLS_MAX = 100  # Connections to one scheduler.
+CALLS_MAX = 200  # Connections to one scheduler.
 PART_BYTES = 1 << 20
 
 

@@ -16,6 +16,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Iterator
+from itertools import product
 from math import inf
 from pathlib import Path
 from typing import NamedTuple
@@ -38,7 +39,7 @@ RECOUNT_S = 5.0  # How often we look for what the daemon has purged, if there is
 
 
 class Sender(NamedTuple):
-    """Whom an archive counts for. Without a user it is a copy. `machine` is set if that has only a worker key."""
+    """Whom an archive counts for. Without a user it is a copy. `machine` is set for the origin `worker`."""
 
     user: str = ""
     is_admin: bool = False
@@ -64,10 +65,8 @@ class ArchiveStore:
         self._is_cache = is_cache
         self.count_max = self._bytes_max // FILE_BYTES
         self._sizes: dict[str, tuple[int, Sender]] = {}  # by file name: what it takes, and who has sent it
-        self._taken_bytes = 0
-        # Bytes by user and by machine. They are forgotten when the process ends.
-        self._by_user: Counter[str] = Counter()
-        self._by_machine: Counter[str] = Counter()
+        # Bytes by (machine, user), in which None stands for all. They are forgotten when the process ends.
+        self._taken: Counter[tuple[str | None, str | None]] = Counter()
         self._counted_at = 0.0
 
     def open(self) -> None:
@@ -155,7 +154,7 @@ class ArchiveStore:
         share = 1.0 if is_result else USERS_SENT_SHARE if sender.is_limited else SENT_SHARE
         user_share = USER_SHARE if sender.is_limited else 1.0
         machine_share = SOURCE_SHARE if sender.machine else 1.0
-        size_max = int(self._bytes_max * min(share, user_share, machine_share))
+        size_max = int(self._bytes_max * min(share, user_share) * machine_share)
         if size > size_max:
             raise TooLarge(
                 f"these files have {size >> 20} MiB. {self._setting()}, which allows {size_max >> 20} MiB for them: "
@@ -165,13 +164,17 @@ class ArchiveStore:
             raise self._nearly_full()
 
         def full_part() -> str:
-            own = self._by_user[sender.user]
-            if self._taken_bytes + size > self._bytes_max * share:
-                return "it"
-            if own + size > user_share * (self._bytes_max - self._taken_bytes + own):
-                return f"the share of {sender.user}"
-            if self._by_machine[sender.machine] + size > self._bytes_max * machine_share:
-                return f"a quarter of it, the most for {sender.machine},"
+            """The shares apply to the whole store, and again to the part of it that one machine may use."""
+            parts: dict[str | None, float] = {None: self._bytes_max}
+            if sender.machine:
+                parts[sender.machine] = self._bytes_max * SOURCE_SHARE
+            for machine, bytes_max in parts.items():
+                taken = self._taken[machine, None]
+                own = self._taken[machine, sender.user]
+                if taken + size > bytes_max * share:
+                    return f"a quarter of it, the most for {machine}," if machine else "it"
+                if own + size > user_share * (bytes_max - taken + own):
+                    return f"the share of {sender.user}"
             return ""
 
         if full_part():
@@ -181,24 +184,25 @@ class ArchiveStore:
 
     def _evict(self, size: int, free: int) -> None:
         """Make room in a cache. It shrinks if the disk is nearly full, because tasks unpack the files on that disk."""
-        free += self._taken_bytes - size
+        free += self._taken[None, None] - size
         limit = min(self._bytes_max, free)
         if free < size:
             raise self._nearly_full()
-        if size <= limit < self._taken_bytes + size:
+        if size <= limit < self._taken[None, None] + size:
             self._recount()
             for old, _, _ in self.all():
-                if self._taken_bytes + size > limit:
+                if self._taken[None, None] + size > limit:
                     self.path(old).unlink(missing_ok=True)
                     self._forget(old)
-        if self._taken_bytes + size > limit:
+        if self._taken[None, None] + size > limit:
             raise self._full("it")
 
     def _recount(self) -> None:
         if time.monotonic() - self._counted_at > RECOUNT_S:
             self._counted_at = time.monotonic()
             for gone in self._sizes.keys() - {path.name for path in self._directory.glob("*")}:
-                self._forget(gone)
+                if NAME.fullmatch(gone):  # One that is arriving may just have got its name.
+                    self._forget(gone)
 
     def _setting(self) -> str:
         return f"[node] files_max on {os.uname().nodename} is {self._bytes_max >> 20} MiB"
@@ -227,11 +231,10 @@ class ArchiveStore:
         return size, sender
 
     def _count(self, size: int, sender: Sender) -> None:
-        self._taken_bytes += size
-        for taken, key in ((self._by_user, sender.user), (self._by_machine, sender.machine)):
-            taken[key] += size
-            if not taken[key]:
-                del taken[key]
+        for key in product((sender.machine, None), (sender.user, None)):
+            self._taken[key] += size
+            if not self._taken[key]:
+                del self._taken[key]
 
 
 class Arrival:

@@ -160,7 +160,7 @@ class CommandKind:
             input=spec.input,
             files=None
             if files is None
-            else FileTransfer(socket, task_key(secret, spec.owner), files.fetch, bool(files.input)),
+            else FileTransfer(socket, task_key(secret, spec.owner, spec.origin), files.fetch, bool(files.input)),
         )
 
     # -- Of an earlier worker ------------------------------------------------------------------------------------------

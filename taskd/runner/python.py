@@ -199,7 +199,8 @@ class PythonProcess:
         self._set_timer(STARTED_AFTER_S, partial(self._watch, [AttemptStarted(begin.key, self.started_s)]))
         variables = self._owner.place.environment(begin.key.unsealed, begin.spec.entry)
         files_socket, secret = self._owner.files
-        files_key = task_key(secret, begin.spec.owner, begin.spec.files.needed if begin.spec.files else ())
+        spec = begin.spec
+        files_key = task_key(secret, spec.owner, spec.origin, spec.files.needed if spec.files else ())
         task = {"params": msgspec.Raw(begin.spec.params), "variables": variables, "files": (files_socket, files_key)}
         self._channel.send(_encode_json(task))
 

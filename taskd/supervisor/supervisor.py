@@ -161,7 +161,7 @@ class Supervisor:
             process.preempt()
         elif message.user:
             self._users.find(message.user, begin)
-        elif message.owner and self._owner_users is not None and not self._is_user_named:
+        elif message.origin and self._owner_users is not None and not self._is_user_named:  # Handlers have no origin.
             begin(self._owner_users.user_for(Lease(message.owner, message.origin)))
         else:
             begin(self._task_user)

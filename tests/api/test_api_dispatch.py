@@ -156,6 +156,11 @@ async def test_an_unexpected_error_in_a_stream(service: FakeService, caplog: pyt
     assert service.open_streams == 0
 
 
+async def test_another_node_cannot_submit_without_an_owner(service: FakeService) -> None:
+    status, _ = await service.ask("POST", "/v1/tasks", {"argv": ["id"]}, Caller("", False), is_relayed=True)
+    assert (status, service.submissions) == (403, [])
+
+
 async def test_whoever_has_or_wants_a_backup_is_audited(service: FakeService) -> None:
     await service.ask("GET", "/v1/backup", caller=ROOT)
     await service.ask("GET", "/v1/backup", caller=ALICE)

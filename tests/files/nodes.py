@@ -23,7 +23,7 @@ from taskd.protocol.messages import NodeInfo, Role
 
 KEY = SchedulerKey(bytes(range(32)))
 SECRET = "secret-of-the-daemon"
-TASK = {"Authorization": f"Bearer {task_key(SECRET, 'ana')}"}
+TASK = {"Authorization": f"Bearer {task_key(SECRET, 'ana', 'scheduler')}"}
 
 
 def named(content: bytes) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import socket
 from collections.abc import Callable, Iterator
@@ -10,15 +11,16 @@ from contextlib import ExitStack, closing, suppress
 from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from taskd.api.server.https import HANDSHAKES_MAX
 from taskd.api.server.peers import Door
 from taskd.errors import Forbidden
-from taskd.files import copies, process
+from taskd.files import copies, process, schedulers
 from taskd.files.keys import task_key
+from taskd.files.store import Sender
 from taskd.net.keyring import Keys
 from taskd.protocol.messages import Role
 from tests.files.nodes import KEY, SECRET, TASK, Node, named
@@ -42,9 +44,9 @@ def make(tmp_path: Path) -> Iterator[Make]:
         yield make_node
 
 
-def cluster(make: Make, schedulers: int, workers: int, **options: Any) -> list[Node]:
+def cluster(make: Make, scheduler_count: int, workers: int, **options: Any) -> list[Node]:
     """Schedulers, of which the first leads, and workers with a worker key."""
-    heads = [make(number, "scheduler", **options) for number in range(1, schedulers + 1)]
+    heads = [make(number, "scheduler", **options) for number in range(1, scheduler_count + 1)]
     hands = [make(number, "worker", key=KEY.worker_key, **options) for number in range(11, workers + 11)]
     for node in (*heads, *hands):
         node.tell(heads[0], *heads)
@@ -105,18 +107,50 @@ def test_a_worker_fetches_from_a_standby_while_nobody_leads(make: Make) -> None:
     assert hand.ask("GET", "0" * 64)[0] == 503, "the next leader may have it"
 
 
+def begin_upload(node: Node, number: int, size: int, user: str) -> socket.socket:
+    """A client that announces an archive, and sends nothing."""
+    client = socket.socket(socket.AF_UNIX)
+    client.connect(node.socket)
+    headers = f"Content-Length: {size}\r\nExpect: 100-continue\r\n{process.USER_HEADER}: {user}"
+    client.sendall(f"PUT /v1/files/{number:064} HTTP/1.1\r\nHost: x\r\n{headers}\r\n\r\n".encode())
+    return client
+
+
 def test_one_user_cannot_take_the_whole_store(make: Make) -> None:
     head, _ = cluster(make, 1, 1, files_max=5 * len(CONTENT))
     with ExitStack() as stack:
-        statuses = []
-        for number in range(5):  # Each announces an archive, and sends nothing.
-            hostile = stack.enter_context(socket.socket(socket.AF_UNIX))
-            hostile.connect(head.socket)
-            head_lines = f"Content-Length: {len(CONTENT)}\r\nExpect: 100-continue\r\n{process.USER_HEADER}: bob"
-            hostile.sendall(f"PUT /v1/files/{number:064} HTTP/1.1\r\nHost: x\r\n{head_lines}\r\n\r\n".encode())
-            statuses.append(int(hostile.recv(100).split()[1]))
-        assert statuses == [100, 100, 100, 507, 507]
-        assert head.ask("PUT", NAME, CONTENT, **process.user_headers("ana", is_admin=False))[0] == 200
+        uploads = (stack.enter_context(begin_upload(head, number, len(CONTENT), "bob")) for number in range(5))
+        assert [int(upload.recv(100).split()[1]) for upload in uploads] == [100, 100, 100, 507, 507]
+        assert head.ask("PUT", NAME, CONTENT, **process.sender_headers(Sender("ana")))[0] == 200
+
+
+def test_slow_uploads_of_one_user_leave_connections_for_others(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(schedulers, "CALLS_MAX", process.UPLOADS_MAX + 1)
+    _, hand = cluster(make, 1, 1)
+    with ExitStack() as stack:
+        uploads = [stack.enter_context(begin_upload(hand, number, 1000, "bob")) for number in range(20)]
+        assert all(b" 100 " in upload.recv(100) for upload in uploads[: process.UPLOADS_MAX])
+        assert hand.ask("PUT", NAME, CONTENT, **TASK)[0] == 200
+
+
+def test_results_of_invented_owners_fill_only_a_quarter(make: Make) -> None:
+    (head,) = cluster(make, 1, 0, files_max=4_000_000)
+    statuses = []
+    for number in range(4):
+        content = bytes([number]) * 400_000
+        key = task_key(SECRET, f"invented{number}", "worker")
+        statuses.append(head.ask("PUT", named(content), content, Authorization=f"Bearer {key}")[0])
+    assert statuses == [200, 200, 507, 507]
+
+
+async def test_an_archive_is_counted_although_its_client_leaves_at_the_last_moment() -> None:
+    store, arrival, content = Mock(), Mock(), Mock(readany=AsyncMock(return_value=b""))
+    ended = asyncio.Event()
+    store.end.side_effect = lambda _: ended.set()
+    loop = asyncio.get_running_loop()
+    filling = asyncio.create_task(copies.Copies(store, Mock()).fill(arrival, content))
+    arrival.drop.side_effect = lambda: loop.call_soon_threadsafe(filling.cancel)
+    await asyncio.wait_for(ended.wait(), 20)
 
 
 def test_reading_an_archive_does_not_make_it_last(make: Make) -> None:
@@ -130,15 +164,15 @@ def test_reading_an_archive_does_not_make_it_last(make: Make) -> None:
 def test_the_key_of_a_task_reads_only_its_own_files(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Door, "admit", Mock(side_effect=Forbidden()))
     (head,) = cluster(make, 1, 0)
-    own = task_key(SECRET, "ana", [NAME])
+    own = task_key(SECRET, "ana", "scheduler", [NAME])
     forged = own.replace(NAME, "0" * 64)
     for method, name, key, status in (
-        ("PUT", NAME, task_key(SECRET, "ana"), 200),
-        ("GET", NAME, task_key(SECRET, "ana"), 403),
+        ("PUT", NAME, task_key(SECRET, "ana", "scheduler"), 200),
+        ("GET", NAME, task_key(SECRET, "ana", "scheduler"), 403),
         ("GET", NAME, own, 200),
         ("DELETE", NAME, own, 403),
         ("GET", "0" * 64, forged, 403),
-        ("PUT", NAME, task_key("guessed", "ana"), 403),
+        ("PUT", NAME, task_key("guessed", "ana", "scheduler"), 403),
     ):
         body = CONTENT if method == "PUT" else None
         assert head.ask(method, name, body, Authorization=f"Bearer {key}")[0] == status, (method, key)
@@ -249,7 +283,7 @@ def test_transfers_that_stop_are_given_up(make: Make, monkeypatch: pytest.Monkey
         assert b" 408 " in sender.recv(1000)
     assert list(head.files.iterdir()) == []
     large = bytes(50_000_000)
-    assert head.ask("PUT", named(large), large)[0] == 200
+    (head.files / named(large)).write_bytes(large)
     eventually(lambda: is_served(hand, head))
     with hand.connect(head) as reader:
         reader.sendall(f"GET /v1/files/{named(large)} HTTP/1.1\r\nHost: x\r\n\r\n".encode())

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import time
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -137,3 +138,12 @@ def test_what_could_never_fit_is_not_told_to_wait(tmp_path: Path) -> None:
         store.receive("0" * 64, 21 * MIB, is_result=True)
     with pytest.raises(TooLarge, match="allows 5 MiB"):
         store.receive("0" * 64, 6 * MIB, is_result=True, sender=Sender(machine="lab2"))
+
+
+def test_one_user_cannot_take_the_whole_part_of_a_machine(tmp_path: Path) -> None:
+    store = opened(tmp_path)
+    with ExitStack() as stack:
+        stack.callback(store.receive("0" * 64, 3 * MIB, sender=Sender("bob", machine="lab2")).drop)
+        with pytest.raises(DiskFull, match="the share of bob"):
+            store.receive("1" * 64, MIB, sender=Sender("bob", machine="lab2"))
+        stack.callback(store.receive("2" * 64, MIB, sender=Sender("ana", machine="lab2"), is_result=True).drop)
