@@ -194,7 +194,7 @@ ATTACKS: dict[str, tuple[str, Expected]] = {
     ),
     "have a file of root's read as its result": (
         "ln -s /etc/shadow $TASKD_RESULT_FILE",
-        lambda end, output: (end["state"], end["result"]) == ("succeeded", None),
+        lambda end, output: (end["state"], end["result"]) == ("failed", None) and "root:" not in str(end["error"]),
     ),
     "report an endless error": (
         "head -c 100000000 /dev/zero | tr '\\0' e > $TASKD_ERROR_FILE; exit 1",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
@@ -25,6 +26,7 @@ from taskd.daemon.hub import Hub
 from taskd.daemon.service import DaemonService
 from taskd.daemon.shell import Answered, monotonic
 from taskd.errors import DiskFull, NoLeader
+from taskd.net.obstacles import Obstacles
 from taskd.protocol.messages import HandlerInfo, NodeInfo, NodeRow, TaskRow, Term
 
 OWN, OTHER, THIRD, WORKER = 5, 1, 8, 9
@@ -130,10 +132,11 @@ class Stage:
             hub=Hub(), store=self.store if is_scheduler else None, leader=None, term=None, is_stopping=False,
             leaderless_since=monotonic(), newest_id=bytes(16), exited=asyncio.get_running_loop().create_future(),
             utc=lambda: self.now_s, ask=self.ask, tell=self.told.append, lacks_room=False, is_store_away=False,
+            mesh=SimpleNamespace(obstacles=Obstacles()),
         )  # fmt: skip
         shell: Any = self.shell
         calls: Any = None
-        files: Any = SimpleNamespace(ask=None, need=lambda tasks: None)
+        files: Any = SimpleNamespace(ask_for=None, need=AsyncMock(return_value=True), problem=str)
         audit: Any = None
         self.service = DaemonService(
             shell, calls, "lan", lambda: self.peers, files, None, lambda: b"", 1 << 20, None, audit, "/state",
@@ -261,7 +264,7 @@ async def test_a_worker_knows_who_leads() -> None:
     stage.follow(None)
     stage.peers, stage.now_s = [], 1060.0
     view = stage.service.cluster()
-    assert view.why == views_module.NO_SCHEDULER
+    assert view.why == "no scheduler is connected: none is running, or the network blocks the way"
     assert [(one.name, one.replication, one.seen) for one in view.replicas] == [
         ("node-1", "away", 1000.0), ("node-8", "away", 1000.0)
     ]  # fmt: skip

@@ -88,6 +88,9 @@ class Listener:
         self.hints: asyncio.Queue[tuple[int, list[str]]] = asyncio.Queue()
         self.removed: asyncio.Queue[int] = asyncio.Queue()
 
+    def add_stranger(self, address: str) -> None:
+        pass
+
     def add_hint(self, node_id: int, addresses: Sequence[str], name: str) -> None:
         self.hints.put_nowait((node_id, list(addresses)))
 

@@ -52,7 +52,7 @@ def test_what_a_file_holds_comes_back(tmp_path: Path, keys: Keys) -> None:
         (f"{NEW.text}\nprevious until 2026-01-01 {OLD.text}\n{OLD.text}", "nothing else"),
         (f"{NEW.text}\nprevious until 2026-01-01", "nothing else"),
         (f"{NEW.text}\nprevious until whenever {OLD.text}", "cannot be read"),
-        (f"{NEW.text}\nprevious until 2026-01-01 {OLD.text[:-2]}", "not a cluster key"),
+        (f"{NEW.text}\nprevious until 2026-01-01 {OLD.text[:-2]}", "is cut off"),
         (f"{NEW.text}\nprevious until 2026-01-01 {OLD.worker_key.text}", "same kind"),
         (f"{NEW.text}\nreplaces {OLD.text}", "fingerprints of earlier keys"),
         (f"{NEW.text}\nreplaces " + " ".join(["0" * 16] * 9), "at most 8 fingerprints"),

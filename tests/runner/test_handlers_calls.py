@@ -179,7 +179,8 @@ async def test_a_process_is_alone_and_holds_nothing_of_the_daemons(
             found = await stage.result("process")
     finally:
         os.close(of_the_daemon)
-    assert found["pid"] == found["group"] == found["session"] == child.pid
+    assert found["pid"] == found["group"] == child.pid
+    assert found["session"] != os.getsid(0)
     assert found["main_thread"]
     assert found["stdin"] == ""
     assert Path(found["cwd"]).is_relative_to(tmp_path / "tasks")

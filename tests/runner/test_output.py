@@ -155,7 +155,7 @@ def test_output_waits_for_room_on_a_full_disk_and_then_fails_once() -> None:
         with pytest.raises(OutputLost, match="No space left"):
             copier.copy()
         os.write(copier.write_end, b"second")
-        assert (copier.copy(), copier.copy(), answers) == (True, False, [])
+        assert (copier.copy(), copier.copy(), answers) == (len("second"), 0, [])
 
 
 async def test_a_command_whose_output_cannot_be_kept_fails_with_the_reason(directory: Path) -> None:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import grp
 import os
 import pwd
+import signal
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -116,8 +118,10 @@ async def test_a_supervisor_without_the_option_runs_nothing_as_submitters() -> N
 
 @needs_root
 async def test_an_attempt_that_is_ended_while_its_user_is_looked_up_does_not_start(lab: LabStage) -> None:
+    os.kill(lab.supervisor.pid, signal.SIGSTOP)  # So both messages are there when the lookup begins.
     key = lab.start("echo", "it ran", owner=USER)
     lab.kind.terminate(key)
+    asyncio.get_running_loop().call_soon(os.kill, lab.supervisor.pid, signal.SIGCONT)
     assert (await lab.run("true", owner=USER)).outcome is Outcome.OK
     end = await lab.end_of(key)
     assert (end.outcome, end.told.started_s, end.stdout) == (Outcome.PREEMPTED, 0, "")

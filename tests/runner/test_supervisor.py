@@ -129,7 +129,7 @@ async def test_an_attempt_that_was_reported_as_lost_is_killed_when_it_is_found_a
             client._disconnect()
             client._on_gone("broken")
             assert (await stage.end_of(key)).outcome is Outcome.LOST
-        await until(lambda: not is_alive(pid))
+        await until(lambda: not is_alive(pid) and not client._abandoned)
         await follower.close()
 
 
