@@ -46,6 +46,7 @@ def made(whole: Replicas, network: Lan, tmp_path: Path, monkeypatch: pytest.Monk
     monkeypatch.chdir(tmp_path)
     Path("data").write_bytes(os.urandom(2 << 20))
     wait_until_healthy(whole)
+    eventually(lambda: uploads_reach_all(whole))  # File processes hear of a scheduler a moment after their daemons.
     yield whole
     network.heal()
     for daemon in whole.daemons:
@@ -56,6 +57,12 @@ def made(whole: Replicas, network: Lan, tmp_path: Path, monkeypatch: pytest.Monk
 def wait_until_healthy(made: Replicas) -> None:
     made.wait_until_whole()
     eventually(lambda: made.schedulers[0].ok("GET", "/v1/cluster")["health"] == "ok")
+
+
+def uploads_reach_all(made: Replicas) -> bool:
+    with Client(made.workers[0].socket) as client:
+        name = client.files.store(os.urandom(16))
+    return all((daemon.home / "scheduler/files" / name).exists() for daemon in made.schedulers)
 
 
 def file_process(daemon: Daemon) -> int:
