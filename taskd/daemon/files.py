@@ -140,9 +140,10 @@ class Files:
             return True
         store = ArchiveStore(self._directory, self.config)
         has_copies = bool(self._cluster.schedulers)
-        for name in names if self._cluster.schedulers else ():
-            response = await self.ask("POST", name)
-            has_copies &= response.status == HTTPStatus.OK and json.loads(response.body)["copies"] > 1
+        if self._cluster.schedulers:
+            for name in names:
+                response = await self.ask("POST", name)
+                has_copies &= response.status == HTTPStatus.OK and json.loads(response.body)["copies"] > 1
         if missing := [name for name in names if not store.renew(name)]:
             raise FilesMissing(f"the leader lacks files of this task; submit it again: {', '.join(missing)}")
         return has_copies

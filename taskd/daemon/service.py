@@ -85,7 +85,9 @@ class DaemonService:
         # What others do as it is asked for.
         self.relay = Relay(shell, calls, lambda request: dispatch(request, self, is_relayed=True)).ask
         self.now_s, self.events, self.live, self.metrics = shell.utc, shell.hub.stream, self.feed.read, metrics
-        self.archive, self.need_files, self.set_pause = files.ask_for, files.need, set_pause
+        self.archive = files.ask_for
+        self.need_files = files.need
+        self.set_pause = set_pause
         self.nodes, self.node_name, self.ready = self._views.nodes, self._views.node_name, self._views.ready
         self.handlers, self.queues, self.limits = self._views.handlers, self._views.queues, self._views.limits
         self.handler = lambda type: find_handler(type, self._scheduler.roster)

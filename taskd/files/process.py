@@ -56,7 +56,7 @@ COUNT_COPIES_S = 5.0  # A submission waits this long for copies of its files.
 MESSAGE_BYTES_MAX = 1 << 18
 
 # Headers from the daemon and from other file processes.
-USER_HEADER = "X-Taskd-User"  # Whom the archive counts for, percent-encoded.
+USER_HEADER = "X-Taskd-User"  # The user who is charged for the archive, percent-encoded.
 _ADMIN_HEADER = "X-Taskd-Admin"  # That user is an administrator.
 _WORKER_HEADER = "X-Taskd-Worker-Origin"  # A worker key may have invented that user.
 _RESULT_HEADER = "X-Taskd-Result"  # A task sends this archive.
@@ -272,7 +272,7 @@ class FileProcess:
 
 
 def sender_of(caller: Caller) -> Sender:
-    """Whom the archives of a user of the API count for."""
+    """The sender that is charged for the uploads of an API caller."""
     return Sender(caller.user, caller.is_admin, FROM_WORKERS if caller.origin == "worker" else "")
 
 

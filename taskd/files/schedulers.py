@@ -29,7 +29,7 @@ class FilesPort(Struct, frozen=True):
 
 
 class Cluster(Struct, frozen=True):
-    """Who leads, and the other schedulers that are connected. The daemon tells it at each change."""
+    """The leader and the other connected schedulers. The daemon sends this after each change."""
 
     leader: int | None
     schedulers: tuple[FilesPort, ...]

@@ -39,7 +39,7 @@ RECOUNT_S = 5.0  # How often we look for what the daemon has purged, if there is
 
 
 class Sender(NamedTuple):
-    """Whom an archive counts for. Without a user it is a copy. `machine` is set for the origin `worker`."""
+    """Who is charged for an archive. Without a user it is a copy. `machine` is set for the origin `worker`."""
 
     user: str = ""
     is_admin: bool = False

@@ -247,7 +247,7 @@ def _next(it: Json) -> str:
 
 
 def _warn(it: Json) -> None:
-    """Warn about a schedule that does not run although nobody has paused it."""
+    """Warn about a schedule that does not run although no user has paused it."""
     if reason := it.get("paused_because"):
         show = f"taskd schedule show {it['name']} --owner {it['owner']}"
         warn(clean(f"{it['name']} was paused, because {reason}. Check it before you resume it: {show}"))

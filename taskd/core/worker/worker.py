@@ -250,7 +250,7 @@ class Worker:
                 continue  # Its start is known.
             running.started_s = started.started_s
             self._unreported[started.key] = None
-            # The shim of a command keeps its time limit, also while there is no worker.
+            # The shim of a command enforces its time limit, even while the worker is down.
             if running.spec.timeout_s and running.spec.type != "command":
                 # Runners report a start a moment later. That moment counts, but a step of the clock does not.
                 ran_s = min(max(0.0, self.utc(now) - started.started_s), now - running.begun)
