@@ -100,16 +100,16 @@ class Machine:
             raise
 
     def run(self, command: str, check: bool = True) -> str:
-        """What a shell command prints there, errors too."""
+        """The standard output of a shell command. Notes on stderr, such as why a task waits, depend on timing."""
         done = self._shell(command)
-        assert done.returncode == 0 or not check, f"{command}: {done.returncode}\n{done.stdout}"
+        assert done.returncode == 0 or not check, f"{command}: {done.returncode}\n{done.stdout}{done.stderr}"
         return done.stdout.strip()
 
     def fails(self, command: str) -> str:
-        """What a command prints that has to fail."""
+        """The standard output and error of a command that has to fail."""
         done = self._shell(command)
-        assert done.returncode != 0, f"{command} did not fail\n{done.stdout}"
-        return done.stdout.strip()
+        assert done.returncode != 0, f"{command} did not fail\n{done.stdout}{done.stderr}"
+        return (done.stdout + done.stderr).strip()
 
     def until(self, command: str, timeout_s: float = 60.0) -> str:
         """Ask again and again until a command succeeds."""
@@ -118,7 +118,7 @@ class Machine:
             done = self._shell(command)
             if done.returncode == 0:
                 return done.stdout.strip()
-            assert time.monotonic() < end, f"{command}: {done.stdout}"
+            assert time.monotonic() < end, f"{command}: {done.stdout}{done.stderr}"
             time.sleep(0.1)
 
     def power_off(self) -> None:
@@ -149,7 +149,7 @@ class Machine:
         inside = ["nsenter", "-t", str(self._init), "-a", "-r", "-w", "--", "/bin/sh", "-c", command]
         environment = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "LANG": "C.UTF-8", "SYSTEMD_PAGER": ""}
         return subprocess.run(
-            inside, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
+            inside, stdin=subprocess.DEVNULL, capture_output=True, text=True,
             timeout=COMMAND_TIMEOUT_S, env=environment, check=False,
         )  # fmt: skip
 
