@@ -17,7 +17,7 @@ from taskd.supervisor.process_tree import name_of
 from tests.runner.stage import descendants
 
 SUITE = "bookworm"
-PACKAGES = "systemd,systemd-sysv,dbus"
+PACKAGES = "systemd,systemd-sysv,dbus,python3"  # Python is for clients and tasks. The package does not need it.
 TOOLS = ("debootstrap", "systemd-nspawn", "nsenter")
 MAKE_TIMEOUT_S = 900
 BOOT_TIMEOUT_S = 120.0
@@ -43,7 +43,7 @@ def cache() -> Path:
 
 def debian_root() -> Path | str:
     """The root of a fresh Debian with systemd, made where it is not there yet; or in words why there is none."""
-    root = cache() / f"{SUITE}-systemd"
+    root = cache() / f"{SUITE}-{PACKAGES.replace(',', '-')}"
     if root.exists():
         return root
     making = root.with_name(f"{root.name}.{os.getpid()}")

@@ -7,6 +7,7 @@ before the tests.
 from __future__ import annotations
 
 import hashlib
+import importlib.util
 import json
 import re
 import shutil
@@ -33,6 +34,7 @@ TRACES = (
     "-o -name '*taskd*' -print"
 )
 CONFIG = "/etc/taskd/taskd.toml"
+CLIENT_PACKAGES = ("taskd", "msgspec", "cloudpickle")  # in /mnt/python
 NEWER = f"9{VERSION[1:]}"
 
 
@@ -61,6 +63,10 @@ def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machine]:
     shared = tmp_path_factory.mktemp("machine") / "shared"
     ran(sys.executable, "packaging/deb.py", "--program", PROGRAM, "--output", shared, "--compression=none")
     make_repository(shared / "newer", next(shared.glob("*.deb")))
+    for package in CLIENT_PACKAGES:
+        found = importlib.util.find_spec(package)
+        shutil.copytree(Path(found.origin).parent, shared / "python" / package)
+    shutil.copy(Path(__file__).with_name("whoami_server.py"), shared)
     booted = Machine(root, shared)
     try:
         booted.run("dpkg -i /mnt/*.deb")
@@ -187,6 +193,28 @@ def test_tasks_of_one_user_cannot_reach_those_of_another(machine: Machine) -> No
     assert machine.run("runuser -u anna -- taskd run --shell 'cat $HOME/cache'") == "cached"
 
 
+@pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="our msgspec is not built for the Python of the machine")
+def test_no_task_gets_its_code_into_the_executor_of_another_user(machine: Machine) -> None:
+    """The process of an Executor imports zipfile, and its client unpickles what that process returns."""
+    plant = "for d in $(find /var/lib/taskd-tasks /tmp -type d); do echo raise SystemExit > $d/zipfile.py; done; true"
+    machine.run(f"runuser -u carl -- taskd run --shell '{plant}'")
+    program = "import getpass, taskd; print(taskd.Executor().submit(getpass.getuser).result())"
+    user = machine.run(f"runuser -u anna -- env PYTHONPATH=/mnt/python python3 -c '{program}'")
+    assert user == machine.run("runuser -u anna -- taskd run -- id -un")
+    assert user != machine.run("runuser -u carl -- taskd run -- id -un")
+
+
+def test_an_http_task_connects_as_the_user_of_its_owner(machine: Machine) -> None:
+    machine.run("systemd-run --unit=service python3 /mnt/whoami_server.py")
+    machine.until("grep -q ':1F90 00000000:0000 0A' /proc/net/tcp")
+    for user in ("anna", "carl"):
+        task = machine.run(f"runuser -u {user} -- taskd submit -q --http http://127.0.0.1:8080/")
+        machine.run(f"taskd wait {task}")
+        caller = json.loads(machine.run(f"taskd show {task} --json"))["result"]
+        assert caller == int(machine.run(f"runuser -u {user} -- taskd run -- id -u"))
+    machine.run("systemctl stop service")
+
+
 def test_a_task_submits_as_its_owner_and_never_as_an_administrator(machine: Machine) -> None:
     for user in ("anna", "root"):
         inner = machine.run(f"runuser -u {user} -- taskd run -- taskd submit -q -- true")
@@ -203,6 +231,34 @@ def test_a_user_that_was_freed_keeps_nothing_of_its_owner(machine: Machine) -> N
     machine.run("useradd --groups taskd dora")
     look = "id -un; find $HOME /tmp /dev/shm -name secret"
     assert machine.run(f"runuser -u dora -- taskd run --shell '{look}'") == user
+
+
+@pytest.fixture
+def as_submitters(machine: Machine) -> Iterator[Machine]:
+    """The machine while tasks run as the members of the group taskd who have submitted them."""
+    drop_in = "/run/systemd/system/taskd-tasks.service.d"
+    restart = "systemctl daemon-reload && systemctl restart taskd-tasks taskd@worker"
+    machine.run(f"mkdir {drop_in} && printf '[Service]\\nEnvironment=TASKD_SUBMITTERS=taskd\\n' > {drop_in}/on.conf")
+    machine.run(f"""sed -i 's/^#task_user = .*/task_user = "@submitter"/' {CONFIG} && {restart}""")
+    yield machine
+    machine.run(f"rm -r {drop_in} && sed -i 's/^task_user/#&/' {CONFIG} && {restart}")
+
+
+def test_submitters_get_no_descriptor_of_a_directory_or_file_that_serves_another_user(as_submitters: Machine) -> None:
+    machine = as_submitters
+    look = "id -un; ls /proc/$$/fd/; stat -L -c %F /proc/$$/fd/1 /proc/$$/fd/2"
+    seen = machine.run(f"runuser -u carl -- taskd run -n --shell '{look}'")
+    assert seen.split() == ["carl", "0", "1", "2", "fifo", "fifo"]
+    for number in range(3, 12):
+        where = machine.run(f"runuser -u carl -- taskd run -n --cwd /proc/self/fd/{number} -- pwd -P", check=False)
+        assert not where
+
+    work = "echo $PWD; exec sleep 1000"
+    task = machine.run(f"echo hidden | runuser -u anna -- taskd submit -q --cpus 0.1 --input - --shell '{work}'")
+    machine.until(f"taskd logs {task} | grep /")
+    file = machine.run("grep -rlx hidden /var/lib/taskd-tasks")
+    assert "Permission denied" in machine.fails(f"runuser -u carl -- taskd run --cpus 0.1 -- cat {file}")
+    machine.run(f"taskd cancel {task}")
 
 
 def test_who_may_submit_cannot_read_secrets(machine: Machine) -> None:
