@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import re
 from collections.abc import Callable
@@ -22,7 +23,7 @@ from taskd.core.events import RunLeftOut
 from taskd.core.tasks.schedule import Access, Schedule, ScheduledRun, decode_schedule, mark_name
 from taskd.core.tasks.spec import SUCCEEDED, TaskState
 from taskd.cron import find_next, find_zone, next_after
-from taskd.errors import Forbidden, InvalidRequest, NotFound, TaskdError, TooLarge
+from taskd.errors import Conflict, Forbidden, InvalidRequest, NotFound, TaskdError, TooLarge
 from taskd.protocol.messages import NAMED_BYTES_MAX, NamedRow, Role, id_text
 from taskd.values import duration_s
 
@@ -60,6 +61,8 @@ async def put_schedule(request: ApiRequest, service: Service) -> ApiResponse:
     if not _NAME.fullmatch(name):
         raise InvalidRequest(f"{name!r}: up to 63 letters, digits, dots, hyphens and underscores make a name")
     schedule = await _schedule(decode(_request, request.body), owner, request, service)
+    if not schedule.paused:
+        await _require_lasting_access(request, service)
     row = service.named.get("schedule", owner, name)
     before = decode_schedule(row.value) if row is not None else None
     schedule = _with_rights(schedule, before, owner, request, service)
@@ -86,6 +89,15 @@ async def run_schedule(request: ApiRequest, service: Service) -> ApiResponse:
     """Start a run now. Its moment is that of the request, so a request that is relayed again makes the same tasks."""
     row = _find(request, service)
     RequestIds(request.first_id, service.now_s())  # It checks the time in it.
+    schedule = decode_schedule(row.value)
+    if reason := schedule.paused_because or await _why_access_ended(schedule.access, service):
+        if not schedule.paused_because:
+            await _pause(row, reason, service)
+        which = f"{row.name} --owner {row.owner}"
+        raise Conflict(
+            f"{row.name} is paused, because {reason}. Check it with `taskd schedule show {which}`, "
+            f"then type: taskd schedule resume {which}"
+        )
     at_s = int.from_bytes(request.first_id[:6]) / 1000
     run = ScheduledRun(row.owner, row.name, row.dot, at_s, is_due=False)
     accepted = await _submit(run, row, service, request.origin)
@@ -135,23 +147,53 @@ async def _schedule(asked: ScheduleRequest, owner: str, request: ApiRequest, ser
     )  # fmt: skip
 
 
+async def _require_lasting_access(request: ApiRequest, service: Service) -> None:
+    """Raises Forbidden if the check before the first run would fail. That happens to a task whose owner has no account
+    on its worker."""
+    access = _access_of(request, service)
+    if await service.has_ended(access):
+        raise Forbidden(
+            f"{access.user} has no account on {service.node_name(access.node_id)} that may use taskd, and a schedule "
+            f"runs only as long as that account exists. Add the schedule on a machine where {access.user} can log in, "
+            "or with a token"
+        )
+
+
+def _access_of(request: ApiRequest, service: Service) -> Access:
+    """How this request was let in, without the key."""
+    node_id = service.node_id if request.relayed_by is None else request.relayed_by
+    return Access(node_id, request.caller.user, request.caller.token)
+
+
 def _with_rights(
     schedule: Schedule, before: Schedule | None, owner: str, request: ApiRequest, service: Service
 ) -> Schedule:
     """The schedule with the origin and the access that it has after this request."""
-    caller = request.caller
     origin = _lowest(request.origin, before.origin) if before is not None else request.origin
-    node_id = service.node_id if request.relayed_by is None else request.relayed_by
+    schedule = replace(schedule, origin=origin)
     # While two keys are accepted, the request may have come with the older one.
-    access = Access(node_id, caller.user, caller.token, service.key_ids()[-1] if origin == "worker" else "")
+    access = replace(_access_of(request, service), key=service.key_ids()[-1] if origin == "worker" else "")
     if before is None or before.access is None:
-        return replace(schedule, origin=origin, access=access)
+        return replace(schedule, access=access)
+    if before.paused_because and schedule.paused:
+        return replace(schedule, access=before.access, paused_because=before.paused_because)
     if before.paused_because:  # The user who resumes the schedule takes responsibility for it.
-        if schedule.paused:
-            return replace(schedule, origin=origin, access=before.access, paused_because=before.paused_because)
-    elif caller.user != owner:  # A change by an administrator does not prolong the access of the owner.
-        access = replace(before.access, key=before.access.key or access.key)
-    return replace(schedule, origin=origin, access=access)
+        return replace(schedule, access=access)
+    is_owner = request.caller.user == owner  # A change by an administrator does not prolong the access of the owner.
+    if is_owner and not _are_same_tasks(before.tasks, schedule.tasks):
+        return replace(schedule, access=access)
+    # A thief may have written these tasks, so they still end with the token or the key that brought them.
+    is_first_token = is_owner and bool(access.token) and not before.access.token
+    kept = access if is_first_token else before.access
+    return replace(schedule, access=replace(kept, key=before.access.key or access.key))
+
+
+def _are_same_tasks(one: msgspec.Raw, other: msgspec.Raw) -> bool:
+    """Compares values, because a client that pauses a schedule sends its tasks back with other spaces and escapes."""
+    try:
+        return bool(json.loads(bytes(one)) == json.loads(bytes(other)))
+    except (ValueError, RecursionError):
+        return True  # The safe answer: it renews nothing.
 
 
 def _lowest(origin: Role, other: Role) -> Role:

@@ -61,7 +61,7 @@ WRITTEN_TASKS = 1000  # Tasks of all lists that are being written.
 class DaemonService:
     """Implements taskd.api.service.Service, which says what each method is for."""
 
-    has_ended: Callable[[Access], Awaitable[bool]]  # set before the first run of a schedule
+    has_ended: Callable[[Access], Awaitable[bool]]  # set before the first request
 
     def __init__(
         self, shell: Shell, calls: Calls, cluster: str, peers: Callable[[], Sequence[PeerView]], files: Files,

@@ -160,6 +160,47 @@ async def test_a_schedule_of_a_worker_key_ends_with_that_key(service: FakeServic
     assert "that key was replaced" in (await service.ask("GET", PATH))[1]["paused_because"]
 
 
+async def test_a_run_by_hand_needs_the_access_behind_the_schedule(service: FakeService) -> None:
+    await from_a_worker(service, "PUT", PATH, NIGHTLY)
+    service.seal.change((b"new",))
+    for _ in ("before the schedule is paused", "after that"):
+        status, answer = await service.ask("POST", f"{PATH}/run")
+        assert status == 409
+        assert "that key was replaced" in answer["error"]["message"]
+    assert not service.tasks
+    await service.ask("PUT", PATH, NIGHTLY)  # The owner resumes it.
+    assert (await service.ask("POST", f"{PATH}/run"))[0] == 200
+
+
+@pytest.mark.parametrize("stolen", ["key", "token"])
+@pytest.mark.parametrize(("argv", "is_paused"), [(["steal"], True), (["mine"], False)])
+async def test_the_owner_renews_the_access_only_with_other_tasks(
+    service: FakeService, stolen: str, argv: list[str], is_paused: bool
+) -> None:
+    # The command line sends the same tasks back with other spaces.
+    planted = b'{"cron": "0 0 * * *", "tasks": {  "argv":  ["\\u0073teal"]}}'
+    if stolen == "key":
+        await from_a_worker(service, "PUT", PATH, planted)
+    else:
+        assert (await service.ask("PUT", PATH, planted, replace(ALICE, token="laptop")))[0] == 200
+    service.seal.change((b"new",))
+    service.without_access.add("laptop")
+    for paused in (True, False):
+        assert (await service.ask("PUT", PATH, {**NIGHTLY, "tasks": {"argv": argv}, "paused": paused}))[0] == 200
+    await start_run(due(service, NOW_S + 10), service)
+    assert (await service.ask("GET", PATH))[1]["paused"] == is_paused
+    assert len(service.tasks) == (0 if is_paused else 1)
+
+
+async def test_a_schedule_that_would_be_paused_at_its_first_run_is_refused(service: FakeService) -> None:
+    """A task may use the socket of a worker on which its owner has no account."""
+    service.without_access.add("alice")
+    status, answer = await service.ask("PUT", PATH, NIGHTLY)
+    assert status == 403
+    assert "alice has no account on head" in answer["error"]["message"]
+    assert (await service.ask("GET", PATH))[0] == 404
+
+
 async def test_other_requests_are_served_while_schedules_are_listed(
     service: FakeService, monkeypatch: pytest.MonkeyPatch
 ) -> None:

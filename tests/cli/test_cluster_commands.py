@@ -439,6 +439,15 @@ def test_the_doctor_knows_drained_workers_from_missing_ones(taskd: Taskd, daemon
     assert "taskd start --role worker" in taskd("doctor").out
 
 
+def test_the_doctor_names_schedules_that_taskd_has_paused(taskd: Taskd, daemon: FakeDaemon, home: Path) -> None:
+    paused = {"every": 15.0, "tasks": {}, "owner": "bob", "paused": True}
+    daemon.schedules = {"by-hand": paused}
+    assert "schedule" not in findings(taskd)[1]
+    daemon.schedules["poll"] = {**paused, "paused_because": "bob has left"}
+    assert findings(taskd)[1]["schedule"] == ("warn", "poll of bob is paused, because bob has left")
+    assert "poll was paused, because bob has left" in taskd("schedule", "resume", "poll").err
+
+
 def test_a_closed_worker_is_shown_with_the_reason(taskd: Taskd, daemon: FakeDaemon, home: Path) -> None:
     daemon.nodes[1].update(slots=0, running=1, closed="paused by alice until 17:30")
     for command in ("status", "nodes"):

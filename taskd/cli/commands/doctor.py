@@ -96,6 +96,7 @@ def _daemon(session: Session, found: Json) -> Iterator[Finding]:
         yield Finding(WARN, "leader", f"{text}; {found['health']}: {found['why']}", "see: taskd cluster status")
     try:
         nodes = present(session.ask(endpoints.nodes())["nodes"])
+        schedules = session.ask(endpoints.schedules())["schedules"]
     except ApiError as error:
         yield Finding(FAIL, "nodes", f"the leader does not answer: {error.message}", "see the logs of both daemons")
         return
@@ -105,6 +106,7 @@ def _daemon(session: Session, found: Json) -> Iterator[Finding]:
     yield _clocks(nodes)
     yield _versions(nodes, found["version"])
     yield _keys(nodes)
+    yield from _paused_schedules(schedules)
     if len(read := found.get("read", ())) > 1:
         text = f"[api] read is {read[0]!r} on the leader, {read[1]!r} here: what users see depends on who answers"
         yield Finding(WARN, "privacy", text, "set it to the same on each scheduler, and restart taskd there")
@@ -201,6 +203,15 @@ def _keys(nodes: list[Json]) -> Finding:
             WARN, "keys", text, "the key is being replaced: give all nodes the new one before the old one ends"
         )
     return Finding(OK, "keys", text)
+
+
+def _paused_schedules(schedules: list[Json]) -> Iterator[Finding]:
+    """Schedules that taskd has paused, because the access behind them has ended."""
+    for schedule in schedules:
+        if reason := schedule.get("paused_because"):
+            name, owner = schedule["name"], schedule["owner"]
+            advice = f"check it before you resume or remove it: taskd schedule show {name} --owner {owner}"
+            yield Finding(WARN, "schedule", clean(f"{name} of {owner} is paused, because {reason}"), clean(advice))
 
 
 def _socket(path: str) -> Finding:

@@ -194,6 +194,9 @@ def _change(session: Session, name: str, owner: str, *, is_paused: bool) -> Json
     body = json.dumps({**{field: it[field] for field in FIELDS}, "paused": is_paused}).encode()
     changed: Json = session.ask(endpoints.schedule("PUT", name, it["owner"], body))
     _warn_of_origin(it, changed)
+    if not is_paused and (reason := it.get("paused_because")):
+        show = f"taskd schedule show {name} --owner {it['owner']}"
+        warn(clean(f"{name} was paused, because {reason}. It now runs with your access, so check its tasks: {show}"))
     return changed
 
 
