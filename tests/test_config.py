@@ -230,6 +230,8 @@ def test_what_is_wrong_is_said(write, text, expected):
         ("TASKD_NETWORK_MDNS", "maybe", "must be true or false"),
         ("TASKD_WORKER_LABELS", "a=b,c", "'c' is not name=value"),
         ("TASKD_WORKER_LABELS", "a=\x1b[2J", "TASKD_WORKER_LABELS = \"a=\\u001b[2J\""),
+        ("TASKD_WORKER_LABELS", "a=\x9b2J", "printable"),  # Other nodes would close the connection.
+        ("TASKD_WORKER_LABELS", "a=\u202eb", "printable"),
         ("TASKD_WORKER_CPUS", "1e400", "must be a number from 0 to 1000000"),
     ],
 )  # fmt: skip

@@ -217,7 +217,7 @@ def test_impossible_options_are_refused_where_they_are_written(options: dict[str
         task("it", **options)(lambda: None)
 
 
-@pytest.mark.parametrize("name", ["command", "http", "x" * 256])
+@pytest.mark.parametrize("name", ["command", "http", "x" * 256, "a\x1b"])
 def test_names_that_no_handler_can_have(name: str) -> None:
     with pytest.raises(HandlerError, match="cannot be the type"):
         task(name)(lambda: None)

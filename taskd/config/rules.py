@@ -111,6 +111,17 @@ def text(form: str, what: str) -> Rule:
     return Rule(what, read)
 
 
+def printable(chars_max: int) -> Rule:
+    """Any printable text on one line."""
+
+    def read(value: object) -> str:
+        if not isinstance(value, str) or len(value) > chars_max or not value.isprintable():
+            raise ValueError
+        return value
+
+    return Rule(f"printable text of at most {chars_max} characters on one line", read)
+
+
 def file_path() -> Rule:
     """The path of a file or directory; empty for the default. Relative paths in text start at the working directory."""
 

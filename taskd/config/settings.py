@@ -33,7 +33,7 @@ _NODE_NAME = rules.text(_NAME, "up to 63 letters, digits, dots, hyphens, undersc
 _LABEL_NAME = rules.text(
     r"[A-Za-z0-9_][A-Za-z0-9_.\-/]{0,62}", "up to 63 letters, digits, dots, slashes, hyphens, underscores"
 )
-_LABEL = rules.text(r"[^\x00-\x1f\x7f]{0,255}", "text of at most 255 characters on one line")
+_LABEL = rules.printable(255)
 _WORD = rules.text(r"[^\x00]{1,4096}", "text")
 _VARIABLE = rules.text(
     r"(?!LD_|PYTHON|TASKD_|BASH_ENV|ENV$)[A-Za-z_][A-Za-z0-9_]{0,254}\*?",

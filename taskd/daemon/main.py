@@ -45,7 +45,7 @@ from taskd.errors import ConfigError, TaskdError
 from taskd.net.keyring import Keys, load_keys
 from taskd.net.mesh import Mesh
 from taskd.net.security import SchedulerKey
-from taskd.protocol.messages import NodeInfo, Role
+from taskd.protocol.messages import NodeInfo, Role, is_printable
 from taskd.store.base import Store
 from taskd.version import VERSION
 
@@ -61,6 +61,7 @@ def run(roles: tuple[Role, ...], config_path: Path | None, overrides: dict[str, 
     """Run a daemon until it is told to stop. Returns the exit code of the process."""
     try:
         config = load_config(config_path, os.environ, overrides)
+        check_host_name(socket.gethostname())
     except TaskdError as error:
         print(f"taskd: {error.message}", file=sys.stderr)  # noqa: T201  # the log may not be set up yet
         return WRONG_SETTINGS
@@ -300,6 +301,15 @@ class Daemon:
         if is_new:
             accepted = ",".join(mesh.ring.fingerprints)
             log("info", "cluster key reloaded", cluster=keys.current.fingerprint, accepted=accepted)
+
+
+def check_host_name(name: str) -> None:
+    """Raises ConfigError if other nodes would reject this name as that of a node, or as the label `host`."""
+    if not is_printable(name):
+        raise ConfigError(
+            f"the host name {name!a} has unprintable characters, and other nodes would reject it. "
+            "Change it: sudo hostnamectl set-hostname NAME"
+        )
 
 
 def name_of(config: Config) -> str:

@@ -7,6 +7,7 @@ TaskSpec, Record, Outcome and Report travel inside as msgpack; they are in core/
 
 from __future__ import annotations
 
+import re
 from typing import Annotated, Literal, TypeVar, Union
 
 from msgspec import Meta, Struct, structs
@@ -23,6 +24,11 @@ Moment = Annotated[float, Meta(ge=0, le=1e11)]
 Proof = Annotated[bytes, Meta(max_length=64)]
 Seal = Annotated[bytes, Meta(max_length=16)]
 Name = Annotated[str, Meta(max_length=255)]
+# No control characters, line breaks, or marks that change the direction of text. This is not str.isprintable, which
+# depends on the version of Python: all nodes must agree.
+_PRINTABLE = r"\A[^\x00-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\ud800-\udfff]*\Z"
+# Where a name enters the cluster. Stored rows have Name, because one old row must not stop replication for ever.
+PrintableName = Annotated[str, Meta(max_length=255, pattern=_PRINTABLE)]
 Text = Annotated[str, Meta(max_length=4096)]
 Role = Literal["scheduler", "worker"]
 
@@ -52,6 +58,11 @@ def id_text(task_id: bytes) -> str:
     """A task id as users see it: a UUID."""
     digits = task_id.hex()
     return f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}"
+
+
+def is_printable(name: str) -> bool:
+    """Whether other nodes accept the characters of this name in a PrintableName."""
+    return re.match(_PRINTABLE, name) is not None
 
 
 class Term(Part, frozen=True):
@@ -185,18 +196,18 @@ class NodeInfo(Part, frozen=True):
     """What a node says about itself. `node_id` and `roles` must match its certificate."""
 
     node_id: Unsigned
-    name: Name
+    name: PrintableName
     roles: Annotated[tuple[Role, ...], Meta(min_length=1, max_length=2)]
     store_id: StoreId
     boot: Unsigned  # Random, new at every start of the process.
-    version: Name
+    version: PrintableName
 
 
 class HandlerInfo(Part, frozen=True):
     """One Python handler that a worker offers. `schema` is the JSON Schema of its params, `{}` for any. `retries` and
     `timeout_s` (0: none) apply to tasks that do not set their own."""
 
-    type: Name
+    type: PrintableName
     schema: Annotated[bytes, Meta(max_length=1 << 16)]
     summary: Text = ""
     version: Name = ""
@@ -208,9 +219,9 @@ class Offer(Part, frozen=True):
     """What a worker can run. Amounts are in thousandths: 1500 `cpus` are one and a half. Memory is in bytes x 1000."""
 
     slots: Annotated[int, Meta(ge=0, le=1_000_000)]
-    capacity: Annotated[dict[Name, Unsigned], Meta(max_length=1000)]
-    labels: Annotated[dict[Name, Name], Meta(max_length=1000)]
-    types: Annotated[tuple[Name, ...], Meta(max_length=100)]  # Built-in types: command, http.
+    capacity: Annotated[dict[PrintableName, Unsigned], Meta(max_length=1000)]
+    labels: Annotated[dict[PrintableName, PrintableName], Meta(max_length=1000)]
+    types: Annotated[tuple[PrintableName, ...], Meta(max_length=100)]  # Built-in types: command, http.
     handlers: Annotated[tuple[HandlerInfo, ...], Meta(max_length=4096)] = ()
     closed: Text = ""  # Why it takes no tasks now, after "is": "paused by alice until 17:30". Slots are 0 then.
 
@@ -292,7 +303,7 @@ class Goodbye(Message, frozen=True):
     the receiver's node id. `is_copy`: that node also has the same store id, so one of them runs from a copied disk."""
 
     reason: Text
-    taken_by: Name = ""
+    taken_by: PrintableName = ""
     is_copy: bool = False
 
 
@@ -302,7 +313,7 @@ class Request(Message, frozen=True):
     leader, does not create them twice."""
 
     call: Unsigned
-    user: Name
+    user: PrintableName
     is_admin: bool
     method: Annotated[str, Meta(max_length=8)]
     target: Annotated[str, Meta(max_length=8192)]  # Path and query.

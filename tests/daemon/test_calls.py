@@ -12,7 +12,7 @@ from taskd.api.service import ApiRequest, ApiResponse, Caller
 from taskd.daemon.relay import calls as calls_module
 from taskd.daemon.relay import inbox as inbox_module
 from taskd.daemon.relay.calls import BrokenOff, Calls, PeerLost
-from taskd.errors import NotFound, Unavailable
+from taskd.errors import Forbidden, NotFound, Unavailable
 from taskd.protocol import messages as msg
 
 LEADER, WORKER = 1, 2
@@ -155,6 +155,12 @@ async def test_a_request_comes_whole_and_its_answer_too() -> None:
     assert seen[0].query == {"state": "queued,running", "label": "a=b&c"}
     assert seen[0].caller == Caller("ann", False)
     assert seen[0].first_id == b""
+
+
+async def test_a_user_name_that_would_close_the_connection_is_not_sent() -> None:
+    async with joined(echo) as pair:
+        with pytest.raises(Forbidden, match="rename this user"):
+            await pair.worker.ask(LEADER, ApiRequest("GET", "/v1/tasks", {}, Caller("ann\x1b", False)))
 
 
 async def test_a_request_keeps_the_id_that_names_its_tasks() -> None:

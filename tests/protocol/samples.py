@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from taskd.protocol import messages as msg
 
 unsigned = st.integers(0, (1 << 63) - 1)
-names = st.text(st.characters(exclude_categories=["Cs"]), max_size=40)
+names = st.text(st.characters(exclude_categories=["Cs", "Cc", "Cf", "Zl", "Zp"]), max_size=40)
 ids = st.binary(min_size=16, max_size=16)
 times = st.floats(allow_nan=False)
 bodies = st.binary(max_size=3000)

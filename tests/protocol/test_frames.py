@@ -69,6 +69,31 @@ def test_a_flipped_byte_is_a_message_or_a_protocol_error(message: msg.Message, p
     assert all(isinstance(it, msg.Message) for it in received)
 
 
+@pytest.mark.parametrize("name", ["a\x1b[2J", "a\n", "\x00", "a\x9b2J", "a\u202eb"], ids=ascii)
+def test_unprintable_names_of_nodes_labels_and_users_are_refused(name: str) -> None:
+    def with_name(name: str) -> list[msg.Message]:
+        offers = [
+            msg.Offer(1, {name: 1}, {}, ()),
+            msg.Offer(1, {}, {name: "yes"}, ()),
+            msg.Offer(1, {}, {"room": name}, ()),
+            msg.Offer(1, {}, {}, (name,)),
+            msg.Offer(1, {}, {}, (), (msg.HandlerInfo(name, b"{}"),)),
+        ]
+        return [
+            msg.Hello(1, "default", msg.NodeInfo(1, name, ("worker",), bytes(16), 1, "1.0")),
+            msg.Hello(1, "default", msg.NodeInfo(1, "arm", ("worker",), bytes(16), 1, name)),
+            msg.Goodbye("", taken_by=name),
+            msg.Request(1, name, False, "GET", "/", b"", True),
+            *map(msg.Offering, offers),
+        ]
+
+    for message in with_name("Zoë 李"):
+        assert FrameReader().feed(encode(message)) == [message]
+    for message in with_name(name):
+        with pytest.raises(ProtocolError, match="matching regex"):
+            FrameReader().feed(encode(message))
+
+
 @pytest.mark.parametrize("size", [0, FRAME_BYTES_MAX + 1, 0x47455420, 0xFFFFFFFF])  # The third is "GET ".
 def test_a_wrong_length_is_refused_at_once(size: int) -> None:
     with pytest.raises(ProtocolError, match=f"frame of {size} bytes"):

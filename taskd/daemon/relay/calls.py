@@ -11,7 +11,7 @@ from taskd.api.service import ApiRequest, ApiResponse, Caller
 from taskd.api.streams import close_stream
 from taskd.daemon.logs import log
 from taskd.daemon.relay.inbox import Inbox, Incoming
-from taskd.errors import TaskdError, Unavailable
+from taskd.errors import Forbidden, TaskdError, Unavailable
 from taskd.net.mesh import Mesh
 from taskd.protocol import messages as msg
 
@@ -96,7 +96,10 @@ class Calls:
 
     async def ask(self, node_id: int, request: ApiRequest) -> ApiResponse:
         """Ask another node. Raises PeerLost if it is not connected or goes away, BrokenOff and Unavailable if it does
-        not answer. A stream in the answer has to be closed, even if it was not read."""
+        not answer, Forbidden for a user name that it would reject. A stream in the answer has to be closed, even if it
+        was not read."""
+        if not msg.is_printable(request.caller.user):  # The other node would close the connection, with all its calls.
+            raise Forbidden(f"the user name {request.caller.user!a} has unprintable characters: rename this user")
         self._last_call += 1
         call = self._last_call
         asked = self._asked[node_id, call] = _Asked(
