@@ -11,7 +11,8 @@ from taskd.daemon.restore import DATABASE, make_durable, move_aside
 from taskd.daemon.state import StateDirectory
 from taskd.errors import AlreadyRunning, ConfigError
 from taskd.store.postgres import move as copies
-from taskd.store.postgres.store import MovedBack, PostgresStore
+from taskd.store.postgres.schema import MovedBack
+from taskd.store.postgres.store import PostgresStore
 from taskd.store.sqlite import queries
 from taskd.store.sqlite.schema import open_reader
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
-from importlib.resources import files
 from itertools import count
 from socket import create_server
 from urllib.parse import quote
@@ -17,6 +16,7 @@ from taskd.core.tasks.spec import TaskState as S
 from taskd.errors import StoreError
 from taskd.protocol.messages import Dot, NodeRow, Term
 from taskd.store.base import Deposed, Query, StoreAway
+from taskd.store.postgres.schema import migrations
 from taskd.store.postgres.store import PostgresStore
 from taskd.store.searches import COLUMNS
 from tests.integration.cluster import eventually
@@ -35,7 +35,7 @@ for _name in (
 ):  # fmt: skip
     del globals()[_name]
 
-SCHEMA = files("taskd.store.postgres").joinpath("schema.sql").read_text()
+SCHEMA = "".join(migrations())
 
 
 class Leading(PostgresStore):

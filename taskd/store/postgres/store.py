@@ -14,7 +14,6 @@ import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager, suppress
-from importlib.resources import files
 from typing import Any
 
 import asyncpg
@@ -29,6 +28,7 @@ from taskd.errors import StoreError
 from taskd.protocol.messages import Dot, NamedRow, NodeRow, TaskRow, Term
 from taskd.store.base import Deposed, Query, Sign, StoreAway, named_values, node_values
 from taskd.store.postgres import queries
+from taskd.store.postgres.schema import prepare_tables
 from taskd.store.postgres.servers import SETTINGS, Servers, explained, keep_alive
 from taskd.store.searches import COLUMNS, has_labels, in_front_of_entries, last_id_of, newest_of, page_of, range_of
 
@@ -43,11 +43,6 @@ MOVING = "the tasks were copied here, but not moved: stop all schedulers, and ru
 SCANNED = 20_000  # Tasks in one step of a search.
 
 _log = logging.getLogger(__name__)
-
-
-class MovedBack(StoreError):
-    """Its tasks were moved back to a scheduler: remove `url` from [store] there. To begin anew with this database:
-    psql -c 'DROP SCHEMA taskd_moved_back CASCADE'"""
 
 
 class _KeptCommit(Struct, frozen=True):
@@ -120,7 +115,7 @@ class PostgresStore:
             return found
 
     async def open(self, *, is_moving: bool = False) -> int:
-        """Check the server, and create the tables if there are none. Returns its version. `is_moving`: to bring tasks.
+        """Check the server, and create or upgrade the tables. Returns its version. `is_moving`: to bring tasks.
         Raises StoreAway, StoreError."""
         async with explained(), (await self._writer).acquire() as connection:
             version = connection.get_server_version().major
@@ -135,12 +130,7 @@ class PostgresStore:
                     f"the database has the encoding {encoding}, which lacks most characters: "
                     "sudo -u postgres createdb --owner taskd --encoding UTF8 --template template0 taskd"
                 )
-            async with connection.transaction():
-                await connection.execute("SELECT pg_advisory_xact_lock(7710)")  # Several schedulers may start.
-                if await connection.fetchval("SELECT to_regclass('taskd.reign')") is None:
-                    if await connection.fetchval("SELECT to_regclass('taskd_moved_back.reign')") is not None:
-                        raise MovedBack()
-                    await connection.execute(files(__package__).joinpath("schema.sql").read_text())
+            await prepare_tables(connection)
             if not is_moving and await connection.fetchval("SELECT lsn FROM taskd.reign") == UNFINISHED:
                 raise StoreError(MOVING)
         return int(version)

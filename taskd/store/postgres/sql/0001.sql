@@ -19,17 +19,12 @@ CREATE TABLE taskd.tasks (
     spec        bytea NOT NULL,
     record      bytea NOT NULL,
     retried_as  bytea NOT NULL,
-    job_number  int8 NOT NULL,
     -- With these two instead of the state, an index is written only when a task ends.
     is_open     bool GENERATED ALWAYS AS (state < 20) STORED,
-    is_unwell   bool GENERATED ALWAYS AS (state IN (21, 23, 24) AND retried_as = '') STORED,
-    -- These bytes are "labels" in msgpack. A spec without labels has no such field.
-    is_labelled bool GENERATED ALWAYS AS (position('\xa66c6162656c73'::bytea IN spec) > 0) STORED
+    is_unwell   bool GENERATED ALWAYS AS (state IN (21, 23, 24) AND retried_as = '') STORED
 ) WITH (fillfactor = 60, autovacuum_vacuum_scale_factor = 0.05);
 CREATE INDEX tasks_open ON taskd.tasks (id) WHERE is_open;
 CREATE INDEX tasks_unwell ON taskd.tasks (id) WHERE is_unwell;
-CREATE INDEX tasks_labelled ON taskd.tasks (id) WHERE is_labelled;
-CREATE INDEX tasks_job_number ON taskd.tasks (job_number) WHERE job_number > 0;
 
 CREATE TABLE taskd.nodes (
     node_id int8 PRIMARY KEY, name text NOT NULL, roles text NOT NULL, drain_reason text, seen_s float8 NOT NULL,

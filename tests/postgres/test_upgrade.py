@@ -1,0 +1,73 @@
+"""A database of an older taskd is brought up to date at the start."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+
+import pytest
+
+from taskd.core.effects import Commit
+from taskd.errors import StoreError
+from taskd.protocol.messages import Dot, Term
+from taskd.store.base import Query
+from taskd.store.postgres.schema import migrations
+from taskd.store.postgres.store import PostgresStore
+from tests.postgres.server import ADMIN, Server, programs
+from tests.store.samples import commit, task_id, task_row
+
+WITH_LABELS = (Path(__file__).parent / "schema_without_version.sql").read_text()
+OLD = {
+    "the first schema": migrations()[0],
+    "with labels": WITH_LABELS,
+    "with job numbers": WITH_LABELS + "ALTER TABLE taskd.tasks ADD COLUMN job_number int8 NOT NULL DEFAULT 0",
+}
+OLD_TASK = f"""INSERT INTO taskd.tasks VALUES
+    ('\\x{task_id(1).hex()}', 0, 0, 'default', 'noop', 'old', 'ann', 1, 1, 0, 1, 1, 1, 1, '', '', '')"""  # noqa: S608
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[Server]:
+    """With fsync, because a scheduler refuses other servers."""
+    if programs() is None:
+        pytest.skip("there is no PostgreSQL server here: apt install postgresql")
+    server = Server(is_durable=True)
+    try:
+        server.install()
+        yield server
+    finally:
+        server.close()
+
+
+@pytest.fixture
+async def stores(server: Server) -> AsyncIterator[list[PostgresStore]]:
+    """Of four schedulers, for an empty database."""
+    server.psql("DROP SCHEMA IF EXISTS taskd CASCADE")
+    made = [PostgresStore(server.url(ADMIN), bytes(16)) for _ in range(4)]
+    yield made
+    for store in made:
+        store.close()
+
+
+@pytest.mark.parametrize("schema", OLD)
+async def test_schedulers_that_start_at_once_upgrade_the_database(
+    server: Server, stores: list[PostgresStore], schema: str
+) -> None:
+    server.psql(OLD[schema])
+    server.psql(OLD_TASK)
+    await asyncio.gather(*(store.open() for store in stores))
+    leader, term = stores[0], Term(2, 5, 1)
+    await leader.commit(Commit(0, dot=Dot(term, 1)))
+    await leader.commit(commit([task_row(2, job_number=10, labels={"a": "b"})], dot=Dot(term, 2)))
+    assert [(row.id, row.job_number) for row in await leader.list(Query())] == [(task_id(2), 10), (task_id(1), 0)]
+    assert await leader.jobs(10, 5) == [task_id(2)]
+    assert server.psql("SELECT count(*) FROM taskd.tasks WHERE is_labelled") == "1"
+    assert server.psql("SELECT number FROM taskd.version") == str(len(migrations()))
+
+
+async def test_a_database_of_a_newer_taskd_is_refused(server: Server, stores: list[PostgresStore]) -> None:
+    await asyncio.gather(*(store.open() for store in stores))
+    server.psql("UPDATE taskd.version SET number = number + 1")
+    with pytest.raises(StoreError, match="upgrade taskd on this machine"):
+        await stores[0].open()
