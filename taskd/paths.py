@@ -63,6 +63,11 @@ def host_name() -> str:
     return os.uname().nodename.partition(".")[0].replace("/", "-") or "localhost"
 
 
+def is_of_host(state: str) -> bool:
+    """Whether this is a user's state directory, which has the name of this machine."""
+    return state.endswith(f"/taskd/{host_name()}")
+
+
 def config_file() -> str:
     """The default path of the settings."""
     return f"{places().config}/{CONFIG_NAME}"

@@ -35,14 +35,15 @@ def move(state_dir: Path, url: str) -> tuple[int | None, bool]:
     """Move the tasks of the scheduler with this state directory into a shared database. Returns how many; None if
     another scheduler has moved them already. And whether the scheduler runs: then they were only copied, and the next
     call is quick. Raises Conflict, ConfigError, StoreError, StoreAway."""
+    database = state_dir / "scheduler" / DATABASE
+    with contextlib.suppress(PermissionError):  # StateDirectory explains that.
+        if not database.exists():  # Before the lock, which would create an empty state directory.
+            raise ConfigError(f"{database} does not exist: name the directory of the scheduler with --state-dir")
     try:
         state = StateDirectory(state_dir, ["scheduler"])
     except AlreadyRunning:
-        return asyncio.run(copies.move(state_dir / "scheduler" / DATABASE, url, is_running=True)), True
+        return asyncio.run(copies.move(database, url, is_running=True)), True
     with contextlib.closing(state):
-        database = state.main / DATABASE
-        if not database.exists():
-            raise ConfigError(f"{database} does not exist: name the directory of the scheduler with --state-dir")
         count = asyncio.run(copies.move(database, url, is_running=False))
         make_durable(state.main, state_dir)
     return count, False

@@ -20,6 +20,7 @@ from msgspec import Meta, Struct
 
 from taskd import paths
 from taskd.config.settings import NodeSection
+from taskd.daemon.earlier_state import IDENTITY_NAME, LOCK_NAME, check_for_earlier_state, mark_as_own
 from taskd.daemon.logs import log
 from taskd.errors import AlreadyRunning, ConfigError
 from taskd.private_files import save_private, try_lock
@@ -28,9 +29,6 @@ from taskd.values import format_instant, instant_s
 
 YEAR_2025_S = 1_735_689_600  # Node ids count from here, so that they are short.
 NODE_ID_MAX = (1 << 63) - 1
-
-_LOCK_NAME = "lock"
-_IDENTITY_NAME = "node.json"
 
 
 class StateDirectory:
@@ -54,11 +52,17 @@ class StateDirectory:
 
     @classmethod
     def opened(cls, settings: NodeSection, roles: Sequence[Role]) -> StateDirectory:
-        """The directory in the settings, or the default one."""
+        """The directory in the settings, or the default one. Also raises ConfigError if the default one is new, and
+        the state of this machine may be in another."""
         path = Path(settings.state_dir or paths.places().state)
-        if not settings.state_dir and "scheduler" in roles and path.name == paths.host_name():
-            _warn_if_renamed(path)
-        return cls(path, roles)
+        if settings.state_dir or not paths.is_of_host(str(path)):
+            return cls(path, roles)
+        with _explained(path):
+            path.mkdir(mode=0o700, parents=True, exist_ok=True)
+            check_for_earlier_state(path, roles)
+        state = cls(path, roles)
+        mark_as_own(path)
+        return state
 
     def of(self, role: Role) -> Path:
         """The directory of a role."""
@@ -86,21 +90,13 @@ class StateDirectory:
                 raise ConfigError(
                     f"{directory} can be changed by other users: make it private with chmod 700 {directory}"
                 )
-            lock = try_lock(directory / _LOCK_NAME)
+            lock = try_lock(directory / LOCK_NAME)
         if lock is None:
             raise AlreadyRunning(
-                f"another daemon{_holder(directory / _LOCK_NAME)} uses {directory}: "
+                f"another daemon{_holder(directory / LOCK_NAME)} uses {directory}: "
                 "stop it first, or give this one a directory of its own with --state-dir"
             )
         self._locks.append(lock)
-
-
-def _warn_if_renamed(path: Path) -> None:
-    """A machine with a new name gets a new state directory, and its tasks seem to be gone."""
-    others = [found.parent for found in path.parent.glob("*/scheduler")]
-    if others and path not in others:
-        advice = f"if {others[0].name} was the name of this machine, stop taskd and move {others[0]} to {path}"
-        log("warning", "this scheduler starts with an empty state directory", advice=advice)
 
 
 # -- Identity ----------------------------------------------------------------------------------------------------------
@@ -134,7 +130,7 @@ def identify(state: StateDirectory, wanted_id: int, now_s: float) -> Identity:
 
 def known_identity(state: StateDirectory, now_s: float) -> Identity | None:
     """The identity in the state directory; None if it is new. Raises ConfigError if the file is damaged."""
-    path = state.main / _IDENTITY_NAME
+    path = state.main / IDENTITY_NAME
     with _explained(path):
         try:
             raw = path.read_bytes()
@@ -152,7 +148,7 @@ def known_identity(state: StateDirectory, now_s: float) -> Identity | None:
 
 def write_identity(state: StateDirectory, identity: Identity | None) -> None:
     """Set the identity from the next start on; None: a new one. Raises ConfigError."""
-    path = state.main / _IDENTITY_NAME
+    path = state.main / IDENTITY_NAME
     if identity is not None:
         save_private(path, msgspec.json.format(msgspec.json.encode(identity)).decode(), force=True)
         return

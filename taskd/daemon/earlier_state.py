@@ -1,0 +1,109 @@
+"""Keeps a user's daemon from starting empty while its state is in another directory.
+
+A user's state is in ~/.local/state/taskd/HOSTNAME. It is left behind when the machine gets another name, and an older
+taskd kept it one level higher. The daemon never moves it: with a shared home directory it may be another machine's.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import hashlib
+import shlex
+from collections.abc import Sequence
+from pathlib import Path
+from typing import get_args
+
+from taskd.daemon.logs import log
+from taskd.errors import ConfigError
+from taskd.protocol.messages import Role
+
+MACHINE_ID_FILE = Path("/etc/machine-id")
+LOCK_NAME = "lock"
+IDENTITY_NAME = "node.json"
+
+_MACHINE_NAME = "machine"
+_ROLES: tuple[Role, ...] = get_args(Role)
+
+
+def check_for_earlier_state(path: Path, roles: Sequence[Role]) -> None:
+    """Look for state that belongs in `path`, the directory with this machine's name.
+
+    Raises:
+        ConfigError: A role would start empty, and another directory may have its state.
+        OSError: The directories cannot be read.
+    """
+    base = path.parent
+    missing = [role for role in roles if not (path / role).exists()]
+    if _has_state(base, missing):
+        raise _refusal(base, path, missing, "an older taskd kept its state there")
+    if _has_state(base, roles):
+        advice = f"move its directories to {path} while taskd is stopped, or remove them"
+        log("warning", "the state of an older taskd is not used", state_dir=str(base), advice=advice)
+    for other in sorted(base.iterdir()):
+        if other == path or not _has_state(other, missing) or _is_of_another_machine(other):
+            continue
+        if _is_in_use(other):  # Probably by a clone of this machine, with the same machine id.
+            advice = f"if {other.name} was the name of this machine, stop both daemons and replace {path} by {other}"
+            log("warning", "this daemon starts with an empty state directory", advice=advice)
+            continue
+        raise _refusal(other, path, missing, f"{other.name} may be an earlier name of this machine")
+
+
+def mark_as_own(path: Path) -> None:
+    """Note in a state directory which machine uses it."""
+    machine = _machine()
+    if machine != _read(path / _MACHINE_NAME):
+        with contextlib.suppress(OSError):  # The disk is full. Without the note, other machines ask their user.
+            (path / _MACHINE_NAME).write_text(machine)
+
+
+def _has_state(directory: Path, roles: Sequence[Role]) -> bool:
+    """Whether a daemon with one of these roles has run in this directory."""
+    has_identity = any(_read(directory / role / IDENTITY_NAME) for role in _ROLES)
+    return has_identity and any((directory / role / LOCK_NAME).is_file() for role in roles)
+
+
+def _is_of_another_machine(directory: Path) -> bool:
+    """False if that is not known."""
+    theirs = _read(directory / _MACHINE_NAME)
+    ours = _machine()
+    return bool(theirs and ours) and theirs != ours
+
+
+def _is_in_use(directory: Path) -> bool:
+    for role in _ROLES:
+        try:
+            with (directory / role / LOCK_NAME).open() as lock:
+                fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return True
+        except FileNotFoundError:
+            continue
+    return False
+
+
+def _refusal(earlier: Path, path: Path, missing: Sequence[Role], why: str) -> ConfigError:
+    # All roles move together, because a node with both has its identity in the directory of the scheduler.
+    moved = [earlier / role for role in _ROLES if _has_state(earlier, [role]) and not (path / role).exists()]
+    move = shlex.join(["mv", *map(str, moved), f"{path}/"])
+    make = shlex.join(["mkdir", "-m", "700", *(str(path / role) for role in missing)])
+    return ConfigError(
+        f"{path} has no state yet, but {earlier} has: {why}.\n"
+        f"To keep those tasks and the node id, stop any daemon that uses them, and type:\n  {move}\n"
+        f"If they belong to another machine, or to start empty, type:\n  {make}"
+    )
+
+
+def _machine() -> str:
+    """Identifies this machine under any name; empty if it has no id. A digest, because the id is confidential."""
+    machine_id = _read(MACHINE_ID_FILE)
+    return hashlib.sha256(f"taskd {machine_id}".encode()).hexdigest() if machine_id else ""
+
+
+def _read(path: Path) -> str:
+    """Empty if the file cannot be read."""
+    try:
+        return path.read_text(errors="replace").strip()
+    except OSError:
+        return ""

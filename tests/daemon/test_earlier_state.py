@@ -1,0 +1,97 @@
+"""A user's daemon does not start empty while its state is in another place."""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from taskd import paths
+from taskd.config.settings import NodeSection
+from taskd.daemon import earlier_state
+from taskd.daemon.state import StateDirectory, identify
+from taskd.errors import ConfigError
+from taskd.protocol.messages import Role
+
+NOW_S = 1_767_225_600.0
+BOTH: tuple[Role, ...] = ("scheduler", "worker")
+
+Become = Callable[[str, str], None]
+
+
+@pytest.fixture
+def base(tmp_path: Path) -> Path:
+    """Stands in for ~/.local/state/taskd."""
+    return tmp_path / "my home" / "taskd"
+
+
+@pytest.fixture
+def become(base: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Become:
+    """Sets the host name and the machine id. An empty id: the machine has none."""
+
+    def set_machine(name: str, machine_id: str) -> None:
+        (tmp_path / "machine-id").write_text(machine_id)
+        monkeypatch.setattr(earlier_state, "MACHINE_ID_FILE", tmp_path / "machine-id")
+        monkeypatch.setattr(paths, "host_name", lambda: name)
+        monkeypatch.setattr(paths, "places", lambda: paths.Places("", str(base / name), ""))
+
+    return set_machine
+
+
+def start(wanted_id: int = 0, roles: tuple[Role, ...] = BOTH, state_dir: str = "") -> int:
+    """Returns the node id."""
+    with closing(StateDirectory.opened(NodeSection(state_dir=state_dir), roles)) as state:
+        return identify(state, wanted_id, NOW_S).node_id
+
+
+def refuse_and_type(command: str, roles: tuple[Role, ...] = BOTH) -> None:
+    """The start is refused, also the second time. Then the user types one of the commands in the error."""
+    for _ in range(2):
+        with pytest.raises(ConfigError) as caught:
+            start(roles=roles)
+    (line,) = (line for line in caught.value.message.splitlines() if line.strip().startswith(command))
+    subprocess.run(["sh", "-c", line], check=True)
+
+
+@pytest.mark.parametrize("first", [BOTH, ("worker",)])
+def test_the_state_of_an_older_taskd_has_to_be_moved(base: Path, become: Become, first: tuple[Role, ...]) -> None:
+    become("lab1", "one")
+    start(7, state_dir=str(base))
+    refuse_and_type("mv", first)
+    assert start() == 7
+    assert [path.name for path in base.iterdir()] == ["lab1"]
+
+
+@pytest.mark.parametrize("machine_id", ["one", ""])
+@pytest.mark.parametrize("roles", [BOTH, ("worker",)])
+def test_a_renamed_machine_does_not_start_empty(become: Become, machine_id: str, roles: tuple[Role, ...]) -> None:
+    become("at-home", machine_id)
+    start(7, roles)
+    for name in ("at-work", "at-home"):
+        become(name, machine_id)
+        refuse_and_type("mv", roles)
+        assert start(0, roles) == 7
+
+
+def test_machines_that_share_a_home_directory_start_by_themselves(become: Become) -> None:
+    become("lab1", "one")
+    start(7)
+    become("lab2", "two")
+    assert start(8) == 8
+
+
+def test_clones_of_a_machine_can_share_a_home_directory(become: Become) -> None:
+    become("lab1", "one")
+    start(7)
+    with closing(StateDirectory.opened(NodeSection(), BOTH)):
+        become("lab2", "one")
+        with closing(
+            StateDirectory.opened(NodeSection(), BOTH)
+        ) as state:  # The first one runs, so it is another machine.
+            identify(state, 8, NOW_S)
+    become("lab3", "one")
+    refuse_and_type("mkdir")
+    assert start(9) == 9
