@@ -270,12 +270,13 @@ class Scheduler(View, frozen=True):
 
 
 class Supervisor(View, frozen=True):
-    """The process that runs the tasks of a worker: its version, why no task can start at the moment, and why tasks can
-    take more memory and CPU time than they reserved."""
+    """The process that runs the tasks of a worker: its version, why no task can start at the moment, why tasks can
+    take more memory and CPU time than they reserved, and the user that all owners share because of `task_user`."""
 
     version: str = ""
     trouble: str = ""
     no_limits_because: str = ""
+    shared_user: str = ""
 
 
 class Cluster(View, frozen=True):

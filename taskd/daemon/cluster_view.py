@@ -289,7 +289,7 @@ class Views:
             version=VERSION, replicas=replicas, by_leader=self._leads, refuses=self._why_refused(scheduler),
             workers_drained=len(drained), slots_drained=sum(worker.offer.slots for worker in drained),
             state_dir=self._state_dir,
-            supervisor=SupervisorView(it.version, it.trouble, it.no_groups_because) if it is not None else None,
+            supervisor=_supervisor_view(it) if it is not None else None,
             shares_database=scheduler is not None and scheduler.outbox.is_shared,
         )  # fmt: skip
 
@@ -374,3 +374,7 @@ def _is_json_object(text: bytes) -> bool:
         return isinstance(msgspec.json.decode(text), dict)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return False
+
+
+def _supervisor_view(supervisor: SupervisorClient) -> SupervisorView:
+    return SupervisorView(supervisor.version, supervisor.trouble, supervisor.no_groups_because, supervisor.shared_user)

@@ -87,6 +87,12 @@ class SupervisorClient:
         """Whether tasks run as another user than this worker."""
         return self.is_service or bool(self._settings.user)
 
+    @property
+    def shared_user(self) -> str:
+        """The user of all tasks, if the settings name it although the service has a user for each owner. Else empty."""
+        is_named = self._connect_message.user == self.user
+        return self.user if self.is_service and is_named else ""
+
     async def open(self) -> None:
         """Connect to the supervisor, or start one. Raises ConfigError if none works."""
         self._loop = asyncio.get_running_loop()

@@ -448,6 +448,16 @@ def test_the_doctor_names_schedules_that_taskd_has_paused(taskd: Taskd, daemon: 
     assert "poll was paused, because bob has left" in taskd("schedule", "resume", "poll").err
 
 
+def test_the_doctor_reports_that_all_owners_share_a_user(taskd: Taskd, daemon: FakeDaemon, home: Path) -> None:
+    supervisor = {"version": daemon.cluster["version"], "trouble": "", "no_limits_because": "", "shared_user": ""}
+    daemon.cluster["supervisor"] = supervisor
+    assert "task user" not in findings(taskd)[1]
+    supervisor["shared_user"] = "taskd-task"
+    level, text = findings(taskd)[1]["task user"]
+    assert level == "warn"
+    assert "all users share the system user taskd-task" in text
+
+
 def test_a_closed_worker_is_shown_with_the_reason(taskd: Taskd, daemon: FakeDaemon, home: Path) -> None:
     daemon.nodes[1].update(slots=0, running=1, closed="paused by alice until 17:30")
     for command in ("status", "nodes"):

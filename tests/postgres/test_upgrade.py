@@ -24,7 +24,7 @@ OLD = {
     "with job numbers": WITH_LABELS + "ALTER TABLE taskd.tasks ADD COLUMN job_number int8 NOT NULL DEFAULT 0",
 }
 OLD_TASK = f"""INSERT INTO taskd.tasks VALUES
-    ('\\x{task_id(1).hex()}', 0, 0, 'default', 'noop', 'old', 'ann', 1, 1, 0, 1, 1, 1, 1, '', '', '')"""  # noqa: S608
+    ('\\x{task_id(1).hex()}', 0, 0, 'default', 'noop', 'old', 'ann', 1, 1, 0, 1, 1, 1, 1, '', '', '')"""
 
 
 @pytest.fixture(scope="module")

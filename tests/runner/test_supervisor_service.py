@@ -65,6 +65,14 @@ async def test_it_serves_one_worker_after_the_other(service: subprocess.Popen[by
         await Stage(directory, user="daemon").__aenter__()
 
 
+async def test_a_named_user_is_reported_as_shared(service: subprocess.Popen[bytes], directory: Path) -> None:
+    for user in (USER, ""):
+        with open_directory() as state:
+            async with Stage(state, user=user) as stage:
+                stage.keeps_tasks = True
+                assert stage.supervisor.shared_user == user
+
+
 async def test_when_it_is_stopped_its_tasks_end_in_order(service: subprocess.Popen[bytes], directory: Path) -> None:
     async with Stage(directory) as stage:
         key = stage.start(shell=f"trap 'echo saved; exit 0' TERM; {DAEMON} sleep 1000 & wait")

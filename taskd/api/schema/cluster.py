@@ -91,11 +91,13 @@ class SchedulerView(Wire, frozen=True, omit_defaults=False, forbid_unknown_field
 
 class SupervisorView(Wire, frozen=True, omit_defaults=False):
     """The process that runs the tasks of a worker, and continues when the worker restarts. `trouble`: why no task can
-    start at the moment. `no_limits_because`: why tasks can take more than they reserved."""
+    start at the moment. `no_limits_because`: why tasks can take more than they reserved. `shared_user`: the user that
+    runs the tasks of all owners, if `[worker] task_user` keeps the service from giving each owner a user."""
 
     version: str
     trouble: str
     no_limits_because: str
+    shared_user: str = ""
 
 
 class ClusterView(Wire, frozen=True, omit_defaults=False, forbid_unknown_fields=False):

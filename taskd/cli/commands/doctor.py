@@ -120,6 +120,13 @@ def _supervisor(worker: Json, supervisor: Json) -> Iterator[Finding]:
     elif supervisor["version"] != worker["version"]:
         text = f"version {supervisor['version']} still runs tasks. It is replaced when they have ended"
         yield Finding(NOTE, "supervisor", text, f"so that no new ones start: taskd node drain {worker['name']}")
+    if user := supervisor.get("shared_user"):
+        text = f"the tasks of all users share the system user {user}, so they can read and end each other"
+        advice = (
+            "for a system user for each owner, remove task_user from /etc/taskd/taskd.toml, then: "
+            "systemctl restart taskd@worker"
+        )
+        yield Finding(WARN, "task user", text, advice)
     if supervisor["no_limits_because"]:
         text = f"a task can take more memory and CPU time than it reserved: {supervisor['no_limits_because']}"
         yield Finding(NOTE, "limits", text, "a systemd service prevents that: taskd service install")
