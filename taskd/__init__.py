@@ -33,3 +33,8 @@ def __getattr__(name: str) -> Any:
     if home is None:
         raise AttributeError(f"module 'taskd' has no attribute {name!r}")
     return getattr(import_module(home), name)
+
+
+def __dir__() -> list[str]:
+    """The public names, including those that are not loaded yet."""
+    return sorted(__all__)

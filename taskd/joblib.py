@@ -22,11 +22,15 @@ from joblib._parallel_backends import (
 )
 from joblib.parallel import register_parallel_backend
 
+from taskd.futures.batches import Future
 from taskd.futures.executor import Executor
-from taskd.futures.parts import Future
 
 # What joblib says to every backend.
 FOR_ONE_MACHINE = ("prefer", "require", "max_nbytes", "temp_folder", "mmap_mode", "verbose", "context")
+# Options whose effect depends on the moment at which the Executor is made.
+FOR_ONE_USE = ("initializer", "send", "after")
+
+_reusable: dict[str, Executor] = {}  # the last Executor, by its arguments
 
 
 class TaskdBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]  # joblib has no types
@@ -36,6 +40,7 @@ class TaskdBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
     default_n_jobs = -1
     supports_retrieve_callback = True
     supports_inner_max_num_threads = True
+    _executor: Executor | None = None
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
         """How many calls run at the same time. -1 means as many as there are slots, -2 one less."""
@@ -58,13 +63,14 @@ class TaskdBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
         threads = self.inner_max_num_threads or math.ceil(options.get("cpus", 1))
         options["env"] = dict.fromkeys(self.MAX_NUM_THREADS_VARS, str(threads)) | options.get("env", {})
         self.parallel = parallel
-        self._executor = Executor(n_jobs, **options)
+        self._executor = _executor_for(n_jobs, options)
         self._futures = WeakSet[Future[Any]]()
         return n_jobs
 
     def submit(self, func: Callable[[], Any], callback: Callable[[Any], object] | None = None) -> Future[Any]:
         """Run a batch."""
-        future = self._executor.submit(type(func).__call__, func)  # So the batch is an argument, which is sent once.
+        assert self._executor is not None
+        future = self._executor.submit(type(func).__call__, func)  # Calls of one function can share a task.
         self._futures.add(future)
         if callback is not None:
             future.add_done_callback(callback)
@@ -80,9 +86,20 @@ class TaskdBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
             future.cancel()
 
     def terminate(self) -> None:
-        """The call of Parallel has ended."""
-        self._executor.shutdown(wait=False)
+        """The call of Parallel has ended. An Executor shuts down when the last reference to it is gone."""
+        self._executor = None
         self.reset_batch_stats()
+
+
+def _executor_for(n_jobs: int, options: dict[str, Any]) -> Executor:
+    """As with joblib's own backend, the next Parallel of this program finds processes with its libraries loaded."""
+    if any(options.get(name) for name in FOR_ONE_USE):
+        return Executor(n_jobs, **options)
+    key = repr((n_jobs, options, os.getpid(), os.getcwd()))
+    executor = _reusable.get(key) or Executor(n_jobs, **options)
+    _reusable.clear()
+    _reusable[key] = executor
+    return executor
 
 
 register_parallel_backend("taskd", TaskdBackend)

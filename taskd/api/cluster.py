@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Callable
 
 import msgspec
@@ -34,6 +35,7 @@ LEADER_TIMEOUT_S = 2.0  # People wait for this answer, and it is useful even wit
 TAR_TYPE = "application/x-tar"
 METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 LEADER_CHANGED = "leader.changed"
+EXECUTOR_ID = re.compile("[0-9a-f]{32}")
 
 OWN = Flag("own", "What the node that is asked knows, without asking the leader")
 KIND = Words("kind", "Kinds of events, or how they begin: task, task.failed, node, leader")
@@ -199,6 +201,14 @@ async def _set_pause(request: ApiRequest, service: Service, wanted: PauseRequest
     own = await service.set_pause(request.caller.user, wanted)
     did = "resumed" if wanted is None else "paused and stopped" if wanted.stop else "paused"
     return answer(own, did=f"{did} {own.name}")
+
+
+async def end_executor(request: ApiRequest, service: Service) -> ApiResponse:
+    """End the processes of an Executor. It is not an error if it has none."""
+    if not EXECUTOR_ID.fullmatch(request.argument):
+        raise NotFound("the id of an Executor has 32 hexadecimal digits", field="id")
+    await service.end_executor(request.argument)
+    return ApiResponse(body=b"{}")
 
 
 async def metrics(request: ApiRequest, service: Service) -> ApiResponse:

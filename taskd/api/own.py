@@ -80,6 +80,7 @@ class _OwnView:
         # Ids and states, which everybody may know.
         self.new_task_id, self.digests, self.ending_in = service.new_task_id, service.digests, service.ending_in
         self.jobs = service.jobs
+        self.end_executor = service.end_executor
         self.newest, self.states, self.progress, self.count = (
             service.newest, service.states, service.progress, service.count
         )  # fmt: skip

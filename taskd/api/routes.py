@@ -147,6 +147,11 @@ ROUTES: tuple[Route, ...] = (
         errors=(409,), changes=True,
     ),
     Route(
+        "DELETE", "/v1/executors/{id}", cluster.end_executor,
+        "End the processes that workers keep for a `taskd.Executor`. Its `shutdown` does this",
+        {JSON: (ct.NoContent,)}, errors=(404,), changes=True,
+    ),
+    Route(
         "GET", "/v1/schedules", schedules.list_schedules, "The caller's schedules; for administrators, all",
         {JSON: (st.ScheduleList,)},
     ),

@@ -218,6 +218,9 @@ class Service(Protocol):
         Each chunk has its offset, which skips what the worker has dropped. An `offset` below 0 counts from the end so
         far. The first chunk is empty, and has that offset counted from the start."""
 
+    async def end_executor(self, executor_id: str) -> None:
+        """End the processes that workers keep for an Executor, each as soon as it is idle."""
+
     def nodes(self) -> list[NodeView]:
         """All known nodes."""
 

@@ -57,6 +57,11 @@ def encode(document: object) -> bytes:
     return json.dumps(document, separators=(",", ":")).encode()
 
 
+def end_executor(executor_id: str) -> Call:
+    """End the processes that workers keep for an Executor."""
+    return Call("DELETE", f"/v1/executors/{executor_id}")
+
+
 def lists_of(tasks: Iterable[bytes], is_linked: bool = False) -> Iterator[tuple[int, bytes]]:
     """Tasks (JSON) as lists to submit, each with its length. `tasks` is read no further than needed. Tasks that wait
     for each other (`is_linked`, or found by their `@`) stay in one list.

@@ -120,6 +120,10 @@ class TaskFiles:
         self.is_sending = False
         return self.submit(call, tries_left - 1)
 
+    def upload(self, name: str) -> None:
+        """Send an archive that `named` has named. Raises ApiError, NoDaemon, InvalidRequest."""
+        self._send(name, *self._archives[name])
+
     def _send(self, name: str, what: str, pack: Packer, size: int) -> None:
         def send(connection: BinaryIO) -> None:
             meter = _Meter(connection, size, self._on_bytes)

@@ -41,6 +41,7 @@ from taskd.daemon.hub import Hub
 from taskd.daemon.logs import log
 from taskd.daemon.metrics import NodeCollector
 from taskd.daemon.reading import watch_reign
+from taskd.daemon.relay import executors
 from taskd.daemon.relay.calls import Calls
 from taskd.daemon.relay.outputs import PREFIX, answer_output
 from taskd.daemon.search import report_search
@@ -257,10 +258,11 @@ async def serve_api(
     read_output = work.read_output if work is not None else None
     metrics = NodeCollector(shell, lambda: mesh.reconnects, mesh.peers, hides_types=config.api.read == "own").text
     backups = Backups(store, shell.node.info, cluster, free_min_bytes) if isinstance(store, SQLiteStore) else None
+    executor_ends = executors.ExecutorEnds(calls, work.python.end_executor if work is not None else None)
     service = DaemonService(
         shell, calls, cluster, mesh.peers, files, read_output, metrics, free_min_bytes, backups, audit,
         str(state.path.absolute()), work.closing.set_pause if work is not None else no_worker,
-        work.supervisor if work is not None else None, reads_own=config.api.read == "own",
+        work.supervisor if work is not None else None, executor_ends, reads_own=config.api.read == "own",
     )  # fmt: skip
     if store is not None:
         background.start(service.feed.run())
@@ -274,6 +276,8 @@ async def serve_api(
         try:
             if request.path == ACCESS_PATH:
                 return await access.answer(request)
+            if request.path.startswith(executors.PREFIX):
+                return executor_ends.answer(request)
             if request.path.startswith(PREFIX):
                 return answer_output(request, read_output)
         except TaskdError as error:

@@ -40,6 +40,7 @@ from taskd.daemon.hub import TaskWatch
 from taskd.daemon.ids import IdSource
 from taskd.daemon.live import LiveFeed
 from taskd.daemon.relay.calls import Calls
+from taskd.daemon.relay.executors import ExecutorEnds
 from taskd.daemon.relay.outputs import ReadOutput, output_request, read_answer
 from taskd.daemon.relay.relay import Relay
 from taskd.daemon.shell import Shell, monotonic
@@ -67,10 +68,11 @@ class DaemonService:
         self, shell: Shell, calls: Calls, cluster: str, peers: Callable[[], Sequence[PeerView]], files: Files,
         read_output: ReadOutput | None, metrics: Callable[[], bytes], free_disk_min_bytes: int,
         backups: Backups | None, audit_log: AuditLog, state_dir: str, set_pause: SetPause,
-        supervisor: SupervisorClient | None, *, reads_own: bool,
+        supervisor: SupervisorClient | None, executor_ends: ExecutorEnds, *, reads_own: bool,
     ) -> None:  # fmt: skip
         self._shell, self._node = shell, shell.node
         self._calls = calls
+        self._executor_ends = executor_ends
         self._peers, self._views = peers, Views(shell, cluster, peers, state_dir, supervisor, files.problem)
         self._read_output, self._backups, self._audit_log = read_output, backups, audit_log
         self._free_disk_min_bytes = free_disk_min_bytes
@@ -341,6 +343,10 @@ class DaemonService:
                 yield chunk
         finally:
             await close_stream(source)
+
+    async def end_executor(self, executor_id: str) -> None:
+        workers = [peer.node.node_id for peer in self._peers() if "worker" in peer.node.roles]
+        await self._executor_ends.end(executor_id, workers)
 
     # -- Nodes ---------------------------------------------------------------------------------------------------------
 

@@ -80,7 +80,7 @@ class Work:
             memory_max=settings.handler_memory_max,
         )
         path = base_environment(settings.environment)["PATH"]
-        self._python = PythonKind(place, self._progressed, self.supervisor, (files.socket, files.secret), slots, path)
+        self.python = PythonKind(place, self._progressed, self.supervisor, (files.socket, files.secret), slots, path)
         # The user of tasks cannot reach the state directory of a service, but its cache.
         directory = Path(os.environ.get("CACHE_DIRECTORY", directory))
         self.inputs = Inputs(directory / f"inputs-{place.worker}", self._progressed, files)
@@ -90,7 +90,7 @@ class Work:
             self.supervisor,
             CommandKind(place, self._progressed, self.output, self.supervisor, (files.socket, files.secret)),
             HttpKind(self._progressed, calls),
-            self._python,
+            self.python,
             self.pool,
             self.inputs,
             on_progress=self._progressed,
@@ -126,7 +126,7 @@ class Work:
     def offer(self) -> Offer:
         """What this worker can run, with labels for tasks that it refuses."""
         found = self.closing.applied(offer(self.offered, self.pool.handlers), self.offered.hours)
-        pythons = {PYTHON_LABEL + version: "yes" for version in self._python.pythons}
+        pythons = {PYTHON_LABEL + version: "yes" for version in self.python.pythons}
         found = replace(found, labels=found.labels | pythons | self._software.labels)
         if self.files.is_reachable:
             found = replace(found, labels={**found.labels, FILES_LABEL: "yes"})

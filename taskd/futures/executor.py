@@ -2,53 +2,79 @@
 
 from __future__ import annotations
 
+import math
 import os
+import secrets
 import sys
 import threading
-import time
-from collections.abc import Callable, Iterable, Iterator
+import weakref
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent import futures
 from concurrent.futures.process import BrokenProcessPool
-from contextlib import suppress
-from functools import partial
-from io import BytesIO
+from multiprocessing.context import BaseContext
 from typing import Any, TypeVar, Unpack
 
 from taskd.client import Client, submission
-from taskd.client.answers import Result
 from taskd.client.directory import current_directory, current_umask
-from taskd.client.errors import TaskdError
-from taskd.client.ids import new_id
 from taskd.client.submission import Options
 from taskd.errors import InvalidRequest
-from taskd.futures import parcels
-from taskd.futures.chunks import Chunks
-from taskd.futures.courier import Courier
-from taskd.futures.parts import Arguments, Future, MapCalls, Part
-from taskd.futures.sources import OwnModules
+from taskd.futures.batch_size import BatchSizer
+from taskd.futures.batches import CallBatch, Future, PickledCall
+from taskd.futures.blobs import BlobCache
+from taskd.futures.main_program import MainProgram
+from taskd.futures.manager_thread import ManagerThread
+from taskd.futures.map_calls import MapCalls
+from taskd.futures.module_upload import OwnModules
+from taskd.futures.serialization import ARGUMENTS_BYTES_MAX, FUNCTION_BYTES_MAX, CallPickler, Pickled, PickleOutput
+from taskd.futures.task_codec import Initializer, TaskCodec
 
 Value = TypeVar("Value")
+PickleCall = Callable[..., PickledCall]  # Takes the positional arguments, and optionally the keyword arguments.
+
+PATIENCE_S = 60.0  # For a daemon or a leader that is away. A long computation should outlast a reboot.
+UNSUPPORTED_OPTIONS = {
+    "fetch": "return the contents of the files from the function",
+    "input": "pass the data as an argument",
+    "max_tasks_per_child": "make a new Executor when you need new processes",
+}
 
 
 class Executor(futures.Executor):
-    """Runs functions on all machines, as ProcessPoolExecutor does on one:
+    """Runs functions on all machines, as ProcessPoolExecutor does on one.
 
-    with Executor() as executor:
-        for score in executor.map(simulate, range(100_000)):
-            ...
+    Example:
+        with Executor() as executor:
+            for score in executor.map(simulate, range(100_000)):
+                ...
 
-    `max_workers` calls run at the same time, by default as many as there are slots. `mp_context` is ignored. Workers
-    use the same version of Python as here, `python` there (such as sys.executable on a shared disk), or that of
-    `software`. The loaded modules that are not installed are sent along; `ship` names others, or is False. All other
-    arguments are those of Client.
+    Each call gets its own copy of its arguments. If a machine is lost, its calls run again elsewhere, unless
+    `on_lost="fail"` is given. docs/notebook.md lists what differs from the standard pool.
 
-    If a machine is lost, its calls run again elsewhere; `on_lost="fail"` prevents that. Cancelling ends running calls.
+    Args:
+        max_workers: How many calls run at the same time. By default, as many as the cluster has slots.
+        mp_context: Processes are always new, as with "spawn". The context "fork" is refused.
+        initializer: Called once in each process, before its first call.
+        initargs: The arguments of `initializer`.
+        python: The path of Python on the workers, such as `sys.executable` on a shared disk. By default, the one in
+            their PATH that has the same version as this one.
+        ship: The modules to send along. By default, the loaded modules that are not installed. False: none.
+        socket: The socket of the daemon, as for `Client`.
+        access: An access file for a remote cluster, as for `Client`.
+        **options: The options of tasks, as for `Client`, except `fetch` and `input`. They apply to each call. The
+            files in `send` are read now, and are in the working directory of each process.
+
+    Raises:
+        TypeError: An option is unknown, or could not have an effect.
+        ValueError: `max_workers` is below 1, or options contradict each other.
+        InvalidRequest: No worker has this version of Python.
+        NoDaemon: No daemon answers.
+        OSError: A file in `send` cannot be read.
     """
 
     def __init__(
         self,
         max_workers: int | None = None,
-        mp_context: object = None,
+        mp_context: BaseContext | None = None,
         initializer: Callable[..., object] | None = None,
         initargs: tuple[Any, ...] = (),
         *,
@@ -58,54 +84,65 @@ class Executor(futures.Executor):
         access: str | os.PathLike[str] | None = None,
         **options: Unpack[Options],
     ) -> None:
-        if max_workers is not None and max_workers < 1:
-            raise ValueError("max_workers must be greater than 0")
-        if initializer is not None and not callable(initializer):
-            raise TypeError("initializer must be a callable")
-        self._dumps = partial(parcels.dumps, shares_globals=initializer is not None)
-        self._client = Client(socket, access=access)
-        self._courier = Courier(self._client, self._task, self._settle)
-        self._last = Part(None, Chunks(1), self._courier.cancel, [])  # of the calls that were submitted one by one
-        self._options = {"submit_dir": current_directory(), "umask": current_umask(), **submission.checked(options)}
+        _check_pool_arguments(max_workers, mp_context, initializer, initargs)
+        task_options = _task_options(options, python)
+        executor_id = secrets.token_hex(16)
         self._version = f"{sys.version_info.major}.{sys.version_info.minor}"
-        self._python, self._label = python, ""
-        if not (python or "software" in options):
-            self._python = self._version
-            self._label = f"python.{self._python}"
-            self._options["constraints"] = [*options.get("constraints", ()), self._label]
+        self._label = ""  # of the workers that can run the calls
+        if not (python or "software" in task_options):
+            python = self._version
+            self._label = f"python.{python}"
+            task_options["constraints"] = [*task_options.get("constraints", ()), self._label]
         if max_workers is not None:
-            self._options["limits"] = [*options.get("limits", ()), f"own/executor-{new_id()[-8:]}:{max_workers}"]
+            task_options["limits"] = [*task_options.get("limits", ()), f"own/executor-{executor_id[:8]}:{max_workers}"]
+        # A task is timed and retried as a whole, so with these options each call is a task.
+        self._batch_size = 1 if task_options.get("timeout") or task_options.get("retries") else None
         self._workers_wanted = max_workers
+        self._max_workers = 1  # Dask reads it.
+        self._client = Client(socket, access=access, patience=PATIENCE_S)
         try:
-            self._max_workers = self._count_workers()  # Dask reads it.
+            self._count_workers()
+            archives = self._upload(task_options.pop("send", ()))
         except BaseException:
             self._client.close()
             raise
-        self._sources = OwnModules(ship, self._client.files.store)
-        self._start = "" if initializer is None else self._pack((initializer, initargs))
-        self._broken: Exception | None = None
+
+        params = {
+            "executor": executor_id,
+            "python": python,
+            "version": self._version,
+            "send": archives,
+            "directory": task_options.get("cwd") or os.getcwd(),
+        }
+        self._blobs = BlobCache()
+        self._main_program = MainProgram(self._blobs)
+        self._codec = TaskCodec(self._client.files, self._blobs, OwnModules(ship), task_options, params)
+        may_run_twice = task_options.get("on_lost") != "fail"
+        self._manager = ManagerThread(self._client, self._codec, executor_id, may_run_twice=may_run_twice)
+        self._unsent_initializer = None if initializer is None else (initializer, tuple(initargs))
+        self._initializer_lock = threading.Lock()
+        self._last_batch: tuple[CallBatch, Pickled] | None = None  # of `submit`, with its function
         self._is_shut = False
-        self._process_id = os.getpid()
+        weakref.finalize(self, self._manager.close, wait=False)
 
     def submit(self, fn: Callable[..., Value], /, *args: Any, **kwargs: Any) -> Future[Value]:
-        """Call a function on one of the machines. What cannot be sent is raised by the future."""
-        self._check()
+        """Call `fn(*args, **kwargs)` on one of the machines. Function and arguments are copied before this returns.
+
+        Returns:
+            The future of the call. If the call cannot be pickled, the future has that error.
+
+        Raises:
+            RuntimeError: The Executor was shut down.
+            BrokenProcessPool: The initializer has raised an error.
+        """
+        self._check_usable()
         future = Future[Value]()
-        function = partial(fn, **kwargs) if kwargs else fn
-        last = self._last
-        is_same = last.of() is function
         try:
-            arguments = self._dumps(args)
-        except Exception as error:  # Whatever objects raise that cannot be pickled.
+            call = self._prepare(fn, checks_large_variables=self._manager.is_idle)(args, kwargs)
+        except (Exception, SystemExit) as error:  # Whatever objects raise that cannot be pickled.
             future.set_exception(error)
-            return future
-        if not (is_same and last.join(future, arguments)):
-            chunks = last.chunks if is_same else Chunks(self._max_workers)
-            if pause_s := chunks.pause_s():
-                futures.wait([last], pause_s)
-            self._last = Part(function, chunks, self._courier.cancel)
-            self._last.join(future, arguments)
-            self._courier.send(self._last)
+        else:
+            self._send(call, future)
         return future
 
     def map(
@@ -116,112 +153,163 @@ class Executor(futures.Executor):
         chunksize: int | None = None,
         buffersize: int | None = None,
     ) -> Iterator[Value]:
-        """Call a function for each item, and yield the results in order.
+        """Call `fn` with one item of each iterable at a time, as the built-in `map` does.
 
-        Short calls share a task, long ones do not; `chunksize` sets how many do. If a call raises, or the iterator is
-        closed, the rest is cancelled. Items are read at once, or with `buffersize` only so many in advance.
+        Args:
+            fn: The function.
+            *iterables: Its arguments. Each item is copied when it is read. While the copies of unfinished calls take
+                more than 256 MiB, this method waits.
+            timeout: Seconds from now until the iterator raises TimeoutError. None waits for ever.
+            chunksize: How many calls share a task. By default, short calls share one and long calls do not. It never
+                changes a result.
+            buffersize: How many items are read ahead of the results. By default, all are read before this returns.
+
+        Returns:
+            An iterator of the results, in order. It raises the exception of the first call that has raised one. Then,
+            or when it is closed, the remaining calls are cancelled.
+
+        Raises:
+            ValueError: `chunksize` or `buffersize` is below 1, or `chunksize` is above 1 for an Executor that has
+                `timeout` or `retries`.
+            RuntimeError: The Executor was shut down.
+            BrokenProcessPool: The initializer has raised an error.
         """
-        self._check()
+        self._check_usable()
         if chunksize is not None and chunksize < 1:
             raise ValueError("chunksize must be >= 1.")
         if buffersize is not None and buffersize < 1:
             raise ValueError("buffersize must be None or > 0")
-        end_s = None if timeout is None else time.monotonic() + timeout
-        self._max_workers = self._count_workers()
-        head = self._head(fn)
-        items: Iterator[tuple[Any, ...]] = zip(*iterables, strict=False)
-        if (room := buffersize) is None:
-            read = [*items]
-            items, room = iter(read), len(read)
-
-        chunks = Chunks(self._max_workers)
-
-        def send(some: list[Arguments]) -> Part:
-            self._courier.send(part := Part(head, chunks, self._courier.cancel, some))
-            return part
-
-        calls = MapCalls(items, room, buffersize is not None, send, chunks, chunksize)
-        calls.fill()
-        return calls.values(end_s)
+        if self._batch_size and chunksize not in (None, self._batch_size):
+            raise ValueError("`timeout` and `retries` apply to each call, so calls cannot share a task: drop chunksize")
+        self._count_workers()
+        pickle_call = self._prepare(fn, checks_large_variables=True)
+        sizer = BatchSizer(self._max_workers, chunksize or self._batch_size)
+        calls = MapCalls(zip(*iterables, strict=False), pickle_call, self._manager, sizer, timeout)
+        calls.read(buffersize or math.inf)
+        return calls.values()
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        """Accept no more calls, and wait for the others. `cancel_futures` cancels those that have not begun."""
+        """Accept no more calls. When the last call has ended, the processes on the workers end.
+
+        Args:
+            wait: Return only when all calls have ended.
+            cancel_futures: Cancel the calls that have not begun.
+        """
         self._is_shut = True
         if cancel_futures:
-            self._courier.cancel(None)
-        self._courier.close(wait)
+            self._manager.cancel_queued()
+        self._manager.close(wait)
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         self._is_shut = True
-        self._courier.close(wait=True, is_interrupted=kind is KeyboardInterrupt)
+        self._manager.close(wait=True, is_interrupted=kind is KeyboardInterrupt)
 
-    def _check(self) -> None:
-        if self._process_id != os.getpid():  # The thread that reads results is in the other process.
+    def _check_usable(self) -> None:
+        if self._manager.is_forked:
             raise RuntimeError("this Executor belongs to the process that forked this one: make another one here")
-        if self._broken is not None:
-            raise BrokenProcessPool(str(self._broken))
-        if self._is_shut or not threading.main_thread().is_alive():
-            raise RuntimeError(f"cannot schedule new futures after {'' if self._is_shut else 'interpreter '}shutdown")
+        if self._manager.broken is not None:
+            raise BrokenProcessPool(str(self._manager.broken))
+        if self._is_shut:
+            raise RuntimeError("cannot schedule new futures after shutdown")
+        if not threading.main_thread().is_alive():
+            raise RuntimeError("cannot schedule new futures after interpreter shutdown")
 
-    def _count_workers(self) -> int:
+    def _count_workers(self) -> None:
         workers = [node for node in self._client.nodes() if node.slots]
         able = [node for node in workers if not self._label or self._label in node.labels]
         if workers and not able:
-            found = {label[7:] for node in workers for label in node.labels if label.startswith("python.")}
+            labels = {label for node in workers for label in node.labels if label.startswith("python.")}
+            versions = ", ".join(sorted(label.removeprefix("python.") for label in labels))
             raise InvalidRequest(
-                f"no worker has Python {self._python}; they have {', '.join(sorted(found)) or 'none'}. Is your "
+                f"no worker has Python {self._version}; they have {versions or 'none'}. Is your "
                 "environment on a shared disk? Executor(python=sys.executable)"
             )
-        slots = sum(node.slots for node in able) or 1
-        return min(slots, self._workers_wanted or slots)
+        if slots := sum(node.slots for node in able):  # A new leader knows no workers for a moment.
+            self._max_workers = min(slots, self._workers_wanted or slots)
 
-    # -- To the workers ------------------------------------------------------------------------------------------------
+    def _upload(self, paths: Iterable[str | os.PathLike[str]]) -> list[str]:
+        archives: list[str] = self._client.files.named({"send": paths})["send"]
+        for name in archives:
+            self._client.files.upload(name)
+        return archives
 
-    def _pack(self, value: object, bytes_max: int = parcels.FUNCTION_BYTES_MAX) -> str:
-        return parcels.pack(self._dumps(value), bytes_max, self._client.files.store)
+    # -- From calls to batches -----------------------------------------------------------------------------------------
 
-    def _head(self, fn: Callable[..., Any]) -> tuple[str, dict[str, str]]:
-        """What tasks that call this function have in common: a name and params."""
-        params = {"python": self._python, "version": self._version, "start": self._start}
-        params |= {"code": self._sources.name(), "run": self._pack(fn)}
-        return getattr(getattr(fn, "func", fn), "__name__", type(fn).__name__), params
+    def _prepare(self, fn: Callable[..., Any], *, checks_large_variables: bool) -> PickleCall:
+        """Pickle a function, and return what pickles its calls."""
+        self._prepare_initializer()
+        self._main_program.look_for_changes(in_large_variables=checks_large_variables)
+        name = str(getattr(getattr(fn, "func", fn), "__name__", type(fn).__name__))
+        function, function_names, _ = self._pickle(fn, FUNCTION_BYTES_MAX)
+        variables = self._main_program.snapshot_with(function_names)
 
-    def _task(self, part: Part) -> bytes:
-        """The JSON of a part; empty if there is nothing to do."""
-        calls, function, part.function = part.close(), part.function, None
-        try:
-            if self._broken is not None:
-                raise self._broken
-            name, params = function if isinstance(function, tuple) else self._head(function)
-            params = {**params, "calls": self._pack(calls, parcels.CALLS_BYTES_MAX)}
-            part.files = tuple(filter(parcels.is_name, (params["run"], params["calls"])))
-            files = [*dict.fromkeys(filter(parcels.is_name, params.values()))]
-            options = {"name": name, **self._options, "send": files}
-            part.task_id, task = submission.one(submission.head("python", options, params=params))
-        except BaseException as error:  # Whatever objects raise that cannot be pickled, even SystemExit.
-            part.fail(error)
-            return b""
-        return task if calls else b""
+        def pickle_call(args: tuple[Any, ...], kwargs: Mapping[str, Any] | None = None) -> PickledCall:
+            nonlocal variables
+            arguments, names, new_bytes = self._pickle((args, kwargs or {}), ARGUMENTS_BYTES_MAX)
+            if not names <= variables.names:
+                variables = self._main_program.snapshot_with(function_names | names)
+            return PickledCall(name, function, arguments, variables, new_bytes)
 
-    # -- And back ------------------------------------------------------------------------------------------------------
+        return pickle_call
 
-    def _settle(self, part: Part, result: Result) -> None:
-        if result.state == "cancelled":
-            futures.Future.cancel(part)  # By someone else, or because it had not begun.
-        part.settle(partial(parcels.unpack, result, self._fetch))
-        self._forget(part.files)
-        error = None if part.cancelled() else part.exception()
-        if isinstance(error, parcels.InitializerRaised):
-            self._broken = error
-            with suppress(TaskdError):
-                self._client.cancel(self._courier.fail(error))
+    def _prepare_initializer(self) -> None:
+        """Not before the first call, which is when the standard pool copies the main program."""
+        with self._initializer_lock:
+            if self._unsent_initializer is not None:
+                pickled, names, _ = self._pickle(self._unsent_initializer, FUNCTION_BYTES_MAX)
+                variables = self._main_program.snapshot_for_initializer(names)
+                self._codec.initializer = Initializer(variables.pickled, pickled)
+                self._unsent_initializer = None
 
-    def _fetch(self, name: str) -> bytes:
-        self._client.files.get(name, 0, file := BytesIO())
-        self._forget((name,))
-        return file.getvalue()
+    def _pickle(self, value: object, inline_bytes_max: int) -> tuple[Pickled, set[str], int]:
+        """The pickle, the variables of the main program that it needs, and the bytes of memory that it adds."""
+        output = PickleOutput(self._blobs)
+        pickler = CallPickler(output.file, output.on_buffer)
+        pickler.dump(value)
+        pickled = output.finish(inline_bytes_max)
+        return pickled, pickler.names, output.new_bytes
 
-    def _forget(self, files: tuple[str, ...]) -> None:
-        for name in files:
-            with suppress(TaskdError):  # It would go later.
-                self._client.files.forget(name)
+    def _send(self, call: PickledCall, future: Future[Any]) -> None:
+        """Add a call to the last batch if that is not on its way yet, or else send it in a new one."""
+        last, function = self._last_batch or (None, None)
+        if last is not None and function == call.function:
+            sizer = last.sizer
+            if last.add(call, sizer.next_size(sizer.open_calls), future):
+                return
+            if pause_s := sizer.pause_s():
+                futures.wait([last], pause_s)
+        else:
+            sizer = BatchSizer(self._max_workers, self._batch_size)
+        batch = CallBatch(sizer, self._manager.cancel)
+        batch.add(call, 1, future)
+        self._last_batch = batch, call.function
+        self._manager.send(batch)
+
+
+def _check_pool_arguments(
+    max_workers: int | None, mp_context: BaseContext | None, initializer: object, initargs: tuple[Any, ...]
+) -> None:
+    if max_workers is not None and max_workers < 1:
+        raise ValueError("max_workers must be greater than 0")
+    if mp_context is not None and mp_context.get_start_method() == "fork":
+        raise ValueError("a process on another machine cannot be forked from this one: leave out mp_context")
+    if initializer is not None and not callable(initializer):
+        raise TypeError("initializer must be a callable")
+    if initializer is None and initargs:
+        raise TypeError("initargs are the arguments of an initializer: give one, or leave them out")
+
+
+def _task_options(options: Mapping[str, Any], python: str) -> dict[str, Any]:
+    """The options of all tasks, in the form of the API. Raises TypeError, ValueError."""
+    given = {name: value for name, value in options.items() if value is not None}
+    for name, advice in UNSUPPORTED_OPTIONS.items():
+        if name in given:
+            raise TypeError(f"an Executor does not have the option `{name}`: {advice}")
+    if "/" in python and "software" in given:
+        raise ValueError("`python` and `software` both choose the interpreter: give only one of them")
+    if given.get("send") and given.get("cwd"):
+        raise ValueError("sent files arrive in a private working directory: give either `send` or `cwd`")
+    checked = {"umask": current_umask(), **submission.checked(given)}
+    if not given.get("send"):
+        checked["submit_dir"] = current_directory()
+    return checked

@@ -1,9 +1,9 @@
 """Runs tasks of the type `python`: calls of functions that the client sends (`taskd.Executor`), in processes that are
 kept for the next ones.
 
-A process has one owner, interpreter, environment, archive of modules and initializer. It makes the calls of one task at
-a time, and never has modules or secrets of somebody else in memory. There are at most as many as slots. What runs in
-them is python_program.py. Nothing is unpickled here.
+A process serves one Executor, and has one owner, interpreter, environment and archive of modules. It makes the calls of
+one task at a time, and never has modules or secrets of somebody else in memory. There are at most as many as slots.
+What runs in them is python_program.py. Nothing is unpickled here.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import os
 import signal
 import socket
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import partial
 from operator import attrgetter
@@ -27,7 +27,7 @@ from taskd.core.effects import Begin
 from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, TaskSpec, decode_report, error_info
 from taskd.files.keys import task_key
 from taskd.ipc.asyncio_loop import AsyncioWatcher
-from taskd.ipc.frames import FrameStream
+from taskd.ipc.frames import FrameStream, close_all
 from taskd.ipc.loop import FrameChannel
 from taskd.protocol.messages import AttemptKey, AttemptStarted
 from taskd.runner.base import STARTED_AFTER_S, EndBuffer, OnProgress, Workplace, ended, not_started
@@ -53,8 +53,8 @@ class Params(Struct, frozen=True):
     """What the worker has to know of a task. The rest is for the process."""
 
     python: str = ""  # "3.11", or a path
-    code: str = ""
-    start: str = ""
+    executor: str = ""
+    modules: str = ""
 
 
 class ProcessKind(Struct, frozen=True, array_like=True):
@@ -64,8 +64,8 @@ class ProcessKind(Struct, frozen=True, array_like=True):
     origin: str
     line: CommandLine
     resources: dict[str, int]
-    code: str
-    start: str
+    executor: str
+    modules: str
 
 
 class Answer(Struct, frozen=True):
@@ -105,12 +105,26 @@ class PythonKind:
     def start(self, begins: list[Begin]) -> None:
         """Start these attempts."""
         for begin in begins:
-            try:
-                process = self._process_for(self._kind_of(begin.spec))
-            except (msgspec.DecodeError, UnicodeDecodeError, OSError) as error:
-                self.ends.add(not_started(begin.key, error_info(type(error).__name__, str(error))))
-            else:
-                process.make(begin)
+            self.start_with_files(begin, ())
+
+    def start_with_files(self, begin: Begin, stored: Sequence[int]) -> None:
+        """Start an attempt. `stored` are the open files that `spec.files.needed` names, and stay with the caller."""
+        files: list[int] = []
+        try:
+            for descriptor in stored:
+                files.append(os.dup(descriptor))
+            process = self._process_for(self._kind_of(begin.spec))
+        except (msgspec.DecodeError, UnicodeDecodeError, OSError) as error:
+            close_all(files)
+            self.ends.add(not_started(begin.key, error_info(type(error).__name__, str(error))))
+        else:
+            process.make(begin, files)
+
+    def end_executor(self, executor_id: str) -> None:
+        """End the processes of an Executor that was shut down. They finish the calls that they have."""
+        for process in self.processes:
+            if process.kind.executor == executor_id and not process.is_leaving:
+                process.leave()
 
     def terminate(self, key: AttemptKey, number: int = signal.SIGTERM) -> None:
         """End the process of this attempt: a function that runs cannot be ended in another way."""
@@ -141,7 +155,7 @@ class PythonKind:
         line = CommandLine(
             (program, "-c", START), environment, spec.cwd, directory, "PATH" in spec.secrets, umask(spec)
         )
-        return ProcessKind(spec.owner, spec.origin, line, spec.resources, params.code, params.start)
+        return ProcessKind(spec.owner, spec.origin, line, spec.resources, params.executor, params.modules)
 
     def _process_for(self, kind: ProcessKind) -> PythonProcess:
         """Raises OSError."""
@@ -193,16 +207,20 @@ class PythonProcess:
         )
         owner.supervisor.start(start, self, given)
 
-    def make(self, begin: Begin) -> None:
-        """Make the calls of an attempt."""
+    def make(self, begin: Begin, files: list[int]) -> None:
+        """Make the calls of an attempt. Its open `files` are given away."""
         self.begin, self.started_s = begin, time.time()
         self._set_timer(STARTED_AFTER_S, partial(self._watch, [AttemptStarted(begin.key, self.started_s)]))
         variables = self._owner.place.environment(begin.key.unsealed, begin.spec.entry)
         files_socket, secret = self._owner.files
         spec = begin.spec
-        files_key = task_key(secret, spec.owner, spec.origin, spec.files.needed if spec.files else ())
-        task = {"params": msgspec.Raw(begin.spec.params), "variables": variables, "files": (files_socket, files_key)}
-        self._channel.send(_encode_json(task))
+        task = {
+            "params": msgspec.Raw(spec.params),
+            "variables": variables,
+            "files": spec.files.needed if spec.files else (),
+            "store": (files_socket, task_key(secret, spec.owner, spec.origin)),
+        }
+        self._channel.send(_encode_json(task), files)
 
     def signal(self, number: int) -> None:
         """Send it a signal that ends it."""
@@ -214,10 +232,11 @@ class PythonProcess:
             self._owner.supervisor.terminate(self._name)
 
     def leave(self) -> None:
-        """Let it end, because it idles."""
+        """Let it end as soon as it is idle."""
         self.is_leaving = True
-        self._channel.end_sending()
-        self._set_timer(LEAVE_S_MAX, partial(self.signal, signal.SIGKILL))
+        if self.begin is None:
+            self._channel.end_sending()
+            self._set_timer(LEAVE_S_MAX, partial(self.signal, signal.SIGKILL))
 
     def _set_timer(self, delay_s: float, call: Callable[[], object]) -> None:
         if self._timer is not None:

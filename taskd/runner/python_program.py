@@ -1,19 +1,21 @@
 """What the processes of tasks of the type `python` run (see python.py). The interpreter is the user's, so this is one
 file for Python 3.9 and later that needs nothing but the standard library.
 
-The worker sends a frame of a four-byte length and JSON for each task, and gets one back. Arguments, functions and
-values are pickles: base64 in the JSON, or files that are named by their SHA-256. Only this process reads them, and the
-client. A pickle in base64 begins with a "g", so it cannot be a name.
+The worker sends a frame of a four-byte length and JSON for each task, and gets one back. The open files of the task
+come with the frame. Functions, arguments and values are pickles, which only this process and the client read. The
+client's side is taskd/futures/task_codec.py.
 """
 
 from __future__ import annotations
 
 import base64
 import contextlib
+import errno
 import faulthandler
 import hashlib
 import io
 import json
+import mmap
 import os
 import pickle
 import socket
@@ -21,146 +23,176 @@ import sys
 import tempfile
 import time
 import traceback
+import warnings
 import zipfile
-from collections.abc import Callable
-from typing import Any, BinaryIO
+from typing import Any
 
-INLINE_BYTES_MAX = 192 << 10  # Of a pickle. As base64 it takes 256 KiB.
+INLINE_BYTES_MAX = 192 << 10  # Of the outcomes of a task. As base64 they take 256 KiB.
 SOURCE_BYTES_MAX = 1 << 30
 CHARS_MAX = 16 << 10
+FILES_MAX = 64
+WARNINGS_MAX = 20  # Different ones, of one call.
 BUSY = (429, 503, 507)  # The same request can succeed later.
 RETRY_S = 1.0
-MAIN = vars(sys.modules["__main__"])  # The global variables of functions of the client's main program.
+ROOTS_MEMBER = "roots.json"
+MAIN = vars(sys.modules["__main__"])  # The global variables of the client's main program.
+# The audit events that change a directory, and which of their arguments is the path.
+CHANGING_EVENTS = {"os.mkdir": 0, "os.remove": 0, "os.rename": 1, "os.link": 1, "os.symlink": 1, "sqlite3.connect": 0}
+LOST_FILES_WARNING = (
+    "taskd: a call has written files into its private working directory on a worker, where they will be deleted. "
+    "Return their contents, or write them to a shared disk"
+)
+
+
+class InitializerFailed(Exception):
+    """The initializer raised an error."""
 
 
 class Process:
-    """The calls of one process."""
+    """Makes the calls of one Executor."""
 
     def __init__(self) -> None:
-        self._files = ("", "")  # the socket for files, and a key for it
+        self._id = os.getpid()
         self._is_started = False
-        self._set: list[str] = []  # global variables that the initializer has set
-        self._run = ""
-        self._function: Any = None  # the last function that was sent
+        self._warnings = WarningRecorder()
+        self._copy_of_modules = ""  # its directory
+        self._initial_variables: dict[str, Any] = {}
+        self._variables: object = None  # the snapshot that was loaded last
+        self._private_directory = ""  # The working directory, unless it is the user's.
+        self._expected_files: set[str] = set()  # in it
 
-    def answer(self, task: dict[str, Any]) -> dict[str, Any]:
+    def answer(self, task: dict[str, Any], files: ReceivedFiles) -> dict[str, Any]:
         """Make the calls of a task. Returns how long they took, how they ended, and the first error."""
-        params, self._files = task["params"], task["files"]
+        params = task["params"]
         os.environ.update(task["variables"])
+        answer: dict[str, Any] = {}
         try:
+            work = files.load_text(params["work"])
             if not self._is_started:
-                self._start(params)
-            if params["run"] != self._run:
-                self._run, self._function = "", None  # A large one makes room first.
-                self._function, self._run = self._load(params["run"]), params["run"]
-            calls = self._load(params["calls"])
+                self._start(params, work, files)
+            if "variables" in work and work["variables"] != self._variables:
+                self._variables = None  # If loading fails halfway, no snapshot is complete.
+                self._load_variables(work["variables"], files)
+                self._variables = work["variables"]
             began = time.perf_counter()
-            ended = [self._call(arguments) for arguments in calls]
-            took = time.perf_counter() - began
-            answer = {"took": took, "calls": self._sent(ended)}
+            outcomes = [self._call(work["function"], arguments, files) for arguments in work["calls"]]
+            answer["took"] = time.perf_counter() - began
+            outcomes[-1][1].extend(self._warn_of_lost_files())
+            answer["calls"] = _as_text_or_file(pickle.dumps(outcomes, 5), *task["store"])
+            failure = next((ending for ending, _ in outcomes if not isinstance(ending, bytes)), None)
         except BaseException as error:
-            ended, answer = [(False, _told(error))], {}
-        if failed := [value for is_ok, value in ended if not is_ok]:
-            _, type_name, message, text = failed[0]
+            failure = self._describe(error)
+        if failure is not None:
+            _, type_name, message, text = failure
             answer["error"] = {"type": type_name, "message": message, "traceback": text}
         return answer
 
-    def _start(self, params: dict[str, str]) -> None:
+    def _start(self, params: dict[str, Any], work: dict[str, Any], files: ReceivedFiles) -> None:
         version = f"{sys.version_info[0]}.{sys.version_info[1]}"
         if (wanted := params.get("version") or version) != version:  # Python would crash, or compute something else.
             raise ValueError(
                 f"functions from a notebook with Python {wanted} cannot run with {sys.executable} on "
                 f"{socket.gethostname()}, which is Python {version}: put them into a module, or use the same version"
             )
-        if params.get("code"):
-            self._unpack(params["code"])
-        if params.get("start"):
-            initializer, arguments = self._load(params["start"])
-            before = {**MAIN}
+        for name in params.get("send", ()):
+            _unpack_sent_files(files, name)
+        if params.get("send") or os.path.realpath(params.get("directory", ".")) != os.getcwd():
+            self._expected_files = {*os.listdir(), "__pycache__"}
+            self._private_directory = os.getcwd()
+        if params.get("modules"):
+            self._copy_of_modules = _make_importable(files, params["modules"])
+        if "initial_variables" in work:
+            self._initial_variables = self._load_variables(work["initial_variables"], files)
+        if "initializer" in work:
+            initializer, arguments = files.load(work["initializer"])
             try:
                 initializer(*arguments)
             except BaseException as error:
                 raise InitializerFailed(f"{type(error).__name__}: {error}") from error
-            self._set = [name for name, value in MAIN.items() if before.get(name, before) is not value]
         self._is_started = True
 
-    def _call(self, arguments: tuple[Any, ...]) -> tuple[bool, Any]:
+    def _load_variables(self, snapshot: tuple[Any, ...], files: ReceivedFiles) -> dict[str, Any]:
+        """Put a snapshot into `__main__`, and return its variables."""
+        data, buffers = files.parts(snapshot)
+        unpickler = SnapshotUnpickler(io.BytesIO(data) if isinstance(data, bytes) else data, buffers=buffers)
+        unpickler.initial_variables = self._initial_variables
+        loaded: dict[str, Any] = {}
+        while (variables := unpickler.load()) is not None:
+            MAIN.update(variables)
+            loaded.update(variables)
+        return loaded
+
+    def _call(self, function: tuple[Any, ...], arguments: tuple[Any, ...], files: ReceivedFiles) -> tuple[Any, Any]:
+        """The pickle of the value or the description of the error, and the warnings.
+
+        Each call loads the function again, because it may hold data, as `partial` does. The value is pickled at once,
+        because the next call may change it.
+        """
+        ending: Any
         try:
-            if isinstance(arguments, bytes):  # The client pickled them alone.
-                arguments = self._read(pickle.loads, arguments)
-            return True, self._function(*arguments)
+            call = files.load(function)
+            args, kwargs = files.load(arguments)
+            self._warnings.begin()
+            ending = _dumps(call(*args, **kwargs))
         except BaseException as error:
-            return False, _told(error)
+            ending = self._describe(error)
+        if os.getpid() != self._id:  # The function has forked, and its child has returned.
+            os._exit(70)
+        return ending, self._warnings.end()
 
-    def _sent(self, ended: list[tuple[bool, Any]]) -> str:
-        """The outcomes of calls as a pickle in base64, or the name of a file with it."""
-        try:
-            data = _dumps(ended)
-        except BaseException:  # Find out which of them it is.
-            for place, (_, value) in enumerate(ended):
-                try:
-                    _dumps(value)
-                except BaseException as error:
-                    ended[place] = False, _told(error)
-            data = _dumps(ended)
-        if len(data) <= INLINE_BYTES_MAX:
-            return base64.b64encode(data).decode()
-        name = hashlib.sha256(data).hexdigest()
-        self._ask("PUT", name, data).close()
-        return name
+    def _warn_of_lost_files(self) -> list[tuple[Any, ...]]:
+        with contextlib.suppress(OSError):
+            if self._private_directory and not self._expected_files.issuperset(os.listdir(self._private_directory)):
+                self._private_directory = ""  # One warning is enough.
+                return [(_dumps(RuntimeWarning(LOST_FILES_WARNING)), LOST_FILES_WARNING, "<taskd>", 0, "taskd")]
+        return []
 
-    # -- Files ---------------------------------------------------------------------------------------------------------
-
-    def _load(self, data: str) -> Any:
-        if data.startswith("g"):
-            return self._read(pickle.loads, base64.b64decode(data))
-        with self._ask("GET", data) as answer:
-            return self._read(pickle.load, answer)
-
-    def _read(self, load: Callable[[Any], Any], source: object) -> Any:
-        """Functions bring global variables as they are at the client. Those that the initializer has set stay."""
-        kept = {name: MAIN[name] for name in self._set if name in MAIN}
-        value = load(source)
-        MAIN.update(kept)
-        return value
-
-    def _unpack(self, name: str) -> None:
-        """Make the modules of an archive importable."""
-        with self._ask("GET", name) as answer, zipfile.ZipFile(io.BytesIO(answer.read())) as archive:
-            members = archive.infolist()
-            for member in members:
-                # What is a link elsewhere would become a plain file here.
-                if member.filename.startswith("/") or ".." in member.filename.split("/"):
-                    raise ValueError(f"the archive of modules has a file for another directory: {member.filename!r}")
-            if sum(member.file_size for member in members) > SOURCE_BYTES_MAX:
-                raise ValueError("the archive of modules has more than 1 GiB")
-            directory = tempfile.mkdtemp(prefix="modules-")  # In the private directory, which is removed at the end.
-            archive.extractall(directory)
-        sys.path.insert(0, directory)
-
-    def _ask(self, method: str, name: str, body: bytes = b"") -> BinaryIO:
-        """The answer of the store of files. Waits while the daemon, a scheduler or space is missing."""
-        # Without http.client, because its import takes half as long as all others.
-        path, key = self._files
-        head = f"{method} /v1/files/{name} HTTP/1.0\r\nHost: taskd\r\nContent-Length: {len(body)}\r\n"
-        while True:
-            with contextlib.suppress(ConnectionError, FileNotFoundError), socket.socket(socket.AF_UNIX) as connection:
-                connection.connect(path)
-                connection.sendall(f"{head}Authorization: Bearer {key}\r\n\r\n".encode())
-                connection.sendall(body)
-                answer = connection.makefile("rb")
-                status = int(answer.readline()[9:12] or 503)
-                while answer.readline().strip():
-                    pass
-                if status == 200:
-                    return answer
-                if status not in BUSY:
-                    raise OSError(f"a file of this task cannot be moved: {answer.read().decode(errors='replace')}")
-            time.sleep(RETRY_S)
+    def _describe(self, error: BaseException) -> tuple[Any, ...]:
+        """An exception as a pickle, which is empty if it cannot be one, and its type, message and traceback."""
+        _add_advice(error, self._copy_of_modules)
+        frames = error.__traceback__
+        seen = traceback.TracebackException(type(error), error, frames and frames.tb_next)
+        message = _encodable(str(seen)[:CHARS_MAX])  # This also works if `__str__` of the error raises.
+        return _dumps_or_empty(error), type(error).__name__, message, _encodable("".join(seen.format())[-CHARS_MAX:])
 
 
-class InitializerFailed(Exception):
-    """The initializer raised."""
+# -- Pickles -----------------------------------------------------------------------------------------------------------
+
+
+class ReceivedFiles:
+    """The open files of one task, by name. They are in the worker's cache, and can only be read."""
+
+    def __init__(self, descriptors: dict[str, int]) -> None:
+        self.descriptors = descriptors
+
+    def map(self, name: str) -> mmap.mmap:
+        """A private copy of a file. All processes of the machine share its memory, except for pages that they write."""
+        return mmap.mmap(self.descriptors[name], 0, access=mmap.ACCESS_COPY)
+
+    def parts(self, pickled: tuple[Any, ...]) -> tuple[Any, list[memoryview]]:
+        """The data and the buffers of a pickle from the client."""
+        data, buffer_names = pickled
+        if isinstance(data, str):
+            data = self.map(data)
+        return data, [memoryview(self.map(name)) for name in buffer_names]
+
+    def load(self, pickled: tuple[Any, ...]) -> Any:
+        """A new copy of what the client has pickled."""
+        data, buffers = self.parts(pickled)
+        return pickle.loads(data, buffers=buffers)
+
+    def load_text(self, text: str) -> Any:
+        """Load a pickle in base64, or the file with this name."""
+        return pickle.loads(self.map(text) if text in self.descriptors else base64.b64decode(text))
+
+
+class SnapshotUnpickler(pickle.Unpickler):
+    """Loads global variables, which may refer to objects that the initializer has worked on."""
+
+    initial_variables: dict[str, Any]
+
+    def persistent_load(self, name: str) -> Any:
+        return self.initial_variables[name]
 
 
 def _dumps(value: object) -> bytes:
@@ -168,52 +200,223 @@ def _dumps(value: object) -> bytes:
         return pickle.dumps(value, 5)
     except Exception:
         with contextlib.suppress(ImportError):
-            import cloudpickle  # noqa: PLC0415  # It came with the modules of the client, if that has it.
+            import cloudpickle  # noqa: PLC0415  # It has come with the modules of the client.
 
             data: bytes = cloudpickle.dumps(value, 5)
             return data
         raise
 
 
-def _told(error: BaseException) -> tuple[Any, ...]:
-    """An exception as a pickle, which is empty if it cannot be one, and its type, message and traceback as texts."""
+def _dumps_or_empty(value: object) -> bytes:
+    try:
+        return _dumps(value)
+    except BaseException:
+        return b""
+
+
+# -- Errors and warnings -----------------------------------------------------------------------------------------------
+
+
+def _add_advice(error: BaseException, copy_of_modules: str) -> None:
+    """Say what to change, if the same call would have worked at the client."""
     if isinstance(error, ModuleNotFoundError) and error.name:
         package = error.name.partition(".")[0]
         error.msg = (
             f"{package} is not installed for {sys.executable} on {socket.gethostname()}: install it there, or, if your "
             "environment is on a shared disk, use Executor(python=sys.executable)"
         )
-        error.args = (error.msg,)  # They travel.
-    frames = error.__traceback__
-    seen = traceback.TracebackException(type(error), error, frames and frames.tb_next)
-    message, text = str(seen), "".join(seen.format())  # Also of errors that raise another one when they are shown.
+        error.args = (error.msg,)  # Only they are pickled.
+    elif isinstance(error, OSError) and _is_below(error.filename, copy_of_modules):
+        error.strerror = (
+            f"{error.strerror}. This worker has only a read-only copy of your modules and packages: return results "
+            "instead of writing them there, and give other files to Executor(send=[...])"
+        )
+        error.args = (error.errno, error.strerror)
+    elif isinstance(error, AttributeError) and "<module '__main__'" in str(error):
+        error.args = (f"{error}. It cannot be copied from the main program: put it into a module",)
+
+
+def _encodable(text: str) -> str:
+    """File names that are not UTF-8 have halves of characters, which JSON cannot hold."""
+    return text.encode(errors="backslashreplace").decode()
+
+
+class WarningRecorder:
+    """Records the warnings of each call. The client's filters decide what becomes of them."""
+
+    def __init__(self) -> None:
+        self._id = os.getpid()
+        self._recorded: dict[tuple[str, str, int], tuple[Any, ...]] | None = None
+        self._modules: dict[str, str] = {}  # by file
+        self._print = warnings.showwarning
+        warnings.showwarning = self._show
+        warnings.simplefilter("always")
+        for category in (ResourceWarning, ImportWarning):  # They are about this process, not about a call.
+            warnings.simplefilter("ignore", category)
+
+    def begin(self) -> None:
+        """A call begins."""
+        self._recorded = {}
+
+    def end(self) -> list[tuple[Any, ...]]:
+        """The warnings of that call: each as a pickle and as text, with its file, line and module."""
+        recorded = list(self._recorded.values()) if self._recorded else []
+        self._recorded = None
+        return recorded
+
+    def _show(
+        self, message: Any, category: Any, filename: str, lineno: int, file: Any = None, line: Any = None
+    ) -> None:
+        recorded = self._recorded
+        if recorded is None or os.getpid() != self._id:
+            self._print(message, category, filename, lineno, file, line)
+            return
+        text = f"{category.__name__}: {message}"
+        if (text, filename, lineno) not in recorded and len(recorded) < WARNINGS_MAX:
+            recorded[text, filename, lineno] = _dumps_or_empty(message), text, filename, lineno, self._module(filename)
+
+    def _module(self, filename: str) -> str:
+        """Filters can name the module of a warning. Code that has no module here is from the main program."""
+        if filename not in self._modules:
+            files = {
+                getattr(module, "__dict__", {}).get("__file__"): name for name, module in list(sys.modules.items())
+            }
+            self._modules[filename] = files.get(filename, "__main__")
+        return self._modules[filename]
+
+
+# -- Files -------------------------------------------------------------------------------------------------------------
+
+
+def _unpack_sent_files(files: ReceivedFiles, name: str) -> None:
+    """Into the working directory. The archive is as trusted as the functions: both are from the owner of the task."""
+    import tarfile  # noqa: PLC0415  # Few processes need it.
+
+    with open(files.descriptors[name], "rb", closefd=False) as file, tarfile.open(fileobj=file) as archive:
+        archive.extraction_filter = lambda member, path: member
+        archive.extractall()  # noqa: S202
+
+
+def _make_importable(files: ReceivedFiles, name: str) -> str:
+    """Put the client's modules into `sys.path`. Returns the directory of their copy.
+
+    If this machine has the client's own directory, modules are imported from there, so that paths made from `__file__`
+    are right. Otherwise they are imported from a read-only copy, because files written there would be lost.
+    """
+    directory = tempfile.mkdtemp(prefix="modules-")
+    with open(files.descriptors[name], "rb", closefd=False) as file, zipfile.ZipFile(file) as archive:
+        members = archive.infolist()
+        for member in members:
+            if member.filename.startswith("/") or ".." in member.filename.split("/"):
+                raise ValueError(f"the archive of modules has a file for another directory: {member.filename!r}")
+        if sum(member.file_size for member in members) > SOURCE_BYTES_MAX:
+            raise ValueError("the archive of modules has more than 1 GiB")
+        archive.extractall(directory)  # noqa: S202  # The names were checked.
+        roots = json.loads(archive.read(ROOTS_MEMBER))
+        sys.path[:0] = [root if _is_shared(root, inode, archive) else directory + root for root, inode in roots.items()]
+    _make_read_only(directory)
+    return directory
+
+
+def _is_shared(root: str, inode: int, archive: zipfile.ZipFile) -> bool:
+    """Whether this machine sees the client's directory, and the same bytes in it."""
     try:
-        data = _dumps(error)
-        pickle.loads(data)  # Some can be written and not read.
-    except BaseException:
-        data = b""
-    # File names that are not UTF-8 have halves of characters, which cannot be sent.
-    texts = (each.encode(errors="backslashreplace").decode() for each in (message[:CHARS_MAX], text[-CHARS_MAX:]))
-    return (data, type(error).__name__, *texts)
+        if os.stat(root).st_ino != inode:
+            return False
+        for name in archive.namelist():
+            if f"/{name}".startswith(f"{root}/"):
+                with open(f"/{name}", "rb") as file:
+                    if file.read() != archive.read(name):
+                        return False
+    except OSError:
+        return False
+    return True
+
+
+def _make_read_only(directory: str) -> None:
+    for parent, _, names in os.walk(directory):
+        for name in names:
+            os.chmod(os.path.join(parent, name), 0o500)
+        os.chmod(parent, 0o500)
+
+    def refuse_changes(event: str, arguments: tuple[Any, ...]) -> None:
+        if event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR):
+            path = arguments[0]
+        elif event in CHANGING_EVENTS:
+            path = arguments[CHANGING_EVENTS[event]]
+        else:
+            return
+        if _is_below(path, directory):
+            raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), os.fspath(path))
+
+    if os.geteuid() == 0:  # Modes do not stop root.
+        sys.addaudithook(refuse_changes)
+
+
+def _is_below(path: object, directory: str) -> bool:
+    if not (directory and isinstance(path, (str, bytes, os.PathLike))):
+        return False
+    return os.path.normpath(os.fsdecode(path)).startswith(f"{directory}/")
+
+
+def _as_text_or_file(data: bytes, socket_path: str, key: str) -> str:
+    """The bytes in base64 or, if they are many, the name under which they were stored."""
+    if len(data) <= INLINE_BYTES_MAX:
+        return base64.b64encode(data).decode()
+    name = hashlib.sha256(data).hexdigest()
+    # Without http.client, because its import takes half as long as all others.
+    head = f"PUT /v1/files/{name} HTTP/1.0\r\nHost: taskd\r\nContent-Length: {len(data)}\r\n"
+    while True:  # Until the daemon, a scheduler and space are there.
+        with contextlib.suppress(ConnectionError, FileNotFoundError), socket.socket(socket.AF_UNIX) as connection:
+            connection.connect(socket_path)
+            connection.sendall(f"{head}Authorization: Bearer {key}\r\n\r\n".encode())
+            connection.sendall(data)
+            with connection.makefile("rb") as answer:
+                status = int(answer.readline()[9:12] or 503)
+                if status == 200:
+                    return name
+                if status not in BUSY:
+                    body = answer.read().partition(b"\r\n\r\n")[2].decode(errors="replace")
+                    raise OSError(f"the results of this task cannot be stored: {body}")
+        time.sleep(RETRY_S)
+
+
+# -- The worker --------------------------------------------------------------------------------------------------------
+
+
+def _receive(connection: socket.socket, size: int) -> bytes:
+    """So many bytes. Raises EOFError."""
+    data = b""
+    while len(data) < size:
+        if not (part := connection.recv(size - len(data))):
+            raise EOFError
+        data += part
+    return data
 
 
 def main() -> None:
     """Answer until the worker closes the stream, which is file 3."""
-    own_id, process = os.getpid(), Process()
+    process = Process()
     os.set_inheritable(3, False)
     faulthandler.enable()  # A crash in C code leaves a traceback in stderr.
     sys.stdout.reconfigure(errors="backslashreplace", line_buffering=True)  # type: ignore[union-attr]
-    stream = socket.socket(fileno=3).makefile("rwb")
-    while head := stream.read(4):
-        answer = process.answer(json.loads(stream.read(int.from_bytes(head, "big"))))
-        if os.getpid() != own_id:  # A function forked, and its child came back to where only the parent belongs.
-            os._exit(70)
-        for each in (sys.stdout, sys.stderr):
+    connection = socket.socket(fileno=3)
+    while True:
+        first_byte, descriptors, _, _ = socket.recv_fds(connection, 1, FILES_MAX)
+        if not first_byte:
+            return
+        for descriptor in descriptors:
+            os.set_inheritable(descriptor, False)
+        size = int.from_bytes(first_byte + _receive(connection, 3), "big")
+        task = json.loads(_receive(connection, size))
+        answer = process.answer(task, ReceivedFiles(dict(zip(task["files"], descriptors))))  # noqa: B905  # Python 3.9
+        for descriptor in descriptors:
+            os.close(descriptor)
+        for stream in (sys.stdout, sys.stderr):
             with contextlib.suppress(Exception):  # A function has closed or replaced it.
-                each.flush()
+                stream.flush()
         body = json.dumps(answer).encode()
-        stream.write(len(body).to_bytes(4, "big") + body)
-        stream.flush()
+        connection.sendall(len(body).to_bytes(4, "big") + body)
 
 
 if __name__ == "taskd":

@@ -12,6 +12,7 @@ from taskd.protocol.messages import AttemptEnded, AttemptKey
 from taskd.runner.base import EndBuffer, Kind, OnProgress, not_started
 from taskd.runner.commands import CommandKind, held_notes
 from taskd.runner.output.output import Output
+from taskd.runner.python import PythonKind
 from taskd.runner.secrets import Secrets
 from taskd.runner.supervisor_client import SupervisorClient
 
@@ -29,7 +30,7 @@ class Runner:
         supervisor: SupervisorClient,
         command: CommandKind,
         http: Kind,
-        python: Kind,
+        python: PythonKind,
         handlers: Kind,
         inputs: Kind,
         *,
@@ -45,6 +46,7 @@ class Runner:
         self._supervisor = supervisor
         command.keeps_tasks = True  # An error must not end them.
         self._commands = command
+        self._python = python
         self._by_type: dict[str, Kind] = {"command": command, "http": http, "python": python}
         self._handlers = handlers
         self._inputs = inputs
@@ -91,8 +93,10 @@ class Runner:
         for ready in self._apply((self._secrets.into,), [begin]):
             if ready.spec.type == "command":
                 self._commands.start_with_files(ready, stored)
+            elif ready.spec.type == "python":
+                self._python.start_with_files(ready, stored)
             else:
-                self._start_prepared([ready])  # The process of a function asks for its files itself.
+                self._start_prepared([ready])
 
     def _start_prepared(self, begins: list[Begin]) -> None:
         by_kind: dict[Kind, list[Begin]] = {}

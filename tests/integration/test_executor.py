@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import importlib
+import multiprocessing
 import os
+import shutil
 import subprocess
 import sys
 import threading
@@ -13,12 +15,13 @@ from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
+import numpy
 import pytest
 
 from taskd import Executor
 from taskd.errors import InvalidRequest
-from taskd.futures import courier
-from taskd.futures.parcels import WorkerCrashed
+from taskd.futures import manager_thread, map_calls
+from taskd.futures.outcomes import WorkerCrashed
 from tests.integration.cluster import Cluster, eventually
 from tests.integration.replicas import Replicas
 
@@ -27,7 +30,7 @@ from tests.integration.replicas import Replicas
 
 @pytest.fixture
 def executor(shared: Cluster):
-    with Executor(socket=shared.daemons[1].socket, ship=False) as made:
+    with Executor(socket=shared.daemons[1].socket, python=sys.executable, ship=False) as made:
         yield made
 
 
@@ -56,13 +59,117 @@ def test_functions_with_large_data_return_large_values(executor):
     assert executor.submit(lambda data, times: data * times, table, times=2).result() == table * 2
 
 
-def test_modules_beside_the_program_travel(shared: Cluster, tmp_path, monkeypatch):
-    (tmp_path / "squares.py").write_text("def area(width): return width ** 2")
-    monkeypatch.syspath_prepend(tmp_path)
-    squares = importlib.import_module("squares")
-    with Executor(socket=shared.head.socket, ship=["squares"]) as executor:
-        assert list(executor.map(squares.area, range(4))) == [0, 1, 4, 9]
-    del sys.modules["squares"]
+STUDY = """
+from pathlib import Path
+
+def write(name):
+    results = Path(__file__).parent.parent / "results"
+    results.mkdir(exist_ok=True)
+    (results / name).write_text("done")
+
+def read(name):
+    return (Path(__file__).parent / name).read_text()
+"""
+
+
+@pytest.fixture
+def study(tmp_path, monkeypatch):
+    """A package of the user, with a file of data."""
+    (tmp_path / "project/study").mkdir(parents=True)
+    (tmp_path / "project/study/__init__.py").write_text(STUDY)
+    (tmp_path / "project/study/data.txt").write_text("data")
+    monkeypatch.syspath_prepend(tmp_path / "project")
+    yield importlib.import_module("study")
+    del sys.modules["study"]
+
+
+def test_a_worker_that_has_the_project_imports_from_there(shared: Cluster, study, tmp_path):
+    with Executor(socket=shared.head.socket, ship=["study"]) as executor:
+        executor.submit(study.write, "first").result()
+    assert (tmp_path / "project/results/first").read_text() == "done"
+
+
+def test_another_worker_gets_a_read_only_copy(shared: Cluster, study, tmp_path):
+    with Executor(socket=shared.head.socket, ship=["study"]) as executor:
+        archive = executor._codec._modules.archive()
+        executor._codec._modules.archive = lambda: archive
+        shutil.rmtree(tmp_path / "project")
+        assert executor.submit(study.read, "data.txt").result() == "data"
+        for call, kind in ((study.write, PermissionError), (study.read, FileNotFoundError)):
+            with pytest.raises(kind, match="only a read-only copy of your modules"):
+                executor.submit(call, "other").result()
+
+
+def test_sent_files_are_in_the_working_directory(shared: Cluster, tmp_path):
+    (tmp_path / "data").mkdir()
+    (tmp_path / "data/table.csv").write_text("1,2")
+    with Executor(socket=shared.head.socket, ship=False, send=[tmp_path / "data"]) as executor:
+        (tmp_path / "data/table.csv").write_text("later")
+        assert executor.submit(Path("data/table.csv").read_text).result() == "1,2"
+        with pytest.warns(RuntimeWarning, match="where they will be deleted"):
+            executor.submit(Path("model.bin").touch).result()
+
+
+@pytest.mark.parametrize(
+    ("options", "advice"),
+    [
+        ({"fetch": ["out"]}, "return the contents"),
+        ({"input": b"x"}, "as an argument"),
+        ({"max_tasks_per_child": 1}, "make a new Executor"),
+        ({"mp_context": multiprocessing.get_context("fork")}, "leave out mp_context"),
+        ({"initargs": (1,)}, "give one"),
+        ({"python": "/usr/bin/python3", "software": "torch"}, "only one of them"),
+        ({"send": ["data"], "cwd": "/srv"}, "either"),
+        ({"send": ["/no/such/file"]}, "/no"),
+    ],
+)
+def test_an_option_that_cannot_work_is_refused_at_once(shared: Cluster, options, advice):
+    with pytest.raises((TypeError, ValueError, FileNotFoundError), match=advice):
+        Executor(socket=shared.head.socket, **options)
+
+
+@pytest.mark.parametrize("option", [{"timeout": 60}, {"retries": 1}])
+def test_a_timeout_and_retries_apply_to_each_call(shared: Cluster, option):
+    with Executor(1, socket=shared.head.socket, ship=False, **option) as executor:
+        assert len(set(executor.map(lambda _: os.environ["TASKD_TASK_ID"], range(30)))) == 30
+        with pytest.raises(ValueError, match="drop chunksize"):
+            executor.map(abs, range(30), chunksize=5)
+
+
+def test_a_call_cannot_write_to_an_array_that_others_would_read(executor, tmp_path):
+    mapped = numpy.memmap(tmp_path / "array", dtype=int, shape=(4, 4), mode="w+")
+    in_shared_memory = numpy.frombuffer(multiprocessing.RawArray("d", 4))
+    for array in (mapped, mapped[:, 1], numpy.asarray(mapped), in_shared_memory):
+        assert executor.submit(numpy.sum, array).result() == 0
+        with pytest.raises(ValueError, match="Return the values instead"):
+            executor.submit(lambda array: array.fill(1), array).result()
+
+
+def test_an_array_that_many_calls_get_is_uploaded_once(executor, monkeypatch):
+    sizes = []
+    store = executor._client.files.store
+    monkeypatch.setattr(executor._client.files, "store", lambda data: sizes.append(len(data)) or store(data))
+    table = numpy.random.default_rng().random(125_000)
+    assert list(executor.map(lambda table, place: table[place], [table] * 12, range(12))) == list(table[:12])
+    assert sum(sizes) // table.nbytes == 1
+
+
+def test_map_stops_reading_while_its_calls_take_much_memory(shared: Cluster, monkeypatch):
+    monkeypatch.setattr(map_calls, "HELD_BYTES_MAX", 1000)
+    read = []
+    with Executor(1, socket=shared.head.socket, ship=False, delay=3600) as executor, pytest.raises(TimeoutError):
+        executor.map(len, (read.append(number) or bytes(400) for number in range(100)), timeout=0)
+    assert len(read) == 4
+
+
+@pytest.mark.parametrize("ending", ["shutdown", "garbage"])
+def test_processes_end_with_their_executor(shared: Cluster, ending):
+    executor = Executor(socket=shared.head.socket, ship=False)
+    pids = set(executor.map(lambda _: os.getpid(), range(20)))
+    if ending == "shutdown":
+        executor.shutdown()
+    del executor
+    eventually(lambda: not any(os.path.exists(f"/proc/{pid}") for pid in pids))
 
 
 def test_the_limit_for_max_workers_belongs_to_the_user(shared: Cluster):
@@ -122,7 +229,7 @@ def test_a_failing_initializer_breaks_the_executor(shared: Cluster):
 
 
 def test_no_result_is_lost_when_answers_are_merged(executor, monkeypatch):
-    monkeypatch.setattr(courier, "STREAMS_MAX", 4)
+    monkeypatch.setattr(manager_thread, "STREAMS_MAX", 4)
     calls = []
     for number in range(200):
         calls.append(executor.submit(abs, -number))
@@ -161,7 +268,7 @@ def test_another_version_of_python_is_refused_at_once(shared: Cluster, monkeypat
 
 
 def test_a_program_says_why_it_waits_for_ever(shared: Cluster, monkeypatch, caplog):
-    monkeypatch.setattr(courier, "SILENCE_S", 0.05)
+    monkeypatch.setattr(manager_thread, "SILENCE_S", 0.05)
     with Executor(socket=shared.head.socket, ship=False, gpus=99) as executor:
         future = executor.submit(int)
         try:
@@ -194,43 +301,14 @@ def test_a_map_survives_the_deaths_of_a_worker_and_of_the_leader(pair: Replicas)
 
 def test_nothing_stays_when_all_results_are_there(executor):
     assert executor.submit(abs, -1).result() == 1
-    eventually(lambda: not any(thread.name == "taskd-courier" for thread in threading.enumerate()))
+    eventually(lambda: not any(thread.name == "taskd-executor" for thread in threading.enumerate()))
 
 
 def test_the_thread_ends_when_everything_was_cancelled(executor):
     for _ in range(50):
         for call in [executor.submit(abs, 1) for _ in range(3)]:
             assert call.cancel() or call.done()
-    eventually(lambda: not any(thread.name == "taskd-courier" for thread in threading.enumerate()))
-
-
-SCRIPT = """
-from taskd import Executor
-
-table, calls = None, 0
-
-def load(size):
-    global table
-    table = list(range(size))
-
-def look_up(place):
-    global calls
-    calls += 1
-    return table[place]
-
-if __name__ == "__main__":
-    with Executor(1, initializer=load, initargs=(100,)) as executor:
-        print(sum(executor.map(look_up, range(100))), executor.submit(look_up, place=7).result())
-"""
-
-
-def test_functions_of_a_program_see_what_its_initializer_has_set(shared: Cluster, tmp_path):
-    (tmp_path / "program.py").write_text(SCRIPT)
-    environment = {**os.environ, "TASKD_SOCKET": str(shared.head.socket)}
-    ran = subprocess.run(
-        [sys.executable, tmp_path / "program.py"], env=environment, capture_output=True, text=True, check=False
-    )
-    assert (ran.stdout, ran.stderr) == ("4950 7\n", "")
+    eventually(lambda: not any(thread.name == "taskd-executor" for thread in threading.enumerate()))
 
 
 INTERRUPTED = """
@@ -290,3 +368,58 @@ def test_files_of_a_cancelled_call_are_not_kept(shared: Cluster, tmp_path):
     large = [path for path in (shared.head.home / "scheduler/files").glob("*") if path.stat().st_size >= 1 << 20]
     [new] = [path for path in large if path.name not in before]
     assert new.stat().st_mtime == 0, "the next purge removes it"
+
+
+def remove_large_files(cluster: Cluster) -> None:
+    """As if a leader had died that had the only copy."""
+    for daemon in cluster.daemons:
+        for path in daemon.home.glob("*/files/*"):
+            if path.stat().st_size >= 1 << 20:
+                path.unlink()
+
+
+def test_files_that_the_cluster_has_lost_are_sent_again(shared: Cluster, tmp_path):
+    (tmp_path / "sent").write_bytes(os.urandom(1 << 20))
+    table = os.urandom(1 << 20)
+    with Executor(1, socket=shared.head.socket, ship=False, send=[tmp_path / "sent"]) as executor:
+        size = partial(lambda data: len(data) + os.path.getsize("sent"), table)
+        assert executor.submit(size).result() == 2 << 20
+        remove_large_files(shared)  # The leader rejects the next task.
+        assert executor.submit(size).result() == 2 << 20
+
+        shared.head.ok("PUT", "/v1/queues/default", {"paused": True})
+        call = executor.submit(size)
+        eventually(lambda: shared.head.ok("GET", "/v1/tasks?type=python&state=queued")["tasks"])
+        remove_large_files(shared)  # The worker does not find the files of an accepted task.
+        shared.head.ok("PUT", "/v1/queues/default", {"paused": False})
+        assert call.result() == 2 << 20
+
+
+def test_a_call_runs_again_if_the_file_with_its_result_is_lost(shared: Cluster, executor, monkeypatch):
+    decode = executor._codec.decode
+
+    def lose_first(result):
+        monkeypatch.undo()
+        remove_large_files(shared)
+        return decode(result)
+
+    monkeypatch.setattr(executor._codec, "decode", lose_first)
+    assert len(executor.submit(os.urandom, 1 << 20).result()) == 1 << 20
+
+
+def test_a_task_that_only_a_lost_disk_had_is_submitted_again(fresh: Cluster):
+    scheduler = fresh.add("alone", "scheduler,worker")
+    scheduler.start()
+    scheduler.ok("PUT", "/v1/queues/default", {"paused": True})
+    with Executor(socket=scheduler.socket, ship=False) as executor:
+        call = executor.submit(abs, -1)
+        eventually(lambda: scheduler.ok("GET", "/v1/tasks?state=queued")["tasks"])
+        scheduler.kill()
+        (scheduler.home / "scheduler").rename(scheduler.home / "lost")
+        scheduler.start()
+        assert call.result() == 1
+
+
+def test_a_traceback_shows_the_lines_of_a_function_that_was_sent(executor):
+    error = executor.submit(lambda: 1 / 0).exception()
+    assert "executor.submit(lambda: 1 / 0)" in str(error.__cause__)

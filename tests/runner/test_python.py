@@ -28,9 +28,9 @@ PYTHON = "/usr/bin/python3"  # Every user may run it.
 OTHER_PYTHONS = Path.home() / ".pyenv/versions"
 
 
-def data(value: object) -> str:
-    """A pickle as it travels in a task."""
-    return b64encode(pickle.dumps(value)).decode()
+def pickled(value: object) -> tuple[bytes, tuple[()]]:
+    """A pickle without buffers, as it travels in a task."""
+    return pickle.dumps(value), ()
 
 
 class PythonStage(Audience):
@@ -42,9 +42,14 @@ class PythonStage(Audience):
         self.supervisor = supervisor_client(place, user)
         self.kind = PythonKind(place, self.on_progress, self.supervisor, ("/nowhere", "key"), 2, "/nowhere")
 
-    def start(self, *calls: str, params: dict[str, str] | None = None, **spec: Any) -> AttemptKey:
+    def start(
+        self, *calls: str, params: dict[str, str] | None = None, initializer: str = "", **spec: Any
+    ) -> AttemptKey:
         """Start a task that evaluates these texts."""
-        given = {"python": PYTHON, "run": data(eval), "calls": data([(each,) for each in calls])}
+        work = {"function": pickled(eval), "calls": [pickled(((call,), {})) for call in calls]}
+        if initializer:
+            work["initializer"] = pickled((exec, (initializer,)))
+        given = {"python": PYTHON, "work": b64encode(pickle.dumps(work)).decode()}
         begin = Begin(new_key(), TaskSpec(type="python", params=msgspec.json.encode(given | (params or {})), **spec))
         self.kind.start([begin])
         return begin.key
@@ -65,8 +70,9 @@ class PythonStage(Audience):
 
 
 def outcomes(end: End) -> list[tuple[bool, Any]]:
-    found: list[tuple[bool, Any]] = pickle.loads(b64decode(msgspec.json.decode(end.report.result)["calls"]))
-    return found
+    """For each call: whether it has returned, and its value or the description of its error."""
+    calls = pickle.loads(b64decode(msgspec.json.decode(end.report.result)["calls"]))
+    return [(True, pickle.loads(ending)) if isinstance(ending, bytes) else (False, ending) for ending, _ in calls]
 
 
 @pytest_asyncio.fixture(params=["", pytest.param(USER, marks=needs_root)], ids=["self", USER])
@@ -102,7 +108,7 @@ async def test_only_tasks_of_one_kind_share_a_process(stage: PythonStage, monkey
     assert await stage.pid(owner="ana", timeout_s=9.0) == first
     others: list[dict[str, Any]] = [
         {"owner": "ben"}, {"env": {"A": "1"}}, {"secrets": {"A": "2"}}, {"cwd": "/"},
-        {"resources": {"memory": 1 << 40}}, {"params": {"start": data((int, ()))}},
+        {"resources": {"memory": 1 << 40}}, {"params": {"executor": "another"}},
     ]  # fmt: skip
     seen = {first}
     for other in others:
@@ -146,10 +152,10 @@ async def test_what_ends_a_process_ends_one_task(stage: PythonStage) -> None:
 
 @pytest.mark.asyncio
 async def test_an_initializer_runs_once_in_each_process(stage: PythonStage) -> None:
-    start = data((exec, ("import sys; sys.started = getattr(sys, 'started', 0) + 1",)))
+    start = "import sys; sys.started = getattr(sys, 'started', 0) + 1"
     for _ in range(2):
-        assert await stage.values("__import__('sys').started", params={"start": start}) == [1]
-    end = await stage.end("1", params={"start": data((exec, ("1 / 0",)))})
+        assert await stage.values("__import__('sys').started", initializer=start) == [1]
+    end = await stage.end("1", params={"executor": "another"}, initializer="1 / 0")
     assert (end.error.type, end.report.result) == ("InitializerFailed", b"")
     assert "division by zero" in end.error.message
 

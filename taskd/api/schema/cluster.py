@@ -228,6 +228,10 @@ class Health(Wire, frozen=True, omit_defaults=False):
     status: Literal["ok"] = "ok"
 
 
+class NoContent(Wire, frozen=True):
+    """The answer to a request that has nothing to report."""
+
+
 class Pointer(Wire, frozen=True, omit_defaults=False):
     """The answer at the root path: where to find what."""
 

@@ -13,6 +13,8 @@ from msgspec import Meta, Struct
 
 from taskd.core.tasks.spec import PRIORITY_MAX, RETRIES_MAX, ReturnedFiles
 
+FILES_MAX = 56  # In `send`. A worker passes them on as open files, at most 64 at once.
+
 Name = Annotated[str, Meta(max_length=255)]
 Duration = Annotated[float, Meta(ge=0, le=10 * 366 * 86400)] | Annotated[str, Meta(max_length=64)]
 Size = Annotated[int, Meta(ge=0, le=1 << 50)] | Annotated[str, Meta(max_length=64)]
@@ -102,7 +104,8 @@ class Submission(Wire, frozen=True):
     submit_dir: SubmitDirectory | None = None
     umask: Annotated[int, Meta(ge=0, le=0o777)] | None = None  # of a command or function; null: 18, which is 0o022
     # Of a command: names of archives that are unpacked where it starts, and patterns of the files that it returns.
-    send: Annotated[tuple[Annotated[str, Meta(pattern="^[0-9a-f]{64}$")], ...], Meta(max_length=4)] = ()
+    # Of a function: all files that its params name.
+    send: Annotated[tuple[Annotated[str, Meta(pattern="^[0-9a-f]{64}$")], ...], Meta(max_length=FILES_MAX)] = ()
     fetch: Annotated[tuple[Annotated[str, Meta(min_length=1, max_length=255)], ...], Meta(max_length=100)] = ()
     # Standard input of a command: up to 1 MiB as base64, or the name of a file that was stored in the same way.
     input: bytes = b""

@@ -4,23 +4,23 @@ from __future__ import annotations
 
 import heapq
 
-from taskd.futures.chunks import Chunks
+from taskd.futures.batch_size import BatchSizer
 
 
 def tasks_of(call_s: float, calls: int, slots: int = 2) -> list[int]:
     """The sizes of the tasks of one map, on a simulated cluster."""
-    chunks, now_s, sizes = Chunks(slots), 0.0, []
+    sizer, now_s, sizes = BatchSizer(slots), 0.0, []
     running: list[tuple[float, int]] = []
     while calls or running:
-        while calls and len(running) < chunks.tasks_max:
-            size = chunks.next_size(calls)
+        while calls and len(running) < sizer.tasks_max:
+            size = sizer.next_size(calls)
             assert 1 <= size <= calls
             calls -= size
             sizes.append(size)
             now_s += size * call_s / slots
             heapq.heappush(running, (now_s, size))
         _, size = heapq.heappop(running)
-        chunks.on_ended(size, size * call_s)
+        sizer.on_ended(size, size * call_s)
     return sizes
 
 
@@ -45,17 +45,17 @@ def test_the_last_tasks_are_small_so_that_no_slot_waits_long():
 
 
 def test_calls_that_become_long_get_smaller_tasks():
-    chunks = Chunks(2)
+    sizer = BatchSizer(2)
     for _ in range(8):
-        chunks.on_ended(400, 0.2)
-    assert chunks.next_size(10_000) == 400
+        sizer.on_ended(400, 0.2)
+    assert sizer.next_size(10_000) == 400
     for _ in range(8):
-        chunks.on_ended(400, 40.0)
-    assert chunks.next_size(10_000) == 100
-    chunks.on_ended(100, 10.0)
-    assert chunks.next_size(10_000) == 25
+        sizer.on_ended(400, 40.0)
+    assert sizer.next_size(10_000) == 100
+    sizer.on_ended(100, 10.0)
+    assert sizer.next_size(10_000) == 25
 
 
 def test_a_loop_of_submit_pauses_a_few_times_and_only_when_all_slots_have_work():
-    chunks = Chunks(100)
-    assert [task for task in range(1, 10_000) if chunks.pause_s()] == [400, 800, 1200]
+    sizer = BatchSizer(100)
+    assert [task for task in range(1, 10_000) if sizer.pause_s()] == [400, 800, 1200]

@@ -9,15 +9,18 @@ TASK_S = 0.2  # Long enough to hide the way to the worker and back, short enough
 RECENT = 8
 GROWTH_MAX = 8
 SHRINKAGE_MAX = 4
-PAUSES, PAUSE_S, TASKS_BETWEEN_PAUSES = 3, 0.2, 32
+PAUSES = 3
+PAUSE_S = 0.2
+TASKS_BETWEEN_PAUSES = 32
 
 
-class Chunks:
+class BatchSizer:
     """The sizes of the tasks of one `map`, for a number of slots. The first tasks have one call each, so long calls
     never share a task."""
 
-    def __init__(self, slots: int) -> None:
+    def __init__(self, slots: int, fixed_size: int | None = None) -> None:
         self._slots = slots
+        self._fixed_size = fixed_size
         self._size = 1  # of the task that ended last
         self._call_s: deque[float] = deque(maxlen=RECENT)  # of the last tasks: seconds for each call
         self.open_calls = 0  # of those that came one by one
@@ -31,6 +34,8 @@ class Chunks:
     def next_size(self, left: int) -> int:
         """The number of calls in the next task, if so many are left. It is a small part of them: should they be long
         after all, they still keep all slots busy."""
+        if self._fixed_size is not None:
+            return self._fixed_size
         if not self._call_s:
             return 1
         wanted = TASK_S / max(median(self._call_s), 1e-9)
@@ -40,6 +45,8 @@ class Chunks:
     def pause_s(self) -> float:
         """How long `submit` may wait for its last task before it makes another. Without these few pauses, a loop would
         make thousands of tasks before the first one shows that its calls are short."""
+        if self._fixed_size is not None:
+            return 0.0
         self._made += 1
         turn, rest = divmod(self._made, max(self.tasks_max, TASKS_BETWEEN_PAUSES))
         return PAUSE_S if rest == 0 and turn <= PAUSES else 0.0

@@ -1,0 +1,153 @@
+"""The futures of calls, and the batches that calls travel in. Each batch is one task."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from concurrent import futures
+from typing import Any, TypeVar
+
+from msgspec import Struct
+
+from taskd.client.errors import TaskFailed
+from taskd.futures.batch_size import BatchSizer
+from taskd.futures.blobs import Blob
+from taskd.futures.main_program import Snapshot
+from taskd.futures.outcomes import Outcomes
+from taskd.futures.serialization import BUFFERS_MAX, Pickled
+
+Value = TypeVar("Value")
+
+BYTES_MAX = 16 << 20  # Of the calls of one batch. The first call can have any size.
+BLOBS_MAX = 1 + BUFFERS_MAX  # Of the calls of one batch: as many as one call can have.
+
+
+class PickledCall(Struct, frozen=True, gc=False):
+    """A call as it was when it was submitted."""
+
+    name: str  # of the function, for the list of tasks
+    function: Pickled
+    arguments: Pickled  # positional and keyword arguments
+    variables: Snapshot
+    new_bytes: int  # the memory that it takes, without what it shares with earlier calls
+
+
+class CallBatch(futures.Future[Outcomes]):
+    """Some calls of one function. They are added until the batch is sent."""
+
+    def __init__(self, sizer: BatchSizer, on_cancel: Callable[[CallBatch], None]) -> None:
+        """`on_cancel` ends the task of a batch that was cancelled."""
+        super().__init__()
+        self.sizer = sizer
+        self.task_id = ""
+        self.submissions = 0
+        self.new_bytes = 0
+        self._on_cancel = on_cancel
+        self._lock = threading.Lock()  # of the rest
+        self._calls: list[PickledCall] = []  # Kept until the end, because the task may have to be submitted again.
+        self._futures: list[Future[Any]] = []  # One for each call, except in a `map`.
+        self._blobs: set[Blob] = set()
+        self._is_closed = False
+
+    def add(self, call: PickledCall, size_max: int, future: Future[Any] | None = None) -> bool:
+        """Add a call. Returns False if the batch is closed or full, or if the call does not go with the others."""
+        with self._lock:
+            if self._is_closed or (self._calls and not self._has_room_for(call, size_max)):
+                return False
+            self._calls.append(call)
+            self._blobs.update(call.arguments.blobs())
+            self.new_bytes += call.new_bytes
+            if future is not None:
+                future.batch = self
+                self._futures.append(future)
+                self.sizer.open_calls += 1
+        return True
+
+    def _has_room_for(self, call: PickledCall, size_max: int) -> bool:
+        first = self._calls[0]
+        if call.function != first.function or call.variables is not first.variables:
+            return False
+        if len(self._calls) >= size_max or self.new_bytes + call.new_bytes > BYTES_MAX:
+            return False
+        blobs = call.arguments.blobs()
+        return not blobs or len(self._blobs.union(blobs)) <= BLOBS_MAX
+
+    def close(self) -> list[PickledCall]:
+        """The calls to send. No others are added from now on."""
+        with self._lock:
+            self._is_closed = True
+            return self._calls
+
+    def remove(self, future: Future[Any]) -> None:
+        """A call was cancelled. If it was sent with others, they are short, and only its value is dropped."""
+        with self._lock:
+            is_removed = not self._is_closed and future in self._futures
+            if is_removed:
+                place = self._futures.index(future)
+                del self._futures[place], self._calls[place]
+                self.sizer.open_calls -= 1
+            is_only_call = self._futures == [future]
+        if is_removed:
+            future.set_running_or_notify_cancel()
+        elif is_only_call:
+            self.cancel()
+
+    def cancel(self) -> bool:
+        """End the task. Returns False if it has already ended."""
+        is_cancelled = super().cancel()
+        if is_cancelled:
+            self._on_cancel(self)
+        return is_cancelled
+
+    def finish(self, ending: Outcomes | BaseException | None) -> None:
+        """The task has ended: with outcomes, with an error for all calls, or because it was cancelled (None)."""
+        with self._lock:
+            self._is_closed = True
+            if self._calls and isinstance(ending, TaskFailed):
+                self._calls[0].variables.has_failed = True
+            waiting = self._futures
+            self._futures = []
+            self._calls = []
+            self._blobs = set()
+            self.sizer.open_calls -= len(waiting)
+        if ending is None:
+            futures.Future.cancel(self)
+        elif isinstance(ending, Outcomes):
+            self.sizer.on_ended(len(ending), ending.took_s)
+        if self.set_running_or_notify_cancel():
+            if isinstance(ending, Outcomes):
+                self.set_result(ending)
+            else:
+                self.set_exception(ending)
+        for future in waiting:
+            self._finish_call(future)
+
+    def _finish_call(self, future: Future[Any]) -> None:
+        if self.cancelled():
+            futures.Future.cancel(future)
+        try:
+            value = self.result().pop()
+        except BaseException as error:  # Whatever the function has raised.
+            if future.set_running_or_notify_cancel():
+                future.set_exception(error.with_traceback(None))
+        else:
+            if future.set_running_or_notify_cancel():
+                future.set_result(value)
+
+
+class Future(futures.Future[Value]):
+    """The future of one call."""
+
+    batch: CallBatch | None = None
+
+    @property
+    def task_id(self) -> str:
+        """The id of its task, for `taskd show` and `taskd logs`. Empty until the call is sent."""
+        return self.batch.task_id if self.batch else ""
+
+    def cancel(self) -> bool:
+        """Cancel the call, even if it is running. Returns False if it has already ended."""
+        is_cancelled = super().cancel()
+        if is_cancelled and self.batch is not None:
+            self.batch.remove(self)
+        return is_cancelled

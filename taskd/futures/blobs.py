@@ -1,0 +1,51 @@
+"""Large byte strings that travel as files. A file is named by its content, so each machine gets it once."""
+
+from __future__ import annotations
+
+import hashlib
+import threading
+import weakref
+from collections import deque
+from collections.abc import Iterator
+
+
+class Blob:
+    """The bytes of one file. They are kept while a call needs them, because a new leader may lack the file."""
+
+    def __init__(self, name: str, data: bytes) -> None:
+        self.name = name
+        self.data = data
+        self.is_uploaded = False
+
+
+class BlobCache:
+    """The blobs of one Executor: one for each content. Any thread may use it."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._in_use = weakref.WeakValueDictionary[str, Blob]()
+        self._unused: deque[str] = deque()
+
+    def get(self, data: bytes | memoryview) -> tuple[Blob, bool]:
+        """The blob with these bytes, and whether it is new. Later changes of `data` do not reach it."""
+        name = hashlib.sha256(data).hexdigest()
+        with self._lock:
+            if (blob := self._in_use.get(name)) is not None:
+                return blob, False
+        if not isinstance(data, bytes):
+            return self.get(bytes(data))  # The copy is hashed again, because another thread may write to the buffer.
+        with self._lock:
+            blob = self._in_use.setdefault(name, Blob(name, data))
+        weakref.finalize(blob, self._unused.append, name).atexit = False
+        return blob, True
+
+    def take_unused(self) -> Iterator[str]:
+        """The names of the blobs that calls have stopped using since the last time."""
+        while self._unused:
+            if (name := self._unused.popleft()) not in self._in_use:
+                yield name
+
+    def in_use(self) -> list[str]:
+        """The names of the blobs that still exist."""
+        with self._lock:
+            return list(self._in_use)

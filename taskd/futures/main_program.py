@@ -1,0 +1,198 @@
+"""Snapshots of the main program's global variables: its functions, its classes and the data that they use.
+
+A process of the standard pool has a copy of the main program. A process on a worker gets a snapshot of the variables
+that its calls need, and loads it into its own `__main__`. It keeps them from call to call, until the main program
+changes one of them or calls need more.
+
+The variables that the initializer needs are sent once, and never replaced. Otherwise its work would be undone.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import pickle
+import threading
+from collections.abc import Mapping, Set
+from types import FunctionType, ModuleType
+from typing import Any
+
+from msgspec import Struct
+
+from taskd.futures.blobs import BlobCache
+from taskd.futures.serialization import (
+    FUNCTION_BYTES_MAX,
+    CallPickler,
+    Pickled,
+    PickleOutput,
+    Reduced,
+    main_globals,
+    name_in_main,
+)
+
+SMALL_BYTES_MAX = 64 << 10  # A variable up to this size is compared with its snapshot at each `submit`.
+
+_UNDEFINED = object()  # The value of a name that the main program does not have, such as `len`.
+_LOCKS = {type(threading.Lock()): "Lock", type(threading.RLock()): "RLock"}
+
+
+class Variable(Struct, frozen=True):
+    """A global variable at the time of a snapshot."""
+
+    value: object
+    digest: bytes  # of its contents, to notice changes in place
+    is_small: bool
+
+
+class Snapshot(Struct, eq=False):
+    """Some global variables. `pickled` is a series of dictionaries from one pickler, with None at the end."""
+
+    pickled: Pickled | None = None
+    names: frozenset[str] = frozenset()  # that calls can use with it
+    variables: dict[str, Variable] = {}  # that it contains
+    has_failed: bool = False  # Perhaps workers cannot load one of its variables, which other calls do not need.
+
+
+NO_VARIABLES = Snapshot()
+
+
+class MainProgram:
+    """The snapshots of one Executor. Any thread may use it."""
+
+    def __init__(self, blobs: BlobCache) -> None:
+        self._blobs = blobs
+        self._lock = threading.RLock()
+        self._current = NO_VARIABLES
+        self._fixed: dict[str, object] = {}  # the variables of the initializer
+        self._redefined: set[str] = set()  # functions and classes that were among them
+
+    def snapshot_for_initializer(self, names: Set[str]) -> Snapshot:
+        """The first snapshot of each process. Raises pickle.PicklingError."""
+        with self._lock:
+            snapshot = self._take(names)
+            self._fixed = {name: variable.value for name, variable in snapshot.variables.items()}
+            return snapshot
+
+    def look_for_changes(self, *, in_large_variables: bool) -> None:
+        """Drop the current snapshot if it is out of date. An assignment is noticed in variables of any size."""
+        with self._lock:
+            if self._current.has_failed:
+                self._current = NO_VARIABLES
+            present = main_globals()
+            for name, value in list(self._fixed.items()):
+                if isinstance(value, FunctionType | type) and present.get(name, value) is not value:
+                    del self._fixed[name]  # A cell of a notebook was run again.
+                    self._redefined.add(name)
+                    self._current = NO_VARIABLES
+            for name, variable in self._current.variables.items():
+                value = present.get(name, _UNDEFINED)
+                is_compared = variable.is_small or in_large_variables
+                if value is not variable.value or (is_compared and _inspect(value).digest != variable.digest):
+                    self._current = NO_VARIABLES
+                    break
+
+    def snapshot_with(self, names: Set[str]) -> Snapshot:
+        """A snapshot for a call that needs these variables. Raises pickle.PicklingError."""
+        with self._lock:
+            if not names <= self._current.names:
+                self._current = self._take(self._current.names | self._redefined | names)
+            return self._current
+
+    def _take(self, names: Set[str]) -> Snapshot:
+        """One pickler writes all variables, so objects that they share stay shared."""
+        present = main_globals()
+        output = PickleOutput(self._blobs)
+        pickler = _VariablePickler(output, self._fixed)
+        pickler.names.update(names)
+        values: dict[str, object] = {}
+        try:
+            # Functions that are written add the names that they use.
+            while missing := sorted(pickler.names - values.keys() - self._fixed.keys()):
+                values |= {name: present.get(name, _UNDEFINED) for name in missing}
+                pickler.dump({name: values[name] for name in missing if values[name] is not _UNDEFINED})
+            pickler.dump(None)
+        except Exception as error:  # Whatever objects raise that cannot be pickled.
+            raise pickle.PicklingError(_explain(error, pickler.names - self._fixed.keys())) from error
+        variables = {name: _inspect(value) for name, value in values.items()}
+        return Snapshot(output.finish(FUNCTION_BYTES_MAX), frozenset(pickler.names), variables)
+
+
+def _explain(error: Exception, names: Set[str]) -> str:
+    present = main_globals()
+    culprits = [repr(name) for name in sorted(names) if name in present and not _inspect(present[name]).digest]
+    which = f"the global variable {', '.join(culprits)}" if culprits else "a global variable"
+    return (
+        f"{which} of the main program cannot be sent to other machines: {error}. Create it inside the function or in "
+        "an `initializer`, or put it into a module"
+    )
+
+
+class _VariablePickler(CallPickler):
+    """Pickles the functions and classes of the main program by value, and the initializer's variables by name."""
+
+    def __init__(self, output: PickleOutput, fixed: Mapping[str, object]) -> None:
+        super().__init__(output.file, output.on_buffer)
+        self._fixed = fixed
+        self._fixed_names = {id(value): name for name, value in fixed.items()}
+
+    def persistent_id(self, value: object) -> str | None:
+        """Called by pickle for each object."""
+        return self._fixed_names.get(id(value))
+
+    def brings_value_of(self, name: str) -> bool:
+        """A function may be called while the snapshot is still being loaded, as `__init_subclass__` is."""
+        return name not in self._fixed
+
+    def reducer_override(self, value: Any) -> Reduced:
+        """A global lock protects the variables of one process, so each process gets a new one."""
+        if type(value) in _LOCKS:
+            return getattr(threading, _LOCKS[type(value)]), ()
+        if name := name_in_main(value):
+            self.names.add(name)  # So that results can name it.
+        return self.reduce_by_value(value)
+
+
+class _DigestPickler(CallPickler):
+    """Pickles a variable without the definitions that it refers to, which is quick."""
+
+    def reducer_override(self, value: Any) -> Reduced:
+        """Locks have no contents."""
+        return (tuple, ()) if type(value) in _LOCKS else super().reducer_override(value)
+
+
+class _Digest:
+    """Takes a pickle and its buffers, and keeps only their hash and size."""
+
+    def __init__(self) -> None:
+        self.hash = hashlib.sha256()
+        self.size = 0
+
+    def write(self, data: bytes | memoryview, /) -> None:
+        self.hash.update(data)
+        self.size += len(data)
+
+    def on_buffer(self, buffer: pickle.PickleBuffer) -> bool:
+        self.write(buffer.raw())
+        return False
+
+
+def _inspect(value: object) -> Variable:
+    """The digest is empty if the value cannot be pickled."""
+    if value is _UNDEFINED or isinstance(value, ModuleType) or (isinstance(value, FunctionType) and not vars(value)):
+        return Variable(value, b"no contents", is_small=True)
+    digest = _Digest()
+    try:
+        _DigestPickler(digest, digest.on_buffer).dump(_contents(value))
+    except Exception:  # Whatever objects raise that cannot be pickled.
+        return Variable(value, b"", is_small=True)
+    return Variable(value, digest.hash.digest(), digest.size <= SMALL_BYTES_MAX)
+
+
+def _contents(value: object) -> object:
+    """What can change in place. Of a function or class these are its attributes, where a method counts by identity."""
+    if not name_in_main(value):
+        return value
+    return {
+        name: id(attribute) if hasattr(type(attribute), "__get__") else attribute
+        for name, attribute in vars(value).items()
+        if not name.endswith("_") and name != "_abc_impl"  # Python keeps its own caches under such names.
+    }

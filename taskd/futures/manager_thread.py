@@ -1,0 +1,313 @@
+"""Submits batches and reads their results, in a thread. Batches that come in the meantime go into one request."""
+
+from __future__ import annotations
+
+import logging
+import os
+import socket
+import threading
+import time
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from itertools import chain, islice
+from typing import TypeVar
+
+from taskd.client import Client, endpoints
+from taskd.client.answers import Result, decode_explanation
+from taskd.client.call import ENDLESS, FULL_DELAY_S, Deadline
+from taskd.client.errors import ApiError, TaskdError
+from taskd.client.ids import new_id
+from taskd.client.streams import ResultStream, readable
+from taskd.client.submission import Chunk, groups_of
+from taskd.futures.batches import CallBatch
+from taskd.futures.outcomes import InitializerRaised, error_of_task
+from taskd.futures.task_codec import FILE_NAME, TaskCodec
+
+Value = TypeVar("Value")
+
+SILENCE_S = 3.0  # Then ask once whether any machine can run the tasks.
+STREAMS_MAX = 40  # Open answers. When there are more, one request asks for all that is missing.
+SUBMISSIONS_MAX = 10  # Of one batch whose task or files the cluster loses again and again.
+END_PROCESSES_S = 3.0  # For the request at the end. Without it, idle processes end by themselves after a minute.
+
+
+class ManagerThread:
+    """Sends the batches of one Executor to the daemon, and finishes them.
+
+    The thread lives only while results are missing. So the interpreter waits for them when it exits, and for nothing
+    else.
+    """
+
+    def __init__(self, client: Client, codec: TaskCodec, executor_id: str, *, may_run_twice: bool) -> None:
+        self.broken: InitializerRaised | None = None
+        self._client = client
+        self._codec = codec
+        self._executor_id = executor_id
+        self._may_run_twice = may_run_twice
+        self._process_id = os.getpid()
+        self._streams: list[ResultStream] = []
+        self._full_until_s = 0.0
+        self._has_explained = False
+        self._has_submitted = False
+        self._open: dict[str, CallBatch] = {}  # by the id of the task, until that has ended
+        self._closed = threading.Event()
+        # The lock of all below. Reentrant, because the garbage collector can call `close` at any moment.
+        self._lock = threading.RLock()
+        self._new: list[CallBatch] = []
+        self._cancelled: list[CallBatch] = []
+        self._cancels_queued = False
+        self._is_closing = False
+        self._is_interrupted = False
+        self._thread: threading.Thread | None = None
+        self._wakeup_socket: socket.socket | None = None  # while the thread sleeps
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether all batches have ended."""
+        return not (self._open or self._new)
+
+    @property
+    def is_forked(self) -> bool:
+        """Whether this is a copy in a child process, which does not have the thread."""
+        return self._process_id != os.getpid()
+
+    def send(self, batch: CallBatch) -> None:
+        """Submit a batch."""
+        with self._lock:
+            self._new.append(batch)
+            self._wake()
+
+    def cancel(self, batch: CallBatch) -> None:
+        """End the task of a cancelled batch."""
+        with self._lock:
+            self._cancelled.append(batch)
+            self._wake()
+
+    def cancel_queued(self) -> None:
+        """Cancel all tasks that have not begun."""
+        with self._lock:
+            self._cancels_queued = True
+            self._wake()
+
+    def close(self, wait: bool, *, is_interrupted: bool = False) -> None:
+        """End the processes and close the client when all tasks have ended. Ctrl-C cancels these tasks."""
+        if self.is_forked:
+            return
+        with self._lock:
+            self._is_closing = True
+            self._is_interrupted |= is_interrupted
+            if self._thread is None:
+                self._clean_up()
+                return
+            self._wake()
+        try:
+            self._closed.wait(None if wait else 0)  # Not `join`: after Ctrl-C that takes the thread for ended.
+        except KeyboardInterrupt:
+            self.close(wait=False, is_interrupted=True)
+            raise
+
+    def _wake(self) -> None:
+        if self._thread is None:
+            self._thread = threading.Thread(target=self._run, name="taskd-executor")
+            self._thread.start()
+        elif self._wakeup_socket is not None:
+            self._wakeup_socket.send(b"!")
+            self._wakeup_socket = None
+
+    def _clean_up(self) -> None:
+        if self._has_submitted and not self._closed.is_set():
+            with suppress(TaskdError, TimeoutError):
+                call = endpoints.end_executor(self._executor_id)
+                self._client.transport.request(call, Deadline(END_PROCESSES_S))
+                self._codec.release_all_files()
+        self._client.close()
+        self._closed.set()
+
+    # -- In the thread -------------------------------------------------------------------------------------------------
+
+    def _run(self) -> None:
+        reader, writer = socket.socketpair()
+        with reader, writer:
+            while True:
+                try:
+                    while self._work():
+                        self._read(reader, writer)
+                    return
+                except Exception as error:  # The daemon does not answer, or not as it should.
+                    self._hang_up(self._streams)
+                    self._fail(self._open, error)
+
+    def _work(self) -> bool:
+        """Do what was asked for in the meantime. Returns whether results are missing."""
+        if self._is_interrupted:
+            for batch in [*self._open.values(), *self._new]:
+                batch.cancel()
+        self._codec.release_unused_files()
+        with self._lock:
+            new, self._new = self._new, []
+            cancelled, self._cancelled = self._cancelled, []
+            cancels_queued, self._cancels_queued = self._cancels_queued, False
+            if not (self._open or new or cancelled):
+                self._hang_up(self._streams)  # The rest are cancelled tasks.
+                self._thread = None
+                self._wakeup_socket = None
+                if self._is_closing:
+                    self._clean_up()
+                return False
+        self._submit(new)
+        self._open_streams()
+        self._cancel_tasks(cancelled, cancels_queued)
+        return True
+
+    def _submit(self, batches: list[CallBatch]) -> None:
+        tasks = {batch.task_id: task for batch in batches if (task := self._encode(batch))}
+        ids = iter(tasks)
+        self._add_streams(Chunk([*islice(ids, count)], body) for count, body in endpoints.lists_of(tasks.values()))
+
+    def _encode(self, batch: CallBatch) -> bytes:
+        """The JSON of its task; empty if the batch has ended instead."""
+        calls = batch.close()
+        batch.submissions += 1
+        if (batch.cancelled() and not batch.task_id) or not calls:
+            batch.finish(None)
+            return b""
+        task_id = batch.task_id or new_id()
+        try:
+            if self.broken is not None:
+                raise self.broken
+            task = self._codec.encode(calls, task_id)
+        except Exception as error:  # Files cannot be uploaded, or an option is not JSON.
+            batch.finish(error)
+            return b""
+        batch.task_id = task_id
+        self._open[task_id] = batch
+        self._has_submitted = True
+        if batch.cancelled():  # The cluster may still have it from the first submission.
+            self.cancel(batch)
+        return task
+
+    def _open_streams(self) -> None:
+        open_streams = [stream for stream in self._streams if stream.is_open]
+        if len(open_streams) > STREAMS_MAX:
+            self._hang_up(open_streams)
+            self._add_streams(groups_of(chain.from_iterable(stream.missing for stream in open_streams)))
+        for stream in [*self._streams]:
+            if time.monotonic() >= self._full_until_s:
+                self._try(stream, stream.open)
+
+    def _cancel_tasks(self, batches: list[CallBatch], cancels_queued: bool) -> None:
+        ended = [batch for batch in batches if self._open.pop(batch.task_id, None) is not None]
+        for batch in ended:
+            batch.finish(None)
+        with suppress(TaskdError):
+            self._client.cancel(batch.task_id for batch in ended)
+            if cancels_queued:
+                for group in groups_of(self._open):
+                    self._client.transport.request(endpoints.cancel({"ids": group.ids, "states": ["queued"]}))
+
+    def _read(self, reader: socket.socket, writer: socket.socket) -> None:
+        """Read what has arrived. Sleeps until there is something to read or to do."""
+        with self._lock:
+            has_work = self._new or self._cancelled or self._cancels_queued or self._is_interrupted
+            may_sleep = bool(self._open) and not has_work
+            self._wakeup_socket = writer if may_sleep else None
+        timeout_s = self._sleep_s() if may_sleep else 0.0
+        asleep_s = time.monotonic()
+        ready = readable(self._streams, timeout_s, reader)
+        if timeout_s == SILENCE_S and not ready and time.monotonic() - asleep_s >= SILENCE_S:
+            self._explain_waiting()
+        for stream in ready:
+            for result in self._try(stream, stream.read) or ():
+                if (batch := self._open.pop(result.id, None)) is not None:
+                    self._on_result(batch, result)
+        self._streams = [stream for stream in self._streams if not stream.is_done]
+
+    def _sleep_s(self) -> float | None:
+        if not all(stream.is_open for stream in self._streams):
+            return FULL_DELAY_S
+        return None if self._has_explained else SILENCE_S
+
+    def _explain_waiting(self) -> None:
+        """Warn if no machine can run the tasks. Otherwise the program would wait for ever without a word."""
+        self._has_explained = True
+        task_id = next(iter(self._open))
+        with suppress(TaskdError):
+            why = decode_explanation(self._client.transport.request(endpoints.explain(task_id)))
+            if why.reason in ("NoHandler", "NoMatchingNode"):
+                logging.getLogger("taskd").warning("taskd: task %s waits: %s", task_id[-8:], why.text)
+
+    # -- Results, and what a change of leaders can lose ----------------------------------------------------------------
+
+    def _on_result(self, batch: CallBatch, result: Result) -> None:
+        if result.state == "cancelled":  # By another program, or because it had not begun.
+            batch.finish(None)
+        elif result.result is not None:
+            self._on_outcomes(batch, result)
+        elif result.error is not None and result.error.type == "NoInputs":
+            self._codec.on_files_lost(None)
+            self._send_again(batch, error_of_task(result), is_new_task=True)
+        else:
+            self._on_task_error(batch, error_of_task(result))
+
+    def _on_outcomes(self, batch: CallBatch, result: Result) -> None:
+        try:
+            outcomes = self._codec.decode(result)
+        except Exception as error:
+            if isinstance(error, TaskdError) and self._may_run_twice:  # The file with the results is lost.
+                self._send_again(batch, error, is_new_task=True)
+            else:
+                batch.finish(error)
+        else:
+            batch.finish(outcomes)
+
+    def _on_task_error(self, batch: CallBatch, error: Exception) -> None:
+        if isinstance(error, InitializerRaised):
+            self.broken = error
+            others = list(self._open)
+            self._fail(others, error)
+            with suppress(TaskdError):
+                self._client.cancel(others)
+        batch.finish(error)
+
+    def _try(self, stream: ResultStream, call: Callable[[], Value]) -> Value | None:
+        """Open or read a stream. Returns None if the daemon has rejected the request."""
+        try:
+            return call()
+        except ApiError as error:
+            if error.code == "overloaded":
+                self._full_until_s = time.monotonic() + FULL_DELAY_S
+            else:
+                self._hang_up([stream])
+                self._on_rejected(stream.missing, error)
+        return None
+
+    def _on_rejected(self, ids: list[str], error: ApiError) -> None:
+        if error.code == "files_missing":
+            self._codec.on_files_lost(FILE_NAME.findall(error.message))
+        elif not (error.code == "not_found" and self._may_run_twice):  # A leader had the only copy of a task.
+            self._fail(ids, error)
+        for task_id in ids:
+            if (batch := self._open.pop(task_id, None)) is not None:
+                self._send_again(batch, error, is_new_task=False)
+
+    def _send_again(self, batch: CallBatch, error: Exception, *, is_new_task: bool) -> None:
+        """Under its old id, a task that the cluster still has does not run again."""
+        if batch.submissions >= SUBMISSIONS_MAX:
+            batch.finish(error)
+            return
+        if is_new_task:
+            batch.task_id = ""
+        self.send(batch)
+
+    def _fail(self, ids: Iterable[str], error: Exception) -> None:
+        for task_id in list(ids):
+            if (batch := self._open.pop(task_id, None)) is not None:
+                batch.finish(error)
+
+    def _add_streams(self, chunks: Iterable[Chunk]) -> None:
+        self._streams += [ResultStream(self._client.transport, chunk, ENDLESS) for chunk in chunks]
+
+    def _hang_up(self, streams: list[ResultStream]) -> None:
+        for stream in [*streams]:
+            stream.close()
+            self._streams.remove(stream)

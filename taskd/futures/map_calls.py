@@ -1,0 +1,129 @@
+"""The calls of one `map`: reads them, sends them in batches, and yields their values in order."""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from concurrent import futures
+from typing import Any
+
+from taskd.futures.batch_size import BatchSizer
+from taskd.futures.batches import CallBatch, PickledCall
+from taskd.futures.manager_thread import ManagerThread
+from taskd.futures.outcomes import Outcomes
+
+HELD_BYTES_MAX = 256 << 20  # Of the pickles of unfinished calls. With more, reading waits.
+
+
+class MapCalls:
+    """Each item is pickled when it is read, so an iterator may reuse its objects. Only the caller's thread reads."""
+
+    def __init__(
+        self,
+        items: Iterator[tuple[Any, ...]],
+        pickle_call: Callable[[tuple[Any, ...]], PickledCall],
+        manager: ManagerThread,
+        sizer: BatchSizer,
+        timeout_s: float | None,
+    ) -> None:
+        self._items = items
+        self._pickle_call = pickle_call
+        self._manager = manager
+        self._sizer = sizer
+        self._end_s = None if timeout_s is None else time.monotonic() + timeout_s
+        self._error: BaseException | None = None  # of an item that could not be pickled, which is the last one
+        self._batch_ended = threading.Condition()  # and the lock of the rest
+        self._unsent: deque[PickledCall] = deque()
+        self._batches: deque[CallBatch] = deque()  # whose values were not yielded yet
+        self._running = 0  # batches
+        self._held_bytes = 0
+        self._is_reading = False
+        self._is_stopped = False
+
+    def read(self, count: float = math.inf) -> None:
+        """Read so many items. Raises what the iterator raises, and TimeoutError."""
+        self._is_reading = True
+        try:
+            while count > 0 and not self._is_stopped and (call := self._next_call()) is not None:
+                count -= 1
+                with self._batch_ended:
+                    self._unsent.append(call)
+                    self._held_bytes += call.new_bytes
+                    self._send()
+                    while self._held_bytes > HELD_BYTES_MAX and self._running >= self._sizer.tasks_max:
+                        if not self._batch_ended.wait(self._time_left_s()):
+                            raise TimeoutError
+        except BaseException:
+            self._stop()
+            raise
+        with self._batch_ended:
+            self._is_reading = False
+            self._send()
+
+    def values(self) -> Iterator[Any]:
+        """The values. Raises the exception of the first call that has raised one, and TimeoutError."""
+        try:
+            while (batch := self._next_batch()) is not None:
+                outcomes = batch.result(self._time_left_s())
+                self._batches.popleft()
+                count = len(outcomes)
+                while outcomes:
+                    yield outcomes.pop()
+                self.read(count)
+            if self._error is not None:
+                raise self._error
+        finally:
+            self._stop()
+
+    def _next_call(self) -> PickledCall | None:
+        arguments = next(self._items, None)
+        try:
+            return None if arguments is None else self._pickle_call(arguments)
+        except (Exception, SystemExit) as error:  # Whatever objects raise that cannot be pickled.
+            self._error = error
+            self._items = iter(())
+            return None
+
+    def _next_batch(self) -> CallBatch | None:
+        with self._batch_ended:
+            # A batch has its result a moment before its callback sends the next one.
+            self._batch_ended.wait_for(lambda: self._batches or not self._unsent)
+            return self._batches[0] if self._batches else None
+
+    def _send(self) -> None:
+        """Send as many batches as may run. With the lock."""
+        while self._unsent and self._running < self._sizer.tasks_max:
+            size = self._sizer.next_size(len(self._unsent))
+            if self._is_reading and len(self._unsent) < size:
+                return
+            batch = CallBatch(self._sizer, self._manager.cancel)
+            while self._unsent and batch.add(self._unsent[0], size):
+                self._unsent.popleft()
+            self._running += 1
+            self._batches.append(batch)
+            batch.add_done_callback(self._on_ended)
+            self._manager.send(batch)
+
+    def _on_ended(self, batch: futures.Future[Outcomes]) -> None:
+        assert isinstance(batch, CallBatch)
+        with self._batch_ended:
+            self._running -= 1
+            self._held_bytes -= batch.new_bytes
+            if batch.cancelled():
+                self._is_stopped = True
+                self._unsent.clear()
+            self._send()
+            self._batch_ended.notify_all()
+
+    def _stop(self) -> None:
+        with self._batch_ended:
+            self._is_stopped = True
+            self._unsent.clear()
+            for batch in self._batches:
+                batch.cancel()
+
+    def _time_left_s(self) -> float | None:
+        return None if self._end_s is None else self._end_s - time.monotonic()

@@ -1,0 +1,136 @@
+"""The user's own modules, which travel to the workers with the calls. Libraries are expected there."""
+
+from __future__ import annotations
+
+import hashlib
+import importlib.util
+import io
+import json
+import math
+import os
+import re
+import stat
+import sys
+import time
+import zipfile
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from functools import lru_cache
+from pathlib import Path
+from types import ModuleType
+
+from taskd.errors import TooLarge
+from taskd.files.archive import tree
+from taskd.futures.blobs import Blob
+
+LOOK_S = 0.1  # Between two looks for changed files, unless a module was imported.
+BYTES_MAX = 32 << 20
+LARGEST_SHOWN = 3
+# cloudpickle is needed to read functions of the main program, in the version that packed them.
+ALWAYS = ("cloudpickle",)
+MAIN = ("__main__", "__mp_main__")
+ROOTS_MEMBER = "roots.json"
+LIBRARIES_ROOT = "/site-packages"  # In the archive, for installed packages. Workers never use their own directory.
+
+_IMPORT = re.compile(r"^[ \t]*(?:import|from) +(\w+)", re.MULTILINE)
+_LIBRARY = os.path.dirname(os.__file__)
+
+
+class OwnModules:
+    """The archive of the modules. It is made again when a module was changed or loaded."""
+
+    def __init__(self, ship: Iterable[str] | bool) -> None:
+        """`ship`: the names of modules; True for the loaded ones, and False for none."""
+        self._ship = ship if isinstance(ship, bool) else tuple(ship)
+        self._archive: Blob | None = None
+        self._loaded: dict[str, int] = {}
+        self._module_count = 0
+        self._looked_s = -math.inf
+
+    def archive(self) -> Blob:
+        """The current archive. Raises TooLarge, ModuleNotFoundError."""
+        now_s = time.monotonic()
+        if self._archive is None or len(sys.modules) != self._module_count or now_s - self._looked_s > LOOK_S:
+            self._module_count = len(sys.modules)
+            loaded = own_modules(sys.modules)
+            if self._archive is None or loaded != self._loaded:
+                data = pack(loaded if self._ship is True else self._ship or ())
+                self._archive = Blob(hashlib.sha256(data).hexdigest(), data)
+                self._loaded = loaded
+            self._looked_s = now_s
+        return self._archive
+
+
+def own_modules(modules: Mapping[str, ModuleType]) -> dict[str, int]:
+    """The modules that are neither in the standard library nor installed, and when their files were changed: those that
+    are loaded, and those that their functions would import."""
+    paths = {name: getattr(module, "__file__", None) for name, module in [*modules.items()]}
+    cells = getattr(modules.get("__main__"), "_ih", ())  # What was typed into a notebook.
+    own, names = {}, [*paths, *_IMPORT.findall("\n".join(cells))]
+    for name in names:
+        path = (paths[name] if name in paths else getattr(importlib.util.find_spec(name), "origin", None)) or _LIBRARY
+        if os.path.isabs(path) and not _is_installed(path) and name not in own and name.partition(".")[0] != "taskd":
+            with suppress(OSError):  # The module of an archive has no file.
+                own[name] = os.stat(path).st_mtime_ns
+                names += _imported_by(path, own[name])
+    return {name: changed for name, changed in own.items() if name not in MAIN}
+
+
+@lru_cache(maxsize=4096)
+def _imported_by(path: str, _changed_ns: int) -> list[str]:
+    return _IMPORT.findall(Path(path).read_text(errors="replace")) if path.endswith(".py") else []
+
+
+def _is_installed(path: str) -> bool:
+    return path.startswith(_LIBRARY) or "/site-packages/" in path or "/dist-packages/" in path
+
+
+def pack(names: Iterable[str]) -> bytes:
+    """A zip archive of these modules and packages, with everything below a package. Equal files give equal bytes.
+
+    Each file has its absolute path as its name. ROOTS_MEMBER has the directories for `sys.path`, each with its inode
+    number, by which a worker recognises a shared directory. Raises TooLarge, ModuleNotFoundError.
+    """
+    roots: dict[str, int] = {}
+    paths: dict[str, str] = {}  # by the name in the archive
+    for name in sorted({name.partition(".")[0] for name in (*names, *ALWAYS)}):
+        spec = importlib.util.find_spec(name)
+        if spec is None:
+            raise ModuleNotFoundError(f"the module {name!r} cannot be sent, because it is not found here", name=name)
+        for location in map(os.path.abspath, spec.submodule_search_locations or [str(spec.origin)]):
+            root, top = os.path.split(location)
+            if name in ALWAYS or _is_installed(location) or top.partition(".")[0] != name:
+                root = LIBRARIES_ROOT
+                top = name if spec.submodule_search_locations else top
+            roots[root] = 0 if root == LIBRARIES_ROOT else os.stat(root).st_ino
+            for below, path in _files(location, top, ()):
+                paths.setdefault(f"{root}/{below}".lstrip("/"), path)
+    _check_size(paths.values())
+    content = io.BytesIO()
+    with zipfile.ZipFile(content, "w") as archive:
+        archive.writestr(zipfile.ZipInfo(ROOTS_MEMBER), json.dumps(roots))
+        for name, path in paths.items():
+            archive.writestr(zipfile.ZipInfo(name), Path(path).read_bytes())
+    return content.getvalue()
+
+
+def _files(location: str, name: str, followed: tuple[str, ...]) -> Iterator[tuple[str, str]]:
+    """The name and the path of a file, or of each file below a directory. Links are followed, except in a circle."""
+    target = os.path.realpath(location)
+    if target in followed or not (os.path.isfile(target) or os.path.isdir(target)):
+        return
+    for _, below, path, status in tree(target, lambda error: None, name=name):
+        if stat.S_ISREG(status.st_mode):
+            yield below, path
+        elif stat.S_ISLNK(status.st_mode):
+            yield from _files(path, below, (*followed, target))
+
+
+def _check_size(paths: Iterable[str]) -> None:
+    sizes = sorted(((os.path.getsize(path), path) for path in paths), reverse=True)
+    if sum(size for size, _ in sizes) > BYTES_MAX:
+        largest = ", ".join(f"{path} ({size >> 20} MiB)" for size, path in sizes[:LARGEST_SHOWN])
+        raise TooLarge(
+            f"your modules have more than {BYTES_MAX >> 20} MiB of files, the largest are {largest}. "
+            "Name the packages that your functions need: Executor(ship=['package']), or none: ship=False"
+        )

@@ -1,0 +1,155 @@
+"""A main program that changes between its calls, as a notebook does. Each call must give what a direct call gives.
+
+It prints the names of the cases that have passed, as JSON.
+"""
+
+import json
+import pickle
+import socket
+import sys
+import warnings
+
+import numpy
+import pytest
+
+from taskd import Executor
+
+CASES = {}
+rate = 1
+config = {"rate": 1}
+large = numpy.zeros(100_000)
+connection = None
+
+
+def case(function):
+    CASES[function.__name__] = function
+
+
+class Settings:
+    rate = 1
+
+
+def read():
+    return rate, config["rate"], Settings.rate
+
+
+def helper():
+    return "old"
+
+
+def use_helper():
+    return helper()
+
+
+@case
+def calls_see_variables_as_they_were_at_submit(executor):
+    global rate
+    calls = []
+    for number in range(12):
+        if number % 3 == 0:
+            rate = number
+        elif number % 3 == 1:
+            config["rate"] = number
+        else:
+            Settings.rate = number
+        calls.append((executor.submit(read), read()))
+    assert [call.result() for call, _ in calls] == [expected for _, expected in calls]
+
+
+@case
+def a_large_variable_can_be_changed_between_calls(executor):
+    for number in range(2):
+        large[0] = number
+        assert executor.submit(lambda: large[0]).result() == number
+        large[1] = number
+        assert list(executor.map(lambda place: large[place], [1])) == [number]
+
+
+@case
+def a_function_can_be_defined_again(_):
+    with Executor(1, python=sys.executable, initializer=use_helper) as executor:
+        assert executor.submit(use_helper).result() == "old"
+        exec("def helper(): return 'new'", globals())
+        assert executor.submit(use_helper).result() == "new"
+
+
+@case
+def an_iterator_can_reuse_its_object(executor):
+    def rows():
+        row = numpy.zeros(50_000)
+        for number in range(20):
+            row[0] = number
+            yield row
+
+    assert list(executor.map(lambda row: row[0], rows())) == list(range(20))
+
+
+@case
+def a_local_class_is_not_changed_by_a_result(executor):
+    subclasses = []
+
+    class Base:
+        def __init_subclass__(cls):
+            subclasses.append(cls.__name__)
+
+    class Local(Base):
+        count = 0
+
+        def bump(self):
+            Local.count += 1
+            return self
+
+    bump = Local.bump
+    assert type(executor.submit(Local().bump).result()) is Local
+    assert (Local.count, Local.bump, subclasses) == (0, bump, ["Local"])
+
+
+@case
+def a_variable_that_cannot_be_sent_is_named(executor):
+    global connection
+    with socket.socket() as connection, pytest.raises(pickle.PicklingError, match="global variable 'connection'"):
+        executor.submit(lambda: connection.family).result()
+    assert executor.submit(read).result() == read()
+
+
+class Unreadable:
+    def __reduce__(self):
+        return __import__, ("no_such_library",)
+
+
+unreadable = Unreadable()
+
+
+@case
+def a_variable_that_workers_cannot_load_stops_no_later_call(executor):
+    assert "no_such_library is not installed" in str(executor.submit(lambda: unreadable).exception())
+    assert executor.submit(read).result() == read()
+
+
+class Slow(UserWarning):
+    pass
+
+
+def warn(number):
+    warnings.warn(f"slow {number % 2}", Slow, stacklevel=1)
+    warnings.warn("old", DeprecationWarning, stacklevel=1)
+
+
+@case
+def warnings_obey_the_filters_of_the_client(executor):
+    for action, count in (("always", 40), ("default", 3), ("ignore", 0)):
+        with warnings.catch_warnings(record=True) as seen:
+            warnings.filterwarnings(action, module="__main__")
+            list(executor.map(warn, range(20)))
+        assert len(seen) == count
+        assert all(warning.filename == __file__ for warning in seen)
+    with warnings.catch_warnings():
+        warnings.simplefilter("error", Slow)
+        assert type(executor.submit(warn, 1).exception()) is Slow
+
+
+if __name__ == "__main__":
+    with Executor(2, python=sys.executable) as shared_executor:
+        for run in CASES.values():
+            run(shared_executor)
+    print(json.dumps(list(CASES)))

@@ -1,0 +1,341 @@
+"""A main program that uses a pool of processes in many ways. It prints what each case gives, as JSON.
+
+Its argument is "standard" for ProcessPoolExecutor, or "taskd".
+"""
+
+import abc
+import collections
+import dataclasses
+import decimal
+import enum
+import functools
+import json
+import multiprocessing
+import random
+import sys
+import threading
+import typing
+import warnings
+from concurrent.futures import ProcessPoolExecutor
+from functools import partial
+from random import gauss, uniform
+
+import numpy
+from numpy.random import rand
+
+CASES = {}
+MANY = 200  # Enough for calls to share tasks.
+
+
+def case(function):
+    CASES[function.__name__] = function
+
+
+def make_pool(*args, **kwargs):
+    if sys.argv[1] == "standard":
+        return ProcessPoolExecutor(*args, mp_context=multiprocessing.get_context("fork"), **kwargs)
+    from taskd import Executor
+
+    return Executor(*args, python=sys.executable, **kwargs)
+
+
+# -- Random numbers ----------------------------------------------------------------------------------------------------
+
+
+def draw(_):
+    return gauss(0, 1)
+
+
+def seeded(seed):
+    random.seed(seed)
+    numpy.random.seed(seed)
+    return uniform(0, 1), rand()
+
+
+@case
+def random_numbers_do_not_repeat(pool):
+    return len({*pool.map(draw, range(MANY)), *pool.map(draw, range(MANY))})
+
+
+@case
+def a_seed_in_a_call_has_its_effect(pool):
+    return list(pool.map(seeded, [1, 2, 1]))
+
+
+# -- Each call has its own objects -------------------------------------------------------------------------------------
+
+
+def grow(values, _=None):
+    values.append(0)
+    return len(values)
+
+
+def double_in_place(array, _=None):
+    array *= 2
+    return float(array.sum())
+
+
+reused = [0]
+
+
+def fill(number):
+    reused[0] = number
+    return reused
+
+
+@case
+def arguments_are_copied_for_each_call(pool):
+    shared = []
+    return list(pool.map(grow, [shared] * MANY)), [pool.submit(grow, values=shared).result() for _ in range(3)]
+
+
+@case
+def partial_is_copied_for_each_call(pool):
+    return list(pool.map(partial(grow, []), range(MANY)))
+
+
+@case
+def arrays_of_any_size_are_copied_for_each_call(pool):
+    arrays = [numpy.ones(size) for size in (10, 50_000, 300_000)]
+    arrays += [numpy.ones((600, 600), order="F"), numpy.ones((600, 600))[:, ::2]]
+    return [[*pool.map(partial(double_in_place, it), range(4)), *pool.map(double_in_place, [it] * 4)] for it in arrays]
+
+
+@case
+def a_call_can_have_many_large_arrays(pool):
+    arrays = [numpy.full(40_000, number) for number in range(20)]
+    return [int(total[0]) for total in pool.map(sum, [arrays, arrays[::-1], arrays[5:]])]
+
+
+@case
+def a_result_is_copied_when_its_call_returns(pool):
+    return list(pool.map(fill, range(MANY)))
+
+
+# -- Names of the main program -----------------------------------------------------------------------------------------
+
+
+@functools.cache
+def fibonacci(number):
+    return number if number < 2 else fibonacci(number - 1) + fibonacci(number - 2)
+
+
+def square(number):
+    return number * number
+
+
+def with_inner_pool(number):
+    with multiprocessing.get_context("fork").Pool(1) as inner:
+        return inner.map(square, [number])
+
+
+@functools.singledispatch
+def describe(value):
+    return "something"
+
+
+@describe.register
+def _(value: int):
+    return "a number"
+
+
+lock = threading.Lock()
+UserId = typing.NewType("UserId", int)
+Point = collections.namedtuple("Point", "x y")
+
+
+def locked(user: UserId):
+    with lock:
+        return Point(UserId(user), 2)
+
+
+class Colour(enum.Enum):
+    RED = 1
+    GREEN = 2
+
+
+registry = {}
+
+
+class Shape(abc.ABC):
+    def __init_subclass__(cls):
+        registry[cls.__name__] = cls
+
+    @abc.abstractmethod
+    def area(self): ...
+
+
+@dataclasses.dataclass
+class Square(Shape):
+    side: int
+    colour: Colour = Colour.RED
+
+    @functools.cached_property
+    def diagonal(self):
+        return round(self.side * 2**0.5, 3)
+
+    @functools.lru_cache  # noqa: B019  # People do this.
+    def area(self):
+        return self.side**2
+
+    def __hash__(self):
+        return self.side
+
+
+def measure(shape):
+    return registry["Square"](shape.area(), Colour.GREEN), shape.diagonal, shape.colour is Colour.RED
+
+
+@case
+def cached_functions_work(pool):
+    return list(pool.map(fibonacci, [30, 80]))
+
+
+@case
+def a_call_can_start_a_pool(pool):
+    return pool.submit(with_inner_pool, 3).result()
+
+
+@case
+def singledispatch_works(pool):
+    return list(pool.map(describe, [1, "a"]))
+
+
+@case
+def a_global_lock_works(pool):
+    return pool.submit(locked, 7).result() == Point(7, 2)
+
+
+@case
+def classes_arrive_and_return(pool):
+    return pool.submit(measure, Square(3)).result() == (Square(9, Colour.GREEN), 4.243, True)
+
+
+RATE = 1
+
+
+class Model:
+    fits = 0
+
+    def fit(self):
+        Model.fits += 1
+        return self
+
+    def rate(self):
+        return RATE
+
+
+@case
+def a_result_changes_no_class(pool):
+    global RATE
+    fitted = pool.submit(Model().fit).result()
+    RATE = 2
+    return type(fitted) is Model, Model().rate(), Model.fits
+
+
+# -- The state of a process --------------------------------------------------------------------------------------------
+
+weights = [1.0]
+optimizer = {"parameters": weights}
+cache = {}
+context = {"cache": cache}
+table = None
+initializations = 0
+calls = 0
+
+
+def step(_):
+    optimizer["parameters"][0] = 5.0
+    return weights[0]
+
+
+def initialize(size):
+    global table, initializations
+    table = list(range(size))
+    cache["answer"] = 42
+    Model.fits = 7
+    initializations += 1
+
+
+def look_up(place):
+    return table[place], initializations
+
+
+def read_cache():
+    return context["cache"], Model.fits, initializations
+
+
+def count(_):
+    global calls
+    calls += 1
+    return calls
+
+
+def set_precision():
+    decimal.getcontext().prec = 3
+
+
+def third():
+    return str(decimal.Decimal(1) / 3)
+
+
+@case
+def global_variables_share_their_objects(pool):
+    return pool.submit(step, 0).result()
+
+
+@case
+def the_work_of_an_initializer_stays(_):
+    with make_pool(1, initializer=initialize, initargs=(10,)) as pool:
+        return list(pool.map(look_up, range(10))), pool.submit(read_cache).result()
+
+
+@case
+def a_process_keeps_its_global_variables(pool):
+    return max(pool.map(count, range(MANY))) >= MANY / 8
+
+
+@case
+def each_pool_has_new_processes(pool):
+    for _ in range(4):
+        pool.submit(set_precision).result()
+    with make_pool(2) as other:
+        return [other.submit(third).result() for _ in range(4)]
+
+
+# -- Errors ------------------------------------------------------------------------------------------------------------
+
+
+class Refused(Exception):
+    pass
+
+
+def refuse(number):
+    if number == 3:
+        raise Refused("no", number)
+    return number
+
+
+def until_error(values):
+    seen = []
+    try:
+        seen.extend(values)
+    except Exception as error:
+        seen.append(repr(error) if type(error) is Refused else type(error).__name__)
+    return seen
+
+
+@case
+def an_exception_has_its_class_and_its_place(pool):
+    return until_error(pool.map(refuse, range(MANY)))
+
+
+@case
+def an_argument_that_cannot_be_pickled_fails_in_its_place(pool):
+    return until_error(pool.map(bool, [1, 0, lock, 1]))
+
+
+if __name__ == "__main__":
+    warnings.simplefilter("ignore", DeprecationWarning)  # about fork in a program with threads
+    with make_pool(2) as shared_pool:
+        print(json.dumps({name: until_error(map(run, [shared_pool])) for name, run in CASES.items()}))
