@@ -13,12 +13,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from taskd.core.effects import ReadAll, ReadBacklog, ReadLacking
+from taskd.core.effects import ReadAll, ReadBacklog, ReadLacking, ReadRows
 from taskd.core.events import BacklogRead, Reloaded, RowsRead
 from taskd.core.leader.leader import Leader
 from taskd.core.reign import Reign
 from taskd.core.replication.merger import Merger
+from taskd.core.tasks.backlog import Backlog
 from taskd.protocol import messages as msg
+
+LOADED_AT_ONCE = 500  # Groups of tasks with the same shape and priority. Each takes some 20 µs.
 
 
 class Takeover:
@@ -102,8 +105,15 @@ class Takeover:
         self._reign.read(lambda call: ReadBacklog(call, after), self._loaded)
 
     def _loaded(self, event: BacklogRead, now: float) -> None:
-        self._leader.load(event.backlog, now)
-        if event.after is not None:
-            self._load(event.after)
+        self._take_in(event.backlog.parts(LOADED_AT_ONCE), event.after, now)
+
+    def _take_in(self, parts: list[Backlog], after: bytes | None, now: float) -> None:
+        """Take in the parts of one page, each in a turn of its own."""
+        self._leader.load(parts[0], now)
+        if parts[1:]:
+            # A read of nothing ends this turn. Its answer begins another one.
+            self._reign.read(lambda call: ReadRows(call, []), lambda _, now: self._take_in(parts[1:], after, now))
+        elif after is not None:
+            self._load(after)
         else:
             self._leader.arrays.load(lambda now: self._won(self._leader, now), now)

@@ -69,6 +69,15 @@ class Backlog(Struct, array_like=True):
     dependents: list[Dependent] = []
     waiting: list[WaitingCount] = []
 
+    def parts(self, size: int) -> list[Backlog]:
+        """The same tasks in one or more parts, each with at most `size` rows and `size` groups of each kind."""
+        longest = max(len(self.rows), len(self.ready), len(self.delayed), len(self.waiting), 1)
+        spans = [slice(start, start + size) for start in range(0, longest, size)]
+        parts = [Backlog(self.rows[it], self.ready[it], self.delayed[it], b"", [], self.waiting[it]) for it in spans]
+        parts[-1].deadlines = self.deadlines
+        parts[-1].dependents = self.dependents
+        return parts
+
 
 class _ShapeOfSpec(Struct):
     """What of a spec says which workers fit and when, without the cost of decoding the rest. Sorter.sift looks for each

@@ -6,6 +6,7 @@ It holds what is known of millions of tasks that are only on disk. A dict of ids
 from __future__ import annotations
 
 from bisect import bisect_right
+from heapq import nsmallest
 from itertools import islice
 from operator import lt
 
@@ -160,11 +161,13 @@ def take_first(sets: dict[int, PackedSet], count_max: int, bound: tuple[int, byt
     """Take the entries out that go first, of several sets: by the key of the set, then by entry. At most so many, and
     only what comes before `bound`; in order, each with the key of its set. Sets that get empty are removed."""
     taken: dict[bytes, int] = {}
-    for key in sorted(sets):
+    for key in nsmallest(count_max, sets):  # No set is empty, and a user can make a million of them.
         packed, count = sets[key], count_max - len(taken)
         if bound is not None and key >= bound[0]:
             count = min(count, packed.count_below(bound[1])) if key == bound[0] else 0
         taken.update(dict.fromkeys(packed.take(count), key))
         if not len(packed):
             del sets[key]
+        if key in sets or len(taken) == count_max:
+            break
     return taken
