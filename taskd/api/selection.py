@@ -137,6 +137,9 @@ async def find_ids(texts: Sequence[str], request: ApiRequest, service: Service) 
         raise TooLarge(f"at most {ENDINGS_MAX} ids may be given by their end", field=field)
     for place in reversed(endings):
         ids[place : place + 1] = await _find_each(texts[place], request, service, f"ids[{place}]")
+        if len(ids) > IDS_MAX:
+            raise TooLarge(f"one request takes at most {IDS_MAX} ids, and a range counts for each entry", field="ids")
+        await asyncio.sleep(0)
     return cast(list[bytes], list(dict.fromkeys(ids)))
 
 

@@ -391,6 +391,7 @@ async def test_bounds_of_ids(service: FakeService, monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(selection, "IDS_MAX", 3)
     ids = [await service.add() for _ in range(4)]
     assert (await service.ask("POST", "/v1/tasks/cancel", {"ids": ids}))[0] == 413
+    assert (await service.ask("POST", "/v1/tasks/cancel", {"ids": [f"{ids[0]}.1-4"]}))[0] == 413
     monkeypatch.setattr(selection, "ENDINGS_MAX", 1)
     status, answer = await service.ask("POST", "/v1/tasks/cancel", {"ids": [ids[0][-6:], ids[1][-6:]]})
     assert (status, error(answer)) == (413, ("too_large", "ids[1]"))
