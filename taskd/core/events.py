@@ -9,8 +9,8 @@ from msgspec import Struct
 from taskd.core.effects import Commit
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.backlog import Backlog
+from taskd.core.tasks.demand import Demand
 from taskd.core.tasks.schedule import ScheduledRun
-from taskd.core.tasks.shape import ShapeKey
 from taskd.core.tasks.spec import TaskSpec
 from taskd.protocol import messages as msg
 
@@ -217,18 +217,22 @@ class NewTask(Struct, frozen=True, gc=False):
 class Submitted(Event, frozen=True):
     """A client wants tasks run: all are taken or none. Answered by Reply(call, list of ids taken earlier).
 
-    `room`: for how many tasks the queue must have room, where it is not just for these. A long list comes in parts:
-    with the first the queue needs room for all of it, with later ones for none. `run`: they are this run of a
-    schedule. `shapes`: those of the whole list, with its first part. `promised`: how many tasks of other owners' lists
-    are still to come. `may_use_reserve`: see shares.py."""
+    A long list comes in parts, which have the same `list_id`. `rest`: what the parts after this one need. The whole
+    list is checked with its first part, and the leader then keeps room for the rest. `run`: the tasks are this run of
+    a schedule. `may_use_reserve`: see shares.py."""
 
     call: int
     tasks: list[NewTask]
-    room: int | None = None
+    rest: Demand | None = None
     run: ScheduledRun | None = None
-    shapes: frozenset[ShapeKey] = frozenset()
-    promised: int = 0
+    list_id: int = 0
     may_use_reserve: bool = False
+
+
+class ListEnded(Event, frozen=True):
+    """No more parts of a list will come, because all were sent or because its request has failed."""
+
+    list_id: int
 
 
 class RunLeftOut(Event, frozen=True):

@@ -174,6 +174,10 @@ class Scheduler:
             return Unavailable("no standby keeps a copy, and min_replicas asks for one")
         return None
 
+    def on_list_ended(self, event: ev.ListEnded, now: float) -> None:
+        if self.leader is not None:
+            self.leader.admission.end_list(event.list_id)
+
     def on_run_left_out(self, event: ev.RunLeftOut, now: float) -> None:
         """A run of a schedule is not to start."""
         self.leadership.ask_leader(
@@ -309,6 +313,7 @@ ON_EVENT: dict[type[ev.Event], Callable[[Scheduler, Any, float], None]] = {
     ev.SettingsChanged: Scheduler.on_settings_changed,
     ev.KeysChanged: Scheduler.on_keys_changed,
     **dict.fromkeys(ON_CLIENT, Scheduler.on_client),
+    ev.ListEnded: Scheduler.on_list_ended,
     ev.RunLeftOut: Scheduler.on_run_left_out,
     **dict.fromkeys(ev.ReadDone.__subclasses__(), Scheduler.on_read),
     ev.ReadFailed: Scheduler.on_read_failed,

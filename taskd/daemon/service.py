@@ -5,7 +5,7 @@ database.
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
+import itertools
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import suppress
 
@@ -27,8 +27,9 @@ from taskd.core.leader.arrays import progress_of
 from taskd.core.leader.explain import explain
 from taskd.core.scheduler import Scheduler
 from taskd.core.tasks.arrays import is_entry
+from taskd.core.tasks.demand import Demand, demand_of
 from taskd.core.tasks.schedule import Access, ScheduledRun
-from taskd.core.tasks.shape import SHAPES_MAX, ShapeKey, shape_key
+from taskd.core.tasks.shape import SHAPES_MAX, ShapeKey
 from taskd.core.tasks.spec import TaskState, decode_spec
 from taskd.daemon.audit import AuditLog
 from taskd.daemon.backups import Backups
@@ -44,7 +45,7 @@ from taskd.daemon.relay.executors import ExecutorEnds
 from taskd.daemon.relay.outputs import ReadOutput, output_request, read_answer
 from taskd.daemon.relay.relay import Relay
 from taskd.daemon.shell import Shell, monotonic
-from taskd.errors import Conflict, DiskFull, NoLeader, StoreError, Unavailable
+from taskd.errors import Conflict, DiskFull, NoLeader, Overloaded, Stopping, StoreError, Unavailable
 from taskd.net.mesh import PeerView
 from taskd.protocol.messages import NamedKind, NodeRow, TaskRow, id_text
 from taskd.runner.supervisor_client import SupervisorClient
@@ -80,7 +81,7 @@ class DaemonService:
         self._away: list[NodeRow] = []  # schedulers that are away
         self._ids = IdSource()
         self._writing = FairShare(WRITTEN_TASKS, PART_TASKS)
-        self._to_come: Counter[str] = Counter()  # by owner: the remaining tasks of lists that are written in parts
+        self._list_ids = itertools.count(1)
         self.turns = Turns()
         self.reads_own = reads_own
         self.feed = LiveFeed(shell, self.cluster, reads_own=reads_own)
@@ -170,47 +171,67 @@ class DaemonService:
     async def _submit(self, tasks: list[ev.NewTask], run: ScheduledRun | None, may_use_reserve: bool) -> Receipt:
         if len(tasks) <= FEW or run is not None:
             return await self._take(tasks, may_use_reserve, run=run)
-        size = len(tasks) if len(tasks) <= WHOLE_TASKS else PART_TASKS
-        parts = [tasks[start : start + size] for start in range(0, len(tasks), size)]
-        new = []  # If a list is sent again, some or all of it may be known. That part needs no space.
-        shapes: set[ShapeKey] = set()
-        for part in parts:
-            found = await self._known(part)
-            new.append(len(part) - len(found))
-            if len(shapes) <= SHAPES_MAX:  # More are refused in any case.
-                shapes.update(shape_key(task.spec) for task in part if task.id not in found)
-            await asyncio.sleep(0)
-        left = sum(new)
+        if len(tasks) <= WHOLE_TASKS:
+            async with self._writing.hold(tasks[0].spec.owner, len(tasks)):
+                return await self._take(tasks, may_use_reserve)
+        return await self._submit_in_parts(tasks, may_use_reserve)
+
+    async def _submit_in_parts(self, tasks: list[ev.NewTask], may_use_reserve: bool) -> Receipt:
         owner = tasks[0].spec.owner
-        self._to_come[owner] += left
+        parts = [tasks[start : start + PART_TASKS] for start in range(0, len(tasks), PART_TASKS)]
+        demands, accepted = await self._demands(owner, parts)
+        rest = sum(demands, Demand(owner))
+        list_id = next(self._list_ids)
         known: set[bytes] = set()
         try:
             for number, part in enumerate(parts):
-                async with self._writing.hold(part[0].spec.owner, len(part)):
-                    left -= new[number]
-                    self._to_come[owner] -= new[number]
-                    if number:
-                        receipt = await self._take(part, may_use_reserve, to_come=None)
-                    else:
-                        receipt = await self._take(part, may_use_reserve, to_come=left, shapes=frozenset(shapes))
+                rest = rest.without(demands[number])
+                async with self._writing.hold(owner, len(part)):
+                    receipt = await self._take(
+                        part, may_use_reserve, rest=rest if rest.tasks else None, list_id=list_id, is_first=not number
+                    )
                 known |= receipt.known
+                accepted = max(accepted, number * PART_TASKS + len(part))
+        except Stopping:
+            raise  # The list is sent again, to the next leader.
+        except (Overloaded, DiskFull, Unavailable) as error:
+            if not accepted:
+                raise
+            raise type(error)(f"only the first {accepted:,} tasks of the list are accepted: {error.message}") from None
         finally:
-            self._to_come[owner] -= left
-            if not self._to_come[owner]:
-                del self._to_come[owner]
+            self._shell.tell(ev.ListEnded(list_id))
         return Receipt(known, receipt.durability)  # If the last part is copied, so are all parts before it.
+
+    async def _demands(self, owner: str, parts: list[list[ev.NewTask]]) -> tuple[list[Demand], int]:
+        """What each part needs, and how many tasks at the beginning of the list are already accepted. If a list is sent
+        again, its known tasks need no room."""
+        demands = []
+        shapes: set[ShapeKey] = set()
+        accepted = 0
+        for number, part in enumerate(parts):
+            found = await self._known(part)
+            if accepted == number * PART_TASKS:
+                accepted += next((place for place, task in enumerate(part) if task.id not in found), len(part))
+            demand = demand_of(owner, [task.spec for task in part if task.id not in found])
+            # Each shape is named once. Beyond SHAPES_MAX the list is refused in any case.
+            new_shapes = demand.shapes - shapes if len(shapes) <= SHAPES_MAX else frozenset()
+            shapes |= new_shapes
+            demands.append(replace(demand, shapes=new_shapes))
+            await asyncio.sleep(0)
+        return demands, accepted
 
     async def _take(
         self,
         tasks: list[ev.NewTask],
         may_use_reserve: bool,
         *,
-        to_come: int | None = 0,
-        shapes: frozenset[ShapeKey] = frozenset(),
         run: ScheduledRun | None = None,
+        rest: Demand | None = None,
+        list_id: int = 0,
+        is_first: bool = True,
     ) -> Receipt:
-        """Accept all tasks that are not known, or none. `to_come`: how many new ones follow in the same list; None for
-        its later parts, which were already checked. `shapes`: those of the whole list."""
+        """Accept all tasks that are not known, or none. The last three arguments are for parts of a long list: see
+        ev.Submitted."""
         shell, term = self._shell, self._shell.term
         with self._scheduler.outbox.recent.reading():  # A task may be accepted and end while the store is asked for it.
             known = await self._known(tasks)
@@ -218,19 +239,13 @@ class DaemonService:
                 raise NoLeader()  # What another leader has accepted since is not in `known`.
             new = [task for task in tasks if task.id not in known] if known else tasks
             shell.newest_id = max(shell.newest_id, *(task.id for task in tasks))
-            own_to_come = self._to_come[tasks[0].spec.owner]
-            promised = self._to_come.total() - own_to_come
-            room = 0
-            if to_come is not None and (new or to_come):
+            if is_first and (new or rest is not None):
                 if shell.is_store_away:
                     raise Unavailable(f"{NO_DATABASE}. Submit again when it is back")
                 if self._views.disk_full:
                     raise DiskFull(f"{self._views.disk_full}. New tasks are accepted again when there is enough")
-                room = len(new) + own_to_come
             # Also asked if all are known, because tasks from a moment ago may still have to wait for their copy.
-            answered = await shell.ask(
-                lambda call: ev.Submitted(call, new, room, run, shapes, promised, may_use_reserve)
-            )
+            answered = await shell.ask(lambda call: ev.Submitted(call, new, rest, run, list_id, may_use_reserve))
         known.update(answered.value)
         durability = answered.durability or self._scheduler.durability
         return Receipt(known, "replicated" if durability == "replicated" else "local")

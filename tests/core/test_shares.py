@@ -9,12 +9,17 @@ import pytest
 
 from taskd.core import events as ev
 from taskd.core.disk import named
+from taskd.core.election import claim
 from taskd.core.leader import admission, schedules
+from taskd.core.leader.leader import Leader
 from taskd.core.leader.roster import KnownWorker
 from taskd.core.replication import sender
 from taskd.core.tasks.arrays import array_id
+from taskd.core.tasks.backlog import Backlog
+from taskd.core.tasks.demand import demand_of
+from taskd.core.tasks.job_numbers import SLURM_JOB
 from taskd.core.tasks.schedule import Schedule
-from taskd.core.tasks.shape import Shape, shape_key
+from taskd.core.tasks.shape import Shape
 from taskd.core.tasks.spec import ArraySpec, Condition, TaskSpec, encode
 from taskd.errors import DiskFull, Overloaded
 from taskd.protocol import messages as msg
@@ -106,13 +111,33 @@ def test_an_owner_has_a_share_of_the_shapes(state: str, monkeypatch: pytest.Monk
     assert not world.scheduler.holdings.counts.shapes
 
 
-def test_a_long_list_with_too_many_shapes_is_refused_at_its_first_part(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(admission, "SHAPES_MAX", 20)
+def test_a_shape_with_many_constraints_counts_several_times(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(admission, "SHAPES_MAX", 100)
     world = cluster(World(), 1, 0)
-    specs = [TaskSpec("command", queue=f"q{number}") for number in range(10)]
-    part = [ev.NewTask(world.fresh_id(), specs[0], encode(specs[0]))]
-    reply = world.ask(lambda call: ev.Submitted(call, part, 10, shapes=frozenset(map(shape_key, specs))))
-    assert isinstance(reply, Overloaded)
+    long = tuple(f"rack{number}={'x' * 200}" for number in range(20))
+    assert sum(accepts(world, "bob", constraints=long, queue=f"q{number}") for number in range(5)) == 2
+    restart(world)
+    assert not accepts(world, "bob", constraints=long)
+    world.cancel(*world.hosts[1].rows)
+    assert world.scheduler.holdings.counts.weight == 0
+
+
+def test_a_new_leader_takes_in_a_few_shapes_in_each_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(claim, "LOADED_AT_ONCE", 2)
+    world = cluster(World(), 1, 0)
+    for number in range(7):
+        assert accepts(world, "bob", queue=f"q{number}")
+    loaded: list[int] = []
+    load = Leader.load
+
+    def counted(self: Leader, backlog: Backlog, now: float) -> None:
+        loaded.append(len(backlog.ready))
+        load(self, backlog, now)
+
+    monkeypatch.setattr(Leader, "load", counted)
+    restart(world)
+    assert max(loaded) == 2
+    assert len(world.scheduler.holdings.counts.shapes) == 7
 
 
 def test_shapes_that_no_worker_could_run_cost_nothing_until_such_a_worker_comes(
@@ -141,6 +166,92 @@ def test_an_owner_has_a_share_of_the_names_of_limits(monkeypatch: pytest.MonkeyP
     world = cluster(World(), 1, 0)
     assert sum(accepts(world, "bob", limits={f"x{number}": 1}) for number in range(10)) == 5
     assert accepts(world, "alice", limits={"matlab": 1})
+
+
+# -- Tasks that are admitted before they are accepted ------------------------------------------------------------------
+
+
+def sends_part(world: World, specs: list[TaskSpec], later: list[TaskSpec]) -> bool:
+    """Whether the leader accepts a part of the list with the id 1."""
+    tasks = [ev.NewTask(world.fresh_id(), spec, encode(spec)) for spec in specs]
+    rest = demand_of("bob", later) if later else None
+    return not isinstance(world.ask(lambda call: ev.Submitted(call, tasks, rest, list_id=1)), Overloaded)
+
+
+PLAIN = TaskSpec("command", owner="bob")
+TOO_MUCH = {
+    "tasks": [PLAIN] * 50,
+    "shapes": [TaskSpec("command", owner="bob", queue=f"q{number}") for number in range(10)],
+    "arrays": [TaskSpec("command", owner="bob", array=ArraySpec(((1, 2),)))] * 10,
+}
+
+
+@pytest.mark.parametrize("later", TOO_MUCH.values(), ids=TOO_MUCH)
+def test_a_long_list_is_refused_at_its_first_part_and_takes_no_room(
+    later: list[TaskSpec], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(admission, "SHAPES_MAX", 20)
+    monkeypatch.setattr(admission, "ARRAYS_MAX", 20)
+    world = cluster(World(), 1, 0, queued_max=40)
+    assert not sends_part(world, [PLAIN], later)
+    assert fill(world, "alice") == 18
+
+
+def test_other_owners_cannot_take_the_room_of_later_parts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(admission, "SHAPES_MAX", 20)
+    world = cluster(World(), 1, 0)
+    later = TOO_MUCH["shapes"][:8]
+    assert sends_part(world, [PLAIN], later)
+    assert sum(accepts(world, f"invented{number}") for number in range(20)) == 9
+    assert sends_part(world, later, [])
+    assert len(world.scheduler.holdings.counts.shapes) == 18
+
+
+def test_a_list_that_ends_early_gives_its_room_back() -> None:
+    world = cluster(World(), 1, 0, queued_max=40)
+    assert sends_part(world, [PLAIN], [PLAIN] * 17)
+    assert not accepts(world, "bob")
+    world.post(1, ev.ListEnded(1))
+    assert fill(world, "bob") == 17
+
+
+def test_retries_at_the_same_time_leave_the_reserve() -> None:
+    world = cluster(World(), 1, 0, queued_max=40)
+    (old,) = world.submit()
+    world.cancel(old)
+    for call in range(700, 705):
+        spec = TaskSpec("command", owner=f"invented{call}", retry_of=old)
+        world.post(1, ev.Submitted(call, [ev.NewTask(world.fresh_id(), spec, encode(spec)) for _ in range(9)]))
+    world.holds_reads = True
+    world.settle()
+    world.holds_reads = False
+    while world.held_reads:
+        world.read()
+    world.settle()
+    assert world.scheduler.holdings.counts.total == 27
+
+
+# -- Job numbers -------------------------------------------------------------------------------------------------------
+
+
+def test_cancelled_arrays_cannot_make_the_job_numbers_begin_again() -> None:
+    world = cluster(World(), 1, 0)
+    huge = {"software": SLURM_JOB, "array": ArraySpec(((1, 1_000_000),)), "not_before_s": LATER_S}
+    assert fill(world, "bob", **huge) == 4
+    world.cancel(*world.hosts[1].rows)
+    assert not accepts(world, "bob", **huge)
+    assert accepts(world, "bob", software=SLURM_JOB), "a single job is never refused for its number"
+    assert sum(fill(world, f"invented{number}", **huge) for number in range(10)) == 4
+    assert accepts(world, "root", is_admin=True, **huge)
+
+
+def test_an_owner_gets_new_job_numbers_on_the_next_day(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(admission, "DAY_S", 5.0)
+    world = cluster(World(), 1, 0)
+    huge = {"software": SLURM_JOB, "array": ArraySpec(((1, 1_000_000),)), "not_before_s": LATER_S}
+    assert fill(world, "bob", **huge) == 4
+    world.run(6.0)
+    assert accepts(world, "bob", **huge)
 
 
 # -- Schedules ---------------------------------------------------------------------------------------------------------

@@ -12,6 +12,7 @@ from taskd.core import events as ev
 from taskd.core.leader.explain import explain
 from taskd.core.seals import FORGED_MAX, Seal
 from taskd.core.settings import SchedulerSettings
+from taskd.core.tasks.demand import Demand
 from taskd.core.tasks.spec import Backoff, Outcome, TaskSpec, TaskState, encode
 from taskd.errors import NoLeader, Overloaded, Unavailable
 from taskd.protocol import messages as msg
@@ -340,9 +341,9 @@ def test_a_full_queue_refuses_the_whole_submission(world: World) -> None:
     assert len(world.hosts[1].rows) == 4
     spec = TaskSpec("command")
     parts = [[ev.NewTask(bytes([number]) * 16, spec, encode(spec))] for number in (1, 2, 3)]
-    for room, part in zip((2, 1, 0), parts, strict=True):  # For two, one, and none.
-        world.ask(lambda call, part=part, room=room: ev.Submitted(call, part, room))
-    assert [isinstance(world.replies[world._calls - ago], Overloaded) for ago in (2, 1, 0)] == [True, False, False]
+    for rest, part in zip((Demand("", 1), None, None), parts, strict=True):  # Two tasks, then one and one.
+        world.ask(lambda call, part=part, rest=rest: ev.Submitted(call, part, rest))
+    assert [isinstance(world.replies[world._calls - ago], Overloaded) for ago in (2, 1, 0)] == [True, False, True]
 
 
 def test_a_lost_worker_means_another_attempt_after_the_grace(world: World) -> None:

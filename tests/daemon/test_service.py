@@ -25,7 +25,7 @@ from taskd.daemon.closing import no_worker
 from taskd.daemon.hub import Hub
 from taskd.daemon.service import DaemonService
 from taskd.daemon.shell import Answered, monotonic
-from taskd.errors import DiskFull, NoLeader
+from taskd.errors import DiskFull, NoLeader, Unavailable
 from taskd.net.obstacles import Obstacles
 from taskd.protocol.messages import HandlerInfo, NodeInfo, NodeRow, TaskRow, Term
 
@@ -434,7 +434,7 @@ async def test_a_long_list_is_written_in_parts_and_room_is_kept_for_all_of_it(
 
     async def ask(make: Any) -> Answered:
         event = make(1)
-        rooms.append((len(event.tasks), event.room))
+        rooms.append((len(event.tasks), event.rest and event.rest.tasks))
         if len(event.tasks) > 1:  # Somebody else comes in between.
             await stage.service.submit(new(1000 + len(rooms)))
         return Answered([], "replicated")
@@ -442,25 +442,29 @@ async def test_a_long_list_is_written_in_parts_and_room_is_kept_for_all_of_it(
     stage.shell.ask = ask
     receipt = await stage.service.submit(new(*range(1, 151)))
     assert receipt == Receipt({row(number).id for number in range(1, 11)}, "replicated")
-    assert rooms == [(50, 140), (1, 91), (60, 0), (1, 31), (30, 0), (1, 1)]
+    assert rooms == [(50, 90), (1, None), (60, 30), (1, None), (30, None), (1, None)]
 
 
-async def test_a_list_is_not_accepted_where_leadership_ends_in_the_middle(
-    stage: Stage, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(
+    ("error", "text"),
+    [(NoLeader(), "^No scheduler leads"), (Unavailable("no copy"), "^only the first 120 tasks .* accepted: no copy")],
+)
+async def test_a_list_that_fails_in_the_middle_gives_its_room_back_and_says_what_was_accepted(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch, error: Exception, text: str
 ) -> None:
     monkeypatch.setattr(service_module, "WHOLE_TASKS", 100)
     monkeypatch.setattr(service_module, "PART_TASKS", 60)
     stage.lead()
 
     async def ask(make: Any) -> Answered:
-        if make(1).room == 0:
-            raise NoLeader
+        if make(1).rest is None:
+            raise error
         return Answered([], "local")
 
     stage.shell.ask = ask
-    with pytest.raises(NoLeader):
+    with pytest.raises(type(error), match=text):
         await stage.service.submit(new(*range(1, 151)))
-    assert not stage.service._to_come
+    assert stage.told[-1] == ev.ListEnded(1)
 
 
 async def test_a_full_disk_takes_nothing_new_and_knows_what_it_has(stage: Stage) -> None:

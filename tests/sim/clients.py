@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from taskd.core import effects as fx
 from taskd.core import events as ev
 from taskd.core.tasks import arrays
+from taskd.core.tasks.demand import demand_of
 from taskd.core.tasks.job_numbers import SLURM_JOB
 from taskd.core.tasks.schedule import ScheduledRun
 from taskd.core.tasks.spec import Backoff, Outcome, TaskSpec, encode
@@ -67,7 +68,9 @@ class Relay:
         self.host = host
         self._last_call = 0
         self._serving: dict[int, tuple[Wish, tuple[int, int] | None]] = {}
-        self._later_parts: dict[int, list[ev.NewTask]] = {}  # of submissions, by the call that asks for the part before
+        self._later_parts: dict[
+            int, tuple[int, list[ev.NewTask]]
+        ] = {}  # of submissions, by the call that asks for the part before
         self._runs: dict[int, Wish] = {}  # of schedules
         self._asked: dict[int, tuple[int, Wish]] = {}
         self._waiting: dict[Wish, None] = {}
@@ -166,20 +169,22 @@ class Relay:
         if not all(task_id in rows and (rows[task_id].finished_s or arrays.is_array(task_id)) for task_id in repeated):
             del self._serving[call]
             return self._give(wish, origin, Answer(Conflict(), ""))
-        return self._submit(call, wish.tasks, room=None if len(wish.tasks) <= PART_TASKS else len(wish.tasks))
+        return self._submit(call, wish.tasks, list_id=call)
 
-    def _submit(self, call: int, tasks: list[ev.NewTask], room: int | None) -> None:
+    def _submit(self, call: int, tasks: list[ev.NewTask], list_id: int) -> None:
         """Have a part of a list taken; the next follows with the reply. The store is asked first which of them are
         there already: sent again, they were accepted before. They may be accepted and end while it is asked."""
         host = self.host
         assert host.node.scheduler is not None
         rows, recent = host.database.rows, host.node.scheduler.outbox.recent
         new = [task for task in tasks[:PART_TASKS] if task.id not in rows]
-        self._later_parts[call] = tasks[PART_TASKS:]
+        self._later_parts[call] = list_id, tasks[PART_TASKS:]
+        later = [task.spec for task in tasks[PART_TASKS:]]
+        rest = demand_of(later[0].owner, later) if later else None
         read = recent.begin_read()
 
         def take() -> None:
-            host.tell(ev.Submitted(call, new, room))
+            host.tell(ev.Submitted(call, new, rest, list_id=list_id))
             recent.end_read(read)
 
         if host.read_s:
@@ -203,12 +208,14 @@ class Relay:
             self.world.referee.on_second_reply(self.host, effect)
             return
         wish, origin = found
-        later = self._later_parts.pop(effect.call, [])
+        list_id, later = self._later_parts.pop(effect.call, (0, []))
         if later and not isinstance(effect.answer, TaskdError):
             self._last_call += 1
             self._serving[self._last_call] = found
-            self._submit(self._last_call, later, room=0)
+            self._submit(self._last_call, later, list_id)
             return
+        if later:
+            self.host.tell(ev.ListEnded(list_id))
         self.world.referee.on_reply(self.host, wish, effect)
         self._give(wish, origin, Answer(effect.answer, effect.durability))
 

@@ -194,7 +194,8 @@ def forgets_the_rest_of_a_list(patch: Patch) -> None:
     take = Leader.on_submitted
 
     def hasty(leader: Leader, event: ev.Submitted, now: float) -> None:
-        take(leader, ev.Submitted(event.call, []) if event.room == 0 else event, now)
+        is_later_part = ("list", event.list_id) in leader.admission.promised
+        take(leader, ev.Submitted(event.call, [], event.rest, None, event.list_id) if is_later_part else event, now)
 
     patch.set(Leader, "on_submitted", hasty)
 

@@ -86,7 +86,7 @@ class Submission(Wire, frozen=True):
     cpus: Amount = 0.0
     memory: Size = 0
     gpus: Amount = 0.0
-    resources: dict[Name, Amount] = {}
+    resources: Annotated[dict[Name, Amount], Meta(max_length=32)] = {}
     constraints: Annotated[tuple[Name, ...], Meta(max_length=32)] = ()
     delay: Duration = 0.0
     at: Instant = 0.0

@@ -1,86 +1,173 @@
-"""Whether new tasks fit into their owner's share of unfinished tasks, shapes, names of limits, and arrays."""
+"""Whether new tasks fit into their owner's share of unfinished tasks, shapes, names of limits, arrays and job
+numbers."""
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable
 
 from taskd.core.events import Submitted
+from taskd.core.reign import Reign
 from taskd.core.shares import share
-from taskd.core.tasks.counts import Counts, items_bytes_of
-from taskd.core.tasks.shape import SHAPES_MAX, ShapeKey, limits_of, shape_key
+from taskd.core.tasks.counts import Counts
+from taskd.core.tasks.demand import Demand, demand_of
+from taskd.core.tasks.shape import SHAPES_MAX, ShapeKey, limits_of, weight_of
 
 LIMITS_MAX = 1000  # Names in use. They are listed in one answer.
 ARRAYS_MAX = 10_000  # Unfinished ones. Each turn looks at those that wait for room for their entries.
 ITEMS_BYTES_MAX = 256 << 20  # Of all unfinished arrays, because they are in memory.
+# In one day. An array takes the job numbers of all its entries at once, even if it is cancelled. With this bound,
+# arrays need 20 days to make the numbers begin again.
+JOB_ENTRIES_MAX = 10_000_000
+DAY_S = 86_400.0
 
 
-def why_refused(event: Submitted, counts: Counts, queued_max: int) -> str | None:
-    """Why a submission does not fit; None if it does. Only administrators submit tasks of several owners together, by
-    a retry. The owner of the first task then stands for all."""
-    if not event.tasks:
+class Admission:
+    """The shares of one reign."""
+
+    def __init__(self, reign: Reign, counts: Counts) -> None:
+        self._reign = reign
+        self._counts = counts
+        # What is admitted but not counted yet: ("list", its id) for later parts, ("call", its number) for a retry.
+        self.promised: dict[tuple[str, int], Demand] = {}
+        self._job_entries: Counter[str] = Counter()  # by owner, since the day began
+        self._job_entries_total = 0
+        self._day_ends = 0.0  # monotonic
+
+    def admit(self, event: Submitted, now: float) -> str | None:
+        """Returns why a submission does not fit. If it fits, returns None and keeps room for the rest of its list."""
+        if ("list", event.list_id) not in self.promised and (event.tasks or event.rest is not None):
+            demand = _demand_with_rest(event)
+            if why := self._why_refused(demand, event.may_use_reserve, now):
+                return why
+            if demand.job_entries:
+                self._job_entries[demand.owner] += demand.job_entries
+                self._job_entries_total += demand.job_entries
+        if event.rest is None:
+            self.end_list(event.list_id)
+        else:
+            self.promised["list", event.list_id] = event.rest
         return None
-    owner = event.tasks[0].spec.owner
-    return (
-        _too_many_tasks(event, owner, counts, queued_max)
-        or _too_many_shapes(event, owner, counts)
-        or _too_many_arrays(event, owner, counts)
-    )
 
+    def end_list(self, list_id: int) -> None:
+        """Give back the room that was kept for a list."""
+        self.promised.pop(("list", list_id), None)
 
-def room_for_entries(owner: str, counts: Counts, queued_max: int) -> int:
-    """How many entries the arrays of this owner may get now."""
-    own = counts.of_owner(owner)
-    return max(0, share(queued_max, counts.total - own, may_use_reserve=False) - own)
+    def keep_room(self, event: Submitted) -> None:
+        """Count admitted tasks that are accepted only after a read, so that other tasks do not take their room."""
+        specs = [task.spec for task in event.tasks]
+        self.promised["call", event.call] = demand_of(specs[0].owner, specs)
 
+    def release_room(self, event: Submitted) -> None:
+        """The tasks of `keep_room` are accepted in this step."""
+        del self.promised["call", event.call]
 
-def _too_many_tasks(event: Submitted, owner: str, counts: Counts, queued_max: int) -> str | None:
-    wanted = len(event.tasks) if event.room is None else event.room
-    own = counts.of_owner(owner)
-    most = share(queued_max, counts.total - own + event.promised, may_use_reserve=event.may_use_reserve)
-    if not wanted or own + wanted <= most:
-        return None
-    return (
-        f"{owner} would have {own + wanted:,} unfinished tasks, and may have {most:,} at the moment (a share of "
-        "[scheduler] queued_max); cancel some, or try again later"
-    )
+    def room_for_entries(self, owner: str) -> int:
+        """How many entries the arrays of this owner may get now."""
+        own, of_others = self._tasks(owner)
+        return max(0, share(self._reign.settings.queued_max, of_others, may_use_reserve=False) - own)
 
-
-def _too_many_shapes(event: Submitted, owner: str, counts: Counts) -> str | None:
-    new = {shape_key(task.spec) for task in event.tasks}.union(event.shapes).difference(counts.shapes)
-    if not new:
-        return None
-    own = counts.shapes_of(owner)
-    most = share(SHAPES_MAX, len(counts.shapes) - len(own), may_use_reserve=event.may_use_reserve)
-    if len(own) + len(new) > most:
+    def _why_refused(self, demand: Demand, may_use_reserve: bool, now: float) -> str | None:
+        if not demand.tasks:
+            return None
         return (
-            f"the unfinished tasks of {owner} may have {most:,} different combinations of type, queue, resources, "
-            "constraints and limits at the moment; use fewer (for example, round the memory up), or try again later"
+            self._too_many_tasks(demand, may_use_reserve)
+            or self._too_many_shapes(demand, may_use_reserve)
+            or self._too_many_arrays(demand, may_use_reserve)
+            or self._too_many_job_entries(demand, may_use_reserve, now)
         )
-    new_names = _limit_names(new)
-    if not new_names:
+
+    def _promised_to(self, owner: str) -> Demand:
+        return sum((rest for rest in self.promised.values() if rest.owner == owner), Demand(owner))
+
+    def _tasks(self, owner: str) -> tuple[int, int]:
+        """How many tasks, unfinished or promised, this owner has; and how many all others have."""
+        own = self._counts.of_owner(owner)
+        total = self._counts.total
+        for rest in self.promised.values():
+            total += rest.tasks
+            if rest.owner == owner:
+                own += rest.tasks
+        return own, total - own
+
+    def _too_many_tasks(self, demand: Demand, may_use_reserve: bool) -> str | None:
+        own, of_others = self._tasks(demand.owner)
+        most = share(self._reign.settings.queued_max, of_others, may_use_reserve=may_use_reserve)
+        if own + demand.tasks <= most:
+            return None
+        return (
+            f"{demand.owner} would have {own + demand.tasks:,} unfinished tasks, and may have {most:,} at the moment "
+            "(a share of [scheduler] queued_max); cancel some, or try again later"
+        )
+
+    def _too_many_shapes(self, demand: Demand, may_use_reserve: bool) -> str | None:
+        counts = self._counts
+        owner = demand.owner
+        new = demand.shapes.difference(counts.shapes)
+        if not new:
+            return None
+        promised = {key for rest in self.promised.values() for key in rest.shapes.difference(counts.shapes)}
+        own_promised = promised & self._promised_to(owner).shapes
+        of_others = counts.weight - counts.weight_of(owner) + sum(map(weight_of, promised - own_promised))
+        most = share(SHAPES_MAX, of_others, may_use_reserve=may_use_reserve)
+        if counts.weight_of(owner) + sum(map(weight_of, own_promised | new)) > most:
+            return (
+                f"the unfinished tasks of {owner} may have {most:,} different combinations of type, queue, resources, "
+                "constraints and limits at the moment, and long ones count several times; use fewer (for example, "
+                "round the memory up), or try again later"
+            )
+        new_names = _limit_names(new)
+        if not new_names:
+            return None
+        own_names = _limit_names(counts.shapes_of(owner)) | _limit_names(own_promised)
+        all_names = _limit_names(counts.shapes) | _limit_names(promised)
+        most = share(LIMITS_MAX, len(all_names - own_names), may_use_reserve=may_use_reserve)
+        if new_names <= own_names or len(own_names | new_names) <= most:
+            return None
+        return f"the unfinished tasks of {owner} may name {most:,} limits at the moment; use fewer, or try again later"
+
+    def _too_many_arrays(self, demand: Demand, may_use_reserve: bool) -> str | None:
+        if not demand.arrays:
+            return None
+        counts = self._counts
+        owner = demand.owner
+        own_promised = self._promised_to(owner)
+        own = counts.arrays[owner] + own_promised.arrays
+        total = counts.arrays.total() + sum(rest.arrays for rest in self.promised.values())
+        most = share(ARRAYS_MAX, total - own, may_use_reserve=may_use_reserve)
+        if own + demand.arrays > most:
+            return f"{owner} may have {most:,} unfinished arrays at the moment; cancel some, or try again later"
+        own = counts.items_bytes[owner] + own_promised.items_bytes
+        total = counts.items_bytes.total() + sum(rest.items_bytes for rest in self.promised.values())
+        most = share(ITEMS_BYTES_MAX, total - own, may_use_reserve=may_use_reserve)
+        if demand.items_bytes and own + demand.items_bytes > most:
+            what = f"the items of the unfinished arrays of {owner}"
+            return f"{what} may take {most >> 20} MiB at the moment; try again later"
         return None
-    own_names = _limit_names(own)
-    most = share(LIMITS_MAX, len(_limit_names(counts.shapes) - own_names), may_use_reserve=event.may_use_reserve)
-    if new_names <= own_names or len(own_names | new_names) <= most:
-        return None
-    return f"the unfinished tasks of {owner} may name {most:,} limits at the moment; use fewer, or try again later"
+
+    def _too_many_job_entries(self, demand: Demand, may_use_reserve: bool, now: float) -> str | None:
+        if not demand.job_entries:
+            return None
+        if now >= self._day_ends:
+            self._day_ends = now + DAY_S
+            self._job_entries.clear()
+            self._job_entries_total = 0
+        own = self._job_entries[demand.owner]
+        most = share(JOB_ENTRIES_MAX, self._job_entries_total - own, may_use_reserve=may_use_reserve)
+        if own + demand.job_entries <= most:
+            return None
+        return (
+            f"{demand.owner} may submit {most:,} Slurm jobs in arrays in one day, and has submitted {own:,}, including "
+            f"cancelled ones; submit a smaller array, or try again in {(self._day_ends - now) / 3600:.1f} hours"
+        )
+
+
+def _demand_with_rest(event: Submitted) -> Demand:
+    specs = [task.spec for task in event.tasks]
+    if event.rest is None:
+        return demand_of(specs[0].owner, specs)
+    return demand_of(event.rest.owner, specs) + event.rest
 
 
 def _limit_names(shapes: Iterable[ShapeKey]) -> set[str]:
     return {name for key in shapes for name, _ in limits_of(key)}
-
-
-def _too_many_arrays(event: Submitted, owner: str, counts: Counts) -> str | None:
-    new = [task.spec for task in event.tasks if task.spec.array is not None]
-    if not new:
-        return None
-    own = counts.arrays[owner]
-    most = share(ARRAYS_MAX, counts.arrays.total() - own, may_use_reserve=event.may_use_reserve)
-    if own + len(new) > most:
-        return f"{owner} may have {most:,} unfinished arrays at the moment; cancel some, or try again later"
-    new_bytes = sum(map(items_bytes_of, new))
-    own = counts.items_bytes[owner]
-    most = share(ITEMS_BYTES_MAX, counts.items_bytes.total() - own, may_use_reserve=event.may_use_reserve)
-    if new_bytes and own + new_bytes > most:
-        return f"the items of the unfinished arrays of {owner} may take {most >> 20} MiB at the moment; try again later"
-    return None

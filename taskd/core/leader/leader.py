@@ -14,7 +14,7 @@ from typing import Any
 from taskd.core import events as ev
 from taskd.core.deadlines import Deadlines, earliest
 from taskd.core.effects import AnnounceNode, Log, ReadOld, Reply
-from taskd.core.leader.admission import room_for_entries, why_refused
+from taskd.core.leader.admission import Admission
 from taskd.core.leader.adoption import Adoption
 from taskd.core.leader.arrays import Arrays
 from taskd.core.leader.caution import Caution
@@ -54,6 +54,7 @@ class Leader:
             self.roster.load_row(row)
         self.holdings = Holdings(reign)
         self.ledger = Ledger(reign, self.holdings)
+        self.admission = Admission(reign, self.holdings.counts)
         self._node = reign.common.node
         self._connected = reign.common.connected
         self._nodes = reign.common.nodes
@@ -272,13 +273,14 @@ class Leader:
         if event.run is not None and not self.schedules.wants(event.run):
             self.outbox.then(Reply(event.call, Conflict("the schedule has changed")))
             return
-        why = why_refused(event, self.holdings.counts, self.reign.settings.queued_max)
+        why = self.admission.admit(event, now)
         if why is not None:
             self.outbox.then(Reply(event.call, Overloaded(why)))
             return
         repeated = [new.spec.retry_of for new in event.tasks if new.spec.retry_of]
         if repeated:  # They remember it, in the same commit.
             self._looking[event.call] = None
+            self.admission.keep_room(event)
             ids = [*repeated, *(new.id for new in event.tasks)]
             self.reign.read_rows(ids, partial(self._accept_repeated, event), now, but=self.ledger.tasks)
         else:
@@ -291,6 +293,7 @@ class Leader:
 
     def _accept_repeated(self, event: ev.Submitted, rows: dict[bytes, msg.TaskRow], now: float) -> None:
         del self._looking[event.call]
+        self.admission.release_room(event)
         may_be_purged, now_s = self.reign.settings.may_be_purged, self.reign.utc(now)
         for new in event.tasks:
             task, row = self.ledger.tasks.get(new.spec.retry_of), rows.get(new.spec.retry_of)
@@ -403,7 +406,7 @@ class Leader:
             return None
         if self.is_stopping or self.outbox.is_disk_low:
             return 0
-        return room_for_entries(owner, self.holdings.counts, self.reign.settings.queued_max)
+        return self.admission.room_for_entries(owner)
 
     def _merged(self, now: float) -> None:
         """Another scheduler has given us everything that we lacked: judge what workers run for it, or will bring."""

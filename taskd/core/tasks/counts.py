@@ -6,7 +6,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection
 
-from taskd.core.tasks.shape import ShapeKey, shape_key
+from taskd.core.tasks.shape import ShapeKey, shape_key, weight_of
 from taskd.core.tasks.spec import TaskSpec, TaskState
 
 QUEUES_KEPT = 1024  # At least, before those that are empty are forgotten.
@@ -20,10 +20,12 @@ class Counts:
     def __init__(self) -> None:
         self.total = 0
         self.shapes: dict[ShapeKey, int] = {}  # none is zero
+        self.weight = 0  # of all shapes
         self.arrays: Counter[str] = Counter()  # by owner
         self.items_bytes: Counter[str] = Counter()  # of arrays, by owner
         self._owners: dict[str, int] = {}  # none is zero
         self._shapes_by_owner: dict[str, set[ShapeKey]] = {}
+        self._weights: Counter[str] = Counter()  # of shapes, by owner
         self._queues: dict[str, OfQueue] = {}
         self._queues_max = QUEUES_KEPT
 
@@ -41,15 +43,22 @@ class Counts:
             self.items_bytes[owner] += number * items_bytes_of(spec)
         if not before:
             self._shapes_by_owner.setdefault(owner, set()).add(key)
+            self._add_weight(owner, weight_of(key))
         if not before + number:
             self._forget(owner, key)
 
+    def _add_weight(self, owner: str, weight: int) -> None:
+        self.weight += weight
+        self._weights[owner] += weight
+
     def _forget(self, owner: str, key: ShapeKey) -> None:
+        self._add_weight(owner, -weight_of(key))
         del self.shapes[key]
         self._shapes_by_owner[owner].remove(key)
         if not self._shapes_by_owner[owner]:
             del self._shapes_by_owner[owner]
             del self._owners[owner]
+            del self._weights[owner]
             self.arrays.pop(owner, None)
             self.items_bytes.pop(owner, None)
 
@@ -60,6 +69,10 @@ class Counts:
     def shapes_of(self, owner: str) -> Collection[ShapeKey]:
         """The shapes of this owner's unfinished tasks."""
         return self._shapes_by_owner.get(owner, ())
+
+    def weight_of(self, owner: str) -> int:
+        """How much the shapes of this owner count together."""
+        return self._weights[owner]
 
     def of(self, queue: str) -> OfQueue:
         """The counts of a queue by state. Code that moves a task changes them directly."""

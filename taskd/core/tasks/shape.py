@@ -10,19 +10,32 @@ from taskd.core.tasks.spec import TaskSpec
 Cap = tuple[str, str]  # ("queue", its name) or ("limit", its name): see leader/order.py
 NO_WORKER: Cap = ("worker", "")  # Stops the shapes that no known worker could run.
 Limits = tuple[tuple[str, int], ...]
-ShapeKey = tuple[str, Limits, str, str, tuple[object, ...]]  # owner, limits, type, queue, and what else it asks for
+Needs = tuple[tuple[str, int], ...]
+# Owner, limits, type, queue, constraints, resources, and what else it asks for.
+ShapeKey = tuple[str, Limits, str, str, tuple[str, ...], Needs, tuple[object, ...]]
 
 SHAPES_MAX = 4000  # Of all unfinished tasks, because placement may have to look at every shape in one turn.
+# A shape counts once more for so many constraints, resources and limits, and for so many characters of constraints.
+# Reading either takes about as long as making a plain shape.
+WEIGHT_TERMS = 6
+WEIGHT_CHARS = 256
 
 
 def shape_key(spec: TaskSpec) -> ShapeKey:
     """A value that is equal for all tasks of one shape."""
     runs_once = spec.on_lost == "fail"
     if not (spec.resources or spec.constraints or runs_once or spec.limits or spec.origin != "scheduler"):
-        return (spec.owner, (), spec.type, spec.queue, ())  # Most tasks ask for nothing special.
+        return (spec.owner, (), spec.type, spec.queue, (), (), ())  # Most tasks ask for nothing special.
     limits = tuple(sorted(spec.limits.items())) if spec.limits else ()
-    wishes = (spec.origin, runs_once, spec.constraints, *spec.resources.items())
-    return (spec.owner, limits, spec.type, spec.queue, wishes)
+    needs = tuple(spec.resources.items())
+    return (spec.owner, limits, spec.type, spec.queue, spec.constraints, needs, (spec.origin, runs_once))
+
+
+def weight_of(key: ShapeKey) -> int:
+    """How many times a shape counts towards SHAPES_MAX."""
+    _, limits, _, _, constraints, needs, _ = key
+    terms = len(limits) + len(constraints) + len(needs)
+    return 1 + terms // WEIGHT_TERMS + sum(map(len, constraints)) // WEIGHT_CHARS
 
 
 def limits_of(key: ShapeKey) -> Limits:

@@ -1,0 +1,55 @@
+"""What new tasks need of the things of which each owner has a share."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from msgspec import Struct
+
+from taskd.core.tasks.arrays import count_of
+from taskd.core.tasks.counts import items_bytes_of
+from taskd.core.tasks.job_numbers import SLURM_JOB
+from taskd.core.tasks.shape import ShapeKey, shape_key
+from taskd.core.tasks.spec import TaskSpec
+
+
+class Demand(Struct, frozen=True):
+    """Of one owner. Only administrators submit tasks of several owners together, by a retry. The owner of the first
+    task then stands for all."""
+
+    owner: str
+    tasks: int = 0
+    shapes: frozenset[ShapeKey] = frozenset()
+    arrays: int = 0
+    items_bytes: int = 0
+    job_entries: int = 0  # of arrays of Slurm jobs: each takes a job number
+
+    def __add__(self, other: Demand) -> Demand:
+        return Demand(
+            self.owner,
+            self.tasks + other.tasks,
+            self.shapes | other.shapes,
+            self.arrays + other.arrays,
+            self.items_bytes + other.items_bytes,
+            self.job_entries + other.job_entries,
+        )
+
+    def without(self, part: Demand) -> Demand:
+        """What is left after a part was accepted. The shapes stay, because later parts may have them too."""
+        return Demand(
+            self.owner,
+            self.tasks - part.tasks,
+            self.shapes,
+            self.arrays - part.arrays,
+            self.items_bytes - part.items_bytes,
+            self.job_entries - part.job_entries,
+        )
+
+
+def demand_of(owner: str, specs: Sequence[TaskSpec]) -> Demand:
+    shapes = frozenset(map(shape_key, specs))
+    arrays = [spec for spec in specs if spec.array is not None]
+    if not arrays:
+        return Demand(owner, len(specs), shapes)
+    job_entries = sum(count_of(spec.array) for spec in arrays if spec.array is not None and spec.software == SLURM_JOB)
+    return Demand(owner, len(specs), shapes, len(arrays), sum(map(items_bytes_of, arrays)), job_entries)
