@@ -21,7 +21,7 @@ LINT = $(BIN)/ruff check . && { $(BIN)/ruff format --check --quiet . || { echo "
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: executables help venv demo test test-faults test-guest test-others test-workflows test-postgres test-web web-libs web-pictures check format integration sim fuzz bench bench-run bench-takeover bench-depth bench-scale bench-compare bench-jobs bench-event-loop soak soak-real bench-flood bench-bulk bench-arrays bench-dashboard bench-executor bench-slurm soak-postgres binary deb clean
+.PHONY: executables help venv demo test test-faults test-guest test-others test-workflows test-postgres test-web web-libs web-pictures check format integration sim fuzz bench bench-run bench-takeover bench-depth bench-scale bench-compare bench-jobs bench-event-loop soak soak-real bench-flood bench-bulk bench-hostile-user bench-arrays bench-dashboard bench-executor bench-slurm soak-postgres binary deb clean
 
 help: ## Show this
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -101,6 +101,9 @@ bench-flood: $(VENV)/.develops ## What a flood of strangers at the peer port doe
 
 bench-bulk: $(VENV)/.develops ## What one user's lists of 100,000 tasks do to others: five minutes, ARGS="--minutes 1" for less
 	$(BIN)/python -m bench.bulk $(ARGS)
+
+bench-hostile-user: $(VENV)/.develops ## One user fills every share: how long another user waits; needs root; two minutes
+	$(BIN)/python -m bench.hostile_user $(ARGS)
 
 bench-arrays: $(VENV)/.develops ## What a job array costs, beside as many plain tasks; two minutes
 	$(BIN)/python -m bench.arrays $(ARGS)

@@ -1,0 +1,215 @@
+"""`make bench-hostile-user`: one user takes all that is allowed, and keeps asking for more. Another user still works.
+
+Two schedulers and a worker. The hostile user fills the shares of shapes, unfinished tasks, schedules and the file
+store, and then repeats the refused requests without a pause. Meanwhile the other user submits a task, adds a schedule
+and submits a task with a new file, again and again. Each of these must take less than a second, and the leader must not
+change. Needs root, to be two users.
+"""
+
+from __future__ import annotations
+
+import argparse
+import hashlib
+import json
+import multiprocessing
+import os
+import pwd
+import sys
+import tempfile
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
+from itertools import count
+from pathlib import Path
+
+from bench import figures
+from bench.ceilings import median
+from bench.figures import Figure
+from taskd.client import Client
+from taskd.paths import files_socket
+from tests.integration.cluster import Daemon, UnixConnection
+from tests.integration.replicas import replicas, replication
+from tests.integration.test_access import stranger
+
+HOSTILE = "nobody"
+OTHER = "daemon"
+ANSWER_S_MAX = 1.0
+ANSWER_TIMEOUT_S = 120.0
+PAUSE_S = 0.1  # Between two rounds of the other user.
+SENT_BYTES = 1 << 20
+TASK = {"argv": ["true"]}
+UNMET = {**TASK, "constraints": ["rack=0"]}  # No worker has this label, so the task stays queued.
+RARE = {"tasks": TASK, "cron": "* * */28 2 6#5"}  # Its next time is years away, and slow to find.
+_fork = multiprocessing.get_context("fork")
+
+# -- The hostile user --------------------------------------------------------------------------------------------------
+
+# One request. It gets a number that is new each time, and how much it should ask for. It returns the error's code.
+Attack = Callable[[Daemon, int, int], str]
+
+
+def send(socket: Path, method: str, path: str, body: bytes) -> str:
+    """The code of the error; empty if the request was accepted."""
+    with closing(UnixConnection(socket, ANSWER_TIMEOUT_S)) as connection:
+        with suppress(BrokenPipeError, ConnectionResetError):  # A file is refused before it is read.
+            connection.request(method, path, body)
+        response = connection.getresponse()
+        answer = response.read()
+    return "" if response.status == 200 else str(json.loads(answer)["error"]["code"])
+
+
+def add_shapes(leader: Daemon, number: int, amount: int) -> str:
+    tasks = [{**TASK, "constraints": [f"rack={number * place}", f"row!={number}"]} for place in range(1, amount + 1)]
+    return send(leader.socket, "POST", "/v1/tasks", json.dumps(tasks).encode())
+
+
+def add_tasks(leader: Daemon, number: int, amount: int) -> str:
+    return send(leader.socket, "POST", "/v1/tasks", json.dumps([UNMET] * amount).encode())
+
+
+def add_schedule(leader: Daemon, number: int, amount: int) -> str:
+    """Every second schedule is removed again, which leaves deleted rows."""
+    path = f"/v1/schedules/rare{number}"
+    error = send(leader.socket, "PUT", path, json.dumps(RARE).encode())
+    if number % 2 and not error:
+        send(leader.socket, "DELETE", path, b"")
+    return error
+
+
+def add_file(leader: Daemon, number: int, amount: int) -> str:
+    data = number.to_bytes(8) + bytes(amount)
+    return send(Path(files_socket(str(leader.socket))), "PUT", f"/v1/files/{hashlib.sha256(data).hexdigest()}", data)
+
+
+# Each attack, the amount with which it begins, and the error that means that the share is full.
+ATTACKS: dict[str, tuple[Attack, int, str]] = {
+    "shapes": (add_shapes, 1000, "overloaded"),
+    "tasks": (add_tasks, 50_000, "overloaded"),
+    "schedules": (add_schedule, 1, "disk_full"),
+    "bytes of files": (add_file, 8 << 20, "disk_full"),
+}
+
+
+def fill(leader: Daemon, attack: Attack, amount: int, full: str) -> int:
+    """Ask for less and less, until nothing more is accepted. Returns how much was accepted."""
+    accepted = 0
+    numbers = count(1)
+    while amount:
+        error = attack(leader, next(numbers), amount)
+        if not error:
+            accepted += amount
+        elif error == full:
+            amount //= 10
+        elif error != "rate_limited":
+            raise RuntimeError(f"{attack.__name__} was answered with {error}")
+    return accepted
+
+
+def hammer(leader: Daemon, name: str, seconds: float, answers: multiprocessing.SimpleQueue[str]) -> None:
+    """Repeat the largest request of an attack until the time is up, and report the answers."""
+    attack, amount, _ = ATTACKS[name]
+    numbers = count(1_000_000)
+    errors: Counter[str] = Counter()
+    end = time.monotonic() + seconds
+    try:
+        with stranger(pwd.getpwnam(HOSTILE).pw_uid):
+            while time.monotonic() < end:
+                errors[attack(leader, next(numbers), amount) or "accepted"] += 1
+    finally:
+        answers.put(f"{name}: {dict(errors)}")
+
+
+@contextmanager
+def hammering(leader: Daemon, seconds: float) -> Iterator[None]:
+    """A process for each attack. Raises RuntimeError if one of them has failed."""
+    answers: multiprocessing.SimpleQueue[str] = _fork.SimpleQueue()
+    processes = [_fork.Process(target=hammer, args=(leader, name, seconds, answers), daemon=True) for name in ATTACKS]
+    for process in processes:
+        process.start()
+    yield
+    for process in processes:
+        process.join()
+        print(f"answers to more {answers.get()}")
+    if any(process.exitcode for process in processes):
+        raise RuntimeError("an attack has ended early")
+
+
+# -- The other user ----------------------------------------------------------------------------------------------------
+
+
+def work(leader: Daemon, file: Path, seconds: float) -> dict[str, list[float]]:
+    """Seconds until each request was accepted, by the kind of request. Raises if a request or a task fails."""
+    times: dict[str, list[float]] = {"submission": [], "schedule": [], "submission with --send of 1 MiB": []}
+    submissions, schedules, sendings = times.values()
+    end = time.monotonic() + seconds
+    with stranger(pwd.getpwnam(OTHER).pw_uid), Client(str(leader.socket)) as client:
+        while time.monotonic() < end:
+            submissions.append(figures.seconds(leader.submit, TASK))
+            schedules.append(figures.seconds(leader.ok, "PUT", "/v1/schedules/mine", {"tasks": TASK, "every": 3600}))
+            file.write_bytes(os.urandom(SENT_BYTES))
+            begun = time.perf_counter()
+            task = client.submit_command(["test", "-s", file.name], send=[file])
+            sendings.append(time.perf_counter() - begun)
+            assert leader.wait([task.id])[task.id]["state"] == "succeeded"
+            time.sleep(PAUSE_S)
+    return times
+
+
+def measure(directory: Path, options: argparse.Namespace) -> tuple[list[Figure], list[str]]:
+    """Figures, and what must not have happened."""
+    settings = {
+        "TASKD_API_SOCKET_MODE": "0666",
+        "TASKD_SCHEDULER_QUEUED_MAX": str(options.queued_max),
+        "TASKD_NODE_FILES_MAX": "1GiB",
+        "TASKD_WORKER_TASK_USER": HOSTILE,  # Otherwise a worker that is root runs only the commands of root.
+        "TASKD_WORKER_HANDLERS": "",
+    }
+    file = directory / "data"
+    file.touch()
+    file.chmod(0o666)
+    with replicas(directory, 2, 1, env=settings) as made:
+        leader = made.schedulers[0]
+        leader.home.chmod(0o711)  # Its sockets are below.
+        work(leader, file, PAUSE_S)  # The first file starts the processes that move files.
+        peace = work(leader, file, 2.0)
+        with stranger(pwd.getpwnam(HOSTILE).pw_uid):
+            leader.submit(UNMET)  # This shape must exist before the share of shapes is full.
+            for name, attack in ATTACKS.items():
+                print(f"the hostile user got {fill(leader, *attack):,} {name}", flush=True)
+        with hammering(leader, options.seconds):
+            attacked = work(leader, file, options.seconds)
+        views = [node.ok("GET", "/v1/cluster") for node in made.schedulers]
+        print(f"the standby is {replication(leader, 2)}; load: {os.getloadavg()}")
+    is_unchanged = all((view["leader"], view["term"]) == (1, 1) for view in views)
+    print(f"the term has {'not ' if is_unchanged else ''}changed")
+    wrong = [] if is_unchanged else [f"the leader changed: it is {views[0]['leader']} in term {views[0]['term']}"]
+    found = [Figure("rounds of the other user", len(attacked["submission"]), "")]
+    for name, samples in attacked.items():
+        found.append(Figure(f"{name}, p50", median(samples) * 1e3, "ms", median(peace[name]) * 1e3, "in peace"))
+        found.append(Figure(f"{name}, longest", max(samples) * 1e3, "ms", max(peace[name]) * 1e3, "in peace"))
+        if max(samples) > ANSWER_S_MAX:
+            wrong.append(f"a {name} took {max(samples):.2f} s: at most {ANSWER_S_MAX:.0f} s is allowed")
+    return found, wrong
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m bench.hostile_user", description=__doc__)
+    parser.add_argument("--seconds", type=float, default=20.0, help="how long the other user works (default 20)")
+    parser.add_argument("--queued-max", type=int, default=1_000_000, help="[scheduler] queued_max (default 1000000)")
+    parser.add_argument("--json", type=Path, default=figures.RESULTS / "hostile_user.json", help="for the figures")
+    options = parser.parse_args()
+    if os.geteuid() != 0:
+        parser.error("this benchmark needs root, to be two users")
+    with tempfile.TemporaryDirectory(prefix="taskd-hostile-") as directory:
+        Path(directory).chmod(0o755)  # For both users.
+        found, wrong = measure(Path(directory), options)
+    figures.show("Another user, while one user takes everything", found)
+    figures.keep(found, options.json)
+    for text in wrong:
+        print(f"WRONG: {text}")
+    return 1 if wrong else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
