@@ -139,7 +139,7 @@ RARE = {"tasks": {"argv": ["true"]}, "cron": "* * */28 2 6#5"}  # Its next time 
 
 
 def test_many_schedules_and_shapes_hold_up_no_event_loop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As many as a user may have. The test asks as an administrator, so it has to stop there by itself."""
+    """As many schedules as a user may have, and as many shapes as all may have. The test asks as an administrator."""
     monkeypatch.setattr(Daemon, "module", "bench.slow_turns")
     monkeypatch.setattr(Daemon, "is_forked", False)
     with replicas(tmp_path, 2, 1) as made:
@@ -150,7 +150,7 @@ def test_many_schedules_and_shapes_hold_up_no_event_loop(tmp_path: Path, monkeyp
         assert len(leader.ok("GET", "/v1/schedules")["schedules"]) == count
         unmet = [{"argv": ["true"], "constraints": [f"rack={number}"]} for number in range(30_000)]
         assert leader.ask("POST", "/v1/tasks", unmet)[0] == 429
-        leader.submit(*unmet[: share(SHAPES_MAX, 0, may_use_reserve=False)])
+        leader.submit(*unmet[: SHAPES_MAX - 1])  # One is left for the next tasks.
         for _ in range(20):
             leader.wait(leader.submit({"argv": ["true"]}))
         assert leader.ok("GET", "/v1/cluster")["term"] == 1
