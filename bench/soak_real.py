@@ -143,7 +143,7 @@ def soak(quiet: Machine, busy: Machine, seconds: int) -> None:
     quiet.until(f"taskd wait -q --timeout 60s {task}", timeout_s=seconds)
     steps = range(1, seconds + 1)
     assert quiet.run(f"cd /tmp && taskd fetch {task} > /dev/null && cat result").split() == [*map(str, steps)]
-    assert quiet.run(f"taskd logs {task}").splitlines() == [f"step {step}" for step in steps]
+    assert quiet.run(f"taskd logs {task} 2>&1").splitlines() == [f"step {step}" for step in steps]
     assert quiet.run("taskd run --constraint quiet -- echo still there") == "still there"
     starts = Counter(busy.run(f"cat {STARTS}").split())
     assert max(starts.values()) == 1, f"attempts have started twice: {starts.most_common(3)}"

@@ -12,7 +12,7 @@ from msgspec import Struct
 from taskd.client.errors import TaskFailed
 from taskd.futures.batch_size import BatchSizer
 from taskd.futures.blobs import Blob
-from taskd.futures.main_program import Snapshot
+from taskd.futures.main_program import VariableSnapshot
 from taskd.futures.outcomes import Outcomes
 from taskd.futures.serialization import BUFFERS_MAX, Pickled
 
@@ -28,7 +28,7 @@ class PickledCall(Struct, frozen=True, gc=False):
     name: str  # of the function, for the list of tasks
     function: Pickled
     arguments: Pickled  # positional and keyword arguments
-    variables: Snapshot
+    variables: VariableSnapshot
     new_bytes: int  # the memory that it takes, without what it shares with earlier calls
 
 

@@ -43,7 +43,7 @@ class Variable(Struct, frozen=True):
     is_small: bool
 
 
-class Snapshot(Struct, eq=False):
+class VariableSnapshot(Struct, eq=False):
     """Some global variables. `pickled` is a series of dictionaries from one pickler, with None at the end."""
 
     pickled: Pickled | None = None
@@ -52,7 +52,7 @@ class Snapshot(Struct, eq=False):
     has_failed: bool = False  # Perhaps workers cannot load one of its variables, which other calls do not need.
 
 
-NO_VARIABLES = Snapshot()
+NO_VARIABLES = VariableSnapshot()
 
 
 class MainProgram:
@@ -65,7 +65,7 @@ class MainProgram:
         self._fixed: dict[str, object] = {}  # the variables of the initializer
         self._redefined: set[str] = set()  # functions and classes that were among them
 
-    def snapshot_for_initializer(self, names: Set[str]) -> Snapshot:
+    def snapshot_for_initializer(self, names: Set[str]) -> VariableSnapshot:
         """The first snapshot of each process. Raises pickle.PicklingError."""
         with self._lock:
             snapshot = self._take(names)
@@ -90,14 +90,14 @@ class MainProgram:
                     self._current = NO_VARIABLES
                     break
 
-    def snapshot_with(self, names: Set[str]) -> Snapshot:
+    def snapshot_with(self, names: Set[str]) -> VariableSnapshot:
         """A snapshot for a call that needs these variables. Raises pickle.PicklingError."""
         with self._lock:
             if not names <= self._current.names:
                 self._current = self._take(self._current.names | self._redefined | names)
             return self._current
 
-    def _take(self, names: Set[str]) -> Snapshot:
+    def _take(self, names: Set[str]) -> VariableSnapshot:
         """One pickler writes all variables, so objects that they share stay shared."""
         present = main_globals()
         output = PickleOutput(self._blobs)
@@ -113,7 +113,7 @@ class MainProgram:
         except Exception as error:  # Whatever objects raise that cannot be pickled.
             raise pickle.PicklingError(_explain(error, pickler.names - self._fixed.keys())) from error
         variables = {name: _inspect(value) for name, value in values.items()}
-        return Snapshot(output.finish(FUNCTION_BYTES_MAX), frozenset(pickler.names), variables)
+        return VariableSnapshot(output.finish(FUNCTION_BYTES_MAX), frozenset(pickler.names), variables)
 
 
 def _explain(error: Exception, names: Set[str]) -> str:

@@ -405,6 +405,9 @@ class FakeService:
         fit = NodeFit(8, "worker-a", False, True, "all 2 slots are busy")
         return Explanation(id_text(id), TaskState(row.state).word, "Resources", self.why, 0, None, [fit])
 
+    async def end_executor(self, executor_id: str) -> None:
+        pass
+
     async def output(
         self, id: bytes, attempt: int, worker: int, stream: str, offset: int, follow: bool
     ) -> AsyncIterator[tuple[int, bytes]]:

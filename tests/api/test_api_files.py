@@ -40,7 +40,7 @@ async def test_standard_input_is_a_part_of_the_task_or_a_file(service: FakeServi
         ({"argv": ["x"], "fetch": ["../*"]}, "fetch"),
         ({"argv": ["x"], "fetch": ["/etc/*"]}, "fetch"),
         ({"argv": ["x"], "send": ["sim.py"]}, "send[0]"),
-        ({"argv": ["x"], "send": [SENT] * 5}, "send"),
+        ({"argv": ["x"], "send": [SENT] * 57}, "send"),
         ({"argv": ["x"], "cwd": "sim"}, "cwd"),
         ({"type": "resize", "input": "NQo="}, "input"),
         ({"type": "resize", "input_file": SENT}, "input_file"),

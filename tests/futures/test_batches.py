@@ -10,7 +10,7 @@ from taskd.futures import batches
 from taskd.futures.batch_size import BatchSizer
 from taskd.futures.batches import CallBatch, Future, PickledCall
 from taskd.futures.blobs import Blob
-from taskd.futures.main_program import NO_VARIABLES, Snapshot
+from taskd.futures.main_program import NO_VARIABLES, VariableSnapshot
 from taskd.futures.outcomes import Outcomes
 from taskd.futures.serialization import Pickled
 
@@ -34,7 +34,7 @@ def test_calls_of_a_batch_have_one_function_and_the_same_global_variables():
     batch = CallBatch(BatchSizer(2), print)
     add(batch, 1)
     assert not batch.add(replace(CALL, function=Pickled(b"other")), 8)
-    assert not batch.add(replace(CALL, variables=Snapshot()), 8)
+    assert not batch.add(replace(CALL, variables=VariableSnapshot()), 8)
 
 
 def test_a_batch_has_a_bounded_number_of_bytes_and_files():
