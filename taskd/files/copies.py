@@ -17,13 +17,14 @@ from msgspec import Struct
 
 from taskd.errors import Conflict, NoLeader, NotFound, TaskdError, TooSlow, Unavailable
 from taskd.files.schedulers import CONNECT_S, Cluster, FilesPort, OtherSchedulers
-from taskd.files.store import NAME, ArchiveStore, Arrival
+from taskd.files.store import NAME, ArchiveStore, Arrival, parse_sender
 
 SILENCE_S = 60.0  # Then a transfer without any progress is given up.
 COPY_BYTES_PER_S_MIN = 1 << 20  # A slower standby has to fetch the archive later.
 COMPARE_S = 60.0
 COMPARE_AGAIN_S = 2.0  # While copies are missing.
 USED_HEADER = "X-Taskd-Used"  # To a standby: the time of last use at the leader.
+SENDER_HEADER = "X-Taskd-Sender"  # To another scheduler: who is charged, so that shares hold under the next leader.
 
 _Result = TypeVar("_Result")
 
@@ -85,7 +86,8 @@ class Copies:
                 async with self._others.ask(port, "GET", name, timeout=_until_silent()) as response:
                     if response.status == HTTPStatus.OK:
                         size = response.content_length or 0
-                        arrival = self._store.receive(name, size, is_result=True, used_s=used_s)
+                        sender = parse_sender(response.headers.get(SENDER_HEADER, ""))
+                        arrival = self._store.receive_copy(name, size, sender, used_s)
                         return await self.fill(arrival, response.content)
                     if response.status != HTTPStatus.NOT_FOUND:
                         problem = Unavailable(f"{port.name} does not send the files {name}: {response.status}")
@@ -106,7 +108,7 @@ class Copies:
         path = self._store.path(name)
         with contextlib.suppress(TaskdError, OSError):
             status = path.stat()
-            headers = {USED_HEADER: str(status.st_mtime)}
+            headers = {USED_HEADER: str(status.st_mtime), SENDER_HEADER: self._store.sender(name).text}
             async with self._others.ask(port, "HEAD", name, headers=headers, timeout=_until_silent()) as response:
                 if response.ok:
                     return True

@@ -41,7 +41,7 @@ from taskd.errors import (
 from taskd.files import copies
 from taskd.files.keys import TaskRights, rights_of
 from taskd.files.schedulers import PART_BYTES, Cluster, OtherSchedulers
-from taskd.files.store import NAME, NO_SENDER, ArchiveStore, Sender
+from taskd.files.store import NAME, ArchiveStore, Sender, parse_sender
 from taskd.net.gate import source_of
 from taskd.net.keyring import Ring, parse_keys
 from taskd.protocol.messages import NodeInfo
@@ -53,6 +53,7 @@ CONNECTIONS_MAX = 250  # Of one machine, or of one local user. Another file proc
 UPLOADS_MAX = 8  # Of one user at a time, to the leader. Slow ones must not use up the connections of all.
 FROM_WORKERS = "tasks that were submitted on workers"  # They count as one machine with a worker key.
 COUNT_COPIES_S = 5.0  # A submission waits this long for copies of its files.
+USER_CHARS_MAX = 256  # A worker key can invent names, and they are stored.
 MESSAGE_BYTES_MAX = 1 << 18
 
 # Headers from the daemon and from other file processes.
@@ -196,8 +197,7 @@ class FileProcess:
             case "GET" | "HEAD":
                 return await self._get(request, client, name, used_s)
             case "PUT" if used_s is not None:
-                await self._receive(request, name, NO_SENDER, is_result=True, used_s=used_s)
-                return web.Response()
+                return await self._put_copy(request, name, used_s)
             case "PUT":
                 is_result = task is not None or (client.node_id != 0 and _RESULT_HEADER in request.headers)
                 return await self._put(request, name, _sender(request, client, task), is_result)
@@ -216,7 +216,8 @@ class FileProcess:
             self._store.renew(name, used_s)
         elif self._is_cache:
             self._store.renew(name)
-        return web.FileResponse(self._store.path(name), PART_BYTES)
+        headers = {copies.SENDER_HEADER: self._store.sender(name).text} if client.is_scheduler else {}
+        return web.FileResponse(self._store.path(name), PART_BYTES, headers=headers)
 
     async def _put(self, request: web.BaseRequest, name: str, sender: Sender, is_result: bool) -> web.StreamResponse:
         if not self._others.is_led_from_here:
@@ -224,17 +225,20 @@ class FileProcess:
                 return await self._pass_on(request, name, sender, is_result)
         if is_result:
             self._store.renew(name)  # The same bytes may have come before, and be about to go.
-        await self._receive(request, name, sender, is_result=is_result)
-        return web.json_response({"copies": await self._copies.copy(name)})
-
-    async def _receive(
-        self, request: web.BaseRequest, name: str, sender: Sender, *, is_result: bool, used_s: float | None = None
-    ) -> None:
         size = _size_of(request)
         if not self._store.path(name).exists():
-            arrival = self._store.receive(name, size, sender=sender, is_result=is_result, used_s=used_s)
+            arrival = self._store.receive(name, size, sender=sender, is_result=is_result)
             accept_body(request)
             await self._copies.fill(arrival, request.content)
+        return web.json_response({"copies": await self._copies.copy(name)})
+
+    async def _put_copy(self, request: web.BaseRequest, name: str, used_s: float) -> web.Response:
+        if not self._store.path(name).exists():
+            sender = parse_sender(request.headers.get(copies.SENDER_HEADER, ""))
+            arrival = self._store.receive_copy(name, _size_of(request), sender, used_s)
+            accept_body(request)
+            await self._copies.fill(arrival, request.content)
+        return web.Response()
 
     async def _pass_on(self, request: web.BaseRequest, name: str, sender: Sender, is_result: bool) -> web.Response:
         client = request.protocol
@@ -293,7 +297,8 @@ def _sender(request: web.BaseRequest, client: FilesConnection, task: TaskRights 
     caller = client.caller
     if caller is not None and not (caller.is_admin and USER_HEADER in request.headers):
         return sender_of(caller)
-    user = unquote(request.headers.get(USER_HEADER, "")) or "?"
+    quoted = request.headers.get(USER_HEADER, "").encode("ascii", errors="replace").decode()
+    user = unquote(quoted)[:USER_CHARS_MAX] or "?"
     if client.has_worker_key:
         return Sender(user, machine=client.source)
     return Sender(user, _ADMIN_HEADER in request.headers, FROM_WORKERS if _WORKER_HEADER in request.headers else "")

@@ -2,13 +2,14 @@
 worker caches what it fetched, and removes the oldest first.
 
 The modification time of an archive is the time of its last use. One that no task has named so far gets a time that is
-so old that it has an hour left.
+so old that it has an hour left. On a scheduler, the file NAME.sender says who is charged for the archive NAME.
 """
 
 from __future__ import annotations
 
 import contextlib
 import errno
+import json
 import os
 import re
 import secrets
@@ -20,6 +21,8 @@ from itertools import product
 from math import inf
 from pathlib import Path
 from typing import NamedTuple
+
+import msgspec
 
 from taskd.config.settings import Config
 from taskd.errors import Conflict, DiskFull, TooLarge
@@ -35,11 +38,12 @@ USERS_SENT_SHARE = 0.85  # Of the store, for what all users send. Administrators
 SENT_SHARE = 0.9  # Of the store. The rest is for results, so that finished work has room when submissions fill it.
 SOURCE_SHARE = 0.25  # Of the store, for one machine that has only a worker key.
 FILE_BYTES = 4096  # What a file takes in addition to its content, so that the number of archives is bounded too.
+SENDER_SUFFIX = ".sender"
 RECOUNT_S = 5.0  # How often we look for what the daemon has purged, if there is no room.
 
 
 class Sender(NamedTuple):
-    """Who is charged for an archive. Without a user it is a copy. `machine` is set for the origin `worker`."""
+    """Who is charged for an archive. Without a user that is unknown. `machine` is set for the origin `worker`."""
 
     user: str = ""
     is_admin: bool = False
@@ -50,8 +54,21 @@ class Sender(NamedTuple):
         """Whether the shares of users apply."""
         return bool(self.user) and not self.is_admin
 
+    @property
+    def text(self) -> str:
+        """One line of ASCII, for a file or an HTTP header."""
+        return json.dumps(self)
+
 
 NO_SENDER = Sender()
+
+
+def parse_sender(text: str | bytes) -> Sender:
+    """The sender with this `text`; NO_SENDER if the text is empty or damaged."""
+    try:
+        return msgspec.json.decode(text, type=Sender)
+    except ValueError:
+        return NO_SENDER
 
 
 class ArchiveStore:
@@ -65,21 +82,31 @@ class ArchiveStore:
         self._is_cache = is_cache
         self.count_max = self._bytes_max // FILE_BYTES
         self._sizes: dict[str, tuple[int, Sender]] = {}  # by file name: what it takes, and who has sent it
-        # Bytes by (machine, user), in which None stands for all. They are forgotten when the process ends.
+        # Bytes by (machine, user), in which None stands for all.
         self._taken: Counter[tuple[str | None, str | None]] = Counter()
         self._counted_at = 0.0
 
     def open(self) -> None:
-        """Remove what an earlier process did not finish. Raises OSError."""
+        """Remove what an earlier process did not finish, and count what each sender has. Raises OSError."""
         for path in self._directory.glob("*.new"):
             path.unlink()
+        for path in self._directory.glob(f"*{SENDER_SUFFIX}"):
+            if not path.with_suffix("").exists():
+                path.unlink(missing_ok=True)
         for name, _, size in self.all():
-            self._note(name, size + FILE_BYTES, NO_SENDER)
+            self._note(name, size + FILE_BYTES, self.sender(name))
 
     def path(self, name: str) -> Path:
         """Where an archive is, if it is here."""
         assert NAME.fullmatch(name), name
         return self._directory / name
+
+    def sender(self, name: str) -> Sender:
+        """Who is charged for an archive."""
+        try:
+            return parse_sender(self.path(name).with_suffix(SENDER_SUFFIX).read_bytes())
+        except OSError:
+            return NO_SENDER
 
     def all(self) -> list[tuple[str, float, int]]:
         """Name, time of last use and size of each archive, least recently used first."""
@@ -121,6 +148,7 @@ class ArchiveStore:
         """Remove an expired archive, unless somebody has renewed it meanwhile."""
         path = self.path(name)
         if path.exists() and self.is_expired(path.stat().st_mtime):
+            path.with_suffix(SENDER_SUFFIX).unlink(missing_ok=True)
             path.unlink()
 
     def _hour_left_s(self) -> float:
@@ -128,25 +156,32 @@ class ArchiveStore:
 
     # -- Arrival -------------------------------------------------------------------------------------------------------
 
-    def receive(
-        self, name: str, size: int, *, sender: Sender = NO_SENDER, is_result: bool = False, used_s: float | None = None
-    ) -> Arrival:
-        """Begin to take in an archive. `is_result`: a task returns it, or the leader has accepted it.
+    def receive(self, name: str, size: int, *, sender: Sender = NO_SENDER, is_result: bool = False) -> Arrival:
+        """Begin to take in a new archive. `is_result`: a task returns it.
 
         Raises DiskFull, OSError, and TooLarge if it would not even fit into an empty store.
         """
-        size += FILE_BYTES
+        self._make_room(size + FILE_BYTES, sender, is_result)
+        used_s = time.time() if is_result or self._is_cache else self._hour_left_s()
+        return self._begin(name, size + FILE_BYTES, sender, used_s)
+
+    def receive_copy(self, name: str, size: int, sender: Sender, used_s: float | None) -> Arrival:
+        """The same for an archive from another scheduler, which has already checked the sender's share."""
+        self._make_room(size + FILE_BYTES, NO_SENDER, is_result=True)
+        return self._begin(name, size + FILE_BYTES, sender, time.time() if used_s is None else used_s)
+
+    def _make_room(self, size: int, sender: Sender, is_result: bool) -> None:
         disk = os.statvfs(self._directory.parent)
         free = disk.f_bavail * disk.f_frsize - self._free_min_bytes
         if self._is_cache:
             self._evict(size, free)
         else:
             self._check_room(size, free, sender, is_result)
+
+    def _begin(self, name: str, size: int, sender: Sender, used_s: float) -> Arrival:
         self._directory.mkdir(mode=0o700, exist_ok=True)
-        if used_s is None:
-            used_s = time.time() if is_result or self._is_cache else self._hour_left_s()
         with _explained():
-            arrival = Arrival(self.path(name), used_s)
+            arrival = Arrival(self.path(name), used_s, sender)
         self._note(arrival.temporary.name, size, sender)
         return arrival
 
@@ -240,11 +275,12 @@ class ArchiveStore:
 class Arrival:
     """An archive that is arriving. It gets its name when it is complete and on disk. For threads."""
 
-    def __init__(self, path: Path, used_s: float) -> None:
+    def __init__(self, path: Path, used_s: float, sender: Sender = NO_SENDER) -> None:
         self.path = path
         self.temporary = path.with_name(f"{secrets.token_hex(8)}.new")
         self.used_s = used_s
         self.is_kept = False
+        self._sender = sender
         self._file = self.temporary.open("xb")
         self._tally = Tally(self._file)
         self._lock = threading.Lock()  # A request that is cancelled drops it while a thread still writes.
@@ -262,6 +298,8 @@ class Arrival:
             self._file.flush()
             os.fsync(self._file)
             os.utime(self.temporary, (self.used_s, self.used_s))
+            if self._sender != NO_SENDER:  # Without fsync: a power cut can only make this archive count for no user.
+                self.path.with_suffix(SENDER_SUFFIX).write_text(self._sender.text)
             self.temporary.rename(self.path)
             sync_directory(self.path.parent)
             self.is_kept = True

@@ -36,10 +36,11 @@ class Node:
     def __init__(self, home: Path, node_id: int, *roles: Role, key: Key = KEY, files_max: int = 1 << 30) -> None:
         self.node_id = node_id
         self.files = home / f"files{node_id}"
-        self.files.mkdir()
+        self.files.mkdir(exist_ok=True)
         self.socket = str(home / f"{node_id}.sock")
         self.port = 0
         local = socket.socket(socket.AF_UNIX)
+        Path(self.socket).unlink(missing_ok=True)  # Of an earlier process of this node.
         local.bind(self.socket)
         local.listen()
         listeners = [local]
@@ -64,7 +65,9 @@ class Node:
             each.close()
 
     def stop(self) -> None:
-        """Kill the process."""
+        """Kill the process, if it still runs."""
+        if self._control.fileno() < 0:
+            return
         os.kill(self._pid, signal.SIGKILL)
         os.waitpid(self._pid, 0)
         self._control.close()

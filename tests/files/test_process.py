@@ -124,6 +124,25 @@ def test_one_user_cannot_take_the_whole_store(make: Make) -> None:
         assert head.ask("PUT", NAME, CONTENT, **process.sender_headers(Sender("ana")))[0] == 200
 
 
+@pytest.mark.parametrize("successor", ["restarted", "standby", "late standby"])
+def test_a_share_stays_full_in_the_next_process_and_under_the_next_leader(make: Make, successor: str) -> None:
+    bob = process.sender_headers(Sender("bob"))
+    first, second = bytes([1]) * 500_000, bytes([2]) * 300_000
+    head, *standbys = cluster(make, 2 if successor == "standby" else 1, 0, files_max=1_000_000)
+    assert head.ask("PUT", named(first), first, **bob)[0] == 200
+    if successor == "late standby":
+        standbys.append(make(2, "scheduler", files_max=1_000_000))
+        standbys[0].tell(head, head)
+        eventually(lambda: standbys[0].has(first))
+    head.stop()
+    leader = standbys[0] if standbys else make(1, "scheduler", files_max=1_000_000)
+    leader.tell(leader)
+    eventually(lambda: leader.ask("PUT", named(first), first, **bob)[0] == 200)
+    status, answer = leader.ask("PUT", named(second), second, **bob)
+    assert (status, b"the share of bob" in answer) == (507, True)
+    assert leader.ask("PUT", named(second), second, **process.sender_headers(Sender("ana")))[0] == 200
+
+
 def test_slow_uploads_of_one_user_leave_connections_for_others(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(schedulers, "CALLS_MAX", process.UPLOADS_MAX + 1)
     _, hand = cluster(make, 1, 1)
