@@ -230,8 +230,8 @@ class Mesh:
         self.hints.remove(node_id, name)
 
     def add_stranger(self, address: str) -> None:
-        """A scheduler with another cluster key has announced itself."""
-        self.obstacles.note(address, "runs a scheduler with another cluster key", inf)
+        """A scheduler with another cluster key has announced itself. It is reported again as long as it answers."""
+        self.obstacles.note(address, "runs a scheduler with another cluster key", monotonic() + REMEMBERED_S)
 
     def add_twin(self, addresses: Sequence[str]) -> None:
         """Another store or process announces itself with our node id. Connect to it once, so that both sides notice."""

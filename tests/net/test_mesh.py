@@ -24,6 +24,7 @@ from taskd.net import hints as hints_module
 from taskd.net.connection import BANNER, STEP_S, Connection
 from taskd.net.dialing import Dialer, split_address
 from taskd.net.neighbours import _may_dial
+from taskd.net.obstacles import REMEMBERED_S
 from taskd.net.security import Authority, Credentials, _derive
 from taskd.protocol import messages as msg
 from taskd.protocol.frames import FRAME_BYTES_MAX, FrameReader, encode
@@ -491,6 +492,14 @@ async def test_a_worker_key_does_not_make_a_scheduler(peers: Peers) -> None:
     hand.mesh.add_hint(9, [false.address])
     await refused(hand, "has another cluster key")
     await false.served()
+
+
+async def test_a_scheduler_of_another_cluster_is_forgotten_when_it_is_no_longer_announced(peers: Peers) -> None:
+    hand = await peers.start(2, "worker", key=KEY.worker_key)
+    before = time.monotonic()
+    hand.mesh.add_stranger("10.0.0.9")
+    assert hand.mesh.obstacles.sentences(before) == ["10.0.0.9 runs a scheduler with another cluster key"]
+    assert hand.mesh.obstacles.sentences(time.monotonic() + REMEMBERED_S) == []
 
 
 async def test_a_worker_that_claims_to_be_a_scheduler_is_not_taken_in(peers: Peers) -> None:
