@@ -86,6 +86,7 @@ ALLOWED: dict[str, tuple[str, ...]] = {
     "taskd.slurm": (*COMMON, "taskd.client", "taskd.programs", "taskd.stand_in", "taskd.streams"),
     "taskd.files": (
         *WORLD,
+        "taskd.api.schema",
         "taskd.api.server",
         "taskd.api.service",
         "taskd.net",

@@ -1,9 +1,13 @@
 """What a submission says about the files, input, software and directory of a command. Also archives for clients that
-cannot use the socket for files."""
+cannot use the socket for files, and the file store as administrators see it."""
 
 from __future__ import annotations
 
+import msgspec
+
+from taskd.api.bodies import answer, decode
 from taskd.api.cluster import TAR_TYPE
+from taskd.api.schema.cluster import FreeRequest
 from taskd.api.schema.tasks import Submission, SubmitDirectory
 from taskd.api.selection import find_row
 from taskd.api.service import ApiRequest, ApiResponse, Service
@@ -12,6 +16,8 @@ from taskd.core.tasks.constraints import SOFTWARE_LABEL, is_label_key
 from taskd.core.tasks.spec import INPUT_BYTES_MAX, FilesSpec
 from taskd.errors import Forbidden, InvalidRequest, NotFound, TooLarge
 from taskd.files.archive import decompress
+
+_free_request = msgspec.json.Decoder(FreeRequest)
 
 
 async def put_files(request: ApiRequest, service: Service) -> ApiResponse:
@@ -22,6 +28,19 @@ async def put_files(request: ApiRequest, service: Service) -> ApiResponse:
 async def get_files(request: ApiRequest, service: Service) -> ApiResponse:
     """An archive."""
     return await service.archive(request.caller, "GET", request.argument)
+
+
+async def file_store(request: ApiRequest, service: Service) -> ApiResponse:
+    """How much of the file store each owner has."""
+    return answer(await service.file_store())
+
+
+async def free_files(request: ApiRequest, service: Service) -> ApiResponse:
+    """Delete files of one owner."""
+    wanted = decode(_free_request, request.body)
+    await service.free_files(wanted)
+    which = "unused files and those of finished tasks" if wanted.finished else "unused files"
+    return answer(await service.file_store(), did=f"deleted {which} of {wanted.owner}")
 
 
 async def returned_files(request: ApiRequest, service: Service) -> ApiResponse:

@@ -77,6 +77,7 @@ class _OwnView:
         self.submit, self.cancel, self.set_named = service.submit, service.cancel, service.set_named
         self.drain, self.forget, self.set_pause = service.drain, service.forget, service.set_pause
         self.need_files, self.archive, self.backup = service.need_files, service.archive, service.backup
+        self.file_store, self.free_files = service.file_store, service.free_files  # Only for administrators.
         # Ids and states, which everybody may know.
         self.new_task_id, self.digests, self.ending_in = service.new_task_id, service.digests, service.ending_in
         self.jobs = service.jobs

@@ -113,6 +113,14 @@ ROUTES: tuple[Route, ...] = (
         {TAR: ()}, errors=(*_TASK_ERRORS, 413), reads=selection.named_ids,
     ),
     Route(
+        "GET", "/v1/files", files.file_store, "How much of the file store each owner has", {JSON: (ct.FileStore,)},
+        needs_admin=True,
+    ),
+    Route(
+        "POST", "/v1/files/free", files.free_files, "Delete files of one owner; the answer says what remains",
+        {JSON: (ct.FileStore,)}, body=ct.FreeRequest, needs_admin=True, changes=True,
+    ),
+    Route(
         "PUT", "/v1/files/{id}", files.put_files, "Store an archive of files for tasks", {JSON: (dict[str, int],)},
         by_leader=False, changes=True, errors=(404, 409, 413, 503, 507),
     ),

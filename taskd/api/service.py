@@ -12,6 +12,8 @@ from taskd.api.schema.cluster import (
     ClusterView,
     EventFilter,
     EventView,
+    FileStore,
+    FreeRequest,
     HandlerView,
     LimitView,
     NodeView,
@@ -261,6 +263,12 @@ class Service(Protocol):
 
     async def archive(self, caller: Caller, method: str, name: str, body: bytes = b"") -> ApiResponse:
         """Store or get files of tasks, up to the size of a request."""
+
+    async def file_store(self) -> FileStore:
+        """What each owner has in the file store of this scheduler. Raises Unavailable."""
+
+    async def free_files(self, wanted: FreeRequest, /) -> None:
+        """Delete files of one owner. Raises Unavailable, StoreError, Overloaded."""
 
     def live(self) -> AsyncIterator[bytes]:
         """The digest of the cluster as JSON (schema/live.py), at most twice a second, as long as this node leads."""

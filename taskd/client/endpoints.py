@@ -41,6 +41,7 @@ cluster = partial(Call, "GET", "/v1/cluster")  # the state of the cluster
 nodes = partial(Call, "GET", "/v1/nodes")  # all nodes that the leader knows
 queues = partial(Call, "GET", "/v1/queues")  # all that have settings or unfinished tasks
 limits = partial(Call, "GET", "/v1/limits")  # those that unfinished tasks name
+file_store = partial(Call, "GET", "/v1/files")  # what each owner has in it
 handlers = partial(Call, "GET", "/v1/handlers")  # all types of tasks that have a handler
 schedules = partial(Call, "GET", "/v1/schedules")  # those of this user; for administrators, all
 failures = partial(Call, "GET", "/v1/failures")  # the newest ones that were not retried, by cause
@@ -204,6 +205,11 @@ def resume(node: str) -> Call:
 def forget(node: str) -> Call:
     """Forget a node that is away."""
     return Call("POST", f"/v1/nodes/{quote(node)}/forget", b"{}")
+
+
+def free_files(owner: str, *, finished: bool) -> Call:
+    """Delete files of one owner. The leader reads all tasks for this, which can take minutes."""
+    return Call("POST", "/v1/files/free", encode({"owner": owner, "finished": finished}), timeout_s=None)
 
 
 def queue(name: str) -> Call:

@@ -12,7 +12,7 @@ import re
 import secrets
 import socket
 import subprocess
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from http import HTTPStatus
 from pathlib import Path
 from urllib.parse import quote
@@ -23,6 +23,7 @@ from msgspec.structs import replace
 
 from taskd import interpreter, paths
 from taskd.api.dispatch import error_response
+from taskd.api.schema.cluster import FileStore, FreeRequest
 from taskd.api.server.unix_socket import open_socket
 from taskd.api.service import ApiResponse, Caller
 from taskd.config.settings import Config
@@ -41,7 +42,7 @@ from taskd.net.acceptor import listener, reset
 from taskd.net.dialing import split_address
 from taskd.net.mesh import ALL_ADDRESSES, Mesh
 from taskd.private_files import read_private, save_private
-from taskd.protocol.messages import NodeInfo
+from taskd.protocol.messages import NodeInfo, TaskRow
 from taskd.store.base import Query, Store
 
 PORT_DEFAULT = 7712
@@ -53,6 +54,8 @@ PATIENCE_S = 60.0
 DOWNLOADS_MAX = 3
 PURGE_S = 600.0
 ROWS_MAX = 1000  # That are read at a time.
+COUNTS_AT_ONCE = 4  # Requests for the copies of one submission. The process limits our connections.
+IDLE_S = 300.0  # Archives that were used more recently are not freed: their task or result may not be written yet.
 _UNFINISHED = tuple(set(TaskState) - FINAL)
 _NAMES = re.compile(rb"[0-9a-f]{64}")
 
@@ -85,9 +88,10 @@ class Files:
             self.port = self._listeners[1].getsockname()[1]
         self._process: subprocess.Popen[bytes] | None = None
         self._control: socket.socket  # to the process
-        self._told: Setup | Cluster | None = None
-        self._cluster = Cluster(None, ())
+        self._cluster = Cluster(None, ())  # A process that runs has been told this.
         self._comparison: Comparison | None = None  # the last one of the process
+        self._needed_by: dict[str, bytes] = {}  # by old archive: the task that named it at the last look
+        self._deleting = asyncio.Lock()  # Held for one archive, so that no task that needs it is accepted meanwhile.
 
     # -- For tasks -----------------------------------------------------------------------------------------------------
 
@@ -114,12 +118,18 @@ class Files:
 
     async def ask(self, method: str, name: str, body: bytes = b"", **headers: str) -> ApiResponse:
         """Store or get an archive, up to the size of a request. Raises TooLarge."""
-        url, no_limit = f"http://files/v1/files/{quote(name, safe='')}", aiohttp.ClientTimeout()
+        async with self._session() as session:
+            return await self._ask(session, method, name, body, **headers)
+
+    def _session(self) -> aiohttp.ClientSession:
+        return aiohttp.ClientSession(connector=aiohttp.UnixConnector(self.socket), timeout=aiohttp.ClientTimeout())
+
+    async def _ask(
+        self, session: aiohttp.ClientSession, method: str, name: str, body: bytes = b"", **headers: str
+    ) -> ApiResponse:
+        url = f"http://files/v1/files/{quote(name, safe='')}"
         try:
-            async with (
-                aiohttp.ClientSession(connector=aiohttp.UnixConnector(self.socket), timeout=no_limit) as session,
-                session.request(method, url, data=body, headers=headers) as response,
-            ):
+            async with session.request(method, url, data=body, headers=headers) as response:
                 if (response.content_length or 0) > self.config.api.body_bytes_max:
                     raise TooLarge("these files are too large for the API: fetch them on a machine with a daemon")
                 return ApiResponse(response.status, response.content_type, await response.read())
@@ -139,14 +149,35 @@ class Files:
         if not names:
             return True
         store = ArchiveStore(self._directory, self.config)
-        has_copies = bool(self._cluster.schedulers)
-        if self._cluster.schedulers:
-            for name in names:
-                response = await self.ask("POST", name)
-                has_copies &= response.status == HTTPStatus.OK and json.loads(response.body)["copies"] > 1
-        if missing := [name for name in names if not store.renew(name)]:
+        has_copies = bool(self._cluster.schedulers) and await self._have_copies(names)
+        async with self._deleting:
+            missing = [name for name in names if not store.renew(name)]
+        if missing:
             raise FilesMissing(f"the leader lacks files of this task; submit it again: {', '.join(missing)}")
         return has_copies
+
+    async def _have_copies(self, names: set[str]) -> bool:
+        """Have these archives on all connected schedulers. Returns whether each is on two or more."""
+        waiting = set(names)
+        copied = set()
+
+        async def ask_for_some(session: aiohttp.ClientSession) -> None:
+            while waiting:
+                name = waiting.pop()
+                response = await self._ask(session, "POST", name)
+                if response.status == HTTPStatus.OK and json.loads(response.body)["copies"] > 1:
+                    copied.add(name)
+
+        async with self._session() as session:
+            await asyncio.gather(*(ask_for_some(session) for _ in range(COUNTS_AT_ONCE)))
+        return copied == names
+
+    async def usage(self) -> FileStore:
+        """What each owner has in the store. Raises Unavailable."""
+        response = await self.ask("GET", "")
+        if response.status != HTTPStatus.OK:
+            raise error_of(response)
+        return msgspec.json.decode(response.body, type=FileStore)
 
     def problem(self) -> str:
         """Why some archives may not be on all connected schedulers; empty if they are."""
@@ -169,13 +200,15 @@ class Files:
                 for peer in mesh.peers()
                 if peer.files_port
             ]
-            cluster = self._cluster = Cluster(shell.leader, tuple(ports))
+            cluster = Cluster(shell.leader, tuple(ports))
+            has_changed = cluster != self._cluster
+            self._cluster = cluster
             if self._process is None and self.port and ports and self._has_archives():
-                self._start(mesh, cluster)  # Its first request starts the processes of the other schedulers.
+                self._start(mesh)  # Its first request starts the processes of the other schedulers.
             elif self._process is None:
                 for each in self._listeners:
-                    asyncio.get_running_loop().add_reader(each, self._start, mesh, cluster)
-            elif cluster != self._told:
+                    asyncio.get_running_loop().add_reader(each, self._start, mesh)
+            elif has_changed:
                 self._tell(cluster)
             if cluster.leader is not None and (cluster != probed or monotonic() >= probe_at):
                 is_reachable = await asyncio.to_thread(_reaches, cluster, self._node.node_id)
@@ -205,13 +238,13 @@ class Files:
             return next(entries, None) is not None
         return False
 
-    def _start(self, mesh: Mesh, cluster: Cluster) -> None:
+    def _start(self, mesh: Mesh) -> None:
         loop = asyncio.get_running_loop()
         for each in self._listeners:
             loop.remove_reader(each)
         self._control, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
         self._tell(Setup(self._node, mesh.ring.keys.text, str(self._directory), self.config, self.secret))
-        self._tell(cluster)
+        self._tell(self._cluster)
         files = [each.fileno() for each in (theirs, *self._listeners)]
         try:
             self._process = subprocess.Popen(
@@ -229,9 +262,10 @@ class Files:
         theirs.close()
 
     def _tell(self, what: Setup | Cluster) -> None:
-        with contextlib.suppress(OSError):  # It has ended.
+        try:
             self._control.send(msgspec.msgpack.encode(what))
-            self._told = what
+        except OSError:  # The process has ended, or has long stopped reading. The next one is told at its start.
+            self.reload()
 
     def _on_readable(self) -> None:
         try:
@@ -270,21 +304,87 @@ class Files:
         them. One that its client has released is only kept for unfinished tasks. Raises OSError, StoreError,
         Overloaded."""
         archives = ArchiveStore(self._directory, self.config)
-        for schedule in named.of("schedule"):
-            for found in _NAMES.findall(schedule.value):
-                archives.renew(found.decode())
+        for name in await _names_of_schedules(named):
+            archives.renew(name)
         expired = await asyncio.to_thread(archives.expired)
-        are_all_released = all(used_s == RELEASED_S for used_s in expired.values())
-        query = Query(states=_UNFINISHED if are_all_released else (), limit=ROWS_MAX, with_entries=True)
-        while expired and (rows := await store.list(query)):
-            for row in rows:
-                for name in expired.keys() & map(bytes.decode, _NAMES.findall(row.spec + b" " + row.record)):
-                    if expired[name] != RELEASED_S or row.state in _UNFINISHED:
-                        archives.extend(name)
-                        del expired[name]
-            query = replace(query, before=rows[-1].id)
+        released = {name for name, used_s in expired.items() if used_s == RELEASED_S}
+        needed = await self._needed(store, set(expired), released)
         for name in expired:
-            archives.purge(name)
+            if name in needed:
+                await asyncio.to_thread(archives.extend, name)
+            else:
+                async with self._deleting:
+                    await asyncio.to_thread(archives.purge, name)
+
+    async def _needed(self, store: Store, names: set[str], released: set[str]) -> set[str]:
+        """Those of these archives that a listed task names; for released archives, an unfinished task.
+
+        The task that was found for an archive is remembered. The tasks are read again only when that one is gone.
+        """
+
+        def is_needed(name: str, state: int) -> bool:
+            return name not in released or state in _UNFINISHED
+
+        states = await store.states(list(set(self._needed_by.values())))
+        self._needed_by = {
+            name: task for name, task in self._needed_by.items() if task in states and is_needed(name, states[task])
+        }
+        unknown = names - self._needed_by.keys()
+        query = Query(states=_UNFINISHED if unknown <= released else ())
+        async for name, row in _tasks_that_name(unknown, store, query):
+            if is_needed(name, row.state):
+                self._needed_by[name] = row.id
+                unknown.discard(name)
+        return names - unknown
+
+    async def free(self, wanted: FreeRequest, store: Store, named: Named) -> None:
+        """Delete archives of one owner now. Standbys delete theirs at their next purge. Raises OSError, Unavailable,
+        StoreError, Overloaded."""
+        archives = ArchiveStore(self._directory, self.config)
+        started = monotonic()
+        names = await asyncio.to_thread(archives.sent_by, wanted.owner)
+        names -= await _names_of_schedules(named)
+        async for name, row in _tasks_that_name(names, store, Query()):
+            is_given_up = wanted.finished and row.owner == wanted.owner and row.state not in _UNFINISHED
+            if not is_given_up:
+                names.discard(name)
+        async with self._session() as session:
+            for name in names:
+                async with self._deleting:
+                    if archives.is_idle(name, IDLE_S + monotonic() - started):
+                        await self._release(session, name)
+                        await asyncio.to_thread(archives.purge, name)
+
+    async def _release(self, session: aiohttp.ClientSession, name: str) -> None:
+        response = await self._ask(session, "DELETE", name)
+        if response.status != HTTPStatus.OK:
+            raise error_of(response)
+
+
+async def _names_of_schedules(named: Named) -> set[str]:
+    """The archives that schedules name."""
+    values = [schedule.value for schedule in named.of("schedule")]
+    return await asyncio.to_thread(lambda: {name for value in values for name in _names_in(value)})
+
+
+async def _tasks_that_name(names: set[str], store: Store, query: Query) -> AsyncIterator[tuple[str, TaskRow]]:
+    """Each of these archives with each task that names it. Ends early if the caller empties `names`.
+
+    The store returns short slices, and a thread searches them, so that the event loop is not blocked.
+    """
+    before: bytes | None = b""
+    while names and before is not None:
+        rows, before = await store.scan(replace(query, before=before, limit=ROWS_MAX, with_entries=True))
+        for name, row in await asyncio.to_thread(_search, rows, names):
+            yield name, row
+
+
+def _search(rows: list[TaskRow], names: set[str]) -> list[tuple[str, TaskRow]]:
+    return [(name, row) for row in rows for name in _names_in(row.spec + b" " + row.record) & names]
+
+
+def _names_in(data: bytes) -> set[str]:
+    return {found.decode() for found in _NAMES.findall(data)}
 
 
 def _open_port(addresses: Sequence[str]) -> socket.socket:

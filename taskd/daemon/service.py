@@ -14,7 +14,7 @@ from msgspec.structs import asdict, astuple, replace
 from taskd.api.after import WHOLE_TASKS
 from taskd.api.dispatch import dispatch
 from taskd.api.ids import KEY_WINDOW_MS
-from taskd.api.schema.cluster import ClusterView
+from taskd.api.schema.cluster import ClusterView, FileStore, FreeRequest
 from taskd.api.schema.tasks import Explanation, NodeFit, ProgressView
 from taskd.api.server.turns import FEW, FairShare, Turns
 from taskd.api.service import ApiRequest, ApiResponse, OwnReads, Receipt, Watch
@@ -74,6 +74,7 @@ class DaemonService:
         self._shell, self._node = shell, shell.node
         self._calls = calls
         self._executor_ends = executor_ends
+        self._files = files
         self._peers, self._views = peers, Views(shell, cluster, peers, state_dir, supervisor, files.problem)
         self._read_output, self._backups, self._audit_log = read_output, backups, audit_log
         self._free_disk_min_bytes = free_disk_min_bytes
@@ -255,6 +256,12 @@ class DaemonService:
         read."""
         ids = [task.id for task in tasks]
         return await self._store.existing(ids) if min(ids) <= self._shell.newest_id else set()
+
+    async def file_store(self) -> FileStore:
+        return await self._files.usage()
+
+    async def free_files(self, wanted: FreeRequest, /) -> None:
+        await self._files.free(wanted, self._store, self.named)
 
     async def watch_disk(self) -> None:
         """Look every second whether the disk has enough space for new tasks, until cancelled."""

@@ -17,10 +17,11 @@ from msgspec import Struct
 
 from taskd.errors import Conflict, NoLeader, NotFound, TaskdError, TooSlow, Unavailable
 from taskd.files.schedulers import CONNECT_S, Cluster, FilesPort, OtherSchedulers
-from taskd.files.store import NAME, ArchiveStore, Arrival, parse_sender
+from taskd.files.store import NAME, RELEASED_S, ArchiveStore, Arrival, parse_sender
 
 SILENCE_S = 60.0  # Then a transfer without any progress is given up.
 COPY_BYTES_PER_S_MIN = 1 << 20  # A slower standby has to fetch the archive later.
+RELEASE_S = 5.0  # A slower standby learns from the next comparison that an archive was released.
 COMPARE_S = 60.0
 COMPARE_AGAIN_S = 2.0  # While copies are missing.
 USED_HEADER = "X-Taskd-Used"  # To a standby: the time of last use at the leader.
@@ -75,6 +76,20 @@ class Copies:
     async def copy(self, name: str) -> int:
         """Have this archive on all connected schedulers, as far as that works. Returns the number of its copies."""
         return await _shared(self._copying, name, lambda: self._copy(name))
+
+    async def release(self, name: str) -> None:
+        """Release an archive here and on all connected schedulers, as far as that works.
+
+        Otherwise this scheduler could delete it before the others have compared their lists, and would fetch it again.
+        """
+        self._store.release(name)
+        await asyncio.gather(*(self._release_at(port, name) for port in self._others.cluster.schedulers))
+
+    async def _release_at(self, port: FilesPort, name: str) -> None:
+        headers = {USED_HEADER: str(RELEASED_S)}
+        with contextlib.suppress(Unavailable):
+            async with self._others.ask(port, "HEAD", name, headers=headers, timeout=aiohttp.ClientTimeout(RELEASE_S)):
+                pass
 
     async def _download(self, name: str, used_s: float | None) -> None:
         cluster = self._others.cluster

@@ -3,7 +3,8 @@ through the event loop that sends heartbeats. The daemon starts it at the first 
 
 It answers `HEAD`, `GET`, `PUT` and `DELETE /v1/files/NAME` on files.sock and, on schedulers, on the file port with TLS.
 A node that does not lead passes on what it gets to the leader. Schedulers can also ask each other for the list of their
-archives, `GET /v1/files/`, and the daemon of the leader asks with `POST /v1/files/NAME` how many copies one has.
+archives, `GET /v1/files/`. The daemon of the leader gets from that path what each owner has, and asks with
+`POST /v1/files/NAME` how many copies an archive has.
 """
 
 from __future__ import annotations
@@ -189,6 +190,10 @@ class FileProcess:
             if client.node_id == self._others.cluster.leader:  # It asks often if we lack something.
                 self._copies.compare_now.set()
             return web.Response(body=await self._copies.listing())
+        # The daemon is an administrator, except when it speaks for a user.
+        is_local_admin = client.caller is not None and client.caller.is_admin and USER_HEADER not in request.headers
+        if is_local_admin and not name and request.method == "GET":
+            return web.Response(body=msgspec.json.encode(self._store.usage()), content_type="application/json")
         if not NAME.fullmatch(name):
             raise NotFound
         used = request.headers.get(copies.USED_HEADER) if client.is_scheduler else None
@@ -203,7 +208,7 @@ class FileProcess:
                 return await self._put(request, name, _sender(request, client, task), is_result)
             case "DELETE":
                 return await self._delete(client, name)
-            case "POST" if client.caller is not None and client.caller.is_admin:
+            case "POST" if is_local_admin:
                 return await self._count_copies(name)
         raise NotFound
 
@@ -258,9 +263,12 @@ class FileProcess:
             return web.Response(status=response.status, body=body, content_type="application/json")
 
     async def _delete(self, client: FilesConnection, name: str) -> web.Response:
-        """Only tasks that have not ended need this archive. Standbys learn that from the leader's list."""
+        """Only tasks that have not ended need this archive."""
+        if self._others.is_led_from_here:
+            await self._copies.release(name)
+            return web.Response()
         self._store.release(name)
-        if not (self._others.is_led_from_here or client.node_id):
+        if not client.node_id:
             async with self._others.ask(self._others.leader(), "DELETE", name):
                 pass
         return web.Response()

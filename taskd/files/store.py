@@ -15,7 +15,7 @@ import re
 import secrets
 import threading
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from itertools import product
 from math import inf
@@ -24,6 +24,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from taskd.api.schema.cluster import FileStore, OwnerFiles
 from taskd.config.settings import Config
 from taskd.errors import Conflict, DiskFull, TooLarge
 from taskd.files.archive import Tally
@@ -40,6 +41,11 @@ SOURCE_SHARE = 0.25  # Of the store, for one machine that has only a worker key.
 FILE_BYTES = 4096  # What a file takes in addition to its content, so that the number of archives is bounded too.
 SENDER_SUFFIX = ".sender"
 RECOUNT_S = 5.0  # How often we look for what the daemon has purged, if there is no room.
+OWNERS_SHOWN_MAX = 1000  # A worker key can invent any number of them.
+FREE_ADVICE = (
+    "Wait until old files are deleted, or ask an administrator to raise files_max or to delete files: "
+    "taskd cluster files --free OWNER"
+)
 
 
 class Sender(NamedTuple):
@@ -136,6 +142,17 @@ class ArchiveStore:
         """Keep an expired archive for another hour."""
         self.renew(name, self._hour_left_s())
 
+    def is_idle(self, name: str, idle_s: float) -> bool:
+        """Whether an archive is here, and was not used for so many seconds."""
+        try:
+            return self.path(name).stat().st_mtime < time.time() - idle_s
+        except FileNotFoundError:
+            return False
+
+    def sent_by(self, user: str) -> set[str]:
+        """The archives for which this user is charged."""
+        return {name for name, _, _ in self.all() if self.sender(name).user == user}
+
     def is_expired(self, used_s: float) -> bool:
         """Whether an archive with this time of last use can go, unless a task names it."""
         return used_s < time.time() - self._keep_s
@@ -153,6 +170,20 @@ class ArchiveStore:
 
     def _hour_left_s(self) -> float:
         return time.time() + UNNAMED_S - self._keep_s
+
+    def usage(self) -> FileStore:
+        """What the store holds, with the archives that are arriving. Only the file process knows this."""
+        self._recount()
+        sizes: Counter[str] = Counter()
+        senders: defaultdict[str, set[Sender]] = defaultdict(set)
+        for size, sender in self._sizes.values():
+            sizes[sender.user] += size
+            senders[sender.user].add(sender)
+        owners = []
+        for user, size in sizes.most_common(OWNERS_SHOWN_MAX):
+            room = max(min(self._room(sender, is_result=False).values()) for sender in senders[user])
+            owners.append(OwnerFiles(user, size, size + max(int(room), 0)))
+        return FileStore(sizes.total(), self._bytes_max, owners)
 
     # -- Arrival -------------------------------------------------------------------------------------------------------
 
@@ -186,10 +217,9 @@ class ArchiveStore:
         return arrival
 
     def _check_room(self, size: int, free: int, sender: Sender, is_result: bool) -> None:
-        share = 1.0 if is_result else USERS_SENT_SHARE if sender.is_limited else SENT_SHARE
         user_share = USER_SHARE if sender.is_limited else 1.0
         machine_share = SOURCE_SHARE if sender.machine else 1.0
-        size_max = int(self._bytes_max * min(share, user_share) * machine_share)
+        size_max = int(self._bytes_max * min(_share_of_all(sender, is_result), user_share) * machine_share)
         if size > size_max:
             raise TooLarge(
                 f"these files have {size >> 20} MiB. {self._setting()}, which allows {size_max >> 20} MiB for them: "
@@ -197,25 +227,31 @@ class ArchiveStore:
             )
         if free < size:
             raise self._nearly_full()
-
-        def full_part() -> str:
-            """The shares apply to the whole store, and again to the part of it that one machine may use."""
-            parts: dict[str | None, float] = {None: self._bytes_max}
-            if sender.machine:
-                parts[sender.machine] = self._bytes_max * SOURCE_SHARE
-            for machine, bytes_max in parts.items():
-                taken = self._taken[machine, None]
-                own = self._taken[machine, sender.user]
-                if taken + size > bytes_max * share:
-                    return f"a quarter of it, the most for {machine}," if machine else "it"
-                if own + size > user_share * (bytes_max - taken + own):
-                    return f"the share of {sender.user}"
-            return ""
-
-        if full_part():
+        if size > min(self._room(sender, is_result).values()) and time.monotonic() - self._counted_at > RECOUNT_S:
             self._recount()
-        if part := full_part():
-            raise self._full(part)
+        for part, room in self._room(sender, is_result).items():
+            if size > room:
+                raise self._full(part, FREE_ADVICE)
+
+    def _room(self, sender: Sender, is_result: bool) -> dict[str, float]:
+        """The bytes that each bound leaves to this sender, by the words for that bound in a refusal.
+
+        The shares apply to the whole store, and again to the part of it that one machine may use.
+        """
+        share = _share_of_all(sender, is_result)
+        user_share = USER_SHARE if sender.is_limited else 1.0
+        parts: dict[str | None, float] = {None: self._bytes_max}
+        if sender.machine:
+            parts[sender.machine] = self._bytes_max * SOURCE_SHARE
+        room = {}
+        for machine, bytes_max in parts.items():
+            taken = self._taken[machine, None]
+            own = self._taken[machine, sender.user]
+            whole = f"a quarter of it, the most for {machine}," if machine else "it"
+            where = f" in the quarter for {machine}" if machine else ""
+            room[whole] = bytes_max * share - taken
+            room[f"the share of {sender.user}{where}"] = user_share * (bytes_max - taken + own) - own
+        return room
 
     def _evict(self, size: int, free: int) -> None:
         """Make room in a cache. It shrinks if the disk is nearly full, because tasks unpack the files on that disk."""
@@ -224,26 +260,25 @@ class ArchiveStore:
         if free < size:
             raise self._nearly_full()
         if size <= limit < self._taken[None, None] + size:
-            self._recount()
+            if time.monotonic() - self._counted_at > RECOUNT_S:
+                self._recount()
             for old, _, _ in self.all():
                 if self._taken[None, None] + size > limit:
                     self.path(old).unlink(missing_ok=True)
                     self._forget(old)
         if self._taken[None, None] + size > limit:
-            raise self._full("it")
+            raise self._full("it", "Wait until old files are deleted, or raise it")
 
     def _recount(self) -> None:
-        if time.monotonic() - self._counted_at > RECOUNT_S:
-            self._counted_at = time.monotonic()
-            for gone in self._sizes.keys() - {path.name for path in self._directory.glob("*")}:
-                if NAME.fullmatch(gone):  # One that is arriving may just have got its name.
-                    self._forget(gone)
+        self._counted_at = time.monotonic()
+        for gone in self._sizes.keys() - {path.name for path in self._directory.glob("*")}:
+            if NAME.fullmatch(gone):  # One that is arriving may just have got its name.
+                self._forget(gone)
 
     def _setting(self) -> str:
         return f"[node] files_max on {os.uname().nodename} is {self._bytes_max >> 20} MiB"
 
-    def _full(self, part: str) -> DiskFull:
-        advice = "Wait until old files are deleted, or raise it"
+    def _full(self, part: str, advice: str) -> DiskFull:
         return DiskFull(f"no room for these files: {self._setting()}, and {part} is full. {advice}")
 
     def _nearly_full(self) -> DiskFull:
@@ -310,6 +345,13 @@ class Arrival:
             self.temporary.unlink(missing_ok=True)
             with contextlib.suppress(OSError):  # Of a full disk.
                 self._file.close()
+
+
+def _share_of_all(sender: Sender, is_result: bool) -> float:
+    """How full the store may be for this archive to be accepted."""
+    if is_result:
+        return 1.0
+    return USERS_SENT_SHARE if sender.is_limited else SENT_SHARE
 
 
 @contextlib.contextmanager

@@ -15,6 +15,8 @@ from taskd.api.schema.cluster import (
     ClusterView,
     EventFilter,
     EventView,
+    FileStore,
+    FreeRequest,
     HandlerView,
     LimitView,
     NodeView,
@@ -474,6 +476,12 @@ class FakeService:
             self.archives[name] = body
             return ApiResponse(body=b'{"copies":1}')
         return ApiResponse(content_type="application/octet-stream", body=self.archives.get(name, b""))
+
+    async def file_store(self) -> FileStore:
+        return FileStore(0, 1 << 30, [])
+
+    async def free_files(self, wanted: FreeRequest, /) -> None:
+        pass
 
     async def backup(self) -> AsyncIterator[bytes]:
         yield b"manifest"

@@ -13,6 +13,8 @@ from typing import cast
 import pytest
 from msgspec.structs import replace
 
+from taskd.api.schema.cluster import FreeRequest
+from taskd.api.service import Caller
 from taskd.config.settings import Config, NetworkSection
 from taskd.core.disk.named import Named
 from taskd.core.disk.outbox import Outbox
@@ -23,10 +25,13 @@ from taskd.daemon.files import Files
 from taskd.daemon.hub import Hub
 from taskd.daemon.shell import Shell
 from taskd.errors import FilesMissing
+from taskd.files.store import SENDER_SUFFIX, Sender
+from taskd.net.keyring import Keys
 from taskd.net.mesh import Mesh, PeerView
-from taskd.protocol.messages import NamedRow, NodeInfo
+from taskd.protocol.messages import NamedRow, NodeInfo, TaskRow
+from taskd.store.base import Query
 from taskd.store.sqlite.store import SQLiteStore
-from tests.files.nodes import named
+from tests.files.nodes import KEY, named
 from tests.integration.cluster import free_port
 from tests.store.samples import commit, task_row
 
@@ -87,6 +92,72 @@ async def test_old_archives_go_unless_a_listed_task_names_them(
     left = {path.name for path in (tmp_path / "files").iterdir()}
     assert left == {new, waiting, nightly, finished, returned}
     assert unknown not in left
+
+
+def naming(number: int, name: str, state: TaskState = TaskState.SUCCEEDED, owner: str = "bob") -> TaskRow:
+    """A task that needs this archive."""
+    spec = encode(TaskSpec("command", argv=("true",), files=FilesSpec((name,))))
+    row = task_row(number, state, finished_s=1.0 if state.is_final else 0.0, spec=spec)
+    return replace(row, owner=owner)
+
+
+class CountingStore(SQLiteStore):
+    """Counts the searches."""
+
+    scans = 0
+
+    async def scan(self, query: Query) -> tuple[list[TaskRow], bytes | None]:
+        self.scans += 1
+        return await super().scan(query)
+
+
+async def test_tasks_are_not_read_again_for_an_archive_whose_task_is_still_listed(files: Files, tmp_path: Path) -> None:
+    name = put(tmp_path, b"old", MONTH_S)
+    store = CountingStore(tmp_path / "taskd.db")
+    try:
+        await store.commit(commit([naming(1, name)]))
+        for _ in range(3):
+            put(tmp_path, b"old", MONTH_S)  # Its hour has passed.
+            await files.purge(store, Named(Outbox()))
+        assert (store.scans, os.listdir(tmp_path / "files")) == (1, [name])
+        os.utime(tmp_path / "files" / name, (0, 0))  # Released, so a finished task no longer keeps it.
+        await files.purge(store, Named(Outbox()))
+    finally:
+        store.close()
+    assert os.listdir(tmp_path / "files") == []
+
+
+async def test_freeing_deletes_only_files_of_that_owner_which_are_not_in_use(files: Files, tmp_path: Path) -> None:
+    def sent(content: bytes, user: str = "bob", age_s: float = 3600.0) -> str:
+        name = put(tmp_path, content, age_s)
+        (tmp_path / "files" / f"{name}{SENDER_SUFFIX}").write_text(Sender(user).text)
+        return name
+
+    def left() -> set[str]:
+        return {path.stem for path in (tmp_path / "files").iterdir()}
+
+    sent(b"unnamed")
+    finished, waiting, shared, nightly = map(sent, (b"finished", b"waiting", b"shared", b"nightly"))
+    kept = {waiting, shared, nightly, sent(b"of ana", "ana"), sent(b"a result without a record yet", age_s=0.0)}
+    rows = [naming(1, finished), naming(2, waiting, TaskState.QUEUED), naming(3, waiting)]
+    rows += [naming(4, shared, owner="ana"), naming(5, shared)]
+    schedules = Named(Outbox())
+    schedules.load([NamedRow("schedule", "bob", "job", nightly.encode(), 0.0, 0.0, rows[0].dot)])
+    shell = SimpleNamespace(leader=1, hub=Hub())
+    mesh = SimpleNamespace(peers=list, ring=SimpleNamespace(keys=Keys(KEY)))
+    running = asyncio.create_task(files.run(cast("Shell", shell), cast("Mesh", mesh)))
+    store = SQLiteStore(tmp_path / "taskd.db")
+    try:
+        await store.commit(commit(rows))
+        await files.free(FreeRequest("bob"), store, schedules)
+        assert left() == {*kept, finished}
+        await files.free(FreeRequest("bob", finished=True), store, schedules)
+        assert left() == kept
+        assert [(it.owner, it.bytes // 4096) for it in (await files.usage()).owners] == [("bob", 4), ("ana", 1)]
+        assert (await files.ask_for(Caller("bob", False), "GET", ".")).status == 404, "only administrators see that"
+    finally:
+        running.cancel()
+        store.close()
 
 
 async def test_a_worker_knows_whether_it_can_fetch_files(files: Files, monkeypatch: pytest.MonkeyPatch) -> None:

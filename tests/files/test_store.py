@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from taskd.api.schema.cluster import FileStore, OwnerFiles
 from taskd.config.settings import Config, NodeSection, SchedulerSection
 from taskd.errors import Conflict, DiskFull, TooLarge
 from taskd.files.store import FILE_BYTES, UNNAMED_S, ArchiveStore, Arrival, Sender
@@ -138,6 +139,18 @@ def test_what_could_never_fit_is_not_told_to_wait(tmp_path: Path) -> None:
         store.receive("0" * 64, 21 * MIB, is_result=True)
     with pytest.raises(TooLarge, match="allows 5 MiB"):
         store.receive("0" * 64, 6 * MIB, is_result=True, sender=Sender(machine="lab2"))
+
+
+def test_the_limit_that_is_shown_is_the_one_that_refuses(tmp_path: Path) -> None:
+    store = opened(tmp_path)
+    with ExitStack() as stack:
+        for number, (user, mib) in enumerate((("ana", 4), ("bob", 10))):
+            stack.callback(store.receive(f"{number:064}", mib * MIB - FILE_BYTES, sender=Sender(user)).drop)
+        owners = [OwnerFiles("bob", 10 * MIB, 12 * MIB), OwnerFiles("ana", 4 * MIB, 7 * MIB)]
+        assert store.usage() == FileStore(14 * MIB, 20 * MIB, owners)
+        with pytest.raises(DiskFull, match=r"the share of bob is full.*taskd cluster files --free"):
+            store.receive("2" * 64, 2 * MIB - FILE_BYTES + 1, sender=Sender("bob"))
+        stack.callback(store.receive("2" * 64, 2 * MIB - FILE_BYTES, sender=Sender("bob")).drop)
 
 
 def test_one_user_cannot_take_the_whole_part_of_a_machine(tmp_path: Path) -> None:

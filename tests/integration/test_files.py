@@ -9,6 +9,9 @@ import signal
 from contextlib import suppress
 from pathlib import Path
 
+import pytest
+
+from taskd.cli.main import run as taskd
 from tests.integration.cluster import Cluster, Daemon, UnixConnection, eventually
 from tests.integration.replicas import replicas
 
@@ -47,6 +50,22 @@ def test_files_survive_the_death_of_the_leader(tmp_path: Path) -> None:
         made.wait_leader(2)
         assert eventually(lambda: ask(other, "GET")[0] == 200)
         assert (other.home / "worker" / "files" / NAME).read_bytes() == CONTENT
+
+
+@pytest.mark.slow
+def test_an_administrator_sees_and_frees_the_store(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    with replicas(tmp_path, 2, 1) as made:
+        (hand,) = made.workers
+        eventually(lambda: ask(hand, "PUT", CONTENT) == (200, b'{"copies": 2}'))
+        (found,) = hand.ok("GET", "/v1/files")["owners"]
+        command = ["cluster", "files", "--socket", str(hand.socket)]
+        assert taskd(command) == 0
+        assert found["owner"] in capsys.readouterr().out
+        assert taskd([*command, "--free", found["owner"]]) == 0
+        assert "freed 1" in capsys.readouterr().err
+        assert hand.ok("GET", "/v1/files")["owners"] == []
+        at_leader, at_standby = (daemon.home / "scheduler/files" / NAME for daemon in made.schedulers)
+        assert (at_leader.exists(), at_standby.stat().st_mtime) == (False, 0)
 
 
 def process_of(daemon: Daemon) -> int:

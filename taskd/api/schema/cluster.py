@@ -177,6 +177,31 @@ class Limits(Wire, frozen=True, omit_defaults=False):
     limits: list[LimitView]
 
 
+class OwnerFiles(Wire, frozen=True, omit_defaults=False):
+    """What one owner has in the file store, with uploads that are in progress. The owner can send files up to
+    `bytes_max`, which depends on what the others have. `owner` is empty for files whose sender is unknown."""
+
+    owner: str
+    bytes: int
+    bytes_max: int
+
+
+class FileStore(Wire, frozen=True, omit_defaults=False):
+    """The file store of the leader: its size, `[node] files_max`, and the 1,000 owners that have the most."""
+
+    bytes: int
+    bytes_max: int
+    owners: list[OwnerFiles]
+
+
+class FreeRequest(Wire, frozen=True):
+    """Delete the files of this owner that no listed task and no schedule names. With `finished`, also those that only
+    finished tasks of this owner name. Files that were used in the last five minutes stay."""
+
+    owner: Annotated[str, Meta(min_length=1)]
+    finished: bool = False
+
+
 class HandlerView(Wire, frozen=True, omit_defaults=False):
     """A type of handler, the JSON Schema of its params, and the workers that run it. `retries` and `timeout` (0: none)
     apply to tasks that do not set their own."""

@@ -7,7 +7,17 @@ from typing import Any
 
 import click
 
-from taskd.cli.output import clean, duration_text, plural, print_fields, print_json, print_table, state_text
+from taskd.cli.output import (
+    clean,
+    duration_text,
+    note,
+    plural,
+    print_fields,
+    print_json,
+    print_table,
+    size_text,
+    state_text,
+)
 from taskd.cli.session import Session, talks
 from taskd.client import endpoints
 
@@ -38,6 +48,61 @@ def status(session: Session, as_json: bool) -> int:
     else:
         _print_status(found)
     return 1 if found["health"] == "down" else 0
+
+
+@cluster.command(
+    "files",
+    epilog="""\b
+Files of unfinished tasks, of schedules and of other users' tasks are never deleted,
+nor are files that were used in the last five minutes.
+
+\b
+Examples:
+  taskd cluster files
+  taskd cluster files --free bob --finished""",
+)
+@click.option("--free", "owner", metavar="OWNER", help="Delete the files of OWNER that no listed task names.")
+@click.option(
+    "--finished",
+    is_flag=True,
+    help="With --free: also delete the files of OWNER's finished tasks. Those tasks then cannot be fetched or retried.",
+)
+@click.option("--json", "as_json", is_flag=True, help="Print it as JSON.")
+@talks
+def files(session: Session, owner: str | None, finished: bool, as_json: bool) -> None:
+    """Show how much of the file store each owner has, or delete files of one owner. Only for administrators."""
+    if finished and owner is None:
+        raise click.UsageError("--finished needs --free. Example: taskd cluster files --free bob --finished")
+    before = found = session.ask(endpoints.file_store())
+    if owner is not None:
+        found = session.ask(endpoints.free_files(owner, finished=finished))
+    if as_json:
+        print_json(found)
+        return
+    click.echo(f"the file store has {size_text(found['bytes'])} of {size_text(found['bytes_max'])}")
+    if found["owners"]:
+        rows = [
+            [clean(it["owner"]) or "(unknown)", size_text(it["bytes"]), size_text(it["bytes_max"])]
+            for it in found["owners"]
+        ]
+        print_table(["OWNER", "SIZE", "LIMIT"], rows, flexible="OWNER")
+    if owner is not None:
+        note(_freed_text(clean(owner), _bytes_of(owner, before), _bytes_of(owner, found), finished))
+
+
+def _bytes_of(owner: str, file_store: Json) -> int:
+    return sum(it["bytes"] for it in file_store["owners"] if it["owner"] == owner)
+
+
+def _freed_text(owner: str, before_bytes: int, left_bytes: int, finished: bool) -> str:
+    if not before_bytes:
+        return f"{owner} has no files"
+    freed = f"freed {size_text(max(before_bytes - left_bytes, 0))}"
+    if not left_bytes:
+        return freed
+    if finished:
+        return f"{freed}. The rest is in use, or was in the last five minutes: taskd list --state unfinished"
+    return f"{freed}. To delete the files of finished tasks too, add --finished"
 
 
 def _print_status(found: Json) -> None:
