@@ -43,6 +43,7 @@ class OtherSchedulers:
         self._own_id = own_id
         self._ring = ring
         self._sessions: dict[int, aiohttp.ClientSession] = {}
+        self._reading: dict[aiohttp.ClientResponse, aiohttp.ClientSession] = {}
 
     @property
     def is_led_from_here(self) -> bool:
@@ -60,7 +61,10 @@ class OtherSchedulers:
         """Transfers with a scheduler that is gone fail now, and not when TCP gives up."""
         self.cluster = cluster
         for lost in self._sessions.keys() - {port.node_id for port in cluster.schedulers}:
-            await self._sessions.pop(lost).close()
+            session = self._sessions.pop(lost)
+            for response in [response for response, its_session in self._reading.items() if its_session is session]:
+                response.close()  # Closing the session does not wake a reader that waits for more of the body.
+            await session.close()
 
     @contextlib.asynccontextmanager
     async def ask(
@@ -84,7 +88,13 @@ class OtherSchedulers:
             async with session.request(
                 method, url, ssl=credentials.client, server_hostname=server_name(credentials), **options
             ) as response:
-                yield response
+                if session.closed:
+                    raise Unavailable(f"{problem}: it is gone")
+                self._reading[response] = session
+                try:
+                    yield response
+                finally:
+                    del self._reading[response]
         except (Refused, aiohttp.ClientError, ConnectionError, TimeoutError) as error:
             raise Unavailable(f"{problem}: {str(error) or 'no answer'}") from error
         except (AssertionError, RuntimeError) as error:  # That is how aiohttp notices that its session was closed.

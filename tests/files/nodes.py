@@ -72,6 +72,10 @@ class Node:
         os.waitpid(self._pid, 0)
         self._control.close()
 
+    def freeze(self) -> None:
+        """The machine goes silent."""
+        os.kill(self._pid, signal.SIGSTOP)
+
     def tell(self, leader: Node | None, *schedulers: Node) -> None:
         """The daemon says who leads and which schedulers it is connected to."""
         ports = (

@@ -107,6 +107,26 @@ def test_a_worker_fetches_from_a_standby_while_nobody_leads(make: Make) -> None:
     assert hand.ask("GET", "0" * 64)[0] == 503, "the next leader may have it"
 
 
+def test_a_download_fails_when_its_scheduler_is_gone_and_not_after_a_minute_of_silence(make: Make) -> None:
+    head, hand = cluster(make, 1, 1)
+    with (head.files / NAME).open("wb") as file:
+        file.truncate(1_000_000_000)
+    with ThreadPoolExecutor(1) as pool:
+        download = pool.submit(hand.ask, "GET", NAME)
+        (arriving,) = eventually(lambda: list(hand.files.glob("*.new")))
+        head.freeze()
+        sizes = [-1]
+
+        def has_stalled() -> bool:
+            sizes.append(arriving.stat().st_size)
+            return sizes[-1] == sizes[-2]
+
+        eventually(has_stalled)
+        hand.tell(None)
+        status, answer = download.result()
+    assert (status, b"no files can be sent to or from n1" in answer) == (503, True), answer
+
+
 def begin_upload(node: Node, number: int, size: int, user: str) -> socket.socket:
     """A client that announces an archive, and sends nothing."""
     client = socket.socket(socket.AF_UNIX)
@@ -205,13 +225,12 @@ def test_a_result_stays_though_the_same_bytes_were_sent_before(make: Make) -> No
     assert (head.files / NAME).stat().st_mtime - sent_s > DAY_S
 
 
-def test_what_its_client_has_read_can_go(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(copies, "COMPARE_S", 0.05)
+def test_what_its_client_has_read_can_go(make: Make) -> None:
     head, standby, hand = cluster(make, 2, 1)
     hand.ask("PUT", NAME, CONTENT, **TASK)
     assert hand.ask("DELETE", NAME)[0] == 200
     assert (head.files / NAME).stat().st_mtime == 0, "the next purge removes it, unless an unfinished task names it"
-    eventually(lambda: (standby.files / NAME).stat().st_mtime == 0)
+    assert (standby.files / NAME).stat().st_mtime == 0, "otherwise the leader would fetch it again"
 
 
 def test_a_refused_upload_says_why(make: Make) -> None:
