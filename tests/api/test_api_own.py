@@ -42,6 +42,7 @@ QUERIES = {
     "POST /v1/tasks": ("wait=0.01", "stream=1&wait=0.01"),
 }
 BODIES: dict[str, tuple[Any, ...]] = {
+    "POST /v1/files/free": ({"owner": "alice"},),
     "POST /v1/tasks": ({"argv": ["true"], "id": "{id}"}, {"argv": ["true"], "after": ["{id}"]}),
     "POST /v1/tasks/plan": ({"argv": ["true"], "after": ["{id}"]},),
     "POST /v1/tasks/wait": ({"ids": ["{id}"], "timeout": 0.01}, {"ids": ["{id}"], "timeout": 0.01, "stream": True}),

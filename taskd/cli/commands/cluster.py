@@ -53,8 +53,8 @@ def status(session: Session, as_json: bool) -> int:
 @cluster.command(
     "files",
     epilog="""\b
-Files of unfinished tasks, of schedules and of other users' tasks are never deleted,
-nor are files that were used in the last five minutes.
+Files of unfinished tasks, of schedules and of other users' tasks are never
+deleted, nor are files that were used in the last five minutes.
 
 \b
 Examples:
