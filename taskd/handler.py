@@ -14,19 +14,19 @@ import contextvars
 import importlib
 import importlib.metadata
 import inspect
+import math
 import sys
-import typing
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, ClassVar, TypeVar, overload
 
 import msgspec
 
+from taskd.hints import Parameters
 from taskd.values import duration_s
 
 ENTRY_POINTS = "taskd.handlers"
-SCHEMA_BYTES_MAX = 1 << 16  # Of the advertised schema. If it is longer, only the worker checks params.
 RETRIES_MAX = 10_000
 TIMEOUT_S_MAX = 10 * 366 * 86400.0
 Function = TypeVar("Function", bound=Callable[..., Any])
@@ -71,8 +71,8 @@ class Current(msgspec.Struct, frozen=True):
 
     def progress(self, fraction: float | None, text: str = "") -> None:
         """Show how far the task is: the part that is done, from 0 to 1 (None: unknown), and up to 200 characters. Call
-        it as often as you like: the last call counts, once a second."""
-        _progress.append((self.fence, None if fraction is None else float(fraction), str(text)))
+        it as often as you like: the last call counts, once a second. Raises ValueError for NaN and infinity."""
+        _progress.append((self.fence, checked_fraction(fraction), str(text)))
 
     def secret(self, name: str) -> str:
         """The secret with this name. It is in no environment variable, and not shown with this object. Raises
@@ -81,6 +81,15 @@ class Current(msgspec.Struct, frozen=True):
             return _secrets.get()[name]
         except KeyError:
             raise LookupError(f"the task has no secret {name!r}: name it in its `secrets`") from None
+
+
+def checked_fraction(fraction: float | None) -> float | None:
+    """The fraction of a progress report as a float. Raises ValueError for NaN and infinity."""
+    if fraction is None:
+        return None
+    if not math.isfinite(fraction):
+        raise ValueError(f"progress is a number from 0 to 1, not {fraction}; use None if it is unknown")
+    return float(fraction)
 
 
 _running: contextvars.ContextVar[Callable[[], Current]] = contextvars.ContextVar("taskd_running")
@@ -106,7 +115,7 @@ class TaskHandler:
     """A handler as a class: set `type` and write `execute`. One instance handles all calls of its process.
 
     `retries` and `timeout` (seconds, or text such as "10m"; 0: none) apply to tasks that do not set their own.
-    `execute` can be `async`. The type hint of `params` (a dict, a TypedDict, a dataclass, a msgspec Struct) says what
+    `execute` can be `async`. The type hint of `params` (a dict, a TypedDict, a dataclass, a pydantic model) says what
     is accepted. Without one, any JSON value is.
     """
 
@@ -115,7 +124,7 @@ class TaskHandler:
     timeout: ClassVar[float | str] = 0
 
     def execute(self, params: Any) -> Any:
-        """Do the work. The return value must be possible in JSON."""
+        """Do the work. The return value must have a JSON form: see docs/python.md."""
         raise NotImplementedError
 
 
@@ -139,54 +148,20 @@ class Handler:
         self.is_async = inspect.iscoroutinefunction(function)
         self.summary = _summary(function)
         self.version = _version_of(function)
-        self._names: tuple[str, ...] = ()
-        self._takes_extra = False
         self._takes_params = takes_params
-        kind = self._params_type() if takes_params else self._keywords_type()
-        schema = msgspec.json.encode(msgspec.json.schema(kind)) if kind is not Any else b"{}"
-        self.schema = schema if len(schema) <= SCHEMA_BYTES_MAX else b"{}"
-        self._decoder = msgspec.json.Decoder(kind)
+        if not takes_params:
+            _refuse_positional(type, function)
 
-    @property
-    def names(self) -> tuple[str, ...] | None:
-        """The names of its params; None if it accepts others."""
-        return None if self._takes_params or self._takes_extra else self._names
+    @cached_property
+    def parameters(self) -> Parameters:
+        """Made on first use, because a hint may name a class further down in its module. Raises UnusableHint."""
+        return Parameters(self.function, takes_params=self._takes_params)
 
-    def bind(self, params: bytes) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        """The arguments for the function. Raises msgspec.ValidationError, which names the wrong field."""
-        value = self._decoder.decode(params or b"{}")
-        if self._takes_params:
-            return (value,), {}
-        if self._takes_extra:
-            extra = msgspec.json.decode(params or b"{}")
-            return (), {**extra, **{name: getattr(value, name) for name in self._names}}
-        return (), {name: getattr(value, name) for name in self._names}
 
-    def _params_type(self) -> Any:
-        hints = _hints(self.function)
-        hints.pop("return", None)
-        (name,) = list(inspect.signature(self.function).parameters)[:1] or [""]
-        kind = hints.get(name, Any)
-        return kind if _is_supported(kind) else Any
-
-    def _keywords_type(self) -> Any:
-        hints = _hints(self.function)
-        fields: list[Any] = []
-        for name, parameter in inspect.signature(self.function).parameters.items():
-            if parameter.kind is parameter.VAR_KEYWORD:
-                self._takes_extra = True
-                continue
-            if parameter.kind in (parameter.POSITIONAL_ONLY, parameter.VAR_POSITIONAL):
-                raise HandlerError(f"{self.type}: params have names, so that {name!r} cannot be positional only")
-            kind = hints.get(name, Any)
-            kind = kind if _is_supported(kind) else Any
-            if parameter.default is parameter.empty:
-                fields.append((name, kind))
-            else:
-                fields.append((name, kind, msgspec.field(default_factory=partial(_same, parameter.default))))
-        self._names = tuple(field[0] for field in fields)
-        fields.sort(key=len)
-        return msgspec.defstruct("Params", fields, forbid_unknown_fields=not self._takes_extra)
+def _refuse_positional(type: str, function: Callable[..., Any]) -> None:
+    for name, parameter in inspect.signature(function).parameters.items():
+        if parameter.kind in (parameter.POSITIONAL_ONLY, parameter.VAR_POSITIONAL):
+            raise HandlerError(f"{type}: params have names, so that {name!r} cannot be positional only")
 
 
 def _retries(type: str, retries: int) -> int:
@@ -203,26 +178,6 @@ def _timeout_s(type: str, timeout: float | str) -> float:
     if not 0 <= seconds <= TIMEOUT_S_MAX:
         raise HandlerError(f'{type}: a timeout is seconds or text such as "10m", not {timeout!r}')
     return seconds
-
-
-def _same(value: Any) -> Any:
-    return value  # A default is passed as the function's own object, as in a normal call.
-
-
-def _hints(function: Callable[..., Any]) -> dict[str, Any]:
-    try:
-        return typing.get_type_hints(function, include_extras=True)
-    except (NameError, TypeError):
-        return {}  # Hints that cannot be resolved. Anything is accepted.
-
-
-def _is_supported(kind: Any) -> bool:
-    try:
-        msgspec.json.Decoder(kind)
-        msgspec.json.schema(kind)
-    except TypeError:
-        return False
-    return True
 
 
 def _summary(target: Any) -> str:
@@ -293,8 +248,9 @@ def load(
     modules: Iterable[str], skipped: Collection[str] = (), entering: Callable[[str], object] = lambda step: None
 ) -> tuple[dict[str, Handler], list[str]]:
     """Import modules and the entry points of installed packages. Returns all handlers by type, and the problems in
-    words. A module that cannot be imported only removes its own handlers. `entering` is called before each step
-    ("module a.b"). The steps in `skipped` are left out, because they crashed the process before."""
+    words. A module that cannot be imported only removes its own handlers, and a type hint that cannot be used only
+    its own handler. `entering` is called before each step ("module a.b"). The steps in `skipped` are left out,
+    because they crashed the process before."""
     problems: list[str] = []
     steps: list[tuple[str, Callable[[], object]]] = [
         (f"module {name}", partial(importlib.import_module, name)) for name in modules
@@ -306,7 +262,17 @@ def load(
     for kind in _subclasses(TaskHandler):
         if "type" in vars(kind) and _is_imported(kind):
             _take(f"class {kind.__qualname__}", partial(_register_class, kind), skipped, entering, problems)
-    return {name: it for name, it in _registry.items() if _is_imported(it.function)}, problems
+    handlers: dict[str, Handler] = {}
+    for handler in list(_registry.values()):
+        if _is_imported(handler.function):
+            _take(f"handler {handler.type}", partial(_offer, handler, handlers), skipped, entering, problems)
+    return handlers, problems
+
+
+def _offer(handler: Handler, handlers: dict[str, Handler]) -> None:
+    """Add a handler if its type hints can be used. Raises UnusableHint."""
+    _ = handler.parameters
+    handlers[handler.type] = handler
 
 
 def _take(

@@ -9,7 +9,8 @@ from typing import Any
 
 import msgspec
 
-from taskd.handler import Current, enter, enter_secrets
+from taskd.handler import Current, checked_fraction, enter, enter_secrets
+from taskd.json_form import to_json
 
 TASK_ID = "01900000-0000-7000-8000-000000000000"
 
@@ -21,7 +22,7 @@ class TaskInTest(Current, frozen=True):
 
     def progress(self, fraction: float | None, text: str = "") -> None:
         """See Current."""
-        self.reported.append((fraction, text))
+        self.reported.append((checked_fraction(fraction), str(text)))
 
 
 @contextmanager
@@ -33,9 +34,12 @@ def as_task(
 
     with as_task(attempt=2, secrets={"TOKEN": "x"}, inputs=[{"result": 3}]):
         assert resize("a.jpg") == {"width": 640}
+
+    Raises TypeError or ValueError for `inputs` that no task could have returned, such as NaN.
     """
     with NamedTemporaryFile(buffering=0) as file:
-        file.write(msgspec.json.Encoder().encode_lines(inputs))
+        for place, one in enumerate(inputs):
+            file.write(to_json(one, f"inputs[{place}]") + b"\n")
         current = TaskInTest(task_id, attempt, fence, index, item, file.name)
         tokens = enter(lambda: current), enter_secrets(secrets or {})
         try:

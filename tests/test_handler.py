@@ -15,8 +15,9 @@ import msgspec
 import pytest
 
 from taskd import handler as handler_module
-from taskd.handler import Handler, HandlerError, TaskHandler, current, load, task
-from taskd.testing import as_task
+from taskd.handler import Current, Handler, HandlerError, TaskHandler, current, load, task
+from taskd.hints import InvalidParams
+from taskd.testing import TaskInTest, as_task
 
 
 @pytest.fixture(autouse=True)
@@ -35,13 +36,13 @@ def declared(function: Callable[..., Any], takes_params: bool = False) -> Handle
 
 
 def called(handler: Handler, params: Any) -> Any:
-    arguments, keywords = handler.bind(json.dumps(params).encode())
+    arguments, keywords = handler.parameters.bind(json.dumps(params).encode())
     return handler.function(*arguments, **keywords)
 
 
 def refused(handler: Handler, params: Any) -> str:
-    with pytest.raises(msgspec.ValidationError) as caught:
-        handler.bind(json.dumps(params).encode())
+    with pytest.raises(InvalidParams) as caught:
+        handler.parameters.bind(json.dumps(params).encode())
     return str(caught.value)
 
 
@@ -80,6 +81,14 @@ def test_as_task_keeps_the_progress_that_was_reported() -> None:
     assert task.reported == [(0.5, "epoch 1"), (None, "")]
 
 
+def test_nan_is_refused_as_progress_and_as_an_input() -> None:
+    for attempt in (Current("id", 1, "1.1.1"), TaskInTest("id", 1, "1.1.1")):
+        with pytest.raises(ValueError, match="not nan; use None"):
+            attempt.progress(float("nan"))
+    with pytest.raises(ValueError, match=r"inputs\[0\].result is inf"), as_task(inputs=[{"result": float("inf")}]):
+        pass
+
+
 # -- Functions ---------------------------------------------------------------------------------------------------------
 
 
@@ -99,7 +108,7 @@ def test_hints_and_defaults_are_the_schema() -> None:
     assert "width" in refused(handler, {"path": "a", "width": "wide"})
     assert "depth" in refused(handler, {"path": "a", "depth": 3})
     assert "object" in refused(handler, [1])
-    schema = json.loads(handler.schema)["$defs"]["Params"]
+    schema = json.loads(handler.parameters.schema)["$defs"]["Params"]
     assert (schema["required"], set(schema["properties"])) == (["path"], {"path", "width", "modes"})
     assert handler.summary == "Make it smaller."
     assert (handler.is_async, handler.retries, handler.timeout_s) == (False, 0, 0.0)
@@ -107,7 +116,7 @@ def test_hints_and_defaults_are_the_schema() -> None:
 
 def test_no_params_are_an_empty_object() -> None:
     handler = declared(lambda: "called")
-    assert handler.function(*handler.bind(b"")[0]) == "called"
+    assert handler.function(*handler.parameters.bind(b"")[0]) == "called"
     assert "surplus" in refused(handler, {"surplus": 1})
 
 
@@ -138,20 +147,6 @@ def test_positional_only_is_refused() -> None:
         declared(lambda *rest: rest)
 
 
-def test_hints_that_json_cannot_hold_accept_anything() -> None:
-    def odd(stream: Callable[[], int], missing: NoSuchName, either: int | complex, fine: int) -> Any:  # type: ignore[name-defined]  # noqa: F821
-        return stream, missing, either, fine
-
-    assert called(declared(odd), {"stream": 1, "missing": 2, "either": "3", "fine": "4"}) == (1, 2, "3", "4")
-
-    def partly(stream: Callable[[], int], fine: int) -> Any:
-        return stream, fine
-
-    handler = declared(partly)
-    assert called(handler, {"stream": "anything", "fine": 4}) == ("anything", 4)
-    assert "fine" in refused(handler, {"stream": 1, "fine": "four"})
-
-
 class Size(msgspec.Struct):
     width: Annotated[int, msgspec.Meta(ge=1)]
 
@@ -169,7 +164,7 @@ def test_rich_hints_are_made_of_json() -> None:
     handler = declared(work)
     picture, mode = called(handler, {"picture": {"path": "a", "sizes": [{"width": 2}]}})
     assert (picture, mode) == (Picture("a", [Size(2)]), "fast")
-    assert "$.picture.sizes[0].width" in refused(handler, {"picture": {"path": "a", "sizes": [{"width": 0}]}})
+    assert "params.picture.sizes[0].width" in refused(handler, {"picture": {"path": "a", "sizes": [{"width": 0}]}})
     assert "mode" in refused(handler, {"picture": {"path": "a", "sizes": []}, "mode": "slow"})
 
 
@@ -181,7 +176,7 @@ def test_a_schema_too_large_to_advertise_is_checked_by_the_worker_alone() -> Non
 
     choose.__annotations__["word"] = kind
     handler = declared(choose)
-    assert handler.schema == b"{}"
+    assert handler.parameters.schema == b"{}"
     assert "word" in refused(handler, {"word": "short"})
 
 
@@ -273,8 +268,8 @@ def test_classes_are_handlers() -> None:
     assert called(handlers["double"], {"number": 4}) == 8
     assert (handlers["double"].retries, handlers["double"].timeout_s) == (2, 300.0)
     assert "number" in refused(handlers["double"], {"number": "four"})
-    assert handlers["loose"].schema == b"{}"
-    assert handlers["loose"].bind(b"[1]") == (([1],), {})
+    assert handlers["loose"].parameters.schema == b"{}"
+    assert handlers["loose"].parameters.bind(b"[1]") == (([1],), {})
     assert handlers["loose"].is_async
     assert "Loose" in TaskHandler.__subclasses__()[-1].__qualname__
 
@@ -328,3 +323,37 @@ def test_decorated_functions_keep_their_hints() -> None:
         return resize(*arguments, **keywords)
 
     assert "width" in refused(declared(wrapper), {"path": "a", "width": "wide"})
+
+
+def test_a_hint_that_cannot_be_used_removes_only_its_own_handler(tmp_path: Path) -> None:
+    (tmp_path / "hinted.py").write_text(
+        "from __future__ import annotations\n"
+        "import dataclasses, typing\n"
+        "from taskd import task\n"
+        "if typing.TYPE_CHECKING:\n    from decimal import Decimal\n"
+        "@task\ndef twice(amount: Decimal): return amount * 2\n"
+        "@task\ndef size(job: DefinedLater) -> Decimal: return job.size\n"
+        "@dataclasses.dataclass\nclass DefinedLater:\n    size: int\n"
+    )
+    handlers, problems = load_from(tmp_path, "hinted")
+    assert set(handlers) == {"size"}
+    assert called(handlers["size"], {"job": {"size": 3}}) == 3
+    assert problems == [
+        "handler twice: UnusableHint: `amount: Decimal` cannot be used: name 'Decimal' is not defined. "
+        "Import or define it at the top of the module, not under `if TYPE_CHECKING:`"
+    ]
+
+
+def test_a_class_can_define_the_type_of_its_params() -> None:
+    class Nested(TaskHandler):
+        type = "nested"
+
+        @dataclasses.dataclass
+        class Job:
+            path: Path
+
+        def execute(self, params: Job) -> Any:
+            return params.path
+
+    handlers, _ = load([])
+    assert called(handlers[Nested.type], {"path": "a"}) == Path("a")

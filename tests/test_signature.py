@@ -12,6 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from taskd.handler import Handler
+from taskd.hints import InvalidParams
 from taskd.signature import Checker
 
 
@@ -43,8 +44,8 @@ VALUES = st.recursive(
 
 def is_taken_by_the_worker(handler: Handler, params: bytes) -> bool:
     try:
-        handler.bind(params)
-    except msgspec.ValidationError:
+        handler.parameters.bind(params)
+    except InvalidParams:
         return False
     return True
 
@@ -54,7 +55,7 @@ def is_taken_by_the_worker(handler: Handler, params: bytes) -> bool:
 def test_whatever_is_refused_here_the_worker_refuses_too(function: Callable[..., None], params: dict[str, Any]) -> None:
     handler = Handler("it", function, takes_params=False)
     text = json.dumps(params).encode()
-    wrong = Checker(handler.schema).check(text)
+    wrong = Checker(handler.parameters.schema).check(text)
     assert wrong is None or not is_taken_by_the_worker(handler, text), wrong
 
 
@@ -76,7 +77,7 @@ def test_whatever_is_refused_here_the_worker_refuses_too(function: Callable[...,
     ],
 )
 def test_what_is_wrong_is_told_with_its_place(function: Callable[..., None], params: Any, place: str) -> None:
-    checker = Checker(Handler("it", function, takes_params=False).schema)
+    checker = Checker(Handler("it", function, takes_params=False).parameters.schema)
     assert place in (checker.check(json.dumps(params).encode()) or "")
 
 
@@ -92,7 +93,10 @@ def test_what_is_wrong_is_told_with_its_place(function: Callable[..., None], par
     ],
 )
 def test_what_fits_passes(function: Callable[..., None], params: Any) -> None:
-    assert Checker(Handler("it", function, takes_params=False).schema).check(json.dumps(params).encode()) is None
+    assert (
+        Checker(Handler("it", function, takes_params=False).parameters.schema).check(json.dumps(params).encode())
+        is None
+    )
 
 
 def test_limits_count() -> None:

@@ -110,7 +110,11 @@ def _find_node(text: str, service: Service, *likely: Callable[[NodeView], bool])
 
 async def cluster(request: ApiRequest, service: Service) -> ApiResponse:
     """The cluster as the leader sees it, or as this node sees it if the leader cannot be reached."""
-    return answer(await _find_view(request, service))
+    view = await _find_view(request, service)
+    if not request.caller.is_admin:  # The error of a module may contain anything, even a password.
+        steps = tuple(problem.partition(": ")[0] for problem in view.handler_problems)
+        view = replace(view, handler_problems=steps)
+    return answer(view)
 
 
 async def _find_view(request: ApiRequest, service: Service) -> ClusterView:
@@ -126,6 +130,7 @@ async def _find_view(request: ApiRequest, service: Service) -> ClusterView:
             return replace(
                 seen, node_id=own.node_id, name=own.name, roles=own.roles, version=own.version, state_dir=own.state_dir,
                 supervisor=own.supervisor, read=tuple(dict.fromkeys(seen.read + own.read)),
+                handler_problems=own.handler_problems,
             )  # fmt: skip
     except (TaskdError, TimeoutError, msgspec.DecodeError):
         pass  # This answer is most important when something is wrong.

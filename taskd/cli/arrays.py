@@ -11,9 +11,8 @@ from typing import Any
 import click
 
 from taskd.cli.output import note
-from taskd.cli.submission import objects_in
+from taskd.cli.submission import json_of, objects_in
 from taskd.client.arrays import packed
-from taskd.client.endpoints import encode
 
 Json = dict[str, Any]
 
@@ -51,11 +50,20 @@ def array_of(task: Json, *, numbers: str | None, each_line: str | None, null: bo
         return {"array": {"numbers": numbers, **limits}}
     items: Iterator[Any] = objects_in(each_line, '{"seed": 1}') if "type" in task else _items(each_line, null)
     try:
-        return {"array": {"packed": packed(items, encode), **limits}}
+        return {"array": {"packed": packed(items, _block_json), **limits}}
     except UnicodeDecodeError:
         raise click.UsageError(f"--each-line {each_line}: this is not UTF-8 text; iconv can convert it") from None
     except ValueError as error:
         raise click.UsageError(f"--each-line {each_line}: {error}") from None
+
+
+def _block_json(items: list[Any]) -> bytes:
+    try:
+        return json_of(items)
+    except click.UsageError:
+        for item in items:  # The index within the block is not the number of the line, so name only the param.
+            json_of(item, "params")
+        raise
 
 
 def _items(source: str, null: bool) -> Iterator[str]:

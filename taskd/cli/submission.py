@@ -142,7 +142,21 @@ def with_files(session: Session, task: Json, directory: str = "") -> Json:
 
 def encode(task: Json) -> bytes:
     """A task as JSON, with a new id if it has none."""
-    return json.dumps({"id": new_id(), **task}, ensure_ascii=False, separators=(",", ":")).encode()
+    return json_of({"id": new_id(), **task})
+
+
+def json_of(document: Any, name: str = "") -> bytes:
+    """Tasks or params as JSON. Raises UsageError for NaN and infinity, with their place in the document `name`."""
+    try:
+        text = json.dumps(document, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
+    except (TypeError, ValueError):  # NaN, or a date from TOML. Only these are worth the time to import msgspec.
+        from taskd.json_form import to_json
+
+        try:
+            return to_json(document, name)
+        except ValueError as error:
+            raise click.UsageError(str(error)) from None
+    return text.encode()
 
 
 def objects_in(source: str, example: str) -> Iterator[Json]:

@@ -313,6 +313,7 @@ class Cluster(View, frozen=True):
     supervisor: Supervisor | None = None
     read: tuple[str, ...] = ()
     shares_database: bool = False  # The schedulers have one PostgreSQL database.
+    handler_problems: tuple[str, ...] = ()  # what the node that was asked could not load
 
 
 class Handler(View, frozen=True):
@@ -344,6 +345,23 @@ class Queues(View, frozen=True):
     """All queues that have settings or unfinished tasks."""
 
     queues: list[Queue]
+
+
+class Schedule(View, frozen=True):
+    """A schedule. `next` and `last` are the times of its runs in UTC seconds, or None. `every` is in seconds, and 0 if
+    the schedule has `cron`. `tasks` is what each run submits."""
+
+    name: str
+    owner: str = ""
+    cron: str = ""
+    every: float = 0.0
+    zone: str = "UTC"
+    missed: str = "last"
+    overlap: str = "skip"
+    paused: bool = False
+    next: float | None = None
+    last: float | None = None
+    tasks: Any = None
 
 
 class Page(View, frozen=True):
@@ -382,3 +400,4 @@ decode_page = msgspec.json.Decoder(Page).decode
 decode_queue = msgspec.json.Decoder(Queue).decode
 decode_queues = msgspec.json.Decoder(Queues).decode
 decode_result = msgspec.json.Decoder(Result).decode
+decode_schedule = msgspec.json.Decoder(Schedule).decode

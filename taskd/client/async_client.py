@@ -9,7 +9,18 @@ from contextlib import aclosing, asynccontextmanager, suppress
 from typing import Any, Unpack
 
 from taskd.client import answers, endpoints, submission
-from taskd.client.answers import Cluster, Explanation, Handler, Node, Queue, Result, Task, TaskDetail
+from taskd.client.answers import (
+    Cluster,
+    Explanation,
+    Handler,
+    Node,
+    Queue,
+    Result,
+    Schedule,
+    Task,
+    TaskDetail,
+    decode_schedule,
+)
 from taskd.client.async_streams import AsyncResultFlow
 from taskd.client.async_transport import AsyncTransport
 from taskd.client.call import ANSWER_S, Call, Deadline
@@ -163,11 +174,11 @@ class AsyncClient(AnyClient[AsyncTransport]):
         """Run a handler, or a command given as a list, many times as one task. See Client.array."""
         return await self._submit(submission.array(task, await self._named({}, is_array=True), options))
 
-    def schedule(self, name: str, **times: Unpack[Times]) -> Scheduled[Awaitable[bytes]]:
+    def schedule(self, name: str, **times: Unpack[Times]) -> Scheduled[Awaitable[Schedule]]:
         """Run a task again and again: await client.schedule("nightly", cron="30 2 * * *").submit("backup")"""
 
-        async def submit(call: Call) -> bytes:
-            return await asyncio.to_thread(self.files.submit, call)
+        async def submit(call: Call) -> Schedule:
+            return decode_schedule(await asyncio.to_thread(self.files.submit, call))
 
         return Scheduled(name, times, self._options, self.files, submit)
 

@@ -9,8 +9,19 @@ from copy import copy
 from typing import Any, Generic, Self, TypeVar, Unpack
 
 from taskd.client import answers, endpoints, submission
-from taskd.client.answers import Cluster, Explanation, Handler, Node, Queue, Result, Task, TaskDetail
-from taskd.client.call import ANSWER_S, PATIENCE_S, Deadline
+from taskd.client.answers import (
+    Cluster,
+    Explanation,
+    Handler,
+    Node,
+    Queue,
+    Result,
+    Schedule,
+    Task,
+    TaskDetail,
+    decode_schedule,
+)
+from taskd.client.call import ANSWER_S, PATIENCE_S, Call, Deadline
 from taskd.client.endpoints import Filters
 from taskd.client.errors import TaskdError, TaskError
 from taskd.client.files import TaskFiles
@@ -191,8 +202,12 @@ class Client(AnyClient[Transport]):
     def submit(self, task: object, /, *, after: Sequence[object] = (), **params: Any) -> Handle:
         """Run a handler. `task` is its type, or a function declared with @task; the rest are its params.
 
-        When this returns, the task is on the disk of the scheduler. Params are JSON values, or objects that can be
-        converted: dataclasses, datetimes, UUIDs. Raises TypeError for other objects.
+        When this returns, the task is on the disk of the scheduler. Params are JSON values, or objects with a JSON
+        form (docs/python.md has the table): paths, dataclasses, pydantic models, datetimes and others.
+
+        Raises:
+            TypeError: A param has no JSON form.
+            ValueError: JSON would change a param, for example NaN or infinity.
         """
         options = self.with_options(after=after)._options if after else self._options
         return self._submit(submission.head(submission.task_type(task), options), params)
@@ -217,9 +232,13 @@ class Client(AnyClient[Transport]):
         """
         return self._submit(submission.array(task, self.files.named(self._options, is_array=True), options))
 
-    def schedule(self, name: str, **times: Unpack[Times]) -> Scheduled[bytes]:
+    def schedule(self, name: str, **times: Unpack[Times]) -> Scheduled[Schedule]:
         """Run a task again and again: client.schedule("nightly", cron="30 2 * * *").submit("backup")"""
-        return Scheduled(name, times, self._options, self.files, self.files.submit)
+
+        def submit(call: Call) -> Schedule:
+            return decode_schedule(self.files.submit(call))
+
+        return Scheduled(name, times, self._options, self.files, submit)
 
     @contextmanager
     def batch(self) -> Iterator[Client]:

@@ -12,8 +12,9 @@ from taskd.client.call import Call
 from taskd.client.files import TaskFiles
 from taskd.client.submission import Options
 from taskd.client.zone import default_zone
+from taskd.json_form import to_json
 
-Sent = TypeVar("Sent")  # of the blocking client: the answer. Of the other one: to be awaited
+Sent = TypeVar("Sent")  # of the blocking client: the Schedule. Of the other one: to be awaited
 
 
 class Times(TypedDict, total=False):
@@ -36,15 +37,15 @@ class Scheduled(Generic[Sent]):
         self._options = {"name": name, **options}
 
     def submit(self, task: object, /, **params: Any) -> Sent:
-        """Run a handler each time."""
+        """Run a handler each time. Returns the schedule. Raises TypeError and ValueError as Client.submit does."""
         return self._put(submission.head(submission.task_type(task), self._options, params=params))
 
     def submit_command(self, command: Sequence[str] | str, /, **options: Unpack[Options]) -> Sent:
-        """Run a command each time."""
+        """Run a command each time. Returns the schedule."""
         wanted = {**self._options, **submission.checked(options)}
         return self._put(submission.command(command, self._files.named(wanted)))
 
     def _put(self, head: bytes) -> Sent:
         zone = self._times.get("zone") or default_zone(has_cron="cron" in self._times)
         body = {**self._times, "zone": zone, "tasks": msgspec.Raw(head + b"}")}
-        return self._send(endpoints.schedule("PUT", self._name, body=msgspec.json.encode(body)))
+        return self._send(endpoints.schedule("PUT", self._name, body=to_json(body, "")))

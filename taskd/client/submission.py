@@ -8,13 +8,12 @@ from datetime import datetime, timedelta
 from itertools import islice
 from typing import Any, Literal, NamedTuple, TypedDict
 
-import msgspec
-
 from taskd.client.answers import decode_acted
 from taskd.client.arrays import packed
 from taskd.client.directory import current_directory, current_umask
 from taskd.client.endpoints import lists_of
 from taskd.client.ids import new_id
+from taskd.json_form import to_json
 
 Duration = float | str | timedelta
 Instant = float | str | datetime
@@ -126,7 +125,7 @@ def checked(options: Mapping[str, Any]) -> dict[str, Any]:
 
 def head(type: str, options: Mapping[str, Any], **work: Any) -> bytes:
     """The common part of several tasks, as JSON without its closing brace. `options` come from `checked`."""
-    return msgspec.json.encode({"type": type, **work, **options})[:-1]
+    return to_json({"type": type, **work, **options}, "")[:-1]
 
 
 def command(command: Sequence[str] | str, options: Mapping[str, Any]) -> bytes:
@@ -141,10 +140,20 @@ def array(task: object, common: Mapping[str, Any], options: ArrayOptions) -> byt
     each, params, after = (array.pop(name, None) for name in ("each", "params", "after"))
     fields = {**common, **checked({"after": after}), "array": array}
     if each is not None:
-        array["packed"] = packed(map(str, each) if isinstance(task, list | tuple) else each, msgspec.json.encode)
+        items = map(str, each) if isinstance(task, list | tuple) else each
+        array["packed"] = packed(items, _block_json)
     if isinstance(task, list | tuple):
         return command(task, fields)
     return head(task_type(task), fields, params=params or {})
+
+
+def _block_json(items: list[Any]) -> bytes:
+    try:
+        return to_json(items, "each")
+    except ValueError:
+        for item in items:  # The index within the block is not that of the entry, so name only the param.
+            to_json(item, "params")
+        raise
 
 
 def http(url: str, params: Any, common: Mapping[str, Any], options: HttpOptions) -> bytes:
@@ -163,7 +172,7 @@ def one(head: bytes, params: Mapping[str, Any] | list[Mapping[str, Any]] | None 
         return task_id, b'%b,"id":"%b"}' % (head, task_id.encode())
     if not isinstance(params, Mapping | list):
         raise TypeError(f"the parameters of a task are a dict of names and values, not {params!r:.100}")
-    return task_id, b'%b,"id":"%b","params":%b}' % (head, task_id.encode(), msgspec.json.encode(params))
+    return task_id, b'%b,"id":"%b","params":%b}' % (head, task_id.encode(), to_json(params, "params"))
 
 
 def map_head(task: object, options: Mapping[str, Any], calls: int) -> bytes:
@@ -177,7 +186,7 @@ def chunks(head: bytes, params: Iterable[Mapping[str, Any]], calls: int = 1) -> 
     """Tasks that differ by their params, in requests of a bounded size; `params` is read no further than needed. Each
     task makes so many calls.
 
-    Raises TypeError for what JSON cannot hold, and ValueError for a task that is larger than any request.
+    Raises TypeError for what JSON cannot hold, and ValueError for NaN, infinity or a task larger than any request.
     """
     ids: list[str] = []
     sizes: dict[str, int] = {}

@@ -263,6 +263,7 @@ async def serve_api(
         shell, calls, cluster, mesh.peers, files, read_output, metrics, free_min_bytes, backups, audit,
         str(state.path.absolute()), work.closing.set_pause if work is not None else no_worker,
         work.supervisor if work is not None else None, executor_ends, reads_own=config.api.read == "own",
+        handler_problems=lambda: work.pool.problems if work is not None else (),
     )  # fmt: skip
     if store is not None:
         background.start(service.feed.run())

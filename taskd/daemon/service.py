@@ -70,11 +70,13 @@ class DaemonService:
         read_output: ReadOutput | None, metrics: Callable[[], bytes], free_disk_min_bytes: int,
         backups: Backups | None, audit_log: AuditLog, state_dir: str, set_pause: SetPause,
         supervisor: SupervisorClient | None, executor_ends: ExecutorEnds, *, reads_own: bool,
+        handler_problems: Callable[[], tuple[str, ...]] = tuple,
     ) -> None:  # fmt: skip
         self._shell, self._node = shell, shell.node
         self._calls = calls
         self._executor_ends = executor_ends
         self._files = files
+        self._handler_problems = handler_problems
         self._peers, self._views = peers, Views(shell, cluster, peers, state_dir, supervisor, files.problem)
         self._read_output, self._backups, self._audit_log = read_output, backups, audit_log
         self._free_disk_min_bytes = free_disk_min_bytes
@@ -382,7 +384,7 @@ class DaemonService:
 
     def cluster(self) -> ClusterView:
         read = () if self._node.scheduler is None else ("own" if self.reads_own else "all",)
-        return replace(self._views.cluster(), read=read)
+        return replace(self._views.cluster(), read=read, handler_problems=self._handler_problems())
 
     def backup(self) -> AsyncIterator[bytes]:
         if self._shell.store is not None and self._shell.store.is_shared:

@@ -101,6 +101,16 @@ async def test_wrong_settings_of_queues_are_refused(service: FakeService, body: 
     assert service.settings == {}
 
 
+async def test_only_administrators_see_why_a_module_was_not_loaded(
+    service: FakeService, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    view = replace(service.cluster(), handler_problems=("module shop: OSError: wrong password 1234",))
+    monkeypatch.setattr(service, "cluster", lambda: view)
+    for caller, problem in ((ROOT, view.handler_problems[0]), (ALICE, "module shop")):
+        _, answer = await service.ask("GET", "/v1/cluster", caller=caller)
+        assert answer["handler_problems"] == [problem]
+
+
 async def test_the_cluster_and_its_handlers(service: FakeService) -> None:
     status, answer = await service.ask("GET", "/v1/cluster")
     assert (status, answer["leader_name"], answer["health"]) == (200, "head", "ok")

@@ -458,6 +458,11 @@ def test_the_doctor_reports_that_all_owners_share_a_user(taskd: Taskd, daemon: F
     assert "all users share the system user taskd-task" in text
 
 
+def test_the_doctor_reports_handlers_that_were_not_loaded(taskd: Taskd, daemon: FakeDaemon, home: Path) -> None:
+    daemon.cluster["handler_problems"] = ["handler twice: UnusableHint: why"]
+    assert findings(taskd)[1]["handlers"] == ("warn", "while loading: handler twice: UnusableHint: why")
+
+
 def test_a_closed_worker_is_shown_with_the_reason(taskd: Taskd, daemon: FakeDaemon, home: Path) -> None:
     daemon.nodes[1].update(slots=0, running=1, closed="paused by alice until 17:30")
     for command in ("status", "nodes"):

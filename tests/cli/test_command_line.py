@@ -151,6 +151,26 @@ def test_our_own_bug_is_told_without_a_traceback(taskd: Taskd, monkeypatch: pyte
         main.run(["list"])
 
 
+@pytest.mark.parametrize("number", ["NaN", "-Infinity", "1e999"])
+def test_numbers_that_json_lacks_are_refused(taskd: Taskd, daemon: FakeDaemon, tmp_path: Path, number: str) -> None:
+    params = f'{{"limit": {number}}}'
+    (tmp_path / "lines").write_text(params)
+    (tmp_path / "json").write_text(f'{{"type": "echo", "params": {params}}}')
+    (tmp_path / "toml").write_text(f'[task.one]\ntype = "echo"\nparams.limit = {float(number)}')
+    one = ("--type", "echo", "--params", params)
+    for arguments in (
+        ("submit", *one),
+        ("submit", *one, "--dry-run"),
+        ("submit", "--type", "echo", "--each-line", str(tmp_path / "lines")),
+        ("submit", "--from-json", str(tmp_path / "json")),
+        ("submit", "--from-toml", str(tmp_path / "toml")),
+        ("schedule", "add", "nightly", "--every", "1h", *one),
+    ):
+        ran = taskd(*arguments)
+        assert ran.code == 2
+        assert f"params.limit is {float(number)}, and JSON has no such number" in ran.err
+
+
 @pytest.mark.parametrize("arguments", [("--", "echo", "a\udcff"), ("-e", "A=a\udcff", "--", "true")])
 def test_text_that_is_not_utf_8_is_no_bug_of_ours(taskd: Taskd, daemon: FakeDaemon, arguments: tuple[str, ...]) -> None:
     """Arguments are bytes on Linux, and JSON is UTF-8."""

@@ -37,6 +37,7 @@ from aiohttp import web
 
 from taskd.client.arrays import is_array
 from taskd.client.ids import new_id
+from taskd.values import duration_s
 
 FINAL = {"succeeded", "failed", "cancelled", "timed_out", "expired"}
 Json = dict[str, Any]
@@ -638,7 +639,10 @@ class FakeDaemon:
     def _shown(self, name: str) -> Json:
         plain = {"cron": "", "every": 0.0, "zone": "UTC", "missed": "last", "overlap": "skip", "paused": False}
         shown = {"owner": "ana", "next": 4e9, "last": 1.0, "last_id": "", "last_state": "running", "skipped": 2.0}
-        return {**plain, **shown, "skipped_because": "so", **self.schedules[name], "name": name}
+        view = {**plain, **shown, "skipped_because": "so", **self.schedules[name], "name": name}
+        if isinstance(view["every"], str):
+            view["every"] = duration_s(view["every"])
+        return view
 
     async def _queues(self, request: web.Request) -> web.StreamResponse:
         return web.json_response({"queues": list(self.queues.values())})

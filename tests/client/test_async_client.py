@@ -323,5 +323,6 @@ async def test_no_daemon_is_said_at_once(tmp_path: Path) -> None:
 
 
 async def test_schedules(client: AsyncClient, daemon: FakeDaemon) -> None:
-    await client.schedule("nightly", cron="30 2 * * *").submit("backup")
+    nightly = await client.schedule("nightly", cron="30 2 * * *").submit("backup")
+    assert nightly.name == "nightly"
     assert daemon.schedules["nightly"]["tasks"] == {"type": "backup", "params": {}, "name": "nightly"}

@@ -73,6 +73,25 @@ def test_what_json_knows_in_another_form_may_be_a_parameter(client: Client) -> N
         client.submit("echo", value=object())
 
 
+def test_infinity_is_refused_however_it_is_submitted(client: Client) -> None:
+    params = {"value": float("inf")}
+    ways = [
+        lambda: client.submit("echo", **params),
+        lambda: client.submit_many("echo", [params]),
+        lambda: list(client.map("echo", [params])),
+        lambda: list(client.map("echo", [params], chunk=2)),
+        lambda: client.array("echo", each=[params]),
+        lambda: client.array("echo", numbers="1-2", params=params),
+        lambda: client.submit_http("http://localhost/", params),
+        lambda: client.schedule("nightly", every=60).submit("echo", **params),
+    ]
+    for submit in ways:
+        with pytest.raises(ValueError, match=r"^params(\[0\])?\.value is inf"):
+            submit()
+    with pytest.raises(ValueError, match=r"^timeout is inf"):
+        client.with_options(timeout=float("inf")).submit("echo")
+
+
 def test_a_failure_says_what_was_raised_and_where(client: Client) -> None:
     handle = client.submit("fail")
     with pytest.raises(TaskFailed, match="ValueError: no luck") as caught:
@@ -379,7 +398,8 @@ def test_tasks_come_page_by_page(client: Client, daemon: FakeDaemon) -> None:
 
 def test_schedules(client: Client, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TZ", "Europe/Berlin")
-    client.with_options(retries=2).schedule("nightly", cron="30 2 * * *").submit("backup", what="all")
+    nightly = client.with_options(retries=2).schedule("nightly", cron="30 2 * * *").submit("backup", what="all")
+    assert (nightly.name, nightly.cron, nightly.next) == ("nightly", "30 2 * * *", 4e9)
     client.schedule("poll", every="15m", zone="UTC").submit_command(["true"])
     task = {"type": "backup", "params": {"what": "all"}, "name": "nightly", "retries": 2}
     assert daemon.schedules["nightly"] == {"zone": "Europe/Berlin", "cron": "30 2 * * *", "tasks": task}

@@ -112,8 +112,9 @@ async def test_results_are_json(stage: HandlerStage, kind: str, result: bytes) -
 @pytest.mark.parametrize(
     ("kind", "type", "message"),
     [
-        ("object", "TypeError", "the handler returned object, which is not valid JSON"),
+        ("object", "TypeError", "the handler returned object, which cannot be sent: object has no JSON form"),
         ("generator", "TypeError", "the handler returned generator"),
+        ("infinity", "ValueError", "result.loss is inf, and JSON has no such number"),
         ("circle", "RecursionError", "the handler returned list"),
         ("huge", "ResultTooLarge", "2097154 bytes of JSON; 1048576 are allowed"),
     ],

@@ -105,7 +105,8 @@ class ClusterView(Wire, frozen=True, omit_defaults=False, forbid_unknown_fields=
     counts changes of leaders. `why` explains a `health` that is not ok. Only the leader knows the numbers of workers,
     slots and tasks (`by_leader`), and why it refuses new tasks (`refuses`, empty if it accepts them). `drained` workers
     and slots get no new tasks. `state_dir` and `supervisor` are those of the node that was asked. `read`: the
-    setting of the leader, then that of the scheduler that was asked, if it differs.
+    setting of the leader, then that of the scheduler that was asked, if it differs. `handler_problems`: the modules and
+    handlers that the node that was asked could not load. Only administrators get the reasons.
 
     If the leader is newer than the node that was asked, the answer may have more fields.
     """
@@ -135,6 +136,7 @@ class ClusterView(Wire, frozen=True, omit_defaults=False, forbid_unknown_fields=
     supervisor: SupervisorView | None = None
     read: tuple[str, ...] = ()
     shares_database: bool = False  # The schedulers have one PostgreSQL database.
+    handler_problems: tuple[str, ...] = ()
 
 
 class QueueRequest(Wire, frozen=True):

@@ -83,6 +83,9 @@ def _daemon(session: Session, found: Json) -> Iterator[Finding]:
                 worker, _ = _ask(other)
         if supervisor := worker.get("supervisor"):
             yield from _supervisor(worker, supervisor)
+        for problem in worker.get("handler_problems", ()):
+            advice = "the log of the worker has the reason; correct it, then restart the worker"
+            yield Finding(WARN, "handlers", f"while loading: {problem}", advice)
     if found["version"] != VERSION:
         advice = "restart the daemon after an upgrade"
         yield Finding(WARN, "version", f"the daemon has {found['version']}, this command {VERSION}", advice)

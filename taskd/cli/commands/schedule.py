@@ -28,7 +28,7 @@ from taskd.cli.output import (
 )
 from taskd.cli.parameters import DURATION
 from taskd.cli.session import Session, talks
-from taskd.cli.submission import refusal
+from taskd.cli.submission import json_of, refusal
 from taskd.client import endpoints
 from taskd.client.errors import ApiError
 from taskd.client.zone import default_zone, local_zone
@@ -122,7 +122,7 @@ def add(
     given = {"cron": cron or "", "every": every or 0.0, "zone": zone, "missed": missed, "overlap": overlap}
     body.update((field, value) for field, value in given.items() if value is not None)
     try:
-        view = session.submit(endpoints.schedule("PUT", called, owner, json.dumps(body).encode()))
+        view = session.submit(endpoints.schedule("PUT", called, owner, json_of(body)))
     except ApiError as error:
         error.field = (error.field or "").removeprefix("tasks").lstrip(".")
         raise refusal(error, names=names) from None

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import shlex
 import sys
@@ -18,7 +17,7 @@ from taskd.cli.grouped_help import GroupedCommand
 from taskd.cli.output import clean, note, plural, print_json, short, warn
 from taskd.cli.parameters import DOCUMENT, PAIR, count
 from taskd.cli.session import Session, talks
-from taskd.cli.submission import conditions, encode, lists_of, objects_in, refusal, task_options, with_files
+from taskd.cli.submission import conditions, encode, json_of, lists_of, objects_in, refusal, task_options, with_files
 from taskd.client import endpoints
 from taskd.client.arrays import is_array
 from taskd.client.errors import ApiError
@@ -216,7 +215,7 @@ def _submit(session: Session, work: WantedWork, key: str | None) -> Json:
     if work.one is None:
         bodies = lists_of(work.tasks)
     else:  # The daemon makes the id for a key.
-        bodies = iter([encode(work.one) if key is None else json.dumps(work.one).encode()])
+        bodies = iter([encode(work.one) if key is None else json_of(work.one)])
     try:
         for body in bodies:
             try:
@@ -249,7 +248,7 @@ def _warn_of_cluster(session: Session, accepted: Json) -> None:
 
 def _show_plan(session: Session, tasks: list[Json]) -> int:
     try:
-        plan = session.ask(endpoints.plan(json.dumps(tasks).encode()))
+        plan = session.ask(endpoints.plan(json_of(tasks, "tasks")))
     except ApiError as error:
         raise refusal(error) from None
     print_json(plan["tasks"] if len(tasks) > 1 else plan["tasks"][0])

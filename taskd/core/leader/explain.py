@@ -104,7 +104,7 @@ def explain_ready(scheduler: Scheduler, shape: Shape, task: Task | None = None) 
         return Why("NoMatchingNode", _nobody_here(fits), position, fits=fits)
     if not any(shape.type in worker.types for worker in here):
         close = get_close_matches(shape.type, sorted({type for worker in here for type in worker.types}), 1)
-        hint = f"; did you mean {close[0]!r}?" if close else ""
+        hint = f"; did you mean {close[0]!r}?" if close else "; `taskd doctor` on a worker shows load errors"
         text = f"no connected worker has a handler for {shape.type!r}{hint}"
         return Why("NoHandler", text, position, fits=fits)
     able = [worker for worker in here if worker.could_run(shape)]

@@ -15,20 +15,22 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from taskd import handler as declaring
+from taskd import hints
 from taskd.core.tasks.spec import RESULT_BYTES_MAX, ErrorInfo, Outcome, Report, encode, error_info
 from taskd.handler import Handler, enter, enter_secrets
+from taskd.hints import InvalidParams
+from taskd.json_form import class_name, to_json
 from taskd.runner.handlers.messages import Call
 from taskd.runner.handlers.printed import Printed
-from taskd.signature import wrong_params
 
 if TYPE_CHECKING:
     import asyncio
 
 FRAMES_MAX = 100  # Of a traceback: the last ones.
-_OWN_FILES = (__file__, declaring.__file__)  # Which call the handler's code.
+_OWN_FILES = (__file__, declaring.__file__, hints.__file__)  # Which call the handler's code.
 
 _decode_list = msgspec.json.Decoder(list[msgspec.Raw]).decode
-_encode_result = msgspec.json.Encoder().encode
+_encode_calls = msgspec.json.Encoder().encode
 
 
 class Terminated(BaseException):
@@ -36,10 +38,6 @@ class Terminated(BaseException):
 
     def __str__(self) -> str:
         return "the handler was told to end while it did this"
-
-
-class InvalidParams(Exception):
-    """They do not fit the handler."""
 
 
 class CallRunner:
@@ -82,9 +80,9 @@ class CallRunner:
         if self.told_to_end == call.number:  # The handler has caught the exception, and its work is not complete.
             return self._raised(Terminated())
         try:
-            result = _encode_result(value)
+            result = _encode_calls(value) if call.many else to_json(value, "result")
         except Exception as error:  # Whatever an object does when it is looked at.
-            problem = f"the handler returned {_kind_of(value)}, which is not valid JSON: {_text_of(error)}"
+            problem = f"the handler returned {class_name(type(value))}, which cannot be sent: {_text_of(error)}"
             return self._failed(type(error).__name__, problem)
         if len(result) > RESULT_BYTES_MAX:
             problem = f"the handler returned {len(result)} bytes of JSON; {RESULT_BYTES_MAX} are allowed"
@@ -92,11 +90,8 @@ class CallRunner:
         return Outcome.OK if failed is None else Outcome.EXCEPTION, self._report(result=result, error=failed)
 
     def _call(self, handler: Handler, params: bytes) -> Any:
-        try:
-            # This may run code of the user's: what dataclasses do when they are made.
-            arguments, keywords = handler.bind(params)
-        except (msgspec.DecodeError, UnicodeDecodeError) as error:
-            raise InvalidParams(wrong_params(error, handler.names)) from None
+        # This may run code of the user's: what dataclasses do when they are made.
+        arguments, keywords = handler.parameters.bind(params)
         value = handler.function(*arguments, **keywords)
         # Also of a plain function that wraps an async one.
         return self._wait_for(value) if isinstance(value, Coroutine) else value
@@ -108,7 +103,7 @@ class CallRunner:
         failed = None
         for each in _decode_list(params):
             try:
-                ended.append((True, msgspec.Raw(_encode_result(self._call(handler, bytes(each))))))
+                ended.append((True, msgspec.Raw(to_json(self._call(handler, bytes(each)), "result"))))
             except Terminated:
                 raise
             except BaseException as error:
@@ -254,8 +249,3 @@ def _text_of(error: BaseException) -> str:
         return str(error)
     except Exception:
         return "(the error cannot be shown)"
-
-
-def _kind_of(value: object) -> str:
-    kind = type(value)
-    return kind.__qualname__ if kind.__module__ == "builtins" else f"{kind.__module__}.{kind.__qualname__}"

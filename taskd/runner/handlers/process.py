@@ -133,7 +133,9 @@ class HandlerProcess:
             )
         self._page.enter("")
         handlers = tuple(
-            HandlerInfo(it.type, it.schema, encodable(it.summary), encodable(it.version), it.retries, it.timeout_s)
+            HandlerInfo(
+                it.type, it.parameters.schema, encodable(it.summary), encodable(it.version), it.retries, it.timeout_s
+            )
             for _, it in sorted(loaded.items())
         )
         self._stream.sendall(framed(encode(Ready(handlers, tuple(map(encodable, problems)), os.getpid()))))

@@ -114,6 +114,7 @@ def values(kind: str) -> Any:
         "set": {1},
         "bytes": b"ab",
         "object": object(),
+        "infinity": {"loss": float("inf")},
         "circle": _circle(),
         "huge": "x" * (2 << 20),
         "large": "x" * 1_000_000,
