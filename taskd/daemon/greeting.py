@@ -45,7 +45,7 @@ class Greeting(logging.Formatter):
             "another cluster runs on this machine": SHARE,
             "looking for other schedulers": "looking for other schedulers of this cluster, {seconds} s",
             "waiting for the cluster key": NO_KEY,
-            "stopping": "stopping; tasks that still run get some time to end",
+            "stopping": "stopping; tasks that still run are interrupted, and will run again",
         }
 
     def filter(self, record: logging.LogRecord) -> bool:

@@ -150,6 +150,11 @@ class SupervisorClient:
         """Kill a process and its descendants."""
         self._signal(name, msg.KillProcess(name))
 
+    def check_memory(self, name: str, limit_bytes: int) -> None:
+        """Kill a process and its descendants if together they use more memory than this now."""
+        if self._channel is not None:
+            self._send(msg.CheckMemory(name, limit_bytes))
+
     def _signal(self, name: str, message: msg.SupervisorMessage) -> None:
         if name in self._owners:
             self._signals[name] = message

@@ -105,6 +105,14 @@ class KillProcess(SupervisorMessage, frozen=True):
     name: str
 
 
+class CheckMemory(SupervisorMessage, frozen=True):
+    """Kill a process and its descendants, with the outcome `oom`, if together they use more than this now. It is for
+    handler processes, whose limit changes from call to call."""
+
+    name: str
+    limit_bytes: int
+
+
 class Forget(SupervisorMessage, frozen=True):
     """The ends of these attempts are in the worker's journal, so the supervisor can forget them."""
 
@@ -178,7 +186,7 @@ class Alive(SupervisorMessage, frozen=True):
     """Answers a Probe."""
 
 
-FromWorker = Connect | Configure | StartProcess | TerminateProcess | KillProcess | Forget | Leave | Probe
+FromWorker = Connect | Configure | StartProcess | TerminateProcess | KillProcess | CheckMemory | Forget | Leave | Probe
 FromSupervisor = Welcome | Declined | News | Alive
 
 encode = msgspec.msgpack.Encoder().encode

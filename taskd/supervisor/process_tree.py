@@ -20,15 +20,15 @@ LEFTOVERS_POLL_S = 0.01
 _HAS_CHILDREN_LISTS = os.path.exists("/proc/thread-self/children")
 
 
-def children() -> list[int]:
-    """The children of this process, including zombies."""
-    return _children_finder()(os.getpid())
+def children(parent: int | None = None) -> list[int]:
+    """The children of a process, by default of this one, including zombies."""
+    return _children_finder()(parent or os.getpid())
 
 
-def descendants() -> list[int]:
-    """The children of this process, their children, and so on. Parents come before their children."""
+def descendants(parent: int | None = None) -> list[int]:
+    """The children of a process, by default of this one, their children, and so on. Parents come first."""
     children_of = _children_finder()
-    found = children_of(os.getpid())
+    found = children_of(parent or os.getpid())
     for pid in found:  # The list grows meanwhile.
         found += children_of(pid)
     return found
@@ -54,6 +54,16 @@ def signal_groups(pids: Iterable[int], number: int) -> None:
 def name_of(pid: int) -> str:
     """The name of a process as `ps` shows it; empty if it has ended."""
     return _read(pid, "comm").removesuffix(b"\n").decode(errors="backslashreplace")
+
+
+def command_line_of(pid: int) -> bytes:
+    """The arguments of a process, separated by NUL; empty if it has ended."""
+    return _read(pid, "cmdline")
+
+
+def is_running(pid: int) -> bool:
+    """Whether a process exists and is not a zombie."""
+    return bool(_read_memory(pid, "statm"))
 
 
 def resident_bytes(pid: int) -> int:

@@ -284,8 +284,11 @@ class ShimAttempt:
 
     def _obey_supervisor(self) -> None:
         while self._supervisor.received:
-            if isinstance(self._supervisor.received.popleft(), msg.KillProcess):
+            message = self._supervisor.received.popleft()
+            if isinstance(message, msg.KillProcess):
                 self._must_hurry = True
+            elif isinstance(message, msg.CheckMemory):
+                self._check_memory(message.limit_bytes)
             else:
                 self._send_signal(signal.SIGTERM)
         if self._supervisor.is_closed:
@@ -326,11 +329,15 @@ class ShimAttempt:
         # The command must not wait for a supervisor that does not read.
         if self._start.is_command and self._supervisor.is_writable and (found := self._directory.read_progress()):
             self._supervisor.send(shim_msg.ProgressRead(found.fraction, found.text))
-        if self._memory_bytes_max is not None and self.processes.exceed(self._memory_bytes_max):
-            self._ends_as = self._ends_as or Outcome.OOM
-            self._fail(out_of_memory(self._memory_bytes_max))
+        if self._memory_bytes_max is not None:
+            self._check_memory(self._memory_bytes_max)
         if self._needs_autogroup:
             self._set_autogroup()
+
+    def _check_memory(self, limit_bytes: int) -> None:
+        if self.processes.exceed(limit_bytes):
+            self._ends_as = self._ends_as or Outcome.OOM
+            self._fail(out_of_memory(limit_bytes))
 
     def _set_autogroup(self) -> None:
         """Without control groups the kernel shares processors between sessions, and `nice` only counts within each."""

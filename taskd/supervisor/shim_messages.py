@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from taskd.core.tasks.spec import Outcome, Report
-from taskd.supervisor.messages import KillProcess, StartProcess, SupervisorMessage, TerminateProcess
+from taskd.supervisor.messages import CheckMemory, KillProcess, StartProcess, SupervisorMessage, TerminateProcess
 
 
 class Assign(SupervisorMessage, frozen=True):
@@ -39,7 +39,7 @@ class ShimIdle(SupervisorMessage, frozen=True):
     """Nothing is left of the last assignment, so the shim can take another one."""
 
 
-ToShim = Assign | TerminateProcess | KillProcess
+ToShim = Assign | TerminateProcess | KillProcess | CheckMemory
 FromShim = ProgressRead | SendingResults | AssignmentEnded | ShimIdle
 
 TO_SHIM: msgspec.msgpack.Decoder[ToShim] = msgspec.msgpack.Decoder(ToShim)

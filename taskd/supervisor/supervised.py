@@ -107,6 +107,11 @@ class SupervisedProcess:
         if self._group is not None:
             self._group.kill()
 
+    def check_memory(self, message: msg.CheckMemory) -> None:
+        """Pass this request on to the shim."""
+        if self.shim is not None and not self._is_ending:
+            self.shim.send(message)
+
     def check_deadlines(self, now: float) -> None:
         """Kill the shim if it is overdue at this monotonic time."""
         if now >= min(self._timeout_overdue_at, self._kill_overdue_at):

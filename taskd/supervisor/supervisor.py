@@ -176,6 +176,11 @@ class Supervisor:
         if (process := self._processes.get(message.name)) is not None:
             process.kill()
 
+    def on_check_memory(self, message: msg.CheckMemory) -> None:
+        """Kill a process and its descendants if they exceed this limit."""
+        if (process := self._processes.get(message.name)) is not None:
+            process.check_memory(message)
+
     def on_forget(self, message: msg.Forget) -> None:
         """These ends are in the journal of the worker."""
         for name in message.names:

@@ -178,7 +178,7 @@ async def test_what_ignores_term_is_killed(stage: HandlerStage, tmp_path: Path) 
     assert await stage.result("add", left=1) == 2
 
 
-async def test_an_async_call_is_cancelled_and_its_process_stays(stage: HandlerStage, tmp_path: Path) -> None:
+async def test_an_async_call_is_cancelled_and_its_process_ends(stage: HandlerStage, tmp_path: Path) -> None:
     pids = stage.pids
     key = stage.start("sleep_async", mark=str(tmp_path / "mark"), begun=str(tmp_path / "begun"))
     await until((tmp_path / "begun").exists)
@@ -187,7 +187,7 @@ async def test_an_async_call_is_cancelled_and_its_process_stays(stage: HandlerSt
     assert (end.outcome, end.error.type) == (Outcome.EXCEPTION, "CancelledError")
     assert (tmp_path / "mark").exists()
     assert await stage.result("add_async", left=1, right=2) == 3
-    assert stage.pids == pids
+    assert not any(map(is_there, pids))
 
 
 async def test_kill_ends_a_call_and_others_go_on(tmp_path: Path) -> None:

@@ -20,6 +20,7 @@ from taskd.core.tasks.spec import RESULT_BYTES_MAX, ErrorInfo, Outcome, Report, 
 from taskd.handler import Handler, enter, enter_secrets
 from taskd.hints import InvalidParams
 from taskd.json_form import class_name, to_json
+from taskd.runner.handlers.leftovers import LeftoverProcesses, LeftoverTasks, processes_warning, tasks_warning
 from taskd.runner.handlers.messages import Call
 from taskd.runner.handlers.printed import Printed
 
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
 
 FRAMES_MAX = 100  # Of a traceback: the last ones.
 _OWN_FILES = (__file__, declaring.__file__, hints.__file__)  # Which call the handler's code.
+SPAWN_S_MIN = 50e-6  # A shorter call cannot have started a process, so no-op calls need no check for leftovers.
 
 _decode_list = msgspec.json.Decoder(list[msgspec.Raw]).decode
 _encode_calls = msgspec.json.Encoder().encode
@@ -46,14 +48,18 @@ class CallRunner:
     def __init__(self, handlers: dict[str, Handler], problems: list[str], printed: Printed) -> None:
         self.running = 0  # The number of the call while code of the handler's runs.
         self.told_to_end = 0  # The number of the last call that was asked to end while it ran.
-        self.must_leave = False  # A call was broken off: what it left half done must not meet another.
+        self.must_leave = False  # A call was interrupted or has left something running, which must not meet another.
+        self.processes = LeftoverProcesses()
         self._handlers = handlers
         self._problems = problems
         self._printed = printed
         self._runner: asyncio.Runner | None = None
         self._task: asyncio.Task[Any] | None = None
+        self._tasks: LeftoverTasks | None = None
+        self._has_used_loop = False  # in this call
+        self._began_at = 0.0  # of this call, monotonic
         if any(handler.is_async for handler in handlers.values()):
-            self._runner = _new_runner()
+            self._loop()
 
     def make(self, call: Call) -> tuple[Outcome, bytes]:
         """Make a call; returns how it ended, and the msgpack of a Report."""
@@ -66,6 +72,7 @@ class CallRunner:
 
     def _make(self, handler: Handler, call: Call) -> tuple[Outcome, bytes]:
         enter(call.current)
+        self._began_at = time.monotonic()
         self.running = call.number
         failed = None  # the first of many calls that has
         try:
@@ -76,6 +83,7 @@ class CallRunner:
             self.running = 0
         except BaseException as error:  # SystemExit and KeyboardInterrupt, too, are the handler's affair.
             self.running = 0
+            self.must_leave |= self.told_to_end == call.number
             return self._raised(error)
         if self.told_to_end == call.number:  # The handler has caught the exception, and its work is not complete.
             return self._raised(Terminated())
@@ -102,22 +110,26 @@ class CallRunner:
         ended: list[tuple[bool, msgspec.Raw | ErrorInfo]] = []
         failed = None
         for each in _decode_list(params):
+            if self.told_to_end == self.running:  # The last call has caught the exception.
+                raise Terminated
             try:
                 ended.append((True, msgspec.Raw(to_json(self._call(handler, bytes(each)), "result"))))
             except Terminated:
                 raise
             except BaseException as error:
+                if self.told_to_end == self.running:
+                    raise
                 info = _error_of(error)
                 failed = failed or info
                 ended.append((False, info))
         return {"took": time.perf_counter() - began_at, "calls": ended}, failed
 
     def cancel(self, number: int) -> bool:
-        """End this call, from another thread, if it is an async one that waits or will wait; whether it is."""
+        """Note, from another thread, that this call is to end. Cancels an async call, and returns whether it is one."""
+        self.told_to_end = number
         task = self._task
         if task is None or self.running != number:
             return False
-        self.told_to_end = number
         task.get_loop().call_soon_threadsafe(self._cancel, task)
         return True
 
@@ -129,7 +141,35 @@ class CallRunner:
     # -- How it ended --------------------------------------------------------------------------------------------------
 
     def _report(self, *, result: bytes = b"", error: ErrorInfo | None = None, signal: int | None = None) -> bytes:
-        return encode(Report(result=result, error=error, signal=signal, **self._printed.take()._asdict()))
+        warnings = self._end_leftovers(has_failed=error is not None)
+        written = self._printed.take()._asdict()
+        return encode(Report(result=result, error=error, signal=signal, warnings=warnings, **written))
+
+    def _end_leftovers(self, *, has_failed: bool) -> tuple[str, ...]:
+        """Deal with what the call has left running, and return warnings. Processes end when this one leaves."""
+        is_interrupted = self.must_leave
+        warnings = self._end_tasks(has_failed=has_failed) if self._has_used_loop else ()
+        if is_interrupted:
+            return ()  # The handler had no chance to wait for anything.
+        if time.monotonic() - self._began_at > SPAWN_S_MIN and (names := self.processes.names()):
+            self.must_leave = True
+            warnings += (processes_warning(names),)
+        return warnings
+
+    def _end_tasks(self, *, has_failed: bool) -> tuple[str, ...]:
+        assert self._tasks is not None
+        self._has_used_loop = False
+        tasks = self._tasks.find(has_failed=has_failed)
+        if not tasks:
+            return ()
+        are_kept = not has_failed and all(map(self._tasks.is_of_library, tasks))
+        warning = tasks_warning(tasks, are_kept=are_kept)
+        if are_kept:
+            self._tasks.keep(tasks)
+        else:
+            self.must_leave = True
+            self._tasks.cancel(tasks)
+        return (warning,)
 
     def _failed(self, type: str, message: str, *, outcome: Outcome = Outcome.EXCEPTION) -> tuple[Outcome, bytes]:
         return outcome, self._report(error=error_info(type, message))
@@ -138,7 +178,10 @@ class CallRunner:
         if isinstance(error, Terminated):
             self.must_leave = True
             return Outcome.SIGNAL, self._report(error=_error_of(error), signal=signal.SIGTERM)
-        return Outcome.EXCEPTION, self._report(error=_error_of(error))
+        info = _error_of(error)
+        if self._has_used_loop:
+            _release_locals(error)
+        return Outcome.EXCEPTION, self._report(error=info)
 
     def _failed_to_start(self, call: Call) -> tuple[Outcome, bytes]:
         why = "".join(f"; {problem}" for problem in self._problems)
@@ -161,15 +204,21 @@ class CallRunner:
 
     def _wait_for(self, value: Coroutine[Any, Any, Any]) -> Any:
         """The result of what an async handler has returned."""
-        if self._runner is None:
-            self._runner = _new_runner()
-        loop = self._runner.get_loop()
+        loop = self._loop()
+        self._has_used_loop = True
         self._task = loop.create_task(_awaited(value))
         try:
             return loop.run_until_complete(self._task)
         finally:
             self._task = None
             value.close()  # It may never have begun.
+
+    def _loop(self) -> asyncio.AbstractEventLoop:
+        if self._runner is None:
+            self._runner = _new_runner()
+            packages = {handler.function.__module__.partition(".")[0] for handler in self._handlers.values()}
+            self._tasks = LeftoverTasks(self._runner.get_loop(), packages)
+        return self._runner.get_loop()
 
     def _cancel(self, task: asyncio.Task[Any]) -> None:
         if self._task is task:
@@ -222,6 +271,13 @@ def _new_runner() -> asyncio.Runner:
         return asyncio.Runner(loop_factory=uvloop.new_event_loop)
     except ImportError:
         return asyncio.Runner()
+
+
+def _release_locals(error: BaseException) -> None:
+    """Drop the variables of the frames in a traceback, so that async generators among them are closed now."""
+    import traceback  # noqa: PLC0415
+
+    traceback.clear_frames(error.__traceback__)
 
 
 def _error_of(error: BaseException) -> ErrorInfo:

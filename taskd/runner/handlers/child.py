@@ -12,7 +12,7 @@ from typing import Protocol
 import msgspec
 
 from taskd.core.effects import Begin
-from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, decode_report
+from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, TaskSpec, decode_report
 from taskd.ipc.asyncio_loop import AsyncioWatcher
 from taskd.ipc.frames import FrameStream
 from taskd.ipc.loop import FrameChannel
@@ -41,6 +41,14 @@ from taskd.supervisor.messages import ProcessBegan, ProcessEnded
 FRAME_CALLS_BYTES = 256 << 10  # Of params in one frame, unless a single call has more: the first can begin early.
 LEAVE_S_MAX = 5.0  # For what handlers do at exit, when a process is no longer needed.
 LAST_WORDS_BYTES = 2000
+# The memory of a call is checked after every tenth of its age, because most calls are short, and at least this often.
+MEMORY_CHECK_SHARE = 0.1
+MEMORY_CHECK_S_MAX = 1.0
+
+
+def memory_limit(spec: TaskSpec) -> int:
+    """The bytes that a call may use. 0: no limit."""
+    return spec.resources.get("memory", 0) // 1000
 
 
 class ChildOwner(Protocol):
@@ -91,6 +99,7 @@ class Child:
         self._owner = owner
         self._loop = asyncio.get_running_loop()
         self._last = 0  # the number of the last call given
+        self._memory_checked_at = 0.0  # monotonic
         self._leave_timer: asyncio.TimerHandle | None = None
         self._process = process = Spawned(supervisor, environment, mark, self)
         self.page = process.page
@@ -121,7 +130,8 @@ class Child:
             self.outstanding[self._last] = begin
             spec, key = begin.spec, begin.key.unsealed
             surroundings = spec.env, spec.cwd, spec.secrets, spec.entry, spec.many
-            calls.append(Call(self._last, spec.type, spec.params, key, *surroundings))
+            memory_bytes = memory_limit(spec) if spec.resources else 0
+            calls.append(Call(self._last, spec.type, spec.params, key, *surroundings, memory_bytes))
             size += len(spec.params)
             if size > FRAME_CALLS_BYTES:
                 self._channel.send(encode(calls))
@@ -142,6 +152,13 @@ class Child:
         if self.killed_for is None:
             self.killed_for = number or 0
         self._process.kill()
+
+    def check_memory(self, limit_bytes: int, age_s: float) -> None:
+        """Have the shim kill the process if it exceeds the limit of its call, unless the last check is recent."""
+        now = time.monotonic()
+        if now - self._memory_checked_at >= min(age_s * MEMORY_CHECK_SHARE, MEMORY_CHECK_S_MAX):
+            self._memory_checked_at = now
+            self._process.check_memory(limit_bytes)
 
     def leave(self) -> None:
         """Let it finish what it has, and then end."""

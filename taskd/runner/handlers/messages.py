@@ -52,6 +52,7 @@ class Call(Struct, array_like=True, frozen=True, gc=False):
     secrets: dict[str, str]
     entry: Entry | None = None
     many: bool = False  # `params` are a list of those of several calls.
+    memory_bytes: int = 0  # its limit. 0: none
 
     def current(self) -> Current:
         """What the handler may know of it."""
@@ -81,8 +82,8 @@ class TakeBack(Control, frozen=True):
 
 
 class Terminate(Control, frozen=True):
-    """End this call if it runs: an async one is cancelled, any other by an exception that ends the process too. If it
-    has not begun, drop it."""
+    """End this call if it runs: an async one is cancelled, any other gets an exception. The process ends afterwards.
+    If the call has not begun, drop it."""
 
     number: int
 
@@ -96,7 +97,7 @@ class Taken(Control, frozen=True):
 
 
 class Tired(Control, frozen=True):
-    """The process is worn out: replace it; at once where it takes too much memory."""
+    """The process is worn out: replace it; at once if it takes too much memory or is about to end."""
 
     is_urgent: bool
 

@@ -7,9 +7,9 @@ be long while another idles. A process that dies costs the one call that it was 
 known (page.py), what had not begun is begun elsewhere, and another process takes its place.
 
 What a handler can do wrong, and what becomes of its call: it raises, or returns what is no JSON: `exception`. It ends
-its process: `exit_nonzero`. It crashes it: `signal`, with the traceback in stderr. The kernel kills it for its memory:
-`oom`. It does not end: TERM breaks it off where it is, and ends the process; an async one is cancelled. KILL ends the
-process.
+its process: `exit_nonzero`. It crashes it: `signal`, with the traceback in stderr. It exceeds its `--memory`: `oom`. It
+does not end: TERM interrupts it where it is, or cancels an async one, and then the process ends. KILL ends the process
+at once. It leaves something running: see leftovers.py.
 """
 
 from __future__ import annotations
@@ -33,10 +33,11 @@ from taskd.runner.base import (
     not_started,
     say,
 )
-from taskd.runner.handlers.child import Child
+from taskd.runner.handlers.child import Child, memory_limit
 from taskd.runner.handlers.fleet import Fleet, end_of, status_words
 from taskd.runner.handlers.messages import Advanced, Done, Ready, Setup
 from taskd.runner.supervisor_client import SupervisorClient
+from taskd.supervisor.shim import out_of_memory
 
 CHECK_S = STARTED_AFTER_S  # Between two looks at what processes do, while they do anything.
 STUCK_S = 0.05  # A call that runs for so long is no reason to keep others waiting behind it.
@@ -79,6 +80,7 @@ class HandlerPool:
         self._unwanted: dict[AttemptKey, bool] = {}  # calls of processes that are to end, and whether by force
         self._checker: asyncio.TimerHandle | None = None
         self._is_loading = True
+        self._is_stopping = False  # No more calls begin.
         self._is_closing = False
 
     @property
@@ -115,12 +117,18 @@ class HandlerPool:
         self._is_loading = False
         self._end_hopeless()
 
+    def stop_starting(self) -> None:
+        """Give back all calls that have not begun, now and later. Those that run continue."""
+        self._is_stopping = True
+        self._start_waiting()
+        for child in self._fleet.children:
+            if child.outstanding:
+                child.take_back()
+
     async def close(self) -> None:
         """End by force what still runs, tell of it, and let go of everything."""
         self._is_closing = True
-        waiting, self._waiting = self._waiting, []
-        for begin in waiting:
-            self._end_unbegun(begin)
+        self.stop_starting()
         await self._fleet.close()
         for child in self._fleet.children:  # Killed, and held by the kernel.
             for begin in child.outstanding.values():
@@ -134,6 +142,10 @@ class HandlerPool:
 
     def start(self, begins: list[Begin]) -> None:
         """Make these calls, or have them wait their turn: only when it begins is an attempt told as started."""
+        if self._is_stopping:
+            for begin in begins:
+                self._end_unbegun(begin)
+            return
         children = [child for child in self._fleet.children if child.takes_calls]
         if not children:
             self._waiting += begins
@@ -183,7 +195,7 @@ class HandlerPool:
         """Calls that a process has given back or left behind, unbegun."""
         wanted: list[Begin] = []
         for begin in begins:
-            if self._is_closing or begin.key in self._unwanted:
+            if begin.key in self._unwanted:
                 self._end_unbegun(begin)
             else:
                 wanted.append(begin)
@@ -242,6 +254,9 @@ class HandlerPool:
             child.is_proved = True  # It is the call that took it down.
             self._unwanted.pop(culprit.key, None)
             self._ends.add(self._ended_with(child, begun, culprit))
+        elif child.is_leaving and child.status in (-signal.SIGALRM, -signal.SIGKILL):
+            reason = "a thread that is not a daemon, an atexit hook or a call did not end"
+            say(logging.INFO, "a handler process was killed at its exit", process=child.pid, reason=reason)
         elif child.status != 0 and child.is_ready and not self._is_closing:
             say(logging.WARNING, "an idle handler process has ended", process=child.pid, reason=end_of(child))
         self._fleet.on_exit(child)
@@ -257,13 +272,15 @@ class HandlerPool:
         """The end of the call that a process was making when it died."""
         written = child.written()._asdict()
         started_s = child.page.started_s
-        if child.killed_for is not None and child.killed_for != number and not self._is_closing:
+        outcome, error = child.outcome, child.report.error
+        is_for_other_call = child.killed_for not in (None, number) and not self._is_closing
+        is_for_other_limit = outcome is Outcome.OOM and error != out_of_memory(memory_limit(begin.spec))
+        if is_for_other_call or is_for_other_limit:
             lost = error_info("ProcessKilled", "its process was ended for the sake of a call that had just ended")
             return ended(begin.key, Outcome.LOST, Report(error=lost, **written), started_s)
-        outcome, error = child.outcome, child.report.error
         if outcome is Outcome.OK:
             outcome = Outcome.EXIT_NONZERO  # Whatever it says, it returned nothing.
-        if outcome is not Outcome.LOST:
+        if outcome not in (Outcome.LOST, Outcome.OOM):
             error = error_info("ProcessEnded", f"the process that ran the handler died: {status_words(child.status)}")
         report = Report(exit_code=child.report.exit_code, signal=child.report.signal, error=error, **written)
         return ended(begin.key, outcome, report, started_s)
@@ -289,8 +306,8 @@ class HandlerPool:
     # -- Looking after -------------------------------------------------------------------------------------------------
 
     def _check(self) -> None:
-        """While calls run: tell of those that have begun, take back what waits behind long ones, and end what would not
-        end."""
+        """While calls run: report those that have begun, keep their memory limits, take back what waits behind long
+        ones, and end what would not end."""
         now_s = time.time()
         has_idle = any(child.takes_calls and not child.outstanding for child in self._fleet.children)
         started: list[AttemptStarted] = []
@@ -306,6 +323,8 @@ class HandlerPool:
             if number != child.told_as_started and now_s - began_s >= STARTED_AFTER_S:
                 child.told_as_started = number
                 started.append(AttemptStarted(begin.key, began_s))
+            if limit_bytes := memory_limit(begin.spec):
+                child.check_memory(limit_bytes, now_s - began_s)
             if now_s - began_s >= STUCK_S:
                 child.is_stuck = True
                 if has_idle and len(child.outstanding) > 1:

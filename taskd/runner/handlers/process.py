@@ -10,6 +10,7 @@ is not known to be short, and by the watcher otherwise. In the meantime it is sa
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import faulthandler
 import gc
@@ -23,6 +24,7 @@ import time
 from collections import deque
 from collections.abc import Iterator
 from types import FrameType
+from typing import NoReturn
 
 from taskd import linux
 from taskd.core.tasks.spec import encodable
@@ -30,6 +32,7 @@ from taskd.handler import load, take_progress
 from taskd.ipc.frames import READ_BYTES, framed, take_frames
 from taskd.protocol.messages import AttemptProgress, HandlerInfo
 from taskd.runner.handlers.calls import CallRunner, Terminated
+from taskd.runner.handlers.leftovers import terminate_descendants
 from taskd.runner.handlers.messages import (
     PACKET_BYTES_MAX,
     Advanced,
@@ -58,6 +61,7 @@ TICKS_PRINTED = 30  # Between two looks at how much a call has printed.
 TICKS_PROGRESS = 330  # Between two reports of progress: a second.
 TERMINATE_TRIES = 5  # To meet a call that is about to begin.
 WORN_S = 0.1  # Between two looks at the memory that the process takes.
+EXIT_S = 2  # For atexit hooks and threads that are not daemons, when the process ends without being asked by the pool.
 LEFT_STATUS = 70  # A handler forked, and its child came back to where only the parent belongs.
 _STATM = "/proc/self/statm"
 
@@ -83,10 +87,11 @@ class HandlerProcess:
         self._watcher_sleeps = False
         self._kick_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         self._is_forked = False
+        self._is_leaving = False  # The last result stays in the page.
         self._terminated = 0  # The number of the call that TERM is meant for.
 
     def run(self) -> None:
-        """Until the pool closes the stream. Raises SystemExit where a call was broken off."""
+        """Until the pool closes the stream. Raises SystemExit if this process has to be replaced."""
         bodies = self._read_frames()
         for body in bodies:
             self._prepare(decode_setup(body))
@@ -109,6 +114,7 @@ class HandlerProcess:
 
     def _prepare(self, setup: Setup) -> None:
         sys.path[:0] = setup.path
+        atexit.register(terminate_descendants)  # The first hook runs last, after those that stop helpers in good order.
         loaded, problems = load(setup.modules, setup.skipped, self._page.enter)
         self._printed = Printed()
         self._caller = CallRunner(loaded, problems, self._printed)
@@ -124,6 +130,7 @@ class HandlerProcess:
         self._page_bytes = os.sysconf("SC_PAGE_SIZE")
         self._worn_look_s = 0.0
         self._is_tired = self._is_urgent = False
+        self._loaded_bytes = self._private_bytes()
         self._memory_bytes_max = setup.memory_bytes_max
         if setup.memory_bytes_max and (memory_bytes := self._memory_bytes()) >= setup.memory_bytes_max:
             self._memory_bytes_max = 2 * memory_bytes
@@ -166,6 +173,8 @@ class HandlerProcess:
                 call = next_call()
             except IndexError:
                 return
+            if call.memory_bytes and self._has_outgrown(call.memory_bytes):
+                self._leave()  # The pool gives the call to another process.
             usually_s = usual_s.get(call.type, UNKNOWN_S)
             if usually_s > SHORT_S and page.has_results:
                 self._flush(ended_s)
@@ -177,13 +186,29 @@ class HandlerProcess:
             usual_s[call.type] = took_s if took_s > usually_s else usually_s * 0.8 + took_s * 0.2
             if self._is_forked:
                 os._exit(LEFT_STATUS)
-            self._keep(encode(Done(call.number, outcome, started_s, ended_s, report)))
-            self._calls_made += 1
+            done = encode(Done(call.number, outcome, started_s, ended_s, report))
             if self._caller.must_leave:
-                # What is in the page is found there, when the process is dead: not before is the call over.
-                raise SystemExit(0)
+                self._leave(done)
+            self._keep(done)
+            self._calls_made += 1
             if ended_s - self._flushed_s > FLUSH_S or ended_s < self._flushed_s:
                 self._flush(ended_s)
+
+    def _leave(self, last_result: bytes = b"") -> NoReturn:
+        """End this process. The pool finds `last_result` in the page when all processes are dead, and not before."""
+        with self._flushing:
+            if self._page.has_results:
+                self._send_results()
+            self._is_leaving = True
+            if last_result:
+                self._page.add(last_result)
+        self._tell(Tired(True))
+        self._caller.processes.terminate()
+        raise SystemExit(0)
+
+    def _has_outgrown(self, limit_bytes: int) -> bool:
+        """Whether earlier calls have left more in memory than the next call may use."""
+        return self._calls_made > 0 and self._loaded_bytes <= limit_bytes < self._private_bytes()
 
     def _keep(self, item: bytes) -> None:
         with self._flushing:
@@ -218,6 +243,11 @@ class HandlerProcess:
 
     def _memory_bytes(self) -> int:
         return int(os.pread(self._statm_fd, 200, 0).split()[1]) * self._page_bytes
+
+    def _private_bytes(self) -> int:
+        """The memory without pages of files, which limits do not count."""
+        _, resident, shared, *_ = os.pread(self._statm_fd, 200, 0).split()
+        return (int(resident) - int(shared)) * self._page_bytes
 
     def _tell(self, message: Control) -> None:
         try:
@@ -273,7 +303,7 @@ class HandlerProcess:
     def _watch_slow_call(self, tick: int) -> None:
         if self._page.has_results:
             with self._flushing:
-                if self._page.has_results:
+                if self._page.has_results and not self._is_leaving:
                     self._send_results()
         if tick % TICKS_PRINTED == 0:
             self._printed.bound()
@@ -338,4 +368,10 @@ def main(arguments: list[str]) -> None:
     faulthandler.enable(all_threads=False)  # A crash in C code leaves a traceback among what the call has printed.
     page = SharedPage(page_fd)
     os.close(page_fd)
-    HandlerProcess(socket.socket(fileno=stream_fd), socket.socket(fileno=control_fd), page).run()
+    try:
+        HandlerProcess(socket.socket(fileno=stream_fd), socket.socket(fileno=control_fd), page).run()
+    except BaseException:
+        # Python would wait for threads and atexit hooks for ever. This signal also ends C code that holds the GIL.
+        signal.signal(signal.SIGALRM, signal.SIG_DFL)
+        signal.alarm(EXIT_S)
+        raise

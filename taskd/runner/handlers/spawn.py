@@ -54,6 +54,10 @@ class Spawned:
         """End it by force, with everything that it has started."""
         self._supervisor.kill(self._name)
 
+    def check_memory(self, limit_bytes: int) -> None:
+        """Have it killed if it uses more memory than this now, together with everything that it has started."""
+        self._supervisor.check_memory(self._name, limit_bytes)
+
     def close(self) -> None:
         """Let go of everything. When it has ended."""
         self._ours.close()
