@@ -3,21 +3,19 @@
 from __future__ import annotations
 
 import hmac
-from collections.abc import Iterable
 from typing import NamedTuple
 
 
 class TaskRights(NamedTuple):
-    """What the holder of a key may do: store results, which count for `owner`, and read these archives."""
+    """What the holder of a key may do: store results, which count for `owner`. Its worker reads for it."""
 
     owner: str
     origin: str
-    readable: tuple[str, ...]
 
 
-def task_key(secret: str, owner: str, origin: str, readable: Iterable[str] = ()) -> str:
+def task_key(secret: str, owner: str, origin: str) -> str:
     """A key for these rights, signed with the daemon's secret."""
-    rights = ".".join([owner.encode().hex(), origin, *readable])
+    rights = f"{owner.encode().hex()}.{origin}"
     return f"{rights}.{_signature(secret, rights)}"
 
 
@@ -26,8 +24,8 @@ def rights_of(secret: str, key: str) -> TaskRights | None:
     rights, _, signature = key.rpartition(".")
     if not key.isascii() or not hmac.compare_digest(signature, _signature(secret, rights)):
         return None
-    owner, origin, *readable = rights.split(".")
-    return TaskRights(bytes.fromhex(owner).decode(), origin, tuple(readable))
+    owner, origin = rights.split(".")
+    return TaskRights(bytes.fromhex(owner).decode(), origin)
 
 
 def _signature(secret: str, rights: str) -> str:

@@ -184,8 +184,8 @@ class FileProcess:
         if not (client.node_id or client.caller):
             if task is None:
                 raise Forbidden("this user may not use this socket")
-            if request.method != "PUT" and (request.method != "GET" or name not in task.readable):
-                raise Forbidden("a task may only read its own files, and store its results")
+            if request.method != "PUT":
+                raise Forbidden("a task may only store its results")
         if client.is_scheduler and not name and request.method == "GET":
             if client.node_id == self._others.cluster.leader:  # It asks often if we lack something.
                 self._copies.compare_now.set()

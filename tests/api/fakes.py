@@ -408,7 +408,7 @@ class FakeService:
         return Explanation(id_text(id), TaskState(row.state).word, "Resources", self.why, 0, None, [fit])
 
     async def end_executor(self, executor_id: str) -> None:
-        pass
+        """There are no workers here."""
 
     async def output(
         self, id: bytes, attempt: int, worker: int, stream: str, offset: int, follow: bool

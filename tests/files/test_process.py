@@ -200,17 +200,16 @@ def test_reading_an_archive_does_not_make_it_last(make: Make) -> None:
     assert (head.files / NAME).stat().st_mtime == before_s
 
 
-def test_the_key_of_a_task_reads_only_its_own_files(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_key_of_a_task_only_stores_results(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Door, "admit", Mock(side_effect=Forbidden()))
     (head,) = cluster(make, 1, 0)
-    own = task_key(SECRET, "ana", "scheduler", [NAME])
-    forged = own.replace(NAME, "0" * 64)
+    own = task_key(SECRET, "ana", "scheduler")
+    forged = own.replace(b"ana".hex(), b"ben".hex())
     for method, name, key, status in (
-        ("PUT", NAME, task_key(SECRET, "ana", "scheduler"), 200),
-        ("GET", NAME, task_key(SECRET, "ana", "scheduler"), 403),
-        ("GET", NAME, own, 200),
+        ("PUT", NAME, own, 200),
+        ("GET", NAME, own, 403),
         ("DELETE", NAME, own, 403),
-        ("GET", "0" * 64, forged, 403),
+        ("PUT", NAME, forged, 403),
         ("PUT", NAME, task_key("guessed", "ana", "scheduler"), 403),
     ):
         body = CONTENT if method == "PUT" else None
