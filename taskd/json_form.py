@@ -6,28 +6,29 @@ pydantic are never imported here: a program that has their objects has imported 
 
 from __future__ import annotations
 
+import json
 import math
 import os
-import re
 import sys
 from collections import deque
 from collections.abc import Iterator, Mapping, MappingView, Set
 from datetime import date, time
+from functools import partial
 from numbers import Rational
 from typing import Any
 
 import msgspec
 
-_KEY_ENDS_WITH_DIGIT = re.compile(rb'":(?<=\d":)')  # The literal comes first, because that makes the search fast.
 _LEAVES = frozenset({str, int, bool, type(None)})
 
 
-def to_json(value: Any, name: str) -> bytes:
+def to_json(value: Any, name: str, *, is_result: bool = False) -> bytes:
     """The JSON text of a value.
 
     Args:
         value: Params, a result, or a whole task.
         name: What errors call the value, for example "result".
+        is_result: A pydantic model in a result has its computed fields. In params, it has the form that restores it.
 
     Raises:
         TypeError: A part of the value has no JSON form.
@@ -35,15 +36,17 @@ def to_json(value: Any, name: str) -> bytes:
     """
     if value is None:
         return b"null"
+    encoder = _RESULT_ENCODER if is_result else _PARAMS_ENCODER
     try:
-        text = _encode(value)
+        text = encoder.encode(value)
     except UnicodeEncodeError as error:
         raise ValueError(
             f"{error.object!r:.100} is not valid Unicode; send it as bytes, for a file name with os.fsencode()"
         ) from None
-    # msgspec writes NaN and infinity as null, and numbers as keys in quotes. Only such text needs the slow search.
-    if b"null" in text or _KEY_ENDS_WITH_DIGIT.search(text):
-        _refuse_changes(msgspec.to_builtins(value, enc_hook=_simpler, builtin_types=(msgspec.Raw,)), name)
+    _refuse_equal_keys(text)
+    if b"null" in text:  # msgspec writes NaN and infinity as null. Only such text needs the slow search.
+        plain = msgspec.to_builtins(value, enc_hook=encoder.enc_hook, builtin_types=(msgspec.Raw,))
+        _refuse_non_finite(plain, name)
     return text
 
 
@@ -55,34 +58,48 @@ def class_name(kind: type) -> str:
 # -- What JSON would change --------------------------------------------------------------------------------------------
 
 
-def _refuse_changes(value: Any, name: str) -> None:
-    if change := _first_change(value):
-        raise ValueError(f"{name}{change}".removeprefix("."))
+def _refuse_equal_keys(text: bytes) -> None:
+    """Keys such as 1 and "1", or Path("a") and "a", become the same text, and a reader keeps only one of them."""
+    if b',"' not in text:  # No object has a second key.
+        return
+    if len(msgspec.json.encode(msgspec.json.decode(text))) < len(text):  # Only then is the slow search needed.
+        json.loads(text, object_pairs_hook=_refuse_repeated_key)
 
 
-def _first_change(value: Any) -> str:
-    """The place and the reason, such as ".loss[3] is nan, …"; empty if JSON keeps all of these built-in values."""
+def _refuse_repeated_key(pairs: list[tuple[str, Any]]) -> None:
+    seen = set()
+    for key, _ in pairs:
+        if key in seen:
+            raise ValueError(f"two keys of one dict are both {key!r:.100} in JSON; rename one of them")
+        seen.add(key)
+
+
+def _refuse_non_finite(value: Any, name: str) -> None:
+    if problem := _first_non_finite(value):
+        raise ValueError(f"{name}{problem}".removeprefix("."))
+
+
+def _first_non_finite(value: Any) -> str:
+    """The place and the reason, such as ".loss[3] is nan, …"; empty if these built-in values are all finite."""
     if isinstance(value, float):
         if math.isfinite(value):
             return ""
         return f" is {value}, and JSON has no such number; use None or text instead"
     if isinstance(value, dict):
         for key, item in value.items():
-            if type(key) is not str and str(key) in value:
-                return f" has the keys {key!r} and {str(key)!r}, which are the same key in JSON; rename one of them"
-            if type(item) not in _LEAVES and (change := _first_change(item)):
-                return f".{key}{change}"
+            if type(item) not in _LEAVES and (problem := _first_non_finite(item)):
+                return f".{key}{problem}"
     elif isinstance(value, list | tuple):
         for index, item in enumerate(value):
-            if type(item) not in _LEAVES and (change := _first_change(item)):
-                return f"[{index}]{change}"
+            if type(item) not in _LEAVES and (problem := _first_non_finite(item)):
+                return f"[{index}]{problem}"
     return ""
 
 
 # -- Objects that msgspec does not know --------------------------------------------------------------------------------
 
 
-def _simpler(value: Any) -> Any:
+def _simpler(value: Any, *, is_result: bool) -> Any:
     """A value that is closer to JSON. Raises TypeError, ValueError."""
     # The methods of the base classes return the value itself, whatever a subclass overrides.
     if isinstance(value, float):
@@ -97,13 +114,13 @@ def _simpler(value: Any) -> Any:
         return os.fsdecode(value)
     if isinstance(value, type):
         raise TypeError(f"the class {class_name(value)} has no JSON form; use an instance of it, or its name")
-    return _simpler_object(value)
+    return _simpler_object(value, is_result=is_result)
 
 
-def _simpler_object(value: Any) -> Any:
+def _simpler_object(value: Any, *, is_result: bool) -> Any:
     if pydantic := sys.modules.get("pydantic"):
         if isinstance(value, pydantic.BaseModel) and hasattr(value, "model_dump"):
-            return _from_model(value)
+            return _from_model(value, is_result=is_result)
         if isinstance(value, pydantic.AnyUrl):
             return str(value)
     if isinstance(value, date | time) and value == value:  # noqa: PLR0124  # pandas.NaT is a date, and equals nothing
@@ -126,8 +143,7 @@ def _is_array(value: Any) -> bool:
 
 
 def _from_array(array: Any) -> Any:
-    if getattr(getattr(array, "dtype", None), "kind", "") in ("m", "M"):  # `tolist` may turn these into bare integers.
-        raise TypeError(f"NumPy's {array.dtype} has no JSON form; convert it with .astype(str)")
+    _refuse_numpy_times(getattr(array, "dtype", None))
     convert = array.tolist if hasattr(array, "tolist") else array.item
     if not callable(convert):
         raise _no_form(array)
@@ -137,18 +153,27 @@ def _from_array(array: Any) -> Any:
     return plain
 
 
-def _from_model(model: Any) -> Any:
-    # In JSON mode, pydantic writes stars for a secret, and may write None for NaN. So both are looked for before.
+def _refuse_numpy_times(dtype: Any) -> None:
+    """`tolist` may turn datetime64 and timedelta64 into bare integers, also in the fields of a structured array."""
+    if getattr(dtype, "kind", "") in ("m", "M"):
+        raise TypeError(f"NumPy's {dtype} has no JSON form; convert it with .astype(str)")
+    for name in getattr(dtype, "names", None) or ():
+        _refuse_numpy_times(dtype[name].base)
+
+
+def _from_model(model: Any, *, is_result: bool) -> Any:
+    # In JSON mode, pydantic writes stars for a secret, may write None for NaN, and merges keys such as 1 and "1".
     _refuse_losses(model.model_dump(), type(model).__name__)
-    return model.model_dump(mode="json")
+    return model.model_dump(mode="json", round_trip=not is_result)
 
 
 def _refuse_losses(value: Any, place: str) -> None:
     if isinstance(value, float):
-        _refuse_changes(value, place)
+        _refuse_non_finite(value, place)
     elif hasattr(value, "get_secret_value"):
         raise TypeError(f"{place} is a secret, which would arrive as stars; use the task's `secrets`, or plain text")
     elif isinstance(value, dict):
+        _refuse_repeated_key([(str(key), item) for key, item in value.items()])
         for key, item in value.items():
             _refuse_losses(item, f"{place}.{key}")
     elif isinstance(value, list | tuple | Set | deque):
@@ -168,4 +193,5 @@ def _no_form(value: Any) -> TypeError:
     return TypeError(f"{class_name(type(value))} has no JSON form; {advice}")
 
 
-_encode = msgspec.json.Encoder(enc_hook=_simpler).encode
+_PARAMS_ENCODER = msgspec.json.Encoder(enc_hook=partial(_simpler, is_result=False))
+_RESULT_ENCODER = msgspec.json.Encoder(enc_hook=partial(_simpler, is_result=True))

@@ -39,7 +39,7 @@ def as_task(
     """
     with NamedTemporaryFile(buffering=0) as file:
         for place, one in enumerate(inputs):
-            file.write(to_json(one, f"inputs[{place}]") + b"\n")
+            file.write(to_json(one, f"inputs[{place}]", is_result=True) + b"\n")
         current = TaskInTest(task_id, attempt, fence, index, item, file.name)
         tokens = enter(lambda: current), enter_secrets(secrets or {})
         try:

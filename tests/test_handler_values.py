@@ -11,14 +11,15 @@ import os
 import subprocess
 import sys
 import uuid
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from fractions import Fraction
 from pathlib import Path
 from types import MappingProxyType
-from typing import Annotated, Any, NamedTuple, TypedDict
+from typing import Annotated, Any, NamedTuple, NotRequired, TypedDict, Unpack
 
+import attrs
 import numpy as np
 import pydantic
 import pytest
@@ -35,6 +36,21 @@ from taskd.signature import Checker
 class Colour(enum.Enum):
     RED = "red"
     BLUE = "blue"
+
+
+class Speed(enum.Enum):
+    HALF = 0.5
+    FULL = 1.0
+
+
+class Access(enum.Flag):
+    READ = 1
+    WRITE = 2
+
+
+@dataclasses.dataclass
+class Grant:
+    access: Access
 
 
 class Name(str):
@@ -84,6 +100,50 @@ class Delivery:
     label: bytes
 
 
+class Options(TypedDict):
+    source: str | Path
+    amount: NotRequired[Decimal]
+    order: NotRequired[Order]
+
+
+class UrgentOrder(Order):
+    reason: str
+
+
+class Labels(pydantic.BaseModel, extra="allow"):
+    pass
+
+
+class Parcel(pydantic.BaseModel):
+    labels: Labels
+
+
+class Lenient(pydantic.BaseModel, extra="ignore"):
+    pass
+
+
+class Square(pydantic.BaseModel, extra="forbid"):
+    side: int
+
+    @pydantic.computed_field
+    def area(self) -> int:
+        return self.side**2
+
+
+class Document(pydantic.BaseModel):
+    pages: pydantic.Json[list[int]]
+
+
+@attrs.define
+class Box:
+    width: pydantic.PositiveInt
+
+
+@dataclasses.dataclass
+class Page:
+    number: int = pydantic.Field(default=1, gt=0)
+
+
 def parameters_with(hint: Any) -> Parameters:
     def handler(value):  # type: ignore[no-untyped-def]
         return value
@@ -105,7 +165,7 @@ def received(hint: Any, value: Any) -> Any:
 
 def returned(value: Any) -> Any:
     """What the client gets if a handler returns this."""
-    return decode_result(b'{"result":%b}' % to_json(value, "result")).result
+    return decode_result(b'{"result":%b}' % to_json(value, "result", is_result=True)).result
 
 
 def exact(value: Any) -> Any:
@@ -178,6 +238,8 @@ HINTS: list[tuple[Any, st.SearchStrategy[Any]]] = [
     (datetime, st.datetimes(timezones=ZONES)),
     (time, st.times(timezones=ZONES)),
     (timedelta, st.timedeltas()),
+    (Speed, st.sampled_from(Speed)),
+    (Access, st.integers(0, 3).map(Access)),
     (Name, TEXTS.map(Name)),
     (Count, INTEGERS.map(Count)),
     (Metres, st.floats().map(Metres)),
@@ -262,6 +324,8 @@ class Timestamp(datetime):
             ["2026-01-02T00:00:00", "2026-01-02T00:00:00+00:00"],
         ),
         (timedelta(seconds=90), "PT90S"),
+        (Square(side=2), {"side": 2, "area": 4}),
+        (np.zeros(1, dtype=[("a", int), ("b", float)]), [[0, 0.0]]),
         (Job(Path("a")), {"path": "a", "weight": 1.0, "parts": []}),
         (Order(amount=Decimal(1)), {"amount": "1", "due": None, "ratio": 0.0, "note": None}),
         ([np.float64(1), np.float32(0.5), np.uint64(2**64 - 1), np.bool_(True)], [1.0, 0.5, 2**64 - 1, True]),
@@ -279,7 +343,13 @@ def test_json_forms(value: Any, form: Any) -> None:
         ({frozenset(): 1}, "cannot be a key"),
         ({None: 1}, "None cannot be a key"),
         ({(1, 2): 1}, r"\(1, 2\) cannot be a key"),
-        ({1: "a", "1": "b"}, "the keys 1 and '1'"),
+        ({1: "a", "1": "b"}, "two keys of one dict are both '1' in JSON"),
+        ([{Path("a"): 1, "a": 2}], "both 'a' in JSON"),
+        (Order(amount=Decimal(1), note={1: "a", "1": "b"}), "both '1' in JSON"),
+        ({Colour.RED: 1, "red": 2}, "both 'red' in JSON"),
+        ({date(2026, 1, 2): 1, "2026-01-02": 2}, "both '2026-01-02' in JSON"),
+        (np.zeros(1, dtype=[("at", "datetime64[ns]")]), r"datetime64\[ns\] has no JSON form"),
+        (np.zeros(1, dtype=[("a", [("b", "timedelta64[ns]", 2)])])[0], r"timedelta64\[ns\] has no JSON form"),
         ((number for number in [1]), r"generator has no JSON form; collect its items with list\(\)"),
         (Series(), r"convert it with .to_dict\(\)"),
         (np.array(["2026-01-02"], dtype="datetime64[ns]"), r"convert it with .astype\(str\)"),
@@ -302,6 +372,19 @@ def test_values_that_are_refused(value: Any, message: str) -> None:
         (float, 1, 1.0),
         (str | Path | None, Path("a"), "a"),
         (os.PathLike[str], "a", Path("a")),
+        (list[str | Path], [Path("a"), "b"], ["a", "b"]),
+        (dict[str, tuple[str | os.PathLike[str], ...]] | None, {"a": [Path("b")]}, {"a": ("b",)}),
+        (Iterable[Decimal] | None, (Decimal(1),), [Decimal(1)]),
+        (Iterable, range(2), [0, 1]),
+        (Iterable[Square], [Square(side=2)], [Square(side=2)]),
+        (list[Speed | None], [Speed.HALF, 1, None], [Speed.HALF, Speed.FULL, None]),
+        (Access, Access.READ | Access.WRITE, Access.READ | Access.WRITE),
+        (Grant, Grant(Access(0)), Grant(Access(0))),
+        (Document, Document(pages="[1]"), Document(pages="[1]")),  # type: ignore[arg-type]
+        (Page, {}, Page(1)),
+        (Lenient, {"depth": 2}, Lenient()),
+        (str, b"ab", "YWI="),
+        (bytes, "YWI=", b"ab"),
         (list[float], np.ones(1), [1.0]),
         (Order, {"amount": "2", "theRatio": 0.5}, Order(amount=Decimal(2), ratio=0.5)),
         (Order | Login, {"password": "x"}, Login(password=pydantic.SecretStr("x"))),
@@ -319,6 +402,10 @@ def test_the_hint_decides_the_type(hint: Any, sent: Any, argument: Any) -> None:
         (Fraction, "1/0", 'params.value: expected a fraction such as "1/3"'),
         (Job, {"path": "a", "wieght": 2}, "params.value.wieght: unknown parameter"),
         (Size, {"depth": 2}, "params.value.depth: unknown parameter"),
+        (Speed, 2.0, "params.value: expected one of [0.5, 1.0]"),
+        (Speed, True, "params.value: expected one of [0.5, 1.0]"),
+        (Access, 4, "params.value: invalid enum value 4"),
+        (Page, {"number": 0}, "params.value.number: input should be greater than 0"),
         (list[Order], [{}], "params.value[0].amount: field required"),
         (Annotated[int, pydantic.Field(gt=0)], 0, "params.value: input should be greater than 0"),
         (pydantic.PositiveInt, 0, "params.value: input should be greater than 0"),
@@ -334,7 +421,7 @@ def test_params_that_do_not_fit_their_hint(hint: Any, sent: Any, message: str) -
     "hint",
     [
         Callable[[], int],
-        Iterable[int],
+        Iterator[int],
         complex,
         np.ndarray,
         list[Tensor],
@@ -356,6 +443,41 @@ def test_the_hint_of_further_keywords_is_used() -> None:
     assert parameters.bind(b'{"net": "1.5"}') == ((), {"order": None, "net": Decimal("1.5")})
     with pytest.raises(InvalidParams, match=r"^params\.net: expected `decimal`"):
         parameters.bind(b'{"net": []}')
+
+
+def test_unpacked_keywords_are_parameters() -> None:
+    def handler(count: int = 1, **options: Unpack[Options]) -> None: ...
+
+    parameters = Parameters(handler, takes_params=False)
+    assert parameters.bind(b'{"source": "a"}') == ((), {"count": 1, "source": "a"})
+    _, keywords = parameters.bind(b'{"source": "a", "amount": "2", "order": {"amount": "3"}}')
+    assert keywords == {"count": 1, "source": "a", "amount": Decimal(2), "order": Order(amount=Decimal(3))}
+    leader = Checker(parameters.schema)
+    assert leader.check(b'{"source": "a"}') is None
+    assert leader.check(b"{}") == "params.source: is missing"
+    with pytest.raises(InvalidParams, match=r"^params\.depth: unknown parameter"):
+        parameters.bind(b'{"source": "a", "depth": 2}')
+
+
+def test_constraints_of_pydantic_in_an_attrs_class_are_refused() -> None:
+    with pytest.raises(UnusableHint, match=r"pydantic, which cannot read .*Box; make it a dataclass"):
+        parameters_with(list[Box])
+
+
+def test_a_field_of_pydantic_is_refused_as_a_default() -> None:
+    def handler(count: int = pydantic.Field(default=3)) -> None: ...
+
+    with pytest.raises(UnusableHint, match=r"`count: Annotated\[int, Field\(...\)\] = default`"):
+        Parameters(handler, takes_params=False)
+
+
+def test_the_further_fields_of_a_subclass_of_a_model_are_refused() -> None:
+    with pytest.raises(InvalidParams, match=r"^params\.value\.reason: extra inputs are not permitted"):
+        received(Order, UrgentOrder(amount=Decimal(1), reason="late"))
+
+
+def test_a_model_that_allows_further_fields_gets_them() -> None:
+    assert received(Parcel, {"labels": {"colour": "red"}}).labels.colour == "red"
 
 
 def test_neither_pydantic_nor_numpy_is_imported_for_a_handler() -> None:

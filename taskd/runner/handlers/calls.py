@@ -88,7 +88,7 @@ class CallRunner:
         if self.told_to_end == call.number:  # The handler has caught the exception, and its work is not complete.
             return self._raised(Terminated())
         try:
-            result = _encode_calls(value) if call.many else to_json(value, "result")
+            result = _encode_calls(value) if call.many else to_json(value, "result", is_result=True)
         except Exception as error:  # Whatever an object does when it is looked at.
             problem = f"the handler returned {class_name(type(value))}, which cannot be sent: {_text_of(error)}"
             return self._failed(type(error).__name__, problem)
@@ -113,7 +113,8 @@ class CallRunner:
             if self.told_to_end == self.running:  # The last call has caught the exception.
                 raise Terminated
             try:
-                ended.append((True, msgspec.Raw(to_json(self._call(handler, bytes(each)), "result"))))
+                result = to_json(self._call(handler, bytes(each)), "result", is_result=True)
+                ended.append((True, msgspec.Raw(result)))
             except Terminated:
                 raise
             except BaseException as error:
