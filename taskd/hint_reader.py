@@ -181,6 +181,8 @@ def _refuse_unknown_classes(hint: Any) -> None:
         arguments = typing.get_args(part)
         if arguments and typing.get_origin(part) in (dict, Mapping, MutableMapping):
             schema_for(arguments[0])
+            if _is_subclass(arguments[0], _EnumStandIn):
+                raise TypeError("an enum can be a key only if its values are all text or all integers")
 
 
 def _schema_of(kind: type) -> dict[str, Any]:

@@ -27,7 +27,7 @@ _NOTHING = b"{}"  # What a task without params is called with.
 _INT_MIN, _INT_MAX = -(1 << 63), (1 << 63) - 1  # What msgspec takes as bounds.
 
 # The error texts of msgspec that are said better.
-_PLACE = re.compile(r"(.*?)(?: - at `\$?(.*)`)?", re.DOTALL)
+_PLACE = re.compile(r"(.*?)(?: - at (`key` in )?`\$?(.*)`)?", re.DOTALL)
 _MISSING = re.compile(r"Object missing required field `(.*)`", re.DOTALL)
 _UNKNOWN = re.compile(r"Object contains unknown field `(.*)`", re.DOTALL)
 
@@ -70,7 +70,11 @@ def wrong_params(error: Exception, names: tuple[str, ...] | None = None) -> str:
         # Versions of msgspec say this in different words, not all of them for people.
         return "params: no valid UTF-8" if "utf-8" in str(error).lower() else f"params: {error}"
     found = _PLACE.fullmatch(str(error))
-    what, place = (found[1], found[2] or "") if found is not None else (str(error), "")
+    assert found is not None  # The pattern matches any text.
+    what = found[1]
+    place = found[3] or ""
+    if found[2]:
+        place += " (a key)"
     if missing := _MISSING.fullmatch(what):
         return f"params{place}.{missing[1]}: is missing"
     if unknown := _UNKNOWN.fullmatch(what):
