@@ -46,6 +46,7 @@ FREE_ADVICE = (
     "Wait until old files are deleted, or ask an administrator to raise files_max or to delete files: "
     "taskd cluster files --free OWNER"
 )
+_NEW_FILE = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
 
 
 class Sender(NamedTuple):
@@ -316,7 +317,8 @@ class Arrival:
         self.used_s = used_s
         self.is_kept = False
         self._sender = sender
-        self._file = self.temporary.open("xb")
+        # Private, whatever the umask is: a task could open its descriptor again through /proc, for writing.
+        self._file = open(os.open(self.temporary, _NEW_FILE, 0o600), "wb")  # noqa: SIM115  # `drop` closes it
         self._tally = Tally(self._file)
         self._lock = threading.Lock()  # A request that is cancelled drops it while a thread still writes.
 

@@ -46,6 +46,7 @@ class CallBatch(futures.Future[Outcomes]):
         self._lock = threading.Lock()  # of the rest
         self._calls: list[PickledCall] = []  # Kept until the end, because the task may have to be submitted again.
         self._futures: list[Future[Any]] = []  # One for each call, except in a `map`.
+        self._cancelled: set[Future[Any]] = set()  # Those of them that were cancelled after the batch was sent.
         self._blobs: set[Blob] = set()
         self._is_closed = False
 
@@ -79,17 +80,19 @@ class CallBatch(futures.Future[Outcomes]):
             return self._calls
 
     def remove(self, future: Future[Any]) -> None:
-        """A call was cancelled. If it was sent with others, they are short, and only its value is dropped."""
+        """A call was cancelled. If it was sent with others, its task ends when they are cancelled too."""
         with self._lock:
             is_removed = not self._is_closed and future in self._futures
             if is_removed:
                 place = self._futures.index(future)
                 del self._futures[place], self._calls[place]
                 self.sizer.open_calls -= 1
-            is_only_call = self._futures == [future]
+            elif self._is_closed and future in self._futures:
+                self._cancelled.add(future)
+            is_unwanted = bool(self._futures) and len(self._cancelled) == len(self._futures)
         if is_removed:
             future.set_running_or_notify_cancel()
-        elif is_only_call:
+        if is_unwanted:
             self.cancel()
 
     def cancel(self) -> bool:
@@ -107,6 +110,7 @@ class CallBatch(futures.Future[Outcomes]):
                 self._calls[0].variables.has_failed = True
             waiting = self._futures
             self._futures = []
+            self._cancelled = set()
             self._calls = []
             self._blobs = set()
             self.sizer.open_calls -= len(waiting)

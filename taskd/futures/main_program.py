@@ -9,22 +9,26 @@ The variables that the initializer needs are sent once, and never replaced. Othe
 
 from __future__ import annotations
 
+import copy
 import hashlib
 import pickle
 import threading
 from collections.abc import Mapping, Set
-from types import FunctionType, ModuleType
+from contextlib import suppress
+from types import FunctionType, ModuleType, SimpleNamespace
 from typing import Any
 
 from msgspec import Struct
 
 from taskd.futures.blobs import BlobCache
+from taskd.futures.module_upload import loaded_own_modules
 from taskd.futures.serialization import (
     FUNCTION_BYTES_MAX,
     CallPickler,
     Pickled,
     PickleOutput,
     Reduced,
+    is_reserved,
     main_globals,
     name_in_main,
 )
@@ -132,11 +136,12 @@ class _VariablePickler(CallPickler):
     def __init__(self, output: PickleOutput, fixed: Mapping[str, object]) -> None:
         super().__init__(output.file, output.on_buffer)
         self._fixed = fixed
-        self._fixed_names = {id(value): name for name, value in fixed.items()}
+        self._references: dict[int, object] = {**_imported_objects()}
+        self._references |= {id(value): name for name, value in fixed.items()}
 
-    def persistent_id(self, value: object) -> str | None:
-        """Called by pickle for each object."""
-        return self._fixed_names.get(id(value))
+    def persistent_id(self, value: object) -> object:
+        """Called by pickle for each object. Returns how the process finds an object that it already has, or None."""
+        return self._references.get(id(value))
 
     def brings_value_of(self, name: str) -> bool:
         """A function may be called while the snapshot is still being loaded, as `__init_subclass__` is."""
@@ -177,22 +182,57 @@ class _Digest:
 
 def _inspect(value: object) -> Variable:
     """The digest is empty if the value cannot be pickled."""
-    if value is _UNDEFINED or isinstance(value, ModuleType) or (isinstance(value, FunctionType) and not vars(value)):
+    if value is _UNDEFINED or isinstance(value, ModuleType):
         return Variable(value, b"no contents", is_small=True)
     digest = _Digest()
     try:
-        _DigestPickler(digest, digest.on_buffer).dump(_contents(value))
+        if (contents := _contents(value)) is not None:
+            _DigestPickler(digest, digest.on_buffer).dump(contents)
     except Exception:  # Whatever objects raise that cannot be pickled.
         return Variable(value, b"", is_small=True)
     return Variable(value, digest.hash.digest(), digest.size <= SMALL_BYTES_MAX)
 
 
-def _contents(value: object) -> object:
-    """What can change in place. Of a function or class these are its attributes, where a method counts by identity."""
+def _contents(value: Any) -> object:
+    """What can change in place. The methods of a class count by their identity."""
     if not name_in_main(value):
         return value
-    return {
-        name: id(attribute) if hasattr(type(attribute), "__get__") else attribute
-        for name, attribute in vars(value).items()
-        if not name.endswith("_") and name != "_abc_impl"  # Python keeps its own caches under such names.
-    }
+    if isinstance(value, FunctionType):
+        parts = value.__closure__, value.__defaults__, value.__kwdefaults__, vars(value)
+        return parts if any(parts) else None
+    contents = {}
+    for name, attribute in vars(value).items():
+        if is_reserved(name):
+            continue
+        if isinstance(attribute, type) and attribute.__qualname__ == f"{value.__qualname__}.{name}":
+            contents[name] = _contents(attribute)
+        elif hasattr(type(attribute), "__get__"):
+            contents[name] = id(attribute)
+        else:
+            contents[name] = attribute
+    return contents
+
+
+def _imported_objects() -> dict[int, tuple[str, str, object]]:
+    """What the main program has got by `from settings import CONFIG`, by identity: the module, the name and a copy.
+
+    On a worker, these must be the very objects that the module has. They get the contents of the copy.
+    """
+    in_main = {id(value) for value in main_globals().values()}
+    modules = loaded_own_modules()
+    found: dict[int, tuple[str, str, object]] = {}
+    for module_name, module in modules.items():
+        for name, value in list(vars(module).items()):
+            if id(value) in in_main and id(value) not in found and not is_reserved(name) and _is_plain(value, modules):
+                with suppress(Exception):  # It cannot be pickled either, which is reported if a call needs it.
+                    found[id(value)] = module_name, name, copy.copy(value)
+    return found
+
+
+def _is_plain(value: object, own_modules: Mapping[str, ModuleType]) -> bool:
+    """Whether its items or its `__dict__` are all that an object has."""
+    kind = type(value)
+    if kind in (dict, list, set, object, SimpleNamespace):
+        return True
+    is_own = all(cls.__module__ in own_modules and "__slots__" not in vars(cls) for cls in kind.__mro__[:-1])
+    return is_own and not hasattr(kind, "__setstate__")

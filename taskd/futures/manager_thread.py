@@ -51,8 +51,10 @@ class ManagerThread:
         self._has_submitted = False
         self._open: dict[str, CallBatch] = {}  # by the id of the task, until that has ended
         self._closed = threading.Event()
-        # The lock of all below. Reentrant, because the garbage collector can call `close` at any moment.
-        self._lock = threading.RLock()
+        # The lock of all below, and of each `map`. There is only one, and it is reentrant, because the garbage
+        # collector can close an Executor or the iterator of a `map` at any moment.
+        self.lock = threading.RLock()
+        self._unfinished = 0  # batches
         self._new: list[CallBatch] = []
         self._cancelled: list[CallBatch] = []
         self._cancels_queued = False
@@ -63,8 +65,8 @@ class ManagerThread:
 
     @property
     def is_idle(self) -> bool:
-        """Whether all batches have ended."""
-        return not (self._open or self._new)
+        """Whether all batches have ended or were cancelled."""
+        return self._unfinished == 0
 
     @property
     def is_forked(self) -> bool:
@@ -72,28 +74,42 @@ class ManagerThread:
         return self._process_id != os.getpid()
 
     def send(self, batch: CallBatch) -> None:
-        """Submit a batch."""
-        with self._lock:
+        """Submit a new batch. Raises RuntimeError if the client is already closed."""
+        with self.lock:
+            if self._closed.is_set():
+                raise RuntimeError("cannot schedule new futures after shutdown")
+            self._unfinished += 1
+            self._enqueue(batch)
+        batch.add_done_callback(self._on_batch_done)
+
+    def _enqueue(self, batch: CallBatch) -> None:
+        with self.lock:
             self._new.append(batch)
             self._wake()
 
+    def _on_batch_done(self, _: object) -> None:
+        with self.lock:
+            self._unfinished -= 1
+
     def cancel(self, batch: CallBatch) -> None:
         """End the task of a cancelled batch."""
-        with self._lock:
-            self._cancelled.append(batch)
-            self._wake()
+        with self.lock:
+            if self._thread is not None:  # Otherwise all tasks have ended, and the interpreter may be exiting.
+                self._cancelled.append(batch)
+                self._wake()
 
     def cancel_queued(self) -> None:
         """Cancel all tasks that have not begun."""
-        with self._lock:
-            self._cancels_queued = True
-            self._wake()
+        with self.lock:
+            if self._thread is not None:
+                self._cancels_queued = True
+                self._wake()
 
     def close(self, wait: bool, *, is_interrupted: bool = False) -> None:
         """End the processes and close the client when all tasks have ended. Ctrl-C cancels these tasks."""
         if self.is_forked:
             return
-        with self._lock:
+        with self.lock:
             self._is_closing = True
             self._is_interrupted |= is_interrupted
             if self._thread is None:
@@ -108,7 +124,7 @@ class ManagerThread:
 
     def _wake(self) -> None:
         if self._thread is None:
-            self._thread = threading.Thread(target=self._run, name="taskd-executor")
+            self._thread = threading.Thread(target=self._run, name="taskd-executor", daemon=False)
             self._thread.start()
         elif self._wakeup_socket is not None:
             self._wakeup_socket.send(b"!")
@@ -143,7 +159,7 @@ class ManagerThread:
             for batch in [*self._open.values(), *self._new]:
                 batch.cancel()
         self._codec.release_unused_files()
-        with self._lock:
+        with self.lock:
             new, self._new = self._new, []
             cancelled, self._cancelled = self._cancelled, []
             cancels_queued, self._cancels_queued = self._cancels_queued, False
@@ -207,7 +223,7 @@ class ManagerThread:
 
     def _read(self, reader: socket.socket, writer: socket.socket) -> None:
         """Read what has arrived. Sleeps until there is something to read or to do."""
-        with self._lock:
+        with self.lock:
             has_work = self._new or self._cancelled or self._cancels_queued or self._is_interrupted
             may_sleep = bool(self._open) and not has_work
             self._wakeup_socket = writer if may_sleep else None
@@ -297,7 +313,7 @@ class ManagerThread:
             return
         if is_new_task:
             batch.task_id = ""
-        self.send(batch)
+        self._enqueue(batch)
 
     def _fail(self, ids: Iterable[str], error: Exception) -> None:
         for task_id in list(ids):

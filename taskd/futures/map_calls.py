@@ -35,7 +35,7 @@ class MapCalls:
         self._sizer = sizer
         self._end_s = None if timeout_s is None else time.monotonic() + timeout_s
         self._error: BaseException | None = None  # of an item that could not be pickled, which is the last one
-        self._batch_ended = threading.Condition()  # and the lock of the rest
+        self._batch_ended = threading.Condition(manager.lock)  # and the lock of the rest
         self._unsent: deque[PickledCall] = deque()
         self._batches: deque[CallBatch] = deque()  # whose values were not yielded yet
         self._running = 0  # batches
@@ -80,8 +80,11 @@ class MapCalls:
 
     def _next_call(self) -> PickledCall | None:
         arguments = next(self._items, None)
+        if arguments is None:
+            self._items = iter(())  # Another `next` on a `zip` would take more items from its longer iterables.
+            return None
         try:
-            return None if arguments is None else self._pickle_call(arguments)
+            return self._pickle_call(arguments)
         except (Exception, SystemExit) as error:  # Whatever objects raise that cannot be pickled.
             self._error = error
             self._items = iter(())
@@ -102,10 +105,10 @@ class MapCalls:
             batch = CallBatch(self._sizer, self._manager.cancel)
             while self._unsent and batch.add(self._unsent[0], size):
                 self._unsent.popleft()
+            self._manager.send(batch)
             self._running += 1
             self._batches.append(batch)
             batch.add_done_callback(self._on_ended)
-            self._manager.send(batch)
 
     def _on_ended(self, batch: futures.Future[Outcomes]) -> None:
         assert isinstance(batch, CallBatch)

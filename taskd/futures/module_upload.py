@@ -81,6 +81,16 @@ def _imported_by(path: str, _changed_ns: int) -> list[str]:
     return _IMPORT.findall(Path(path).read_text(errors="replace")) if path.endswith(".py") else []
 
 
+def loaded_own_modules() -> dict[str, ModuleType]:
+    """The loaded modules that are neither in the standard library nor installed, without the main program."""
+    found = {}
+    for name, module in list(sys.modules.items()):
+        path = vars(module).get("__file__") if isinstance(module, ModuleType) else None
+        if path and not _is_installed(path) and name not in MAIN and name.partition(".")[0] != "taskd":
+            found[name] = module
+    return found
+
+
 def _is_installed(path: str) -> bool:
     return path.startswith(_LIBRARY) or "/site-packages/" in path or "/dist-packages/" in path
 

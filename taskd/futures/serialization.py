@@ -10,6 +10,7 @@ import dis
 import functools
 import mmap
 import pickle
+import re
 import sys
 import typing
 import weakref
@@ -23,6 +24,7 @@ import cloudpickle
 from msgspec import Struct
 
 from taskd.files.archive import Sink
+from taskd.futures import rebuild
 from taskd.futures.blobs import Blob, BlobCache
 
 PROTOCOL = 5  # Python 3.9 reads it, and it keeps the data of arrays apart from the pickle.
@@ -30,14 +32,24 @@ FUNCTION_BYTES_MAX = 8 << 10  # Of a pickle that is repeated in each task. A lar
 ARGUMENTS_BYTES_MAX = 256 << 10  # Of a pickle or an array that is in one task only.
 BUFFERS_MAX = 8  # Arrays of one pickle that are files. More would exceed the number of files that a task may have.
 
-# The modules and names of the generators behind functions such as `random.gauss`. Each process has its own.
-RANDOM_GENERATORS = (("random", "_inst"), ("numpy.random.mtrand", "_rand"), ("torch", "default_generator"))
+# Objects of libraries that must not be copied, by module and name: the generators behind functions such as
+# `random.gauss`, of which each process has its own, and markers that are compared by identity.
+SINGLETONS = (
+    ("random", "_inst"),
+    ("numpy.random.mtrand", "_rand"),
+    ("torch", "default_generator"),
+    ("dataclasses", "MISSING"),
+)
 
 CachedFunction = type(functools.cache(abs))
 Reduced = Any  # What `__reduce__` returns, or NotImplemented for the way of the standard library.
 WirePickle = tuple[bytes | str, tuple[str, ...]]  # Data or the name of a file, and the names of the files of buffers.
 
 _GLOBAL_OPERATIONS = {"LOAD_GLOBAL", "STORE_GLOBAL", "DELETE_GLOBAL", "LOAD_NAME", "LOAD_FROM_DICT_OR_GLOBALS"}
+_LOOKS_UP_TEXT = {"globals", "eval", "exec", "query"}  # as in `globals()["rate"]` and `frame.query("a > @limit")`
+_IDENTIFIER = re.compile(r"[^\W\d]\w*")
+
+cloudpickle.register_pickle_by_value(rebuild)
 
 
 class Pickled(Struct, frozen=True, gc=False):
@@ -155,12 +167,13 @@ class CallPickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
             return self._reduce_main_function(value)
         if isinstance(value, CachedFunction | typing.NewType):
             return _reduce_wrapper(value)
-        for module, name in RANDOM_GENERATORS:
+        for module, name in SINGLETONS:
             if module in sys.modules and value is vars(sys.modules[module]).get(name):
                 return getattr, (sys.modules[module], name)
         if _is_shared_array(value):
             return _read_only(value).__reduce_ex__(PROTOCOL)
-        return super().reducer_override(value)
+        reduced = super().reducer_override(value)
+        return _reduce_class(value, reduced) if issubclass(type(value), type) else reduced
 
     def _reduce_main_function(self, function: FunctionType) -> Reduced:
         """In a process, all functions of the main program have the same global variables, as they do here."""
@@ -193,6 +206,8 @@ def _find_global_names(code: CodeType) -> Iterator[str]:
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
             yield from _find_global_names(constant)
+        elif _LOOKS_UP_TEXT.intersection(code.co_names):
+            yield from _IDENTIFIER.findall(str(constant))
 
 
 def _reduce_wrapper(value: Any) -> Reduced:
@@ -201,11 +216,32 @@ def _reduce_wrapper(value: Any) -> Reduced:
         return NotImplemented
     if isinstance(value, typing.NewType):
         return typing.NewType, (value.__name__, value.__supertype__), vars(value)
-    return _cached, (value.__wrapped__, value.cache_parameters())
+    return rebuild.make_cached, (value.__wrapped__, value.cache_parameters())
 
 
-# A lambda is pickled by value. A function of this module would need taskd on the worker.
-_cached = lambda function, parameters: functools.lru_cache(**parameters)(function)  # noqa: E731
+def _reduce_class(cls: Any, reduced: Reduced) -> Reduced:
+    """Complete cloudpickle's copy of a class: with slots, and for an enum with aliases and attributes of members."""
+    if reduced is NotImplemented:
+        return reduced
+    make, arguments, *rest = reduced
+    if make is cloudpickle.cloudpickle._make_skeleton_class:
+        if "__slots__" in vars(cls):
+            arguments[3]["__slots__"] = cls.__slots__
+        return rebuild.make_class, arguments, *rest
+    if make is cloudpickle.cloudpickle._make_skeleton_enum:
+        attributes, _ = class_state = rest[0]
+        attributes_by_member = {}
+        for name, member in cls.__members__.items():
+            arguments[3][name] = member.value
+            attributes.pop(name, None)
+            attributes_by_member[name] = {key: item for key, item in vars(member).items() if not is_reserved(key)}
+        return make, arguments, (class_state, attributes_by_member), None, None, rebuild.fill_enum
+    return reduced
+
+
+def is_reserved(attribute: str) -> bool:
+    """Whether Python keeps its own data under this name, such as `__slotnames__` or the `_value_` of an enum."""
+    return (attribute.startswith("_") and attribute.endswith("_")) or attribute == "_abc_impl"
 
 
 def _is_shared_array(value: Any) -> bool:

@@ -13,6 +13,7 @@ import contextlib
 import errno
 import faulthandler
 import hashlib
+import importlib
 import io
 import json
 import mmap
@@ -58,6 +59,7 @@ class Process:
         self._copy_of_modules = ""  # its directory
         self._initial_variables: dict[str, Any] = {}
         self._variables: object = None  # the snapshot that was loaded last
+        self._variable_names: set[str] = set()  # in it
         self._private_directory = ""  # The working directory, unless it is the user's.
         self._expected_files: set[str] = set()  # in it
 
@@ -72,7 +74,9 @@ class Process:
                 self._start(params, work, files)
             if "variables" in work and work["variables"] != self._variables:
                 self._variables = None  # If loading fails halfway, no snapshot is complete.
-                self._load_variables(work["variables"], files)
+                for name in self._variable_names - self._initial_variables.keys():
+                    MAIN.pop(name, None)  # The main program may have deleted it.
+                self._variable_names = set(self._load_variables(work["variables"], files))
                 self._variables = work["variables"]
             began = time.perf_counter()
             outcomes = [self._call(work["function"], arguments, files) for arguments in work["calls"]]
@@ -187,12 +191,33 @@ class ReceivedFiles:
 
 
 class SnapshotUnpickler(pickle.Unpickler):
-    """Loads global variables, which may refer to objects that the initializer has worked on."""
+    """Loads global variables. They may refer to objects that the initializer has worked on, or to those of modules."""
 
     initial_variables: dict[str, Any]
 
-    def persistent_load(self, name: str) -> Any:
-        return self.initial_variables[name]
+    def persistent_load(self, reference: Any) -> Any:
+        if isinstance(reference, str):
+            return self.initial_variables[reference]
+        return _update_imported(*reference)
+
+
+def _update_imported(module: str, name: str, copy: Any) -> Any:
+    """The object of a module that the main program has imported, with the contents that it has at the client."""
+    try:
+        original = getattr(importlib.import_module(module), name)
+    except (ImportError, AttributeError):
+        return copy
+    if type(original) is not type(copy):
+        return copy
+    if isinstance(original, list):
+        original[:] = copy
+    elif isinstance(original, (dict, set)):
+        original.clear()
+        original.update(copy)
+    elif hasattr(original, "__dict__"):
+        vars(original).clear()
+        vars(original).update(vars(copy))
+    return original
 
 
 def _dumps(value: object) -> bytes:
@@ -232,6 +257,8 @@ def _add_advice(error: BaseException, copy_of_modules: str) -> None:
             "instead of writing them there, and give other files to Executor(send=[...])"
         )
         error.args = (error.errno, error.strerror)
+    elif isinstance(error, NameError) and str(error).endswith("is not defined"):
+        error.args = (f"{error}. A worker has only those global variables that the code of a function names",)
     elif isinstance(error, AttributeError) and "<module '__main__'" in str(error):
         error.args = (f"{error}. It cannot be copied from the main program: put it into a module",)
 

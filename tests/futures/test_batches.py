@@ -66,3 +66,15 @@ def test_a_call_of_its_own_ends_with_its_task():
     batch.close()
     assert future.cancel()
     assert ended == [batch]
+
+
+def test_a_shared_task_ends_when_all_its_calls_are_cancelled():
+    ended = []
+    batch = CallBatch(BatchSizer(1), ended.append)
+    first, second = add(batch, 2)
+    batch.close()
+    assert first.cancel()
+    assert first.cancel()
+    assert ended == []
+    assert second.cancel()
+    assert ended == [batch]

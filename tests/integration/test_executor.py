@@ -423,3 +423,21 @@ def test_a_task_that_only_a_lost_disk_had_is_submitted_again(fresh: Cluster):
 def test_a_traceback_shows_the_lines_of_a_function_that_was_sent(executor):
     error = executor.submit(lambda: 1 / 0).exception()
     assert "executor.submit(lambda: 1 / 0)" in str(error.__cause__)
+
+
+def test_a_program_exits_although_it_holds_the_results_of_a_cancelled_map(shared: Cluster):
+    program = """
+import time, taskd
+executor = taskd.Executor(1)
+results = executor.map(time.sleep, [0] + [0.2] * 20)
+next(results)
+executor.shutdown(cancel_futures=True)
+"""
+    environment = {**os.environ, "TASKD_SOCKET": str(shared.head.socket)}
+    subprocess.run([sys.executable, "-c", program], env=environment, timeout=60, check=True)
+
+
+def test_stored_files_are_private_whatever_the_umask_is(shared: Cluster, executor):
+    executor.submit(abs, 1).result()
+    files = [path for path in (shared.head.home / "scheduler/files").iterdir() if not path.suffix]
+    assert {path.stat().st_mode & 0o777 for path in files} == {0o600}

@@ -27,6 +27,18 @@ def case(function):
 
 class Settings:
     rate = 1
+    lambda_ = 1
+
+    class Inner:
+        rate = 1
+
+
+def make_scaled(factors):
+    return lambda: factors[0]
+
+
+factors = [1]
+scaled = make_scaled(factors)
 
 
 def read():
@@ -54,6 +66,16 @@ def calls_see_variables_as_they_were_at_submit(executor):
             Settings.rate = number
         calls.append((executor.submit(read), read()))
     assert [call.result() for call, _ in calls] == [expected for _, expected in calls]
+
+
+@case
+def a_change_is_noticed_wherever_it_is(executor):
+    def look():
+        return Settings.lambda_, Settings.Inner.rate, scaled(), sum([1, 2])
+
+    for change in ("Settings.lambda_ = 2", "Settings.Inner.rate = 2", "factors[0] = 2", "sum = len", "del sum"):
+        exec(change, globals())
+        assert executor.submit(look).result() == look(), change
 
 
 @case

@@ -22,6 +22,7 @@ from random import gauss, uniform
 
 import numpy
 from numpy.random import rand
+from pool_settings import OPTIONS, UNSET, option
 
 CASES = {}
 MANY = 200  # Enough for calls to share tasks.
@@ -231,6 +232,70 @@ def a_result_changes_no_class(pool):
     fitted = pool.submit(Model().fit).result()
     RATE = 2
     return type(fitted) is Model, Model().rate(), Model.fits
+
+
+plugins = []
+
+
+class Recording(abc.ABCMeta):
+    def __init__(cls, *args, **_):
+        super().__init__(*args)
+        plugins.append(cls.__name__)
+
+
+class Plugin(metaclass=Recording):
+    def __init_subclass__(cls, title):
+        plugins.append(title)
+
+
+class First(Plugin, title="first"):
+    pass
+
+
+class Planet(enum.Enum):
+    EARTH = (6, 1)
+    TERRA = (6, 1)  # An alias.
+
+    def __init__(self, mass, moons):
+        self.mass = mass
+
+
+@dataclasses.dataclass(slots=True)
+class Slim:
+    needed: int
+    optional: int = 0
+
+
+THRESHOLD = 3
+
+
+def inspect_classes():
+    required = [field.name for field in dataclasses.fields(Slim) if field.default is dataclasses.MISSING]
+    return First.__name__, plugins, Planet["TERRA"].mass, required, hasattr(Slim(1), "__dict__")
+
+
+def read_imported(default=UNSET):
+    OPTIONS["late"] = 2
+    return option("none") is UNSET, default is UNSET, option("early"), option("late"), globals().get("THRESHOLD")
+
+
+OPTIONS["early"] = 1
+
+
+@case
+def classes_are_as_they_were_defined(pool):
+    return pool.submit(inspect_classes).result()
+
+
+@case
+def imported_objects_are_those_of_their_module(pool):
+    return pool.submit(read_imported).result()
+
+
+@case
+def map_takes_no_more_items_than_zip(pool):
+    numbers = iter(range(1000))
+    return list(pool.map(max, numbers, range(10))), next(numbers)
 
 
 # -- The state of a process --------------------------------------------------------------------------------------------

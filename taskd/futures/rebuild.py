@@ -1,0 +1,55 @@
+"""Rebuilds classes and cached functions in the process of a call, where cloudpickle alone would change them.
+
+These functions are pickled by value, because that process does not have taskd. They must run with Python 3.9.
+"""
+
+from __future__ import annotations
+
+import abc
+import functools
+import types
+from collections.abc import Callable
+from typing import Any
+
+from cloudpickle import cloudpickle
+
+
+def make_cached(function: Callable[..., Any], parameters: dict[str, Any]) -> Any:
+    """The function behind a new, empty `functools.lru_cache`."""
+    return functools.lru_cache(**parameters)(function)
+
+
+def make_class(
+    metaclass: Any, name: str, bases: tuple[Any, ...], namespace: dict[str, Any], tracking_id: str, _: object
+) -> Any:
+    """An empty class. The user's own metaclass and `__init_subclass__` are not called.
+
+    They have run at the client, and what they did arrives with the attributes. A registry would get the class twice.
+    """
+    copied = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_CLASS
+    resolved = types.resolve_bases(bases)
+    if resolved is not bases:
+        namespace["__orig_bases__"] = bases
+    library_metaclass = next(cls for cls in metaclass.__mro__ if issubclass(cls, type) and cls not in copied)
+    if library_metaclass not in (type, abc.ABCMeta):
+        namespace.pop("__slots__", None)  # Other metaclasses make their own.
+    parents = {parent for base in resolved for parent in base.__mro__ if parent in copied}
+    hooks = {parent: vars(parent)["__init_subclass__"] for parent in parents if "__init_subclass__" in vars(parent)}
+    for parent in hooks:
+        delattr(parent, "__init_subclass__")
+    try:
+        if library_metaclass is metaclass:
+            return cloudpickle._make_skeleton_class(metaclass, name, bases, namespace, tracking_id, None)
+        made = library_metaclass.__new__(metaclass, name, resolved, namespace)
+        return cloudpickle._lookup_class_or_track(tracking_id, made)
+    finally:
+        for parent, hook in hooks.items():
+            parent.__init_subclass__ = hook
+
+
+def fill_enum(enum: Any, state: tuple[Any, dict[str, dict[str, Any]]]) -> None:
+    """Give an enum its methods, and each member the attributes that `__init__` has set."""
+    class_state, attributes_by_member = state
+    cloudpickle._class_setstate(enum, class_state)
+    for name, attributes in attributes_by_member.items():
+        vars(enum[name]).update(attributes)

@@ -1,0 +1,8 @@
+"""A module from which pool_cases.py imports objects."""
+
+UNSET = object()
+OPTIONS = {}
+
+
+def option(name):
+    return OPTIONS.get(name, UNSET)
