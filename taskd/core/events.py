@@ -318,8 +318,13 @@ class Ticked(Event, frozen=True):
 
 
 class StopWanted(Event, frozen=True):
-    """Stop in good order: give back what has not begun; TERM to what runs, and KILL after `grace_s`. `keeps_tasks`: the
-    node starts again at once, and commands run on meanwhile."""
+    """Stop in good order: give back what has not begun. Commands get TERM, and KILL after `grace_s`. All other tasks
+    may finish within `grace_s`, and are interrupted then. `keeps_tasks`: the node starts again at once, and commands
+    run on meanwhile."""
 
     grace_s: float
     keeps_tasks: bool = False
+
+
+class StopHurried(Event, frozen=True):
+    """After StopWanted: the user does not want to wait for the grace period."""

@@ -28,6 +28,7 @@ To share one cluster, let systemd run it: see docs/several-people.md"""
 NO_KEY = """This machine has no cluster key yet. Continue as soon as it has one:
   taskd key show --role worker    type this on a machine of the cluster
   taskd key import                type this here in a second terminal"""
+CALLS = "running calls ({calls}) have {seconds} s to finish. Press Ctrl-C again to interrupt them; they will run again"
 
 
 class Greeting(logging.Formatter):
@@ -45,7 +46,8 @@ class Greeting(logging.Formatter):
             "another cluster runs on this machine": SHARE,
             "looking for other schedulers": "looking for other schedulers of this cluster, {seconds} s",
             "waiting for the cluster key": NO_KEY,
-            "stopping": "stopping; tasks that still run are interrupted, and will run again",
+            "stopping": "stopping; commands that still run here are interrupted, and will run again",
+            "waiting for running calls": CALLS,
         }
 
     def filter(self, record: logging.LogRecord) -> bool:

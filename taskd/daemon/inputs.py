@@ -82,11 +82,15 @@ class Inputs:
 
     kill = terminate
 
+    def give_back(self) -> None:
+        """Give back all attempts that wait for their files."""
+        for key in tuple(self._waiting):
+            self.terminate(key)
+
     async def close(self) -> None:
         """Give back what has not begun. The files stay, because tasks may continue."""
         self._is_closed = True
-        for key in tuple(self._waiting):
-            self.terminate(key)
+        self.give_back()
         self._ends.close()
         for file in (files := tuple(self._files.values())):
             file.cancel()

@@ -111,13 +111,15 @@ class Daemon:
         self._is_founder = False  # this process has made the cluster key
         self._is_restarting = False
         self._stop_wanted = asyncio.Event()
+        self._was_signalled = False  # by TERM or INT
+        self._hurry_wanted = asyncio.Event()
         self._reload_wanted = asyncio.Event()
 
     async def run(self) -> int:
         """Open everything, serve, and close everything. Returns the exit code."""
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(number, self._stop_wanted.set)
+            loop.add_signal_handler(number, self._on_stop)
         # The service manager restarts this daemon. Before this point the signal ends the process, and tasks continue.
         loop.add_signal_handler(signal.SIGUSR2, self._on_restart)
         loop.add_signal_handler(signal.SIGHUP, self._on_hangup, sys.stderr.isatty())
@@ -129,6 +131,12 @@ class Daemon:
             if keys is None:
                 return 0
             return await self._serve(stack, state, keys)
+
+    def _on_stop(self) -> None:
+        self._stop_wanted.set()
+        if self._was_signalled:
+            self._hurry_wanted.set()
+        self._was_signalled = True
 
     def _on_restart(self) -> None:
         self._is_restarting = True
@@ -227,6 +235,7 @@ class Daemon:
         self._startup.end()
         background.start(manager.run())
         background.start(self._reload_when_wanted(shell, work, files, mesh, manager, audit))
+        background.start(self._hurry_when_wanted(shell))
         return await self._until_stopped(shell, manager, work, mesh)
 
     # -- While it runs -------------------------------------------------------------------------------------------------
@@ -243,8 +252,10 @@ class Daemon:
                 if work is not None:
                     work.runner.end_tasks()
             manager.stopping(grace_s + 2 * STOP_MARGIN_S)
-            log("info", "restarting: tasks continue" if is_restarting else "stopping")
+            log("info", "restarting: commands continue" if is_restarting else "stopping")
             shell.stop(grace_s, keeps_tasks=is_restarting)
+            if work is not None:
+                work.stop_starting()
             try:
                 async with asyncio.timeout(grace_s + STOP_MARGIN_S):
                     await asyncio.shield(shell.exited)
@@ -255,6 +266,11 @@ class Daemon:
         status, reason = shell.exited.result()
         log("error" if status else "info", "stopped", reason=reason)
         return status
+
+    async def _hurry_when_wanted(self, shell: Shell) -> None:
+        """At a second Ctrl-C or TERM, stop waiting for running tasks."""
+        await self._hurry_wanted.wait()
+        shell.tell(ev.StopHurried())
 
     async def _reload_when_wanted(
         self, shell: Shell, work: Work | None, files: Files, mesh: Mesh, manager: Manager, audit: AuditLog

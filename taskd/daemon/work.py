@@ -123,6 +123,11 @@ class Work:
         self._devices.change(settings)
         self._software.change(settings)
 
+    def stop_starting(self) -> None:
+        """Give back the attempts that wait for their files or for a handler process. Running ones continue."""
+        self.inputs.give_back()
+        self.pool.stop_starting()
+
     def offer(self) -> Offer:
         """What this worker can run, with labels for tasks that it refuses."""
         found = self.closing.applied(offer(self.offered, self.pool.handlers), self.offered.hours)

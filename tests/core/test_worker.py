@@ -11,6 +11,7 @@ from taskd.core.tasks.spec import Outcome, TaskSpec, decode_report, encode, unit
 from taskd.core.worker.outcomes import FINISHED_BYTES_MAX, TELL_S
 from taskd.core.worker.room import SCANNED_MAX
 from taskd.core.worker.worker import (
+    INTERRUPTED_S,
     INVENTORY_S,
     RESTART_S,
     STOP_ACKNOWLEDGED_S,
@@ -482,13 +483,15 @@ def test_at_a_restart_commands_run_on_and_all_else_goes_back() -> None:
     bench.run(waiting)
     bench.worker.on_stop_wanted(ev.StopWanted(30.0, keeps_tasks=True), NOW)
     effects = bench.settle()
-    assert of(fx.Terminate, effects) == [fx.Terminate(call)]
+    assert of(fx.Terminate, effects) == []
     assert finished(effects) == {waiting: Outcome.PREEMPTED}
     (offering,) = of(msg.Offering, effects)
     assert isinstance(offering, msg.Offering)
     assert (offering.offer.slots, offering.offer.types) == (0, ("command", "http")), "it comes back, but takes nothing"
     assert not bench.worker.has_stopped
-    bench.worker.on_ticked(ev.Ticked(), NOW + 1.0)
+    bench.worker.on_ticked(ev.Ticked(), NOW + 30.0)
+    assert of(fx.Terminate, bench.settle()) == [fx.Terminate(call)]
+    bench.worker.on_ticked(ev.Ticked(), NOW + 30.0 + INTERRUPTED_S)
     assert of(fx.Kill, bench.settle()) == [fx.Kill(call)]
     assert finished(bench.progress(ended={call: Outcome.SIGNAL})) == {call: Outcome.PREEMPTED}
     assert bench.worker.has_stopped, "although no leader has acknowledged anything"
@@ -498,7 +501,7 @@ def test_a_restart_does_not_wait_for_a_call_that_does_not_end(bench: Bench) -> N
     bench.run(*bench.keys(), type="http")
     bench.worker.on_stop_wanted(ev.StopWanted(30.0, keeps_tasks=True), NOW)
     assert not bench.worker.has_stopped
-    bench.worker.on_ticked(ev.Ticked(), NOW + RESTART_S)
+    bench.worker.on_ticked(ev.Ticked(), NOW + 30.0 + RESTART_S)
     assert bench.worker.has_stopped
 
 
@@ -538,6 +541,41 @@ def test_a_stop_ends_what_runs_and_gives_back_what_waits(bench: Bench) -> None:
     owed = tuple(bench.worker._unacknowledged)
     bench.worker.on_acknowledged(1, msg.Acknowledged(TERM, owed), NOW)
     assert bench.worker.has_stopped
+
+
+@pytest.mark.parametrize("keeps_tasks", [False, True], ids=["stop", "restart"])
+@pytest.mark.parametrize("type", ["http", "python", "pay"])
+def test_a_stop_lets_calls_finish_within_the_grace_period(type: str, keeps_tasks: bool) -> None:
+    bench = Bench(msg.Offer(3, {"cpus": units(3)}, {}, (type,)))
+    good, bad, endless, waiting = bench.keys(4)
+    bench.run(good, bad, endless, waiting, type=type, grace_s=600.0)
+    bench.worker.on_stop_wanted(ev.StopWanted(30.0, keeps_tasks), NOW)
+    effects = bench.settle()
+    assert (of(fx.Terminate, effects), finished(effects)) == ([], {waiting: Outcome.PREEMPTED})
+    ended = {good: Outcome.OK, bad: Outcome.EXCEPTION}
+    assert finished(bench.progress(ended=ended, now=NOW + 29.0)) == ended
+    bench.worker.on_ticked(ev.Ticked(), NOW + 29.0)
+    assert of(fx.Terminate, bench.settle()) == []
+    assert bench.worker.next_deadline() == NOW + 30.0
+    bench.worker.on_ticked(ev.Ticked(), NOW + 30.0)
+    assert of(fx.Terminate, bench.settle()) == [fx.Terminate(endless)]
+    bench.worker.on_ticked(ev.Ticked(), NOW + 30.0 + INTERRUPTED_S)
+    assert of(fx.Kill, bench.settle()) == [fx.Kill(endless)]
+    assert not bench.worker.has_stopped
+    assert finished(bench.progress(ended={endless: Outcome.SIGNAL}, now=NOW + 33.0)) == {endless: Outcome.PREEMPTED}
+
+
+def test_a_hurried_stop_skips_the_grace_period() -> None:
+    bench = Bench(msg.Offer(2, {"cpus": units(2)}, {}, ("command", "http")))
+    command, call = bench.keys(2)
+    bench.run(command)
+    bench.run(call, type="http")
+    bench.worker.on_stop_wanted(ev.StopWanted(30.0), NOW)
+    assert of(fx.Terminate, bench.settle()) == [fx.Terminate(command)]
+    bench.worker.on_stop_hurried(ev.StopHurried(), NOW)
+    assert of(fx.Terminate, bench.settle()) == [fx.Terminate(call)]
+    bench.worker.on_ticked(ev.Ticked(), NOW + INTERRUPTED_S)
+    assert of(fx.Kill, bench.settle()) == [fx.Kill(command), fx.Kill(call)]
 
 
 def test_a_stop_waits_for_a_leader_only_so_long(bench: Bench) -> None:

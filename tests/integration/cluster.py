@@ -257,6 +257,7 @@ class Cluster:
         for daemon in self.daemons:
             if daemon.process is not None:
                 daemon.process.send_signal(signal.SIGTERM)
+                daemon.process.send_signal(signal.SIGINT)  # With a second signal it does not wait for calls.
                 daemon.process.send_signal(signal.SIGCONT)  # A test may have paused it.
         for daemon in self.daemons:
             if daemon.process is not None:

@@ -78,6 +78,16 @@ def note(runs: str, seconds: float = 0) -> str:
     return attempt.fence
 
 
+@task("wait_for_file")
+def wait_for_file(begun: str, go: str) -> int:
+    """Returns the number of its attempt as soon as the file `go` exists."""
+    with open(begun, "w"):
+        pass
+    while not os.path.exists(go):
+        time.sleep(0.01)
+    return current().attempt
+
+
 @task("collect")
 def collect() -> list[list[object]]:
     """What the tasks before it returned."""

@@ -1,12 +1,16 @@
-"""A task that saves its state on TERM and exits with 0 has not done its work, whoever has told it to end."""
+"""A task that saves its state on TERM and exits with 0 has not done its work, whoever has told it to end.
+
+Calls may finish before a worker stops.
+"""
 
 from __future__ import annotations
 
+import signal
 from pathlib import Path
 from typing import Any
 
 from taskd.cli.main import run as taskd
-from tests.integration.cluster import Cluster, eventually
+from tests.integration.cluster import HANDLERS, Cluster, eventually
 
 
 def test_a_task_that_exits_with_0_after_term_has_not_succeeded(fresh: Cluster, tmp_path: Path) -> None:
@@ -40,3 +44,40 @@ def test_a_task_that_exits_with_0_after_term_has_not_succeeded(fresh: Cluster, t
     assert worker.stop() == 0
     worker.start()
     assert end_of(stopped) == ("succeeded", "done\n")
+
+
+def test_a_stopping_worker_lets_calls_finish_and_begins_no_others(fresh: Cluster, tmp_path: Path) -> None:
+    settings = {
+        "TASKD_WORKER_TASK_USER": "self",
+        "TASKD_WORKER_STOP_GRACE_S": "1000",
+        "TASKD_WORKER_SLOTS": "3",
+        "TASKD_WORKER_HANDLER_PROCESSES": "2",
+    }
+    head, worker = fresh.start(env={**HANDLERS, **settings}).daemons
+
+    def submit(name: str) -> str:
+        params = {"begun": str(tmp_path / name), "go": str(tmp_path / f"{name}.go")}
+        (task,) = head.submit({"type": "wait_for_file", "params": params})
+        return task
+
+    def state_of(task: str) -> str:
+        return str(head.ok("GET", f"/v1/tasks/{task}")["state"])
+
+    eventually(lambda: "wait_for_file" in str(head.ok("GET", "/v1/nodes")))
+    finishing = submit("finishing")
+    eventually((tmp_path / "finishing").exists)
+    endless = submit("endless")
+    eventually((tmp_path / "endless").exists)
+    queued = submit("queued")  # It has a slot, and waits for a process.
+    eventually(lambda: state_of(queued) == "assigned")
+
+    worker.signal(signal.SIGTERM)
+    eventually(lambda: state_of(queued) == "queued")
+    (tmp_path / "finishing.go").touch()
+    assert head.wait([finishing])[finishing]["state"] == "succeeded"
+    assert state_of(endless) == "running"
+
+    worker.signal(signal.SIGINT)
+    assert worker.wait_exit() == 0
+    eventually(lambda: state_of(endless) == "queued")
+    assert not (tmp_path / "queued").exists()

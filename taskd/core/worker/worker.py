@@ -27,9 +27,9 @@ PROGRESS_S = 1.0  # Between two messages about the progress of tasks.
 # How long a stopping worker waits, after its tasks have had their grace, for a leader to take the last outcomes: those
 # that it does not take are in the journal.
 STOP_ACKNOWLEDGED_S = 5.0
-# A restart waits so long for handler and HTTP calls, which end with the worker. A new worker has to register before
-# `worker_grace_s` is over.
-RESTART_S = 2.0
+INTERRUPTED_S = 2.0  # From TERM to KILL for a call that has not finished in the grace period of a stop.
+# How long a restart waits, after the grace period, for interrupted calls. They end with the worker in any case.
+RESTART_S = INTERRUPTED_S + 1.0
 
 
 class _Running(Struct, eq=False):
@@ -63,7 +63,7 @@ class Worker:
         self._unacknowledged: dict[msg.AttemptKey, msg.AttemptEnded] = {}
         self._runs_seen = 0
         self._newest: msg.AttemptKey | None = None  # of those that any leader gave us
-        self._limits: Deadlines[tuple[str, msg.AttemptKey]] = Deadlines()  # run time-outs, and the grace after TERM
+        self._limits: Deadlines[tuple[str, msg.AttemptKey]] = Deadlines()  # by kind: timeout, stop, grace (after TERM)
         self._timers: Deadlines[str] = Deadlines()
         self._unreported: dict[msg.AttemptKey, None] = {}
         self._has_progress = False  # that the leader has not heard of
@@ -268,6 +268,7 @@ class Worker:
             self._room.ran(running.spec.type, ended.ended_s - ended.started_s)
         if self._limits:
             self._limits.clear(("timeout", key))
+            self._limits.clear(("stop", key))
             self._limits.clear(("grace", key))
         self._unreported.pop(key, None)
         if running.ends_as is not None and ended.outcome != Outcome.OK:
@@ -286,6 +287,12 @@ class Worker:
         if due is None or due > now + grace_s:
             self._limits.set(("grace", key), now + grace_s)
 
+    def _preempt(self, key: msg.AttemptKey, now: float, grace_s: float) -> None:
+        """End a running attempt so that it runs again."""
+        running = self._running[key]
+        running.ends_as = running.ends_as or Outcome.PREEMPTED
+        self._terminate(key, now, grace_s)
+
     # -- The node ------------------------------------------------------------------------------------------------------
 
     def on_offer_changed(self, event: ev.OfferChanged, now: float) -> None:
@@ -297,12 +304,11 @@ class Worker:
         for key in list(self._room):
             self._give_back(key, now)
         for key, running in self._running.items() if event.ends_running else ():
-            running.ends_as = running.ends_as or Outcome.PREEMPTED
-            self._terminate(key, now, running.spec.grace_s)
+            self._preempt(key, now, running.spec.grace_s)
 
     def on_stop_wanted(self, event: ev.StopWanted, now: float) -> None:
-        """Give back what waits, end what runs; the end follows when the last outcome is acknowledged or time is up. At
-        a restart commands run on, and nobody waits for acknowledgements."""
+        """Give back what waits, end commands, and let calls finish within the grace period. The end follows when the
+        last outcome is acknowledged or time is up. A restart keeps commands, and does not wait for acknowledgements."""
         if self.is_stopping and (event.keeps_tasks or not self._keeps_tasks):
             return
         self.is_stopping, self._keeps_tasks = True, event.keeps_tasks
@@ -310,12 +316,25 @@ class Worker:
             self._effects.append(Send(self.leader, msg.Offering(self._offered)))
         for key in list(self._room):
             self._give_back(key, now)
-        grace_s = min(event.grace_s, RESTART_S / 2) if event.keeps_tasks else event.grace_s
+        calls = 0
+        for key, running in self._running.items():
+            if running.spec.type != "command":
+                calls += 1
+                self._limits.set(("stop", key), now + event.grace_s)
+            elif not event.keeps_tasks:
+                self._preempt(key, now, event.grace_s)
+        if calls:
+            self._log("info", "waiting for running calls", calls=calls, seconds=event.grace_s)
+        self._timers.set("stop", now + event.grace_s + (RESTART_S if event.keeps_tasks else STOP_ACKNOWLEDGED_S))
+
+    def on_stop_hurried(self, event: ev.StopHurried, now: float) -> None:
+        """Skip the rest of the grace period."""
+        if not self.is_stopping:
+            return
         for key, running in self._running.items():
             if not self._survives(running):
-                running.ends_as = running.ends_as or Outcome.PREEMPTED
-                self._terminate(key, now, grace_s)
-        self._timers.set("stop", now + (RESTART_S if event.keeps_tasks else grace_s + STOP_ACKNOWLEDGED_S))
+                self._limits.clear(("stop", key))
+                self._preempt(key, now, INTERRUPTED_S)
 
     def _survives(self, running: _Running) -> bool:
         return self._keeps_tasks and running.spec.type == "command"
@@ -354,6 +373,8 @@ class Worker:
             if kind == "timeout":
                 running.ends_as = Outcome.TIMEOUT
                 self._terminate(key, now, running.spec.grace_s)
+            elif kind == "stop":
+                self._preempt(key, now, INTERRUPTED_S)
             else:
                 self._effects.append(Kill(key))
         for timer in self._timers.pop_due(now):
@@ -432,6 +453,7 @@ ON_EVENT: dict[type[ev.Event], Callable[[Worker, Any, float], None]] = {
     ev.Progressed: Worker.on_progressed,
     ev.OfferChanged: Worker.on_offer_changed,
     ev.StopWanted: Worker.on_stop_wanted,
+    ev.StopHurried: Worker.on_stop_hurried,
     ev.Ticked: Worker.on_ticked,
 }
 ON_MESSAGE: dict[type[msg.Message], Callable[[Worker, int, Any, float], None]] = {
