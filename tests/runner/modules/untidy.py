@@ -1,0 +1,113 @@
+"""Handlers that leave something running, and helpers of the module that must stay."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import multiprocessing
+import multiprocessing.pool
+import os
+import subprocess
+import threading
+import time
+from collections.abc import AsyncIterator
+from concurrent.futures import ProcessPoolExecutor
+from multiprocessing import shared_memory
+from pathlib import Path
+
+from taskd import task
+
+HELPER = subprocess.Popen(["sleep", "1000"])
+EXECUTOR = ProcessPoolExecutor(1)  # Its process starts during the first call.
+
+
+@task
+def use_helper() -> int:
+    assert HELPER.poll() is None
+    return HELPER.pid
+
+
+@task
+def use_executor() -> int:
+    return EXECUTOR.submit(os.getpid).result()
+
+
+@functools.cache
+def _pool() -> multiprocessing.pool.Pool:
+    return multiprocessing.Pool(1)
+
+
+@task
+def use_pool() -> int:
+    return _pool().apply(os.getpid)
+
+
+@task
+def use_resource_tracker() -> None:
+    memory = shared_memory.SharedMemory(create=True, size=1)
+    memory.close()
+    memory.unlink()
+
+
+@task
+def wait_for_thread(begun: Path) -> None:
+    threading.Thread(target=time.sleep, args=(1000,)).start()
+    begun.touch()
+    time.sleep(1000)
+
+
+@task
+def leave_child() -> int:
+    return subprocess.Popen(["sleep", "1000"]).pid
+
+
+@task
+def leave_orphan() -> int:
+    return int(subprocess.check_output("sleep 1000 >/dev/null & echo $!", shell=True))
+
+
+@task
+async def wait_for_child(begun: Path) -> None:
+    child = await asyncio.create_subprocess_exec("sleep", "1000")
+    begun.write_text(str(child.pid))  # noqa: ASYNC240  # it takes no time
+    await child.wait()
+
+
+async def _fail() -> None:
+    raise ValueError("failed")
+
+
+async def _wait(mark: Path) -> None:
+    try:
+        await asyncio.sleep(1000)
+    finally:
+        mark.touch()  # noqa: ASYNC240  # it takes no time
+
+
+@task
+async def fail_in_gather(mark: Path) -> None:
+    await asyncio.gather(_wait(mark), _fail())
+
+
+async def _rows(mark: Path) -> AsyncIterator[int]:
+    try:
+        yield 1
+        yield 2
+    finally:
+        await asyncio.sleep(0)
+        mark.touch()  # noqa: ASYNC240  # it takes no time
+
+
+@task
+async def leave_generator(mark: Path, fails: bool) -> None:
+    rows = _rows(mark)
+    await anext(rows)
+    if fails:
+        raise ValueError("failed")
+
+
+@task
+def take_memory(size_bytes: int, seconds: float) -> int:
+    taken = b"x" * size_bytes
+    time.sleep(seconds)
+    return len(taken)
