@@ -165,3 +165,10 @@ def test_the_blocking_client_loads_neither_asyncio_nor_http_libraries() -> None:
         "sys.exit(', '.join(sorted(found)) or 0)"
     )
     subprocess.run([sys.executable, "-c", code], check=True)
+
+
+def test_dir_of_the_package_lists_its_public_names():
+    import taskd
+
+    assert {"Client", "Executor", "task"} <= set(dir(taskd))
+    assert "Any" not in dir(taskd)

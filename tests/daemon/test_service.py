@@ -23,6 +23,7 @@ from taskd.daemon import cluster_view as views_module
 from taskd.daemon import service as service_module
 from taskd.daemon.closing import no_worker
 from taskd.daemon.hub import Hub
+from taskd.daemon.relay.executors import ExecutorEnds
 from taskd.daemon.service import DaemonService
 from taskd.daemon.shell import Answered, monotonic
 from taskd.errors import DiskFull, NoLeader, Unavailable
@@ -140,7 +141,7 @@ class Stage:
         audit: Any = None
         self.service = DaemonService(
             shell, calls, "lan", lambda: self.peers, files, None, lambda: b"", 1 << 20, None, audit, "/state",
-            no_worker, None, reads_own=False,
+            no_worker, None, ExecutorEnds(calls, None), reads_own=False,
         )  # fmt: skip
 
     async def ask(self, make: Any) -> Answered:

@@ -33,6 +33,14 @@ def pickled(value: object) -> tuple[bytes, tuple[()]]:
     return pickle.dumps(value), ()
 
 
+def work(*calls: str, initializer: str = "") -> str:
+    """The param `work` of a task that evaluates these texts."""
+    parts: dict[str, object] = {"function": pickled(eval), "calls": [pickled(((call,), {})) for call in calls]}
+    if initializer:
+        parts["initializer"] = pickled((exec, (initializer,)))
+    return b64encode(pickle.dumps(parts)).decode()
+
+
 class PythonStage(Audience):
     """A worker with two slots. Tests send `eval`, and Python as text."""
 
@@ -46,10 +54,7 @@ class PythonStage(Audience):
         self, *calls: str, params: dict[str, str] | None = None, initializer: str = "", **spec: Any
     ) -> AttemptKey:
         """Start a task that evaluates these texts."""
-        work = {"function": pickled(eval), "calls": [pickled(((call,), {})) for call in calls]}
-        if initializer:
-            work["initializer"] = pickled((exec, (initializer,)))
-        given = {"python": PYTHON, "work": b64encode(pickle.dumps(work)).decode()}
+        given = {"python": PYTHON, "work": work(*calls, initializer=initializer)}
         begin = Begin(new_key(), TaskSpec(type="python", params=msgspec.json.encode(given | (params or {})), **spec))
         self.kind.start([begin])
         return begin.key

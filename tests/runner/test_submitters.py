@@ -25,7 +25,7 @@ from taskd.supervisor.main import SUBMITTER, SupervisorSettings
 from taskd.supervisor.messages import Configure, Connect
 from taskd.version import VERSION
 from tests.runner.stage import USER, WAIT_S, Stage, needs_root, new_key, open_directory
-from tests.runner.test_python import data
+from tests.runner.test_python import work
 
 FIXED_USER = "daemon"  # of what has no submitter: handlers
 GROUP = grp.getgrgid(pwd.getpwnam(USER).pw_gid).gr_name
@@ -70,7 +70,7 @@ async def test_a_command_is_its_submitter_where_that_one_stood(lab: LabStage) ->
 @needs_root
 async def test_a_function_runs_as_its_submitter(lab: LabStage) -> None:
     kind = PythonKind(lab.place, lab.on_progress, lab.supervisor, ("", ""), 2, PATH_DEFAULT)
-    params = {"run": data(eval), "calls": data([("print(__import__('os').getuid())",)])}
+    params = {"work": work("print(__import__('os').getuid())")}
     for owner, told in ((USER, str(pwd.getpwnam(USER).pw_uid)), ("root", "NoSuchUser")):
         begin = Begin(new_key(), TaskSpec("python", owner=owner, params=msgspec.json.encode(params)))
         kind.start([begin])
