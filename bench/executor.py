@@ -26,7 +26,7 @@ from taskd import Executor
 from taskd.client import Client
 from tests.integration.cluster import cluster, eventually
 from tests.integration.lan import Lan, lan, why_not
-from tests.integration.replicas import replicas
+from tests.integration.replicas import leader_at, replicas
 
 SLOTS = 2
 ENV = {**HANDLERS, "TASKD_WORKER_SLOTS": str(SLOTS)}
@@ -119,5 +119,44 @@ def array(directory: Path, scale: float) -> Iterator[Figure]:
             yield Figure("a worker receives", received_bytes(network, host) / 1e6, "MB", table.nbytes / 1e6, "array")
 
 
+# Each call needs a global array, an argument and a result that are all files.
+FAILOVER_PROGRAM = """
+import sys, time, numpy, taskd
+
+table = numpy.random.default_rng().random(100_000)
+
+def scale(row, number):
+    time.sleep(0.05)
+    return number, table * row[0]
+
+with taskd.Executor(socket=sys.argv[1], python=sys.executable) as executor:
+    rows = [numpy.full(50_000, time.time() + number) for number in range(20)]
+    results = list(executor.map(scale, rows, range(20)))
+    assert [number for number, _ in results] == list(range(20))
+    assert all((scaled == table * row[0]).all() for row, (_, scaled) in zip(rows, results))
+    assert list(executor.map(abs, range(-2000, 0))) == list(range(2000, 0, -1))
+"""
+KILL_EVERY_S = 10.0
+DOWN_S = 3.0
+
+
+def failover(directory: Path, scale: float) -> Iterator[Figure]:
+    """Programs run, two at a time, while the leader is killed again and again."""
+    count = max(1, int(40 * scale))
+    kills = 0
+    with replicas(directory, 2, 2) as made, futures.ThreadPoolExecutor(2) as threads:
+        commands = [[sys.executable, "-c", FAILOVER_PROGRAM, str(made.workers[n % 2].socket)] for n in range(count)]
+        runs = [threads.submit(subprocess.call, command, timeout=300) for command in commands]
+        while futures.wait(runs, KILL_EVERY_S - DOWN_S).not_done:
+            leader = made.schedulers[eventually(lambda: leader_at(made.workers[0]) or 0) - 1]
+            leader.kill()
+            kills += 1
+            futures.wait(runs, DOWN_S)
+            leader.start(wait=False)
+    failed = sum(run.result() != 0 for run in runs)
+    yield Figure(f"of {count} programs fail, with {kills} killed leaders", failed, "")
+    assert not failed
+
+
 if __name__ == "__main__":
-    figures.main("executor", __doc__, [ours, others, array])
+    figures.main("executor", __doc__, [ours, others, array, failover])

@@ -11,6 +11,7 @@ import re
 import shlex
 import shutil
 import tempfile
+import time
 from binascii import a2b_base64, b2a_base64
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -37,7 +38,8 @@ REMEMBERED_MAX = 1000
 INPUT_BYTES_MAX = 1 << 20  # A larger input is a file, so that the leader does not have to keep it in memory.
 ENTRY_INPUT_BYTES_MAX = 32 << 10  # The same for arrays, because each of their tasks has a copy.
 RETRIES_FOLLOWED_MAX = 20
-SENDINGS_MAX = 3  # For one submission, because the leader may change meanwhile.
+SENDINGS_MAX = 6  # For one submission, because the leader may change meanwhile.
+RESEND_PAUSE_S = 0.5  # Times the earlier sendings. Uploads go to a former leader for a moment after a change.
 
 Packer = Callable[[Sink], object]  # Writes an archive, or an input.
 OnBytes = Callable[[int, int], object]  # Gets how many bytes of an archive were moved, and its size.
@@ -108,6 +110,7 @@ class TaskFiles:
             if error.code != "files_missing" or not tries_left or not self._archives.keys() >= set(names):
                 raise
         self.is_sending = True
+        time.sleep(RESEND_PAUSE_S * (SENDINGS_MAX - tries_left))
         for name in names:
             what, pack, size = self._archives[name]
             try:

@@ -28,6 +28,7 @@ Value = TypeVar("Value")
 SILENCE_S = 3.0  # Then ask once whether any machine can run the tasks.
 STREAMS_MAX = 40  # Open answers. When there are more, one request asks for all that is missing.
 SUBMISSIONS_MAX = 10  # Of one batch whose task or files the cluster loses again and again.
+RESUBMIT_PAUSE_S = 0.5  # Times the earlier resubmissions. Uploads go to a former leader for a moment after a change.
 END_PROCESSES_S = 3.0  # For the request at the end. Without it, idle processes end by themselves after a minute.
 
 
@@ -46,7 +47,7 @@ class ManagerThread:
         self._may_run_twice = may_run_twice
         self._process_id = os.getpid()
         self._streams: list[ResultStream] = []
-        self._full_until_s = 0.0
+        self._paused_until_s = 0.0  # No stream is opened before this monotonic time.
         self._has_explained = False
         self._has_submitted = False
         self._open: dict[str, CallBatch] = {}  # by the id of the task, until that has ended
@@ -208,7 +209,7 @@ class ManagerThread:
             self._hang_up(open_streams)
             self._add_streams(groups_of(chain.from_iterable(stream.missing for stream in open_streams)))
         for stream in [*self._streams]:
-            if time.monotonic() >= self._full_until_s:
+            if time.monotonic() >= self._paused_until_s:
                 self._try(stream, stream.open)
 
     def _cancel_tasks(self, batches: list[CallBatch], cancels_queued: bool) -> None:
@@ -291,7 +292,7 @@ class ManagerThread:
             return call()
         except ApiError as error:
             if error.code == "overloaded":
-                self._full_until_s = time.monotonic() + FULL_DELAY_S
+                self._paused_until_s = time.monotonic() + FULL_DELAY_S
             else:
                 self._hang_up([stream])
                 self._on_rejected(stream.missing, error)
@@ -313,6 +314,7 @@ class ManagerThread:
             return
         if is_new_task:
             batch.task_id = ""
+        self._paused_until_s = time.monotonic() + RESUBMIT_PAUSE_S * (batch.submissions - 1)
         self._enqueue(batch)
 
     def _fail(self, ids: Iterable[str], error: Exception) -> None:

@@ -9,6 +9,7 @@ import shutil
 import subprocess
 import sys
 import threading
+import time
 from concurrent import futures
 from concurrent.futures.process import BrokenProcessPool
 from functools import partial
@@ -441,3 +442,12 @@ def test_stored_files_are_private_whatever_the_umask_is(shared: Cluster, executo
     executor.submit(abs, 1).result()
     files = [path for path in (shared.head.home / "scheduler/files").iterdir() if not path.suffix]
     assert {path.stat().st_mode & 0o777 for path in files} == {0o600}
+
+
+def test_a_call_outlasts_a_time_in_which_uploads_do_not_reach_the_leader(executor, monkeypatch):
+    store = executor._client.files.store
+    reaches_leader_at = time.monotonic() + 1.0
+    monkeypatch.setattr(
+        executor._client.files, "store", lambda data: time.monotonic() < reaches_leader_at or store(data)
+    )
+    assert executor.submit(len, os.urandom(1 << 20)).result() == 1 << 20
