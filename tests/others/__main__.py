@@ -43,6 +43,7 @@ SUITES = {
                 "import taskd\nclass ProcessPoolSpawnMixin(ExecutorMixin):\n    executor_type = taskd.Executor"
             ),
             "from concurrent.futures import {executor_type}": "from taskd import {executor_type}",
+            "while not self.executor._broken:": "while not self.executor._manager.broken:",
             # The log of a worker's process does not come here.
             "initargs=(self.log_queue,)": "initargs=()",
             "with self._assert_logged('ValueError: error in initializer'):": "with contextlib.nullcontext():",

@@ -15,7 +15,7 @@ _log = logging.getLogger(__name__)
 
 
 class MovedBack(StoreError):
-    """Its tasks were moved back to a scheduler: remove `url` from [store] there. To begin anew with this database:
+    """Its tasks were moved back to a scheduler: remove `url` from [store] there. To start again with this database:
     psql -c 'DROP SCHEMA taskd_moved_back CASCADE'"""
 
 
