@@ -26,6 +26,7 @@ import time
 import traceback
 import warnings
 import zipfile
+from collections.abc import Callable
 from typing import Any
 
 INLINE_BYTES_MAX = 192 << 10  # Of the outcomes of a task. As base64 they take 256 KiB.
@@ -60,6 +61,8 @@ class Process:
         self._initial_variables: dict[str, Any] = {}
         self._variables: object = None  # the snapshot that was loaded last
         self._variable_names: set[str] = set()  # in it
+        self._imports: dict[tuple[str, str], Any] = {}  # what the main program has from modules, by module and name
+        self._fixed_imports: set[tuple[str, str]] = set()  # those that the initializer may have changed
         self._private_directory = ""  # The working directory, unless it is the user's.
         self._expected_files: set[str] = set()  # in it
 
@@ -72,12 +75,7 @@ class Process:
             work = files.load_text(params["work"])
             if not self._is_started:
                 self._start(params, work, files)
-            if "variables" in work and work["variables"] != self._variables:
-                self._variables = None  # If loading fails halfway, no snapshot is complete.
-                for name in self._variable_names - self._initial_variables.keys():
-                    MAIN.pop(name, None)  # The main program may have deleted it.
-                self._variable_names = set(self._load_variables(work["variables"], files))
-                self._variables = work["variables"]
+            self._update_variables(work, files)
             began = time.perf_counter()
             outcomes = [self._call(work["function"], arguments, files) for arguments in work["calls"]]
             answer["took"] = time.perf_counter() - began
@@ -108,6 +106,8 @@ class Process:
         if "initial_variables" in work:
             self._initial_variables = self._load_variables(work["initial_variables"], files)
         if "initializer" in work:
+            self._update_variables(work, files)  # First, or they would undo what the initializer does to modules.
+            self._fixed_imports = set(self._imports)
             initializer, arguments = files.load(work["initializer"])
             try:
                 initializer(*arguments)
@@ -115,16 +115,35 @@ class Process:
                 raise InitializerFailed(f"{type(error).__name__}: {error}") from error
         self._is_started = True
 
+    def _update_variables(self, work: dict[str, Any], files: ReceivedFiles) -> None:
+        """Replace the variables of the last snapshot, if this task has another one."""
+        if "variables" not in work or work["variables"] == self._variables:
+            return
+        self._variables = None  # If loading fails halfway, no snapshot is complete.
+        for name in self._variable_names - self._initial_variables.keys():
+            MAIN.pop(name, None)  # The main program may have deleted it.
+        self._variable_names = set(self._load_variables(work["variables"], files))
+        self._variables = work["variables"]
+
     def _load_variables(self, snapshot: tuple[Any, ...], files: ReceivedFiles) -> dict[str, Any]:
         """Put a snapshot into `__main__`, and return its variables."""
         data, buffers = files.parts(snapshot)
         unpickler = SnapshotUnpickler(io.BytesIO(data) if isinstance(data, bytes) else data, buffers=buffers)
-        unpickler.initial_variables = self._initial_variables
+        unpickler.find_existing = self._find_existing
         loaded: dict[str, Any] = {}
         while (variables := unpickler.load()) is not None:
             MAIN.update(variables)
             loaded.update(variables)
         return loaded
+
+    def _find_existing(self, reference: Any) -> Any:
+        """An object that a snapshot only refers to: a variable of the initializer, or an attribute of a module."""
+        if isinstance(reference, str):
+            return self._initial_variables[reference]
+        module, name, copy = reference
+        if (module, name) not in self._fixed_imports:
+            self._imports[module, name] = _update_imported(module, name, copy)
+        return self._imports[module, name]
 
     def _call(self, function: tuple[Any, ...], arguments: tuple[Any, ...], files: ReceivedFiles) -> tuple[Any, Any]:
         """The pickle of the value or the description of the error, and the warnings.
@@ -193,12 +212,10 @@ class ReceivedFiles:
 class SnapshotUnpickler(pickle.Unpickler):
     """Loads global variables. They may refer to objects that the initializer has worked on, or to those of modules."""
 
-    initial_variables: dict[str, Any]
+    find_existing: Callable[[Any], Any]
 
     def persistent_load(self, reference: Any) -> Any:
-        if isinstance(reference, str):
-            return self.initial_variables[reference]
-        return _update_imported(*reference)
+        return self.find_existing(reference)
 
 
 def _update_imported(module: str, name: str, copy: Any) -> Any:

@@ -22,7 +22,7 @@ from random import gauss, uniform
 
 import numpy
 from numpy.random import rand
-from pool_settings import OPTIONS, UNSET, option
+from pool_settings import OPTIONS, UNSET, option, set_option
 
 CASES = {}
 MANY = 200  # Enough for calls to share tasks.
@@ -290,6 +290,20 @@ def classes_are_as_they_were_defined(pool):
 @case
 def imported_objects_are_those_of_their_module(pool):
     return pool.submit(read_imported).result()
+
+
+def read_options():
+    return OPTIONS
+
+
+def read_options_and_more():
+    return OPTIONS, THRESHOLD
+
+
+@case
+def what_an_initializer_puts_into_a_module_stays(_):
+    with make_pool(1, initializer=set_option, initargs=("model", 7)) as pool:
+        return pool.submit(read_options).result(), pool.submit(read_options_and_more).result()
 
 
 @case

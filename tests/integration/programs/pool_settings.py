@@ -6,3 +6,7 @@ OPTIONS = {}
 
 def option(name):
     return OPTIONS.get(name, UNSET)
+
+
+def set_option(name, value):
+    OPTIONS[name] = value
