@@ -27,8 +27,8 @@ def pytest_collection_finish() -> None:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Begin with real daemons and the simulator: these files take longest, and the last one would run alone."""
-    items.sort(key=lambda item: item.path.parent.name not in ("integration", "sim"))
+    """Begin with the booted machine, real daemons and the simulator: they take longest, and would run alone at the end."""
+    items.sort(key=lambda item: (item.path.stem != "test_booted", item.path.parent.name not in ("integration", "sim")))
 
 
 @pytest.fixture(scope="session", autouse=True)

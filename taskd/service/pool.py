@@ -23,7 +23,7 @@ def free_user(name: str) -> None:
         raise Forbidden("only root can free a user: use sudo")
     uid = pwd.getpwnam(name).pw_uid
     if count := len(_processes_of(uid)):
-        raise Conflict(f"{name} still has {count} processes: cancel the tasks of its owner, and wait ten seconds")
+        raise Conflict(f"{name} still has {count} processes: cancel the tasks of its owner, and wait a minute")
     leases.end(name)
     while pids := _processes_of(uid):  # A task has started in the meantime.
         for pid in pids:

@@ -204,17 +204,6 @@ def test_no_task_gets_its_code_into_the_executor_of_another_user(machine: Machin
     assert user != machine.run("runuser -u carl -- taskd run -- id -un")
 
 
-def test_an_http_task_connects_as_the_user_of_its_owner(machine: Machine) -> None:
-    machine.run("systemd-run --unit=service python3 /mnt/whoami_server.py")
-    machine.until("grep -q ':1F90 00000000:0000 0A' /proc/net/tcp")
-    for user in ("anna", "carl"):
-        task = machine.run(f"runuser -u {user} -- taskd submit -q --http http://127.0.0.1:8080/")
-        machine.run(f"taskd wait {task}")
-        caller = json.loads(machine.run(f"taskd show {task} --json"))["result"]
-        assert caller == int(machine.run(f"runuser -u {user} -- taskd run -- id -u"))
-    machine.run("systemctl stop service")
-
-
 def test_a_task_submits_as_its_owner_and_never_as_an_administrator(machine: Machine) -> None:
     for user in ("anna", "root"):
         inner = machine.run(f"runuser -u {user} -- taskd run -- taskd submit -q -- true")
@@ -231,6 +220,35 @@ def test_a_user_that_was_freed_keeps_nothing_of_its_owner(machine: Machine) -> N
     machine.run("useradd --groups taskd dora")
     look = "id -un; find $HOME /tmp /dev/shm -name secret"
     assert machine.run(f"runuser -u dora -- taskd run --shell '{look}'") == user
+
+
+def test_an_http_task_connects_as_the_user_of_its_owner(machine: Machine) -> None:
+    machine.run("systemd-run --unit=service python3 /mnt/whoami_server.py")
+    machine.until("grep -q ':1F90 00000000:0000 0A' /proc/net/tcp")
+    for user in ("anna", "dora"):
+        task = machine.run(f"runuser -u {user} -- taskd submit -q --http http://127.0.0.1:8080/")
+        machine.run(f"taskd wait {task}")
+        caller = json.loads(machine.run(f"taskd show {task} --json"))["result"]
+        assert caller == int(machine.run(f"runuser -u {user} -- taskd run -- id -u"))
+    machine.run("systemctl stop service")
+
+
+def test_who_may_submit_cannot_read_secrets(machine: Machine) -> None:
+    secrets = "/etc/taskd/secrets"
+    assert machine.run(f"stat -c '%U:%G %a' {secrets}") == "taskd:taskd 700"
+    machine.run(f"cd {secrets} && umask 077 && echo hunter2 > token && echo 'users = [\"root\"]' > token.access")
+    machine.run(f"chown taskd: {secrets}/*")
+    assert machine.run("taskd run --secret TOKEN=token -- sh -c 'echo $TOKEN'") == "hunter2"
+    assert "Permission denied" in machine.fails(f"runuser -u anna -- cat {secrets}/token")
+    assert "may not use" in machine.fails("runuser -u anna -- taskd run --secret TOKEN=token -- true")
+
+
+def test_the_journal_has_levels_and_no_times_of_its_own(machine: Machine) -> None:
+    lines = machine.run("journalctl -u taskd@scheduler -u taskd@worker -o cat").splitlines()
+    assert any(line.startswith("info leading epoch=1") for line in lines)
+    machine.run("journalctl -u taskd@scheduler -o json | grep 'info leading' | grep -q '\"PRIORITY\":\"6\"'")
+    warnings = machine.run("journalctl -u taskd@scheduler -u taskd@worker -u taskd-tasks -q -p warning -o cat")
+    assert [line for line in warnings.splitlines() if "waiting for the cluster key" not in line] == []
 
 
 @pytest.fixture
@@ -259,24 +277,6 @@ def test_submitters_get_no_descriptor_of_a_directory_or_file_that_serves_another
     file = machine.run("grep -rlx hidden /var/lib/taskd-tasks")
     assert "Permission denied" in machine.fails(f"runuser -u carl -- taskd run --cpus 0.1 -- cat {file}")
     machine.run(f"taskd cancel {task}")
-
-
-def test_who_may_submit_cannot_read_secrets(machine: Machine) -> None:
-    secrets = "/etc/taskd/secrets"
-    assert machine.run(f"stat -c '%U:%G %a' {secrets}") == "taskd:taskd 700"
-    machine.run(f"cd {secrets} && umask 077 && echo hunter2 > token && echo 'users = [\"root\"]' > token.access")
-    machine.run(f"chown taskd: {secrets}/*")
-    assert machine.run("taskd run --secret TOKEN=token -- sh -c 'echo $TOKEN'") == "hunter2"
-    assert "Permission denied" in machine.fails(f"runuser -u anna -- cat {secrets}/token")
-    assert "may not use" in machine.fails("runuser -u anna -- taskd run --secret TOKEN=token -- true")
-
-
-def test_the_journal_has_levels_and_no_times_of_its_own(machine: Machine) -> None:
-    lines = machine.run("journalctl -u taskd@scheduler -u taskd@worker -o cat").splitlines()
-    assert any(line.startswith("info leading epoch=1") for line in lines)
-    machine.run("journalctl -u taskd@scheduler -o json | grep 'info leading' | grep -q '\"PRIORITY\":\"6\"'")
-    warnings = machine.run("journalctl -u taskd@scheduler -u taskd@worker -u taskd-tasks -q -p warning -o cat")
-    assert [line for line in warnings.splitlines() if "waiting for the cluster key" not in line] == []
 
 
 def test_a_reload_takes_what_it_can_and_refuses_what_is_wrong(machine: Machine) -> None:
