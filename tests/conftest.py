@@ -27,7 +27,7 @@ def pytest_collection_finish() -> None:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Begin with the booted machine, real daemons and the simulator: they take longest, and would run alone at the end."""
+    """Begin with the booted machine, real daemons and the simulator. Otherwise these would run alone at the end."""
     items.sort(key=lambda item: (item.path.stem != "test_booted", item.path.parent.name not in ("integration", "sim")))
 
 
