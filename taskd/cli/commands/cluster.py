@@ -10,7 +10,6 @@ import click
 from taskd.cli.output import (
     clean,
     duration_text,
-    note,
     plural,
     print_fields,
     print_json,
@@ -87,7 +86,7 @@ def files(session: Session, owner: str | None, finished: bool, as_json: bool) ->
         ]
         print_table(["OWNER", "SIZE", "LIMIT"], rows, flexible="OWNER")
     if owner is not None:
-        note(_freed_text(clean(owner), _bytes_of(owner, before), _bytes_of(owner, found), finished))
+        click.echo(_freed_text(clean(owner), _bytes_of(owner, before), _bytes_of(owner, found), finished))
 
 
 def _bytes_of(owner: str, file_store: Json) -> int:
