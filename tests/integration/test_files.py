@@ -62,7 +62,7 @@ def test_an_administrator_sees_and_frees_the_store(tmp_path: Path, capsys: pytes
         assert taskd(command) == 0
         assert found["owner"] in capsys.readouterr().out
         assert taskd([*command, "--free", found["owner"]]) == 0
-        assert "freed 1" in capsys.readouterr().out
+        assert "freed 0.98MiB" in capsys.readouterr().out
         assert hand.ok("GET", "/v1/files")["owners"] == []
         at_leader, at_standby = (daemon.home / "scheduler/files" / NAME for daemon in made.schedulers)
         assert (at_leader.exists(), at_standby.stat().st_mtime) == (False, 0)

@@ -180,7 +180,7 @@ async def test_a_leader_begins_again_if_commits_of_the_one_before_are_lost(
         await first.commit(commit([], [task_row(1, S.SUCCEEDED)]))
     await second.commit(commit([task_row(2)]))
     failover = f"""TRUNCATE taskd.reign, taskd.seen, taskd.tasks; INSERT INTO taskd.reign TABLE taskd.old;
-        INSERT INTO taskd.tasks SELECT {COLUMNS} FROM taskd.old_tasks"""
+        INSERT INTO taskd.tasks ({COLUMNS}) SELECT {COLUMNS} FROM taskd.old_tasks"""
     server.psql(failover)
     assert ((await second.look(None)).term.rank() > second.dot.term.rank()) == is_older_task_lost
     assert numbers(await second.list(Query())) == [2, 1]
