@@ -69,7 +69,7 @@ def own_modules(modules: Mapping[str, ModuleType]) -> dict[str, int]:
     own, names = {}, [*paths, *_IMPORT.findall("\n".join(cells))]
     for name in names:
         path = (paths[name] if name in paths else getattr(importlib.util.find_spec(name), "origin", None)) or _LIBRARY
-        if os.path.isabs(path) and not _is_installed(path) and name not in own and name.partition(".")[0] != "taskd":
+        if os.path.isabs(path) and name not in own and _is_own(name, path):
             with suppress(OSError):  # The module of an archive has no file.
                 own[name] = os.stat(path).st_mtime_ns
                 names += _imported_by(path, own[name])
@@ -86,9 +86,13 @@ def loaded_own_modules() -> dict[str, ModuleType]:
     found = {}
     for name, module in list(sys.modules.items()):
         path = vars(module).get("__file__") if isinstance(module, ModuleType) else None
-        if path and not _is_installed(path) and name not in MAIN and name.partition(".")[0] != "taskd":
+        if path and name not in MAIN and _is_own(name, path):
             found[name] = module
     return found
+
+
+def _is_own(name: str, path: str) -> bool:
+    return not _is_installed(path) and name.partition(".")[0] != "taskd"
 
 
 def _is_installed(path: str) -> bool:
