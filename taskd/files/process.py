@@ -221,7 +221,12 @@ class FileProcess:
             self._store.renew(name, used_s)
         elif self._is_cache:
             self._store.renew(name)
-        headers = {copies.SENDER_HEADER: self._store.sender(name).text} if client.is_scheduler else {}
+        headers = {}
+        if client.is_scheduler:
+            # Look first. An archive that arrives while we answer would otherwise be sent without its sender.
+            if not self._store.path(name).exists():
+                raise NotFound
+            headers[copies.SENDER_HEADER] = self._store.sender(name).text
         return web.FileResponse(self._store.path(name), PART_BYTES, headers=headers)
 
     async def _put(self, request: web.BaseRequest, name: str, sender: Sender, is_result: bool) -> web.StreamResponse:

@@ -335,11 +335,23 @@ class Arrival:
             self._file.flush()
             os.fsync(self._file)
             os.utime(self.temporary, (self.used_s, self.used_s))
-            if self._sender != NO_SENDER:  # Without fsync: a power cut can only make this archive count for no user.
-                self.path.with_suffix(SENDER_SUFFIX).write_text(self._sender.text)
+            if self._sender != NO_SENDER:
+                self._write_sender()
             self.temporary.rename(self.path)
             sync_directory(self.path.parent)
             self.is_kept = True
+
+    def _write_sender(self) -> None:
+        """Replace the file in one step, because the same archive can arrive twice at once while it is being sent on.
+
+        Without fsync: a power cut can only make this archive count for no user.
+        """
+        temporary = self.temporary.with_suffix(f"{SENDER_SUFFIX}.new")
+        try:
+            temporary.write_text(self._sender.text)
+            temporary.rename(self.path.with_suffix(SENDER_SUFFIX))
+        finally:
+            temporary.unlink(missing_ok=True)
 
     def drop(self) -> None:
         """Let go of it, and remove it if it was not kept."""

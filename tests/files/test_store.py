@@ -13,7 +13,7 @@ import pytest
 from taskd.api.schema.cluster import FileStore, OwnerFiles
 from taskd.config.settings import Config, NodeSection, SchedulerSection
 from taskd.errors import Conflict, DiskFull, TooLarge
-from taskd.files.store import FILE_BYTES, UNNAMED_S, ArchiveStore, Arrival, Sender
+from taskd.files.store import FILE_BYTES, SENDER_SUFFIX, UNNAMED_S, ArchiveStore, Arrival, Sender, parse_sender
 from tests.files.nodes import named
 
 MIB = 1 << 20
@@ -53,6 +53,14 @@ def test_bytes_that_do_not_match_the_name_are_not_kept(tmp_path: Path) -> None:
         arrival.keep()
     arrival.drop()
     assert list((tmp_path / "files").iterdir()) == []
+
+
+def test_a_second_arrival_does_not_change_the_sender_file_under_a_reader(tmp_path: Path) -> None:
+    store = opened(tmp_path)
+    name = add(store, b"twice", source="lab1")
+    with store.path(name).with_suffix(SENDER_SUFFIX).open() as reader:
+        add(store, b"twice", source="lab2")
+        assert parse_sender(reader.read()) == Sender(machine="lab1")
 
 
 def test_submissions_leave_room_for_results(tmp_path: Path) -> None:
