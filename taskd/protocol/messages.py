@@ -229,6 +229,20 @@ class Offer(Part, frozen=True):
 NOTHING_OFFERED = Offer(0, {}, {}, ())
 
 
+class Problem(Part, frozen=True):
+    """Something that is wrong now, and that a person should repair. `advice` says what to type.
+
+    `kind` and `subject` identify the problem while its text changes. `subject` is the module, path or machine that the
+    problem is about, if a node can have several problems of this kind. `since_s` is set by daemon/problems.py.
+    """
+
+    kind: PrintableName
+    text: Text
+    advice: Text
+    subject: Text = ""
+    since_s: Moment = 0.0
+
+
 class Assignment(Part, frozen=True):
     """One attempt for a worker. `spec` is the msgpack of a TaskSpec, encoded once at submission."""
 
