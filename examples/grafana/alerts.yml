@@ -10,6 +10,14 @@ groups:
           summary: No scheduler leads, or the network is divided
           description: "`taskd cluster status` says why."
 
+      - alert: TaskdHasProblem
+        expr: max by (job, kind, node) (taskd_problems) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "taskd has a problem: {{ $labels.kind }} {{ $labels.node }}"
+          description: "`taskd status` shows what to do."
+
       - alert: TaskdIsOnOneDisk
         # A scheduler that is gone still counts for a day.
         expr: taskd_durability == 0 and on (job) count by (job) (last_over_time(taskd_in_sync[1d])) > 1

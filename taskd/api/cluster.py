@@ -24,6 +24,7 @@ from taskd.api.schema.cluster import (
     Ready,
 )
 from taskd.api.schema.parameters import Flag, Words
+from taskd.api.schema.problems import NO_LEADER, ProblemView, visible_problems
 from taskd.api.schema.tasks import DrainRequest
 from taskd.api.selection import find_ids
 from taskd.api.service import ApiRequest, ApiResponse, Service
@@ -38,7 +39,7 @@ LEADER_CHANGED = "leader.changed"
 EXECUTOR_ID = re.compile("[0-9a-f]{32}")
 
 OWN = Flag("own", "What the node that is asked knows, without asking the leader")
-KIND = Words("kind", "Kinds of events, or how they begin: task, task.failed, node, leader")
+KIND = Words("kind", "Kinds of events, or how they begin: task, task.failed, node, leader, problem")
 TASK = Words("task", "Events of these tasks only")
 
 _read_view = msgspec.json.Decoder(ClusterView).decode
@@ -111,10 +112,8 @@ def _find_node(text: str, service: Service, *likely: Callable[[NodeView], bool])
 async def cluster(request: ApiRequest, service: Service) -> ApiResponse:
     """The cluster as the leader sees it, or as this node sees it if the leader cannot be reached."""
     view = await _find_view(request, service)
-    if not request.caller.is_admin:  # The error of a module may contain anything, even a password.
-        steps = tuple(problem.partition(": ")[0] for problem in view.handler_problems)
-        view = replace(view, handler_problems=steps)
-    return answer(view)
+    problems = visible_problems(view.problems, request.caller.user, is_admin=request.caller.is_admin)
+    return answer(replace(view, problems=problems))
 
 
 async def _find_view(request: ApiRequest, service: Service) -> ClusterView:
@@ -130,14 +129,15 @@ async def _find_view(request: ApiRequest, service: Service) -> ClusterView:
             return replace(
                 seen, node_id=own.node_id, name=own.name, roles=own.roles, version=own.version, state_dir=own.state_dir,
                 supervisor=own.supervisor, read=tuple(dict.fromkeys(seen.read + own.read)),
-                handler_problems=own.handler_problems,
             )  # fmt: skip
     except (TaskdError, TimeoutError, msgspec.DecodeError):
         pass  # This answer is most important when something is wrong.
     own = service.cluster()
     if own.leader is None or own.by_leader:
         return own
-    return replace(own, health="down", why=f"the leader, {own.leader_name}, does not answer")
+    text = f"the leader, {own.leader_name}, does not answer"
+    silent = ProblemView(NO_LEADER, None, "", service.now_s(), text, "see the logs of both daemons")
+    return own.with_problems([silent, *own.problems])
 
 
 async def handlers(request: ApiRequest, service: Service) -> ApiResponse:

@@ -45,9 +45,8 @@ async def me(request: ApiRequest, service: Service) -> ApiResponse:
 
 async def live(request: ApiRequest, service: Service) -> ApiResponse:
     """The digest of the cluster, as server-sent events `tick`, at most two a second."""
-    return ApiResponse(
-        content_type=EVENTS_TYPE, stream=server_sent(service.live(), b"event: tick\ndata: %b\n\n".__mod__)
-    )
+    stream = server_sent(service.live(request.caller), b"event: tick\ndata: %b\n\n".__mod__)
+    return ApiResponse(content_type=EVENTS_TYPE, stream=stream)
 
 
 # -- Failures ----------------------------------------------------------------------------------------------------------

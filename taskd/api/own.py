@@ -93,7 +93,7 @@ class _OwnView:
         self.cluster, self.ready, self.metrics = service.cluster, service.ready, service.metrics
         self.node_id = service.node_id
         self.key_ids = service.key_ids
-        self.live = service.live  # The same for everybody.
+        self.live = service.live  # It has no names or messages of tasks.
 
     @property
     def leads(self) -> bool:

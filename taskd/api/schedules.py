@@ -20,7 +20,7 @@ from taskd.api.schema.tasks import Accepted, Submission
 from taskd.api.service import ApiRequest, ApiResponse, Caller, Service
 from taskd.api.submission import new_tasks
 from taskd.core.events import RunLeftOut
-from taskd.core.tasks.schedule import Access, Schedule, ScheduledRun, decode_schedule, mark_name
+from taskd.core.tasks.schedule import OVERLAPS, Access, Schedule, ScheduledRun, decode_schedule, mark_name
 from taskd.core.tasks.spec import SUCCEEDED, TaskState
 from taskd.cron import find_next, find_zone, next_after
 from taskd.errors import Conflict, Forbidden, InvalidRequest, NotFound, TaskdError, TooLarge
@@ -67,9 +67,10 @@ async def put_schedule(request: ApiRequest, service: Service) -> ApiResponse:
     before = decode_schedule(row.value) if row is not None else None
     schedule = _with_rights(schedule, before, owner, request, service)
     if row is not None and before is not None:
-        if replace(before, since_s=schedule.since_s, ran_s=0.0) == schedule:
+        is_in_future = before.is_in_future(service.named.marked(owner, mark_name("dealt", row)), service.now_s())
+        if replace(before, since_s=schedule.since_s, ran_s=0.0) == schedule and not is_in_future:
             return answer(await _view(row, service))
-        schedule = replace(schedule, ran_s=_last_s(row, before, service))
+        schedule = replace(schedule, ran_s=0.0 if is_in_future else _last_s(row, before, service))
     value = encode(schedule)
     if len(value) > NAMED_BYTES_MAX:
         raise TooLarge(f"a schedule takes at most {NAMED_BYTES_MAX >> 10} KiB: put the rest into a file")
@@ -235,7 +236,7 @@ async def start_run(run: ScheduledRun, service: Service) -> RunLeftOut | None:
         if schedule.overlap == "skip" and run.last_s:
             states = await _states(row, schedule, run.last_s, service)
             if any(state < SUCCEEDED for state in states.values()):
-                return RunLeftOut(run, "skipped", "the run before it had not ended")
+                return RunLeftOut(run, "skipped", OVERLAPS)
         await _submit(run, row, service, schedule.origin)
     except TaskdError as error:
         return RunLeftOut(run, "failed", error.message) if error.status < 500 and error.status != 429 else None

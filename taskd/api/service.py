@@ -270,7 +270,7 @@ class Service(Protocol):
     async def free_files(self, wanted: FreeRequest, /) -> None:
         """Delete files of one owner. Raises Unavailable, StoreError, Overloaded."""
 
-    def live(self) -> AsyncIterator[bytes]:
+    def live(self, caller: Caller, /) -> AsyncIterator[bytes]:
         """The digest of the cluster as JSON (schema/live.py), at most twice a second, as long as this node leads."""
 
     # The following are called under the same conditions as `rows`.

@@ -14,6 +14,7 @@ from taskd.api.entries import explain_to_come
 from taskd.api.ids import RequestIds
 from taskd.api.own import viewer
 from taskd.api.schema.parameters import Flag, Span, TextLine, WholeNumber, Words
+from taskd.api.schema.problems import visible_problems
 from taskd.api.schema.tasks import Accepted, Acted, Attempts, Explanation, Plan, Selection, TaskPage, TaskView
 from taskd.api.selection import (
     find_array,
@@ -197,6 +198,9 @@ async def explain(request: ApiRequest, service: Service) -> ApiResponse:
         cause = cause_of(result)
         text = f"it has ended: {result.state.replace('_', ' ')}" + (f" ({cause})" if cause else "")
         why = Explanation(id_text(row.id), result.state, "Ended", text, None, None, [])
+    elif why.state != TaskState.RUNNING.word:
+        caller = request.caller
+        why = replace(why, problems=visible_problems(service.cluster().problems, caller.user, is_admin=caller.is_admin))
     return answer(why)
 
 

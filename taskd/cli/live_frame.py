@@ -11,10 +11,11 @@ import click
 
 from taskd.cli.commands.node import busy_text
 from taskd.cli.output import cells, clean, duration_text, plural
+from taskd.cli.problems import problem_texts
 
 BAR_CHARS = 10
 GAP_CHARS = 3  # between two machines on one line
-LISTED = 5  # waits and failures each, where the height does not matter
+LISTED = 5  # problems, waits and failures each, where the height does not matter
 
 Json = dict[str, Any]
 Part = tuple[str, str | None]  # a text and its colour
@@ -25,11 +26,11 @@ _HEALTH = {"ok": ("● all well", "green"), "degraded": ("▲ degraded", "yellow
 def frame(live: Json, failures: list[Json], width: int, height: int | None) -> list[str]:
     """The digest of `GET /v1/live` and the newest failures, on at most `width` columns and `height` lines. Without a
     height, each machine has a line of its own."""
-    lines = _head(live, width)
+    listed = LISTED if height is None else height // 6
+    lines = _head(live, width) + _problems(live, width, max(listed, 1))
     if live["health"] == "down":
         return lines[:height]
     lines += _load(live, width)
-    listed = LISTED if height is None else height // 6
     for block in (_waits(live["waits"][:listed], width), _failures(failures[:listed], live["at"], width)):
         lines += ["", *block] if block else []
     rows = len(live["nodes"]) if height is None else max(1, height - len(lines) - 1)
@@ -37,14 +38,27 @@ def frame(live: Json, failures: list[Json], width: int, height: int | None) -> l
 
 
 def _head(live: Json, width: int) -> list[str]:
-    """Whether all is well; if not, why."""
+    """Whether all is well, and who leads."""
     leads = f"{clean(live['leader'])} leads" if live["leader"] else "nobody leads"
     disks = [plural(live["disks"], "disk")] if live["leader"] else []
     words = ["", clean(live["cluster"]), leads, *disks, time.strftime("%H:%M:%S", time.localtime(live["at"]))]
-    lines = [_line([_HEALTH[live["health"]], ("   ".join(words), None)], width)]
-    for why in clean(live["why"]).split("; ") if live["why"] else []:
-        lines += textwrap.wrap(why, width, initial_indent="  ", subsequent_indent="  ", break_on_hyphens=False)
+    return [_line([_HEALTH[live["health"]], ("   ".join(words), None)], width)]
+
+
+def _problems(live: Json, width: int, count_max: int) -> list[str]:
+    """Each problem with its advice. They are wrapped, not cut, because the advice may be a command."""
+    problems = problem_texts(live.get("problems", ()), live["at"])
+    lines = []
+    for problem in problems[:count_max]:
+        lines += _wrapped(problem.text, width, "  ")
+        lines += [click.style(line, dim=True) for line in _wrapped(problem.advice, width, "    ")]
+    if len(problems) > count_max:
+        lines += _wrapped(f"and {len(problems) - count_max:,} more: taskd doctor", width, "  ")
     return lines
+
+
+def _wrapped(text: str, width: int, indent: str) -> list[str]:
+    return textwrap.wrap(text, width, initial_indent=indent, subsequent_indent=indent, break_on_hyphens=False)
 
 
 def _load(live: Json, width: int) -> list[str]:

@@ -213,6 +213,20 @@ class NodeFit(View, frozen=True):
     connected: bool = True
 
 
+class Problem(View, frozen=True):
+    """Something that is wrong now. `kind` is a fixed word, `advice` says what to do, `since` is UTC. `node` is empty
+    for a problem of the whole cluster. Only administrators and the user `owner` get the `detail`."""
+
+    kind: str
+    node_id: int | None = None
+    node: str = ""
+    since: float = 0.0
+    text: str = ""
+    advice: str = ""
+    detail: str = ""
+    owner: str = ""
+
+
 class Explanation(View, frozen=True):
     """Why a task is waiting: `reason` is one of a fixed set of words, `text` explains it to people."""
 
@@ -223,6 +237,7 @@ class Explanation(View, frozen=True):
     position: int | None = None
     until: float | None = None
     nodes: list[NodeFit] = []
+    problems: tuple[Problem, ...] = ()  # of the whole cluster, while the task waits
 
 
 class Node(View, frozen=True):
@@ -313,7 +328,7 @@ class Cluster(View, frozen=True):
     supervisor: Supervisor | None = None
     read: tuple[str, ...] = ()
     shares_database: bool = False  # The schedulers have one PostgreSQL database.
-    handler_problems: tuple[str, ...] = ()  # what the node that was asked could not load
+    problems: tuple[Problem, ...] = ()  # `health` is ok if there are none; `why` has their texts in one line
 
 
 class Handler(View, frozen=True):

@@ -1,11 +1,10 @@
-"""Makes the user's view of the cluster from the state of a node: nodes, queues, leader, copies, health."""
+"""Makes the user's view of the cluster from the state of a node: nodes, queues, leader, copies."""
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import lru_cache
-from typing import Literal
 
 import msgspec
 
@@ -24,22 +23,17 @@ from taskd.core.disk.nodes import AWAY_MAX_S
 from taskd.core.leader.order import NORMAL
 from taskd.core.leader.roster import KnownWorker
 from taskd.core.replication.standbys import StandbyView
-from taskd.core.scheduler import Scheduler
 from taskd.core.tasks.spec import TaskState
 from taskd.daemon.shell import Shell, monotonic
 from taskd.net.mesh import PeerView
-from taskd.protocol.messages import NodeInfo
+from taskd.protocol.messages import NodeInfo, Problem
 from taskd.runner.supervisor_client import SupervisorClient
-from taskd.values import format_duration, format_size
+from taskd.values import format_size
 from taskd.version import VERSION
 
-CLOCK_OFFSET_S_MAX = 1.0  # From here on, times from different nodes are confusing.
 NO_STANDBY = "new tasks are refused: no standby keeps a copy, and min_replicas asks for one"
 NO_COPY = "new tasks are refused: min_replicas asks for a copy, and the database has no synchronous_standby_names"
-ONE_DISK = "no standby is in sync, so accepted tasks are on one disk only"
-DRAINED_NAMED_MAX = 5
 SCHEMAS_REMEMBERED = 1000  # Schemas that were checked for validity; up to 64 KiB each.
-STAGES = {"catching_up": "catching up"}
 NO_ROOM = "the scheduler's disk is full: free some space"
 NO_DATABASE = "the schedulers' database does not answer: see `taskd store check URL`"
 
@@ -54,21 +48,15 @@ class Views:
         peers: Callable[[], Sequence[PeerView]],
         state_dir: str,
         supervisor: SupervisorClient | None,
-        files_problem: Callable[[], str],
     ) -> None:
         self.disk_full = ""  # which disk is nearly full, and how much space is free and needed
         self._shell = shell
         self._node = shell.node
         self._cluster = cluster
         self._peers = peers
-        self._files_problem = files_problem
         self._state_dir, self._supervisor = state_dir, supervisor
         # Schedulers by id: their names, and when they were last connected, UTC.
         self._noticed: dict[int, tuple[str, float]] = {}
-
-    @property
-    def _leads(self) -> bool:
-        return self._node.scheduler is not None and self._shell.leader == self._node.info.node_id
 
     def node_name(self, node_id: int) -> str:
         """The name of a node, or its id as text."""
@@ -162,7 +150,7 @@ class Views:
             return "in_sync" if scheduler.is_in_sync else "catching_up"
         if not is_here:
             return "away"
-        return "catching_up" if self._leads else None
+        return "catching_up" if self._shell.leads else None
 
     def _may_lead(self, node_id: int) -> bool:
         scheduler = self._node.scheduler
@@ -263,78 +251,64 @@ class Views:
     # -- The whole cluster ---------------------------------------------------------------------------------------------
 
     def cluster(self) -> ClusterView:
-        """The cluster as this node knows it."""
+        """The cluster as this node knows it, without problems."""
         info, leader, term = self._node.info, self._shell.leader, self._shell.term
         scheduler = self._node.scheduler
         tasks: dict[str, int] = {}
         here: list[KnownWorker] = []
-        if self._leads and scheduler is not None:
+        if self._shell.leads and scheduler is not None:
             for (state, _queue), count in scheduler.counts().items():
                 tasks[state] = tasks.get(state, 0) + count
             here = [worker for worker in scheduler.roster if worker.is_here]
         drained = [worker for worker in here if worker.drain_reason is not None]
         replicas = self.schedulers()
-        health, why = self._health(scheduler, here, replicas)
+        refusal = self.refusal()
         has_copy = scheduler is not None and (
-            scheduler.durability == "replicated" if self._leads or scheduler.outbox.is_shared else scheduler.is_in_sync
+            scheduler.durability == "replicated"
+            if self._shell.leads or scheduler.outbox.is_shared
+            else scheduler.is_in_sync
         )
         it = self._supervisor
         return ClusterView(
             cluster=self._cluster, node_id=info.node_id, name=info.name, roles=list(info.roles), leader=leader,
             leader_name=self.node_name(leader) if leader is not None else None,
-            term=term.epoch if term is not None else None, health=health, why=why,
+            term=term.epoch if term is not None else None, health="ok", why="",
             durability="replicated" if has_copy else "local",
             schedulers=sum(1 for view in replicas if view.replication != "away"), workers=len(here),
             slots=sum(worker.offer.slots for worker in here), running=tasks.get("running", 0), tasks=tasks,
-            version=VERSION, replicas=replicas, by_leader=self._leads, refuses=self._why_refused(scheduler),
+            version=VERSION, replicas=replicas, by_leader=self._shell.leads, refuses=refusal.text if refusal else "",
             workers_drained=len(drained), slots_drained=sum(worker.offer.slots for worker in drained),
             state_dir=self._state_dir,
             supervisor=_supervisor_view(it) if it is not None else None,
             shares_database=scheduler is not None and scheduler.outbox.is_shared,
         )  # fmt: skip
 
-    def _health(
-        self, scheduler: Scheduler | None, workers: list[KnownWorker], replicas: list[SchedulerView]
-    ) -> tuple[Literal["ok", "degraded", "down"], str]:
-        if self._shell.leader is None:
-            return "down", self._why_nobody_leads(scheduler)
-        wrong: list[str] = []
-        if self._leads and scheduler is not None:
-            if refused := self._why_refused(scheduler):
-                wrong.append(refused)
-            others = [view for view in replicas if view.replication != "leading"]
-            if others and scheduler.durability == "local" and not scheduler.outbox.is_shared:
-                stages = ", ".join(f"{it.name} is {STAGES.get(it.replication or '', 'away')}" for it in others)
-                # A refused task is on no disk.
-                what = "no standby is in sync" if refused else ONE_DISK
-                wrong.append(f"{what} ({stages})")
-            if problem := self._files_problem():
-                wrong.append(problem)
-            if not workers:
-                wrong.append("no worker is connected")
-            elif all(worker.drain_reason is not None for worker in workers):
-                names = ", ".join(worker.name for worker in workers[:DRAINED_NAMED_MAX])
-                more = ", …" if len(workers) > DRAINED_NAMED_MAX else ""
-                wrong.append(f"every connected worker is drained ({names}{more}): no task can start")
-        for peer in self._peers():
-            offset_s = peer.clock_offset_s or 0.0
-            if abs(offset_s) > CLOCK_OFFSET_S_MAX:
-                side = "ahead of" if offset_s > 0 else "behind"
-                own = self._node.info.name  # The reader may have asked another node.
-                wrong.append(f"the clock of {peer.node.name} is {format_duration(abs(offset_s))} {side} that of {own}")
-        return ("degraded", "; ".join(wrong)) if wrong else ("ok", "")
-
-    def _why_refused(self, scheduler: Scheduler | None) -> str:
+    def refusal(self) -> Problem | None:
         """Why this node, if it leads, accepts no new tasks."""
-        if not self._leads or scheduler is None:
-            return ""
+        scheduler = self._node.scheduler
+        if not self._shell.leads or scheduler is None:
+            return None
+        if scheduler.lacks_copies and scheduler.outbox.is_shared:
+            return Problem("no_standby", NO_COPY, "set it in postgresql.conf, or set min_replicas = 0")
         if scheduler.lacks_copies:
-            return NO_COPY if scheduler.outbox.is_shared else NO_STANDBY
+            return Problem("no_standby", NO_STANDBY, "start another scheduler, or set min_replicas = 0")
         if self._shell.lacks_room:
-            return NO_ROOM
+            return Problem("disk", NO_ROOM, self._disk_advice)
         if self._shell.is_store_away:
-            return NO_DATABASE
-        return f"new tasks are refused: {self.disk_full}" if self.disk_full else ""
+            return Problem("database", NO_DATABASE, "start PostgreSQL, or see its log")
+        if self.disk_full:
+            return Problem("disk", f"new tasks are refused: {self.disk_full}", self._disk_advice)
+        return None
+
+    def problems(self) -> list[Problem]:
+        """The full disk of a standby. That of the leader is a `refusal`."""
+        if self._shell.leads or not self.disk_full:
+            return []
+        return [Problem("disk", self.disk_full, self._disk_advice, subject="database")]
+
+    @property
+    def _disk_advice(self) -> str:
+        return f"free some space on {self._node.info.name}: df -h {self._state_dir}"
 
     def look_at_disk(self, free_bytes: int, least_bytes: int) -> None:
         """Remember whether the scheduler's disk has enough space for new tasks."""
@@ -343,7 +317,9 @@ class Views:
         sizes = f"{format_size(free_bytes)} free, {format_size(least_bytes)} needed"
         self.disk_full = f"{where} is nearly full: {sizes}" if is_full else ""
 
-    def _why_nobody_leads(self, scheduler: Scheduler | None) -> str:
+    def why_nobody_leads(self) -> str:
+        """Only for a node without a leader."""
+        scheduler = self._node.scheduler
         if scheduler is None:
             names = sorted(peer.node.name for peer in self._peers() if "scheduler" in peer.node.roles)
             if names:
@@ -359,7 +335,7 @@ class Views:
         if self._shell.is_stopping or self._shell.exited.done():
             return Ready(False, "this daemon is stopping")
         if self._shell.leader is None:
-            return Ready(False, self._why_nobody_leads(self._node.scheduler))
+            return Ready(False, self.why_nobody_leads())
         return Ready(True, "")
 
 

@@ -52,7 +52,7 @@ def digest(
     running = sum(it.running for it in nodes if it.state not in ("lost", "stopped"))
     free = sum(it.slots - it.running for it in nodes if it.state == "up")
     return Live(
-        at=round(utc, 3), cluster=cluster.cluster, health=cluster.health, why=cluster.why,
+        at=round(utc, 3), cluster=cluster.cluster, health=cluster.health, problems=cluster.problems,
         leader=cluster.leader_name or "",
         disks=1 + sum(1 for replica in cluster.replicas if replica.replication == "in_sync"), tasks=cluster.tasks,
         ended=rates[0], failed=rates[1], slots=(running, running + free),

@@ -42,12 +42,14 @@ from taskd.net.acceptor import listener, reset
 from taskd.net.dialing import split_address
 from taskd.net.mesh import ALL_ADDRESSES, Mesh
 from taskd.private_files import read_private, save_private
-from taskd.protocol.messages import NodeInfo, TaskRow
+from taskd.protocol.messages import NodeInfo, Problem, TaskRow
 from taskd.store.base import Query, Store
 
 PORT_DEFAULT = 7712
 TELL_S = 0.5  # How soon the process hears of schedulers that come and go.
-PROBE_S, PROBE_TIMEOUT_S = 30.0, 3.0
+PROBE_S = 20.0  # Between two tries of the leader's port for files.
+PROBE_AGAIN_S = 5.0  # The same while it is closed.
+PROBE_TIMEOUT_S = 3.0
 DEFER_S = 10
 RETRY_S = 1.0
 PATIENCE_S = 60.0
@@ -89,6 +91,8 @@ class Files:
         self._process: subprocess.Popen[bytes] | None = None
         self._control: socket.socket  # to the process
         self._cluster = Cluster(None, ())  # A process that runs has been told this.
+        self._closed_port: FilesPort | None = None  # of the leader, at the last probe of a worker
+        self._start_error = ""
         self._comparison: Comparison | None = None  # the last one of the process
         self._needed_by: dict[str, bytes] = {}  # by old archive: the task that named it at the last look
         self._deleting = asyncio.Lock()  # Held for one archive, so that no task that needs it is accepted meanwhile.
@@ -179,7 +183,19 @@ class Files:
             raise error_of(response)
         return msgspec.json.decode(response.body, type=FileStore)
 
-    def problem(self) -> str:
+    def problems(self) -> list[Problem]:
+        """Why tasks with files cannot run on this node."""
+        found = []
+        if self._closed_port is not None and self._closed_port.node_id == self._cluster.leader:
+            port, name = self._closed_port.port, self._closed_port.name
+            text = f"no task with files runs here, because TCP port {port} of the leader is closed"
+            found.append(Problem("files_port", text, f"open TCP port {port} in the firewall of {name}"))
+        if self._start_error:
+            text = f"the process that moves files cannot be started: {self._start_error}"
+            found.append(Problem("files_process", text, "see the log there: journalctl -u 'taskd*'"))
+        return found
+
+    def copies_problem(self) -> str:
         """Why some archives may not be on all connected schedulers; empty if they are."""
         if self._process is None or not self._cluster.schedulers:
             return ""
@@ -212,7 +228,11 @@ class Files:
                 self._tell(cluster)
             if cluster.leader is not None and (cluster != probed or monotonic() >= probe_at):
                 is_reachable = await asyncio.to_thread(_reaches, cluster, self._node.node_id)
-                probed, probe_at = cluster, monotonic() + PROBE_S
+                probed = cluster
+                probe_at = monotonic() + (PROBE_S if is_reachable else PROBE_AGAIN_S)
+                self._closed_port = None
+                if not is_reachable and "worker" in self._node.roles:
+                    self._closed_port = next((port for port in ports if port.node_id == cluster.leader), None)
                 if is_reachable != self.is_reachable:
                     self.is_reachable = is_reachable
                     self.on_reachable()
@@ -257,7 +277,9 @@ class Files:
             )
         except OSError as error:  # `run` tries again.
             log("error", "the process that moves files cannot be started", reason=str(error))
+            self._start_error = str(error)
         else:
+            self._start_error = ""
             loop.add_reader(self._control, self._on_readable)
         theirs.close()
 

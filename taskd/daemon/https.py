@@ -22,6 +22,7 @@ from taskd.errors import AlreadyRunning, ConfigError, TaskdError
 from taskd.net.acceptor import listener
 from taskd.net.dialing import split_address
 from taskd.net.refusals import Refusals
+from taskd.protocol.messages import Problem
 
 RETRY_S = 2.0
 
@@ -45,6 +46,7 @@ class Https:
         self._server: ApiServer | None = None
         self._is_closed = False
         self._said = ""
+        self._certificate_error = ""
 
     def open(self) -> bool:
         """Start to serve. Returns False if another process uses the port. Raises ConfigError."""
@@ -67,11 +69,19 @@ class Https:
         being renewed, this waits: an error would end a daemon with running tasks."""
         while not self._is_closed:
             await asyncio.sleep(RETRY_S)
+            self._certificate_error = ""
             try:
                 if self._is_closed or self.open():
                     return
             except ConfigError as error:
                 self._say("error", "HTTPS is off until the certificate can be read", error)
+                self._certificate_error = error.message
+
+    def problems(self) -> list[Problem]:
+        """A certificate that cannot be read. A port that is in use is normal on a machine with two daemons."""
+        if not self._certificate_error:
+            return []
+        return [Problem("https", f"HTTPS is off: {self._certificate_error}", "check [api] certificate there")]
 
     def _say(self, level: str, what: str, error: TaskdError) -> None:
         if error.message != self._said:

@@ -15,6 +15,8 @@ from msgspec.structs import replace
 from taskd.api.bodies import encode
 from taskd.api.schema.cluster import ClusterView
 from taskd.api.schema.live import Live, LiveCurves, LiveWait
+from taskd.api.schema.problems import ProblemView, visible_problems
+from taskd.api.service import Caller
 from taskd.core.scheduler import Scheduler
 from taskd.core.tasks.spec import Outcome
 from taskd.daemon.digest import digest, why_tasks_wait
@@ -35,7 +37,8 @@ class LiveFeed:
         self._wanted = asyncio.Event()  # by a new reader, at once
         self._made = asyncio.Event()  # replaced by a new one with each digest
         self._readers = 0
-        self._latest = b""
+        self._latest: Live | None = None
+        self._encoded: dict[tuple[ProblemView, ...], bytes] = {}  # the latest, by what a reader sees of the problems
         self._looked_s = self._sent_s = self._step_s = self._waits_due_s = 0.0
         self._before: tuple[Live, int] | None = None
         self._ended = (0.0, 0, 0)  # when this was counted; how many tasks had ended and failed
@@ -62,20 +65,26 @@ class LiveFeed:
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._wanted.wait(), PERIOD_S if self._readers else STEP_S)
 
-    async def read(self) -> AsyncIterator[bytes]:
+    async def read(self, caller: Caller, /) -> AsyncIterator[bytes]:
         """Digests as JSON from now on, as long as this node leads. A slow reader misses some."""
         self._readers += 1
         try:
             if time.monotonic() > self._looked_s + PERIOD_S:
-                self._latest = b""  # Nobody has looked for some time.
+                self._latest = None  # Nobody has looked for some time.
                 self._wanted.set()
             while self._leading is not None:
                 made = self._made
-                if self._latest:
-                    yield self._latest
+                if self._latest is not None:
+                    yield self._encoded_for(caller, self._latest)
                 await made.wait()
         finally:
             self._readers -= 1
+
+    def _encoded_for(self, caller: Caller, live: Live) -> bytes:
+        problems = visible_problems(live.problems, caller.user, is_admin=caller.is_admin)
+        if problems not in self._encoded:
+            self._encoded[problems] = encode(replace(live, problems=problems))
+        return self._encoded[problems]
 
     def _look(self, scheduler: Scheduler, now_s: float) -> None:
         self._looked_s = now_s
@@ -90,8 +99,11 @@ class LiveFeed:
             self._draw_on(live.slots[0], sum(wait.count for wait in live.waits))
         # A short task may change no figure, but pages ask for their lists when a digest comes.
         same = (replace(live, at=0.0), sum(scheduler.stats.finished.values()))
-        if not self._latest or same != self._before or now_s > self._sent_s + SAME_S:
-            self._before, self._sent_s, self._latest = same, now_s, encode(live)
+        if self._latest is None or same != self._before or now_s > self._sent_s + SAME_S:
+            self._before = same
+            self._sent_s = now_s
+            self._latest = live
+            self._encoded = {}
             self._wake()
 
     def _draw_on(self, running: int, waiting: int) -> None:

@@ -45,7 +45,7 @@ from taskd.errors import ConfigError, TaskdError
 from taskd.net.keyring import Keys, load_keys
 from taskd.net.mesh import Mesh
 from taskd.net.security import SchedulerKey
-from taskd.protocol.messages import NodeInfo, Role, is_printable
+from taskd.protocol.messages import NodeInfo, Problem, Role, is_printable
 from taskd.store.base import Store
 from taskd.version import VERSION
 
@@ -110,6 +110,7 @@ class Daemon:
         self._startup = Startup(self._notifier)
         self._is_founder = False  # this process has made the cluster key
         self._is_restarting = False
+        self._reload_problems: list[Problem] = []
         self._stop_wanted = asyncio.Event()
         self._was_signalled = False  # by TERM or INT
         self._hurry_wanted = asyncio.Event()
@@ -226,6 +227,7 @@ class Daemon:
         service = await serve_api(
             stack, background, state, config, place.path, shell, store, work, mesh, calls, audit, files
         )
+        service.problems.watch(lambda: self._reload_problems)
         background.start(report_leader(shell, service.node_name))
         log("info", "started", node=info.node_id, name=name, roles=",".join(roles), socket=place.path, version=VERSION)
         # A new process would not bring a database server back.
@@ -282,11 +284,12 @@ class Daemon:
             self._reload_wanted.clear()
             manager.reloading()
             audit.close()
+            self._reload_problems = []
             self._reload_keys(mesh)
             try:
                 config = self._reload_config()
             except TaskdError as error:
-                log("error", "the configuration is not valid; the old one stays in use", reason=error.message)
+                self._reload_failed("the configuration is not valid; the old one stays in use", error)
             else:
                 # Compared with the settings at the start of the process, so a key that needs a restart is reported each
                 # time.
@@ -303,6 +306,12 @@ class Daemon:
             files.reload()
             manager.reloaded()
 
+    def _reload_failed(self, text: str, error: TaskdError) -> None:
+        """This is a problem until the next reload, because the daemon would not start again with these files."""
+        log("error", text, reason=error.message)
+        advice = "correct it there, then: systemctl reload 'taskd@*'"
+        self._reload_problems.append(Problem("configuration", text, advice, subject=text, detail=error.message))
+
     def _reload_keys(self, mesh: Mesh) -> None:
         """Use the content of the key file from now on, if this node can. Connections whose key is still accepted stay
         open."""
@@ -312,7 +321,7 @@ class Daemon:
                 raise ConfigError(f"there is no key in {self._key_path} any more")
             is_new = mesh.rotation.change(keys)
         except ConfigError as error:
-            log("error", "the new cluster key cannot be used; the old one stays in use", reason=error.message)
+            self._reload_failed("the new cluster key cannot be used; the old one stays in use", error)
             return
         if is_new:
             accepted = ",".join(mesh.ring.fingerprints)

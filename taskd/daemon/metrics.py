@@ -12,6 +12,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
+from taskd.api.schema.problems import ProblemView
 from taskd.core.scheduler import Scheduler
 from taskd.core.stats import Histogram
 from taskd.daemon.shell import Shell, monotonic
@@ -25,11 +26,17 @@ class NodeCollector(Collector):
     """Converts the state of one daemon into metrics."""
 
     def __init__(
-        self, shell: Shell, reconnects: Callable[[], int], peers: Callable[[], Iterable[PeerView]], hides_types: bool
+        self,
+        shell: Shell,
+        reconnects: Callable[[], int],
+        peers: Callable[[], Iterable[PeerView]],
+        problems: Callable[[], Iterable[ProblemView]],
+        hides_types: bool,
     ) -> None:
         self._shell = shell
         self._reconnects = reconnects
         self._peers = peers
+        self._problems = problems
         self._hides_types = hides_types
 
     def text(self) -> bytes:
@@ -42,7 +49,7 @@ class NodeCollector(Collector):
         build = InfoMetricFamily("taskd_build", "The running program.")
         build.add_metric([], {"version": VERSION, "roles": ",".join(info.roles), "node": str(info.node_id)})
         yield build
-        is_leader = shell.leader == info.node_id and shell.node.scheduler is not None
+        is_leader = shell.leads
         yield GaugeMetricFamily("taskd_is_leader", "Whether this node leads.", value=is_leader)
         epoch = shell.term.epoch if shell.term is not None else 0
         yield GaugeMetricFamily("taskd_leader_epoch", "Epoch of the leader that this node follows.", value=epoch)
@@ -52,6 +59,9 @@ class NodeCollector(Collector):
             GaugeMetricFamily("taskd_clock_offset_seconds", "Clocks of peers against ours.", labels=["node"]),
             (((it.node_name,), it.clock_offset_s) for it in self._peers() if it.clock_offset_s is not None),
         )
+        text = "Current problems: all of them on the leader, otherwise those of this node."
+        problems = Counter((problem.kind, problem.node) for problem in self._problems())
+        yield _each(GaugeMetricFamily("taskd_problems", text, labels=["kind", "node"]), problems.items())
         if (worker := shell.node.worker) is not None:
             states = {
                 ("running",): worker.running_count,

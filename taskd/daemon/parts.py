@@ -256,15 +256,24 @@ async def serve_api(
     """Answer clients on the socket and over HTTPS, and requests that other nodes relay. Raises ConfigError."""
     cluster, free_min_bytes = config.node.cluster, config.scheduler.free_disk_min_bytes
     read_output = work.read_output if work is not None else None
-    metrics = NodeCollector(shell, lambda: mesh.reconnects, mesh.peers, hides_types=config.api.read == "own").text
+    metrics = NodeCollector(
+        shell,
+        lambda: mesh.reconnects,
+        mesh.peers,
+        lambda: service.problems.current(),  # noqa: PLW0108  # The service does not exist yet.
+        hides_types=config.api.read == "own",
+    ).text
     backups = Backups(store, shell.node.info, cluster, free_min_bytes) if isinstance(store, SQLiteStore) else None
     executor_ends = executors.ExecutorEnds(calls, work.python.end_executor if work is not None else None)
-    service = DaemonService(
+    service: DaemonService = DaemonService(
         shell, calls, cluster, mesh.peers, files, read_output, metrics, free_min_bytes, backups, audit,
         str(state.path.absolute()), work.closing.set_pause if work is not None else no_worker,
         work.supervisor if work is not None else None, executor_ends, reads_own=config.api.read == "own",
-        handler_problems=lambda: work.pool.problems if work is not None else (),
     )  # fmt: skip
+    service.problems.watch(shell.problems, mesh.problems, files.problems)
+    if work is not None:
+        service.problems.watch(work.problems)
+    background.start(service.problems.run(mesh.report))
     if store is not None:
         background.start(service.feed.run())
         background.start(service.watch_disk())
@@ -310,6 +319,7 @@ async def serve_api(
     if api.listen:
         https = await asyncio.to_thread(Https, service, config, budgets)  # It may wait for a lock.
         stack.push_async_callback(https.close)
+        service.problems.watch(https.problems)
         if not https.open():
             background.start(https.keep_trying())
     return service

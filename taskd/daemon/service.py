@@ -34,12 +34,14 @@ from taskd.core.tasks.spec import TaskState, decode_spec
 from taskd.daemon.audit import AuditLog
 from taskd.daemon.backups import Backups
 from taskd.daemon.closing import SetPause
+from taskd.daemon.cluster_problems import ClusterProblems
 from taskd.daemon.cluster_view import NO_DATABASE, Views
 from taskd.daemon.files import Files
 from taskd.daemon.handlers import find_handler
 from taskd.daemon.hub import TaskWatch
 from taskd.daemon.ids import IdSource
 from taskd.daemon.live import LiveFeed
+from taskd.daemon.problems import ProblemList
 from taskd.daemon.relay.calls import Calls
 from taskd.daemon.relay.executors import ExecutorEnds
 from taskd.daemon.relay.outputs import ReadOutput, output_request, read_answer
@@ -70,14 +72,16 @@ class DaemonService:
         read_output: ReadOutput | None, metrics: Callable[[], bytes], free_disk_min_bytes: int,
         backups: Backups | None, audit_log: AuditLog, state_dir: str, set_pause: SetPause,
         supervisor: SupervisorClient | None, executor_ends: ExecutorEnds, *, reads_own: bool,
-        handler_problems: Callable[[], tuple[str, ...]] = tuple,
     ) -> None:  # fmt: skip
         self._shell, self._node = shell, shell.node
         self._calls = calls
         self._executor_ends = executor_ends
         self._files = files
-        self._handler_problems = handler_problems
-        self._peers, self._views = peers, Views(shell, cluster, peers, state_dir, supervisor, files.problem)
+        self._peers = peers
+        self._views = Views(shell, cluster, peers, state_dir, supervisor)
+        cluster_problems = ClusterProblems(shell, self._views, peers, files.copies_problem)
+        self.problems = ProblemList(shell, peers, self._views.node_name, cluster_problems)
+        self.problems.watch(self._views.problems)
         self._read_output, self._backups, self._audit_log = read_output, backups, audit_log
         self._free_disk_min_bytes = free_disk_min_bytes
         self._away_checked_s = 0.0
@@ -106,7 +110,7 @@ class DaemonService:
 
     @property
     def leads(self) -> bool:
-        return self._node.scheduler is not None and self._shell.leader == self._node.info.node_id
+        return self._shell.leads
 
     async def own_reads(self) -> OwnReads:
         shell = self._shell
@@ -384,7 +388,7 @@ class DaemonService:
 
     def cluster(self) -> ClusterView:
         read = () if self._node.scheduler is None else ("own" if self.reads_own else "all",)
-        return replace(self._views.cluster(), read=read, handler_problems=self._handler_problems())
+        return replace(self._views.cluster(), read=read).with_problems(self.problems.current())
 
     def backup(self) -> AsyncIterator[bytes]:
         if self._shell.store is not None and self._shell.store.is_shared:

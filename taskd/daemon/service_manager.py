@@ -130,8 +130,6 @@ def status_text(view: ClusterView, worker: Worker | None) -> str:
         parts.append(f"{_count(view.workers, 'worker')}, {_count(view.running)} running, {waiting} waiting")
     elif worker is not None:
         parts.append(f"{_count(worker.running_count)} running here, {worker.waiting_count} waiting")
-    if view.supervisor is not None and view.supervisor.trouble:
-        parts.append(f"no command can start: problem with the supervisor of tasks: {view.supervisor.trouble}")
     if view.why:
         parts.append(view.why)
     return "; ".join(parts)

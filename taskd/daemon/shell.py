@@ -21,6 +21,7 @@ from taskd.core import effects as fx
 from taskd.core import events as ev
 from taskd.core.node import Node
 from taskd.core.stats import Histogram
+from taskd.daemon.clock_jumps import ClockJumps
 from taskd.daemon.hub import Hub
 from taskd.daemon.ids import NO_ID
 from taskd.daemon.logs import log, log_bug
@@ -28,7 +29,7 @@ from taskd.daemon.reading import Readings
 from taskd.errors import NoRoom, Overloaded, Stopping, StoreError, TaskdError
 from taskd.net.connection import monotonic as monotonic  # noqa: PLC0414  # The clock of the whole daemon.
 from taskd.net.mesh import Mesh
-from taskd.protocol.messages import AttemptEnded, AttemptStarted, TaskRow, Term
+from taskd.protocol.messages import AttemptEnded, AttemptStarted, Problem, TaskRow, Term
 from taskd.runner.runner import Runner
 from taskd.store.base import Deposed, Store, StoreAway
 from taskd.store.journal.journal import Journal
@@ -115,6 +116,7 @@ class Shell:
         if self._readings is not None:
             self.do.update(dict.fromkeys(fx.Read.__subclasses__(), self._readings.want))
         self._read_clock()
+        self._clock_jumps = ClockJumps(self._utc_offset_s)
 
     # -- In ------------------------------------------------------------------------------------------------------------
 
@@ -163,6 +165,15 @@ class Shell:
             return await future
         finally:
             self._calls.pop(call, None)
+
+    @property
+    def leads(self) -> bool:
+        """Whether this node is the leader."""
+        return self.node.scheduler is not None and self.leader == self.node.info.node_id
+
+    def problems(self) -> list[Problem]:
+        """A jump of this machine's clock."""
+        return self._clock_jumps.problems(self._utc_offset_s, monotonic())
 
     def utc(self) -> float:
         """UTC as the node knows it."""

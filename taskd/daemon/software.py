@@ -16,6 +16,7 @@ from taskd.core.tasks.job_numbers import SLURM_JOB
 from taskd.core.tasks.spec import ErrorInfo, TaskSpec, error_info
 from taskd.daemon.logs import log
 from taskd.programs import SHELL
+from taskd.protocol.messages import Problem
 from taskd.runner.base import base_environment
 
 
@@ -29,12 +30,16 @@ class Software:
         """The settings were read again. What does not exist is not offered."""
         self._path = base_environment(settings.environment)["PATH"]
         self._known = {**settings.software}
+        self.problems: list[Problem] = []
         for name, given in settings.software.items():
             program = "".join(given[:1])
             needed = f"{given}/bin" if isinstance(given, str) else shutil.which(program, path=self._path) or program
             if _is_missing(needed):
                 log("warning", "software is not offered", name=name, reason=f"there is no {needed!r}")
                 del self._known[name]
+                text = f"the software {name!r} is not offered, because {needed!r} does not exist"
+                advice = "install it or correct [worker.software], then: systemctl reload taskd@worker"
+                self.problems.append(Problem("software", text, advice, subject=name))
         self._known[SLURM_JOB] = tuple(interpreter.command("slurm-job"))  # Every worker has it.
         self.labels = {SOFTWARE_LABEL + name: "yes" for name in self._known}
 

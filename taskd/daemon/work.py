@@ -25,7 +25,7 @@ from taskd.daemon.logs import log
 from taskd.daemon.software import Software
 from taskd.daemon.threads import with_thread_counts
 from taskd.errors import ConfigError
-from taskd.protocol.messages import AttemptEnded, AttemptStarted, Offer
+from taskd.protocol.messages import AttemptEnded, AttemptStarted, Offer, Problem
 from taskd.runner.base import OnProgress, Workplace, base_environment
 from taskd.runner.commands import CommandKind
 from taskd.runner.handlers.pool import HandlerPool
@@ -142,6 +142,10 @@ class Work:
         own = guards(holds_scheduler_key=self.holds_scheduler_key, is_root=os.geteuid() == 0)
         return replace(found, labels=found.labels | own)
 
+    def problems(self) -> list[Problem]:
+        """Why this worker cannot run some tasks, or any."""
+        return [*map(_handler_problem, self.pool.problems), *self._software.problems]
+
     def read_output(
         self, task_id: bytes, attempt: int, stream: str, offset: int, follow: bool
     ) -> AsyncIterator[tuple[int, bytes]]:
@@ -171,6 +175,13 @@ def task_user(settings: WorkerSection) -> str:
         return ""
     log("info", "tasks do not run as root; [worker] task_user sets their user", user=USUAL_TASK_USER)
     return USUAL_TASK_USER
+
+
+def _handler_problem(text: str) -> Problem:
+    """The error of a module may contain anything, even a password, so it is a private detail."""
+    step, _, error = text.partition(": ")
+    advice = "correct it, then restart the worker: systemctl restart taskd@worker"
+    return Problem("handlers", f"problem with handlers: {step}", advice, subject=step, detail=error)
 
 
 def _supervisor_client(place: Workplace, settings: WorkerSection) -> SupervisorClient:

@@ -15,8 +15,8 @@ from taskd.net.gate import source_of
 from taskd.net.keyring import Ring, server_name
 from taskd.net.obstacles import Obstacles
 from taskd.protocol.frames import encode
-from taskd.protocol.messages import Goodbye, Message, NodeInfo, Role
-from taskd.protocol.session import PeerSession, State
+from taskd.protocol.messages import Goodbye, Message, NodeInfo, Problem, Role
+from taskd.protocol.session import Mismatch, PeerSession, State
 
 # Sent in plain text before TLS starts, with the public fingerprints of the accepted keys. It shows clients that belong
 # to something else. And on uvloop, handshake bytes that arrive before `start_tls` is called would be lost.
@@ -28,6 +28,7 @@ GOODBYE_CHARS_MAX = 1000
 STEP_S = 0.01  # After so much work, a peer's next messages wait for the next turn of the event loop.
 BUFFERED_BYTES_MAX = 64 << 20  # Unsent data for a slow peer. Beyond this limit the connection is closed.
 BUFFERED_BYTES_HIGH = 1 << 20  # From here on, bodies of relayed calls wait.
+_UNKNOWN_KEY_NAME = "CALLBACK_FAILED"  # OpenSSL's reason if a client asks for a key that the keyring lacks.
 
 
 class Home(Protocol):
@@ -69,6 +70,7 @@ class Connection(asyncio.Protocol):
         self.fingerprint = ""  # of the cluster key that both sides use
         self.key_role: Role = "worker"  # the role whose key the peer has proved to have
         self.files_port = 0  # of a scheduler, as it says
+        self.problems: tuple[Problem, ...] = ()  # that the peer has reported
         self.heard_at = 0.0
         self.greeted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -78,6 +80,7 @@ class Connection(asyncio.Protocol):
         self._early = bytearray()  # received before the session could read it
         self._banner: asyncio.Future[tuple[str, ...]] = self._loop.create_future()
         self._is_encrypted = False
+        self._has_other_key = False
         self._frames: list[bytes] = []
         self._frames_bytes = 0
         self._flush_is_due = False
@@ -91,6 +94,13 @@ class Connection(asyncio.Protocol):
     def peer(self) -> NodeInfo | None:
         """The peer, after a valid hello."""
         return self.session.peer if self.session is not None else None
+
+    @property
+    def mismatch(self) -> Mismatch | None:
+        """Why the peer was refused, if it seems to be a taskd node."""
+        if self.session is not None:
+            return self.session.mismatch
+        return "other_key" if self._has_other_key else None
 
     @property
     def source(self) -> str:
@@ -143,6 +153,7 @@ class Connection(asyncio.Protocol):
         except TimeoutError:
             self.close("did not finish the handshake in time", is_refusal=True)
         except ssl.SSLError as error:
+            self._has_other_key |= error.reason == _UNKNOWN_KEY_NAME
             self.close(_tls_words(error), is_refusal=True)
         except (ProtocolError, Refused) as error:
             self.close(error.message, is_refusal=True)
@@ -162,7 +173,13 @@ class Connection(asyncio.Protocol):
         Raises Refused."""
         ring = self._home.ring
         if self.is_dialled:
-            credentials = ring.to_dial(await self._banner)
+            offered = await self._banner
+            try:
+                credentials = ring.to_dial(offered)
+            except Refused:
+                # The handshake will fail. But it shows the scheduler that a node with another key wants to join.
+                self._has_other_key = True
+                credentials = ring.current
             return credentials.client, server_name(credentials)
         assert ring.current.server is not None
         transport.write(BANNER + ",".join(ring.fingerprints).encode() + b"\n")
@@ -203,8 +220,8 @@ class Connection(asyncio.Protocol):
         try:
             messages = session.receive(data, self.heard_at) if data else []
         except (ProtocolError, Refused) as error:
+            self._send_own()  # Our hello, if it is still unsent. With it the peer finds the same reason.
             if session.is_itself:  # Not a refusal: if all machines share one taskd.toml, it also names this machine.
-                self._send_own()  # Our hello, which tells the peer the same.
                 self._flush()
                 self.close(error.message)
                 return
@@ -338,6 +355,8 @@ class Connection(asyncio.Protocol):
         """Close at once. The node is told once, with the first reason."""
         if self._reason is not None:
             return
+        if self.is_dialled and self.mismatch == "other_key":  # However the scheduler has ended the handshake.
+            reason, is_refusal = "has another cluster key", True
         self._reason = (reason, is_refusal)
         if self._timer is not None:
             self._timer.cancel()
@@ -375,7 +394,7 @@ def _tls_words(error: ssl.SSLError) -> str:
         "TLSV13_ALERT_CERTIFICATE_REQUIRED": "wants a certificate",
         "UNSUPPORTED_PROTOCOL": "does not speak TLS 1.3",
         "WRONG_VERSION_NUMBER": "does not speak TLS",
-        "CALLBACK_FAILED": "asks for a cluster key that is not ours",
+        _UNKNOWN_KEY_NAME: "asks for a cluster key that is not ours",
         "HTTP_REQUEST": "speaks HTTP and not TLS",
     }
     return words.get(reason, f"failed the TLS handshake ({reason})")

@@ -29,6 +29,7 @@ from taskd.net.keyring import Keys, Ring
 from taskd.net.neighbours import Neighbours
 from taskd.net.obstacles import REMEMBERED_S, Obstacles
 from taskd.net.refusals import Refusals
+from taskd.net.refused_nodes import RefusedNodes
 from taskd.net.rotation import Rotation
 from taskd.protocol import messages as msg
 
@@ -39,6 +40,7 @@ PEERS_MAX = 4096  # Connected at the same time, because one worker key can be us
 PEERS_PER_HOST_MAX = 1536
 BOOTS_KEPT = 8192  # Nodes that were connected once, to count reconnects.
 TWINS_MAX = 4  # Nodes with our own node id that are checked at the same time.
+TWIN_REDIAL_S = 10.0
 
 _CALLS = (msg.Request, msg.RequestPart, msg.Response, msg.ResponsePart, msg.Taken, msg.Abandon)
 Log = Callable[..., None]
@@ -54,6 +56,7 @@ class PeerView(Struct, frozen=True):
     clock_offset_s: float | None
     buffered_bytes: int
     files_port: int  # 0: none
+    problems: tuple[msg.Problem, ...] = ()  # that it has reported
 
     @property
     def node_name(self) -> str:
@@ -96,6 +99,8 @@ class Mesh:
         self.refusals = Refusals(log)
         self.hints = Hints()
         self.obstacles = Obstacles()
+        self._refused_nodes = RefusedNodes()
+        self._reported: tuple[msg.Problem, ...] = ()
         self._dialer = Dialer(self, self.hints, redial_max_s, random)
         self._neighbours = Neighbours(self)
         self._acceptors: list[Acceptor] = []
@@ -106,7 +111,7 @@ class Mesh:
         # Peers that were asked whether they are alive, and the number of the ping.
         self._probes: dict[int, tuple[Connection, int]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
-        self._twins = 0
+        self._twins: set[tuple[str, ...]] = set()  # the addresses of each
         self.is_restarting = False  # This node comes back at once.
         self._is_stopping = False
 
@@ -202,10 +207,26 @@ class Mesh:
             views.append(
                 PeerView(
                     session.peer, connection.address, connection.fingerprint, session.round_trip_s,
-                    session.clock_offset_s, connection.buffered_bytes, connection.files_port,
+                    session.clock_offset_s, connection.buffered_bytes, connection.files_port, connection.problems,
                 )
             )  # fmt: skip
         return views
+
+    def report(self, problems: tuple[msg.Problem, ...]) -> None:
+        """Send this node's problems to all schedulers, if they have changed, and to those that connect later."""
+        if problems != self._reported:
+            self._reported = problems
+            for connection in self._open.values():
+                self._send_problems(connection)
+
+    def _send_problems(self, connection: Connection) -> None:
+        assert connection.peer is not None
+        if "scheduler" in connection.peer.roles:
+            connection.send(msg.Problems(self._reported))
+
+    def problems(self) -> list[msg.Problem]:
+        """Other nodes that cannot connect to this one."""
+        return self._refused_nodes.problems(monotonic())
 
     def silence_s(self) -> float:
         """For how long the most silent connected peer has sent nothing. 0 without peers."""
@@ -234,16 +255,23 @@ class Mesh:
         self.obstacles.note(address, "runs a scheduler with another cluster key", monotonic() + REMEMBERED_S)
 
     def add_twin(self, addresses: Sequence[str]) -> None:
-        """Another store or process announces itself with our node id. Connect to it once, so that both sides notice."""
-        if not self._is_stopping and self._twins < TWINS_MAX:
-            self._keep(self._meet(addresses))
+        """Another store or process announces itself with our node id. Connect to it, so that both sides notice."""
+        twin = tuple(addresses)
+        if not self._is_stopping and len(self._twins) < TWINS_MAX and twin not in self._twins:
+            self._twins.add(twin)
+            self._keep(self._meet(twin))
 
-    async def _meet(self, addresses: Sequence[str]) -> None:
-        self._twins += 1
+    async def _meet(self, addresses: tuple[str, ...]) -> None:
+        """Connect again for as long as the twin answers, so that it stays in the list of problems on both sides."""
         try:
-            await self._dialer.dial_any(addresses, None)
+            while True:
+                begun = monotonic()
+                await self._dialer.dial_any(addresses, None)
+                if not self._refused_nodes.has_same_id_since(begun):
+                    return
+                await asyncio.sleep(TWIN_REDIAL_S)
         finally:
-            self._twins -= 1
+            self._twins.discard(addresses)
 
     def new_connection(self) -> Connection:
         """A connection that is about to be opened."""
@@ -335,6 +363,9 @@ class Mesh:
         self._open[node.node_id] = connection
         self.peer_hosts[connection.host] += 1
         self._neighbours.up(connection)
+        self._refused_nodes.connected(connection.host)
+        if self._reported:
+            self._send_problems(connection)
         self._on_event(PeerUp(node))
 
     def _may_replace(self, connection: Connection, node: msg.NodeInfo, now: float) -> bool:
@@ -349,6 +380,7 @@ class Mesh:
         if old.peer.store_id != node.store_id:
             reason = f"node id {node.node_id} is taken by {old.peer.name}: start with another --node-id"
             connection.goodbye(reason, old.peer.name)
+            self._refused_nodes.note("same_id", connection.host, f"has the same id as {old.peer.name}", now)
             self.refusals.say(
                 f"twins of {node.node_id}", now, "error", "two nodes have the same id", node=node.node_id,
                 one=old.peer.name, other=node.name,
@@ -368,6 +400,7 @@ class Mesh:
         if asked is old and old.session.answered >= number:
             reason = f"a copy of the disk of node {node.node_id} runs at {old.host} already: stop one of the two"
             connection.goodbye(reason, old.peer.name if old.peer is not None else "", is_copy=True)
+            self._refused_nodes.note("same_id", connection.host, f"runs from a copy of the disk of {node.name}", now)
             self.refusals.say(
                 f"copies of {node.node_id}", now, "error", "a copy of a node's disk runs as well", node=node.node_id,
                 name=node.name, one=old.address, other=connection.address,
@@ -389,6 +422,8 @@ class Mesh:
                 self._on_call(node_id, message, connection.key_role)
             elif isinstance(message, msg.Schedulers):
                 self._neighbours.heard(connection, message)
+            elif isinstance(message, msg.Problems):
+                connection.problems = message.problems
             else:
                 if isinstance(message, msg.Leading):
                     connection.files_port = message.files_port
@@ -401,6 +436,8 @@ class Mesh:
         self._half_open.pop(connection, None)
         if is_refusal:
             self.refusals.note(connection.source, connection.address, reason, monotonic())
+            if connection.mismatch is not None:
+                self._refused_nodes.note(connection.mismatch, connection.host, reason, monotonic())
             if connection.is_dialled:
                 self.obstacles.note(connection.address, f"answers, but: {reason}", monotonic() + REMEMBERED_S)
         node = connection.peer

@@ -12,7 +12,7 @@ from typing import Annotated, Literal, TypeVar, Union
 
 from msgspec import Meta, Struct, structs
 
-PROTOCOL_VERSION = 5  # Nodes with another version are refused: see "Versions" in docs/protocol.md.
+PROTOCOL_VERSION = 6  # Nodes with another version are refused: see "Versions" in docs/protocol.md.
 
 TaskId = Annotated[bytes, Meta(min_length=16, max_length=16)]
 StoreId = Annotated[bytes, Meta(min_length=16, max_length=16)]
@@ -37,6 +37,8 @@ SCHEDULERS_TOLD_MAX = 32
 # At one worker, running or waiting, and in each list of its messages: no event loop is busy with them for 50 ms.
 ATTEMPTS_MAX = 2000
 PROGRESS_CHARS_MAX = 200  # What a task says about its progress fits into a line.
+NODE_PROBLEMS_MAX = 20
+PROBLEM_CHARS_MAX = 1000
 FORGOTTEN_S = 7 * 86_400.0
 FORGOTTEN_MAX = 1000
 NAMED_BYTES_MAX = 256 << 10
@@ -229,18 +231,39 @@ class Offer(Part, frozen=True):
 NOTHING_OFFERED = Offer(0, {}, {}, ())
 
 
+ProblemWords = Annotated[str, Meta(max_length=PROBLEM_CHARS_MAX)]
+
+
 class Problem(Part, frozen=True):
     """Something that is wrong now, and that a person should repair. `advice` says what to type.
 
     `kind` and `subject` identify the problem while its text changes. `subject` is the module, path or machine that the
-    problem is about, if a node can have several problems of this kind. `since_s` is set by daemon/problems.py.
+    problem is about, if a node can have several problems of this kind. `since_s` is set by daemon/problems.py. `detail`
+    is only shown to administrators and to the user `owner`.
     """
 
-    kind: PrintableName
-    text: Text
-    advice: Text
-    subject: Text = ""
+    kind: Annotated[str, Meta(pattern=r"\A[a-z_]{1,32}\Z")]
+    text: ProblemWords
+    advice: ProblemWords
+    subject: ProblemWords = ""
     since_s: Moment = 0.0
+    detail: ProblemWords = ""
+    owner: Name = ""
+
+    def bounded(self) -> Problem:
+        """The same problem, with texts that other nodes accept."""
+        return structs.replace(
+            self,
+            text=_one_line(self.text, PROBLEM_CHARS_MAX),
+            advice=_one_line(self.advice, PROBLEM_CHARS_MAX),
+            subject=_one_line(self.subject, PROBLEM_CHARS_MAX),
+            detail=_one_line(self.detail, PROBLEM_CHARS_MAX),
+        )
+
+
+def _one_line(text: str, chars_max: int) -> str:
+    text = " ".join(text[: 4 * chars_max].split())[:chars_max]
+    return text.encode(errors="replace").decode()  # Half characters cannot be sent.
 
 
 class Assignment(Part, frozen=True):
@@ -259,9 +282,7 @@ class AttemptProgress(Part, frozen=True):
     @classmethod
     def bounded(cls, fraction: float | None, text: str) -> AttemptProgress:
         """For any number and any text."""
-        text = " ".join(text[: 4 * PROGRESS_CHARS_MAX].split())[:PROGRESS_CHARS_MAX]
-        text = text.encode(errors="replace").decode()  # Half characters cannot be sent.
-        return cls(None if fraction is None else min(1.0, max(0.0, fraction)), text)
+        return cls(None if fraction is None else min(1.0, max(0.0, fraction)), _one_line(text, PROGRESS_CHARS_MAX))
 
     @property
     def line(self) -> str:
@@ -393,6 +414,13 @@ class Leading(Message, frozen=True):
     may_lead: bool = False
     proof: Proof = b""
     files_port: Annotated[int, Meta(ge=0, le=65535)] = 0
+
+
+class Problems(Message, frozen=True):
+    """All problems that the sender has found on its own machine. Sent to every scheduler at each change, and when a
+    connection opens if there are any. They end with the connection."""
+
+    problems: Annotated[tuple[Problem, ...], Meta(max_length=NODE_PROBLEMS_MAX)]
 
 
 class SchedulerPlace(Part, frozen=True):
@@ -596,7 +624,7 @@ _SELDOM, _NOW_AND_THEN, _OFTEN, _DATA = 50, 500, 10_000, 50_000
 
 # At most twenty heartbeats per second are normal, and more at once after a stall.
 _RULES: tuple[tuple[frozenset[Role], int, tuple[type[Message], ...]], ...] = (
-    (_BOTH, _SELDOM, (Hello, Goodbye)),
+    (_BOTH, _SELDOM, (Hello, Goodbye, Problems)),
     (_BOTH, _NOW_AND_THEN, (Ping, Pong, Leading)),
     (_BOTH, _OFTEN, (Request, Response, Abandon)),
     (_BOTH, _DATA, (RequestPart, ResponsePart, Taken)),

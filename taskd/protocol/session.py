@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from enum import Enum, auto
+from typing import Literal
 
 from taskd.errors import ProtocolError, Refused
 from taskd.protocol import messages as msg
@@ -25,6 +26,9 @@ BYTES_PER_S_MAX = 256 << 20  # From one peer. Anything beyond is read in the nex
 ROUND_TRIPS_KEPT = 8  # The shortest of these gives the best estimate of the clock difference.
 
 _OWN = frozenset({msg.Hello, msg.Ping, msg.Pong, msg.Goodbye})  # Messages for the session itself.
+
+Mismatch = Literal["other_key", "other_version", "other_cluster", "same_id"]
+"""Why two taskd nodes cannot work together."""
 
 
 class State(Enum):
@@ -83,6 +87,7 @@ class PeerSession:
         self.goodbye: str | None = None
         self.taken_by = ""  # the name of another node that has our node id: the peer itself, or one that it knows
         self.is_copy = False  # that node runs from a copy of our disk
+        self.mismatch: Mismatch | None = None  # why the peer's hello was refused
         self.is_itself = False  # the peer is this same process
         self.answered = 0  # the greatest number of our pings that was answered
         self.round_trip_s: float | None = None
@@ -142,8 +147,10 @@ class PeerSession:
         if message.version != msg.PROTOCOL_VERSION:
             where = "there" if message.version < msg.PROTOCOL_VERSION else "here"
             spoken = f"speaks version {message.version} of the protocol, and we speak {msg.PROTOCOL_VERSION}"
+            self.mismatch = "other_version"
             raise Refused(f"{spoken}: upgrade taskd {where}")
         if message.cluster != self._cluster:
+            self.mismatch = "other_cluster"
             raise Refused(f"belongs to the cluster {message.cluster!r}, we to {self._cluster!r}")
         if node.node_id != self.certified_id or not frozenset(node.roles) <= self.certified_roles:
             raise Refused(f"says it is node {node.node_id}, and its certificate says {self.certified_id}")
@@ -152,9 +159,11 @@ class PeerSession:
             raise Refused("is this node itself")
         if node.store_id == self._node.store_id:
             self.taken_by, self.is_copy = node.name, True
+            self.mismatch = "same_id"
             raise Refused("runs from a copy of our own disk: stop one of us")
         if node.node_id == self._node.node_id:
             self.taken_by = node.name
+            self.mismatch = "same_id"
             raise Refused(f"has our node id {node.node_id} and another store: give one of us another --node-id")
         self.peer = node
         self.state = State.OPEN

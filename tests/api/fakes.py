@@ -487,7 +487,7 @@ class FakeService:
         yield b"manifest"
         yield b"database"
 
-    async def live(self) -> AsyncIterator[bytes]:
+    async def live(self, caller: Caller, /) -> AsyncIterator[bytes]:
         yield b"{}"
 
     async def scan(self, query: Query) -> tuple[list[TaskRow], bytes | None]:

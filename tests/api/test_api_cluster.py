@@ -12,8 +12,10 @@ import pytest
 from msgspec.structs import replace
 
 from taskd.api.schema.cluster import EVENT_KINDS, EventView, PauseRequest
+from taskd.api.schema.problems import ProblemView
+from taskd.api.service import Caller
 from taskd.version import VERSION
-from tests.api.fakes import ALICE, NOW_S, ROOT, FakeService, node_view
+from tests.api.fakes import ALICE, BOB, NOW_S, ROOT, FakeService, node_view
 
 
 async def test_nodes(service: FakeService) -> None:
@@ -101,14 +103,21 @@ async def test_wrong_settings_of_queues_are_refused(service: FakeService, body: 
     assert service.settings == {}
 
 
-async def test_only_administrators_see_why_a_module_was_not_loaded(
-    service: FakeService, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(
+    ("caller", "details"), [(ROOT, ["password 1234", "nightly"]), (ALICE, ["", "nightly"]), (BOB, ["", ""])]
+)
+async def test_only_administrators_and_owners_see_the_details_of_problems(
+    service: FakeService, monkeypatch: pytest.MonkeyPatch, caller: Caller, details: list[str]
 ) -> None:
-    view = replace(service.cluster(), handler_problems=("module shop: OSError: wrong password 1234",))
+    module = ProblemView("handlers", 8, "worker-a", 1.0, "module shop", "", "password 1234")
+    schedule = ProblemView("schedule", None, "", 1.0, "a schedule", "", "nightly", ALICE.user)
+    view = service.cluster().with_problems([module, schedule])
     monkeypatch.setattr(service, "cluster", lambda: view)
-    for caller, problem in ((ROOT, view.handler_problems[0]), (ALICE, "module shop")):
-        _, answer = await service.ask("GET", "/v1/cluster", caller=caller)
-        assert answer["handler_problems"] == [problem]
+    _, accepted = await service.ask("POST", "/v1/tasks", {"argv": ["true"]}, caller=caller)
+    for path in ("/v1/cluster", f"/v1/tasks/{accepted['ids'][0]}/explain"):
+        _, answer = await service.ask("GET", path, caller=caller)
+        assert [problem["detail"] for problem in answer["problems"]] == details
+    assert (view.health, view.why) == ("degraded", "worker-a: module shop; a schedule")
 
 
 async def test_the_cluster_and_its_handlers(service: FakeService) -> None:
@@ -191,7 +200,9 @@ async def test_kinds_of_events_that_there_are_not_are_refused(service: FakeServi
 
 def test_kinds_of_events_are_those_of_the_document() -> None:
     document = (Path(__file__).parents[2] / "docs" / "http-api.md").read_text()
-    named = set(re.findall(r"`((?:task|node|leader|standby|schedule|setting|durability)\.[a-z_]+|gap)`", document))
+    named = set(
+        re.findall(r"`((?:task|node|leader|standby|schedule|setting|durability|problem)\.[a-z_]+|gap)`", document)
+    )
     assert named <= {*EVENT_KINDS}
     assert {kind for kind in EVENT_KINDS if not kind.startswith("task.")} <= named
 

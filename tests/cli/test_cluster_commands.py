@@ -19,9 +19,8 @@ import pytest
 
 from taskd.cli.commands import doctor_machine
 from taskd.paths import is_in_memory
-from taskd.version import VERSION
 from tests.cli.conftest import Taskd
-from tests.client.fake_daemon import FakeDaemon
+from tests.client.fake_daemon import FakeDaemon, problem
 
 
 @pytest.fixture
@@ -184,7 +183,7 @@ def test_what_is_drained_is_not_free(taskd: Taskd, daemon: FakeDaemon) -> None:
 
 def test_how_far_each_scheduler_is(taskd: Taskd, daemon: FakeDaemon) -> None:
     daemon.cluster.update(
-        leader=3, leader_name="c", health="degraded", why="this; and that",
+        leader=3, leader_name="c", health="degraded", problems=[problem("a", "this"), problem("b", "that", "b")],
         replicas=[
             replica(3, "c", "leading", lag_commits=0, lag_s=0.0),
             replica(1, "a", "in_sync", lag_commits=0, lag_s=0.0),
@@ -200,7 +199,7 @@ def test_how_far_each_scheduler_is(taskd: Taskd, daemon: FakeDaemon) -> None:
     ran = taskd("cluster", "status")
     assert ran.code == 0
     lines = ran.out.splitlines()
-    assert lines[:3] == ["cluster default is degraded", "why         this", "            and that"]
+    assert lines[:4] == ["cluster default is degraded", "! this", "  repair it", "! b: that"]
     assert "durability  local: accepted tasks are on one disk until a standby is in sync" in lines
     assert lines[lines.index("") + 1 :] == [
         "ID  SCHEDULER  STATE                 BEHIND               NOTE",
@@ -222,14 +221,16 @@ def test_how_far_each_scheduler_is(taskd: Taskd, daemon: FakeDaemon) -> None:
 
 def test_a_cluster_that_nobody_leads(taskd: Taskd, daemon: FakeDaemon) -> None:
     daemon.cluster.update(
-        leader=None, leader_name=None, term=None, health="down", why="none is connected", by_leader=False, name="arm",
+        leader=None, leader_name=None, term=None, health="down", by_leader=False, name="arm",
+        problems=[problem("no_leader", "none is connected")],
         node_id=2, roles=["worker"], schedulers=0, workers=0, slots=0, running=0, tasks={}, replicas=[],
     )  # fmt: skip
     ran = taskd("cluster", "status")
     assert ran.code == 1
     assert ran.out.splitlines() == [
         "cluster default is down",
-        "why      none is connected",
+        "! none is connected",
+        "  repair it",
         "leader   nobody",
         "nodes    0 schedulers",
         "asked    arm (id 2, worker), which needs a leader to know more",
@@ -244,7 +245,9 @@ def test_a_cluster_that_nobody_leads(taskd: Taskd, daemon: FakeDaemon) -> None:
 
 
 def test_what_others_wrote_does_not_repaint_the_screen(taskd: Taskd, daemon: FakeDaemon) -> None:
-    daemon.cluster.update(why="\x1b[2J", leader_name="\x1b[1m", replicas=[replica(1, "\x1b[0m", "leading")])
+    daemon.cluster.update(
+        problems=[problem("a", "\x1b[2J")], leader_name="\x1b[1m", replicas=[replica(1, "\x1b[0m", "leading")]
+    )
     assert "\x1b" not in taskd("cluster", "status").out
 
 
@@ -365,9 +368,6 @@ def test_the_doctor_finds_all_well(taskd: Taskd, daemon: FakeDaemon, home: Path)
         "socket",
         "leader",
         "workers",
-        "files",
-        "clocks",
-        "versions",
         "keys",
     } == set(levels)
     assert (code, levels["key"], levels["daemon"], levels["leader"]) == (0, "ok", "ok", "ok")
@@ -384,9 +384,7 @@ def test_the_doctor_finds_what_is_wrong(
     key.parent.mkdir(parents=True)
     key.write_text("x")
     key.chmod(0o644)
-    daemon.nodes[0]["clock_offset_s"] = 5.0
-    daemon.nodes[1]["state"] = "lost"
-    daemon.cluster.update(health="degraded", why="no worker is connected", version="9.9", read=["own", "all"])
+    daemon.cluster.update(version="9.9", read=["own", "all"])
     monkeypatch.setenv("TASKD_NETWORK_MDNS", "maybe")
     monkeypatch.setenv("TASKD_SCHEDULER_FREE_DISK_MIN_BYTES", "1KiB")
     code, found = findings(taskd)
@@ -394,12 +392,9 @@ def test_the_doctor_finds_what_is_wrong(
     assert found["settings"][0] == "fail"
     assert found["key"][0] == "fail"
     assert "can be read by others" in found["key"][1]
-    assert found["clocks"] == ("warn", "head is 5s ahead")
-    assert found["workers"] == ("fail", "arm is lost")
-    assert found["leader"][0] == "warn"
     assert found["version"][0] == found["privacy"][0] == "warn"
-    daemon.cluster.update(health="down", why="the leader, head, does not answer")
-    assert findings(taskd)[1]["leader"] == ("fail", "the leader, head, does not answer")
+    daemon.cluster.update(health="down", problems=[problem("no_leader", "the leader, head, does not answer")])
+    assert findings(taskd)[1]["no leader"] == ("fail", "the leader, head, does not answer")
     daemon.stop()
     code, found = findings(taskd)
     assert (code, found["daemon"][0]) == (1, "fail")
@@ -409,42 +404,29 @@ def test_the_doctor_finds_what_is_wrong(
 def test_the_doctor_looks_at_the_nodes(taskd: Taskd, daemon: FakeDaemon, home: Path) -> None:
     for node, fingerprint in zip(daemon.nodes, ("aa", "bb"), strict=False):
         node.update(fingerprint=fingerprint)
-    daemon.nodes[1]["version"] = "0.0.9"
     found = findings(taskd)[1]
-    assert found["versions"][0] == found["keys"][0] == "warn"
-    assert "arm has 0.0.9" in found["versions"][1]
+    assert found["keys"][0] == "warn"
     assert found["keys"][1] == "aa: head; bb: arm"
     assert "task user" not in found
     daemon.nodes[1]["labels"]["taskd.origin"] = "scheduler"
     level, text = findings(taskd)[1]["task user"]
     assert (level, text) == ("note", "arm: only tasks submitted on a scheduler's machine run there")
-    daemon.nodes[1].update(version=VERSION, fingerprint="aa")
+    daemon.nodes[1].update(fingerprint="aa")
     found = findings(taskd)[1]
     assert found["keys"] == ("ok", "aa: head, arm")
 
 
-def test_the_doctor_names_the_port_that_workers_do_not_reach(taskd: Taskd, daemon: FakeDaemon, home: Path) -> None:
-    daemon.nodes[0]["files_port"] = 7712
-    assert findings(taskd)[1]["files"] == ("ok", "all workers reach TCP port 7712 of the leader")
-    del daemon.nodes[1]["labels"]["files"]
-    assert findings(taskd)[1]["files"][0] == "warn"
-    assert "open TCP port 7712 in the firewall of each scheduler" in taskd("doctor").out
+def test_the_doctor_fails_for_each_problem_of_the_cluster(taskd: Taskd, daemon: FakeDaemon, home: Path) -> None:
+    daemon.cluster["problems"] = [problem("handlers", "module shop", "arm", advice="restart it", detail="ImportError")]
+    code, found = findings(taskd)
+    assert (code, found["handlers"]) == (1, ("fail", "arm: module shop: ImportError"))
+    assert "restart it" in taskd("doctor").out
 
 
-def test_the_doctor_knows_drained_workers_from_missing_ones(taskd: Taskd, daemon: FakeDaemon, home: Path) -> None:
-    daemon.nodes[1].update(state="drained")
-    assert findings(taskd)[1]["workers"] == ("fail", "arm is drained")
-    assert "taskd node resume arm" in taskd("doctor").out
-    daemon.nodes[1].update(state="lost")
-    assert "taskd start --role worker" in taskd("doctor").out
-
-
-def test_the_doctor_names_schedules_that_taskd_has_paused(taskd: Taskd, daemon: FakeDaemon, home: Path) -> None:
-    paused = {"every": 15.0, "tasks": {}, "owner": "bob", "paused": True}
-    daemon.schedules = {"by-hand": paused}
-    assert "schedule" not in findings(taskd)[1]
-    daemon.schedules["poll"] = {**paused, "paused_because": "bob has left"}
-    assert findings(taskd)[1]["schedule"] == ("warn", "poll of bob is paused, because bob has left")
+def test_resuming_a_schedule_shows_why_taskd_has_paused_it(taskd: Taskd, daemon: FakeDaemon, home: Path) -> None:
+    daemon.schedules = {
+        "poll": {"every": 15.0, "tasks": {}, "owner": "bob", "paused": True, "paused_because": "bob has left"}
+    }
     assert "poll was paused, because bob has left" in taskd("schedule", "resume", "poll").err
 
 
@@ -456,11 +438,6 @@ def test_the_doctor_reports_that_all_owners_share_a_user(taskd: Taskd, daemon: F
     level, text = findings(taskd)[1]["task user"]
     assert level == "warn"
     assert "all users share the system user taskd-task" in text
-
-
-def test_the_doctor_reports_handlers_that_were_not_loaded(taskd: Taskd, daemon: FakeDaemon, home: Path) -> None:
-    daemon.cluster["handler_problems"] = ["handler twice: UnusableHint: why"]
-    assert findings(taskd)[1]["handlers"] == ("warn", "while loading: handler twice: UnusableHint: why")
 
 
 def test_a_closed_worker_is_shown_with_the_reason(taskd: Taskd, daemon: FakeDaemon, home: Path) -> None:

@@ -18,15 +18,17 @@ import pytest
 from msgspec.structs import replace
 
 from taskd.api.schema.live import Failure, Live, LiveCurves, LiveNode, LiveWait
+from taskd.api.schema.problems import ProblemView
 from taskd.cli.live_frame import frame
 from taskd.cli.output import cells
 from tests.cli.conftest import ROOT, Taskd
-from tests.client.fake_daemon import FakeDaemon
+from tests.client.fake_daemon import FakeDaemon, problem
 
 Start = Callable[..., "subprocess.Popen[bytes]"]
 AT_S = 1_767_225_600.0
 LIVE = Live(
-    at=AT_S, cluster="lab", health="ok", why="", leader="ada", disks=2, tasks={"queued": 812_004, "running": 25},
+    at=AT_S, cluster="lab", health="ok", problems=(), leader="ada", disks=2,
+    tasks={"queued": 812_004, "running": 25},
     ended=1203.4, failed=0.25, slots=(25, 34), use={"cpus": (498.0, 640.0), "gpus": (0.0, 0.0), "memory": (1.0, 1e12)},
     nodes=[
         LiveNode(1, "ada", "up", 16, 12, ""),
@@ -80,9 +82,20 @@ def machines(count: int) -> Live:
     return replace(LIVE, nodes=[LiveNode(n, f"n{n:03}", "up", 4, 1, "") for n in range(count)] + LIVE.nodes[2:3])
 
 
+def broken(node: str, text: str = "the disk is full") -> ProblemView:
+    return ProblemView("disk", 1, node, AT_S - 3600, text, "df -h")
+
+
+def test_machines_with_one_problem_share_a_line_and_many_problems_are_counted() -> None:
+    problems = (*(broken(f"lab{number}") for number in range(9)), *(broken("ada", text) for text in "abcdef"))
+    lines = drawn(replace(LIVE, health="degraded", problems=problems), [], 80, None)
+    assert lines[1:4] == ["  lab0, lab1, lab2 and 6 more: the disk is full (for 1h)", "    df -h", "  ada: a (for 1h)"]
+    assert lines[11] == "  and 2 more: taskd doctor"
+
+
 @pytest.mark.parametrize(("width", "height"), [(80, 24), (40, 10), (200, 60), (20, 3), (1, 1)])
 def test_many_machines_share_lines_and_those_in_trouble_are_always_shown(width: int, height: int) -> None:
-    live = replace(machines(500), waits=LIVE.waits * 25, why="disk of ada is slow; " * 2)
+    live = replace(machines(500), waits=LIVE.waits * 25, problems=(broken("ada"),))
     lines = drawn(live, FAILURES * 500, width, height)
     assert len(lines) <= height
     assert all(cells(line) <= width for line in lines)
@@ -96,21 +109,24 @@ def test_many_machines_share_lines_and_those_in_trouble_are_always_shown(width: 
 def test_texts_of_other_people_cannot_control_the_terminal() -> None:
     evil = "計\x1b]0;owned\x07\n"
     live = replace(
-        LIVE, cluster=evil, why=evil, leader=evil, use={evil: (1.0, 2.0)},
+        LIVE, cluster=evil, problems=(ProblemView(evil, 1, evil, AT_S, evil, evil, evil),), leader=evil,
+        use={evil: (1.0, 2.0)},
         nodes=[LiveNode(1, evil, "lost", 1, 1, evil)],
         waits=[LiveWait(evil, evil, 1, evil, evil, False, None)],
     )  # fmt: skip
     text = "".join(drawn(live, [Failure(1, evil, evil, evil, evil, "failed", [evil], "ann", AT_S, [])], 500))
     assert text.isprintable()
-    assert text.count("owned") == 11
+    assert text.count("owned") == 14
 
 
 def test_without_a_leader_the_own_node_says_why(taskd: Taskd, daemon: FakeDaemon) -> None:
-    daemon.cluster.update(leader=None, leader_name="", health="down", why="no scheduler is connected")
+    daemon.cluster.update(
+        leader=None, leader_name="", health="down", problems=[problem("no_leader", "none is connected")]
+    )
     ran = taskd("status")
     assert ran.code == 1
-    assert re.fullmatch(r"✗ down   default   nobody leads   [\d:]{8}\n  no scheduler is connected\n", ran.out)
-    assert json.loads(taskd("status", "--json").out)["live"]["why"] == "no scheduler is connected"
+    assert re.fullmatch(r"✗ down   default   nobody leads   [\d:]{8}\n  none is connected\n    repair it\n", ran.out)
+    assert json.loads(taskd("status", "--json").out)["live"]["problems"][0]["text"] == "none is connected"
     daemon.stop()
     assert taskd("status").code == taskd("status", "-w").code == 3
 

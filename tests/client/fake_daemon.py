@@ -719,6 +719,11 @@ class FakeDaemon:
         return web.json_response({"ready": is_ready, "why": why}, status=200 if is_ready else 503)
 
 
+def problem(kind: str, text: str, node: str = "", *, advice: str = "repair it", detail: str = "") -> Json:
+    """A problem that has just begun."""
+    return {"kind": kind, "node": node, "since": time.time(), "text": text, "advice": advice, "detail": detail}
+
+
 def entry_id(array_id: str, number: int) -> str:
     return f"{array_id[:15]}8{array_id[16:30]}{number:06x}"
 
@@ -812,10 +817,11 @@ CLUSTER: Json = {
             "seen": None, "copied": None,
         },
     ],
-    "by_leader": True, "refuses": "", "workers_drained": 0, "slots_drained": 0, "state_dir": "",
+    "by_leader": True, "refuses": "", "workers_drained": 0, "slots_drained": 0, "state_dir": "", "problems": [],
 }  # fmt: skip
 LIVE: Json = {
-    "cluster": "default", "health": "ok", "why": "", "leader": "head", "disks": 1, "tasks": {"queued": 2, "running": 1},
+    "cluster": "default", "health": "ok", "problems": [], "leader": "head", "disks": 1,
+    "tasks": {"queued": 2, "running": 1},
     "ended": 0.0, "failed": 0.0, "slots": [1, 4], "use": {"cpus": [1.0, 4.0]}, "owners": [], "waits": [],
     "curves": {"step_s": 5, "running": [], "waiting": [], "ended": [], "failed": []},
 }  # fmt: skip

@@ -135,16 +135,18 @@ def test_a_full_cluster_is_asked_again_and_an_invalid_run_is_left_out(world: Wor
     world.refuses_runs = "full"
     world.run(135.0)
     assert [run.at_s for run in world.runs] == [world.runs[0].at_s] * 4
+    assert stuck(world) == ["its run is due, but its tasks are not accepted at the moment"]
     world.refuses_runs = ""
     world.run(10.0)
-    assert len(moments(world)) == 1
+    assert (len(moments(world)), stuck(world)) == (1, [])
     world.refuses_runs = "there is no such handler"
     world.run(100.0)
     assert left_out(world) == [("schedule.failed", "job of ana: there is no such handler")]
     assert [row.value for row in named(world).rows() if row.kind == "mark"].count(b"there is no such handler") == 1
+    assert stuck(world) == ["its last run failed to start: there is no such handler"]
     world.refuses_runs = ""
     world.run(100.0)
-    assert len(moments(world)) == 2
+    assert (len(moments(world)), stuck(world)) == (2, [])
 
 
 def test_a_run_that_comes_after_its_schedule_was_removed_is_refused(world: World) -> None:
@@ -159,3 +161,21 @@ def test_a_run_that_comes_after_its_schedule_was_removed_is_refused(world: World
     world.settle()
     world.run(30.0)
     assert not moments(world)
+
+
+def stuck(world: World) -> list[str]:
+    scheduler = world.hosts[1].node.scheduler
+    assert scheduler is not None
+    assert scheduler.leader is not None
+    return [it.reason for it in scheduler.leader.schedules.stuck(world.utc)]
+
+
+def test_a_schedule_is_stuck_if_taskd_has_paused_it_but_not_if_a_user_has(world: World) -> None:
+    cluster(world)
+    schedule(world, every_s=10)
+    world.run(35.0)
+    assert stuck(world) == []
+    schedule(world, every_s=10, paused=True)
+    assert stuck(world) == []
+    schedule(world, every_s=10, paused=True, paused_because="ana has left")
+    assert stuck(world) == ["it was paused, because ana has left"]

@@ -30,7 +30,7 @@ def labels_of(family: Metric) -> set[str]:
 
 
 async def test_grafana_asks_for_what_there_is(head: Shell) -> None:  # noqa: F811
-    families = list(NodeCollector(head, lambda: 0, lambda: [], hides_types=False).collect())
+    families = list(NodeCollector(head, lambda: 0, list, list, hides_types=False).collect())
     exported = {family.name + suffix: labels_of(family) for family in families for suffix in SUFFIXES[family.type]}
     assert {"taskd_durability", "taskd_commit_seconds_bucket"} <= exported.keys()
     dashboard = json.loads((GRAFANA / "dashboard.json").read_text())

@@ -133,11 +133,11 @@ class Stage:
             hub=Hub(), store=self.store if is_scheduler else None, leader=None, term=None, is_stopping=False,
             leaderless_since=monotonic(), newest_id=bytes(16), exited=asyncio.get_running_loop().create_future(),
             utc=lambda: self.now_s, ask=self.ask, tell=self.told.append, lacks_room=False, is_store_away=False,
-            mesh=SimpleNamespace(obstacles=Obstacles()),
+            mesh=SimpleNamespace(obstacles=Obstacles()), leads=False,
         )  # fmt: skip
         shell: Any = self.shell
         calls: Any = None
-        files: Any = SimpleNamespace(ask_for=None, need=AsyncMock(return_value=True), problem=str)
+        files: Any = SimpleNamespace(ask_for=None, need=AsyncMock(return_value=True), copies_problem=str)
         audit: Any = None
         self.service = DaemonService(
             shell, calls, "lan", lambda: self.peers, files, None, lambda: b"", 1 << 20, None, audit, "/state",
@@ -153,6 +153,7 @@ class Stage:
 
     def follow(self, leader: int | None) -> None:
         self.shell.leader = leader
+        self.shell.leads = leader == OWN
         self.shell.term = Term(3, leader, 1) if leader is not None else None
         self.shell.hub.leader_changed()
 
@@ -160,6 +161,7 @@ class Stage:
         self.peers.append(
             SimpleNamespace(
                 files_port=0,
+                problems=(),
                 node=info(node_id, *roles),
                 address="10.0.0.1:1",
                 fingerprint="f00d",
@@ -300,7 +302,7 @@ async def test_a_cluster_is_well_or_says_why_not(stage: Stage) -> None:
     why = "no standby is in sync, so accepted tasks are on one disk only (node-1 is away)"
     assert (stage.service.cluster().health, stage.service.cluster().why) == ("degraded", why)
     stage.connect(OTHER, clock_offset_s=-90.0)
-    clock = "the clock of node-1 is 1m30s behind that of node-5"
+    clock = "node-1: the clock is 1m30s behind that of node-5"
     assert stage.service.cluster().why == f"{why.replace('away', 'catching up')}; {clock}"
     stage.scheduler.durability = "replicated"
     stage.peers[-1].clock_offset_s = 1.0

@@ -473,7 +473,7 @@ async def test_points_are_passed_in_order(monkeypatch: pytest.MonkeyPatch) -> No
 
 async def test_figures_are_there_and_true(head: Shell) -> None:
     await head.ask(submitted(1, 2, 3))
-    text = NodeCollector(head, lambda: 4, lambda: [], hides_types=False).text().decode()
+    text = NodeCollector(head, lambda: 4, list, list, hides_types=False).text().decode()
     lines = set(text.splitlines())
     assert 'taskd_tasks{queue="default",state="queued"} 3.0' in lines
     assert 'taskd_tasks_submitted_total{queue="default",type="command"} 3.0' in lines
@@ -492,7 +492,7 @@ async def test_the_lag_of_each_standby_is_told(head: Shell, monkeypatch: pytest.
     assert head.node.scheduler is not None
     views = [StandbyView(5, "in_sync", 2, 0.5), StandbyView(6, "catching_up", 0, 0.0)]
     monkeypatch.setattr(head.node.scheduler, "standbys", lambda now: views)
-    lines = set(NodeCollector(head, lambda: 4, lambda: [], hides_types=False).text().decode().splitlines())
+    lines = set(NodeCollector(head, lambda: 4, list, list, hides_types=False).text().decode().splitlines())
     assert 'taskd_replication_lag_commits{node="5"} 2.0' in lines
     assert 'taskd_replication_lag_seconds{node="5"} 0.5' in lines
     assert "taskd_standbys_in_sync 1.0" in lines

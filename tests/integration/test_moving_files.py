@@ -19,6 +19,7 @@ from taskd.client import Client
 from taskd.daemon.files import PORT_DEFAULT
 from tests.integration.cluster import Daemon, eventually
 from tests.integration.lan import Lan, lan, why_not
+from tests.integration.problems import assert_shown
 from tests.integration.replicas import Replicas, replicas, wipe
 
 REASON = why_not()
@@ -164,7 +165,7 @@ def test_files_with_one_copy_are_not_called_replicated(made: Replicas) -> None:
     files.rename(files.with_name("away"))
     files.touch()  # So it cannot store any.
     assert leader.ok("POST", "/v1/tasks", task)["durability"] == "local"
-    eventually(lambda: "scheduler2 lacks" in leader.ok("GET", "/v1/cluster")["why"])
+    assert_shown(leader, "file_copies", "scheduler2 lacks")
     files.unlink()
     wait_until_healthy(made)
     assert (files / name).exists()

@@ -20,7 +20,7 @@ from tests.protocol.test_session import session as greeting
 TABLE = {
     "Hello": "SW", "Ping": "SW", "Pong": "SW", "Goodbye": "SW",
     "Request": "SW", "RequestPart": "SW", "Response": "SW", "ResponsePart": "SW", "Taken": "SW", "Abandon": "SW",
-    "Leading": "SW", "Schedulers": "S",
+    "Leading": "SW", "Schedulers": "S", "Problems": "SW",
     "Claim": "S", "Denied": "S", "Attach": "S", "Wanted": "S", "Page": "S", "PageTaken": "S", "Replicate": "S",
     "Replicated": "S", "HandOver": "S",
     "Register": "W", "Inventory": "W", "Started": "W", "Finished": "W", "Offering": "W",

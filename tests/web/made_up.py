@@ -42,6 +42,14 @@ OUTPUT = "".join(
     for n in range(1, 61)
 )
 
+ONE_COPY = {
+    "kind": "one_copy",
+    "node": "",
+    "text": "new tasks are on one disk only: the scheduler bob is away",
+    "detail": "",
+    "advice": "taskd cluster status",
+}
+
 
 class MadeUp:
     """The cluster: its machines, its tasks, and what waits and fails."""
@@ -130,7 +138,7 @@ class MadeUp:
         owners = [(user, slots[0] * part // 100, part / 100, float(part // 8), count) for user, part, count in parts]
         return {
             "at": time.time(), "cluster": "lab", "health": "ok" if self.is_well else "degraded", "leader": "ada",
-            "why": "" if self.is_well else "new tasks are on one disk only: the scheduler bob is away", "disks": 2,
+            "problems": [] if self.is_well else [{**ONE_COPY, "since": time.time() - 600}], "disks": 2,
             "tasks": {**count, "queued": 812_004, "running": slots[0]} if busy else {}, "ended": 1203.0 * busy,
             "failed": 0.4 * busy, "slots": slots, "use": use,
             "nodes": [{key: node[key] for key in ("node_id", "name", "state", "slots", "running", "note")}

@@ -157,6 +157,17 @@ def test_a_node_is_drained_and_resumed(visit: Visit, lab: Replicas) -> None:
     eventually(lambda: lab.head.ok("GET", "/v1/nodes/worker2")["state"] == "up")
 
 
+def test_a_problem_is_on_every_page_until_its_cause_is_gone(visit: Visit, lab: Replicas) -> None:
+    visitor = visit("/tasks")
+    problems = visitor.page.get_by_role("alert", name="Problems")
+    lab.workers[1].kill()
+    problems.get_by_text("worker2: not connected").wait_for(timeout=30_000)
+    assert visitor.faults() == []
+    lab.workers[1].start()
+    visitor.page.get_by_text("all well").wait_for()
+    assert problems.count() == 0
+
+
 def test_the_page_is_live_again_after_the_leader_was_killed(visit: Visit, lab: Replicas) -> None:
     visitor = visit()
     lab.schedulers[0].kill()

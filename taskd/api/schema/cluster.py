@@ -2,22 +2,26 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Annotated, Literal
 
 import msgspec
 from msgspec import Meta, Struct
+from msgspec.structs import replace
 
-from taskd.api.schema.tasks import Wire
+from taskd.api.schema.problems import NO_LEADER, ProblemView
+from taskd.api.schema.wire import Wire
 from taskd.core.tasks.spec import LIMIT_MAX, PRIORITY_MAX, TaskState
 
 Replication = Literal["leading", "in_sync", "catching_up", "away"]
 
+WHY_PROBLEMS_MAX = 5
 GAP = "gap"
 EVENT_KINDS = (
     *(f"task.{state.word}" for state in TaskState), "task.progress", "task.superseded", "node.up", "node.lost",
     "node.stopped", "node.drained", "node.resumed", "node.forgotten", "leader.changed", "standby.in_sync",
     "standby.behind", "standby.gone", "schedule.skipped", "schedule.failed", "setting.replaced",
-    "durability.replicated", "durability.local", GAP,
+    "durability.replicated", "durability.local", "problem.began", "problem.ended", GAP,
 )  # fmt: skip
 
 
@@ -102,11 +106,11 @@ class SupervisorView(Wire, frozen=True, omit_defaults=False):
 
 class ClusterView(Wire, frozen=True, omit_defaults=False, forbid_unknown_fields=False):
     """The cluster as the leader sees it, or as the node that was asked sees it if no leader can be reached. `term`
-    counts changes of leaders. `why` explains a `health` that is not ok. Only the leader knows the numbers of workers,
-    slots and tasks (`by_leader`), and why it refuses new tasks (`refuses`, empty if it accepts them). `drained` workers
-    and slots get no new tasks. `state_dir` and `supervisor` are those of the node that was asked. `read`: the
-    setting of the leader, then that of the scheduler that was asked, if it differs. `handler_problems`: the modules and
-    handlers that the node that was asked could not load. Only administrators get the reasons.
+    counts changes of leaders. `health` is ok if there are no `problems`, and down without a leader; `why` has their
+    texts in one line. Only the leader knows the numbers of workers, slots and tasks (`by_leader`), and why it refuses
+    new tasks (`refuses`, empty if it accepts them). `drained` workers and slots get no new tasks. `state_dir` and
+    `supervisor` are those of the node that was asked. `read`: the setting of the leader, then that of the scheduler
+    that was asked, if it differs.
 
     If the leader is newer than the node that was asked, the answer may have more fields.
     """
@@ -136,7 +140,17 @@ class ClusterView(Wire, frozen=True, omit_defaults=False, forbid_unknown_fields=
     supervisor: SupervisorView | None = None
     read: tuple[str, ...] = ()
     shares_database: bool = False  # The schedulers have one PostgreSQL database.
-    handler_problems: tuple[str, ...] = ()
+    problems: tuple[ProblemView, ...] = ()
+
+    def with_problems(self, problems: Sequence[ProblemView]) -> ClusterView:
+        """This view with these problems, and with the `health` and `why` that follow from them."""
+        health: Literal["ok", "degraded", "down"] = "degraded" if problems else "ok"
+        if any(problem.kind == NO_LEADER and problem.node_id is None for problem in problems):
+            health = "down"
+        why = "; ".join(problem.line for problem in problems[:WHY_PROBLEMS_MAX])
+        if len(problems) > WHY_PROBLEMS_MAX:
+            why += f"; and {len(problems) - WHY_PROBLEMS_MAX} more"
+        return replace(self, health=health, why=why, problems=tuple(problems))
 
 
 class QueueRequest(Wire, frozen=True):

@@ -5,7 +5,8 @@ from __future__ import annotations
 
 from typing import Literal
 
-from taskd.api.schema.tasks import Wire
+from taskd.api.schema.problems import ProblemView
+from taskd.api.schema.wire import Wire
 
 
 class LiveNode(Wire, frozen=True, omit_defaults=False):
@@ -56,7 +57,8 @@ class LiveCurves(Wire, frozen=True, omit_defaults=False):
 
 
 class Live(Wire, frozen=True, omit_defaults=False):
-    """The cluster now, as the leader counts it; the same for all who look. It has no names or messages of tasks.
+    """The cluster now, as the leader counts it; the same for all who look, except for the details of
+    `problems`. It has no names or messages of tasks.
 
     `tasks`: unfinished tasks by state. `ended` and `failed`: tasks a second, lately. `slots` and `use`: what is taken,
     and what there is. `disks`: on how many a task is before it counts as accepted.
@@ -65,7 +67,7 @@ class Live(Wire, frozen=True, omit_defaults=False):
     at: float
     cluster: str
     health: Literal["ok", "degraded", "down"]
-    why: str
+    problems: tuple[ProblemView, ...]
     leader: str
     disks: int
     tasks: dict[str, int]

@@ -9,8 +9,10 @@ from __future__ import annotations
 from typing import Annotated, Literal
 
 import msgspec
-from msgspec import Meta, Struct
+from msgspec import Meta
 
+from taskd.api.schema.problems import ProblemView
+from taskd.api.schema.wire import Wire
 from taskd.core.tasks.spec import PRIORITY_MAX, RETRIES_MAX, ReturnedFiles
 
 FILES_MAX = 56  # In `send`. A worker passes them on as open files, at most 64 at once.
@@ -20,10 +22,6 @@ Duration = Annotated[float, Meta(ge=0, le=10 * 366 * 86400)] | Annotated[str, Me
 Size = Annotated[int, Meta(ge=0, le=1 << 50)] | Annotated[str, Meta(max_length=64)]
 Instant = Annotated[float, Meta(ge=0, le=1e11)] | Annotated[str, Meta(max_length=64)]
 Amount = Annotated[float, Meta(ge=0, le=1_000_000)]
-
-
-class Wire(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True, gc=False):
-    """A JSON object of the API."""
 
 
 # -- Requests ----------------------------------------------------------------------------------------------------------
@@ -364,6 +362,7 @@ class Explanation(Wire, frozen=True, omit_defaults=False):
     position: int | None  # how many ready tasks are before it, among those that a connected worker could run
     until: float | None  # when this will change by itself, if known
     nodes: list[NodeFit]
+    problems: tuple[ProblemView, ...] = ()  # of the whole cluster, while the task waits
 
 
 class ErrorBody(Wire, frozen=True):

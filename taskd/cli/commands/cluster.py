@@ -17,6 +17,7 @@ from taskd.cli.output import (
     size_text,
     state_text,
 )
+from taskd.cli.problems import print_problems
 from taskd.cli.session import Session, talks
 from taskd.client import endpoints
 
@@ -106,6 +107,7 @@ def _freed_text(owner: str, before_bytes: int, left_bytes: int, finished: bool) 
 
 def _print_status(found: Json) -> None:
     click.echo(f"cluster {click.style(clean(found['cluster']), bold=True)} is {state_text(found['health'])}")
+    print_problems(found.get("problems", ()), time.time())
     leader = "nobody" if found["leader"] is None else f"{clean(found['leader_name'])} (id {found['leader']})"
     tasks = ", ".join(f"{count:,} {state.replace('_', ' ')}" for state, count in found["tasks"].items())
     nodes = [plural(found["schedulers"], "scheduler")]
@@ -119,7 +121,6 @@ def _print_status(found: Json) -> None:
     else:
         alone = ", which needs a leader to know more"
     print_fields([
-        ("why", clean(found["why"]).replace("; ", "\n")),
         ("leader", leader + (f", term {found['term']}" if found["term"] is not None else "")),
         ("nodes", ", ".join(nodes)),
         ("slots", slots),

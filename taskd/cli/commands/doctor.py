@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import os
 import stat
+import time
 from collections.abc import Iterator
 from typing import Any
 
 import click
 
 from taskd.cli.commands.doctor_machine import FAIL, NOTE, OK, WARN, Finding, look_at_machine
-from taskd.cli.commands.node import CLOCK_OFFSET_S_MAX, present
-from taskd.cli.output import clean, duration_text, plural, print_json, state_text, wrapped
+from taskd.cli.commands.node import present
+from taskd.cli.output import clean, print_json, state_text, wrapped
+from taskd.cli.problems import problem_texts
 from taskd.cli.session import Session, talks, worker_beside
 from taskd.client import endpoints
 from taskd.client.errors import ApiError
@@ -30,7 +32,7 @@ Examples:
   taskd doctor --state-dir /srv/taskd   for a daemon that does not answer
   taskd doctor --access laptop.access   from another machine
 
-The exit code is 1 if a check fails.""",
+The exit code is 1 if a check fails, or if the cluster has a problem.""",
 )
 @click.option("--config", metavar="F", type=click.Path(dir_okay=False), help="The configuration file of the daemon.")
 @click.option("--state-dir", metavar="D", type=click.Path(file_okay=False), help="The state directory of the daemon.")
@@ -83,33 +85,22 @@ def _daemon(session: Session, found: Json) -> Iterator[Finding]:
                 worker, _ = _ask(other)
         if supervisor := worker.get("supervisor"):
             yield from _supervisor(worker, supervisor)
-        for problem in worker.get("handler_problems", ()):
-            advice = "the log of the worker has the reason; correct it, then restart the worker"
-            yield Finding(WARN, "handlers", f"while loading: {problem}", advice)
     if found["version"] != VERSION:
         advice = "restart the daemon after an upgrade"
         yield Finding(WARN, "version", f"the daemon has {found['version']}, this command {VERSION}", advice)
+    for problem in problem_texts(found.get("problems", ()), time.time()):
+        yield Finding(FAIL, problem.kind.replace("_", " "), problem.text, problem.advice)
     if found["health"] == "down":
-        yield Finding(FAIL, "leader", found["why"] or "nobody leads", _advice_without_leader(found["why"]))
         return
-    text = f"{found['leader_name']} leads cluster {found['cluster']}"
-    if found["health"] == OK:
-        yield Finding(OK, "leader", text)
-    else:
-        yield Finding(WARN, "leader", f"{text}; {found['health']}: {found['why']}", "see: taskd cluster status")
+    yield Finding(OK, "leader", f"{found['leader_name']} leads cluster {found['cluster']}")
     try:
         nodes = present(session.ask(endpoints.nodes())["nodes"])
-        schedules = session.ask(endpoints.schedules())["schedules"]
     except ApiError as error:
         yield Finding(FAIL, "nodes", f"the leader does not answer: {error.message}", "see the logs of both daemons")
         return
-    yield _workers(nodes)
-    yield _files(nodes)
+    yield from _workers(nodes)
     yield from _kept_away(nodes)
-    yield _clocks(nodes)
-    yield _versions(nodes, found["version"])
     yield _keys(nodes)
-    yield from _paused_schedules(schedules)
     if len(read := found.get("read", ())) > 1:
         text = f"[api] read is {read[0]!r} on the leader, {read[1]!r} here: what users see depends on who answers"
         yield Finding(WARN, "privacy", text, "set it to the same on each scheduler, and restart taskd there")
@@ -117,10 +108,7 @@ def _daemon(session: Session, found: Json) -> Iterator[Finding]:
 
 def _supervisor(worker: Json, supervisor: Json) -> Iterator[Finding]:
     """The process that runs the tasks of this machine."""
-    if supervisor["trouble"]:
-        advice = "start it again, which ends its tasks: systemctl restart taskd-tasks"
-        yield Finding(FAIL, "supervisor", f"no command can start: {supervisor['trouble']}", advice)
-    elif supervisor["version"] != worker["version"]:
+    if supervisor["version"] not in ("", worker["version"]):
         text = f"version {supervisor['version']} still runs tasks. It is replaced when they have ended"
         yield Finding(NOTE, "supervisor", text, f"so that no new ones start: taskd node drain {worker['name']}")
     if user := supervisor.get("shared_user"):
@@ -137,34 +125,17 @@ def _supervisor(worker: Json, supervisor: Json) -> Iterator[Finding]:
         yield Finding(OK, "limits", "tasks cannot take more memory and CPU time than they reserve")
 
 
-def _workers(nodes: list[Json]) -> Finding:
+def _workers(nodes: list[Json]) -> Iterator[Finding]:
+    """Workers that take tasks, and those that people have stopped, drained or paused. Faults are problems."""
     workers = [node for node in nodes if "worker" in node["roles"]]
     up = [node for node in workers if node["state"] == "up"]
-    others = [f"{node['name']} is {node['state']}" for node in workers if node["state"] != "up"]
-    drained = [node["name"] for node in workers if node["state"] in ("draining", "drained")]
-    if not up and drained:
-        return Finding(FAIL, "workers", "; ".join(others), f"use one again: taskd node resume {drained[0]}")
-    if not up:
-        return Finding(FAIL, "workers", "; ".join(others) or "there are none", "start one: taskd start --role worker")
-    closed = [f"{node['name']} is {clean(node['closed'])}" for node in up if node.get("closed")]
-    if len(closed) == len(up):
-        return Finding(WARN, "workers", "; ".join(closed + others), "to end a pause, type there: taskd resume")
-    others = closed + others
-    if any(node["state"] == "lost" for node in workers):
-        return Finding(
-            WARN, "workers", f"{len(up)} up; {'; '.join(others)}", "check whether these machines are running"
-        )
-    return Finding(OK, "workers", f"{len(up)} up" + (f"; {'; '.join(others)}" if others else ""))
-
-
-def _files(nodes: list[Json]) -> Finding:
-    """Whether the workers reach the leader's port for files. They say so by a label."""
-    port = next((node.get("files_port") for node in nodes if node["is_leader"]), None)
-    up = [node for node in nodes if node["state"] == "up" and "worker" in node["roles"]]
-    if cut_off := [node["name"] for node in up if "files" not in node["labels"]]:
-        text = f"{', '.join(cut_off)}: no tasks with files run there, because TCP port {port} of the leader is closed"
-        return Finding(WARN, "files", text, f"open TCP port {port} in the firewall of each scheduler")
-    return Finding(OK, "files", f"all workers reach TCP port {port} of the leader")
+    others = [f"{node['name']} is {clean(node['closed'])}" for node in up if node.get("closed")]
+    is_any_open = len(others) < len(up)
+    others += [f"{node['name']} is {node['state']}" for node in workers if node["state"] != "up"]
+    if is_any_open:
+        yield Finding(OK, "workers", "; ".join([f"{len(up)} up", *others]))
+    elif up:
+        yield Finding(WARN, "workers", "; ".join(others), "to end a pause, type there: taskd resume")
 
 
 def _kept_away(nodes: list[Json]) -> Iterator[Finding]:
@@ -177,26 +148,6 @@ def _kept_away(nodes: list[Json]) -> Iterator[Finding]:
     for runs, those in names.items():
         advice = "to change that, set [worker] task_user there: docs/configuration.md, As which user tasks run"
         yield Finding(NOTE, "task user", f"{', '.join(those)}: only {runs} run there", advice)
-
-
-def _clocks(nodes: list[Json]) -> Finding:
-    offsets = {node["name"]: node["clock_offset_s"] for node in nodes if node["clock_offset_s"] is not None}
-    wrong = [
-        f"{name} is {duration_text(abs(offset_s))} {'ahead' if offset_s > 0 else 'behind'}"
-        for name, offset_s in offsets.items()
-        if abs(offset_s) >= CLOCK_OFFSET_S_MAX
-    ]
-    if wrong:
-        return Finding(WARN, "clocks", "; ".join(wrong), "run chrony or systemd-timesyncd there")
-    return Finding(OK, "clocks", f"{plural(len(offsets), 'node')} within {CLOCK_OFFSET_S_MAX:g}s")
-
-
-def _versions(nodes: list[Json], own: str) -> Finding:
-    others = [f"{node['name']} has {node['version']}" for node in nodes if node["version"] not in ("", own)]
-    if others:
-        advice = "upgrade all machines together: until the first release, versions do not talk to each other"
-        return Finding(WARN, "versions", f"this node has {own}; {', '.join(others)}", advice)
-    return Finding(OK, "versions", f"all have {own}")
 
 
 def _keys(nodes: list[Json]) -> Finding:
@@ -215,26 +166,9 @@ def _keys(nodes: list[Json]) -> Finding:
     return Finding(OK, "keys", text)
 
 
-def _paused_schedules(schedules: list[Json]) -> Iterator[Finding]:
-    """Schedules that taskd has paused, because the access behind them has ended."""
-    for schedule in schedules:
-        if reason := schedule.get("paused_because"):
-            name, owner = schedule["name"], schedule["owner"]
-            advice = f"check it before you resume or remove it: taskd schedule show {name} --owner {owner}"
-            yield Finding(WARN, "schedule", clean(f"{name} of {owner} is paused, because {reason}"), clean(advice))
-
-
 def _socket(path: str) -> Finding:
     mode = os.stat(path).st_mode
     if mode & stat.S_IWOTH:
         advice = "every user may submit: see [api] socket_mode and socket_group"
         return Finding(WARN, "socket", f"{path} is open to every user ({stat.filemode(mode)})", advice)
     return Finding(OK, "socket", stat.filemode(mode))
-
-
-def _advice_without_leader(why: str) -> str:
-    if "cluster key" in why:
-        return "if that is your scheduler: `taskd key show --role worker` there, and `taskd key import --force` here"
-    if "does not answer" in why:
-        return "start the scheduler there, or open its port in the firewall"
-    return "start a scheduler, or see its log"

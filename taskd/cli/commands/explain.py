@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import time
+
 import click
 
 from taskd.cli.output import clean, instant_text, plural, print_json, print_table, short, state_text
+from taskd.cli.problems import print_problems
 from taskd.cli.selection import for_each, id_argument
 from taskd.cli.session import Session, talks
 from taskd.client import endpoints
@@ -38,6 +41,9 @@ def explain(session: Session, task_id: str, as_json: bool) -> None:
         print_table(["NODE", "COULD RUN IT", "NOW"], rows, flexible="NOW")
         if all(fit["ever"] is False for fit in why["nodes"]):
             click.echo("No node could ever run it: change the task or a node's settings, or add a node.")
+    if problems := why.get("problems"):
+        click.echo("\nProblems of the cluster:")
+        print_problems(problems, time.time())
 
 
 def _fit_text(fit: dict[str, object]) -> str:

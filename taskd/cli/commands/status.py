@@ -44,7 +44,7 @@ Exit codes: 0 if a leader answers, 1 if none does, 3 if no daemon answers.""",
 @click.option("--json", "as_json", is_flag=True, help="Print it as JSON.")
 @talks
 def status(session: Session, watch: bool, as_json: bool) -> int:
-    """Show machines and their load, why tasks wait, and the newest failures with their reasons."""
+    """Show problems, machines and their load, why tasks wait, and the newest failures with their reasons."""
     is_screen = watch and not as_json and sys.stdout.isatty() and os.environ.get("TERM") != "dumb"
     with closing(_looks(session)) as looks, _screen() if is_screen else nullcontext() as draw:
         for live, failures in looks:
@@ -84,16 +84,21 @@ def _looks(session: Session) -> Generator[tuple[Json, list[Json]]]:
             if _is_led(cluster):
                 yield from _ticks(session)
             else:
-                yield _down(cluster, cluster["why"]), []
+                yield _down(cluster, cluster.get("problems", [])), []
         except TaskdError as error:
             if not cluster or not is_worth_repeating(error, True, True):
                 raise
-            yield _down(cluster, error.message), []
+            yield _down(cluster, [_no_answer(error)]), []
         time.sleep(AGAIN_S)
 
 
-def _down(cluster: Json, why: str) -> Json:
-    return {"at": time.time(), "cluster": cluster["cluster"], "health": "down", "why": why, "leader": ""}
+def _down(cluster: Json, problems: list[Json]) -> Json:
+    return {"at": time.time(), "cluster": cluster["cluster"], "health": "down", "problems": problems, "leader": ""}
+
+
+def _no_answer(error: TaskdError) -> Json:
+    """A failed request, as a problem of the cluster."""
+    return {"kind": "no_leader", "node": "", "since": time.time(), "text": error.message, "detail": "", "advice": ""}
 
 
 def _is_led(cluster: Json) -> bool:

@@ -7,18 +7,29 @@ from __future__ import annotations
 
 from typing import Literal
 
+from msgspec import Struct
+
 from taskd.core.deadlines import Deadlines
 from taskd.core.effects import AnnounceNode, StartRun
 from taskd.core.reign import Reign
-from taskd.core.tasks.schedule import Schedule, ScheduledRun, decode_schedule, mark_name
+from taskd.core.tasks.schedule import MISSED, OVERLAPS, Schedule, ScheduledRun, decode_schedule, mark_name
 from taskd.protocol.messages import NamedRow
 
 MISSED_S = 60.0  # What is later was missed. What is not runs in any case, because changes of leaders take seconds.
 AGAIN_S = 10.0  # While a run cannot be submitted, for example because the cluster is full.
 REASON_CHARS_MAX = 500
 AT_ONCE = 5  # Schedules in one turn, because finding the next time of a rare pattern takes milliseconds.
+STUCK_S = 15.0  # A run that could not be submitted for so long is a problem.
 
 Key = tuple[str, str]  # owner and name
+
+
+class StuckSchedule(Struct, frozen=True):
+    """A schedule that does not run, although no user has paused it."""
+
+    owner: str
+    name: str
+    reason: str
 
 
 class Schedules:
@@ -31,10 +42,32 @@ class Schedules:
         self._known: dict[Key, tuple[NamedRow, Schedule]] = {}
         self._version = -1  # of the schedules that are known
         self._due: Deadlines[Key] = Deadlines()  # UTC
+        self._asked_s: dict[Key, float] = {}  # when the shell was first asked for a run that is still not submitted
 
     def next(self) -> float | None:
         """When the next run is due, UTC."""
         return self._due.next()
+
+    def stuck(self, now_s: float) -> list[StuckSchedule]:
+        """The schedules that need a person, by owner and name."""
+        reasons = {key: self._why_stuck(key, now_s) for key in sorted(self._known)}
+        return [StuckSchedule(*key, reason) for key, reason in reasons.items() if reason]
+
+    def _why_stuck(self, key: Key, now_s: float) -> str:
+        row, schedule = self._known[key]
+        if schedule.paused_because:
+            return f"it was paused, because {schedule.paused_because}"
+        if schedule.paused:
+            return ""
+        mark = self._named.row(("mark", row.owner, mark_name("dealt", row)))
+        if schedule.is_in_future(mark.number if mark is not None else 0.0, now_s):
+            which = f"{row.name} --owner {row.owner}"
+            repair = f"taskd schedule pause {which}; taskd schedule resume {which}"
+            return f"its last run is in the future, because a clock was wrong. To repair it: {repair}"
+        if now_s > self._asked_s.get(key, now_s) + STUCK_S:
+            return "its run is due, but its tasks are not accepted at the moment"
+        reason = mark.value.decode() if mark is not None else ""
+        return "" if reason in ("", MISSED, OVERLAPS) else f"its last run failed to start: {reason}"
 
     def _follow(self, now_s: float) -> None:
         """Schedules have changed, here or in a merge."""
@@ -43,6 +76,7 @@ class Schedules:
         for key in self._known.keys() - rows.keys():
             del self._known[key]
             self._due.clear(key)
+            self._asked_s.pop(key, None)
         for key, row in rows.items():
             if key not in self._known or self._known[key][0] is not row:
                 self._known[key] = row, decode_schedule(row.value)
@@ -67,6 +101,8 @@ class Schedules:
             first_s = self._due.get(key)
             if first_s is not None and first_s <= now_s:
                 self._start(key, first_s, now)
+            else:
+                self._asked_s.pop(key, None)
 
     def _start(self, key: Key, at_s: float, now: float) -> None:
         (row, schedule), now_s = self._known[key], self._reign.utc(now)
@@ -75,9 +111,10 @@ class Schedules:
         ran_s = self._named.marked(row.owner, mark_name("ran", row)) or schedule.ran_s
         run = ScheduledRun(*key, row.dot, at_s, ran_s)
         if schedule.missed == "none" and at_s < now_s - MISSED_S:
-            self.leave_out(run, "skipped", "it was missed", now)
+            self.leave_out(run, "skipped", MISSED, now)
         else:
             self._due.set(key, now_s + AGAIN_S)
+            self._asked_s.setdefault(key, now_s)
             self._reign.outbox.then(StartRun(run))  # The tasks of the last run are on the disk by then.
 
     def _last_until(self, now_s: float, low_s: float, schedule: Schedule) -> float:
@@ -114,4 +151,5 @@ class Schedules:
     def _deal_with(self, run: ScheduledRun, now: float, reason: str = "") -> None:
         value = reason[:REASON_CHARS_MAX].encode()
         self._named.mark(run.owner, mark_name("dealt", run), run.at_s, self._reign.utc(now), value)
+        self._asked_s.pop((run.owner, run.name), None)
         self._wait((run.owner, run.name))

@@ -11,6 +11,11 @@ from msgspec import Struct
 
 from taskd.protocol.messages import Dot, NamedRow, Role
 
+# Why a run is skipped. Any other reason is an error.
+MISSED = "it was missed"
+OVERLAPS = "the run before it had not ended"
+CLOCK_SLACK_S = 60.0  # The clock of an earlier leader may have been ahead by so much without harm.
+
 NextAfter = Callable[[str, str, float], float | None]
 """The first time (UTC) after a moment that fits a cron pattern in a time zone; None: there is none."""
 
@@ -39,6 +44,10 @@ class Schedule(Struct, frozen=True, omit_defaults=True):
     origin: Role = "scheduler"  # the lowest of all requests that have changed it
     access: Access | None = None
     paused_because: str = ""  # Empty unless the leader has paused it.
+
+    def is_in_future(self, dealt_s: float, now_s: float) -> bool:
+        """Whether a clock that was ahead keeps it from running. `dealt_s`: the last moment that ran or was left out."""
+        return max(self.since_s, dealt_s) > now_s + CLOCK_SLACK_S
 
     def next_after(self, moment_s: float, find: NextAfter) -> float | None:
         if self.cron:

@@ -32,6 +32,7 @@ class Fleet:
         self.children: list[Child] = []
         self.handlers: tuple[HandlerInfo, ...] = ()
         self.problems: list[str] = []  # what could not be loaded, and why
+        self._too_slow: set[str] = set()  # those of the problems that more time may solve
         self.last_failure = ""  # of a start, in words
         self._start_child = start_child
         self._setup = setup
@@ -56,6 +57,7 @@ class Fleet:
         longer than `step_s` for this time. Returns whether there was none of the latter. Raises OSError."""
         self._loop = asyncio.get_running_loop()
         slow: tuple[str, ...] = ()
+        self.problems = [problem for problem in self.problems if problem not in self._too_slow]  # They get another try.
         while True:
             skipped = (*self._broken, *slow)
             self._loader = child = self._start_child(msgspec.structs.replace(self._setup, skipped=skipped))
@@ -69,6 +71,8 @@ class Fleet:
             step = child.step
             how = f"has taken its process down: {end_of(child)}" if is_in_time else f"took more than {step_s:g} s"
             self.problems.append(f"{step or 'the start of handler processes'} {how}")
+            if not is_in_time:
+                self._too_slow.add(self.problems[-1])
             if not step or step in skipped or len(skipped) >= SKIPPED_MAX:
                 break
             if is_in_time:

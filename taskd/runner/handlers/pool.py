@@ -103,13 +103,14 @@ class HandlerPool:
         when there are handlers, and again when there are those of modules that take long."""
         is_complete = False
         for step_s in (LOAD_S_FIRST, LOAD_S_MAX):
-            known, offered = len(self.problems), self.handlers
+            known, offered = self.problems, self.handlers
             try:
                 is_complete = await self._fleet.load(step_s)
             except OSError as error:
                 self._fleet.problems.append(f"handler processes cannot be started: {error}")
-            for problem in self.problems[known:]:
-                say(logging.ERROR, "handlers are missing", reason=problem)
+            for problem in self.problems:
+                if problem not in known:
+                    say(logging.ERROR, "handlers are missing", reason=problem)
             if self.handlers != offered:
                 on_loaded()
             if is_complete:

@@ -149,7 +149,7 @@ async function readDigests(connection) {
       if (line.startsWith("event: ")) kind = line.slice(7);
       if (kind !== "tick" || !line.startsWith("data: ")) continue;
       const digest = JSON.parse(line.slice(6));
-      Object.assign(live, { digest, state: "live", why: digest.why });
+      Object.assign(live, { digest, state: "live", why: "" });
       if (!live.me) ask("GET", "/v1/me").then((me) => changed((live.me = me)), () => {});
       on.tick();
       changed();

@@ -5,6 +5,7 @@ import { follow, live, on, signIn } from "./api.js";
 import { page as nodes } from "./nodes.js";
 import { page as overview } from "./overview.js";
 import { command, icon, many, overlay, short, stateOf, tabIcon, warning } from "./parts.js";
+import { problems } from "./problems.js";
 import { page as task } from "./task.js";
 import { addressOf, page as tasks } from "./tasks.js";
 
@@ -40,7 +41,7 @@ const frame = () => html`<header class="top">${live.digest ? health(live.digest)
     <span class="user">${live.me?.user}</span></header>
   <main>${live.state === "signed out" ? html`<h1>This page belongs to a dashboard that has ended</h1>
       <p>Run <code>taskd dashboard</code> again. It opens a new page.</p>`
-    : html`${live.why && warning(live.why)} ${page.view()}`}</main>
+    : html`${live.state === "live" ? problems(live.digest) : live.why && warning(live.why)} ${page.view()}`}</main>
   <footer>The same in a terminal: ${command(page.command())}
     <span class="right"><kbd>/</kbd> find <kbd>o t n</kbd> pages <kbd>j k</kbd> rows <kbd>x</kbd> select</span></footer>
   ${overlay()}`;

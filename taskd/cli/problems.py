@@ -1,0 +1,54 @@
+"""The list of problems as text. Machines with the same problem share one line."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, NamedTuple
+
+import click
+
+from taskd.cli.output import clean, duration_text, wrapped
+
+NODES_NAMED_MAX = 3
+AGE_S_MIN = 60.0  # The age of a younger problem is not worth reading, and would change with each picture.
+
+Json = dict[str, Any]
+
+
+class ProblemText(NamedTuple):
+    """One problem of one or more machines, safe for a terminal."""
+
+    kind: str
+    text: str
+    advice: str
+
+
+def problem_texts(problems: Iterable[Json], now_s: float) -> list[ProblemText]:
+    """The problems of an answer of the API, in their order. `now_s` is UTC."""
+    groups: dict[tuple[str, ...], list[Json]] = {}
+    for problem in problems:
+        groups.setdefault((problem["kind"], problem["text"], problem["detail"], problem["advice"]), []).append(problem)
+    return [_text_of(group, now_s) for group in groups.values()]
+
+
+def print_problems(problems: Iterable[Json], now_s: float) -> None:
+    """Print each problem, with its advice below it."""
+    for problem in problem_texts(problems, now_s):
+        click.echo(f"{click.style('!', fg='yellow')} {wrapped(problem.text, '  ')}")
+        click.echo("  " + click.style(wrapped(problem.advice, "  "), dim=True))
+
+
+def _text_of(group: list[Json], now_s: float) -> ProblemText:
+    first = group[0]
+    names = sorted({problem["node"] for problem in group if problem["node"]})
+    text = ": ".join(filter(None, (_names_text(names), first["text"], first["detail"])))
+    age_s = now_s - min(problem["since"] for problem in group)
+    if age_s >= AGE_S_MIN:
+        text += f" (for {duration_text(age_s)})"
+    return ProblemText(clean(first["kind"]), clean(text), clean(first["advice"]))
+
+
+def _names_text(names: list[str]) -> str:
+    if len(names) <= NODES_NAMED_MAX + 1:
+        return ", ".join(names)
+    return f"{', '.join(names[:NODES_NAMED_MAX])} and {len(names) - NODES_NAMED_MAX:,} more"

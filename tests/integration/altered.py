@@ -1,0 +1,22 @@
+"""`python -m tests.integration.altered`: taskd with another version, or with a clock that a test sets.
+
+ALTERED_VERSION and ALTERED_PROTOCOL are the versions. ALTERED_CLOCK names a file with the seconds to add to UTC.
+"""
+
+from __future__ import annotations
+
+import os
+import runpy
+import time
+from pathlib import Path
+
+from taskd import version
+from taskd.protocol import messages
+
+if __name__ == "__main__":
+    version.VERSION = os.environ.get("ALTERED_VERSION", version.VERSION)
+    messages.PROTOCOL_VERSION = int(os.environ.get("ALTERED_PROTOCOL", messages.PROTOCOL_VERSION))
+    if clock := os.environ.get("ALTERED_CLOCK"):
+        real_time = time.time
+        time.time = lambda: real_time() + float(Path(clock).read_text())
+    runpy.run_module("taskd", run_name="__main__")

@@ -1,0 +1,57 @@
+"""Checks that a problem is in every place that shows the list of problems, and that it leaves again."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from contextlib import closing
+from typing import Any
+
+from tests.integration.cluster import Daemon, UnixConnection, eventually
+
+APPEARS_S = 30.0  # What docs/problems.md promises.
+LEAVES_S = 90.0
+
+
+def problems_of(daemon: Daemon, kind: str) -> list[dict[str, Any]]:
+    return [problem for problem in daemon.ok("GET", "/v1/cluster")["problems"] if problem["kind"] == kind]
+
+
+def assert_shown(daemon: Daemon, kind: str, words: str) -> None:
+    """Wait for a problem of this kind. `words` must then be in `status`, in `doctor` and in the dashboard's data."""
+    eventually(lambda: words in json.dumps(problems_of(daemon, kind)), APPEARS_S)
+    eventually(lambda: words in json.dumps(_dashboard_data(daemon)["problems"]), APPEARS_S)
+    status = _taskd(daemon, "status")
+    assert "all well" not in status.stdout
+    assert words in " ".join(status.stdout.split())
+    doctor = _taskd(daemon, "doctor", "--json")
+    assert doctor.returncode == 1
+    assert any(words in it["text"] for it in json.loads(doctor.stdout) if it["level"] == "fail"), doctor.stdout
+    assert f'taskd_problems{{kind="{kind}"' in daemon.ok("GET", "/metrics")
+
+
+def assert_leaves(daemon: Daemon, kind: str) -> None:
+    """Wait until no problem of this kind is left."""
+    eventually(lambda: not problems_of(daemon, kind), LEAVES_S)
+
+
+def assert_all_well(daemon: Daemon) -> None:
+    """Wait until no problem is left."""
+    eventually(lambda: not daemon.ok("GET", "/v1/cluster")["problems"], LEAVES_S)
+    eventually(lambda: "all well" in _taskd(daemon, "status").stdout)
+
+
+def _dashboard_data(daemon: Daemon) -> dict[str, Any]:
+    with closing(UnixConnection(daemon.socket, APPEARS_S)) as connection:
+        connection.request("GET", "/v1/live")
+        line = next(line for line in connection.getresponse() if line.startswith(b"data:"))
+    digest: dict[str, Any] = json.loads(line.removeprefix(b"data:"))
+    return digest
+
+
+def _taskd(daemon: Daemon, *arguments: str) -> subprocess.CompletedProcess[str]:
+    env = {**os.environ, "TASKD_SOCKET": str(daemon.socket), "TASKD_NETWORK_MDNS": "false"}
+    command = [sys.executable, "-m", "taskd", *arguments]
+    return subprocess.run(command, env=env, capture_output=True, text=True, timeout=LEAVES_S, check=False)

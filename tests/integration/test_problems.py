@@ -1,0 +1,156 @@
+"""Each kind of problem, caused on real daemons: it is shown everywhere, and it leaves when its cause is gone."""
+
+from __future__ import annotations
+
+import shutil
+import signal
+from pathlib import Path
+
+import pytest
+
+from taskd.net.security import SchedulerKey
+from tests.integration.cluster import Cluster, Daemon, Events, eventually, free_port
+from tests.integration.problems import assert_all_well, assert_leaves, assert_shown, problems_of
+from tests.integration.replicas import replicas
+
+pytestmark = pytest.mark.slow
+
+NO_MDNS = {"TASKD_NETWORK_MDNS": "false"}
+YEAR_S = 365 * 86_400
+
+
+def start_head(made: Cluster, env: dict[str, str] | None = None) -> tuple[Daemon, str]:
+    """A scheduler with a worker, and its address."""
+    address = f"127.0.0.1:{free_port()}"
+    return made.add("head", "scheduler,worker", "--listen", address, env=NO_MDNS | (env or {})).start(), address
+
+
+def add_worker(made: Cluster, address: str, *options: str, **env: str) -> Daemon:
+    return made.add("lab2", "worker", "--join", address, *options, env=NO_MDNS | env)
+
+
+@pytest.fixture
+def altered(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Daemons obey the variables of altered.py."""
+    monkeypatch.setattr(Daemon, "module", "tests.integration.altered")
+    monkeypatch.setattr(Daemon, "is_forked", False)
+
+
+def test_a_module_that_cannot_be_imported(fresh: Cluster, tmp_path: Path) -> None:
+    (tmp_path / "shop.py").write_text("import stripe_is_missing")
+    head, address = start_head(fresh)
+    worker = add_worker(fresh, address, TASKD_WORKER_HANDLERS="shop", TASKD_WORKER_HANDLER_PATH=str(tmp_path))
+    with Events(head) as events:
+        worker.start(wait=False)
+        assert events.wait_for("problem.began")["detail"] == "handlers: problem with handlers: module shop"
+        assert_shown(head, "handlers", "No module named 'stripe_is_missing'")
+        (waiting,) = head.submit({"type": "confirm"})
+        (problem,) = worker.ok("GET", f"/v1/tasks/{waiting}/explain")["problems"]
+        assert (problem["node"], "stripe_is_missing" in problem["detail"]) == ("lab2", True)
+        worker.stop()
+        (tmp_path / "shop.py").write_text("import taskd\n@taskd.task('confirm')\ndef confirm(): ...")
+        worker.start()
+        events.wait_for("problem.ended")
+    assert_all_well(head)
+
+
+def test_the_next_leader_knows_the_problems_of_workers(tmp_path: Path) -> None:
+    (tmp_path / "taskd.toml").write_text('[worker.software]\ntorch = "/no/such/venv"')
+    with replicas(tmp_path, 2, 0) as made:
+        leader, standby = made.schedulers
+        joins = [word for address in made.addresses for word in ("--join", address)]
+        made.add("lab2", "worker", "--config", str(tmp_path / "taskd.toml"), *joins, env=NO_MDNS).start()
+        assert_shown(leader, "software", "/no/such/venv")
+        (before,) = problems_of(leader, "software")
+        leader.kill()
+        assert_shown(standby, "one_copy", "on one disk only")
+        assert problems_of(standby, "software") == [before]
+        assert_shown(standby, "node_lost", "not connected")
+        leader.start()
+        assert_leaves(standby, "one_copy")
+        assert_leaves(standby, "node_lost")
+
+
+def test_a_lost_worker(fresh: Cluster) -> None:
+    head, address = start_head(fresh)
+    worker = add_worker(fresh, address).start()
+    worker.kill()
+    assert_shown(head, "node_lost", "not connected")
+    worker.start()
+    assert_all_well(head)
+    worker.stop()
+    assert head.ok("GET", "/v1/cluster")["problems"] == [], "a worker that was stopped is not a problem"
+
+
+def test_a_configuration_with_which_the_daemon_would_not_start_again(fresh: Cluster, tmp_path: Path) -> None:
+    config = tmp_path / "taskd.toml"
+    config.write_text("")
+    head, address = start_head(fresh)
+    worker = add_worker(fresh, address, "--config", str(config)).start()
+    config.write_text("[worker]\nslots = 'many'")
+    worker.signal(signal.SIGHUP)
+    assert_shown(head, "configuration", "slots")
+    config.write_text("")
+    worker.signal(signal.SIGHUP)
+    assert_all_well(head)
+
+
+def test_a_node_with_another_key(fresh: Cluster, tmp_path: Path) -> None:
+    head, address = start_head(fresh)
+    key = tmp_path / "other.key"
+    SchedulerKey.generate().save(key)
+    worker = add_worker(fresh, address, "--key-file", str(key)).start(wait=False)
+    assert_shown(head, "other_key", "the node at 127.0.0.1 asks for a cluster key that is not ours")
+    assert "has another cluster key" in problems_of(worker, "no_leader")[0]["text"]
+    worker.stop()
+    shutil.copy(fresh.key, key)
+    worker.start()
+    assert_all_well(head)
+
+
+@pytest.mark.usefixtures("altered")
+@pytest.mark.parametrize(
+    ("variable", "words"), [("ALTERED_VERSION", "has version 1, and"), ("ALTERED_PROTOCOL", "speaks version 1 of")]
+)
+def test_a_node_with_another_version(fresh: Cluster, variable: str, words: str) -> None:
+    head, address = start_head(fresh)
+    worker = add_worker(fresh, address).start(wait=False, env={variable: "1"})
+    assert_shown(head, "other_version", words)
+    worker.stop()
+    worker.start()
+    assert_all_well(head)
+
+
+def test_two_schedulers_from_one_disk_image(fresh: Cluster) -> None:
+    head, address = start_head(fresh)
+    head.stop()
+    shutil.copytree(head.home, fresh.directory / "copy", ignore=shutil.ignore_patterns("*.sock"))
+    copy = fresh.add("copy", "scheduler,worker", "--join", address, env=NO_MDNS).start()
+    copy.signal(signal.SIGSTOP)  # They do not meet before both lead.
+    head.start()
+    copy.signal(signal.SIGCONT)
+    for daemon in (head, copy):
+        assert_shown(daemon, "same_id", "runs from a copy of our own disk")
+    copy.stop()
+    assert_all_well(head)
+
+
+@pytest.mark.usefixtures("altered")
+def test_a_clock_that_jumps_and_the_schedule_that_it_stops(fresh: Cluster, tmp_path: Path) -> None:
+    def set_clock(ahead_s: int) -> None:
+        (tmp_path / "new").write_text(str(ahead_s))
+        (tmp_path / "new").rename(tmp_path / "clock")
+
+    set_clock(0)
+    head, _ = start_head(fresh, {"ALTERED_CLOCK": str(tmp_path / "clock")})
+    schedule = {"every": 2, "tasks": {"argv": ["true"]}}
+    due_s = head.ok("PUT", "/v1/schedules/tick", schedule)["next"]
+    set_clock(YEAR_S)
+    assert_shown(head, "clock_jump", "the clock has jumped forward by 365d")
+    eventually(lambda: head.ok("GET", "/v1/schedules/tick")["next"] > due_s + YEAR_S / 2)
+    set_clock(0)
+    assert_leaves(head, "clock_jump")
+    assert_shown(head, "schedule", "tick: its last run is in the future")
+    head.ok("PUT", "/v1/schedules/tick", schedule)
+    assert_all_well(head)
+    eventually(lambda: head.ok("GET", "/v1/schedules/tick")["last"])
