@@ -6,6 +6,8 @@ from __future__ import annotations
 
 from random import Random, SystemRandom
 
+from taskd.api.ids import FUTURE_S_MAX
+
 NO_ID = bytes(16)  # Below every id.
 _COUNTER_BITS = 42  # Below the millisecond: a random start that is counted up, so that ids of one source stay in order.
 # The lowest 32 bits start in the lower half. A request counts its tasks from its own id on and never reaches the next
@@ -14,7 +16,8 @@ _RANDOM_BITS = 31
 
 
 class IdSource:
-    """Makes ids in strictly increasing order."""
+    """Makes ids in strictly increasing order, unless the clock is set back by more than FUTURE_S_MAX. Otherwise a clock
+    that was a year ahead for a moment would put all later tasks into the future."""
 
     def __init__(self) -> None:
         # Ids must be unique, not secret, so one random seed from the system is enough.
@@ -25,7 +28,7 @@ class IdSource:
     def next(self, now_s: float) -> bytes:
         """A new id, 16 bytes, for the UTC time `now_s`."""
         now_ms = int(now_s * 1000)
-        if now_ms > self._last_ms:
+        if now_ms > self._last_ms or now_ms < self._last_ms - FUTURE_S_MAX * 1000:
             self._last_ms = now_ms
             self._counter = self._random.getrandbits(_COUNTER_BITS - 1)  # The top bit stays free for counting.
         else:

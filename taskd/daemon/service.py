@@ -302,7 +302,7 @@ class DaemonService:
         return self._scheduler.seal.digests(text)
 
     async def newest(self, owner: str, *, only_arrays: bool) -> bytes | None:
-        return await self._store.newest(owner, KEY_WINDOW_MS, only_arrays=only_arrays)
+        return await self._store.newest(owner, KEY_WINDOW_MS, self.now_s(), only_arrays=only_arrays)
 
     async def watch(self, ids: list[bytes]) -> Watch:
         watch = TaskWatch(self._shell.hub)

@@ -112,9 +112,10 @@ class Store(Protocol):
     async def list(self, query: Query) -> list[TaskRow]:
         """One page of tasks, newest first, however long the search takes."""
 
-    async def newest(self, owner: str, window_ms: int, *, only_arrays: bool = False) -> bytes | None:
+    async def newest(self, owner: str, window_ms: int, now_s: float, *, only_arrays: bool = False) -> bytes | None:
         """The task, or array, that this owner submitted last. Its id may contain the start of a window of this
-        many milliseconds instead of its time of submission. Never an entry of an array."""
+        many milliseconds instead of its time of submission. Never an entry of an array, and never a task that was
+        submitted well after `now_s` (UTC), when a clock was ahead."""
 
     def size_bytes(self) -> int:
         """Bytes on disk, including the write-ahead log. 0 if that is not our disk."""

@@ -17,6 +17,9 @@ COLUMNS = ", ".join(TaskRow.__struct_fields__)
 UNWELL = frozenset({TaskState.FAILED, TaskState.TIMED_OUT, TaskState.EXPIRED})
 # In a list of tasks that name each other, arrays have greater ids than a report that comes after them.
 LAST_OF_LIST = 10
+CLOCK_AHEAD_S_MAX = 60.0  # The clock of the last leader may be a little ahead of ours.
+ID_AHEAD_S_MAX = 3600.0  # Clients and other nodes make ids by their own clocks: see api/ids.py.
+FUTURE_ROWS = 200  # Tasks of the future that are skipped in one step.
 
 
 class _Labels(Struct):
@@ -63,7 +66,7 @@ async def page_of(store: Store, query: Query) -> list[TaskRow]:
 
 
 async def newest_of(
-    store: Store, owner: str, window_ms: int, *, only_arrays: bool,
+    store: Store, owner: str, window_ms: int, now_s: float, *, only_arrays: bool,
     submitted_last: Callable[[str, bytes, bytes], Awaitable[Sequence[bytes]]],
 ) -> bytes | None:  # fmt: skip
     """See Store.newest. `submitted_last`: the tasks that an owner submitted last, among others, from one id up to
@@ -72,12 +75,20 @@ async def newest_of(
     That is the task with the greatest id, or one whose id contains the start of the same window. The previous window is
     read too, because the clocks of nodes differ.
     """
-    query = Query(owners=(owner,), limit=LAST_OF_LIST, only_arrays=only_arrays)
-    found = [row.id for row in await store.list(query)]
-    if not found:
-        return None
+    latest_s = now_s + CLOCK_AHEAD_S_MAX
+    before = last_id_of(now_s + ID_AHEAD_S_MAX)
+    found: list[bytes] = []
+    limit = LAST_OF_LIST
+    while not found:
+        page = await store.list(Query(owners=(owner,), limit=limit, only_arrays=only_arrays, before=before))
+        if not page:
+            return None
+        found = [row.id for row in page if row.submitted_s <= latest_s]
+        before = page[-1].id
+        limit = FUTURE_ROWS
     window = int.from_bytes(found[0][:6]) // window_ms
     for begin_ms in (window * window_ms, max(window - 1, 0) * window_ms):
         found += await submitted_last(owner, begin_ms.to_bytes(6), (begin_ms + 1).to_bytes(6))
     rows = [row for row in await store.rows(found) if is_array(row.id) or not only_arrays]
+    rows = [row for row in rows if row.submitted_s <= latest_s]
     return max(rows, key=lambda row: (row.submitted_s, not is_array(row.id), row.id)).id

@@ -16,14 +16,20 @@ def test_an_id_is_a_uuid_of_version_7_with_its_millisecond() -> None:
     assert made.int >> 80 == int(NOW_S * 1000)
 
 
-def test_ids_of_one_source_only_rise_whatever_the_clock_does() -> None:
+def test_ids_of_one_source_rise_even_if_the_clock_is_set_back_a_little() -> None:
     source = IdSource()
-    times_s = [NOW_S] * 5000 + [NOW_S - 3600, NOW_S - 1, NOW_S + 0.001, NOW_S + 1, 0.0] + [NOW_S + 1] * 5000
+    times_s = [NOW_S] * 5000 + [NOW_S - 3599, NOW_S - 1, NOW_S + 0.001, NOW_S + 1] + [NOW_S + 1] * 5000
     ids = [source.next(now_s) for now_s in times_s]
     assert ids == sorted(ids)
     assert len(set(ids)) == len(ids)
     assert all(UUID(bytes=made).version == 7 for made in ids)
     assert min(ids) > NO_ID
+
+
+def test_ids_return_to_the_present_with_the_clock() -> None:
+    source = IdSource()
+    source.next(NOW_S + 365 * 86_400)
+    assert int.from_bytes(source.next(NOW_S)[:6]) == int(NOW_S * 1000)
 
 
 def test_two_sources_do_not_meet() -> None:

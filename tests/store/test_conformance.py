@@ -20,6 +20,7 @@ from tests.store.samples import commit, numbers, task_id, task_row, unfinished
 
 S = TaskState
 WINDOW_MS = 900_000
+LATER_S = 1e11  # after the time of every task here
 UNFINISHED = [state for state in S if not state.is_final]
 
 
@@ -352,8 +353,8 @@ async def test_a_few_tasks_among_many_are_found_however_deep(store: Store):
     assert numbers(await store.list(Query(states=(S.FAILED,)))) == [3]
     assert numbers(await store.list(Query(labels=(("rare", "yes"),), limit=1))) == [3]
     assert numbers(await store.list(Query(states=(S.QUEUED,)))) == [many // 2]
-    assert await store.newest("eve", WINDOW_MS) == task_id(3)
-    assert await store.newest("nobody", WINDOW_MS) is None
+    assert await store.newest("eve", WINDOW_MS, LATER_S) == task_id(3)
+    assert await store.newest("nobody", WINDOW_MS, LATER_S) is None
     assert await store.ending_in(task_id(2).hex()[-12:]) == [task_id(2)]
 
 
@@ -399,9 +400,9 @@ async def test_ids_by_their_end(store: Store, suffix: str, limit: int, expected:
 
 async def test_the_newest_task_of_a_user(store: Store):
     await store.commit(commit([task_row(1, owner="ann"), task_row(2, owner="bob"), task_row(3, owner="ann")]))
-    assert await store.newest("ann", WINDOW_MS) == task_id(3)
-    assert await store.newest("bob", WINDOW_MS) == task_id(2)
-    assert await store.newest("eve", WINDOW_MS) is None
+    assert await store.newest("ann", WINDOW_MS, LATER_S) == task_id(3)
+    assert await store.newest("bob", WINDOW_MS, LATER_S) == task_id(2)
+    assert await store.newest("eve", WINDOW_MS, LATER_S) is None
 
 
 @pytest.mark.parametrize("made_ms", [7 * WINDOW_MS + 100, 8 * WINDOW_MS + 100], ids=["same window", "clock ahead"])
@@ -413,7 +414,17 @@ async def test_a_task_whose_id_carries_the_beginning_of_a_window_can_be_the_newe
     rows = [replace(row, id=id) for row, id in zip(rows, [plain, *keyed], strict=False)]
     other = replace(task_row(4, submitted_s=70.0, owner="bob"), id=keyed[2])
     await store.commit(commit([*rows, other]))
-    assert await store.newest("ann", WINDOW_MS) == keyed[1]
+    assert await store.newest("ann", WINDOW_MS, LATER_S) == keyed[1]
+
+
+@pytest.mark.parametrize("ahead_s", [600, 365 * 86_400], ids=["minutes", "a year"])
+async def test_tasks_from_a_clock_that_was_ahead_are_not_the_newest(store: Store, ahead_s: int):
+    now_s = 1_767_225_600
+    times_s = [now_s - 5, now_s, *range(now_s + ahead_s, now_s + ahead_s + 25)]
+    rows = [replace(task_row(1, submitted_s=float(at_s)), id=(at_s * 1000).to_bytes(6) + bytes(10)) for at_s in times_s]
+    await store.commit(commit(rows))
+    assert await store.newest("ann", WINDOW_MS, now_s) == rows[1].id
+    assert await store.newest("ann", WINDOW_MS, now_s - 100) is None
 
 
 async def test_sizes(store: Store):

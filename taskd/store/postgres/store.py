@@ -327,8 +327,10 @@ class PostgresStore:
             end = in_front_of_entries(end)
         return [row for row in found if has_labels(row.spec, query.labels)], end if end > first else None
 
-    async def newest(self, owner: str, window_ms: int, *, only_arrays: bool = False) -> bytes | None:
-        return await newest_of(self, owner, window_ms, only_arrays=only_arrays, submitted_last=self._submitted_last)
+    async def newest(self, owner: str, window_ms: int, now_s: float, *, only_arrays: bool = False) -> bytes | None:
+        return await newest_of(
+            self, owner, window_ms, now_s, only_arrays=only_arrays, submitted_last=self._submitted_last
+        )
 
     async def _submitted_last(self, owner: str, first: bytes, before: bytes) -> Sequence[bytes]:
         return [it[0] for it in await self._fetch(queries.SUBMITTED_LAST, first, before, owner)]

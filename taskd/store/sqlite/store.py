@@ -250,9 +250,11 @@ class SQLiteStore:
         """One page of tasks, newest first, however long the search takes. Raises StoreError, Overloaded."""
         return await page_of(self, query)
 
-    async def newest(self, owner: str, window_ms: int, *, only_arrays: bool = False) -> bytes | None:
+    async def newest(self, owner: str, window_ms: int, now_s: float, *, only_arrays: bool = False) -> bytes | None:
         """The task, or array, that this owner submitted last. Raises StoreError, Overloaded."""
-        return await newest_of(self, owner, window_ms, only_arrays=only_arrays, submitted_last=self._submitted_last)
+        return await newest_of(
+            self, owner, window_ms, now_s, only_arrays=only_arrays, submitted_last=self._submitted_last
+        )
 
     async def _submitted_last(self, owner: str, first: bytes, before: bytes) -> Sequence[bytes]:
         found: Sequence[bytes] = []
