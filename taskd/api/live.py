@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import re
-from itertools import islice
+from itertools import islice, takewhile
 
 from msgspec.structs import replace
 
 from taskd.api.bodies import answer
 from taskd.api.own import viewer
+from taskd.api.results import Chains
 from taskd.api.schema.live import ArrayMap, Failure, Failures, Me
 from taskd.api.schema.parameters import WholeNumber
 from taskd.api.schema.tasks import TaskView
@@ -16,9 +17,10 @@ from taskd.api.selection import find_row
 from taskd.api.service import ApiRequest, ApiResponse, Service
 from taskd.api.streams import EVENTS_TYPE, server_sent
 from taskd.api.task_views import task_view
-from taskd.core.tasks.arrays import NUMBER_MAX, entry_id, is_array, numbers_from
+from taskd.core.tasks.arrays import NUMBER_MAX, entry_id, has_number, is_array, is_entry, numbers_from
 from taskd.core.tasks.spec import SUCCEEDED, TaskState, decode_spec
-from taskd.errors import Conflict
+from taskd.errors import Conflict, NotFound
+from taskd.protocol.messages import TaskRow
 from taskd.store.base import Query
 
 FAILURES_MAX = 1000
@@ -63,17 +65,32 @@ async def _failures(service: Service) -> ApiResponse:
     groups: dict[tuple[str, ...], list[TaskView]] = {}
     since_s, seen = service.now_s() - FAILURES_AGE_S, 0
     query = Query(states=UNWELL, skips_retried=True, with_entries=True, limit=FAILURES_AT_ONCE)
+    chains = Chains(service)
     before: bytes | None = b""
     while before is not None and seen < FAILURES_MAX:
         rows, before = await service.scan(replace(query, before=before))
         seen += len(rows)
         # An array has failed because its entries have.
         lately = [row for row in rows if row.finished_s > since_s and not is_array(row.id)]
-        for view in await service.turns.each(lambda row: task_view(row, service), lately):
+        left = [row for row in lately if not await _is_retried_entry(row, chains)]
+        for view in await service.turns.each(lambda row: task_view(row, service), left):
             groups.setdefault(_cause(view), []).append(view)
     found = [_failure(views) for views in groups.values()]
     found.sort(key=lambda failure: failure.newest, reverse=True)
     return answer(Failures(found, before is not None))
+
+
+async def _is_retried_entry(row: TaskRow, chains: Chains) -> bool:
+    """A retry of entries marks only their array, so the store cannot leave these entries out."""
+    entry = decode_spec(row.spec).entry if is_entry(row.id) else None
+    if entry is None:
+        return False
+    try:
+        chain = await chains.of(entry.array)
+    except NotFound:
+        return False  # The array was purged a moment ago.
+    newer = takewhile(lambda link: link.id != entry.array, chain)
+    return any(has_number(link.array, entry.number) for link in newer)
 
 
 def _cause(view: TaskView) -> tuple[str, ...]:

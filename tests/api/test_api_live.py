@@ -43,6 +43,23 @@ async def test_failures_are_grouped_by_cause_user_and_program() -> None:
     assert (status, len(retried["ids"])) == (200, 2), retried  # Three entries become one array.
 
 
+async def test_entries_that_were_retried_are_left_out() -> None:
+    service = FakeService()
+
+    def fail(array: str, *numbers: int) -> list[str]:
+        entries = service.write(array, *numbers)
+        for entry in entries:
+            service.start(entry)
+            service.end(entry, OOM, Outcome.EXIT_NONZERO, TaskState.FAILED)
+        return entries
+
+    first = fail(await service.add({"argv": ["./train"], "array": {"numbers": "1-3"}}), 1, 2, 3)
+    _, retried = await service.ask("POST", "/v1/tasks/retry", {"ids": first[:2]})
+    again = fail(retried["ids"][0], 1)
+    (failure,) = (await service.ask("GET", "/v1/failures"))[1]["failures"]
+    assert sorted(failure["ids"]) == sorted([first[2], *again])
+
+
 async def test_old_failures_are_left_out() -> None:
     service = FakeService()
     task = await service.add()
