@@ -12,7 +12,7 @@ from typing import Any, cast
 
 from msgspec.structs import replace
 
-from taskd.api.schema.cluster import EventFilter, EventView
+from taskd.api.schema.cluster import EventFilter, EventView, NodeTask, NodeView
 from taskd.api.schema.tasks import Explanation, ProgressView
 from taskd.api.service import Caller, NamedRows, Service, Watch
 from taskd.core.effects import Change
@@ -87,7 +87,7 @@ class _OwnView:
         )  # fmt: skip
         self.is_provisional, self.now_s = service.is_provisional, service.now_s
         # The cluster.
-        self.nodes, self.node_name = service.nodes, service.node_name
+        self.node_name = service.node_name
         self.handler, self.handlers = service.handler, service.handlers
         self.queues, self.limits = service.queues, service.limits
         self.cluster, self.ready, self.metrics = service.cluster, service.ready, service.metrics
@@ -106,6 +106,12 @@ class _OwnView:
 
     async def has_ended(self, access: Access, /) -> bool:
         return await self._service.has_ended(access)
+
+    def nodes(self) -> list[NodeView]:
+        return [replace(node, tasks=[self._visible_task(it) for it in node.tasks]) for node in self._service.nodes()]
+
+    def _visible_task(self, task: NodeTask) -> NodeTask:
+        return task if task.owner == self._user else NodeTask(task.id, task.owner, "", "")
 
     async def rows(self, ids: list[bytes]) -> list[TaskRow]:
         return [visible(row, self._user) for row in await self._service.rows(ids)]

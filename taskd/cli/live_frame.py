@@ -9,10 +9,11 @@ from typing import Any
 
 import click
 
-from taskd.cli.commands.node import busy_text
+from taskd.cli.commands.node import busy_text, outside_text
 from taskd.cli.output import cells, clean, duration_text, plural
 
 BAR_CHARS = 10
+SHORT_BAR_CHARS = 5  # where the long ones do not fit
 GAP_CHARS = 3  # between two machines on one line
 LISTED = 5  # waits and failures each, where the height does not matter
 
@@ -32,7 +33,7 @@ def frame(live: Json, failures: list[Json], width: int, height: int | None) -> l
     listed = LISTED if height is None else height // 6
     for block in (_waits(live["waits"][:listed], width), _failures(failures[:listed], live["at"], width)):
         lines += ["", *block] if block else []
-    rows = len(live["nodes"]) if height is None else max(1, height - len(lines) - 1)
+    rows = len(live["nodes"]) + 1 if height is None else max(1, height - len(lines) - 1)
     return [*lines, "", *_nodes(live["nodes"], width, rows)][:height]
 
 
@@ -52,19 +53,35 @@ def _load(live: Json, width: int) -> list[str]:
     counts = [f"{count:,} {state.replace('_', ' ')}" for state, count in live["tasks"].items() if count]
     speeds = [f"{_speed(live[word])}/s {word}" for word in ("ended", "failed") if live[word]]
     tasks = "   ".join([f"tasks {', '.join(counts) or 'none'}", *speeds])
-    used = {"slots": live["slots"], **live["use"]}
-    bars = [part for name, (taken, has) in used.items() if has and name != "pids" for part in _use(name, taken, has)]
-    return [_line([(tasks, None)], width), *([_line(bars, width)] if bars else [])]
+    return [_line([(tasks, None)], width), *_amounts(live, width)]
+
+
+def _amounts(live: Json, width: int) -> list[str]:
+    """What tasks have reserved, and below it what is really used."""
+    reserved = {**live["reserved"], "slots": live["slots"]}
+    measured = [name for name in ("cpus", "memory", "gpus") if name in reserved]
+    names = [name for name in dict.fromkeys([*measured, *reserved]) if reserved[name][1] and name != "pids"]
+    needed = len("reserved") + sum(len(f"  {name}  100%") + BAR_CHARS for name in names)
+    chars = BAR_CHARS if needed <= width else SHORT_BAR_CHARS
+    lines = []
+    for title, amounts in (("reserved", reserved), ("used", live["used"])):
+        if amounts.keys() & names:
+            bars = [part for name in names for part in _amount(name, amounts.get(name), chars)]
+            lines.append(_line([(f"{title:<8}", None), *bars], width))
+    return lines
 
 
 def _speed(tasks: float) -> str:
     return f"{tasks:,.0f}" if tasks >= 10 else f"{tasks:.2g}"
 
 
-def _use(name: str, taken: float, has: float) -> Iterable[Part]:
-    yield f"{clean(name)} ", None
-    yield from _bar(taken, has, BAR_CHARS, "█░")
-    yield f" {taken / has:.0%}   ", None
+def _amount(name: str, amount: Sequence[float] | None, chars: int) -> Iterable[Part]:
+    """A name, a bar and a percentage; or as much empty space."""
+    label = f"  {clean(name)} "
+    if amount is None:
+        return [(" " * (cells(label) + chars + len(" 100%")), None)]
+    taken, has = amount
+    return [(label, None), *_bar(taken, has, chars, "█░"), (f" {taken / has:<4.0%}", None)]
 
 
 def _bar(taken: float, has: float, chars: int, signs: str) -> Iterable[Part]:
@@ -108,27 +125,62 @@ def _nodes(nodes: list[Json], width: int, rows: int) -> list[str]:
     """One machine a line if there is room, else several. If not all fit, those in trouble come first."""
     names = _widest((node["name"] for node in nodes), width)
     busy = max((len(busy_text(node)) for node in nodes), default=0)
-    if len(nodes) <= rows:
-        return [_line(_node(node, names, busy), width) for node in nodes] or ["no machine runs tasks"]
+    if not nodes:
+        return ["no machine runs tasks"]
+    if len(nodes) < rows:
+        return _node_table(nodes, names, busy, width)
     chars = names + busy + BAR_CHARS + 4
     columns = max(1, (width + GAP_CHARS) // (chars + GAP_CHARS))
     more = []
     if len(nodes) > rows * columns:
         shown = (rows - 1) * columns
         more = [f"and {len(nodes) - shown:,} more: taskd node list"]
-        nodes = sorted(nodes, key=lambda node: node["state"] == "up" and not node["note"])[:shown]
+        nodes = sorted(nodes, key=lambda node: not _notes(node))[:shown]
     found = [_line(_node(node, names, busy), min(chars, width), is_padded=True) for node in nodes]
     return [(" " * GAP_CHARS).join(found[at : at + columns]) for at in range(0, len(found), columns)] + more
 
 
-def _node(node: Json, names: int, busy: int) -> Iterable[Part]:
-    yield f"{_cell(node['name'], names)}  {busy_text(node):>{busy}}  ", None
-    if node["state"] == "up" and not node["note"]:
-        yield from _bar(node["running"], node["slots"], min(node["slots"], BAR_CHARS), "■□")
-        return
+def _node_table(nodes: list[Json], names: int, busy: int, width: int) -> list[str]:
+    """A head, and a line for each machine: its slots, its measured load, what is special about it, and who uses it."""
+    bars = max(min(node["slots"], BAR_CHARS) for node in nodes)
+    slots = max(busy + 2 + bars, len("SLOTS"))
+    head = f"{'':<{names}}  {'SLOTS':<{slots}}  USED CPU  MEM"
+    lines = [_line([(head, "bright_black")], width)]
+    for node in nodes:
+        chars = min(node["slots"], BAR_CHARS) if node["state"] == "up" else 0
+        cpus = _percent(node["used"].get("cpus"))
+        memory = _percent(node["used"].get("memory"))
+        parts: list[Part] = [(f"{_cell(node['name'], names)}  {busy_text(node):>{busy}}", None)]
+        parts += [(" " * min(2, slots - busy), None), *_bar(node["running"], node["slots"], chars, "■□")]
+        parts.append((" " * (slots - busy - 2 - chars) + f"  {cpus:>8} {memory:>4}", None))
+        for text, colour in _notes(node):
+            parts += [("  ", None), (text, colour)]
+        owners = ", ".join(f"{clean(owner)} {count}" for owner, count in node["owners"].items())
+        lines.append(_line([*parts, (f"  {owners}" if owners else "", None)], width))
+    return lines
+
+
+def _percent(part: float | None) -> str:
+    return "" if part is None else f"{part:.0%}"
+
+
+def _notes(node: Json) -> list[Part]:
+    """Why a machine, or a GPU of it, takes no new tasks."""
+    notes: list[Part] = []
     if node["state"] != "up":
-        yield node["state"], "red" if node["state"] == "lost" else "yellow"
-    yield (": " if node["state"] != "up" and node["note"] else "") + clean(node["note"]), None
+        text = ": ".join(filter(None, (node["state"], clean(node["note"]))))
+        notes.append((text, "red" if node["state"] == "lost" else "yellow"))
+    elif node["note"]:
+        notes.append((clean(node["note"]), None))
+    if node["gpus_outside"]:
+        notes.append((outside_text(node["gpus_outside"]), "yellow"))
+    return notes
+
+
+def _node(node: Json, names: int, busy: int) -> Iterable[Part]:
+    """The short form, for several machines on a line."""
+    yield f"{_cell(node['name'], names)}  {busy_text(node):>{busy}}  ", None
+    yield from _notes(node)[:1] or _bar(node["running"], node["slots"], min(node["slots"], BAR_CHARS), "■□")
 
 
 def _widest(texts: Iterable[str], width: int) -> int:

@@ -225,6 +225,37 @@ class Explanation(View, frozen=True):
     nodes: list[NodeFit] = []
 
 
+class Gpu(View, frozen=True):
+    """One GPU of a node. `load` is from 0 to 1. None: the driver does not know."""
+
+    name: str
+    model: str = ""
+    memory: int | None = None
+    memory_used: int | None = None
+    load: float | None = None
+    is_used_outside: bool = False  # by a program that taskd did not start, so no new task gets it
+
+
+class MachineUsage(View, frozen=True):
+    """What is really used of a whole machine, by tasks and by all other programs. `cpu_load` is from 0 to 1."""
+
+    cpus: int = 0
+    cpu_load: float = 0.0
+    memory: int = 0
+    memory_available: int = 0
+    disk_free: int | None = None
+    gpus: list[Gpu] = []
+
+
+class RunningTask(View, frozen=True):
+    """A task that runs on a node. `name` and `command` are empty if the caller may not see them."""
+
+    id: str
+    owner: str = ""
+    name: str = ""
+    command: str = ""
+
+
 class Node(View, frozen=True):
     """One node of the cluster, as the leader sees it. `waiting` counts tasks that it received but has not started."""
 
@@ -239,7 +270,9 @@ class Node(View, frozen=True):
     running: int = 0
     waiting: int = 0
     capacity: dict[str, float] = {}
-    used: dict[str, float] = {}
+    reserved: dict[str, float] = {}  # what its tasks have asked for
+    usage: MachineUsage | None = None  # what is measured there
+    tasks: list[RunningTask] = []  # the ten that have run longest
     labels: dict[str, str] = {}
     types: list[str] = []
     clock_offset_s: float | None = None

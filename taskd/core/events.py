@@ -300,6 +300,12 @@ class OfferChanged(Event, frozen=True):
     ends_running: bool = False
 
 
+class UsageMeasured(Event, frozen=True):
+    """What is really used of this worker's machine. The core only passes it on."""
+
+    usage: msg.Usage
+
+
 class ClockRead(Event, frozen=True):
     """What to add to the monotonic `now` to get UTC; told at start and whenever the clock was set."""
 

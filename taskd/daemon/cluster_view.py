@@ -26,6 +26,7 @@ from taskd.core.leader.roster import KnownWorker
 from taskd.core.replication.standbys import StandbyView
 from taskd.core.scheduler import Scheduler
 from taskd.core.tasks.spec import TaskState
+from taskd.daemon.machine_view import node_tasks, usage_view
 from taskd.daemon.shell import Shell, monotonic
 from taskd.net.mesh import PeerView
 from taskd.protocol.messages import NodeInfo
@@ -222,8 +223,10 @@ class Views:
             slots=offer.slots if offer is not None else 0,
             running=running,
             waiting=len(worker.assigned) - running if worker is not None else 0,
-            capacity=_amounts(offer.capacity) if offer is not None else {},
-            used=_amounts(worker.used) if worker is not None else {},
+            capacity=_amounts(offer.full_capacity) if offer is not None else {},
+            reserved=_amounts(worker.used) if worker is not None else {},
+            usage=usage_view(worker.usage) if worker is not None else None,
+            tasks=node_tasks(worker) if worker is not None else [],
             labels=offer.labels if offer is not None else {},
             types=sorted(worker.types) if worker is not None else [],
             clock_offset_s=0.0 if is_self else peer.clock_offset_s if peer is not None else None,

@@ -12,6 +12,7 @@ from taskd.api.schema.live import Live, LiveCurves, LiveNode, LiveOwner, LiveWai
 from taskd.core.leader.explain import explain_ready
 from taskd.core.leader.roster import KnownWorker
 from taskd.core.scheduler import Scheduler
+from taskd.daemon.machine_view import gpus_outside, node_owners, used_amounts, used_totals
 from taskd.protocol.messages import id_text
 
 SHAPES_MAX = 50  # For so many kinds of tasks the reason why they wait is looked for.
@@ -48,7 +49,9 @@ def digest(
         taken.update({name: min(amount, capacity.get(name, 0)) for name, amount in worker.used.items()})
     nodes = sorted(map(_node, workers), key=lambda it: (it.name, it.node_id))
     roster.count_totals()
-    totals = {name: total for name, total in roster.order.totals.items() if total and name != "slots"}
+    capacities = Counter(roster.order.totals)
+    capacities["gpus"] += sum(worker.offer.withheld_gpus for worker in workers if worker.is_here)
+    totals = {name: total for name, total in capacities.items() if total and name != "slots"}
     running = sum(it.running for it in nodes if it.state not in ("lost", "stopped"))
     free = sum(it.slots - it.running for it in nodes if it.state == "up")
     return Live(
@@ -56,7 +59,8 @@ def digest(
         leader=cluster.leader_name or "",
         disks=1 + sum(1 for replica in cluster.replicas if replica.replication == "in_sync"), tasks=cluster.tasks,
         ended=rates[0], failed=rates[1], slots=(running, running + free),
-        use={name: (taken[name] / UNIT, total / UNIT) for name, total in totals.items()},
+        reserved={name: (taken[name] / UNIT, total / UNIT) for name, total in totals.items()},
+        used=used_totals(workers),
         nodes=nodes, owners=_owners(scheduler, running), waits=waits, curves=curves,
     )  # fmt: skip
 
@@ -70,15 +74,27 @@ def _node(worker: KnownWorker) -> LiveNode:
     else:
         state = "up"
     slots = worker.offer.slots
-    return LiveNode(worker.node_id, worker.name, state, slots, min(len(worker.assigned), slots), note)
+    return LiveNode(
+        node_id=worker.node_id,
+        name=worker.name,
+        state=state,
+        slots=slots,
+        running=min(len(worker.assigned), slots),
+        note=note,
+        used={name: round(used / whole, 2) for name, (used, whole) in used_amounts(worker.usage).items()},
+        owners=node_owners(worker),
+        gpus_outside=gpus_outside(worker.usage),
+    )
 
 
 def _owners(scheduler: Scheduler, running: int) -> list[LiveOwner]:
     order, waiting = scheduler.roster.order, Counter[str]()
     for shape, count in scheduler.holdings.queue.waiting().items():
         waiting[shape.owner] += count
-    for (*_, owner), count in _to_come(scheduler).items():
-        waiting[owner] += count
+    for _, array in scheduler.holdings.families.with_array():
+        progress = scheduler.progress(array.id)
+        if progress is not None and progress.to_come:
+            waiting[array.spec.owner] += progress.to_come
     # Short tasks are given to workers before there is a free slot. Of these each owner has the same part.
     begun = min(1.0, running / max(1, sum(used["slots"] for used in order.by_owner.values())))
     found = []

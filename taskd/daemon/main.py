@@ -219,6 +219,8 @@ class Daemon:
             background.start(files.keep_tidy(store, shell.node.scheduler.named))
         if work is not None:
             files.on_reachable = lambda: shell.tell(ev.OfferChanged(work.offer()))
+            background.start(work.gpus.run())
+            background.start(work.usage.run(lambda usage: shell.tell(ev.UsageMeasured(usage))))
             background.start(work.keep_tidy())
             background.start(work.closing.watch(shell, work.offer))
             # Not earlier: a module may hang, and the service manager would give up on this daemon.

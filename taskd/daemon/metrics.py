@@ -14,6 +14,7 @@ from prometheus_client.registry import Collector
 
 from taskd.core.scheduler import Scheduler
 from taskd.core.stats import Histogram
+from taskd.daemon.machine_view import gpus_outside, used_amounts
 from taskd.daemon.shell import Shell, monotonic
 from taskd.net.mesh import PeerView
 from taskd.version import VERSION
@@ -85,6 +86,7 @@ class NodeCollector(Collector):
         yield GaugeMetricFamily("taskd_in_sync", text, value=scheduler.is_in_sync)
         if is_leader:
             yield from self._live(scheduler)
+            yield from self._machines(scheduler)
             yield from self._copies(scheduler)
 
     def _by_type(self, family: CounterMetricFamily, counts: Iterable[tuple[Sequence[str], int]]) -> Metric:
@@ -92,6 +94,22 @@ class NodeCollector(Collector):
         for (type, *others), count in counts:
             sums["" if self._hides_types else type, *others] += count
         return _each(family, sums.items())
+
+    def _machines(self, scheduler: Scheduler) -> Iterator[Metric]:
+        text = "The measured load of a worker's whole machine, from 0 to 1."
+        load = GaugeMetricFamily("taskd_node_used_ratio", text, labels=["node", "resource"])
+        disk = GaugeMetricFamily("taskd_node_disk_free_bytes", "Free space where tasks run.", labels=["node"])
+        outside = GaugeMetricFamily("taskd_node_gpus_outside", "GPUs in use outside taskd.", labels=["node"])
+        for worker in scheduler.roster:
+            if worker.usage is None:
+                continue
+            for name, (used, whole) in used_amounts(worker.usage).items():
+                load.add_metric([worker.name, name], used / whole)
+            if worker.usage.disk_free_bytes is not None:
+                disk.add_metric([worker.name], worker.usage.disk_free_bytes)
+            if worker.usage.gpus:
+                outside.add_metric([worker.name], len(gpus_outside(worker.usage)))
+        yield from (load, disk, outside)
 
     def _copies(self, scheduler: Scheduler) -> Iterator[Metric]:
         is_replicated = scheduler.durability == "replicated"
@@ -122,9 +140,9 @@ class NodeCollector(Collector):
         text = "What a worker offers; memory in bytes."
         capacity = GaugeMetricFamily("taskd_node_resource_capacity", text, labels=labels)
         yield _each(capacity, (((it.name, name), amount / 1000) for it, name, amount in amounts))
-        text = "What its attempts take; memory in bytes."
-        used = GaugeMetricFamily("taskd_node_resource_used", text, labels=labels)
-        yield _each(used, (((it.name, name), it.used.get(name, 0) / 1000) for it, name, _ in amounts))
+        text = "What its tasks have asked for; memory in bytes."
+        reserved = GaugeMetricFamily("taskd_node_resource_reserved", text, labels=labels)
+        yield _each(reserved, (((it.name, name), it.used.get(name, 0) / 1000) for it, name, _ in amounts))
 
 
 def _each(family: _Family, values: Iterable[tuple[Sequence[str], float]]) -> _Family:

@@ -154,6 +154,7 @@ async def start_worker(
     )  # fmt: skip
     await work.runner.open()
     stack.push_async_callback(work.runner.close)
+    await work.gpus.open()
     return work
 
 
@@ -186,6 +187,7 @@ def open_shell(
     if work is not None:
         shell.runner = work.runner
         work.on_progress = shell.progressed
+        work.on_gpus_changed = lambda: shell.tell(ev.OfferChanged(work.offer()))
         shell.tell(work.load_journal())
     return shell
 

@@ -6,12 +6,12 @@ import asyncio
 import os
 import pwd
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
 from msgspec.structs import replace
 
-from taskd import paths
+from taskd import paths, user_pool
 from taskd.config.settings import WorkerSection
 from taskd.core.events import JournalLoaded
 from taskd.core.tasks.access import SUBMITTERS_LABEL, guards
@@ -20,10 +20,12 @@ from taskd.daemon.capacity import offer
 from taskd.daemon.closing import Closing
 from taskd.daemon.devices import Devices
 from taskd.daemon.files import Files
+from taskd.daemon.gpus import GpuMonitor
 from taskd.daemon.inputs import Inputs
 from taskd.daemon.logs import log
 from taskd.daemon.software import Software
 from taskd.daemon.threads import with_thread_counts
+from taskd.daemon.usage import UsageMeter
 from taskd.errors import ConfigError
 from taskd.protocol.messages import AttemptEnded, AttemptStarted, Offer
 from taskd.runner.base import OnProgress, Workplace, base_environment
@@ -58,6 +60,7 @@ class Work:
         self.journal = journal
         self.files = files
         self.on_progress: OnProgress | None = None  # set before the first attempt is started
+        self.on_gpus_changed: Callable[[], None] = lambda: None  # The offer has other GPUs or labels now.
         self.closing = Closing(directory / "pause.json")
         self.offered = settings  # the part of the offer that a reload can change
         self.holds_scheduler_key = holds_scheduler_key
@@ -66,6 +69,10 @@ class Work:
         place = Workplace(directory, socket, store_id.hex(), is_for_submitters)
         self.supervisor = _supervisor_client(place, settings)
         self._devices, self._software = Devices(settings), Software(settings)
+        self.gpus = GpuMonitor(self._devices, self.supervisor.query_gpus, self._check_gpus)
+        self._offered_gpus: tuple[int, dict[str, str]] = (0, {})  # in the last offer: the withheld amount, and labels
+        tasks_directory = Path(user_pool.DIRECTORY).parent if self.supervisor.is_service else directory
+        self.usage = UsageMeter(tasks_directory, self.gpus.usage)
         self._is_open = settings.task_user != "" or self.supervisor.is_service  # to tasks of all users
         self.output = Output(directory)
         slots = offer(settings, ()).slots
@@ -103,9 +110,17 @@ class Work:
         assert self.on_progress is not None
         for attempt in ended if self.inputs.lent else ():
             self.inputs.lent.pop(attempt.key, None)
-        for attempt in ended if self._devices.held else ():
-            self._devices.release(attempt.key)
+        if ended and self._devices.held:
+            for attempt in ended:
+                self._devices.release(attempt.key)
+            if self._devices.withheld_amount:
+                self._check_gpus()  # Before the node can start another attempt in their place.
         self.on_progress(started, ended)
+
+    def _check_gpus(self) -> None:
+        """A new offer gives back the attempts that wait here, so it is made only if its GPUs or labels differ."""
+        if (self._devices.withheld_amount, self.gpus.labels()) != self._offered_gpus:
+            self.on_gpus_changed()
 
     def load_journal(self) -> JournalLoaded:
         """What the last daemon of this worker left, on the disk and running."""
@@ -133,6 +148,8 @@ class Work:
         found = self.closing.applied(offer(self.offered, self.pool.handlers), self.offered.hours)
         pythons = {PYTHON_LABEL + version: "yes" for version in self.python.pythons}
         found = replace(found, labels=found.labels | pythons | self._software.labels)
+        found = self._devices.applied(replace(found, labels=self.gpus.labels() | found.labels))
+        self._offered_gpus = (self._devices.withheld_amount, self.gpus.labels())
         if self.files.is_reachable:
             found = replace(found, labels={**found.labels, FILES_LABEL: "yes"})
         if self._settings.task_user == SUBMITTER:

@@ -21,6 +21,7 @@ Unsigned = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
 Epoch = Annotated[int, Meta(ge=0, le=(1 << 48) - 1)]
 # UTC seconds until the year 5138. NaN or a far-off time would crash the code that formats it as a date.
 Moment = Annotated[float, Meta(ge=0, le=1e11)]
+Fraction = Annotated[float, Meta(ge=0, le=1)]
 Proof = Annotated[bytes, Meta(max_length=64)]
 Seal = Annotated[bytes, Meta(max_length=16)]
 Name = Annotated[str, Meta(max_length=255)]
@@ -36,6 +37,7 @@ CHUNK_BYTES_MAX = 1 << 20  # Of one part of a relayed body: small enough that he
 SCHEDULERS_TOLD_MAX = 32
 # At one worker, running or waiting, and in each list of its messages: no event loop is busy with them for 50 ms.
 ATTEMPTS_MAX = 2000
+GPUS_MAX = 64  # In the Usage of one worker.
 PROGRESS_CHARS_MAX = 200  # What a task says about its progress fits into a line.
 FORGOTTEN_S = 7 * 86_400.0
 FORGOTTEN_MAX = 1000
@@ -224,6 +226,14 @@ class Offer(Part, frozen=True):
     types: Annotated[tuple[PrintableName, ...], Meta(max_length=100)]  # Built-in types: command, http.
     handlers: Annotated[tuple[HandlerInfo, ...], Meta(max_length=4096)] = ()
     closed: Text = ""  # Why it takes no tasks now, after "is": "paused by alice until 17:30". Slots are 0 then.
+    withheld_gpus: Unsigned = 0  # In use outside taskd, and therefore not in `capacity`.
+
+    @property
+    def full_capacity(self) -> dict[str, int]:
+        """The capacity when no GPU is in use outside taskd."""
+        if not self.withheld_gpus:
+            return self.capacity
+        return {**self.capacity, "gpus": self.capacity.get("gpus", 0) + self.withheld_gpus}
 
 
 NOTHING_OFFERED = Offer(0, {}, {}, ())
@@ -241,6 +251,17 @@ class Problem(Part, frozen=True):
     advice: Text
     subject: Text = ""
     since_s: Moment = 0.0
+
+
+class GpuUsage(Part, frozen=True):
+    """One GPU of a worker. `name` is what CUDA_VISIBLE_DEVICES calls it. None or empty: the driver does not know."""
+
+    name: PrintableName
+    model: PrintableName
+    memory_bytes: Unsigned | None
+    memory_used_bytes: Unsigned | None
+    load: Fraction | None
+    is_used_outside: bool  # by a program that taskd did not start
 
 
 class Assignment(Part, frozen=True):
@@ -549,6 +570,18 @@ class Offering(Message, frozen=True):
     offer: Offer
 
 
+class Usage(Message, frozen=True):
+    """What all programs use of a worker's whole machine. It is only shown: no decision depends on it. Sent after
+    Registered, at each large change, and every minute."""
+
+    cpus: Annotated[int, Meta(ge=0, le=1_000_000)]
+    cpu_load: Fraction
+    memory_bytes: Unsigned
+    memory_available_bytes: Unsigned
+    disk_free_bytes: Unsigned | None  # where tasks run
+    gpus: Annotated[tuple[GpuUsage, ...], Meta(max_length=GPUS_MAX)] = ()
+
+
 # -- From leader to worker ---------------------------------------------------------------------------------------------
 
 
@@ -604,7 +637,7 @@ _RULES: tuple[tuple[frozenset[Role], int, tuple[type[Message], ...]], ...] = (
     (_SCHEDULER, _NOW_AND_THEN, (Schedulers, Denied)),
     (_SCHEDULER, _OFTEN, (Page, PageTaken)),
     (_SCHEDULER, _DATA, (Replicate, Replicated, Run, Cancel, Recall, Acknowledged)),
-    (_WORKER, _SELDOM, (Register, Inventory)),
+    (_WORKER, _SELDOM, (Register, Inventory, Usage)),
     (_WORKER, _NOW_AND_THEN, (Offering,)),
     (_WORKER, _DATA, (Started, Finished)),
 )

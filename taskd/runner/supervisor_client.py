@@ -8,7 +8,7 @@ import logging
 import os
 import socket
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Protocol
 
@@ -72,6 +72,7 @@ class SupervisorClient:
         self._signals: dict[str, msg.SupervisorMessage] = {}  # the last one for each process, to send it again
         self._abandoned: set[str] = set()  # processes that were reported as lost, and were found again
         self._ended: list[str] = []  # processes whose ends are written down
+        self._on_gpus: Callable[[msg.GpuReport], None] = lambda report: None
         self._keeper: asyncio.Task[None] | None = None
         self._lost = asyncio.Event()
         self._has_dismissed = False
@@ -154,6 +155,12 @@ class SupervisorClient:
         """Kill a process and its descendants if together they use more memory than this now."""
         if self._channel is not None:
             self._send(msg.CheckMemory(name, limit_bytes))
+
+    def query_gpus(self, message: msg.QueryGpus, on_report: Callable[[msg.GpuReport], None]) -> None:
+        """Have nvidia-smi run. A supervisor that is away, or whose last nvidia-smi still runs, sends no report."""
+        self._on_gpus = on_report
+        if self._channel is not None:
+            self._send(message)
 
     def _signal(self, name: str, message: msg.SupervisorMessage) -> None:
         if name in self._owners:
@@ -304,6 +311,8 @@ class SupervisorClient:
     def _on_message(self, message: msg.FromSupervisor | None) -> None:
         if isinstance(message, msg.Alive):
             self._is_alive = True
+        elif isinstance(message, msg.GpuReport):
+            self._on_gpus(message)
         elif isinstance(message, msg.News):
             for began in message.began:
                 if (owner := self._owners.get(began.name)) is not None:

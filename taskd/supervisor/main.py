@@ -168,6 +168,8 @@ class SupervisorServer:
             self._supervisor.on_terminate(message)
         elif isinstance(message, msg.KillProcess):
             self._supervisor.on_kill(message)
+        elif isinstance(message, msg.QueryGpus):
+            self._supervisor.on_query_gpus(message)
         elif isinstance(message, msg.CheckMemory):
             self._supervisor.on_check_memory(message)
         else:

@@ -119,6 +119,12 @@ class Forget(SupervisorMessage, frozen=True):
     names: tuple[str, ...]
 
 
+class QueryGpus(SupervisorMessage, frozen=True):
+    """Asks for a GpuReport. Each call of nvidia-smi is killed after `time_max_s`."""
+
+    time_max_s: float
+
+
 class Leave(SupervisorMessage, frozen=True):
     """Exit if nothing runs. A newer supervisor takes over, or the worker has stopped."""
 
@@ -182,12 +188,42 @@ class News(SupervisorMessage, frozen=True):
     ended: tuple[ProcessEnded, ...] = ()
 
 
+class FoundGpu(SupervisorValue, frozen=True):
+    """One GPU as nvidia-smi lists it. None or empty: the driver does not know."""
+
+    index: str
+    uuid: str
+    model: str
+    memory_mib: int | None
+    memory_used_mib: int | None
+    load_percent: int | None
+    is_used_outside: bool  # by a process that does not belong to a task
+
+
+class GpuReport(SupervisorMessage, frozen=True):
+    """Answers QueryGpus. Without nvidia-smi, it has no GPUs and no error."""
+
+    gpus: tuple[FoundGpu, ...] = ()
+    error: str = ""
+
+
 class Alive(SupervisorMessage, frozen=True):
     """Answers a Probe."""
 
 
-FromWorker = Connect | Configure | StartProcess | TerminateProcess | KillProcess | CheckMemory | Forget | Leave | Probe
-FromSupervisor = Welcome | Declined | News | Alive
+FromWorker = (
+    Connect
+    | Configure
+    | StartProcess
+    | TerminateProcess
+    | KillProcess
+    | CheckMemory
+    | Forget
+    | Leave
+    | Probe
+    | QueryGpus
+)
+FromSupervisor = Welcome | Declined | News | Alive | GpuReport
 
 encode = msgspec.msgpack.Encoder().encode
 decode_command_line = msgspec.msgpack.Decoder(CommandLine).decode

@@ -34,6 +34,15 @@ def descendants(parent: int | None = None) -> list[int]:
     return found
 
 
+def is_descendant(pid: int, ancestor: int) -> bool:
+    """Whether a process is a child of `ancestor`, or a child of a child, and so on. False if it has ended."""
+    while pid > 0:
+        pid = _parent_of(pid)
+        if pid == ancestor:
+            return True
+    return False
+
+
 def signal_groups(pids: Iterable[int], number: int) -> None:
     """Send a signal once to the process group of each of these processes, but never to our own group.
 

@@ -19,6 +19,7 @@ from taskd.supervisor import messages as msg
 from taskd.supervisor.cgroups import Cgroups
 from taskd.supervisor.children import ChildProcesses
 from taskd.supervisor.disk_guard import DiskGuard
+from taskd.supervisor.gpus import GpuQueries
 from taskd.supervisor.owner_users import OwnerUsers
 from taskd.supervisor.shim import ProcessEnvironment
 from taskd.supervisor.shim_pool import ShimKey, ShimPool
@@ -54,7 +55,7 @@ class Supervisor:
     def __init__(
         self,
         loop: Loop,
-        tell: Callable[[msg.News], None],
+        tell: Callable[[msg.News | msg.GpuReport], None],
         directory: str,
         task_user: TaskIdentity,
         owner_users: OwnerUsers | None,
@@ -73,6 +74,7 @@ class Supervisor:
         self._processes_max = processes_max
         self._users = UserLookup(children, submitters)
         self._shims = ShimPool(loop, children, Workdirs(children, directory))
+        self._gpus = GpuQueries(children, task_user, processes_max, tell)
         self._disk_guard = DiskGuard(directory)
         self._common = ProcessEnvironment({}, msg.Configure(processes_max=processes_max))
         self._processes: dict[str, SupervisedProcess] = {}
@@ -180,6 +182,10 @@ class Supervisor:
         """Kill a process and its descendants if they exceed this limit."""
         if (process := self._processes.get(message.name)) is not None:
             process.check_memory(message)
+
+    def on_query_gpus(self, message: msg.QueryGpus) -> None:
+        """Run nvidia-smi with the environment of tasks. Their user must not read the variables of this process."""
+        self._gpus.query(self._common.variables, message.time_max_s)
 
     def on_forget(self, message: msg.Forget) -> None:
         """These ends are in the journal of the worker."""

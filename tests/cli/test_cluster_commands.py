@@ -99,9 +99,9 @@ def test_schedules_in_short_and_why_a_run_was_skipped(taskd: Taskd, daemon: Fake
 def test_nodes_are_listed_and_shown(taskd: Taskd, daemon: FakeDaemon) -> None:
     daemon.nodes[1].update(clock_offset_s=-90.0)
     lines = taskd("node", "list").out.splitlines()
-    assert lines[0].split() == ["NAME", "STATE", "BUSY", "ROLES", "HAS", "CLOCK", "ID", "NOTE"]
-    assert lines[1].split() == ["head", "(leads)", "up", "-", "scheduler", "-", "ok", "1"]
-    assert lines[2].split() == ["arm", "up", "1/4", "worker", "cpus", "4,", "memory", "8GiB", "-1m30s", "2"]
+    assert lines[0].split() == ["NAME", "STATE", "BUSY", "CPU/MEM", "USED", "ROLES", "HAS", "CLOCK", "ID", "NOTE"]
+    assert lines[1].split() == ["head", "(leads)", "up", "-", "-", "scheduler", "-", "ok", "1"]
+    assert lines[2].split() == ["arm", "up", "1/4", "-", "worker", "cpus", "4,", "memory", "8GiB", "-1m30s", "2"]
     daemon.nodes[1].update(state="lost", seen=time.time() - 61.5, clock_offset_s=None)
     assert taskd("node", "list").out.splitlines()[2].endswith("-      2   last seen 1m2s ago")
     daemon.nodes[1]["drain_reason"] = "kernel\x1b"
@@ -109,7 +109,7 @@ def test_nodes_are_listed_and_shown(taskd: Taskd, daemon: FakeDaemon) -> None:
     daemon.nodes[1].update(state="up", drain_reason="", clock_offset_s=-90.0)
     assert [json.loads(line)["name"] for line in taskd("node", "list", "--json").out.splitlines()] == ["head", "arm"]
     page = taskd("node", "show", "arm").out
-    for text in ("arm  up", "cpus        1 of 4 used", "memory      0B of 8GiB used", "labels      os=debian"):
+    for text in ("arm  up", "cpus        1 of 4 reserved", "memory      0B of 8GiB reserved", "labels      os=debian"):
         assert text in page
     assert json.loads(taskd("node", "show", "2", "--json").out)["name"] == "arm"
     ran = taskd("node", "show", "nobody")

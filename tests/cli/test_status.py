@@ -27,10 +27,12 @@ Start = Callable[..., "subprocess.Popen[bytes]"]
 AT_S = 1_767_225_600.0
 LIVE = Live(
     at=AT_S, cluster="lab", health="ok", why="", leader="ada", disks=2, tasks={"queued": 812_004, "running": 25},
-    ended=1203.4, failed=0.25, slots=(25, 34), use={"cpus": (498.0, 640.0), "gpus": (0.0, 0.0), "memory": (1.0, 1e12)},
+    ended=1203.4, failed=0.25, slots=(25, 34),
+    reserved={"cpus": (498.0, 640.0), "gpus": (8.0, 8.0), "memory": (1.0, 1e12), "fpga": (0.0, 0.0)},
+    used={"cpus": (64.0, 640.0), "gpus": (4.0, 8.0), "memory": (4e11, 1e12)},
     nodes=[
-        LiveNode(1, "ada", "up", 16, 12, ""),
-        LiveNode(2, "bob", "up", 8, 5, ""),
+        LiveNode(1, "ada", "up", 16, 12, "", {"cpus": 1.0, "memory": 0.4}, {"ann": 10, "ben": 2}),
+        LiveNode(2, "bob", "up", 8, 5, "", {"cpus": 0.03, "memory": 0.07}, {"ann": 5}, ["0"]),
         LiveNode(3, "eve", "drained", 8, 0, "new disk"),
         LiveNode(4, "workstation-7", "up", 0, 1, "paused by ana until 17:30"),
         LiveNode(5, "zoe", "lost", 2, 0, ""),
@@ -59,7 +61,8 @@ def test_the_picture_answers_all_questions_on_80_columns() -> None:
     assert drawn(LIVE) == drawn(LIVE, height=None) == [
         f"● all well   lab   ada leads   2 disks   {at}",
         "tasks 812,004 queued, 25 running   1,203/s ended   0.25/s failed",
-        "slots ███████░░░ 74%   cpus ████████░░ 78%   memory █░░░░░░░░░ 0%",
+        "reserved  cpus ████░ 78%   memory █░░░░ 0%    gpus █████ 100%  slots ████░ 74%",
+        "used      cpus █░░░░ 10%   memory ██░░░ 40%   gpus ██░░░ 50%",
         "",
         "WAIT  811,950 resize  all slots are busy, about 38m left",
         "NEVER       4 fold    512 GB, best has 256",
@@ -67,11 +70,12 @@ def test_the_picture_answers_all_questions_on_80_columns() -> None:
         "FAIL  9 render  1m ago on bob: exit 1: CUDA out of memory",
         "FAIL  5 fetch   2h ago on 2 machines: timed out",
         "",
-        "ada            12/16  ■■■■■■■■□□",
-        "bob              5/8  ■■■■■□□□",
-        "eve              0/8  drained: new disk",
-        "workstation-7    1/0  paused by ana until 17:30",
-        "zoe              0/2  lost",
+        "               SLOTS              USED CPU  MEM",
+        "ada            12/16  ■■■■■■■■□□      100%  40%  ann 10, ben 2",
+        "bob              5/8  ■■■■■□□□          3%   7%  GPU 0: in use outside taskd  a…",
+        "eve              0/8                             drained: new disk",
+        "workstation-7    1/0                             paused by ana until 17:30",
+        "zoe              0/2                             lost",
         "zora               -",
     ]  # fmt: skip
 
@@ -96,13 +100,13 @@ def test_many_machines_share_lines_and_those_in_trouble_are_always_shown(width: 
 def test_texts_of_other_people_cannot_control_the_terminal() -> None:
     evil = "計\x1b]0;owned\x07\n"
     live = replace(
-        LIVE, cluster=evil, why=evil, leader=evil, use={evil: (1.0, 2.0)},
-        nodes=[LiveNode(1, evil, "lost", 1, 1, evil)],
+        LIVE, cluster=evil, why=evil, leader=evil, reserved={evil: (1.0, 2.0)},
+        nodes=[LiveNode(1, evil, "lost", 1, 1, evil, {}, {evil: 1}, [evil])],
         waits=[LiveWait(evil, evil, 1, evil, evil, False, None)],
     )  # fmt: skip
     text = "".join(drawn(live, [Failure(1, evil, evil, evil, evil, "failed", [evil], "ann", AT_S, [])], 500))
     assert text.isprintable()
-    assert text.count("owned") == 11
+    assert text.count("owned") == 13
 
 
 def test_without_a_leader_the_own_node_says_why(taskd: Taskd, daemon: FakeDaemon) -> None:

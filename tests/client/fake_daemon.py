@@ -688,8 +688,10 @@ class FakeDaemon:
         await response.write(b"retry: 1000\n\nevent: leader.changed\ndata: {}\n\n")
         while True:
             fields = ("node_id", "name", "state", "slots", "running")
+            unmeasured: Json = {"used": {}, "owners": {}, "gpus_outside": []}
             nodes = [
                 {**{field: node[field] for field in fields}, "note": node["drain_reason"] or node.get("closed", "")}
+                | unmeasured
                 for node in self.nodes
                 if "worker" in node["roles"]
             ]
@@ -796,7 +798,8 @@ def node_view(node_id: int, name: str, *roles: str, is_leader: bool = False) -> 
         "version": "0.1.0", "address": "10.0.0.1:7710", "slots": 4 if is_worker else 0,
         "running": 1 if is_worker else 0, "waiting": 0,
         "capacity": {"cpus": 4.0, "memory": float(8 << 30)} if is_worker else {},
-        "used": {"cpus": 1.0} if is_worker else {}, "labels": {"os": "debian", "files": "yes"} if is_worker else {},
+        "reserved": {"cpus": 1.0} if is_worker else {},
+        "labels": {"os": "debian", "files": "yes"} if is_worker else {},
         "types": ["command", "echo"] if is_worker else [], "clock_offset_s": 0.001, "round_trip_s": 0.0004,
         "drain_reason": "", "seen": 1_767_225_600.0,
     }  # fmt: skip
@@ -816,7 +819,8 @@ CLUSTER: Json = {
 }  # fmt: skip
 LIVE: Json = {
     "cluster": "default", "health": "ok", "why": "", "leader": "head", "disks": 1, "tasks": {"queued": 2, "running": 1},
-    "ended": 0.0, "failed": 0.0, "slots": [1, 4], "use": {"cpus": [1.0, 4.0]}, "owners": [], "waits": [],
+    "ended": 0.0, "failed": 0.0, "slots": [1, 4], "reserved": {"cpus": [1.0, 4.0]}, "used": {},
+    "owners": [], "waits": [],
     "curves": {"step_s": 5, "running": [], "waiting": [], "ended": [], "failed": []},
 }  # fmt: skip
 EXPLANATION: Json = {

@@ -29,6 +29,9 @@ PAIRS = (
     (cluster.Handlers, answers.Handlers),
     (cluster.Queues, answers.Queues),
     (cluster.NodeView, answers.Node),
+    (cluster.UsageView, answers.MachineUsage),
+    (cluster.GpuView, answers.Gpu),
+    (cluster.NodeTask, answers.RunningTask),
     (cluster.Nodes, answers.Nodes),
     (cluster.SchedulerView, answers.Scheduler),
 )

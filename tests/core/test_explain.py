@@ -294,3 +294,13 @@ def test_the_shares_of_two_users(world: World) -> None:
         world.end(task, took_s=100.0)
     assert why(world, first[-1]).reason == "Resources"
     assert why(world, first[-1]).position == 15
+
+
+def test_a_gpu_that_is_in_use_outside_taskd_is_waited_for(world: World) -> None:
+    world.cluster(offer=replace(offer(), capacity={"cpus": 2000, "gpus": 0}, withheld_gpus=1000))
+    (task,) = world.submit(resources={"gpus": 1000})
+    assert why(world, task).reason == "Resources"
+    assert why(world, task).text == "it waits while GPUs are in use outside taskd on node11"
+    assert fit(world, task) == Fit(11, "node11", False, True, "has 1 of its GPUs in use outside taskd")
+    (too_large,) = world.submit(resources={"gpus": 2000})
+    assert fit(world, too_large) == Fit(11, "node11", False, False, "has 1 of gpus, 2 asked")

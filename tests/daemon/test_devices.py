@@ -11,7 +11,7 @@ from taskd.config.settings import WorkerSection
 from taskd.core.effects import Begin
 from taskd.core.tasks.spec import TaskSpec, units
 from taskd.daemon.devices import Devices
-from taskd.protocol.messages import AttemptKey, Term
+from taskd.protocol.messages import AttemptKey, Offer, Term
 
 GPUS = "TASKD_RESOURCE_GPUS"
 
@@ -92,3 +92,16 @@ def test_amd_has_a_variable_of_its_own(worker: Callable[..., Devices], tmp_path:
     (node / "mem_banks/0/properties").write_text(f"heap_type 1\nsize_in_bytes {8 << 30}\nflags 0\n")
     env = worker().into(begin(1, gpus=1)).spec.env
     assert (env["ROCR_VISIBLE_DEVICES"], "CUDA_VISIBLE_DEVICES" in env) == ("0", False)
+
+
+def test_a_withheld_gpu_is_neither_offered_nor_given_and_never_counts_twice(worker: Callable[..., Devices]) -> None:
+    devices = worker(2)
+    whole = Offer(4, {"gpus": units(2)}, {}, ())
+    assert devices.into(begin(1, gpus=0.5)).spec.env[GPUS] == "0"
+    devices.withhold_gpus(["0"])
+    assert devices.applied(whole) == Offer(4, {"gpus": units(1.5)}, {}, (), withheld_gpus=units(0.5))
+    assert devices.into(begin(2, gpus=0.5)).spec.env[GPUS] == "1"
+    devices.release(key(1))
+    assert devices.applied(whole).capacity == {"gpus": units(1)}
+    devices.withhold_gpus([])
+    assert devices.applied(whole) == whole

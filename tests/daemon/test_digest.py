@@ -13,7 +13,7 @@ from taskd.core.leader.explain import explain
 from taskd.core.tasks.spec import ArraySpec, units
 from taskd.daemon.digest import digest, why_tasks_wait
 from taskd.daemon.live import LiveFeed
-from taskd.protocol.messages import id_text
+from taskd.protocol.messages import GpuUsage, Usage, id_text
 from tests.core.world import World, offer
 
 
@@ -89,6 +89,7 @@ def test_tasks_of_an_array_wait_before_they_are_written() -> None:
     world = World().cluster(offer=offer(2))
     world.submit(array=ArraySpec(((1, 5000),), at_once=1))
     assert [(it.count, it.reason) for it in waits(world)] == [(4999, "Entries")]
+    assert seen(world).owners[0].waiting == 4999
 
 
 def test_where_users_see_only_their_own_no_type_is_named() -> None:
@@ -108,7 +109,7 @@ def test_machines_say_what_they_run_and_why_they_do_not() -> None:
         ("node11", "up", 2, ""), ("node12", "draining", 2, "disk")
     ]  # fmt: skip
     assert sum(node.running for node in live.nodes) == live.slots[0] == 3
-    assert (live.slots[1], live.use["cpus"], live.ended, live.failed) == (3, (3.0, 4.0), 3.0, 1.0)
+    assert (live.slots[1], live.reserved["cpus"], live.ended, live.failed) == (3, (3.0, 4.0), 3.0, 1.0)
     world.kill(11)
     world.run(1.0)
     assert seen(world).nodes[0].state == "lost"
@@ -129,3 +130,20 @@ def test_a_machine_with_a_new_role_is_there_once() -> None:
     assert before is not None
     before.name = "node11"  # Its id is another one, because the role is a part of it.
     assert [node.state for node in seen(world).nodes] == ["up"]
+
+
+def test_usage_is_shown_apart_from_reservations_and_is_sent_again_after_a_reconnect() -> None:
+    world = World().cluster(offer=offer(2))
+    world.submit(2, owner="ann")
+    gpu = GpuUsage("0", "T4", None, None, None, is_used_outside=True)
+    world.hears(11, ev.UsageMeasured(Usage(8, 0.25, 1000, 900, None, (gpu,))))
+    world.run(0.1)
+    live = seen(world)
+    assert (live.reserved["cpus"], live.used) == ((2.0, 2.0), {"cpus": (2.0, 8.0), "memory": (100.0, 1000.0)})
+    assert (live.nodes[0].owners, live.nodes[0].gpus_outside) == ({"ann": 2}, ["0"])
+    world.cut(1, 11)
+    world.run(0.1)
+    assert seen(world).used == {}
+    world.connect(1, 11)
+    world.run(0.1)
+    assert seen(world).used == live.used

@@ -174,8 +174,8 @@ class Stage:
     def hire(self) -> None:
         worker = SimpleNamespace(
             node_id=WORKER, name="w", info=info(WORKER, "worker"), is_here=True, drain_reason=None, assigned={},
-            offer=SimpleNamespace(slots=4, capacity={}, labels={}, closed=""), used={}, types=frozenset(), seen_s=1.0,
-            has_stopped=False,
+            offer=SimpleNamespace(slots=4, full_capacity={}, labels={}, closed=""), used={}, usage=None,
+            types=frozenset(), seen_s=1.0, has_stopped=False,
         )  # fmt: skip
         self.scheduler.roster.append(worker)
         self.connect(WORKER, "worker")

@@ -1,12 +1,16 @@
-"""What a task gets from its worker by name and number. The GPUs are only in the settings."""
+"""What a task gets from its worker by name and number. The GPUs and nvidia-smi are made up."""
 
 from __future__ import annotations
 
 import os
 from pathlib import Path
 
+import pytest
+
 from taskd.client import Client
-from tests.integration.cluster import Cluster
+from tests.cli.conftest import Taskd, taskd  # noqa: F401  # a fixture
+from tests.daemon.nvidia_smi import NvidiaSmi
+from tests.integration.cluster import Cluster, eventually
 
 
 def test_a_worker_that_died_gives_no_gpu_twice(fresh: Cluster, tmp_path: Path) -> None:
@@ -26,3 +30,32 @@ def test_a_worker_that_died_gives_no_gpu_twice(fresh: Cluster, tmp_path: Path) -
         (tmp_path / "pipe").write_text("end\n")
         assert (first.result(), first.output()) == (None, b"0\nend\n")
         assert len(first.info().attempts) == 1
+
+
+@pytest.mark.slow
+def test_a_gpu_that_another_program_holds_is_waited_for(fresh: Cluster, tmp_path: Path, taskd: Taskd) -> None:  # noqa: F811
+    smi = NvidiaSmi(tmp_path / "bin")
+    smi.processes((0, os.getpid(), "python"))
+    settings = {"TASKD_WORKER_GPUS": "2", "PATH": smi.path, "TASKD_NETWORK_MDNS": "false"}
+    node = fresh.add("node", "scheduler,worker", env=settings).start()
+    socket = ("--socket", str(node.socket))
+    with Client(node.socket, constraints=["gpu.model=GeForce-RTX-4090", "gpu.memory=24GiB"]) as client:
+        first = client.submit_command(["sh", "-c", "echo $CUDA_VISIBLE_DEVICES $$; exec sleep 600"], gpus=1)
+        index, pid = next(first.follow()).data.split()
+        assert index == b"1"
+        both = client.submit_command(["sh", "-c", "echo $CUDA_VISIBLE_DEVICES"], gpus=2)
+        assert "waits while GPUs are in use outside taskd" in taskd("explain", *socket, both.id).out
+        eventually(lambda: client.nodes()[0].usage)
+        for words in (["status"], ["node", "list"]):
+            assert "GPU 0: in use outside taskd" in taskd(*words, *socket).out
+        assert "1 of 2 reserved" in taskd("node", "show", *socket, str(client.nodes()[0].node_id)).out
+
+        def outside() -> list[bool]:
+            usage = client.nodes()[0].usage
+            assert usage is not None
+            return [gpu.is_used_outside for gpu in usage.gpus]
+
+        smi.processes((1, int(pid), "sleep"))  # The process of a task does not count.
+        eventually(lambda: outside() == [False, False])
+        first.cancel()
+        assert (both.result(), both.output()) == (None, b"0,1\n")

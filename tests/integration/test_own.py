@@ -12,7 +12,7 @@ from taskd.cli.session import Session
 from taskd.client.call import Call
 from taskd.client.errors import ApiError
 from tests.cli.conftest import Taskd, taskd  # noqa: F401  # a fixture
-from tests.integration.cluster import LOOPBACK, Daemon, free_port
+from tests.integration.cluster import LOOPBACK, Daemon, eventually, free_port
 
 WORD = "hush"
 
@@ -47,7 +47,10 @@ def test_nobody_else_sees_what_a_task_does(home: Path, taskd: Taskd) -> None:  #
     taskd("wait", *ana, array)
     assert WORD in taskd("logs", *ana, failed).out
 
-    told = []
+    running = taskd("submit", *ana, *options, "-q", "--", "sh", "-c", f"sleep 600; echo {WORD}").out.strip()
+    eventually(lambda: WORD in taskd("node", "list", "--json", *ana).out)
+    told = [taskd("node", "list", "--json", *ben)]
+    assert running in told[0].out
     for task in (failed, waits, array, f"{array}.2"):
         shown = taskd("show", *ben, task)
         assert (shown.code, "(hidden)" in shown.out, "ana" in shown.out) == (0, True, True)

@@ -23,7 +23,7 @@ TABLE = {
     "Leading": "SW", "Schedulers": "S",
     "Claim": "S", "Denied": "S", "Attach": "S", "Wanted": "S", "Page": "S", "PageTaken": "S", "Replicate": "S",
     "Replicated": "S", "HandOver": "S",
-    "Register": "W", "Inventory": "W", "Started": "W", "Finished": "W", "Offering": "W",
+    "Register": "W", "Inventory": "W", "Started": "W", "Finished": "W", "Offering": "W", "Usage": "W",
     "Registered": "S", "Run": "S", "Cancel": "S", "Recall": "S", "Acknowledged": "S",
 }  # fmt: skip
 ROLES: tuple[tuple[msg.Role, ...], ...] = (("scheduler",), ("worker",), ("scheduler", "worker"))

@@ -21,8 +21,42 @@ EVENT_KINDS = (
 )  # fmt: skip
 
 
+class GpuView(Wire, frozen=True, omit_defaults=False):
+    """One GPU, as nvidia-smi reports it. Memory is in bytes, `load` from 0 to 1; null if the driver does not know.
+    `is_used_outside`: a program that taskd did not start computes on it, so no new task gets it."""
+
+    name: str
+    model: str
+    memory: int | None
+    memory_used: int | None
+    load: float | None
+    is_used_outside: bool
+
+
+class UsageView(Wire, frozen=True, omit_defaults=False):
+    """What is really used of a whole machine, by tasks and by all other programs. `cpu_load` is from 0 to 1, for all
+    `cpus` together. Sizes are bytes. `disk_free` is of the disk where tasks run. Small changes arrive a minute late."""
+
+    cpus: int
+    cpu_load: float
+    memory: int
+    memory_available: int
+    disk_free: int | None
+    gpus: list[GpuView]
+
+
+class NodeTask(Wire, frozen=True, omit_defaults=False):
+    """A task that runs on a node. `name` and `command` are empty where users only see what is theirs."""
+
+    id: str
+    owner: str
+    name: str
+    command: str
+
+
 class NodeView(Wire, frozen=True, omit_defaults=False):
-    """One node of the cluster, as the leader sees it."""
+    """One node of the cluster, as the leader sees it. `reserved`: what its tasks have asked for, of its `capacity`.
+    `usage`: what is measured there; null if it is not a connected worker. `tasks`: the ten that have run longest."""
 
     node_id: int
     name: str
@@ -35,7 +69,7 @@ class NodeView(Wire, frozen=True, omit_defaults=False):
     running: int
     waiting: int  # assigned to it, not started
     capacity: dict[str, float]
-    used: dict[str, float]
+    reserved: dict[str, float]
     labels: dict[str, str]
     types: list[str]
     clock_offset_s: float | None
@@ -50,6 +84,8 @@ class NodeView(Wire, frozen=True, omit_defaults=False):
     fingerprint: str = ""  # of the cluster key that its connection to the answering node uses
     files_port: int = 0  # of a scheduler: the TCP port for files of tasks
     closed: str = ""  # why it takes no new tasks for some time, such as "paused by alice until 17:30"
+    usage: UsageView | None = None
+    tasks: list[NodeTask] = msgspec.field(default_factory=list)
 
 
 class PauseRequest(Wire, frozen=True):

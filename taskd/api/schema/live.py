@@ -5,11 +5,15 @@ from __future__ import annotations
 
 from typing import Literal
 
+from msgspec import field
+
 from taskd.api.schema.tasks import Wire
 
 
 class LiveNode(Wire, frozen=True, omit_defaults=False):
-    """A machine with a worker. `running`: slots in use. `note`: why it takes no new tasks, if it does not."""
+    """A machine with a worker. `running`: slots in use. `note`: why it takes no new tasks, if it does not.
+    `used`: the measured load of its cpus, memory and gpus, from 0 to 1. `owners`: who has how many of its slots.
+    `gpus_outside`: the GPUs that are in use outside taskd."""
 
     node_id: int
     name: str
@@ -17,6 +21,9 @@ class LiveNode(Wire, frozen=True, omit_defaults=False):
     slots: int
     running: int
     note: str
+    used: dict[str, float] = field(default_factory=dict)
+    owners: dict[str, int] = field(default_factory=dict)
+    gpus_outside: list[str] = field(default_factory=list)
 
 
 class LiveOwner(Wire, frozen=True, omit_defaults=False):
@@ -58,8 +65,9 @@ class LiveCurves(Wire, frozen=True, omit_defaults=False):
 class Live(Wire, frozen=True, omit_defaults=False):
     """The cluster now, as the leader counts it; the same for all who look. It has no names or messages of tasks.
 
-    `tasks`: unfinished tasks by state. `ended` and `failed`: tasks a second, lately. `slots` and `use`: what is taken,
-    and what there is. `disks`: on how many a task is before it counts as accepted.
+    `tasks`: unfinished tasks by state. `ended` and `failed`: tasks a second, lately. `slots` and `reserved`: what
+    tasks have asked for, and what there is. `used`: what all programs really use of the machines, and what these have.
+    `disks`: on how many a task is before it counts as accepted.
     """
 
     at: float
@@ -72,7 +80,8 @@ class Live(Wire, frozen=True, omit_defaults=False):
     ended: float
     failed: float
     slots: tuple[int, int]
-    use: dict[str, tuple[float, float]]  # cpus, gpus, memory in bytes, and what administrators have added
+    reserved: dict[str, tuple[float, float]]  # cpus, gpus, memory in bytes, and what administrators have added
+    used: dict[str, tuple[float, float]]  # cpus, gpus, memory in bytes
     nodes: list[LiveNode]
     owners: list[LiveOwner]
     waits: list[LiveWait]

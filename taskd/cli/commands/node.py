@@ -20,13 +20,16 @@ from taskd.cli.output import (
     print_json,
     print_lines,
     print_table,
+    size_text,
     state_text,
 )
 from taskd.cli.session import Session, completion, talks
 from taskd.client import endpoints
+from taskd.client.arrays import short_id
 
 CLOCK_OFFSET_S_MAX = 1.0  # Larger differences between clocks are shown.
 DRAIN_POLL_S = 0.5
+USED_OUTSIDE = "in use outside taskd"
 
 Json = dict[str, Any]
 
@@ -58,6 +61,7 @@ def list_nodes(session: Session, as_json: bool) -> None:
             node["name"] + (click.style(" (leads)", dim=True) if node["is_leader"] else ""),
             state_text(node["state"]),
             busy_text(node),
+            _used_text(node.get("usage")),
             "+".join(node["roles"]),
             # The number of processes is shown only for a single node.
             amounts_text({name: amount for name, amount in node["capacity"].items() if name != "pids"}) or "-",
@@ -67,8 +71,8 @@ def list_nodes(session: Session, as_json: bool) -> None:
         ]
         for node in nodes
     ]
-    columns = ["NAME", "STATE", "BUSY", "ROLES", "HAS", "CLOCK", "ID", "NOTE"]
-    print_table(columns, rows, flexible="HAS", optional=["ID", "ROLES"])
+    columns = ["NAME", "STATE", "BUSY", "CPU/MEM USED", "ROLES", "HAS", "CLOCK", "ID", "NOTE"]
+    print_table(columns, rows, flexible="HAS", optional=["ID", "ROLES", "CLOCK"])
 
 
 def present(nodes: list[Json]) -> list[Json]:
@@ -87,18 +91,31 @@ def busy_text(found: Json) -> str:
     return f"{found['running']}/{found['slots']}" if found["slots"] or found["running"] else "-"
 
 
+def outside_text(gpus: list[str]) -> str:
+    """For the names of GPUs that other programs hold."""
+    return f"GPU {clean(', '.join(gpus))}: {USED_OUTSIDE}"
+
+
+def _used_text(usage: Json | None) -> str:
+    if usage is None or not usage["memory"]:
+        return "-"
+    return f"{usage['cpu_load']:.0%} / {1 - usage['memory_available'] / usage['memory']:.0%}"
+
+
 def _note_text(found: Json, now_s: float) -> str:
     """Why a node is not up, or takes no new tasks."""
     is_away = found["state"] in ("lost", "stopped") and found["seen"]
     parts = [f"last seen {duration_text(now_s - found['seen'])} ago" if is_away else "", clean(found["drain_reason"])]
     parts.append(clean(found.get("closed", "")))  # Older daemons do not send it.
+    if outside := [gpu["name"] for gpu in _gpus(found) if gpu["is_used_outside"]]:
+        parts.append(outside_text(outside))
     return ", ".join(part for part in parts if part)
 
 
 @node.command("show", epilog="\b\nExample:\n  taskd node show worker-7")
 @_one
 def show(session: Session, node_id: str, as_json: bool) -> None:
-    """Show a node, given by its id or name."""
+    """Show a node, given by its id or name: what is reserved and really used there, its GPUs, and its tasks."""
     found = session.ask(endpoints.node(node_id))
     if as_json:
         print_json(found)
@@ -180,11 +197,57 @@ def _print_node(found: Json) -> None:
         ("new tasks", found.get("closed", "")),
         ("slots", f"{found['slots']}, {found['running']} busy" if found["slots"] else ""),
         ("waiting there", str(found["waiting"] or "")),
-        *((name, f"{amount_text(name, found['used'].get(name, 0))} of {amount_text(name, has)} used")
-          for name, has in found["capacity"].items()),
+        *_resource_fields(found),
+        *((f"GPU {clean(gpu['name'])}", _gpu_text(gpu)) for gpu in _gpus(found)),
+        ("tasks", _tasks_text(found)),
         ("labels", pairs_text(found["labels"])),
         ("runs", ", ".join(found["types"])),
         ("clock", _clock_text(found)),
         ("round trip", "" if round_trip_s is None else f"{round_trip_s * 1000:.1f}ms"),
         ("seen", instant_text(found["seen"]) if found["state"] in ("lost", "stopped") and found["seen"] else ""),
     ])  # fmt: skip
+
+
+def _resource_fields(found: Json) -> list[tuple[str, str]]:
+    """What tasks have reserved of each resource, and what is really used of the machine."""
+    reserved = found.get("reserved", {})
+    texts = {
+        name: [f"{amount_text(name, reserved.get(name, 0))} of {amount_text(name, has)} reserved"]
+        for name, has in found["capacity"].items()
+    }
+    usage = found.get("usage")
+    if usage is not None:
+        cpus = f"{usage['cpu_load'] * usage['cpus']:.1f} of the machine's {usage['cpus']} used"
+        used_bytes = usage["memory"] - usage["memory_available"]
+        memory = f"{size_text(used_bytes)} of the machine's {size_text(usage['memory'])} used"
+        texts.setdefault("cpus", []).append(cpus)
+        texts.setdefault("memory", []).append(memory)
+        if usage["disk_free"] is not None:
+            texts.setdefault("disk", []).append(f"{size_text(usage['disk_free'])} free")
+    return [(name, "; ".join(parts)) for name, parts in texts.items()]
+
+
+def _gpus(found: Json) -> list[Json]:
+    usage = found.get("usage")
+    return usage["gpus"] if usage is not None else []
+
+
+def _gpu_text(gpu: Json) -> str:
+    parts = [click.style(USED_OUTSIDE, fg="yellow")] if gpu["is_used_outside"] else []
+    parts.append(clean(gpu["model"]) or "unknown model")
+    if gpu["load"] is not None:
+        parts.append(f"{gpu['load']:.0%} load")
+    if gpu["memory"] is not None and gpu["memory_used"] is not None:
+        parts.append(f"{size_text(gpu['memory_used'])} of {size_text(gpu['memory'])} used")
+    return ", ".join(parts)
+
+
+def _tasks_text(found: Json) -> str:
+    """A line for each running task that the daemon lists."""
+    tasks = found.get("tasks", [])
+    lines = [
+        f"{short_id(it['id'])}  {clean(it['owner'])}  {clean(it['name'] or it['command'])}".rstrip() for it in tasks
+    ]
+    if tasks and found["running"] > len(tasks):
+        lines.append(f"and {found['running'] - len(tasks):,} more: taskd list --state running")
+    return "\n".join(lines)

@@ -44,7 +44,10 @@ Exit codes: 0 if a leader answers, 1 if none does, 3 if no daemon answers.""",
 @click.option("--json", "as_json", is_flag=True, help="Print it as JSON.")
 @talks
 def status(session: Session, watch: bool, as_json: bool) -> int:
-    """Show machines and their load, why tasks wait, and the newest failures with their reasons."""
+    """Show machines and their load, why tasks wait, and the newest failures with their reasons.
+
+    "Reserved" is what tasks have asked for. "Used" is measured, and includes programs outside taskd.
+    """
     is_screen = watch and not as_json and sys.stdout.isatty() and os.environ.get("TERM") != "dumb"
     with closing(_looks(session)) as looks, _screen() if is_screen else nullcontext() as draw:
         for live, failures in looks:

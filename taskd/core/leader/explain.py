@@ -108,11 +108,13 @@ def explain_ready(scheduler: Scheduler, shape: Shape, task: Task | None = None) 
         text = f"no connected worker has a handler for {shape.type!r}{hint}"
         return Why("NoHandler", text, position, fits=fits)
     able = [worker for worker in here if worker.could_run(shape)]
+    if not able and (outside := _gpus_outside(here, shape, no_files)):
+        return Why("Resources", f"it waits while {outside}", position, fits=fits)
     if not able:
         kept = next((fit for fit in fits if fit.is_here and fit.why in (*WHY.values(), no_files)), None)
         if kept is None:  # Name the one that has most of what the task asks for.
             of_type = (worker for worker in here if shape.type in worker.types)
-            best = max(of_type, key=lambda it: [it.offer.capacity.get(name, 0) for name, _ in shape.needs])
+            best = max(of_type, key=lambda it: [it.offer.full_capacity.get(name, 0) for name, _ in shape.needs])
             text = f"could ever run it: {best.name} {_lacks(best, shape, no_files)}"
         else:
             text = f"may run it: {kept.name} {kept.why}"
@@ -135,7 +137,18 @@ def explain_ready(scheduler: Scheduler, shape: Shape, task: Task | None = None) 
     if any(fit.fits for fit in fits):
         return Why("Starting", "it will start in a moment", position, fits=fits)
     text = "every worker that could run it is busy" + (f", and {_come_first(position)}" if position else "")
+    if outside := _gpus_outside(here, shape, no_files):
+        text += f"; {outside}"
     return Why("Resources", text, position, fits=fits)
+
+
+def _gpus_outside(workers: list[KnownWorker], shape: Shape, no_files: str) -> str:
+    """Where other programs hold GPUs that tasks of this shape could use. Empty if nowhere."""
+    names = [it.name for it in workers if it.offer.withheld_gpus and not _lacks(it, shape, no_files)]
+    if not names or not shape.needs_gpus:
+        return ""
+    more = ", …" if len(names) > NAMED_MAX else ""
+    return f"GPUs are in use outside taskd on {', '.join(names[:NAMED_MAX])}{more}"
 
 
 def _stopped(cap: Cap, shape: Shape, roster: Roster) -> tuple[str, str]:
@@ -189,6 +202,8 @@ def _fit(worker: KnownWorker, shape: Shape, no_files: str) -> Fit:
         why = "is drained" + (f": {worker.drain_reason}" if worker.drain_reason else "")
     elif offer.closed:
         why = f"is {offer.closed}"
+    elif not worker.could_run(shape):  # It lacks nothing else.
+        why = f"has {_amount('gpus', offer.withheld_gpus)} of its GPUs in use outside taskd"
     elif len(worker.assigned) >= offer.slots:
         why = "its only slot is busy" if offer.slots == 1 else f"all {offer.slots} slots are busy"
     elif worker.load_with(shape) > 1:
@@ -211,9 +226,10 @@ def _lacks(worker: KnownWorker, shape: Shape, no_files: str) -> str:
         return f"does not run type {shape.type!r}"
     if unmet := [constraint.text for constraint in shape.constraints if not matches(constraint, offer.labels)]:
         return no_files if FILES_LABEL in unmet else "does not meet: " + ", ".join(unmet)
-    if short := [(name, amount) for name, amount in shape.needs if offer.capacity.get(name, 0) < amount]:
+    capacity = offer.full_capacity
+    if short := [(name, amount) for name, amount in shape.needs if capacity.get(name, 0) < amount]:
         return ", ".join(
-            f"has {_amount(name, offer.capacity.get(name, 0))} of {name}, {_amount(name, amount)} asked"
+            f"has {_amount(name, capacity.get(name, 0))} of {name}, {_amount(name, amount)} asked"
             for name, amount in short
         )
     if not offer.slots and not offer.closed:

@@ -227,6 +227,11 @@ class Leader:
         if worker is not None:
             worker.takes(message.offer)
 
+    def on_usage(self, sender: int, message: msg.Usage, now: float) -> None:
+        worker = self._registered(sender)
+        if worker is not None:
+            worker.usage = message
+
     def on_inventory(self, sender: int, message: msg.Inventory, now: float) -> None:
         """Everything a worker holds: an attempt that it was sent and does not know is lost."""
         worker = self._registered(sender)
@@ -530,4 +535,5 @@ ON_WORKER: dict[type[msg.Message], Callable[[Leader, int, Any, float], None]] = 
     msg.Started: Leader.on_started,
     msg.Finished: Leader.on_finished,
     msg.Offering: Leader.on_offering,
+    msg.Usage: Leader.on_usage,
 }

@@ -13,7 +13,7 @@ from taskd.core.tasks.constraints import matches
 from taskd.core.tasks.shape import Shape
 from taskd.core.tasks.spec import ASSIGNED
 from taskd.core.tasks.task import Task
-from taskd.protocol.messages import ATTEMPTS_MAX, NOTHING_OFFERED, AttemptKey, NodeInfo, NodeRow, Offer
+from taskd.protocol.messages import ATTEMPTS_MAX, NOTHING_OFFERED, AttemptKey, NodeInfo, NodeRow, Offer, Usage
 
 # A task that runs longer than this gains nothing from waiting at a worker: the way there takes about a millisecond.
 PREFETCH_TASK_S_MAX = 1.0
@@ -49,6 +49,7 @@ class KnownWorker:
         self.runs_sent = 0  # Run messages since it registered
         self.seen_s = 0.0  # UTC, when it was last here
         self.has_stopped = False  # it left in good order
+        self.usage: Usage | None = None  # of its machine, only to be shown
         self._share = 0  # what a task that asks for no cpus is counted with: one slot's part of them
         self._roster, self._grown, self._order = roster, roster.grown, roster.order
 
@@ -61,6 +62,7 @@ class KnownWorker:
     def leaves(self, now_s: float, *, has_stopped: bool) -> None:
         """Its connection is gone. What it was given stays counted until that is known to be lost."""
         self.is_here, self.seen_s, self.has_stopped = False, now_s, has_stopped
+        self.usage = None
         self._order.totals = {}
 
     def drain(self, reason: str | None) -> None:

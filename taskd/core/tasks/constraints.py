@@ -14,6 +14,7 @@ VALUES_MAX = 64  # Of one `in`.
 FILES_LABEL = "files"  # Of workers that reach the files at the leader.
 SOFTWARE_LABEL = "software."  # Before the name of each software that a worker has.
 PYTHON_LABEL = "python."  # Before each version of Python that functions can have there.
+MIXED = "(mixed)"  # The value of a label that differs between the GPUs of a worker. It does not fulfil `!=`.
 
 _KEY = r"[A-Za-z0-9_](?:[A-Za-z0-9._/-]*[A-Za-z0-9_])?"
 _CONSTRAINT = re.compile(
@@ -81,7 +82,7 @@ def matches(constraint: Constraint, labels: Mapping[str, str]) -> bool:
         case "lacks":
             return value is None
         case "!=":
-            return value != constraint.values[0]
+            return value not in (constraint.values[0], MIXED)
         case _:
             return value in constraint.values
 

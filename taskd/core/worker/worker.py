@@ -61,6 +61,7 @@ class Worker:
         self._room = Room(offer)
         self._running: dict[msg.AttemptKey, _Running] = {}
         self._unacknowledged: dict[msg.AttemptKey, msg.AttemptEnded] = {}
+        self._usage: msg.Usage | None = None
         self._runs_seen = 0
         self._newest: msg.AttemptKey | None = None  # of those that any leader gave us
         self._limits: Deadlines[tuple[str, msg.AttemptKey]] = Deadlines()  # by kind: timeout, stop, grace (after TERM)
@@ -130,6 +131,7 @@ class Worker:
         self._registered = True
         self._runs_seen = 0
         self._send_started([key for key, it in self._running.items() if it.started_s])
+        self._send_usage()
         self._batch.forget()
         fresh = {ended.key for ended in self._ended}  # These are sent at the end of the turn.
         self._send_finished([ended for key, ended in self._unacknowledged.items() if key not in fresh])
@@ -306,6 +308,15 @@ class Worker:
         for key, running in self._running.items() if event.ends_running else ():
             self._preempt(key, now, running.spec.grace_s)
 
+    def on_usage_measured(self, event: ev.UsageMeasured, now: float) -> None:
+        """Pass it on to the leader, and keep it for the next one."""
+        self._usage = event.usage
+        self._send_usage()
+
+    def _send_usage(self) -> None:
+        if self.leader is not None and self._registered and self._usage is not None:
+            self._effects.append(Send(self.leader, self._usage))
+
     def on_stop_wanted(self, event: ev.StopWanted, now: float) -> None:
         """Give back what waits, end commands, and let calls finish within the grace period. The end follows when the
         last outcome is acknowledged or time is up. A restart keeps commands, and does not wait for acknowledgements."""
@@ -452,6 +463,7 @@ ON_EVENT: dict[type[ev.Event], Callable[[Worker, Any, float], None]] = {
     ev.Collided: Worker.on_collided,
     ev.Progressed: Worker.on_progressed,
     ev.OfferChanged: Worker.on_offer_changed,
+    ev.UsageMeasured: Worker.on_usage_measured,
     ev.StopWanted: Worker.on_stop_wanted,
     ev.StopHurried: Worker.on_stop_hurried,
     ev.Ticked: Worker.on_ticked,

@@ -1,0 +1,114 @@
+"""Measures what is really used of this machine, by tasks and by all other programs, and reports large changes."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+
+from taskd.protocol.messages import GpuUsage, Usage
+
+FIRST_S = 0.5  # The load is measured between two readings.
+PERIOD_S = 5.0
+REFRESH_S = 60.0  # Small changes are reported after this time.
+# Large changes, as parts of the whole. Of the disk: as a part of the free space, so that the last bytes are exact.
+LOAD_STEP = 0.1
+MEMORY_STEP = 0.05
+DISK_STEP = 0.1
+
+
+class UsageMeter:
+    """Reads CPU time, memory and disk space. What cannot be read is reported as 0 of 0."""
+
+    def __init__(self, directory: Path, gpus: Callable[[], tuple[GpuUsage, ...]], root: Path = Path("/")) -> None:
+        """`directory` is on the disk where tasks run. Tests pass another `root` of the file system."""
+        self._directory = directory
+        self._gpus = gpus
+        self._root = root
+        self._busy_ticks = 0
+        self._all_ticks = 0
+
+    async def run(self, report: Callable[[Usage], None]) -> None:
+        """Call `report` at each large change, and every REFRESH_S. Runs until cancelled."""
+        clock = asyncio.get_running_loop().time
+        self._measure_cpus()
+        await asyncio.sleep(FIRST_S)
+        reported: Usage | None = None
+        reported_s = 0.0
+        while True:
+            usage = await self.measure()
+            if reported is None or is_large_change(reported, usage) or clock() > reported_s + REFRESH_S:
+                reported = usage
+                reported_s = clock()
+                report(usage)
+            await asyncio.sleep(PERIOD_S)
+
+    async def measure(self) -> Usage:
+        """The usage now, with the mean CPU load since the last call."""
+        cpus, cpu_load = self._measure_cpus()
+        meminfo = self._read("proc/meminfo")
+        return Usage(
+            cpus=cpus,
+            cpu_load=cpu_load,
+            memory_bytes=_meminfo_bytes(meminfo, "MemTotal"),
+            memory_available_bytes=_meminfo_bytes(meminfo, "MemAvailable"),
+            disk_free_bytes=await asyncio.to_thread(self._disk_free_bytes),  # A network disk can hang.
+            gpus=self._gpus(),
+        )
+
+    def _measure_cpus(self) -> tuple[int, float]:
+        """The number of CPUs, and the part of their time in which they were busy. See proc_stat(5)."""
+        lines = [line for line in self._read("proc/stat").splitlines() if line.startswith("cpu")]
+        if not lines:
+            return 0, 0.0
+        ticks = [int(word) for word in lines[0].split()[1:9]]  # Later fields are contained in these.
+        idle_ticks = sum(ticks[3:5])  # with iowait
+        busy_ticks = sum(ticks) - idle_ticks
+        load = (busy_ticks - self._busy_ticks) / max(1, sum(ticks) - self._all_ticks)
+        self._busy_ticks = busy_ticks
+        self._all_ticks = sum(ticks)
+        return len(lines) - 1, round(min(1.0, max(0.0, load)), 3)
+
+    def _disk_free_bytes(self) -> int | None:
+        try:
+            return shutil.disk_usage(self._directory).free
+        except OSError:
+            return None
+
+    def _read(self, path: str) -> str:
+        try:
+            return (self._root / path).read_text()
+        except OSError:
+            return ""
+
+
+def is_large_change(old: Usage, new: Usage) -> bool:
+    """Whether people would see the difference."""
+    return (
+        _differs(old.cpu_load, new.cpu_load, LOAD_STEP)
+        or _differs(old.memory_available_bytes, new.memory_available_bytes, MEMORY_STEP * new.memory_bytes)
+        or _differs(old.disk_free_bytes, new.disk_free_bytes, DISK_STEP * (old.disk_free_bytes or 0))
+        or len(old.gpus) != len(new.gpus)
+        or any(map(_is_large_gpu_change, old.gpus, new.gpus))
+    )
+
+
+def _is_large_gpu_change(old: GpuUsage, new: GpuUsage) -> bool:
+    return (
+        (old.name, old.is_used_outside) != (new.name, new.is_used_outside)
+        or _differs(old.load, new.load, LOAD_STEP)
+        or _differs(old.memory_used_bytes, new.memory_used_bytes, MEMORY_STEP * (new.memory_bytes or 0))
+    )
+
+
+def _differs(old: float | None, new: float | None, step: float) -> bool:
+    if old is None or new is None:
+        return old != new
+    return abs(new - old) > step
+
+
+def _meminfo_bytes(meminfo: str, name: str) -> int:
+    found = re.search(rf"^{name}:\s+(\d+) kB$", meminfo, re.MULTILINE)
+    return int(found[1]) * 1024 if found is not None else 0
