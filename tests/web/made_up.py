@@ -72,12 +72,23 @@ class MadeUp:
         slots = (16, 8, 8, 32, 4)[number % 5]
         state = {2: "drained", 7: "lost"}.get(number % 31, "up") if number > 1 else "up"
         running = 0 if state != "up" or not self.is_busy else max(0, slots - self.random.choice((0, 0, 0, 1, 3)))
+        load = round(running / slots * (0.95, 0.4, 0.7)[number % 3], 2)
+        gpu = {"model": "A100", "memory": 80 << 30, "memory_used": 31 << 30, "load": 0.6}
+        gpus = [{**gpu, "name": str(index), "is_used_outside": (number, index) == (3, 0)} for index in range(4)]
+        gpus = gpus if number % 3 == 0 else []
+        memory = {"memory": slots << 33, "memory_available": 3 * slots << 31}
+        usage = {"cpus": slots * 2, "cpu_load": load, **memory, "disk_free": 412 << 30, "gpus": gpus}
         return {
             "node_id": number + 1, "name": name, "roles": ["scheduler", "worker"] if number < 2 else ["worker"],
             "state": state, "is_leader": number == 0, "version": "1.4.0", "address": f"10.0.0.{number % 250 + 1}:7420",
             "slots": slots, "running": running, "waiting": 0,
             "capacity": {"cpus": slots * 2, "memory": slots << 33, "gpus": 4 * (number % 3 == 0)},
-            "used": {"cpus": running * 2, "memory": running << 32, "gpus": 3.0 * (number % 3 == 0)},
+            "reserved": {"cpus": running * 2, "memory": running << 32, "gpus": 3.0 * (number % 3 == 0)},
+            "usage": None if state == "lost" else usage, "owners": {USERS[number % 4]: running} if running else {},
+            "used": {} if state == "lost" else {"cpus": load, "memory": 0.25},
+            "gpus_outside": [gpu["name"] for gpu in gpus if gpu["is_used_outside"]],
+            "tasks": [{"id": str(uuid.UUID(int=place)), "owner": USERS[number % 4], "name": "", "command": "./render"}
+                      for place in range(min(running, 10))],
             "labels": {"rack": "AB"[number % 2], "arch": "x86_64"}, "types": ["resize"], "clock_offset_s": 0.001,
             "round_trip_s": 0.0004, "drain_reason": "new disk" if state == "drained" else "", "seen": self.now - 3,
             "note": "new disk" if state == "drained" else "", "closed": "",
@@ -113,8 +124,10 @@ class MadeUp:
             if task["state"] not in FINAL:
                 count[task["state"]] = count.get(task["state"], 0) + 1
         slots = [sum(node[key] for node in self.nodes if node["state"] == "up") for key in ("running", "slots")]
-        use = {
-            key: [sum(node[what][key] for node in self.nodes if node["state"] == "up") for what in ("used", "capacity")]
+        up = [node for node in self.nodes if node["state"] == "up"]
+        shown = ("node_id", "name", "state", "slots", "running", "note", "used", "owners", "gpus_outside")
+        reserved = {
+            key: [sum(node[what][key] for node in up) for what in ("reserved", "capacity")]
             for key in ("cpus", "gpus", "memory")
         }
         wave = [self.random.random() for _ in range(90)]
@@ -132,9 +145,9 @@ class MadeUp:
             "at": time.time(), "cluster": "lab", "health": "ok" if self.is_well else "degraded", "leader": "ada",
             "why": "" if self.is_well else "new tasks are on one disk only: the scheduler bob is away", "disks": 2,
             "tasks": {**count, "queued": 812_004, "running": slots[0]} if busy else {}, "ended": 1203.0 * busy,
-            "failed": 0.4 * busy, "slots": slots, "use": use,
-            "nodes": [{key: node[key] for key in ("node_id", "name", "state", "slots", "running", "note")}
-                      for node in self.nodes],
+            "failed": 0.4 * busy, "slots": slots, "reserved": reserved,
+            "used": {key: [0.7 * part, whole] for key, (part, whole) in reserved.items()},
+            "nodes": [{key: node[key] for key in shown} for node in self.nodes],
             "owners": [dict(zip(("owner", "running", "share", "gpus", "waiting"), owner, strict=True))
                        for owner in owners * busy],
             "waits": [dict(zip(("type", "queue", "count", "reason", "text", "never", "left_s"), wait, strict=True),

@@ -2,7 +2,9 @@
 
 import { html, repeat } from "./lib/lit.js";
 import { ask, changed, live, Question } from "./api.js";
-import { amount, bar, change, facts, many, number, slots, stateOf, trouble, when } from "./parts.js";
+import {
+  amount, amounts, change, facts, many, number, outside, percent, short, size, slots, stateOf, trouble, when,
+} from "./parts.js";
 
 const question = new Question("/v1/nodes");
 let label = ""; // by which nodes are grouped
@@ -30,20 +32,46 @@ function view() {
 }
 
 function card(node) {
-  const { capacity, used, name, roles, labels, types } = node;
+  const { capacity, reserved, usage, name, roles, labels, types } = node;
   const keys = Object.keys(capacity).filter((key) => capacity[key] && key !== "pids");
   const offer = keys.slice(0, 3).map((key) => `${amount(key, capacity[key])}${key === "memory" ? "" : ` ${key}`}`);
   const state = [node.state === "up" ? "" : node.state, node.drain_reason || node.closed].filter(Boolean).join(": ");
   const more = { address: node.address, version: node.version, handlers: types.join(", "), ...labels };
+  const gpus = usage?.gpus ?? [];
+  const asked = Object.fromEntries(keys.map((key) => [key, [reserved[key] ?? 0, capacity[key]]]));
+  const disk = usage?.disk_free == null ? [] : [["disk", `${size(usage.disk_free)} free`]];
   const word = node.state.startsWith("drain") ? "resume" : "drain";
   const mayAct = live.me?.is_admin && roles.includes("worker");
   return html`<details><summary><b>${name}</b> ${state && stateOf(node.state, state)}
       <p><small>${[node.is_leader ? "leader" : roles.join(", "), ...offer].join(" · ")}</small></p>
-      ${node.state === "up" ? slots(node) : ""}</summary>
-    <div class="use">${keys.map((key) => html`<span>${key}</span>${bar(used[key] ?? 0, capacity[key], key)}
-      <span>${amount(key, used[key] ?? 0)} of ${amount(key, capacity[key])}</span>`)}</div>
-    ${facts([["seen", when(node.seen)], ...Object.entries(more).filter(([, value]) => value)])}
+      ${node.state === "up" ? slots(node) : ""}
+      ${usage ? amounts(keys, asked, used(usage)) : ""}
+      ${outside(gpus.filter((gpu) => gpu.is_used_outside).map((gpu) => gpu.name))}</summary>
+    ${tasks(node)}
+    ${facts([...gpus.map(gpuFact), ...disk, ["seen", when(node.seen)],
+      ...Object.entries(more).filter(([, value]) => value)])}
     ${mayAct ? html`<button @click=${() => act(word, node)}>${word}</button>` : ""}</details>`;
+}
+
+/** The measured part and the whole of each resource. */
+function used({ cpus, cpu_load: load, memory, memory_available: available, gpus }) {
+  const loads = gpus.map((gpu) => gpu.load).filter((value) => value !== null);
+  const busy = loads.reduce((sum, value) => sum + value, 0);
+  return { cpus: [load * cpus, cpus], memory: [memory - available, memory], gpus: [busy, loads.length] };
+}
+
+function gpuFact({ name, model, load, memory, memory_used: taken }) {
+  const parts = [model || "unknown model"];
+  if (load !== null) parts.push(`${percent(load, 1)} % load`);
+  if (memory !== null && taken !== null) parts.push(`${size(taken)} of ${size(memory)}`);
+  return [`GPU ${name}`, parts.join(", ")];
+}
+
+function tasks({ tasks: listed, running }) {
+  if (!listed.length) return "";
+  return html`<ul class="running">${listed.map(({ id, owner, name, command }) => html`<li>
+      <a href="#/task/${id}">${short(name || command || "someone else's task", 24)}</a> <small>${owner}</small></li>`)}
+    ${running > listed.length ? html`<li><small>and ${number(running - listed.length)} more</small></li>` : ""}</ul>`;
 }
 
 function act(word, { node_id, name, running }) {

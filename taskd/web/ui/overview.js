@@ -3,8 +3,8 @@
 import { html } from "./lib/lit.js";
 import { changed, live, Question } from "./api.js";
 import {
-  FAILED, PENDING, amount, bar, changeTasks, curve, icon, listOf, many, mayChange, number, percent, short, shortId,
-  slots, span, stateOf, table, trouble, when,
+  FAILED, PENDING, amounts, changeTasks, curve, icon, listOf, many, mayChange, number, percent, short, shortId,
+  outside, slots, span, stateOf, table, trouble, when,
 } from "./parts.js";
 
 const ROWS = 12;
@@ -44,18 +44,16 @@ const view = (digest) => html`<h1 class="hidden">Overview</h1><div class="panels
 
 const empty = (text) => html`<p class="empty">${icon("succeeded")} ${text}</p>`;
 
-function figures({ tasks, slots: [taken, all], ended, failed: failing, use, curves, waits: reasons }) {
-  const waiting = PENDING.reduce((sum, state) => sum + (tasks[state] ?? 0), 0);
+function figures({ tasks, slots: [taken, all], ended, failed: failing, reserved, used, curves, waits: reasons }) {
+  const waiting = [...PENDING, "to_come"].reduce((sum, state) => sum + (tasks[state] ?? 0), 0);
   const left_s = Math.max(0, ...reasons.map((wait) => wait.left_s ?? 0));
   const figure = (name, state, value, text, tone) => html`<section><h2><a href=${listOf({ state })}>${name}</a></h2>
     <p><b class="figure">${number(value)}</b> ${text}</p>${curve(curves[name.toLowerCase()], tone)}</section>`;
-  const parts = Object.entries(use).filter(([name, [, whole]]) => whole && name !== "pids").slice(0, 4);
+  const parts = Object.keys(reserved).filter((name) => reserved[name][1] && name !== "pids").slice(0, 4);
   return html`${figure("Running", "running", tasks.running ?? 0, `on ${number(taken)} of ${number(all)} slots`, "busy")}
     ${figure("Waiting", PENDING.join(), waiting, left_s >= 1 ? `all started in ${span(left_s, 1)}` : "", "calm")}
     ${figure("Ended", "finished", ended, failing ? `a second, ${number(failing)} failed` : "a second", "good")}
-    <section><h2>In use</h2><div class="use">${parts.map(([name, [part, whole]]) => html`<span>${name}</span>
-      ${bar(part, whole, name)} <span title="${amount(name, part)} of ${amount(name, whole)}">
-      ${percent(part, whole)} %</span>`)}</div></section>`;
+    <section>${amounts(parts, reserved, used)}</section>`;
 }
 
 function waits(reasons) {
@@ -98,13 +96,23 @@ function nodes(all) {
   const failing = {};
   for (const { nodes: names, count } of groupsLeft())
     if (names.length === 1) failing[names[0]] = (failing[names[0]] ?? 0) + count;
-  const urgency = ({ state, name }) => (state === "up" ? 0 : 2) + (failing[name] ? 1 : 0);
+  const urgency = ({ state, name, gpus_outside: gpus }) =>
+    (state === "up" ? 0 : 2) + (failing[name] || gpus.length ? 1 : 0);
   const sorted = [...all].sort((one, other) => urgency(other) - urgency(one));
   return html`<ul class="slots">${sorted.slice(0, NODES).map((node) => html`<li title=${node.note}>
     ${short(node.name, 20)} <small>${failing[node.name] && stateOf("failed", `${failing[node.name]} failed`)}</small>
-    ${node.state === "up" ? slots(node)
-      : html`<br>${stateOf(node.state)} <small>${short(node.note, 24)}</small>`}</li>`)}</ul>
+    ${node.state === "up" ? slots(node) : html`<br>${stateOf(node.state)} <small>${short(node.note, 24)}</small>`}
+    ${load(node)}</li>`)}</ul>
     ${all.length > NODES ? html`<p><a href="#/nodes">${many(all.length - NODES, "other worker")}</a></p>` : ""}`;
+}
+
+/** What is really used of a machine, and who has its slots. */
+function load({ used, owners: users, gpus_outside: gpus }) {
+  const lines = [
+    "cpus" in used ? `used: cpu ${percent(used.cpus, 1)} %, mem ${percent(used.memory ?? 0, 1)} %` : "",
+    Object.entries(users).map(([owner, count]) => `${owner} ${count}`).join(", "),
+  ];
+  return html`${lines.filter(Boolean).map((line) => html`<p><small>${line}</small></p>`)}${outside(gpus)}`;
 }
 
 function owners(all) {

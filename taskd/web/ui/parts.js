@@ -132,6 +132,20 @@ export const bar = (part, whole, label) => html`<svg class="bar" viewBox="0 0 10
   role="img" aria-label="${label}: ${percent(part, whole)} %"><rect width="100" height="6" />
   <rect class="taken" width=${Math.min(100, percent(part, whole))} height="6" /></svg>`;
 
+/** Bars for what tasks have reserved and for what is really used. Both have [part, whole] under these names. */
+export function amounts(names, reserved, used) {
+  const cell = (name, word, [part, whole] = [0, 0]) => !whole ? html`<span></span>`
+    : html`<span class="amount" title="${amount(name, part)} of ${amount(name, whole)} ${word}">
+      ${bar(part, whole, `${name} ${word}`)}<span>${percent(part, whole)} %</span></span>`;
+  return html`<div class="use"><span></span><small title="What tasks have asked for">Reserved</small>
+    <small title="Measured, with programs outside taskd">Used</small>${names.map((name) => html`<span>${name}</span>
+      ${cell(name, "reserved", reserved[name])}${cell(name, "used", used[name])}`)}</div>`;
+}
+
+/** A line about the GPUs with these names, which other programs hold. */
+export const outside = (gpus) =>
+  gpus.length ? html`<p><small class="warn">GPU ${gpus.join(", ")}: in use outside taskd</small></p>` : "";
+
 // In a square of 8 x 8: succeeded, a slot in use, failed, running, waiting or free, cancelled.
 const CELLS = {
   s: "h8v8h-8z", b: "h8v8h-8z", f: "l8 8m0-8l-8 8", w: "h8v8h-8z", c: "m0 3h8v2h-8z",

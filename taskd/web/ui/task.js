@@ -205,7 +205,8 @@ function entries({ id: full, count, submitted }) {
   const go = (event) => event.key === "Enter" && openEntry(event.target.value);
   return html`${bar(ended, count.total, "ended")}<div class="tools"><b>${percent(ended, count.total)} %</b>
       <span>of ${number(count.total)}${left_s ? `, about ${span(left_s, 1)} left` : ""}</span>
-      ${list("succeeded")} ${list("failed", FAILED)} ${list("running")} ${list("queued", PENDING)} ${list("cancelled")}
+      ${list("succeeded")} ${list("failed", FAILED)} ${list("running")} ${list("queued", PENDING)}
+      ${count.to_come ? stateOf("waiting", `${number(count.to_come)} to come`) : ""} ${list("cancelled")}
       <label class="right">entry <input type="number" min="0" @keydown=${go}></label></div>
     ${questions.entries.value ? map(questions.entries.value) : ""}`;
 }
