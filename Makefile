@@ -21,7 +21,7 @@ LINT = $(BIN)/ruff check . && { $(BIN)/ruff format --check --quiet . || { echo "
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: executables help venv demo test test-faults test-guest test-others test-workflows test-postgres test-web web-libs web-pictures check format integration sim fuzz bench bench-run bench-takeover bench-depth bench-scale bench-compare bench-jobs bench-event-loop soak soak-real bench-flood bench-bulk bench-hostile-user bench-arrays bench-dashboard bench-executor bench-slurm soak-postgres binary deb clean
+.PHONY: executables help venv demo test test-faults test-guest test-others test-workflows test-postgres test-web web-libs web-pictures check format integration sim fuzz bench bench-run bench-takeover bench-depth bench-scale bench-idle bench-compare bench-jobs bench-event-loop soak soak-real bench-flood bench-bulk bench-hostile-user bench-arrays bench-dashboard bench-executor bench-slurm soak-postgres binary deb clean
 
 help: ## Show this
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -95,6 +95,9 @@ bench-depth: $(VENV)/.benches ## What long queues cost, up to five million: memo
 
 bench-scale: $(VENV)/.develops ## A leader and up to a thousand workers, and short tasks over many of them; some five minutes
 	$(BIN)/python -m bench.scale $(ARGS)
+
+bench-idle: $(VENV)/.develops ## Whether 200 idle workers cost the leader at most 3 % of a core; a minute
+	$(BIN)/python -m bench.idle $(ARGS)
 
 bench-flood: $(VENV)/.develops ## What a flood of strangers at the peer port does to submissions; two minutes
 	$(BIN)/python -m bench.flood $(ARGS)

@@ -23,12 +23,15 @@ from taskd.config.settings import Config
 from taskd.core import events as ev
 from taskd.core.tasks.spec import Outcome, units
 from taskd.core.worker.outcomes import OutcomeBatch
+from taskd.core.worker.worker import INVENTORY_S
+from taskd.daemon.usage import REFRESH_S
 from taskd.net.keyring import Keys, load_keys
 from taskd.net.mesh import Mesh
 from taskd.protocol import messages as msg
 
 FIRST_ID = 1 << 40
 DIALS_AT_ONCE = 16  # A TLS handshake costs both ends a millisecond or two.
+USAGE = msg.Usage(8, 0.01, 32 << 30, 30 << 30, 500 << 30)
 
 
 class Worker:
@@ -47,6 +50,7 @@ class Worker:
         self._leader = 0
         self._waiting: deque[msg.AttemptKey] = deque()
         self._running = 0
+        self._has_had_tasks = False
         self._outcomes = OutcomeBatch()
         self._timer: asyncio.Handle | None = None  # to tell outcomes
 
@@ -58,6 +62,7 @@ class Worker:
 
     def _on_message(self, sender: int, message: msg.Message) -> None:
         if isinstance(message, msg.Run):
+            self._has_had_tasks = True
             self._waiting.extend(assignment.key for assignment in message.assignments)
             self._begin()
         elif isinstance(message, msg.Leading) and message.term is not None and message.term.node_id == sender:
@@ -65,8 +70,20 @@ class Worker:
             self._send(msg.Register(self._offer, (), (), message.term, message.proof))
         elif isinstance(message, msg.Registered) and not self.registered.done():
             self.registered.set_result(None)
+            self._send_usage()
+            self._send_inventory()
         elif isinstance(message, msg.Recall):
             self._give_back(message.keys)
+
+    def _send_usage(self) -> None:
+        self._send(USAGE)
+        self._loop.call_later(REFRESH_S, self._send_usage)
+
+    def _send_inventory(self) -> None:
+        """Only until the first task, because these workers keep no list of what they run."""
+        if not self._has_had_tasks:
+            self._send(msg.Inventory(0, ()))
+            self._loop.call_later(INVENTORY_S, self._send_inventory)
 
     def _begin(self) -> None:
         now_s = time.time()
