@@ -92,7 +92,7 @@ def test_a_death_at_a_send_shows_planted_bugs(
 
 def test_each_message_that_nodes_decide_to_send_has_its_death() -> None:
     between_shells = {
-        msg.Hello, msg.Ping, msg.Pong, msg.Goodbye, msg.Schedulers,
+        msg.Hello, msg.Ping, msg.Pong, msg.Goodbye, msg.Schedulers, msg.Usage,
         msg.Request, msg.RequestPart, msg.Response, msg.ResponsePart, msg.Taken, msg.Abandon,
     }  # fmt: skip
     assert {kind for kinds in SENT.values() for kind in kinds} == set(msg.MAY_SEND) - between_shells
