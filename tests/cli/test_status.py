@@ -120,7 +120,7 @@ def test_texts_of_other_people_cannot_control_the_terminal() -> None:
     )  # fmt: skip
     text = "".join(drawn(live, [Failure(1, evil, evil, evil, evil, "failed", [evil], "ann", AT_S, [])], 500))
     assert text.isprintable()
-    assert text.count("owned") == 13
+    assert text.count("owned") == 16
 
 
 def test_without_a_leader_the_own_node_says_why(taskd: Taskd, daemon: FakeDaemon) -> None:
