@@ -1,4 +1,4 @@
-"""Whether this worker takes new tasks now: the hours in its settings, and `taskd pause`."""
+"""Whether this worker takes new tasks now: the hours in its settings, `taskd pause`, and its health."""
 
 from __future__ import annotations
 
@@ -40,6 +40,7 @@ class Closing:
     """Closes the offer of a worker, and opens it again. The file `path` keeps a pause over a restart."""
 
     def __init__(self, path: Path) -> None:
+        self.out_of_order = ""  # the reason, while the worker cannot run tasks (worker_health.py)
         self._path = path
         self._saving = asyncio.Lock()
         self._hours: tuple[str, ...] = ()
@@ -61,6 +62,8 @@ class Closing:
         if self._pause is not None and time.time() < self._pause.until_s:
             until = datetime.fromtimestamp(self._pause.until_s)
             return f"paused by {self._pause.user} until {_clock(until, now)}"
+        if self.out_of_order:
+            return self.out_of_order
         minutes = minutes_closed(self._hours, now) if self._hours else 0
         return f"closed until {_clock(now + timedelta(minutes=minutes), now)} by its hours" if minutes else ""
 

@@ -201,7 +201,7 @@ class Daemon:
         stack.callback(files.close)
         work: Work | None = None
         if "worker" in roles:
-            work = await start_worker(stack, state, store_id, place.path, config, keys, files)
+            work = await start_worker(stack, state, store_id, place.path, config, keys, files, name)
         shell = open_shell(stack, info, config, opened, work, is_founder=self._is_founder)
         audit = AuditLog(state.main / "audit.log", config.api.audit_bytes_max)
         stack.callback(audit.close)
@@ -220,6 +220,7 @@ class Daemon:
         if work is not None:
             files.on_reachable = lambda: shell.tell(ev.OfferChanged(work.offer()))
             background.start(work.keep_tidy())
+            background.start(work.watch_health(lambda: shell.tell(ev.OfferChanged(work.offer()))))
             background.start(work.closing.watch(shell, work.offer))
             # Not earlier: a module may hang, and the service manager would give up on this daemon.
             background.start(work.pool.load(lambda: shell.tell(ev.OfferChanged(work.offer()))))

@@ -140,7 +140,7 @@ async def _open_shared(stack: AsyncExitStack, url: str, identity: Identity) -> S
 
 async def start_worker(
     stack: AsyncExitStack, state: StateDirectory, store_id: bytes, socket: str, config: Config, keys: Keys,
-    files: Files,
+    files: Files, name: str,
 ) -> Work:  # fmt: skip
     """Open the journal and the runners."""
     directory = state.of("worker")
@@ -149,7 +149,7 @@ async def start_worker(
     if (damage := journal.damage) is not None:
         log("error", "the journal is damaged", moved_to=damage.moved_to, size_bytes=damage.size_bytes)
     work = Work(
-        directory, store_id, socket, config.worker, journal, files,
+        directory, store_id, socket, config.worker, journal, files, name=name,
         holds_scheduler_key=isinstance(keys.current, SchedulerKey),
     )  # fmt: skip
     await work.runner.open()

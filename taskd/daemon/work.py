@@ -6,7 +6,7 @@ import asyncio
 import os
 import pwd
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -24,6 +24,7 @@ from taskd.daemon.inputs import Inputs
 from taskd.daemon.logs import log
 from taskd.daemon.software import Software
 from taskd.daemon.threads import with_thread_counts
+from taskd.daemon.worker_health import WorkerHealth
 from taskd.errors import ConfigError
 from taskd.protocol.messages import AttemptEnded, AttemptStarted, Offer
 from taskd.runner.base import OnProgress, Workplace, base_environment
@@ -53,8 +54,9 @@ class Work:
 
     def __init__(
         self, directory: Path, store_id: bytes, socket: str, settings: WorkerSection, journal: Journal,
-        files: Files, *, holds_scheduler_key: bool,
+        files: Files, *, name: str, holds_scheduler_key: bool,
     ) -> None:  # fmt: skip
+        self._name = name
         self.journal = journal
         self.files = files
         self.on_progress: OnProgress | None = None  # set before the first attempt is started
@@ -98,8 +100,13 @@ class Work:
             steps=(with_thread_counts, self._software.into, self._devices.into),
         )
         self.inputs.start_now = self.runner.start_with_inputs
+        written = (place.directory, place.directory / "running", directory)
+        self.health = WorkerHealth(written, self.supervisor, lambda ended: self._report([], ended))
 
     def _progressed(self, started: list[AttemptStarted], ended: list[AttemptEnded]) -> None:
+        self._report(started, self.health.hold_back(ended))
+
+    def _report(self, started: list[AttemptStarted], ended: list[AttemptEnded]) -> None:
         assert self.on_progress is not None
         for attempt in ended if self.inputs.lent else ():
             self.inputs.lent.pop(attempt.key, None)
@@ -127,12 +134,28 @@ class Work:
         """Give back the attempts that wait for their files or for a handler process. Running ones continue."""
         self.inputs.give_back()
         self.pool.stop_starting()
+        self.health.stop_holding()
+
+    async def watch_health(self, on_offer_changed: Callable[[], object]) -> None:
+        """Close this worker while it cannot run tasks, and give back what has not started. Runs until cancelled."""
+
+        def on_change() -> None:
+            reason = self.closing.out_of_order = self.health.why_closed
+            on_offer_changed()
+            if reason:
+                self.inputs.give_back()
+                self.pool.give_back()
+                self.supervisor.withdraw_starts(f"the worker is {reason}")
+            else:
+                self.pool.try_again()
+
+        await self.health.watch(on_change)
 
     def offer(self) -> Offer:
         """What this worker can run, with labels for tasks that it refuses."""
         found = self.closing.applied(offer(self.offered, self.pool.handlers), self.offered.hours)
         pythons = {PYTHON_LABEL + version: "yes" for version in self.python.pythons}
-        found = replace(found, labels=found.labels | pythons | self._software.labels)
+        found = replace(found, labels={"node": self._name} | found.labels | pythons | self._software.labels)
         if self.files.is_reachable:
             found = replace(found, labels={**found.labels, FILES_LABEL: "yes"})
         if self._settings.task_user == SUBMITTER:

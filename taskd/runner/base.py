@@ -7,7 +7,6 @@ nothing: time limits, retries and what a signal meant are the core's.
 from __future__ import annotations
 
 import asyncio
-import errno
 import logging
 import os
 import time
@@ -21,10 +20,10 @@ from msgspec import Struct
 from taskd.core.effects import Begin
 from taskd.core.tasks.spec import Entry, ErrorInfo, Outcome, Report, encode, error_info
 from taskd.protocol.messages import AttemptEnded, AttemptKey, AttemptStarted, id_text
+from taskd.supervisor.machine_check import MACHINE_ERROR
 
 OnProgress = Callable[[list[AttemptStarted], list[AttemptEnded]], None]
 
-GIVE_BACK_S = 10.0  # Sooner, tasks would go to and fro between a leader and a worker with a full disk.
 STARTED_AFTER_S = 0.01  # An attempt that ends sooner is never told as started.
 
 # What a task inherits from the daemon's own environment by default. The rest (secrets among it) stays here.
@@ -126,7 +125,6 @@ class EndBuffer:
     def __init__(self, on_progress: OnProgress) -> None:
         self._on_progress = on_progress
         self._ended: list[AttemptEnded] = []
-        self._returned: dict[AttemptKey, AttemptEnded] = {}  # to be told after GIVE_BACK_S
 
     def add(self, attempt: AttemptEnded) -> None:
         """An attempt ended."""
@@ -135,24 +133,12 @@ class EndBuffer:
         self._ended.append(attempt)
 
     def lacks_files(self, key: AttemptKey, error: OSError) -> None:
-        """There can be no files for the output of an attempt. If the disk is full, the attempt is given back after a
-        while: its task has not begun, and another worker may have room."""
-        problem = error_info(type(error).__name__, f"no files for its output: {error}")
-        if error.errno != errno.ENOSPC:
-            return self.add(not_started(key, problem))
-        self._returned[key] = ended(key, Outcome.PREEMPTED, Report(error=problem))
-        asyncio.get_running_loop().call_later(GIVE_BACK_S, self._give_back, key)
-        return None
+        """An attempt cannot start, because the worker cannot make or open its files."""
+        self.add(not_started(key, error_info(MACHINE_ERROR, f"the worker cannot make its files: {error}")))
 
     def close(self) -> None:
         """Tell of all ends now."""
-        for key in tuple(self._returned):
-            self._give_back(key)
         self._flush()
-
-    def _give_back(self, key: AttemptKey) -> None:
-        if (attempt := self._returned.pop(key, None)) is not None:
-            self.add(attempt)
 
     def _flush(self) -> None:
         if self._ended:

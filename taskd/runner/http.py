@@ -47,6 +47,10 @@ class CallFailed(Exception):
         super().__init__(message)
 
 
+class CallNotMade(CallFailed):
+    """The process for the call could not be started, so nothing was sent."""
+
+
 class _FaultAnswer(Struct):
     error: Fault
 
@@ -151,6 +155,8 @@ class HttpKind:
             outcome, report = Outcome.SIGNAL, Report(signal=int(running.broken_off_by))
         elif (error := task.exception()) is None:
             outcome, report = Outcome.OK, Report(result=task.result())
+        elif isinstance(error, CallNotMade):
+            outcome, report = Outcome.SPAWN_FAILED, Report(error=error.info)
         else:
             outcome, report = Outcome.EXCEPTION, Report(error=failure_info(error))
         self._ends.add(ended(key, outcome, report, running.started_s))

@@ -15,7 +15,7 @@ from contextlib import ExitStack
 import msgspec
 
 from taskd import interpreter
-from taskd.core.tasks.spec import RESULT_BYTES_MAX, ErrorInfo, TaskSpec, decode_report
+from taskd.core.tasks.spec import RESULT_BYTES_MAX, ErrorInfo, Outcome, TaskSpec, decode_report
 from taskd.ipc.asyncio_loop import AsyncioWatcher
 from taskd.ipc.frames import FrameStream
 from taskd.ipc.loop import FrameChannel
@@ -23,9 +23,10 @@ from taskd.protocol.messages import AttemptKey
 from taskd.runner.base import Workplace
 from taskd.runner.handlers.printed import make_file
 from taskd.runner.handlers.spawn import own
-from taskd.runner.http import CallFailed
+from taskd.runner.http import CallFailed, CallNotMade
 from taskd.runner.http_program import WORKER_DESCRIPTOR, CallEnded, CancelCall, StartCall
 from taskd.runner.supervisor_client import SupervisorClient
+from taskd.supervisor.machine_check import error_type
 from taskd.supervisor.messages import CommandLine, ProcessBegan, ProcessEnded, StartProcess
 
 IDLE_S = 60.0
@@ -52,7 +53,11 @@ class CallsAsTaskUser:
 
     async def call(self, key: AttemptKey, spec: TaskSpec) -> bytes:
         """See HttpCalls."""
-        return await self._process_for(spec.owner, spec.origin).call(key, spec)
+        try:
+            process = self._process_for(spec.owner, spec.origin)
+        except OSError as error:
+            raise CallNotMade(error_type(error), f"the worker cannot start it: {error}") from None
+        return await process.call(key, spec)
 
     async def close(self) -> None:
         """End all processes."""
@@ -87,6 +92,7 @@ class HttpProcess:
         self.owner = owner
         self.origin = origin
         self.is_usable = True
+        self._has_failed_to_start = False
         self._supervisor = supervisor
         self._name = name
         self._on_exit = on_exit
@@ -132,7 +138,8 @@ class HttpProcess:
             if self.is_idle and self.is_usable:
                 self._idle_timer = self._loop.call_later(IDLE_S, self.stop)
         if ended.error is not None:
-            raise CallFailed(ended.error.type, ended.error.message, ended.error.traceback)
+            failure = CallNotMade if self._has_failed_to_start else CallFailed
+            raise failure(ended.error.type, ended.error.message, ended.error.traceback)
         return ended.result
 
     def stop(self) -> None:
@@ -155,6 +162,7 @@ class HttpProcess:
 
     def on_ended(self, ended: ProcessEnded) -> None:
         """See ProcessOwner."""
+        self._has_failed_to_start = ended.outcome == Outcome.SPAWN_FAILED
         printed = os.pread(self._printed, PRINTED_BYTES_MAX, 0).decode(errors="replace")
         died = ErrorInfo("ProcessEnded", "the process that makes HTTP calls has died", printed)
         self.on_lost(ended.name, decode_report(ended.report).error or died)

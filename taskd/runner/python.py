@@ -36,6 +36,7 @@ from taskd.runner.handlers.fleet import status_words
 from taskd.runner.handlers.printed import Printed, make_file
 from taskd.runner.handlers.spawn import own
 from taskd.runner.supervisor_client import SupervisorClient
+from taskd.supervisor.machine_check import error_type
 from taskd.supervisor.messages import CommandLine, ProcessBegan, ProcessEnded, StartProcess
 
 PROGRAM = Path(__file__).with_name("python_program.py")
@@ -116,7 +117,7 @@ class PythonKind:
             process = self._process_for(self._kind_of(begin.spec))
         except (msgspec.DecodeError, UnicodeDecodeError, OSError) as error:
             close_all(files)
-            self.ends.add(not_started(begin.key, error_info(type(error).__name__, str(error))))
+            self.ends.add(not_started(begin.key, error_info(error_type(error), str(error))))
         else:
             process.make(begin, files)
 

@@ -8,6 +8,7 @@ import logging
 import os
 import socket
 import subprocess
+import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Protocol
@@ -15,20 +16,27 @@ from typing import Protocol
 import msgspec
 
 from taskd import interpreter
-from taskd.core.tasks.spec import ErrorInfo, error_info
+from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, encode, error_info
 from taskd.errors import ConfigError
 from taskd.ipc.asyncio_loop import AsyncioWatcher
 from taskd.ipc.frames import FrameStream, close_all
 from taskd.ipc.loop import FrameChannel
+from taskd.protocol.messages import Problem
 from taskd.runner.base import say
 from taskd.supervisor import messages as msg
+from taskd.supervisor.machine_check import MACHINE_ERROR
 from taskd.supervisor.main import SupervisorSettings
+from taskd.supervisor.start_ticket import make_ticket, take_ticket
 
 ADDRESS_VARIABLE = "TASKD_SUPERVISOR"  # The socket of a supervisor that runs as a service.
 CONNECT_S_MAX = 30.0  # A machine that has just been switched on is slow.
 RETRY_S = 0.02
 LEAVE_S_MAX = 2.0
-PROBE_S, ANSWER_S_MAX = 5.0, 10.0
+PROBE_S = 1.0
+# A supervisor does not answer after so many times PROBE_S. They are counted, so a pause of the worker is only one.
+SILENT_PROBES_MAX = 10
+RECONNECT_S_MAX = 10.0  # A lost connection is a problem after this time.
+TICKETS_PROTOCOL = 2
 FORGET_S = 0.1  # Mostly it travels with the next start, because waking the supervisor costs more than all the rest.
 SOCKET_NAME = "tasks.sock"
 
@@ -75,7 +83,11 @@ class SupervisorClient:
         self._keeper: asyncio.Task[None] | None = None
         self._lost = asyncio.Event()
         self._has_dismissed = False
-        self._is_alive = True
+        self._protocol = 0  # of the supervisor
+        self._tickets: dict[str, int] = {}  # of processes that are not known to have begun
+        self._check: asyncio.Future[list[Problem]] | None = None  # that the supervisor has not answered yet
+        self._silent_probes = 0
+        self._lost_at = 0.0  # monotonic
 
     @property
     def is_service(self) -> bool:
@@ -127,6 +139,8 @@ class SupervisorClient:
                     while self._process is not None and self._process.poll() is None:  # noqa: ASYNC110
                         await asyncio.sleep(RETRY_S)
         self._disconnect()
+        close_all(self._tickets.values())
+        self._tickets.clear()
 
     # -- Processes -----------------------------------------------------------------------------------------------------
 
@@ -134,7 +148,45 @@ class SupervisorClient:
         """Start a process. The files are given away."""
         self._owners[message.name] = owner
         self._forget_ended()
-        self._send(message, files)
+        self._send_start(message, files)
+
+    def withdraw_starts(self, reason: str) -> None:
+        """End the processes that the supervisor has not taken yet, with MACHINE_ERROR. They will never start."""
+        for name in list(self._owners):
+            if self._withdraw(name):
+                self._end_unstarted(name, reason)
+
+    def _send_start(self, message: msg.StartProcess, files: Sequence[int]) -> None:
+        if self._channel is None or self._protocol < TICKETS_PROTOCOL:
+            self._send(message, files)
+            return
+        try:
+            ours, theirs = make_ticket()
+        except OSError as error:
+            close_all(files)
+            self._loop.call_soon(self._end_unstarted, message.name, f"the worker cannot start it: {error.strerror}")
+            return
+        self._tickets[message.name] = ours
+        self._send(msgspec.structs.replace(message, has_ticket=True), [*files, theirs])
+
+    def _withdraw(self, name: str) -> bool:
+        """Whether the process has not started, and now never will."""
+        if name in self._tickets:
+            return take_ticket(self._tickets.pop(name))
+        for index, (message, files) in enumerate(self._unsent):
+            if isinstance(message, msg.StartProcess) and message.name == name:
+                close_all(files)
+                del self._unsent[index]
+                return True
+        return False
+
+    def _end_unstarted(self, name: str, reason: str) -> None:
+        report = encode(Report(error=error_info(MACHINE_ERROR, reason)))
+        self._on_ended(msg.ProcessEnded(name, int(Outcome.SPAWN_FAILED), 0.0, time.time(), report))
+
+    def _drop_ticket(self, name: str) -> None:
+        if name in self._tickets:
+            os.close(self._tickets.pop(name))
 
     def resume(self, name: str, owner: ProcessOwner) -> None:
         """Somebody looks after a process of an earlier worker."""
@@ -210,6 +262,7 @@ class SupervisorClient:
             await asyncio.sleep(RETRY_S)
         self.version, self.pid, self.user, self.trouble = answer.version, answer.pid, answer.user, ""
         self.no_groups_because = answer.no_groups_because
+        self._protocol = answer.protocol
         self._channel = FrameChannel(AsyncioWatcher(), stream, self._on_frames, self._on_gone)
         self._send(self._configure_message)
         for message in news:
@@ -251,6 +304,7 @@ class SupervisorClient:
                 if self._service:
                     raise
                 if self._process is not None and self._process.poll() is not None:
+                    self._process = None  # The next try starts another one.
                     raise ValueError(f"it ended at once; see {self._log_path}") from error
             finally:
                 os.close(directory)
@@ -291,10 +345,14 @@ class SupervisorClient:
         if self._channel is not None:
             self._channel.close()
             self._channel = None
+            self._lost_at = time.monotonic()
+            self._end_check([])
 
     def _on_gone(self, reason: str) -> None:
         self.trouble = reason
         self._channel = None
+        self._lost_at = time.monotonic()
+        self._end_check([])
         self._lost.set()
 
     def _on_frames(self, frames: list[bytes]) -> None:
@@ -302,29 +360,64 @@ class SupervisorClient:
             self._on_message(msg.decode(msg.FROM_SUPERVISOR, frame))
 
     def _on_message(self, message: msg.FromSupervisor | None) -> None:
-        if isinstance(message, msg.Alive):
-            self._is_alive = True
+        if self._silent_probes > SILENT_PROBES_MAX:
+            self.trouble = ""
+        self._silent_probes = 0
+        if isinstance(message, msg.MachineChecked):
+            self._end_check(message.problems)
         elif isinstance(message, msg.News):
             for began in message.began:
+                self._drop_ticket(began.name)
                 if (owner := self._owners.get(began.name)) is not None:
                     owner.on_began(began)
             for ended in message.ended:
-                self._signals.pop(ended.name, None)
-                if (owner := self._owners.pop(ended.name, None)) is not None:
-                    owner.on_ended(ended)
-                elif ended.name in self._abandoned:
-                    self._abandoned.remove(ended.name)
-                    self.forget([ended.name])
-                elif ended.name in self.held:
-                    self._early[ended.name] = ended
+                self._on_ended(ended)
+
+    def _on_ended(self, ended: msg.ProcessEnded) -> None:
+        self._drop_ticket(ended.name)
+        self._signals.pop(ended.name, None)
+        if (owner := self._owners.pop(ended.name, None)) is not None:
+            owner.on_ended(ended)
+        elif ended.name in self._abandoned:
+            self._abandoned.remove(ended.name)
+            self.forget([ended.name])
+        elif ended.name in self.held:
+            self._early[ended.name] = ended
 
     # -- Its health ----------------------------------------------------------------------------------------------------
+
+    def problem(self) -> Problem | None:
+        """The problem, if the supervisor does not answer, or has been gone for some time."""
+        if self._channel is None and time.monotonic() - self._lost_at > RECONNECT_S_MAX:
+            command = "journalctl -u taskd-tasks" if self._service else f"tail {self._log_path}"
+            text = f"the supervisor of tasks cannot be reached or started: {self.trouble}"
+            return Problem("supervisor", text, f"its log has the reason: {command}")
+        if self._channel is not None and self._silent_probes > SILENT_PROBES_MAX:
+            restart = "sudo systemctl restart taskd-tasks" if self._service else f"kill -KILL {self.pid}"
+            sudo = "sudo " if self._service else ""
+            advice = f"if it was stopped: {sudo}kill -CONT {self.pid}; otherwise end it with its tasks: {restart}"
+            return Problem("supervisor", "the supervisor of tasks does not answer", advice)
+        return None
+
+    def check_machine(self, margin: int) -> asyncio.Future[list[Problem]]:
+        """What keeps the supervisor from starting processes; nothing if it cannot be asked. One check at a time."""
+        check = self._check = self._loop.create_future()
+        if self._channel is None or self._protocol < TICKETS_PROTOCOL:
+            self._end_check([])
+        else:
+            self._send(msg.CheckMachine(margin))
+        return check
+
+    def _end_check(self, problems: list[Problem]) -> None:
+        if self._check is not None:
+            self._check.set_result(problems)
+            self._check = None
 
     async def _keep(self) -> None:
         """Connect again when the connection is lost, and notice a supervisor that does not answer. Until cancelled."""
         while True:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(PROBE_S if self._is_alive else ANSWER_S_MAX):
+                async with asyncio.timeout(PROBE_S):
                     await self._lost.wait()
             if self._lost.is_set():
                 say(logging.ERROR, "the connection to the supervisor of tasks is lost", reason=self.trouble)
@@ -332,12 +425,15 @@ class SupervisorClient:
             elif self.version != self._connect_message.version and not self._owners and not self._has_dismissed:
                 self._disconnect()
                 await self._connect_again()  # It is idle now, and replaced.
-            elif self._is_alive:
-                self.trouble, self._is_alive = "", False
-                self._send(msg.Probe())
-            elif not self.trouble:
-                self.trouble = f"it has not answered for {ANSWER_S_MAX:g} s"
-                say(logging.ERROR, "the supervisor of tasks does not answer: nothing new can start", pid=self.pid)
+            else:
+                self._probe()
+
+    def _probe(self) -> None:
+        if not self._silent_probes:
+            self._send(msg.Probe())
+        self._silent_probes += 1
+        if self._silent_probes > SILENT_PROBES_MAX:
+            self.trouble = f"it has not answered for {SILENT_PROBES_MAX * PROBE_S:g} s"
 
     async def _connect_again(self) -> None:
         held: set[str] = set()
@@ -354,7 +450,7 @@ class SupervisorClient:
         if before is not None and before.poll() is None and self._process is None:
             self._process = before  # Only the connection was lost.
         self._lost.clear()
-        self._is_alive = True
+        self._silent_probes = 0
         self._lose(known - held)
         for name in (known & held) - self._owners.keys():  # It must not run on while its retry runs.
             self._abandoned.add(name)
@@ -363,16 +459,19 @@ class SupervisorClient:
             self._send(signal)
         waiting, self._unsent = self._unsent, []
         for message, files in waiting:
-            if isinstance(message, msg.StartProcess) and message.name not in self._owners:
-                close_all(files)  # It was reported as lost in the meantime, and may run elsewhere.
+            if isinstance(message, msg.StartProcess):
+                self._send_start(message, files)
             else:
                 self._send(message, files)
 
     def _lose(self, names: set[str]) -> None:
         error = error_info("SupervisorLost", f"the process that starts tasks has died: {self.trouble or 'killed'}")
         for name in names & self._owners.keys():
-            self._signals.pop(name, None)
-            self._owners.pop(name).on_lost(name, error)
+            if self._withdraw(name):
+                self._end_unstarted(name, error.message)
+            else:
+                self._signals.pop(name, None)
+                self._owners.pop(name).on_lost(name, error)
 
 
 def _words(error: Exception) -> str:

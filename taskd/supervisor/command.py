@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 
 from taskd import programs
 from taskd.core.tasks.spec import error_info
+from taskd.supervisor.machine_check import error_type
 from taskd.supervisor.messages import CommandLine
 
 # A shim keeps these descriptors for the files that a process inherits, so that none of its own has such a number.
@@ -77,7 +78,7 @@ def start_process(line: CommandLine, environment: dict[str, str], files: Sequenc
         message = programs.why_not_started(error, program)
         if line.has_secret_path:
             message = message.replace(repr(program), repr(name))
-        raise NotStarted(type(error).__name__, message, programs.status_of(error)) from None
+        raise NotStarted(error_type(error), message, programs.status_of(error)) from None
     except ValueError as error:  # A NUL character, or "=" in the name of a variable.
         raise NotStarted("ValueError", f"cannot run {name!r}: {error}", programs.NOT_EXECUTABLE_STATUS) from None
     except subprocess.SubprocessError:

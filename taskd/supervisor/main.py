@@ -83,7 +83,7 @@ class SupervisorServer:
     def run(self) -> None:
         """Serve until nobody needs this process."""
         self._listener.setblocking(False)
-        self._loop.watch(self._listener.fileno(), lambda _: self._accept())
+        self._listen()
         for number in (signal.SIGTERM, signal.SIGINT):
             self._loop.on_signal(number, self._stop)
         self._look()
@@ -133,11 +133,18 @@ class SupervisorServer:
 
     # -- Workers -------------------------------------------------------------------------------------------------------
 
+    def _listen(self) -> None:
+        self._loop.watch(self._listener.fileno(), lambda _: self._accept())
+
     def _accept(self) -> None:
         try:
             connection, _ = self._listener.accept()
-        except OSError:
-            return  # It is gone already, or there are too many files at the moment.
+        except (BlockingIOError, ConnectionError):
+            return  # It is gone already.
+        except OSError:  # Too many open files. Without a pause, this process would take a whole processor.
+            self._loop.forget(self._listener.fileno())
+            self._loop.call_later(LOOK_S, self._listen)
+            return
         stream = FrameStream(connection)
         if stream.peer_uid not in (0, self._settings.allowed_uid, os.geteuid()):
             _log(f"connection refused: user {stream.peer_uid} may not start tasks")
@@ -160,10 +167,14 @@ class SupervisorServer:
                 self._loop.stop()
         elif isinstance(message, msg.Probe):
             self._tell(msg.Alive())
+        elif isinstance(message, msg.CheckMachine):
+            self._supervisor.check_machine(message.margin, lambda found: self._tell(msg.MachineChecked(found)))
         elif isinstance(message, msg.Configure):
             self._supervisor.on_configure(message)
         elif isinstance(message, msg.StartProcess):
-            self._supervisor.on_start(message, channel.stream.take_descriptors(message.descriptors))
+            self._supervisor.on_start(
+                message, channel.stream.take_descriptors(message.descriptors + message.has_ticket)
+            )
         elif isinstance(message, msg.TerminateProcess):
             self._supervisor.on_terminate(message)
         elif isinstance(message, msg.KillProcess):

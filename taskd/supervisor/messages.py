@@ -15,8 +15,9 @@ import msgspec
 from msgspec import Struct
 
 from taskd.files.staging import FileTransfer
+from taskd.protocol.messages import Problem
 
-PROTOCOL = 1  # Supervisors without shims report 0.
+PROTOCOL = 2  # Supervisors without shims report 0, and those without tickets and CheckMachine 1.
 UMASK_DEFAULT = 0o022
 
 Kind = TypeVar("Kind")
@@ -91,6 +92,7 @@ class StartProcess(SupervisorMessage, frozen=True):
     origin: str = ""
     timeout_s: float = 0.0  # from the start until the command has exited. 0: no limit
     grace_s: float = 0.0  # between TERM and KILL, after the timeout
+    has_ticket: bool = False  # One more open file follows the others: see start_ticket.py.
 
 
 class TerminateProcess(SupervisorMessage, frozen=True):
@@ -125,6 +127,12 @@ class Leave(SupervisorMessage, frozen=True):
 
 class Probe(SupervisorMessage, frozen=True):
     """Asks for an Alive."""
+
+
+class CheckMachine(SupervisorMessage, frozen=True):
+    """Asks for a MachineChecked. `margin`: see machine_check.py."""
+
+    margin: int
 
 
 # -- From the supervisor -----------------------------------------------------------------------------------------------
@@ -186,8 +194,25 @@ class Alive(SupervisorMessage, frozen=True):
     """Answers a Probe."""
 
 
-FromWorker = Connect | Configure | StartProcess | TerminateProcess | KillProcess | CheckMemory | Forget | Leave | Probe
-FromSupervisor = Welcome | Declined | News | Alive
+class MachineChecked(SupervisorMessage, frozen=True):
+    """What keeps the supervisor from starting processes."""
+
+    problems: list[Problem]
+
+
+FromWorker = (
+    Connect
+    | Configure
+    | StartProcess
+    | TerminateProcess
+    | KillProcess
+    | CheckMemory
+    | Forget
+    | Leave
+    | Probe
+    | CheckMachine
+)
+FromSupervisor = Welcome | Declined | News | Alive | MachineChecked
 
 encode = msgspec.msgpack.Encoder().encode
 decode_command_line = msgspec.msgpack.Decoder(CommandLine).decode

@@ -27,6 +27,7 @@ from taskd.supervisor import messages as msg
 from taskd.supervisor import shim_messages as shim_msg
 from taskd.supervisor.children import KILL_POLL_S, KILL_S_MAX
 from taskd.supervisor.descendants import Descendants
+from taskd.supervisor.machine_check import MACHINE_ERROR, check_space, error_type
 from taskd.supervisor.output import OutputCopier, OutputLost
 from taskd.supervisor.shim_process import SupervisorConnection
 from taskd.supervisor.task_files import AttemptDirectory
@@ -110,6 +111,7 @@ class ShimAttempt:
             self._wait_for_command()
             self._wait_for_leftovers()
             self._kill_leftovers()
+            self._explain_failure()
             self._send_results()
             status = self.processes.status
         except Interrupted:
@@ -134,6 +136,7 @@ class ShimAttempt:
             os.umask(0o077)
             self._directory.make()
             if self._start.is_command:
+                self._require_space()
                 for file in self._given[:2]:
                     self._outputs.append(
                         OutputCopier(file, self._common.settings.output_bytes_max, self._wait_a_moment)
@@ -144,8 +147,22 @@ class ShimAttempt:
                 self._staging.unpack(self._given[2 : -1 if self._transfer.has_input else None])
         except (OSError, TaskdError) as error:
             message = f"its files cannot be put in place: {_describe(error)}"
-            raise command.NotStarted(type(error).__name__, message, command.SETUP_FAILED_STATUS) from None
+            raise command.NotStarted(error_type(error), message, command.SETUP_FAILED_STATUS) from None
         return stdin
+
+    def _require_space(self) -> None:
+        """Raises NotStarted on a full disk. Empty files can often still be made there, so the command would start and
+        then fail."""
+        if why := self._why_no_space():
+            raise command.NotStarted(MACHINE_ERROR, why, command.SETUP_FAILED_STATUS)
+
+    def _why_no_space(self) -> str:
+        """Which disk of this command is full. Empty if none is."""
+        for place, name in ((self._directory.work, "its private directory"), (self._given[0], "its output")):
+            with contextlib.suppress(OSError):  # The command may have removed its directory.
+                if problem := check_space(place, name):
+                    return problem.text
+        return ""
 
     def _make_input(self) -> int:
         if not self._line.input and not self._transfer.has_input:
@@ -208,6 +225,12 @@ class ShimAttempt:
             )
         for output in self._outputs:
             self._write_output(output.copy_rest)
+
+    def _explain_failure(self) -> None:
+        """Many programs exit without a message when they cannot write."""
+        has_failed_by_itself = self._start.is_command and self.processes.status and not self._signal
+        if has_failed_by_itself and (why := self._why_no_space()):
+            self._fail(error_info("DiskFull", f"the command failed, and {why}"))
 
     def _send_results(self) -> None:
         if not self._transfer.fetch:
@@ -305,7 +328,9 @@ class ShimAttempt:
         return not self._must_hurry
 
     def _wait_for_files(self, reason: str) -> None:
-        """Pause because files cannot be moved at the moment. Raises Interrupted."""
+        """Pause because files cannot be moved at the moment. Raises Interrupted, NotStarted."""
+        if not self.processes.first_pid:
+            self._require_space()
         if reason not in self._notices:
             self._notices.add(reason)
             self._write_output(lambda: self._outputs[1].write(f"taskd: files have to wait: {reason}\n".encode()))

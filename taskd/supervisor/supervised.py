@@ -19,6 +19,7 @@ from taskd.ipc.frames import close_all
 from taskd.supervisor import messages as msg
 from taskd.supervisor import shim_messages as shim_msg
 from taskd.supervisor.cgroups import Cgroups, Group
+from taskd.supervisor.machine_check import MACHINE_ERROR
 from taskd.supervisor.shim import out_of_memory
 from taskd.supervisor.shim_pool import ShimHandle, ShimKey, ShimPool
 
@@ -70,7 +71,7 @@ class SupervisedProcess:
                         memory_bytes = None
                 self.shim = self._shims.acquire(key, self)
             except OSError as error:
-                self.refuse(error_info(type(error).__name__, f"the worker cannot start it: {error}"))
+                self.refuse(error_info(MACHINE_ERROR, f"the worker cannot start it: {error}"))
                 return
             self.started_s = time.time()
             if start.timeout_s:

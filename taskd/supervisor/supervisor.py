@@ -15,13 +15,16 @@ from msgspec.structs import replace
 from taskd.core.tasks.spec import error_info
 from taskd.ipc.frames import close_all
 from taskd.ipc.loop import Loop
+from taskd.protocol.messages import Problem
 from taskd.supervisor import messages as msg
 from taskd.supervisor.cgroups import Cgroups
 from taskd.supervisor.children import ChildProcesses
 from taskd.supervisor.disk_guard import DiskGuard
+from taskd.supervisor.machine_check import MACHINE_ERROR, SupervisorCheck
 from taskd.supervisor.owner_users import OwnerUsers
 from taskd.supervisor.shim import ProcessEnvironment
 from taskd.supervisor.shim_pool import ShimKey, ShimPool
+from taskd.supervisor.start_ticket import take_ticket
 from taskd.supervisor.supervised import SupervisedProcess
 from taskd.supervisor.user_lookup import UserLookup
 from taskd.supervisor.users import TaskIdentity
@@ -72,7 +75,9 @@ class Supervisor:
         self._cgroups = cgroups
         self._processes_max = processes_max
         self._users = UserLookup(children, submitters)
-        self._shims = ShimPool(loop, children, Workdirs(children, directory))
+        workdirs = Workdirs(children, directory)
+        self._shims = ShimPool(loop, children, workdirs)
+        self._check = SupervisorCheck(children, workdirs, directory, task_user)
         self._disk_guard = DiskGuard(directory)
         self._common = ProcessEnvironment({}, msg.Configure(processes_max=processes_max))
         self._processes: dict[str, SupervisedProcess] = {}
@@ -142,14 +147,18 @@ class Supervisor:
         self._common = replace(self._common, settings=settings)
 
     def on_start(self, message: msg.StartProcess, files: list[int]) -> None:
-        """Start a process, unless one with this name is known."""
-        if message.name in self._processes or message.name in self._ended:
+        """Start a process, unless the worker has withdrawn the request, or one with this name is known."""
+        is_withdrawn = message.has_ticket and not take_ticket(files.pop())
+        if is_withdrawn or message.name in self._processes or message.name in self._ended:
             close_all(files)
             return
         process = SupervisedProcess(message, files, self._shims, self._on_began, self._on_end)
         self._processes[message.name] = process
 
-        def begin(user: TaskIdentity | str) -> None:
+        def begin(user: TaskIdentity | str | OSError) -> None:
+            if isinstance(user, OSError):
+                process.refuse(error_info(MACHINE_ERROR, f"its user cannot be looked up: {user.strerror}"))
+                return
             if isinstance(user, str):
                 problem = f"tasks of {message.user!r} cannot run as this user here: {user}" if message.user else user
                 process.refuse(error_info("NoSuchUser", problem))
@@ -180,6 +189,10 @@ class Supervisor:
         """Kill a process and its descendants if they exceed this limit."""
         if (process := self._processes.get(message.name)) is not None:
             process.check_memory(message)
+
+    def check_machine(self, margin: int, on_done: Callable[[list[Problem]], None]) -> None:
+        """Find out what keeps processes from starting."""
+        self._check.run(margin, self._common.settings.processes_max, on_done)
 
     def on_forget(self, message: msg.Forget) -> None:
         """These ends are in the journal of the worker."""

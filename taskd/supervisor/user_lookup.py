@@ -16,7 +16,7 @@ ANSWER_S_MAX = 5.0
 REMEMBERED_S = 60.0
 REFUSAL_REMEMBERED_S = 5.0  # Somebody may be adding the user to the group at this moment.
 
-OnFound = Callable[[TaskIdentity | str], None]
+OnFound = Callable[[TaskIdentity | str | OSError], None]
 
 _decoder: msgspec.msgpack.Decoder[TaskIdentity | str] = msgspec.msgpack.Decoder(TaskIdentity | str)
 
@@ -47,7 +47,7 @@ class UserLookup:
         try:
             read_fd, write_fd = os.pipe2(os.O_CLOEXEC)
         except OSError as error:
-            self._take(name, f"the user cannot be looked up: {error.strerror}")
+            self._fail(name, error)
             return
 
         def on_end() -> None:
@@ -60,9 +60,14 @@ class UserLookup:
             self._children.run_helper(lambda: _answer(write_fd, name, self._group), ANSWER_S_MAX, on_end, (write_fd,))
         except OSError as error:
             os.close(read_fd)
-            self._take(name, f"no process could be started to look up the user: {error.strerror}")
+            self._fail(name, error)
         finally:
             os.close(write_fd)
+
+    def _fail(self, name: str, error: OSError) -> None:
+        """The machine cannot ask now. This says nothing about the user, so it is not remembered."""
+        for on_found in self._asking.pop(name):
+            on_found(error)
 
     def _take(self, name: str, answer: TaskIdentity | str) -> None:
         remembered_s = REMEMBERED_S if isinstance(answer, TaskIdentity) else REFUSAL_REMEMBERED_S

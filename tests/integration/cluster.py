@@ -276,14 +276,24 @@ def end_supervisor(home: Path) -> None:
     if not (home / "worker" / SOCKET_NAME).exists():
         return
     with socket.socket(socket.AF_UNIX) as connection, contextlib.suppress(ConnectionRefusedError, ProcessLookupError):
-        directory = os.open(home / "worker", os.O_PATH)
-        try:
-            connection.connect(f"/proc/self/fd/{directory}/{SOCKET_NAME}")  # A long path does not fit.
-        finally:
-            os.close(directory)
-        pid = int.from_bytes(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 4), sys.byteorder)
-        os.kill(pid, signal.SIGTERM)
+        os.kill(_connect_to_supervisor(connection, home), signal.SIGTERM)
         connection.recv(1)  # It has ended.
+
+
+def supervisor_pid(home: Path) -> int:
+    """The process id of the supervisor of the worker with this state directory."""
+    with socket.socket(socket.AF_UNIX) as connection:
+        return _connect_to_supervisor(connection, home)
+
+
+def _connect_to_supervisor(connection: socket.socket, home: Path) -> int:
+    """Returns its process id."""
+    directory = os.open(home / "worker", os.O_PATH)
+    try:
+        connection.connect(f"/proc/self/fd/{directory}/{SOCKET_NAME}")  # A long path does not fit.
+    finally:
+        os.close(directory)
+    return int.from_bytes(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 4), sys.byteorder)
 
 
 def free_port() -> int:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import errno
 import os
 import uuid
 from pathlib import Path
@@ -14,13 +13,12 @@ import pytest
 from taskd.core.effects import Begin
 from taskd.core.tasks.spec import ERROR_TEXT_CHARS_MAX, Condition, Outcome, Report, TaskSpec, error_info
 from taskd.protocol.messages import AttemptKey
-from taskd.runner import base
 from taskd.runner.base import PATH_DEFAULT, EndBuffer, Workplace, base_environment, ended
 from taskd.runner.output.output import Output
 from taskd.runner.runner import Runner
 from taskd.runner.secrets import Secrets
 from taskd.supervisor.task_files import AttemptDirectory
-from tests.runner.stage import Audience, new_key, own_children, supervisor_client
+from tests.runner.stage import new_key, own_children, supervisor_client
 
 
 class Witness:
@@ -103,20 +101,6 @@ def test_errors_are_cut_to_their_bounds() -> None:
     assert len(info.type) == 255
     assert len(info.message) == len(info.traceback) == ERROR_TEXT_CHARS_MAX
     assert info.traceback.endswith("new")
-
-
-@pytest.mark.parametrize("is_closed", [False, True])
-async def test_on_a_full_disk_attempts_are_given_back(monkeypatch: pytest.MonkeyPatch, is_closed: bool) -> None:
-    monkeypatch.setattr(base, "GIVE_BACK_S", 1000 if is_closed else 0.001)
-    audience, key = Audience(), new_key()
-    ends = EndBuffer(audience.on_progress)
-    ends.lacks_files(key, OSError(errno.ENOSPC, os.strerror(errno.ENOSPC)))
-    assert audience.ended == {}
-    if is_closed:
-        ends.close()
-    end = await audience.end_of(key)
-    assert (end.outcome, end.told.started_s) == (Outcome.PREEMPTED, 0.0)
-    assert "No space left" in end.error.message
 
 
 def test_only_listed_variables_are_inherited_and_none_that_change_code(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -16,6 +16,7 @@ import msgspec
 from taskd.protocol.messages import HandlerInfo
 from taskd.runner.handlers.child import Child
 from taskd.runner.handlers.messages import Ready, Setup
+from taskd.supervisor.machine_check import MACHINE_ERROR
 
 SKIPPED_MAX = 100  # Steps of loading that take processes down: beyond this there is nothing to be saved.
 BACKOFF_S_MIN, BACKOFF_S_MAX = 0.1, 30.0  # Between starts that fail.
@@ -23,6 +24,7 @@ FAILURES_MAX = 3  # Failed starts in a row from which on nothing is expected of 
 PROVED_S = 10.0  # A process that lived for so long, or ended a call, was started well.
 LEAVE_S_MAX = 2.0  # When all is closed: for what idle processes do at exit.
 CLOSE_S_MAX = 15.0
+LOAD_AGAIN_S = 2.0  # While the machine cannot start the process that loads the modules.
 
 
 class Fleet:
@@ -33,6 +35,7 @@ class Fleet:
         self.handlers: tuple[HandlerInfo, ...] = ()
         self.problems: list[str] = []  # what could not be loaded, and why
         self.last_failure = ""  # of a start, in words
+        self.is_machine_at_fault = False  # for that failure
         self._start_child = start_child
         self._setup = setup
         self._broken: tuple[str, ...] = ()  # steps of loading that end the process
@@ -66,6 +69,9 @@ class Fleet:
             child.kill()
             await self._in_time(CLOSE_S_MAX, partial(self._is_settled, child))
             self._loader = None
+            if _is_machine_at_fault(child):  # This says nothing about the modules.
+                await asyncio.sleep(LOAD_AGAIN_S)
+                continue
             step = child.step
             how = f"has taken its process down: {end_of(child)}" if is_in_time else f"took more than {step_s:g} s"
             self.problems.append(f"{step or 'the start of handler processes'} {how}")
@@ -162,7 +168,14 @@ class Fleet:
             self._failures = 0
             self._fill()
         else:
-            self._fail(f"handler processes end before they can be used: {end_of(child)}")
+            self._fail(f"handler processes end before they can be used: {end_of(child)}", _is_machine_at_fault(child))
+
+    def try_again(self) -> None:
+        """Start what is missing without a pause, because the machine works again."""
+        self._failures = 0
+        if self._filler is not None:
+            self._filler.cancel()
+        self._fill_again()
 
     def _fill(self) -> None:
         """Start what is missing, one in a turn of the loop: each stops it for a millisecond."""
@@ -175,11 +188,12 @@ class Fleet:
         try:
             self.children.append(self._start_child(self._setup))
         except OSError as error:
-            self._fail(f"handler processes cannot be started: {error}")
+            self._fail(f"handler processes cannot be started: {error}", is_machine_at_fault=True)
         else:
             self._filler = self._loop.call_soon(self._fill_again)
 
-    def _fail(self, why: str) -> None:
+    def _fail(self, why: str, is_machine_at_fault: bool) -> None:
+        self.is_machine_at_fault = is_machine_at_fault
         self._failures += 1
         self.last_failure = why
         if self._filler is not None:
@@ -190,6 +204,10 @@ class Fleet:
     def _fill_again(self) -> None:
         self._filler = None
         self._fill()
+
+
+def _is_machine_at_fault(child: Child) -> bool:
+    return child.report.error is not None and child.report.error.type == MACHINE_ERROR
 
 
 def end_of(child: Child) -> str:

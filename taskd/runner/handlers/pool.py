@@ -37,6 +37,7 @@ from taskd.runner.handlers.child import Child, memory_limit
 from taskd.runner.handlers.fleet import Fleet, end_of, status_words
 from taskd.runner.handlers.messages import Advanced, Done, Ready, Setup
 from taskd.runner.supervisor_client import SupervisorClient
+from taskd.supervisor.machine_check import MACHINE_ERROR
 from taskd.supervisor.shim import out_of_memory
 
 CHECK_S = STARTED_AFTER_S  # Between two looks at what processes do, while they do anything.
@@ -124,6 +125,16 @@ class HandlerPool:
         for child in self._fleet.children:
             if child.outstanding:
                 child.take_back()
+
+    def give_back(self) -> None:
+        """Give back the calls that wait for a process to start."""
+        waiting, self._waiting = self._waiting, []
+        for begin in waiting:
+            self._end_unbegun(begin)
+
+    def try_again(self) -> None:
+        """Start the processes that are missing now, because the machine works again."""
+        self._fleet.try_again()
 
     async def close(self) -> None:
         """End by force what still runs, tell of it, and let go of everything."""
@@ -299,9 +310,10 @@ class HandlerPool:
             why = self._fleet.last_failure
         else:
             return
+        kind = MACHINE_ERROR if self._fleet.is_machine_at_fault else "NoHandler"
         waiting, self._waiting = self._waiting, []
         for begin in waiting:
-            self._ends.add(not_started(begin.key, error_info("NoHandler", why)))
+            self._ends.add(not_started(begin.key, error_info(kind, why)))
 
     # -- Looking after -------------------------------------------------------------------------------------------------
 

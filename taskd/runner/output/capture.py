@@ -45,6 +45,8 @@ class Capture:
         """The attempt has ended. Returns what it wrote."""
         self.sizes["stdout"], stdout_tail = _size_and_tail(self.paths["stdout"])
         self.sizes["stderr"], stderr_tail = _size_and_tail(self.paths["stderr"])
+        if (self.sizes["stdout"] and not stdout_tail) or (self.sizes["stderr"] and not stderr_tail):
+            self.keeps_short = True  # The worker may be out of file descriptors, so the files are the only copy.
         self.ended.set()
         return WrittenOutput(self.sizes["stdout"], self.sizes["stderr"], stdout_tail, stderr_tail)
 

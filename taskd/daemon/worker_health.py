@@ -1,0 +1,248 @@
+"""Whether this worker can run tasks at all. If it cannot, it closes, and opens again when the cause is gone.
+
+The reasons for this design are in docs/decisions/0067-a-worker-checks-its-machine.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import os
+import queue
+import shlex
+import threading
+from collections import Counter
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from functools import partial
+from pathlib import Path
+from time import monotonic
+
+import msgspec
+from msgspec.structs import replace
+
+from taskd.core.tasks.spec import Outcome, decode_report
+from taskd.daemon.logs import log
+from taskd.protocol.messages import AttemptEnded, Problem
+from taskd.runner.supervisor_client import SupervisorClient
+from taskd.supervisor.machine_check import MACHINE_ERROR, check_descriptors, check_disk, check_processes, disk_problem
+
+CHECK_S = 3.0
+SUPERVISOR_CHECK_S = 8.0  # While all is well. This check costs a fork.
+ANSWER_WAIT_S = 1.0  # A check that takes longer continues, and its last result counts meanwhile.
+DISK_HANGS_S = 30.0  # A healthy disk under heavy load can take many seconds to create a file.
+# Against flapping: a problem leaves when twice as much has been free as is needed, for this long.
+RECOVERY_MARGIN = 2
+RECOVERY_S = 5.0
+# If an attempt cannot start although the checks find nothing, the cause has passed, or it is the task or its user.
+# Such an attempt goes back after a pause. After some tries the task fails, so that it does not go round for ever.
+RETRY_S = 2.0
+TRIES_MAX = 3
+TASKS_REMEMBERED_MAX = 10_000
+
+_WORKER = "the worker"
+
+
+class WorkerHealth:
+    """The problems that keep a worker from running tasks, and the attempts that could not start because of them.
+
+    Args:
+        directories: Where the worker writes. The first is its state directory.
+        on_ended: Gets the attempts that `hold_back` has kept.
+    """
+
+    def __init__(
+        self, directories: Sequence[Path], supervisor: SupervisorClient, on_ended: Callable[[list[AttemptEnded]], None]
+    ) -> None:
+        self._directories = [str(directory.absolute()) for directory in directories]
+        self._supervisor = supervisor
+        self._on_ended = on_ended
+        self._problems: dict[tuple[str, str], Problem] = {}  # by kind and subject
+        self._seen_at: dict[tuple[str, str], float] = {}  # monotonic
+        self._held: list[AttemptEnded] = []
+        self._tries = Counter[bytes]()  # by task id
+        self._check_wanted = asyncio.Event()
+        self._is_stopping = False
+
+    def problems(self) -> list[Problem]:
+        """What the last checks have found, the oldest problem first. Never blocks."""
+        return list(self._problems.values())
+
+    @property
+    def why_closed(self) -> str:
+        """For `Offer.closed`; empty without problems. It leaves out the details after a colon, which keep changing."""
+        for problem in self._problems.values():
+            summary, _, _ = problem.text.partition(": ")
+            return f"out of order: {summary}"
+        return ""
+
+    def hold_back(self, ended: list[AttemptEnded]) -> list[AttemptEnded]:
+        """Keep the attempts that the machine could not start until the next check, and return the others."""
+        others = []
+        for attempt in ended:
+            if not _is_machine_error(attempt):
+                others.append(attempt)
+            elif self._problems or self._is_stopping:
+                others.append(_given_back(attempt))
+            else:
+                self._held.append(attempt)
+                self._check_wanted.set()
+        return others
+
+    def stop_holding(self) -> None:
+        """Give back attempts at once from now on, because the worker stops."""
+        self._is_stopping = True
+        self._release(is_healthy=False)
+
+    async def watch(self, on_change: Callable[[], None]) -> None:
+        """Check again and again, until cancelled. `on_change` is called when `why_closed` has changed."""
+        with contextlib.closing(_CheckThread()) as thread:
+            own = _RepeatedCheck(lambda margin: thread.run(partial(_check_worker, self._directories, margin)))
+            supervisors = _RepeatedCheck(self._supervisor.check_machine)
+            while True:
+                self._check_wanted.clear()
+                margin = RECOVERY_MARGIN if self._problems else 1
+                checks = [own.run(margin)]
+                if self._held or self._problems or supervisors.age_s > SUPERVISOR_CHECK_S:
+                    checks.append(supervisors.run(margin))
+                _, unanswered = await asyncio.wait(checks, timeout=ANSWER_WAIT_S)
+                before = self.why_closed
+                self._update(self._collect(own, supervisors, margin))
+                if self.why_closed != before:
+                    on_change()  # First, or the leader would send the attempts here again.
+                if self._held and not self._problems:
+                    await asyncio.sleep(RETRY_S)
+                self._release(is_healthy=not (self._problems or unanswered or self._supervisor.trouble))
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(self._check_wanted.wait(), CHECK_S)
+
+    def _collect(self, own: _RepeatedCheck, supervisors: _RepeatedCheck, margin: int) -> list[Problem]:
+        found = list(own.problems)
+        if own.is_running and own.age_s > DISK_HANGS_S:
+            found.append(_hanging_disk(self._directories[0]))
+        if problem := check_descriptors(_WORKER, margin):
+            found.append(problem)
+        if problem := self._supervisor.problem():
+            found.append(problem)
+        # A supervisor that the worker has started shares its disk and its limits. One cause is reported once.
+        known = set() if self._supervisor.is_service else {problem.kind for problem in found}
+        return found + [problem for problem in supervisors.problems if problem.kind not in known]
+
+    def _update(self, found: list[Problem]) -> None:
+        now = monotonic()
+        for problem in found:
+            key = problem.kind, problem.subject
+            if key not in self._problems:
+                log("error", "this worker takes no tasks", reason=problem.text, advice=problem.advice)
+            self._problems[key] = problem
+            self._seen_at[key] = now
+        for key, seen_at in list(self._seen_at.items()):
+            if now - seen_at > RECOVERY_S:
+                log("info", "a problem of this worker is gone", problem=self._problems.pop(key).text)
+                del self._seen_at[key]
+
+    def _release(self, *, is_healthy: bool) -> None:
+        """Report the attempts that were held back. On a healthy machine each counts as a try of its task."""
+        if len(self._tries) > TASKS_REMEMBERED_MAX:
+            self._tries.clear()
+        ended = []
+        for attempt in self._held:
+            task_id = attempt.key.task_id
+            if is_healthy:
+                self._tries[task_id] += 1
+            has_failed = is_healthy and self._tries[task_id] >= TRIES_MAX
+            ended.append(attempt if has_failed else _given_back(attempt))
+        self._held = []
+        if ended:
+            self._on_ended(ended)
+
+
+class _RepeatedCheck:
+    """A check that may take long. Only one runs at a time. `start` gets the margin."""
+
+    def __init__(self, start: Callable[[int], asyncio.Future[list[Problem]]]) -> None:
+        self.problems: list[Problem] = []  # of the last one that has ended
+        self._start = start
+        self._running: asyncio.Future[list[Problem]] | None = None
+        self._started_at = -math.inf
+
+    @property
+    def is_running(self) -> bool:
+        return self._running is not None
+
+    @property
+    def age_s(self) -> float:
+        """Since the last one has started."""
+        return monotonic() - self._started_at
+
+    def run(self, margin: int) -> asyncio.Future[list[Problem]]:
+        """The check that still runs, or a new one."""
+        if self._running is None:
+            self._started_at = monotonic()
+            self._running = self._start(margin)
+            self._running.add_done_callback(self._on_done)
+        return self._running
+
+    def _on_done(self, check: asyncio.Future[list[Problem]]) -> None:
+        self._running = None
+        self.problems = check.result()
+
+
+class _CheckThread:
+    """A thread for checks that can block. An executor would need a new thread just when none can be started, and would
+    keep the daemon from exiting while a disk hangs."""
+
+    def __init__(self) -> None:
+        self._calls = queue.SimpleQueue[Callable[[], None] | None]()
+        threading.Thread(target=self._serve, name="health", daemon=True).start()
+
+    def run(self, check: Callable[[], list[Problem]]) -> asyncio.Future[list[Problem]]:
+        result = Future[list[Problem]]()
+        self._calls.put(lambda: result.set_result(check()))
+        return asyncio.wrap_future(result)
+
+    def close(self) -> None:
+        self._calls.put(None)
+
+    def _serve(self) -> None:
+        while (call := self._calls.get()) is not None:
+            call()
+
+
+def _check_worker(directories: list[str], margin: int) -> list[Problem]:
+    found = _check_disks(directories, margin), check_processes(_WORKER, os.getpid(), margin)
+    return [problem for problem in found if problem]
+
+
+def _check_disks(directories: list[str], margin: int) -> Problem | None:
+    """The first problem. Each file system is tried once."""
+    devices = set()
+    for directory in directories:
+        try:
+            device = os.stat(directory).st_dev
+        except OSError as error:
+            return disk_problem(directory, error)
+        if device not in devices and (problem := check_disk(directory, directory, margin)):
+            return problem
+        devices.add(device)
+    return None
+
+
+def _hanging_disk(directory: str) -> Problem:
+    advice = f"check the disk or its server: findmnt -T {shlex.quote(directory)}; sudo dmesg | tail"
+    return Problem("disk", f"the disk of {directory} does not answer", advice, directory)
+
+
+def _is_machine_error(attempt: AttemptEnded) -> bool:
+    if attempt.outcome != Outcome.SPAWN_FAILED:
+        return False
+    try:
+        error = decode_report(attempt.report).error
+    except msgspec.DecodeError:  # A handler process can send anything.
+        return False
+    return error is not None and error.type == MACHINE_ERROR
+
+
+def _given_back(attempt: AttemptEnded) -> AttemptEnded:
+    return replace(attempt, outcome=int(Outcome.PREEMPTED), started_s=0.0)

@@ -1,0 +1,198 @@
+"""Checks whether this machine has what a task needs to start: a disk, file descriptors and processes.
+
+The checks try the real thing, so they find every limit, whoever has set it. The worker, the supervisor and shims use
+them, each with its own rights and limits. `margin` multiplies what has to be free.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import resource
+import shlex
+import threading
+from collections.abc import Callable
+
+import msgspec
+
+from taskd import linux
+from taskd.ipc.frames import close_all
+from taskd.protocol.messages import Problem
+from taskd.supervisor.children import ChildProcesses
+from taskd.supervisor.users import TaskIdentity
+from taskd.supervisor.workdirs import Workdirs
+from taskd.values import format_size
+
+# The type of the error of an attempt that has not started because of the machine. The worker gives it back.
+MACHINE_ERROR = "MachineError"
+
+FREE_BYTES_MIN = 1 << 20
+PART_OF_DISK = 64  # A small disk needs only this part of its size.
+FREE_INODES_MIN = 16  # An attempt has three directories and up to six files of taskd.
+FREE_DESCRIPTORS_MIN = 16
+FREE_PROCESSES_MIN = 2  # a shim and its command
+TEST_FILE_BYTES = 8192  # Some file systems keep smaller files without a block of their own.
+HELPER_S_MAX = 30.0
+
+_MACHINE_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EMFILE, errno.ENFILE, errno.EAGAIN, errno.ENOMEM)
+_SUPERVISOR = "the supervisor of tasks"
+_decode_problems = msgspec.msgpack.Decoder(list[Problem]).decode
+
+
+def error_type(error: Exception) -> str:
+    """The type for the report of an attempt that this exception has kept from starting."""
+    if isinstance(error, OSError) and error.errno in _MACHINE_ERRNOS:
+        return MACHINE_ERROR
+    return type(error).__name__
+
+
+def check_space(place: str | int, name: str, margin: int = 1) -> Problem | None:
+    """Whether the disk of a path or an open file is full. `name` is its path for people. Raises OSError."""
+    disk = os.statvfs(place)
+    free_blocks = disk.f_bfree if os.geteuid() == 0 else disk.f_bavail
+    free_bytes = free_blocks * disk.f_frsize
+    needed_bytes = margin * min(FREE_BYTES_MIN, disk.f_blocks * disk.f_frsize // PART_OF_DISK)
+    path = shlex.quote(name)
+    if free_bytes < needed_bytes:
+        free = format_size(free_bytes) if free_bytes else "0 bytes"
+        return Problem("disk", f"the disk of {name} is full: {free} free", f"delete files there: df -h {path}", name)
+    if disk.f_files and disk.f_favail < margin * FREE_INODES_MIN:  # Some file systems do not count inodes.
+        text = f"the disk of {name} has too many files: {disk.f_favail} inodes free"
+        return Problem("disk", text, f"delete files there: df -i {path}", name)
+    return None
+
+
+def check_disk(directory: str, name: str, margin: int) -> Problem | None:
+    """Whether a file can be written in a directory. `name` is its path for people. Blocks if the disk hangs."""
+    path = f"{directory}/.write-test"
+    try:
+        if problem := check_space(directory, name, margin):
+            return problem
+        with open(path, "wb") as file:
+            file.write(bytes(TEST_FILE_BYTES))
+    except OSError as error:
+        return disk_problem(name, error)
+    finally:
+        with contextlib.suppress(OSError):
+            os.unlink(path)
+    return None
+
+
+def disk_problem(name: str, error: OSError) -> Problem | None:
+    """The problem that an error in the directory `name` shows. None if the disk is not the cause."""
+    path = shlex.quote(name)
+    if error.errno in (errno.EMFILE, errno.ENFILE):
+        return None
+    if error.errno == errno.ENOSPC:
+        return Problem("disk", f"the disk of {name} is full", f"delete files there: df -h {path}; df -i {path}", name)
+    if error.errno == errno.EDQUOT:
+        advice = "delete files there, or raise the quota: sudo repquota -as"
+        return Problem("disk", f"the disk quota for {name} is used up", advice, name)
+    if error.errno == errno.EROFS:
+        advice = f"look for errors of the disk, then mount it again: sudo dmesg | tail; findmnt -T {path}"
+        return Problem("disk", f"the disk of {name} is read-only", advice, name)
+    advice = f"check the directory and its disk: ls -ld {path}; sudo dmesg | tail"
+    return Problem("disk", f"{name} cannot be written: {error.strerror}", advice, name)
+
+
+def check_descriptors(who: str, margin: int) -> Problem | None:
+    """Whether this process can open some more files. `who` is its name for people."""
+    opened: list[int] = []
+    try:
+        for _ in range(margin * FREE_DESCRIPTORS_MIN):
+            opened.append(os.open("/", os.O_PATH | os.O_CLOEXEC))
+    except OSError as error:
+        if error.errno == errno.ENFILE:
+            advice = f"raise the limit of the system: sudo sysctl fs.file-max={1 << 24}"
+            return Problem("file_descriptors", "the machine has too many open files", advice, who)
+        limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        text = f"{who} has too few file descriptors: {len(opened)} of {limit} are free"
+        advice = f"raise its limit: sudo prlimit --pid {os.getpid()} --nofile={max(65_536, 2 * limit)}"
+        return Problem("file_descriptors", text, advice, who)
+    finally:
+        close_all(opened)
+    return None
+
+
+def check_processes(who: str, pid: int, margin: int) -> Problem | None:
+    """Whether this process can start some more. It tries threads, which are cheaper and count for the same limits.
+    `who` and `pid` name the process whose limits these are."""
+    may_end = threading.Event()
+    started: list[threading.Thread] = []
+    try:
+        for _ in range(margin * FREE_PROCESSES_MIN):
+            thread = threading.Thread(target=may_end.wait, daemon=True)
+            thread.start()
+            started.append(thread)
+    except RuntimeError:
+        return _process_problem(who, pid)
+    finally:
+        may_end.set()
+        for thread in started:
+            thread.join()
+    return None
+
+
+def _process_problem(who: str, pid: int) -> Problem:
+    advice = (
+        "end processes of the user who has most: ps -eLo user= | sort | uniq -c; or raise the limit that is reached: "
+        f"prlimit --pid {pid} --nproc; systemctl status {pid}"
+    )
+    return Problem("processes", f"{who} cannot start processes: a limit of processes or memory is reached", advice, who)
+
+
+class SupervisorCheck:
+    """The checks of the supervisor. A child process runs them as the task user, in a directory below `path`."""
+
+    def __init__(self, children: ChildProcesses, workdirs: Workdirs, path: str, user: TaskIdentity) -> None:
+        self._children = children
+        self._workdirs = workdirs
+        self._path = path
+        self._user = user
+
+    def run(self, margin: int, processes_max: int, on_done: Callable[[list[Problem]], None]) -> None:
+        """Call `on_done` with the problems, at once or later."""
+        if problem := check_descriptors(_SUPERVISOR, margin):
+            on_done([problem])
+            return
+        try:
+            directory = self._workdirs.make(self._user.uid, self._user.gid)
+        except OSError as error:
+            problem = disk_problem(self._path, error)
+            on_done([problem] if problem else [])
+            return
+
+        def on_found(problems: list[Problem]) -> None:
+            self._workdirs.remove(directory, self._user.uid)
+            on_done(problems)
+
+        try:
+            self._start_helper(directory, margin, processes_max, on_found)
+        except OSError:
+            on_found([_process_problem(_SUPERVISOR, os.getpid())])
+
+    def _start_helper(
+        self, directory: str, margin: int, processes_max: int, on_found: Callable[[list[Problem]], None]
+    ) -> None:
+        """Raises OSError."""
+        read_end, write_end = os.pipe2(os.O_CLOEXEC)
+
+        def work() -> None:
+            self._user.become(processes_max)
+            linux.prctl(linux.PR_SET_DUMPABLE, 0)  # Its memory is a copy of the supervisor's.
+            found = check_disk(directory, self._path, margin), check_processes(_SUPERVISOR, os.getppid(), margin)
+            os.write(write_end, msgspec.msgpack.encode([problem for problem in found if problem]))
+
+        def on_end() -> None:
+            with open(read_end, "rb") as pipe:
+                answer = pipe.read()
+            on_found(_decode_problems(answer) if answer else [])  # A task of the same user can kill the helper.
+
+        try:
+            self._children.run_helper(work, HELPER_S_MAX, on_end, (write_end,))
+        except OSError:
+            os.close(read_end)
+            raise
+        finally:
+            os.close(write_end)

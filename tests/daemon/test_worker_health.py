@@ -1,0 +1,97 @@
+"""The health of a worker, with a real supervisor. Real disks and limits are in integration/test_broken_workers.py."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+
+from taskd.core.effects import Begin
+from taskd.core.tasks.spec import HttpCall, Outcome, TaskSpec, error_info
+from taskd.daemon import worker_health
+from taskd.daemon.worker_health import TRIES_MAX, WorkerHealth
+from taskd.protocol.messages import AttemptEnded
+from taskd.runner.base import not_started
+from taskd.runner.http import HttpKind
+from taskd.runner.http_processes import CallsAsTaskUser
+from taskd.supervisor.machine_check import MACHINE_ERROR
+from tests.runner.stage import Stage, new_key, until
+
+
+@pytest.fixture(autouse=True)
+def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("CHECK_S", "RETRY_S", "RECOVERY_S"):
+        monkeypatch.setattr(worker_health, name, 0.02)
+    monkeypatch.setattr(worker_health, "ANSWER_WAIT_S", 60.0)
+
+
+@asynccontextmanager
+async def watched(home: Path, directory: Path, ended: list[AttemptEnded]) -> AsyncIterator[WorkerHealth]:
+    async with Stage(home) as stage:
+        health = WorkerHealth([directory], stage.supervisor, ended.extend)
+        watching = asyncio.create_task(health.watch(lambda: None))
+        yield health
+        watching.cancel()
+        await asyncio.wait([watching])
+
+
+async def test_a_problem_gives_attempts_back_and_leaves_with_its_cause(tmp_path: Path) -> None:
+    missing = tmp_path / "missing"
+    ended: list[AttemptEnded] = []
+    async with watched(tmp_path, missing, ended) as health:
+        other = not_started(new_key(), error_info("FileNotFoundError", "no such program"))
+        assert health.hold_back([not_started(new_key(), error_info(MACHINE_ERROR, "no room")), other]) == [other]
+        await until(lambda: bool(ended))
+        assert ended[0].outcome == Outcome.PREEMPTED
+        assert health.why_closed == f"out of order: {missing} cannot be written"
+        assert [(problem.kind, problem.subject) for problem in health.problems()] == [("disk", str(missing))]
+        missing.mkdir()
+        await until(lambda: not health.problems())
+
+
+async def test_a_task_that_never_starts_on_a_healthy_machine_fails_in_the_end(tmp_path: Path) -> None:
+    attempt = not_started(new_key(), error_info(MACHINE_ERROR, "its user has too many processes"))
+    ended: list[AttemptEnded] = []
+    async with watched(tmp_path, tmp_path, ended) as health:
+        for tries in range(1, TRIES_MAX + 1):
+            assert health.hold_back([attempt]) == []
+            await until(lambda: len(ended) == tries)  # noqa: B023  # done before the next
+        assert [it.outcome for it in ended] == [Outcome.PREEMPTED] * (TRIES_MAX - 1) + [Outcome.SPAWN_FAILED]
+        assert health.problems() == []
+
+
+async def test_only_a_start_that_the_supervisor_has_not_taken_is_withdrawn(tmp_path: Path) -> None:
+    async with Stage(tmp_path) as stage:
+        taken = stage.start(shell=f"kill -STOP {stage.supervisor.pid}")
+        await until(lambda: Path(f"/proc/{stage.supervisor.pid}/stat").read_text().rpartition(") ")[2][0] == "T")
+        try:
+            waiting = stage.start("touch", f"{tmp_path}/withdrawn")
+            await asyncio.sleep(0)  # The request is in the socket now.
+            stage.supervisor.withdraw_starts("it does not answer")
+            end = await stage.end_of(waiting)
+            assert (end.outcome, end.error.type) == (Outcome.SPAWN_FAILED, MACHINE_ERROR)
+        finally:
+            os.kill(stage.supervisor.pid, signal.SIGCONT)
+        assert (await stage.end_of(taken)).outcome is Outcome.OK
+        assert (await stage.run("sleep", "0.05")).outcome is Outcome.OK
+        assert not (tmp_path / "withdrawn").exists()
+
+
+async def test_an_http_call_whose_process_is_withdrawn_has_not_started(tmp_path: Path) -> None:
+    async with Stage(tmp_path) as stage:
+        calls = HttpKind(stage.on_progress, CallsAsTaskUser(stage.place, stage.supervisor))
+        key = new_key()
+        os.kill(stage.supervisor.pid, signal.SIGSTOP)
+        try:
+            calls.start([Begin(key, TaskSpec("http", http=HttpCall("http://127.0.0.1:1/")))])
+            await stage.start_of(key)
+            stage.supervisor.withdraw_starts("it does not answer")
+            end = await stage.end_of(key)
+        finally:
+            os.kill(stage.supervisor.pid, signal.SIGCONT)
+        assert (end.outcome, end.error.type) == (Outcome.SPAWN_FAILED, MACHINE_ERROR)
