@@ -19,7 +19,7 @@ from taskd.api.task_views import task_view
 from taskd.core.tasks.arrays import NUMBER_MAX, entry_id, is_array, numbers_from
 from taskd.core.tasks.spec import SUCCEEDED, TaskState, decode_spec
 from taskd.errors import Conflict
-from taskd.store.base import Query
+from taskd.store.base import DOCTOR_ID_START, Query
 
 FAILURES_MAX = 1000
 FAILURES_AT_ONCE = 100  # Rows in memory: each may have some MiB of params and output.
@@ -69,6 +69,7 @@ async def _failures(service: Service) -> ApiResponse:
         seen += len(rows)
         # An array has failed because its entries have.
         lately = [row for row in rows if row.finished_s > since_s and not is_array(row.id)]
+        lately = [row for row in lately if not row.id.startswith(DOCTOR_ID_START)]
         for view in await service.turns.each(lambda row: task_view(row, service), lately):
             groups.setdefault(_cause(view), []).append(view)
     found = [_failure(views) for views in groups.values()]

@@ -17,6 +17,10 @@ from taskd.core.tasks.backlog import Backlog
 from taskd.errors import StoreError, Unavailable
 from taskd.protocol.messages import Dot, NamedRow, NodeRow, TaskRow, Term
 
+# The ids of the test tasks of `taskd doctor` begin with this time in 1970, so they are at the end of lists. They are
+# never `last`, and not among the failures of `taskd status`.
+DOCTOR_ID_START = bytes.fromhex("00000000d0c7")
+
 
 class Query(Struct, frozen=True):
     """Which tasks to list, newest first. Empty fields match everything. Several values of one field match any of

@@ -10,7 +10,7 @@ from msgspec import Struct
 from taskd.core.tasks.arrays import NUMBER_MAX, entry_id, is_array, is_entry
 from taskd.core.tasks.spec import TaskState
 from taskd.protocol.messages import TaskRow
-from taskd.store.base import Query, Store
+from taskd.store.base import DOCTOR_ID_START, Query, Store
 
 TOP = b"\xff" * 17  # Above every id.
 COLUMNS = ", ".join(TaskRow.__struct_fields__)
@@ -73,7 +73,7 @@ async def newest_of(
     read too, because the clocks of nodes differ.
     """
     query = Query(owners=(owner,), limit=LAST_OF_LIST, only_arrays=only_arrays)
-    found = [row.id for row in await store.list(query)]
+    found = [row.id for row in await store.list(query) if not row.id.startswith(DOCTOR_ID_START)]
     if not found:
         return None
     window = int.from_bytes(found[0][:6]) // window_ms

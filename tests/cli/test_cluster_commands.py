@@ -366,6 +366,7 @@ def test_the_doctor_finds_all_well(taskd: Taskd, daemon: FakeDaemon, home: Path)
         "leader",
         "workers",
         "files",
+        "tasks",
         "clocks",
         "versions",
         "keys",

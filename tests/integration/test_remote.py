@@ -99,11 +99,21 @@ def test_files_travel_through_the_api(taskd: Taskd, access: Path, tmp_path: Path
     assert "too large for the API" in taskd(*words, "large", cwd=tmp_path).stderr
 
 
+def test_the_doctor_runs_no_task_with_a_read_only_token(taskd: Taskd, home: Path) -> None:
+    path = home / "watcher.access"
+    taskd(
+        "token", "create", "watcher", "--role", "read-only", "--output", str(path), "--config", str(home / "taskd.toml")
+    )
+    ran = taskd("doctor", "--json", "--access", str(path))
+    assert ran.returncode == 0
+    assert [found["level"] for found in json.loads(ran.stdout) if found["what"] == "tasks"] == ["note"]
+
+
 def test_the_doctor_says_what_can_be_seen_from_elsewhere(taskd: Taskd, access: Path) -> None:
     ran = taskd("doctor", "--json", "--access", str(access))
     assert ran.returncode == 0, ran.stderr
     found = {item["what"]: item["level"] for item in json.loads(ran.stdout)}
-    assert found == dict.fromkeys(("daemon", "leader", "workers", "files", "clocks", "versions", "keys"), "ok")
+    assert found == dict.fromkeys(("daemon", "leader", "workers", "files", "tasks", "clocks", "versions", "keys"), "ok")
     wrong = taskd("doctor", "--state-dir", "/tmp", "--access", str(access))
     assert (wrong.returncode, "on this machine" in wrong.stderr) == (2, True)
 

@@ -10,6 +10,7 @@ from typing import Any
 import click
 
 from taskd.cli.commands.doctor_machine import FAIL, NOTE, OK, WARN, Finding, look_at_machine
+from taskd.cli.commands.doctor_tasks import run_tasks
 from taskd.cli.commands.node import CLOCK_OFFSET_S_MAX, present
 from taskd.cli.output import clean, duration_text, plural, print_json, state_text, wrapped
 from taskd.cli.session import Session, talks, worker_beside
@@ -30,6 +31,7 @@ Examples:
   taskd doctor --state-dir /srv/taskd   for a daemon that does not answer
   taskd doctor --access laptop.access   from another machine
 
+It runs a small task as you on each worker that is not busy.
 The exit code is 1 if a check fails.""",
 )
 @click.option("--config", metavar="F", type=click.Path(dir_okay=False), help="The configuration file of the daemon.")
@@ -105,6 +107,7 @@ def _daemon(session: Session, found: Json) -> Iterator[Finding]:
         return
     yield _workers(nodes)
     yield _files(nodes)
+    yield from run_tasks(session, nodes)
     yield from _kept_away(nodes)
     yield _clocks(nodes)
     yield _versions(nodes, found["version"])

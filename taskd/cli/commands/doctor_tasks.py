@@ -1,0 +1,207 @@
+"""The part of `taskd doctor` that runs a real task with a file on each worker that takes tasks."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import tempfile
+import threading
+from collections import defaultdict
+from concurrent.futures import Future
+from pathlib import Path
+from typing import Any
+
+from taskd.cli.commands.doctor_machine import FAIL, NOTE, OK, Finding
+from taskd.cli.outcome import text_of
+from taskd.cli.output import clean, plural
+from taskd.cli.session import Session
+from taskd.client import endpoints
+from taskd.client.answers import decode_result
+from taskd.client.call import Deadline
+from taskd.client.errors import ApiError
+from taskd.client.files import Returned, TaskFiles
+from taskd.client.ids import new_id
+from taskd.errors import TaskdError
+
+TIME_S_MAX = 30.0  # Longer than a worker needs to find out that it is out of order.
+WAIT_S = 2.0  # After each such time, the tasks of busy workers are given up.
+CANCEL_S_MAX = 5.0
+FILE_BYTES = 16 << 10  # A smaller file would return in the report of the task, not through the file store.
+SENT, RETURNED = "sent.bin", "returned.bin"
+NAMES_SHOWN_MAX = 10
+ID_START = "00000000-d0c7"  # See DOCTOR_ID_START in store/base.py.
+WHAT = "tasks"
+
+Json = dict[str, Any]
+
+
+def run_tasks(session: Session, nodes: list[Json]) -> list[Finding]:
+    """Run a task as the caller on each open worker among `nodes`, all at once. Takes at most about TIME_S_MAX."""
+    workers = [node for node in nodes if "worker" in node["roles"] and node["state"] == "up" and not node.get("closed")]
+    if not workers:
+        return []
+    with tempfile.TemporaryDirectory(prefix="taskd-doctor-", ignore_cleanup_errors=True) as directory:
+        trial = _Trial(session, Path(directory))
+        try:
+            trial.run(workers)
+        except ApiError as error:
+            if error.status == 403:
+                return [Finding(NOTE, WHAT, f"no test task was run: {clean(error.message)}")]
+            return [Finding(FAIL, WHAT, f"test tasks cannot be run: {clean(error.message)}")]
+        except (TaskdError, OSError) as error:
+            return [Finding(FAIL, WHAT, f"test tasks cannot be run: {clean(str(error))}")]
+        finally:
+            trial.cancel()
+    return trial.findings()
+
+
+class _Trial:
+    """One task for each worker, and what has become of them."""
+
+    def __init__(self, session: Session, directory: Path) -> None:
+        self._session = session
+        self._files = TaskFiles(session.transport)
+        self._directory = directory
+        self._content = os.urandom(FILE_BYTES)
+        self._submitted: list[str] = []
+        self._open: dict[str, Json] = {}  # workers without a verdict, by the id of their task
+        self._why_open: dict[str, str] = {}  # the last explanation, by the id of the task
+        self._verdicts: defaultdict[tuple[str, str], list[str]] = defaultdict(list)  # names by level and reason
+        self._is_over = False
+
+    def run(self, workers: list[Json]) -> None:
+        """Raises TaskdError, OSError."""
+        done = Future[None]()
+
+        def work() -> None:
+            try:
+                self._run(workers)
+            except Exception as error:
+                done.set_exception(error)
+            else:
+                done.set_result(None)
+
+        # In a thread, because requests for files have no time limit, and the file process may hang.
+        threading.Thread(target=work, daemon=True).start()
+        try:
+            done.result(TIME_S_MAX)
+        except TimeoutError:
+            if not self._submitted:
+                raise TimeoutError(f"their file was not stored within {TIME_S_MAX:g} s") from None
+        finally:
+            self._is_over = True
+        for task_id in list(self._open):
+            why = self._why_open.get(task_id, "the daemon does not answer")
+            self._decide(task_id, FAIL, f"it was not complete after {TIME_S_MAX:g} s: {why}")
+
+    def cancel(self) -> None:
+        """Cancel the tasks that have not ended. If that fails, their deadline ends them."""
+        if self._submitted:
+            with contextlib.suppress(TaskdError, TimeoutError):
+                self._session.ask(endpoints.cancel({"ids": self._submitted}), Deadline(CANCEL_S_MAX))
+
+    def findings(self) -> list[Finding]:
+        """One for each reason."""
+        found = []
+        for (level, reason), names in sorted(self._verdicts.items()):
+            names.sort()
+            if level == OK:
+                found.append(Finding(OK, WHAT, f"a task with a file ran on {plural(len(names), 'worker')}"))
+            elif level == NOTE:
+                found.append(Finding(NOTE, WHAT, clean(f"{_listed(names)}: not tested: {reason}")))
+            else:
+                advice = clean(f"try it by hand: taskd run --constraint node={names[0]} -- true")
+                found.append(Finding(FAIL, WHAT, clean(f"{_listed(names)}: a test task failed: {reason}"), advice))
+        return found
+
+    def _run(self, workers: list[Json]) -> None:
+        self._submit(workers)
+        while self._open and not self._is_over:
+            for line in self._session.transport.lines(endpoints.wait(list(self._open), WAIT_S)):
+                self._take_result(line)
+            if self._open:
+                self._give_up_waiting()
+
+    def _submit(self, workers: list[Json]) -> None:
+        for worker in workers:
+            if "node" in worker["labels"]:
+                self._open[ID_START + new_id()[len(ID_START) :]] = worker
+            else:
+                self._verdicts[NOTE, "its version is too old"].append(worker["name"])
+        if not self._open:
+            return
+        (self._directory / SENT).write_bytes(self._content)
+        (archive,) = self._files.named({"send": [self._directory / SENT]})["send"]
+        self._files.upload(archive)
+        tasks = [_task(task_id, worker, archive) for task_id, worker in self._open.items()]
+        self._submitted = list(self._open)  # Before the request, because it may arrive although it is interrupted.
+        self._session.ask(endpoints.submit(endpoints.encode(tasks)))
+
+    def _take_result(self, line: bytes) -> None:
+        result = decode_result(line)
+        if result.id not in self._open:
+            return
+        if not result.is_success:
+            self._decide(result.id, FAIL, text_of(json.loads(line)))
+            return
+        self._why_open[result.id] = "its file has not arrived here"
+        directory = self._directory / result.id
+        try:
+            Returned(self._files, [RETURNED], directory).take(result)
+            content = (directory / RETURNED).read_bytes()
+        except (TaskdError, OSError) as error:
+            self._decide(result.id, FAIL, f"its file cannot be fetched: {error}")
+            return
+        if content == self._content:
+            self._decide(result.id, OK, "")
+        else:
+            self._decide(result.id, FAIL, "its file has changed on the way")
+
+    def _give_up_waiting(self) -> None:
+        """Decide about the workers whose task cannot start now."""
+        nodes = {node["node_id"]: node for node in self._session.ask(endpoints.nodes())["nodes"]}
+        for task_id, worker in list(self._open.items()):
+            node = nodes.get(worker["node_id"], worker)
+            explanation = self._session.ask(endpoints.explain(task_id))
+            self._why_open[task_id] = explanation["text"]
+            if verdict := _verdict_of_waiting(explanation, node):
+                self._decide(task_id, *verdict)
+
+    def _decide(self, task_id: str, level: str, reason: str) -> None:
+        if (worker := self._open.pop(task_id, None)) is not None:
+            self._verdicts[level, reason].append(worker["name"])
+
+
+def _task(task_id: str, worker: Json, archive: str) -> Json:
+    return {
+        "id": task_id,
+        "name": "taskd doctor",
+        "shell": f"echo begin && cat {SENT} >{RETURNED}",
+        "send": [archive],
+        "fetch": [RETURNED],
+        "constraints": [f"node={worker['labels']['node']}"],
+        # The task ends even if this command is killed.
+        "deadline": 2 * TIME_S_MAX,
+        "timeout": 2 * TIME_S_MAX,
+    }
+
+
+def _verdict_of_waiting(explanation: Json, node: Json) -> tuple[str, str] | None:
+    """The level and the reason for a worker whose task has not ended. None if waiting can still help."""
+    reason = explanation["reason"]
+    if closed := node.get("closed"):
+        return FAIL if closed.startswith("out of order") else NOTE, f"the worker is {closed}"
+    if reason in ("Resources", "Share", "Priority") or (reason == "Assigned" and node["running"] >= node["slots"]):
+        return NOTE, "busy with other tasks"
+    if reason in ("NoMatchingNode", "NoHandler"):
+        own = [fit["why"] for fit in explanation["nodes"] if fit["node_id"] == node["node_id"]]
+        return NOTE, f"the worker {own[0]}" if own else explanation["text"]
+    if reason in ("QueuePaused", "QueueFull"):
+        return NOTE, explanation["text"]
+    return None
+
+
+def _listed(names: list[str]) -> str:
+    more = len(names) - NAMES_SHOWN_MAX
+    return ", ".join(names[:NAMES_SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")

@@ -1,0 +1,88 @@
+"""The tasks that `taskd doctor` runs on real workers."""
+
+from __future__ import annotations
+
+import os
+import signal
+import threading
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from taskd.cli.commands import doctor_tasks
+from taskd.cli.commands.doctor_machine import FAIL, NOTE, OK
+from taskd.cli.commands.doctor_tasks import run_tasks
+from taskd.cli.session import Session
+from tests.integration.cluster import Cluster, cluster, eventually, supervisor_pid
+
+
+@pytest.fixture(scope="module")
+def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with cluster(tmp_path_factory.mktemp("doctor"), 2, env={"TASKD_WORKER_SLOTS": "1"}) as made:
+        eventually(lambda: sum("files" in node["labels"] for node in nodes(made)) == 2)
+        yield made
+
+
+def nodes(lab: Cluster) -> list[dict[str, Any]]:
+    found: list[dict[str, Any]] = lab.head.ok("GET", "/v1/nodes")["nodes"]
+    return found
+
+
+def findings(lab: Cluster) -> dict[str, str]:
+    with Session(str(lab.head.socket)) as session:
+        return {finding.level: finding.text for finding in run_tasks(session, nodes(lab))}
+
+
+def unfinished(lab: Cluster) -> list[str]:
+    return [task["id"] for task in lab.head.ok("GET", "/v1/tasks?state=unfinished")["tasks"]]
+
+
+def test_a_task_runs_on_each_worker_and_does_not_become_last(lab: Cluster) -> None:
+    (own,) = lab.head.submit({"argv": ["true"]})
+    lab.head.wait([own])
+    assert findings(lab) == {OK: "a task with a file ran on 2 workers"}
+    assert lab.head.ok("GET", "/v1/tasks/last")["id"] == own
+
+
+def test_without_workers_nothing_is_run(lab: Cluster) -> None:
+    with Session(str(lab.head.socket)) as session:
+        assert run_tasks(session, [node for node in nodes(lab) if "worker" not in node["roles"]]) == []
+
+
+def test_a_busy_worker_is_a_note(lab: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(doctor_tasks, "WAIT_S", 0.1)
+    (long,) = lab.head.submit({"argv": ["sleep", "600"], "constraints": ["node=worker1"]})
+    eventually(lambda: lab.head.ok("GET", f"/v1/tasks/{long}")["state"] == "running")
+    found = findings(lab)
+    assert found == {OK: "a task with a file ran on 1 worker", NOTE: "worker1: not tested: busy with other tasks"}
+    eventually(lambda: unfinished(lab) == [long])
+    lab.head.ok("POST", f"/v1/tasks/{long}/cancel")
+    lab.head.wait([long])
+
+
+def test_a_failure_names_the_worker_and_is_not_in_the_status(lab: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(doctor_tasks, "RETURNED", "nowhere/returned.bin")
+    text = findings(lab)[FAIL]
+    assert text.startswith("worker1, worker2: a test task failed: exit code")
+    assert "nowhere/returned.bin" in text
+    assert lab.head.ok("GET", "/v1/failures")["failures"] == []
+
+
+def test_an_interrupted_doctor_cancels_its_tasks(lab: Cluster) -> None:
+    def interrupt() -> None:
+        eventually(lambda: unfinished(lab))
+        signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR1)
+
+    supervisor = supervisor_pid(lab.daemons[1].home)
+    before = signal.signal(signal.SIGUSR1, signal.default_int_handler)
+    os.kill(supervisor, signal.SIGSTOP)
+    try:
+        threading.Thread(target=interrupt).start()
+        with pytest.raises(KeyboardInterrupt):
+            findings(lab)
+        states = {task["state"] for task in lab.head.ok("GET", "/v1/tasks?state=unfinished")["tasks"]}
+        assert states <= {"cancelling"}
+    finally:
+        os.kill(supervisor, signal.SIGCONT)
+        signal.signal(signal.SIGUSR1, before)
