@@ -105,6 +105,7 @@ def test_the_doctor_runs_no_task_with_a_read_only_token(taskd: Taskd, home: Path
         "token", "create", "watcher", "--role", "read-only", "--output", str(path), "--config", str(home / "taskd.toml")
     )
     ran = taskd("doctor", "--json", "--access", str(path))
+    taskd("token", "revoke", "watcher", "--config", str(home / "taskd.toml"))
     assert ran.returncode == 0
     assert [found["level"] for found in json.loads(ran.stdout) if found["what"] == "tasks"] == ["note"]
 
