@@ -356,4 +356,4 @@ def _is_json_object(text: bytes) -> bool:
 
 
 def _supervisor_view(supervisor: SupervisorClient) -> SupervisorView:
-    return SupervisorView(supervisor.version, supervisor.trouble, supervisor.no_groups_because, supervisor.shared_user)
+    return SupervisorView(supervisor.version, supervisor.no_groups_because, supervisor.shared_user)

@@ -10,7 +10,7 @@ from msgspec import Struct
 from taskd.core.tasks.arrays import NUMBER_MAX, entry_id, is_array, is_entry
 from taskd.core.tasks.spec import TaskState
 from taskd.protocol.messages import TaskRow
-from taskd.store.base import Query, Store
+from taskd.store.base import DOCTOR_ID_START, Query, Store
 
 TOP = b"\xff" * 17  # Above every id.
 COLUMNS = ", ".join(TaskRow.__struct_fields__)
@@ -83,7 +83,7 @@ async def newest_of(
         page = await store.list(Query(owners=(owner,), limit=limit, only_arrays=only_arrays, before=before))
         if not page:
             return None
-        found = [row.id for row in page if row.submitted_s <= latest_s]
+        found = [row.id for row in page if row.submitted_s <= latest_s and not row.id.startswith(DOCTOR_ID_START)]
         before = page[-1].id
         limit = FUTURE_ROWS
     window = int.from_bytes(found[0][:6]) // window_ms

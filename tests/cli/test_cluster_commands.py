@@ -368,6 +368,7 @@ def test_the_doctor_finds_all_well(taskd: Taskd, daemon: FakeDaemon, home: Path)
         "socket",
         "leader",
         "workers",
+        "tasks",
         "keys",
     } == set(levels)
     assert (code, levels["key"], levels["daemon"], levels["leader"]) == (0, "ok", "ok", "ok")
@@ -431,7 +432,7 @@ def test_resuming_a_schedule_shows_why_taskd_has_paused_it(taskd: Taskd, daemon:
 
 
 def test_the_doctor_reports_that_all_owners_share_a_user(taskd: Taskd, daemon: FakeDaemon, home: Path) -> None:
-    supervisor = {"version": daemon.cluster["version"], "trouble": "", "no_limits_because": "", "shared_user": ""}
+    supervisor = {"version": daemon.cluster["version"], "no_limits_because": "", "shared_user": ""}
     daemon.cluster["supervisor"] = supervisor
     assert "task user" not in findings(taskd)[1]
     supervisor["shared_user"] = "taskd-task"

@@ -11,6 +11,7 @@ from typing import Any
 import click
 
 from taskd.cli.commands.doctor_machine import FAIL, NOTE, OK, WARN, Finding, look_at_machine
+from taskd.cli.commands.doctor_tasks import run_tasks
 from taskd.cli.commands.node import present
 from taskd.cli.output import clean, print_json, state_text, wrapped
 from taskd.cli.problems import problem_texts
@@ -32,6 +33,7 @@ Examples:
   taskd doctor --state-dir /srv/taskd   for a daemon that does not answer
   taskd doctor --access laptop.access   from another machine
 
+It runs a small task as you on each worker that is not busy.
 The exit code is 1 if a check fails, or if the cluster has a problem.""",
 )
 @click.option("--config", metavar="F", type=click.Path(dir_okay=False), help="The configuration file of the daemon.")
@@ -99,6 +101,7 @@ def _daemon(session: Session, found: Json) -> Iterator[Finding]:
         yield Finding(FAIL, "nodes", f"the leader does not answer: {error.message}", "see the logs of both daemons")
         return
     yield from _workers(nodes)
+    yield from run_tasks(session, nodes)
     yield from _kept_away(nodes)
     yield _keys(nodes)
     if len(read := found.get("read", ())) > 1:
