@@ -24,6 +24,7 @@ from typing import Any, ClassVar, TypeVar, overload
 import msgspec
 
 from taskd.hints import Parameters
+from taskd.running_task import handler_call
 from taskd.values import duration_s
 
 ENTRY_POINTS = "taskd.handlers"
@@ -92,7 +93,7 @@ def checked_fraction(fraction: float | None) -> float | None:
     return float(fraction)
 
 
-_running: contextvars.ContextVar[Callable[[], Current]] = contextvars.ContextVar("taskd_running")
+_running: contextvars.ContextVar[Callable[[], Current]] = handler_call
 _secrets: contextvars.ContextVar[Mapping[str, str]] = contextvars.ContextVar("taskd_secrets", default={})  # noqa: B039  # never changed
 enter_secrets = _secrets.set  # The same, for calls with secrets.
 enter = _running.set  # For handler processes: sets the function that describes the current call. It is rarely called.

@@ -136,6 +136,7 @@ class _Repeats:
         self.new[new] = replace(
             spec,
             submitted_s=self._now_s,
+            parent=b"",
             not_before_s=NO_TIME_S,
             deadline_s=self._now_s + (spec.deadline_s - spec.submitted_s) if spec.deadline_s else NO_TIME_S,
             retry_of=old,

@@ -16,7 +16,7 @@ from taskd.api.after import complete
 from taskd.api.arrays import check_each
 from taskd.api.bodies import decode, decode_part, has_list, locate, split_list
 from taskd.api.files import directory_of, files_of, implied_by, submit_dir_of
-from taskd.api.ids import parse_own_id
+from taskd.api.ids import parse_id, parse_own_id
 from taskd.api.names import check_name, checked, limits_of
 from taskd.api.schema.parameters import parsed
 from taskd.api.schema.tasks import BackoffRequest, HttpTarget, Submission
@@ -181,8 +181,16 @@ def _spec(task: Submission, owner: str, origin: Role, now_s: float, defaults: Ha
         limits_of(task.limits, owner) if task.limits else {},
         task.many,
         0,
+        _parent(task.parent) if task.parent else b"",
         origin,
     )
+
+
+def _parent(text: str) -> bytes:
+    parent = parse_id(text)
+    if parent is None:
+        raise InvalidRequest(f"{text!r} is not the whole id of a task", field="parent")
+    return parent
 
 
 # -- What to run -------------------------------------------------------------------------------------------------------

@@ -18,6 +18,7 @@ from taskd.client import endpoints
 from taskd.client.directory import current_directory, current_umask
 from taskd.client.errors import ApiError
 from taskd.client.ids import new_id
+from taskd.running_task import parent_field
 
 Function = Callable[..., Any]
 Json = dict[str, Any]
@@ -103,6 +104,7 @@ def _fields(given: Json) -> Json:
         fields["cwd"] = os.path.abspath(fields["cwd"])
     fields["submit_dir"] = current_directory()
     fields["umask"] = current_umask()
+    fields.update(parent_field())
     pairs = ("env", "resources", "secrets", "labels")
     return {name: dict(value) if name in pairs else value for name, value in fields.items() if value not in (None, ())}
 

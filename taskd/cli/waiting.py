@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter, defaultdict
 from contextlib import closing
 from itertools import chain
@@ -15,7 +16,7 @@ from taskd.cli.commands.cancel import RETRIED_STATES
 from taskd.cli.commands.list import reason_text
 from taskd.cli.files import warn_of_missing
 from taskd.cli.outcome import OUTPUT_MISSING, TIMED_OUT, exit_code_of, print_warnings, sentence, text_of
-from taskd.cli.output import note, plural, print_json, print_lines, short, warn
+from taskd.cli.output import clean, note, plural, print_json, print_lines, short, warn
 from taskd.cli.progress import ProgressLine
 from taskd.cli.session import Session
 from taskd.client import endpoints
@@ -26,6 +27,7 @@ from taskd.client.streams import ResultFlow
 from taskd.client.submission import groups_of
 
 FAILURES_SHOWN_MAX = 10
+BROKEN_WORKERS = re.compile(r"\d+ failed, all on .+, where none succeeded")  # In the `reason` of an array.
 
 Json = dict[str, Any]
 
@@ -146,6 +148,8 @@ class Waiting:
             click.echo(f"  and {rest:,} more: taskd list --in {name} --state failed", err=True)
         if failed:
             note(f"taskd logs {name}.{failed[-1]['index']} shows the output; taskd retry {name} runs them again")
+        if found := BROKEN_WORKERS.search(result["reason"] or ""):
+            warn(clean(found[0]))
 
 
 def _some(numbers: list[int]) -> str:

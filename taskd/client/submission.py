@@ -14,6 +14,7 @@ from taskd.client.directory import current_directory, current_umask
 from taskd.client.endpoints import lists_of
 from taskd.client.ids import new_id
 from taskd.json_form import to_json
+from taskd.running_task import parent_field
 
 Duration = float | str | timedelta
 Instant = float | str | datetime
@@ -125,7 +126,7 @@ def checked(options: Mapping[str, Any]) -> dict[str, Any]:
 
 def head(type: str, options: Mapping[str, Any], **work: Any) -> bytes:
     """The common part of several tasks, as JSON without its closing brace. `options` come from `checked`."""
-    return to_json({"type": type, **work, **options}, "")[:-1]
+    return to_json({"type": type, **work, **parent_field(), **options}, "")[:-1]
 
 
 def command(command: Sequence[str] | str, options: Mapping[str, Any]) -> bytes:

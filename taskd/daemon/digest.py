@@ -18,7 +18,8 @@ SHAPES_MAX = 50  # For so many kinds of tasks the reason why they wait is looked
 OWNERS_MAX = 100
 AWAY_S = 86_400.0  # Machines that are away are shown for a day.
 UNIT = 1000  # See spec.units.
-PASSING = frozenset({"Resources", "Share", "Starting"})  # Reasons that pass as other tasks end.
+# Reasons that pass as other tasks end.
+PASSING = frozenset({"Resources", "Share", "Starting", "Reservation", "WorkerReserved", "WorkerExcluded"})
 UNFIT = "no worker can run it now: `taskd explain` shows its owner why"  # Without types and constraints.
 NOT_READY = {
     "waiting": ("Dependency", "they wait for other tasks"),

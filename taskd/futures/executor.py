@@ -27,6 +27,7 @@ from taskd.futures.map_calls import MapCalls
 from taskd.futures.module_upload import OwnModules
 from taskd.futures.serialization import ARGUMENTS_BYTES_MAX, FUNCTION_BYTES_MAX, CallPickler, Pickled, PickleOutput
 from taskd.futures.task_codec import Initializer, TaskCodec
+from taskd.running_task import parent_field
 
 Value = TypeVar("Value")
 PickleCall = Callable[..., PickledCall]  # Takes the positional arguments, and optionally the keyword arguments.
@@ -309,7 +310,7 @@ def _task_options(options: Mapping[str, Any], python: str) -> dict[str, Any]:
         raise ValueError("`python` and `software` both choose the interpreter: give only one of them")
     if given.get("send") and given.get("cwd"):
         raise ValueError("sent files arrive in a private working directory: give either `send` or `cwd`")
-    checked = {"umask": current_umask(), **submission.checked(given)}
+    checked = {"umask": current_umask(), **parent_field(), **submission.checked(given)}
     if not given.get("send"):
         checked["submit_dir"] = current_directory()
     return checked

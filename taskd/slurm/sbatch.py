@@ -21,6 +21,7 @@ from taskd.client.directory import current_directory, current_umask
 from taskd.client.ids import new_id
 from taskd.client.transport import Transport
 from taskd.errors import InvalidRequest, TaskdError
+from taskd.running_task import parent_field
 from taskd.slurm import syntax
 
 PATIENCE_S = 30.0
@@ -109,7 +110,7 @@ def task_of(options: syntax.SlurmOptions) -> Json:
         "at": syntax.instant_s(options["begin"]) if options["begin"] else 0, "timeout": syntax.limit_s(options["time"]),
         "on_lost": "fail" if options["no-requeue"] else "retry", "array": array,
         "priority": int(options["priority"] or 0) - int(options["nice"].replace("yes", "100") or 0),
-        "constraints": constraints(options), "umask": current_umask(), **resources(options),
+        "constraints": constraints(options), "umask": current_umask(), **resources(options), **parent_field(),
     }  # fmt: skip
 
 

@@ -93,7 +93,7 @@ ELSEWHERE = {
 }  # fmt: skip
 NEEDS: dict[str, object] = {
     "constraints": ("gpu",), "resources": {"gpus": 1000}, "deadline_s": 9.0, "origin": "worker", "on_lost": "fail",
-    "limits": {"matlab": 5},
+    "limits": {"matlab": 5}, "parent": bytes(16),
 }  # fmt: skip
 
 

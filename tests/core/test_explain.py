@@ -158,7 +158,7 @@ def test_tasks_that_can_never_run_come_before_nobody(world: World) -> None:
 def test_a_resource_that_is_in_use(world: World) -> None:
     world.cluster(offer=offer(4, gpus=2))
     world.submit(resources={"gpus": 1500})
-    (task,) = world.submit(resources={"gpus": 1000})
+    _, task = world.submit(2, resources={"gpus": 1000})  # The first one has the reservation.
     assert why(world, task).reason == "Resources"
     assert fit(world, task).why == "0.5 of gpus is free"
 

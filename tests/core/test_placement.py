@@ -3,19 +3,24 @@
 from __future__ import annotations
 
 from math import inf
+from random import Random
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from taskd.core.leader.holdings import Holdings
 from taskd.core.leader.placement import RECALL_TASK_S_MIN, RECALL_WAITED_S, misplaced, place
 from taskd.core.leader.roster import PREFETCH_TASK_S_MAX, KnownWorker, Roster
+from taskd.core.leader.rules import PlacementRules
+from taskd.core.reign import Common, Reign
+from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.constraints import matches
 from taskd.core.tasks.line import rank_of
-from taskd.core.tasks.ready import ReadyQueue
 from taskd.core.tasks.shape import NO_WORKER, Shape
 from taskd.core.tasks.spec import Attempt, Record, TaskSpec, TaskState
 from taskd.core.tasks.task import Task
+from taskd.cron import next_after
 from taskd.protocol.messages import ATTEMPTS_MAX, HandlerInfo, NodeInfo, NodeRow, Offer, Term
 
 
@@ -47,8 +52,12 @@ class Floor:
     """A queue, a roster, and tasks that come and go."""
 
     def __init__(self) -> None:
-        self.queue = ReadyQueue(10_000)
+        node = NodeInfo(1, "head", ("scheduler",), bytes(16), 1, "test")
+        common = Common(node, SchedulerSettings(window=10_000), Random(0), float, next_after)
+        holdings = Holdings(Reign(Term(1, 1, 1), common))
+        self.queue = holdings.queue
         self.roster = Roster()
+        self.rules = PlacementRules(holdings, self.roster)
         self._ids = 0
 
     def arrive(self, node_id: int, offer: Offer) -> KnownWorker:
@@ -65,7 +74,11 @@ class Floor:
         return task
 
     def place(self, prefetch_s: float = 0.0, prefetch_max: int = 0) -> list[tuple[Task, KnownWorker]]:
-        placed = list(place(self.queue, self.roster, prefetch_s, prefetch_max))
+        placed: list[tuple[Task, KnownWorker]] = []
+        self.rules.review(NOW_S)
+        while self.roster.grown or self.queue.fresh:
+            placed += place(self.queue, self.roster, self.rules, prefetch_s, prefetch_max)
+            self.rules.review(NOW_S)
         for task, _ in placed:
             task.state = TaskState.ASSIGNED
         return placed
@@ -79,9 +92,11 @@ class Floor:
                 counted = sum(task.spec.resources.get(name, without) for task in worker.assigned.values())
                 assert amount == counted, (name, worker.used)
         for line in (*self.queue.fresh, *self.queue.stuck, *self.queue.parked.get(NO_WORKER, ())):
-            assert len(line)
+            task = line.first()
+            assert task is not None
             for worker in self.roster:
-                assert not (worker.may_take and worker.could_run(line.shape) and worker.load_with(line.shape) <= 1)
+                if worker.may_take and worker.could_start(line.shape):
+                    assert self.rules.reservation.blocks(task, worker)
 
 
 # Few kinds of everything, so that tasks and workers meet.
@@ -310,18 +325,20 @@ def test_waiting_work_goes_to_idle_slots_and_no_more_than_there_are() -> None:
     for task in tasks:
         task.record.attempts.append(Attempt(1, Term(1, 1, 1), 1, 1, NOW_S))
     tasks[0].state = TaskState.RUNNING
-    assert list(misplaced(floor.roster, NOW_S)) == []
+    assert list(misplaced(floor.roster, floor.rules, NOW_S)) == []
     floor.arrive(2, Offer(2, {"cpus": 2000}, {}, ("command",)))
-    assert list(misplaced(floor.roster, NOW_S)) == [(crowded, tasks[-2:])]
+    assert list(misplaced(floor.roster, floor.rules, NOW_S)) == [(crowded, tasks[-2:])]
     tasks[-1].is_recalled = True
-    assert list(misplaced(floor.roster, NOW_S)) == [(crowded, tasks[2:4])]
-    assert list(misplaced(floor.roster, NOW_S, inf)) == []
+    assert list(misplaced(floor.roster, floor.rules, NOW_S)) == [(crowded, tasks[2:4])]
+    assert list(misplaced(floor.roster, floor.rules, NOW_S, inf)) == []
     shape.mean_s = RECALL_TASK_S_MIN / 2
-    assert list(misplaced(floor.roster, NOW_S)) == []
-    assert list(misplaced(floor.roster, NOW_S + RECALL_WAITED_S)) == [(crowded, tasks[2:4])], "behind a long one"
+    assert list(misplaced(floor.roster, floor.rules, NOW_S)) == []
+    assert list(misplaced(floor.roster, floor.rules, NOW_S + RECALL_WAITED_S)) == [(crowded, tasks[2:4])], (
+        "behind a long one"
+    )
     shape.mean_s = 1.0
     floor.roster.known(2).drain("upkeep")
-    assert list(misplaced(floor.roster, NOW_S)) == []
+    assert list(misplaced(floor.roster, floor.rules, NOW_S)) == []
 
 
 def test_what_is_known_of_a_worker_survives_a_restart() -> None:

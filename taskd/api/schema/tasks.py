@@ -116,6 +116,7 @@ class Submission(Wire, frozen=True):
     after: Annotated[tuple[Name, ...], Meta(max_length=1000)] = ()
     array: ArrayRequest | None = None
     many: bool = False  # The params are a list, and one process calls the handler with each of them.
+    parent: Annotated[str, Meta(max_length=36)] = ""  # the id of the running task that submits this one
 
 
 class Selection(Wire, frozen=True):

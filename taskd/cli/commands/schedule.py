@@ -110,6 +110,7 @@ def add(
     if every is not None and every < 1:
         raise click.UsageError("--every: the shortest interval is one second")
     before = session.find(endpoints.schedule("GET", called, owner))
+    work["options"].pop("parent", None)  # The leader starts the runs, not the task that adds the schedule.
     has_work = any({**work, "options": work["options"].keys() - {"submit_dir", "umask"}}.values())
     names: Sequence[str] = ()
     if before is not None and not has_work:

@@ -13,6 +13,7 @@ from msgspec import Struct
 
 from taskd.core.effects import Log, ReadEntries, ReadIds
 from taskd.core.events import EntriesRead, IdsRead, NewTask
+from taskd.core.leader.exclusion import Exclusions
 from taskd.core.leader.families import Family
 from taskd.core.leader.ledger import Ledger
 from taskd.core.reign import Reign
@@ -44,12 +45,14 @@ class Arrays:
         self,
         reign: Reign,
         ledger: Ledger,
+        exclusions: Exclusions,
         room: Callable[[str], int | None],
         cancel: Callable[[list[bytes], Callable[[list[bytes], float], None], float], None],
     ) -> None:
         self._reign = reign
         self._ledger = ledger
         self._families = ledger.holdings.families
+        self._exclusions = exclusions
         self._room = room
         self._cancel = cancel
 
@@ -64,7 +67,10 @@ class Arrays:
         if progress is None:
             return "its entries are being counted"
         left = progress.to_come + progress.queued
-        return f"{progress.running:,} of its tasks are running, {left:,} are waiting"
+        text = f"{progress.running:,} of its tasks are running, {left:,} are waiting"
+        if names := self._exclusions.names_for(array):
+            text += f"; excluded because its tasks only failed there: {names}"
+        return text
 
     # -- At the beginning of a reign -----------------------------------------------------------------------------------
 
@@ -246,8 +252,10 @@ class Arrays:
             "succeeded": progress.succeeded, "failed": progress.failed, "cancelled": progress.cancelled,
             "never started": progress.to_come,
         }  # fmt: skip
-        reason = ", ".join(f"{count} {word}" for word, count in counts.items() if count)
-        self._ledger.finish(array, state, self._reign.utc(now), reason)
+        parts = {word: f"{count} {word}" for word, count in counts.items() if count}
+        if where := self._exclusions.where_failed(array.id, progress.succeeded, progress.failed):
+            parts["failed"] += f", {where}"
+        self._ledger.finish(array, state, self._reign.utc(now), ", ".join(parts.values()))
 
 
 def _failed(counts: Sequence[int]) -> int:

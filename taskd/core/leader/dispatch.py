@@ -4,46 +4,86 @@ from __future__ import annotations
 
 from math import inf
 
+from taskd.core.leader.exclusion import entries_at
 from taskd.core.leader.ledger import Ledger
 from taskd.core.leader.placement import RECALL_WAITED_S, misplaced, place
 from taskd.core.leader.roster import KnownWorker, Roster
+from taskd.core.leader.rules import PlacementRules
 from taskd.core.reign import Reign
+from taskd.core.tasks.spec import ASSIGNED
 from taskd.core.tasks.task import Task
 from taskd.protocol.messages import Assignment, Recall, Run
 
 STUCK_EVERY_S = RECALL_WAITED_S  # Between two looks for what waits at a worker for long.
+SHORT_OF_RESOURCES_S = 2 * RECALL_WAITED_S  # Longer than a task takes behind which others may wait.
 RUN_BYTES_MAX = 1 << 20  # Of specs in one Run message: far below a frame, so that no worker waits long for the first.
 
 
 class Dispatch:
-    def __init__(self, reign: Reign, ledger: Ledger, roster: Roster) -> None:
+    def __init__(self, reign: Reign, ledger: Ledger, roster: Roster, rules: PlacementRules) -> None:
         self._reign = reign
         self._ledger = ledger
         self._roster = roster
+        self._rules = rules
 
     def hand_out(self, now_s: float) -> None:
+        self._recall_excluded()
         self._place(now_s)
+        self._recall_from_reserved()
         if not self._ledger.queue.stuck:
             # With nothing ready, work that waits at one worker while another could begin it is taken back.
-            for worker, tasks in misplaced(self._roster, now_s):
+            for worker, tasks in misplaced(self._roster, self._rules, now_s):
                 self.recall(worker, tasks)
 
     def recall_stuck(self, now_s: float) -> None:
         """Take back what has waited at a worker for long while another one could begin it, whatever else is queued:
         nothing of that can have been for the other one. And also while others wait for a free slot, which may go
         first."""
-        for worker, tasks in misplaced(self._roster, now_s, inf):
+        for worker, tasks in misplaced(self._roster, self._rules, now_s, inf):
             self.recall(worker, tasks)
         for worker in self._roster if self._ledger.queue.limit_behind <= 1 else ():
             sent_s = now_s - RECALL_WAITED_S
             waiting = [it for it in worker.not_begun if it.record.attempts[-1].dispatched_s <= sent_s]
             self.recall(worker, [task for task in waiting if not task.is_recalled])
+        for worker in self._roster:
+            if worker.is_overcommitted:
+                self._recall_short_of_resources(worker, now_s)
+
+    def _recall_short_of_resources(self, worker: KnownWorker, now_s: float) -> None:
+        """Take back what waits at a worker for resources. Smaller tasks pass it there, perhaps for ever. Its shape is
+        not sent in advance until it has run again, so the task waits here, where it can reserve a worker."""
+        has_free_slots = len(worker.assigned) <= worker.offer.slots
+        tasks = []
+        for task in worker.not_begun:
+            assert task.shape is not None
+            is_overdue = now_s - task.record.attempts[-1].dispatched_s >= SHORT_OF_RESOURCES_S
+            if is_overdue and not task.is_recalled and (task.shape.needs or has_free_slots):
+                task.shape.mean_s = None
+                tasks.append(task)
+        self.recall(worker, tasks)
+
+    def _recall_excluded(self) -> None:
+        to_recall = self._rules.exclusions.to_recall
+        while to_recall:
+            worker, array = to_recall.pop()
+            self.recall(worker, [task for task in entries_at(worker, array) if task.state is ASSIGNED])
+
+    def _recall_from_reserved(self) -> None:
+        """Take back what waits for a slot at the reserved worker, unless the reservation is for a short task."""
+        reservation = self._rules.reservation
+        worker = reservation.worker
+        if worker is None or reservation.limit > 1 or len(worker.assigned) <= worker.offer.slots:
+            return
+        last = list(worker.assigned.values())[worker.offer.slots :]
+        waiting = [task for task in last if task.state is ASSIGNED and not task.is_recalled]
+        self.recall(worker, [task for task in waiting if reservation.blocks(task, worker)])
 
     def _place(self, now_s: float) -> None:
         runs: dict[int, list[Assignment]] = {}
         sizes: dict[int, int] = {}
         begin, settings = self._ledger.begin, self._reign.settings
-        for task, worker in place(self._ledger.queue, self._roster, settings.prefetch_s, settings.prefetch_max):
+        placed = place(self._ledger.queue, self._roster, self._rules, settings.prefetch_s, settings.prefetch_max)
+        for task, worker in placed:
             node_id = worker.node_id
             key = begin(task, node_id, now_s)
             batch = runs.get(node_id)

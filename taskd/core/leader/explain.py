@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 from difflib import get_close_matches
+from itertools import takewhile
 
 from msgspec import Struct
+from msgspec.structs import replace
 
+from taskd.core.leader.avoidance import AVOID_S
 from taskd.core.leader.roster import KnownWorker, Roster
+from taskd.core.leader.rules import PlacementRules, Rule
+from taskd.core.leader.stalls import deadlock_of
 from taskd.core.scheduler import Scheduler
 from taskd.core.tasks.access import WHY
 from taskd.core.tasks.constraints import FILES_LABEL, matches
@@ -22,6 +27,11 @@ _ENDINGS = {
     Outcome.TIMEOUT: "took too long",
     Outcome.LOST: "was lost with its worker",
     Outcome.SPAWN_FAILED: "could not start",
+}
+_KEPT_AWAY = {
+    Rule.AVOIDANCE: "has room, but the task has failed there",
+    Rule.EXCLUSION: "has room, but is excluded: tasks of this array have only failed there",
+    Rule.RESERVATION: "is being emptied for a larger task",
 }
 
 
@@ -51,7 +61,7 @@ class Why(Struct, frozen=True):
 def explain(scheduler: Scheduler, task: Task) -> Why:
     """Why this unfinished task is not further on. Reasons: BeginTime, Dependency, Entries, Backoff, NoHandler,
     NoMatchingNode, WorkerClosed, Resources, MayHaveRun, QueuePaused, QueueFull, Limit, Share, Priority, Starting,
-    Assigned, Running, Cancelling, WorkerAway."""
+    Reservation, WorkerReserved, WorkerExcluded, FailedThere, Deadlock, Assigned, Running, Cancelling, WorkerAway."""
     if task.state is TaskState.WAITING and scheduler.leader is not None:
         return Why("Dependency", scheduler.leader.dependencies.text(task.id))
     if task.state is TaskState.OPEN and scheduler.leader is not None:
@@ -80,7 +90,27 @@ def _explain_open(scheduler: Scheduler, task: Task) -> Why:
         return Why("Cancelling", f"it is being stopped on {where}")
     if task.state is TaskState.RUNNING:
         return Why("Running", f"it runs on {where}" + (f": {task.progress.line}" if task.progress is not None else ""))
-    return Why("Assigned", f"it waits at {where} for a free slot")
+    if text := _deadlock(scheduler, task):
+        return Why("Deadlock", text)
+    assert task.shape is not None
+    before = list(takewhile(lambda other: other is not task, worker.not_begun))
+    short = worker.short_of(task.shape, worker.begun + before)
+    if not short:
+        return Why("Assigned", f"it was sent to {where}, which has room for it and has not started it yet")
+    wanted = "a free slot" if short == ["slots"] else f"free {' and '.join(short)}"
+    return Why("Assigned", f"it waits at {where} for {wanted}")
+
+
+def _deadlock(scheduler: Scheduler, task: Task | None) -> str:
+    """The deadlock that a task is in, in words; empty if it is in none."""
+    deadlock = deadlock_of(scheduler.leader, task) if scheduler.leader is not None and task is not None else None
+    if deadlock is None:
+        return ""
+    where = ", ".join(deadlock.workers[:NAMED_MAX]) + (", …" if len(deadlock.workers) > NAMED_MAX else "")
+    return (
+        f"a running task submitted it, and all that it could use is held by tasks with unfinished tasks of their own "
+        f"({len(deadlock.parents)} on {where}). If they wait for these, it is a deadlock: cancel one, or add slots"
+    )
 
 
 def explain_ready(scheduler: Scheduler, shape: Shape, task: Task | None = None) -> Why:
@@ -126,8 +156,22 @@ def explain_ready(scheduler: Scheduler, shape: Shape, task: Task | None = None) 
     if queue.is_kept_back(shape):
         text = "another scheduler is away and may know that it has run, and on_lost is fail"
         return Why("MayHaveRun", text, position, queue.kept_until_s, fits)
-    if (cap := order.stopped_by(shape)) is not None:
+    return _explain_turn(scheduler, shape, task or queue.first_task(shape), position, fits)
+
+
+def _explain_turn(
+    scheduler: Scheduler, shape: Shape, task: Task | None, position: int | None, fits: tuple[Fit, ...]
+) -> Why:
+    """Why a task waits that some worker may take."""
+    if text := _deadlock(scheduler, task):
+        return Why("Deadlock", text, fits=fits)
+    if (cap := scheduler.roster.order.stopped_by(shape)) is not None:
         return Why(*_stopped(cap, shape, scheduler.roster), fits=fits)
+    able = [worker for worker in scheduler.roster if worker.is_here and worker.could_run(shape)]
+    if scheduler.leader is not None and task is not None:
+        why = _explain_rules(scheduler.leader.rules, task, able, position, fits)
+        if why is not None:
+            return why
     if text := _share(scheduler, shape, able):
         return Why("Share", text, fits=fits)
     if position and any(fit.fits for fit in fits):
@@ -136,6 +180,30 @@ def explain_ready(scheduler: Scheduler, shape: Shape, task: Task | None = None) 
         return Why("Starting", "it will start in a moment", position, fits=fits)
     text = "every worker that could run it is busy" + (f", and {_come_first(position)}" if position else "")
     return Why("Resources", text, position, fits=fits)
+
+
+def _explain_rules(
+    rules: PlacementRules, task: Task, able: list[KnownWorker], position: int | None, fits: tuple[Fit, ...]
+) -> Why | None:
+    """The answer if the task has the reservation, or if rules keep it from workers that have room."""
+    with_room = {fit.node_id for fit in fits if fit.fits}
+    found = {worker: rules.rule_against(task, worker) for worker in able if worker.node_id in with_room}
+    against = {worker: rule for worker, rule in found.items() if rule is not None}
+    texts = {worker.node_id: _KEPT_AWAY[rule] for worker, rule in against.items()}
+    reserved = rules.reservation.worker
+    holder = rules.reservation.task
+    is_holder = holder is not None and holder.id == task.id
+    if reserved is not None and is_holder:
+        texts[reserved.node_id] = "is being emptied for it"
+    fits = tuple(replace(fit, fits=False, why=texts[fit.node_id]) if fit.node_id in texts else fit for fit in fits)
+    if reserved is not None and is_holder:
+        return Why("Reservation", f"{reserved.name} is being emptied for it", position, fits=fits)
+    if not against:
+        return None
+    rule = next(iter(against.values()))
+    named = [f"{worker.name} {texts[worker.node_id]}" for worker in against][:NAMED_MAX]
+    until_s = task.changed_s + AVOID_S if rule is Rule.AVOIDANCE else None
+    return Why(rule.value, f"it waits for another worker: {'; '.join(named)}", position, until_s, fits)
 
 
 def _stopped(cap: Cap, shape: Shape, roster: Roster) -> tuple[str, str]:

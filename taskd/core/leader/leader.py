@@ -26,6 +26,7 @@ from taskd.core.leader.late_results import LateResults
 from taskd.core.leader.ledger import Ledger
 from taskd.core.leader.order import Order
 from taskd.core.leader.roster import KnownWorker, Roster
+from taskd.core.leader.rules import PlacementRules
 from taskd.core.leader.schedules import Schedules
 from taskd.core.leader.upkeep import TIDY_S, Upkeep
 from taskd.core.reign import Reign
@@ -54,6 +55,8 @@ class Leader:
             self.roster.load_row(row)
         self.holdings = Holdings(reign)
         self.ledger = Ledger(reign, self.holdings)
+        self.rules = PlacementRules(self.holdings, self.roster)
+        self.is_handing_out = False  # in the last turn
         self.admission = Admission(reign, self.holdings.counts)
         self._node = reign.common.node
         self._connected = reign.common.connected
@@ -64,7 +67,7 @@ class Leader:
         self.merger = Merger(reign, self.upkeep.learn, self._adoption)
         self.standbys = Standbys(reign, self.merger, self._merged)
         # What workers have run.
-        self.arrays = Arrays(reign, self.ledger, self._room_for_entries, self._cancel)
+        self.arrays = Arrays(reign, self.ledger, self.rules.exclusions, self._room_for_entries, self._cancel)
         self._acknowledged: defaultdict[int, list[msg.AttemptKey]] = defaultdict(list)  # in this turn, by worker
         self._late = LateResults(
             reign, self.ledger, self.roster, self.standbys, self.have, self._acknowledged, self.on_finished
@@ -72,7 +75,7 @@ class Leader:
         self._caution = Caution(reign, self.holdings.queue, self.standbys)
         # What they are to run.
         self.dependencies = Dependencies(reign, self.ledger, self.standbys, self.have)
-        self._dispatch = Dispatch(reign, self.ledger, self.roster)
+        self._dispatch = Dispatch(reign, self.ledger, self.roster, self.rules)
         self._awaited: dict[int, None] = {}  # workers whose word placement waits for
         self.schedules = Schedules(reign)
         self._named_version = -1  # of the settings of queues that we go by
@@ -244,10 +247,11 @@ class Leader:
 
     def on_finished(self, sender: int, message: msg.Finished, now: float) -> None:
         """Attempts have ended. All that we can judge are acknowledged, once what they changed is durable."""
-        if self._registered(sender) is None:
+        worker = self._registered(sender)
+        if worker is None:
             return  # It registers again and sends them again.
         self._arrived(sender)
-        now_s = self.reign.utc(now)
+        now_s = worker.reported_s = self.reign.utc(now)
         acknowledged = self._acknowledged[sender]
         late: list[msg.AttemptEnded] = []
         for ended in message.attempts:
@@ -258,6 +262,8 @@ class Leader:
             # Mostly the sender; another where a worker came back under another node id.
             self.roster.known(task.record.attempts[-1].worker).release(task)
             self.ledger.ended(task, ended, now_s)
+            if task.spec.entry is not None:
+                self.rules.exclusions.on_ended(task, task.spec.entry.array, now)
             acknowledged.append(ended.key)
         if late:
             self._late.take(sender, late, now)
@@ -439,14 +445,20 @@ class Leader:
         self._caution.settle(now)
         self._follow_queues()
         self.schedules.settle(now)
-        queue, may_hand_out = self.ledger.queue, not (self.is_stopping or self._awaited or is_behind)
+        self.is_handing_out = not (self.is_stopping or self._awaited or is_behind)
+        self.rules.review(now_s)
         while True:
-            if may_hand_out and (self.roster.grown or queue.fresh):
+            if self._has_work_to_place:
                 self._dispatch.hand_out(now_s)
+                self.rules.review(now_s)
             self.holdings.settle(now)
-            # Handing tasks out makes room for others that are still in memory: it is their turn now.
-            if not (may_hand_out and queue.fresh):
+            # Handing tasks out makes room for others that are still in memory, or ends a reservation.
+            if not self._has_work_to_place:
                 break
+
+    @property
+    def _has_work_to_place(self) -> bool:
+        return self.is_handing_out and bool(self.roster.grown or self.ledger.queue.fresh)
 
     # -- Time ----------------------------------------------------------------------------------------------------------
 
@@ -468,6 +480,7 @@ class Leader:
                 self._awaited.clear()
             elif timer == "stuck":
                 self._timers.set("stuck", now + STUCK_EVERY_S)
+                self.rules.tick(now, self.reign.utc(now))
                 self._dispatch.recall_stuck(self.reign.utc(now))
             elif timer == "tidy":
                 self._timers.set("tidy", now + TIDY_S)

@@ -48,6 +48,7 @@ class KnownWorker:
         self.used: dict[str, int] = {}
         self.runs_sent = 0  # Run messages since it registered
         self.seen_s = 0.0  # UTC, when it was last here
+        self.reported_s = 0.0  # UTC, when it last reported the end of attempts
         self.has_stopped = False  # it left in good order
         self._share = 0  # what a task that asks for no cpus is counted with: one slot's part of them
         self._roster, self._grown, self._order = roster, roster.grown, roster.order
@@ -103,6 +104,20 @@ class KnownWorker:
         """What it was given and has not begun, as far as we have heard."""
         return [task for task in self.assigned.values() if task.state is ASSIGNED]
 
+    @property
+    def begun(self) -> list[Task]:
+        """What runs there, as far as we have heard."""
+        return [task for task in self.assigned.values() if task.state is not ASSIGNED]
+
+    @property
+    def is_overcommitted(self) -> bool:
+        """Whether it was given more of some resource than it has, so that tasks wait there."""
+        return any(amount > self.offer.capacity.get(name, 0) for name, amount in self.used.items())
+
+    def could_start(self, shape: Shape) -> bool:
+        """Whether a task of this shape would start at once. Only for a worker that may take tasks."""
+        return self.could_run(shape) and self.load_with(shape) <= 1
+
     def load_with(self, shape: Shape) -> float:
         """How full it would be with one more task of this shape, by what it would have least of: slots, or anything
         that the task needs. Above 1 the task would have to wait there. Only for a shape that it could run."""
@@ -114,6 +129,29 @@ class KnownWorker:
         for name, amount in shape.needs:
             load = max(load, (used.get(name, 0) + amount) / offer.capacity[name])
         return load
+
+    def load_with_both(self, shape: Shape, other: Shape) -> float:
+        """As `load_with`, if a task of the shape `other` were there too."""
+        others = self._amounts(other)
+        load = (len(self.assigned) + 2) / self.offer.slots
+        for name, amount in self._amounts(shape).items():
+            if amount:
+                load = max(load, (self.used.get(name, 0) + amount + others.get(name, 0)) / self.offer.capacity[name])
+        return load
+
+    def short_of(self, shape: Shape, tasks: list[Task]) -> list[str]:
+        """What a task of this shape would lack next to these tasks alone: "slots", or names of resources."""
+        if len(tasks) >= self.offer.slots:
+            return ["slots"]
+        needed = self._amounts(shape)
+        total = Counter(needed)
+        for task in tasks:
+            assert task.shape is not None
+            total.update(self._amounts(task.shape))
+        return [name for name, amount in needed.items() if amount and total[name] > self.offer.capacity.get(name, 0)]
+
+    def _amounts(self, shape: Shape) -> dict[str, int]:
+        return {"cpus": self._share, **dict(shape.needs)}
 
     @property
     def load_at_least(self) -> float:
@@ -166,6 +204,7 @@ class Roster:
         self.trusts_workers = trusts_workers  # about who submitted a task
         self._workers: dict[int, KnownWorker] = {}
         self.grown: dict[int, KnownWorker] = {}  # that may have more room than when they were last asked
+        self._slot_shares: dict[str, int] = {}  # by resource: the least that one slot has of it, where it is offered
 
     def __iter__(self) -> Iterator[KnownWorker]:
         return iter(self._workers.values())
@@ -175,6 +214,11 @@ class Roster:
 
     def get(self, node_id: int) -> KnownWorker | None:
         return self._workers.get(node_id)
+
+    def name_of(self, node_id: int) -> str:
+        """The name of a worker, or its node id if it was forgotten."""
+        worker = self._workers.get(node_id)
+        return worker.name if worker is not None else str(node_id)
 
     def known(self, node_id: int, name: str = "") -> KnownWorker:
         """The worker of that id. An unknown one is added."""
@@ -191,6 +235,18 @@ class Roster:
                 if worker.is_here:
                     totals.update(worker.offer.capacity, slots=worker.offer.slots)
             self.order.totals = dict(totals)
+            self._count_slot_shares()
+
+    def _count_slot_shares(self) -> None:
+        shares = self._slot_shares = {}
+        for offer in (worker.offer for worker in self if worker.is_here and worker.offer.slots):
+            for name, amount in offer.capacity.items():
+                if amount:
+                    shares[name] = min(amount // offer.slots, shares.get(name, amount))
+
+    def is_large(self, shape: Shape) -> bool:
+        """Whether its tasks need more of something than one slot's share, on some worker. As of `count_totals`."""
+        return any(amount > self._slot_shares.get(name, amount) for name, amount in shape.needs)
 
     def holders(self) -> dict[str, Counter[str]]:
         """By limit how many attempts each owner has open."""

@@ -90,6 +90,7 @@ class _ShapeOfSpec(Struct):
     on_lost: str = "retry"
     after: tuple[Condition, ...] = ()
     limits: dict[str, int] = {}
+    parent: bytes = b""
 
 
 # How the spec of a task ends that came in at a worker. No text ends so: these bytes are not UTF-8.
@@ -130,6 +131,7 @@ class Sorter:
                 and spec[-1] & 0xFE != 0xC2  # How conditions end, without an origin behind them: with a Boolean.
                 and spec.find(b"on_lost") < 0
                 and spec.find(b"limits") < 0
+                and spec.find(b"parent") < 0
             ):
                 # The last one is is_entry(task_id) without the cost of a call, because arrays are never queued.
                 key = type, priority, queue, owner, spec.endswith(_FROM_WORKER), task_id[6] >= 0x80
@@ -158,7 +160,7 @@ class Sorter:
             self._dependents.append(Dependent(task_id, state, shape.after))
         kinds = kinds_of(type, owner, shape.origin)
         amounts = (tuple(shape.resources.items()), tuple(sorted(shape.limits.items())))
-        group = (type, queue, owner, kinds, is_of_array, shape.on_lost, shape.constraints, amounts)
+        group = (type, queue, owner, kinds, is_of_array, shape.on_lost, shape.constraints, amounts, shape.parent)
         if state == _WAITING:
             self._waiting.setdefault(group, WaitingCount(spec, 0)).count += 1
         elif state in _DELAYED:

@@ -23,6 +23,7 @@ class Counts:
         self.weight = 0  # of all shapes
         self.arrays: Counter[str] = Counter()  # by owner
         self.items_bytes: Counter[str] = Counter()  # of arrays, by owner
+        self.children: dict[tuple[str, bytes], int] = {}  # by owner and the id of their parent; none is zero
         self._owners: dict[str, int] = {}  # none is zero
         self._shapes_by_owner: dict[str, set[ShapeKey]] = {}
         self._weights: Counter[str] = Counter()  # of shapes, by owner
@@ -41,11 +42,18 @@ class Counts:
         if spec.array is not None:
             self.arrays[owner] += number
             self.items_bytes[owner] += number * items_bytes_of(spec)
+        if spec.parent:
+            self._add_children((owner, spec.parent), number)
         if not before:
             self._shapes_by_owner.setdefault(owner, set()).add(key)
             self._add_weight(owner, weight_of(key))
         if not before + number:
             self._forget(owner, key)
+
+    def _add_children(self, parent: tuple[str, bytes], number: int) -> None:
+        self.children[parent] = self.children.get(parent, 0) + number
+        if not self.children[parent]:
+            del self.children[parent]
 
     def _add_weight(self, owner: str, weight: int) -> None:
         self.weight += weight

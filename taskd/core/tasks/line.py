@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from heapq import heapify, heappop, heappush, nsmallest
 from itertools import chain
+from typing import NamedTuple
 
 from taskd.core.tasks.backlog import ENTRY_BYTES, entry_of
 from taskd.core.tasks.packed import PackedSet, take_first
@@ -24,6 +25,14 @@ from taskd.core.tasks.task import Task
 Rank = tuple[int, bytes]  # (-priority, entry): smaller goes first.
 
 GARBAGE_MIN = 64  # Heap entries of removed tasks: fewer are not worth clearing away.
+
+
+class Restriction(NamedTuple):
+    """What the tasks of a side line have in common, in addition to their shape: see leader/rules.py."""
+
+    array: bytes  # for which workers are excluded; or empty
+    avoided: frozenset[int]  # the node ids of workers where they have failed
+    is_orphan: bool  # their parents do not run
 
 
 class Line:
@@ -39,11 +48,13 @@ class Line:
         "_window",
         "had_worker",
         "parked_by",
+        "restriction",
         "shape",
     )
 
-    def __init__(self, shape: Shape, window: int) -> None:
+    def __init__(self, shape: Shape, window: int, restriction: Restriction | None = None) -> None:
         self.shape = shape
+        self.restriction = restriction  # of a side line
         self.parked_by: Cap | None = None
         self.had_worker = False  # one that could run its tasks
         self._window = window
@@ -79,6 +90,15 @@ class Line:
         while heap and heap[0][1] not in self._waiting:
             heappop(heap)  # Taken out in the meantime.
         return heap[0] if heap else None
+
+    def first(self) -> Task | None:
+        """The task that goes first, or None where none is ready."""
+        rank = self.head()
+        return self._waiting[rank[1]] if rank is not None else None
+
+    def in_memory(self) -> list[Task]:
+        """The tasks of the head, in no order."""
+        return list(self._waiting.values())
 
     def pop(self) -> Task:
         """Remove and return the task that goes first. There must be one."""

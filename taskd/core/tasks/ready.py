@@ -1,5 +1,9 @@
 """Ready tasks: grouped by shape. Tasks of one shape fit the same workers, so placement asks once a shape and not once a
-task. Which task of a shape is next: see line.py."""
+task. Which task of a shape is next: see line.py.
+
+A task that must keep away from some workers moves to a side line of its shape, so that the tasks behind it can go to
+these workers. Side lines are small, and always in memory.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +11,7 @@ from collections.abc import Callable, Iterable
 from math import inf
 
 from taskd.core.tasks.backlog import due_of
-from taskd.core.tasks.line import Line, rank_of
+from taskd.core.tasks.line import Line, Restriction, rank_of
 from taskd.core.tasks.shape import NO_WORKER, Cap, Shape, ShapeKey, shape_key
 from taskd.core.tasks.spec import TaskSpec
 from taskd.core.tasks.task import Task
@@ -17,6 +21,9 @@ PAGE_TASKS = 1024  # Read from the disk at once, at most. Taking them in blocks 
 SHAPES_KEPT = 1024
 WINDOW_MIN = 64  # Tasks of one line in memory.
 LINES_USUAL = 16
+# Beyond these, a task stays where it is, and the tasks behind it wait until it has started.
+SIDE_LINES_MAX = 256
+SIDE_TASKS_MAX = 20_000  # In all side lines together: the unfinished entries of two large arrays.
 
 
 class ReadyQueue:
@@ -39,6 +46,8 @@ class ReadyQueue:
         self._window = window
         self._shapes: dict[ShapeKey, Shape] = {}
         self._lines: dict[Shape, Line] = {}
+        self._side_lines: dict[tuple[Shape, Restriction], Line] = {}  # none is empty
+        self._side_line_of: dict[bytes, Line] = {}  # by task id
         self._shapes_max = SHAPES_KEPT
 
     def shape_of(self, spec: TaskSpec) -> Shape:
@@ -47,7 +56,8 @@ class ReadyQueue:
         shape = self._shapes.get(key)
         if shape is None:
             if len(self._shapes) >= self._shapes_max:
-                self._lines = {shape: line for shape, line in self._lines.items() if len(line)}
+                in_use = self.waiting()
+                self._lines = {shape: line for shape, line in self._lines.items() if shape in in_use}
                 self._shapes = {key: shape for key, shape in self._shapes.items() if shape in self._lines}
                 self._shapes_max = max(SHAPES_KEPT, 2 * len(self._shapes))
             shape = self._shapes[key] = Shape(spec)
@@ -70,6 +80,8 @@ class ReadyQueue:
     def pop(self, line: Line) -> Task:
         """Remove and return the first task of a line."""
         task = line.pop()
+        if line.restriction is not None:
+            del self._side_line_of[task.id]
         if not line.is_ready or line.needs_refill:
             self._look_at(line)
         return task
@@ -77,17 +89,47 @@ class ReadyQueue:
     def remove(self, task: Task) -> None:
         """Take out a task that waits, in memory."""
         assert task.shape is not None
-        line = self._lines[task.shape]
+        line = self._side_line_of.pop(task.id, self._lines[task.shape])
         line.remove(task)
         self._look_at(line)
+
+    def move(self, task: Task, restriction: Restriction | None) -> Line | None:
+        """Move a task to the side line for this restriction, or (None) back to the line of its shape. Returns that
+        line, or None if side lines are full."""
+        assert task.shape is not None
+        if restriction is None:
+            self.remove(task)
+            self.push(task)
+            return self._lines[task.shape]
+        key = (task.shape, restriction)
+        is_new = key not in self._side_lines
+        if len(self._side_line_of) >= SIDE_TASKS_MAX or (is_new and len(self._side_lines) >= SIDE_LINES_MAX):
+            return None
+        self.remove(task)
+        if key not in self._side_lines:
+            self._side_lines[key] = Line(task.shape, SIDE_TASKS_MAX, restriction)
+        line = self._side_line_of[task.id] = self._side_lines[key]
+        line.push(task)
+        self._look_at(line)
+        return line
+
+    def side_lines(self) -> list[Line]:
+        return list(self._side_lines.values())
+
+    def lines(self) -> list[Line]:
+        """All lines, also empty ones."""
+        return [*self._lines.values(), *self._side_lines.values()]
 
     def _look_at(self, line: Line) -> None:
         """Something was put into a line, or taken out."""
         if not line.is_ready:
             self.fresh.pop(line, None)
             self.stuck.pop(line, None)
-            if line.parked_by == NO_WORKER:  # Such a worker may never come, and the line would be kept for ever.
-                del self.parked[NO_WORKER][line]
+            if line.restriction is not None:
+                del self._side_lines[line.shape, line.restriction]
+            # Such a worker may never come, and the line would be kept for ever. A side line is never used again.
+            if line.parked_by is not None and (line.parked_by == NO_WORKER or line.restriction is not None):
+                del self.parked[line.parked_by][line]
                 line.parked_by = None
         elif line not in self.fresh and line not in self.stuck and line.parked_by is None:
             self.fresh[line] = None
@@ -146,11 +188,11 @@ class ReadyQueue:
     def oldest_s(self) -> dict[str, float]:
         """By queue when the oldest task that waits was submitted, UTC."""
         oldest: dict[str, float] = {}
-        for shape, line in self._lines.items():
+        for line in self.lines():
             entry = line.oldest()
             if entry is not None:
                 submitted_s = due_of(entry)[0]
-                oldest[shape.queue] = min(submitted_s, oldest.get(shape.queue, submitted_s))
+                oldest[line.shape.queue] = min(submitted_s, oldest.get(line.shape.queue, submitted_s))
         return oldest
 
     # -- Room ----------------------------------------------------------------------------------------------------------
@@ -197,17 +239,25 @@ class ReadyQueue:
         """How many ready tasks come before this one. `compare`: whether all tasks of a shape do (above 0), those of a
         better rank (0), or none."""
         rank, count = rank_of(task), 0
-        for shape, line in self._lines.items():
-            first = compare(shape)
-            if first >= 0 and (line.parked_by is None or shape is task.shape):
+        for line in self.lines():
+            first = compare(line.shape)
+            if first >= 0 and (line.parked_by is None or line.shape is task.shape):
                 count += len(line) if first else line.count_before(rank)
         return count
 
     def first(self, shape: Shape) -> bytes:
         """The id of the task of this shape that goes first; empty if none is in memory."""
-        head = self._lines[shape].head()
-        return head[1][-16:] if head is not None else b""
+        task = self.first_task(shape)
+        return task.id if task is not None else b""
+
+    def first_task(self, shape: Shape) -> Task | None:
+        """The task of this shape that goes first; None if none is in memory."""
+        lines = [self._lines[shape], *(line for line in self._side_lines.values() if line.shape is shape)]
+        return min(filter(None, map(Line.first, lines)), key=rank_of, default=None)
 
     def waiting(self) -> dict[Shape, int]:
         """How many tasks wait, by shape. Takes time in proportion to the number of shapes."""
-        return {shape: count for shape, line in self._lines.items() if (count := len(line))}
+        counts = {shape: count for shape, line in self._lines.items() if (count := len(line))}
+        for line in self._side_lines.values():
+            counts[line.shape] = counts.get(line.shape, 0) + len(line)
+        return counts

@@ -11,9 +11,14 @@ UNSTARTED_PER_LOSS = 10
 _UNCOUNTED = frozenset({Outcome.LOST, Outcome.PREEMPTED, Outcome.OK})
 
 
+def is_failure(outcome: Outcome | None) -> bool:
+    """Whether the task itself failed in an attempt: it was not lost or given back."""
+    return outcome is not None and outcome not in _UNCOUNTED
+
+
 def failures(record: Record) -> int:
-    """Attempts that count against `retries`: those that the task itself failed."""
-    return sum(1 for attempt in record.attempts if attempt.outcome is not None and attempt.outcome not in _UNCOUNTED)
+    """Attempts that count against `retries`."""
+    return sum(1 for attempt in record.attempts if is_failure(attempt.outcome))
 
 
 def losses(record: Record) -> int:

@@ -24,11 +24,14 @@ WEIGHT_CHARS = 256
 def shape_key(spec: TaskSpec) -> ShapeKey:
     """A value that is equal for all tasks of one shape."""
     runs_once = spec.on_lost == "fail"
-    if not (spec.resources or spec.constraints or runs_once or spec.limits or spec.origin != "scheduler"):
+    if not (
+        spec.resources or spec.constraints or runs_once or spec.limits or spec.parent or spec.origin != "scheduler"
+    ):
         return (spec.owner, (), spec.type, spec.queue, (), (), ())  # Most tasks ask for nothing special.
     limits = tuple(sorted(spec.limits.items())) if spec.limits else ()
     needs = tuple(spec.resources.items())
-    return (spec.owner, limits, spec.type, spec.queue, spec.constraints, needs, (spec.origin, runs_once))
+    others = (spec.origin, runs_once, bool(spec.parent))
+    return (spec.owner, limits, spec.type, spec.queue, spec.constraints, needs, others)
 
 
 def weight_of(key: ShapeKey) -> int:
@@ -46,8 +49,8 @@ class Shape:
     """The type of a task, amounts of resources, constraints on the worker's labels; and its queue, owner and limits."""
 
     __slots__ = (
-        "caps", "constraints", "kinds", "limits", "mean_s", "needs", "needs_gpus", "owner", "queue", "runs_once",
-        "takes_share", "type",
+        "caps", "constraints", "has_parent", "kinds", "limits", "mean_s", "needs", "needs_gpus", "owner", "queue",
+        "runs_once", "takes_share", "type",
     )  # fmt: skip
 
     def __init__(self, spec: TaskSpec) -> None:
@@ -63,6 +66,7 @@ class Shape:
         self.kinds = kinds_of(spec.type, spec.owner, spec.origin)  # that some workers keep away
         self.constraints: tuple[Constraint, ...] = tuple(parse(text) for text in spec.constraints)
         self.runs_once = spec.on_lost == "fail"
+        self.has_parent = bool(spec.parent)
         self.mean_s: float | None = None  # how long its tasks ran lately; None while unknown
 
     def ran(self, duration_s: float) -> None:

@@ -206,6 +206,7 @@ class TaskSpec(Struct, frozen=True, omit_defaults=True, gc=False):
     limits: dict[str, int] = {}  # at most so many tasks that name it run at the same time
     many: bool = False  # `params` of a handler are a list: it is called with each of them
     job_number: int = 0  # of a Slurm job; set by the leader that accepts it (see job_numbers.py)
+    parent: bytes = b""  # id of the task that submitted it, as the client claims (see leader/parents.py)
     # Of the node at which it came in, by its certificate: a node with only the worker key may be lying about the owner.
     # The last field (see backlog.py).
     origin: Role = "scheduler"

@@ -1,0 +1,18 @@
+"""A retry avoids the workers where its task has failed. A broken worker fails fast, so it is always the free one.
+
+This follows from the record of the task alone, so it also holds after a change of leaders.
+"""
+
+from __future__ import annotations
+
+from taskd.core.tasks.retry import is_failure
+from taskd.core.tasks.task import Task
+
+AVOID_S = 60.0  # From when the retry is ready, because its backoff can be longer than this.
+
+
+def avoided_by(task: Task, now_s: float) -> frozenset[int]:
+    """The node ids of the workers that a task avoids at UTC `now_s`."""
+    if abs(now_s - task.changed_s) >= AVOID_S:  # The clock may have been set back.
+        return frozenset()
+    return frozenset(attempt.worker for attempt in task.record.attempts if is_failure(attempt.outcome))

@@ -1,0 +1,203 @@
+"""A worker on which the entries of an array only fail gets no more of them, except for a trial entry now and then.
+
+An exclusion is for one array, so the failures of one user never close a worker to other tasks. All of this is in the
+leader's memory: a new leader starts to count again.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+
+import msgspec
+from msgspec import Struct
+
+from taskd.core.leader.families import Families
+from taskd.core.leader.roster import KnownWorker, Roster
+from taskd.core.tasks.retry import is_failure
+from taskd.core.tasks.spec import RUNNING, SUCCEEDED, Attempt, Outcome, decode_report
+from taskd.core.tasks.task import Task
+
+FAILURES_MAX = 3
+FIRST_TRIAL_S = 60.0  # Each further wait is twice as long.
+ERROR_CHARS_MAX = 200
+NAMED_MAX = 3  # Workers in a sentence.
+
+
+class Exclusion(Struct):
+    """One worker that is excluded for one array."""
+
+    next_trial: float  # monotonic
+    wait_s: float = FIRST_TRIAL_S
+    is_trial_due: bool = False  # The worker may get one entry.
+    last_error: str = ""
+
+
+class ArrayResults:
+    """How the entries of one array have ended on each worker. Workers are given by their node ids."""
+
+    def __init__(self, owner: str) -> None:
+        self.owner = owner
+        self.successes: dict[int, int] = {}
+        self.failures: Counter[int] = Counter()  # attempts, on workers without a success
+        self.failed_entries: Counter[int] = Counter()  # entries that had no retry left
+        self.excluded: dict[int, Exclusion] = {}
+        self.fails_everywhere = False  # So the fault is the task's, until an entry succeeds.
+
+
+class Exclusions:
+    """The results of all open arrays, by array id."""
+
+    def __init__(self, roster: Roster, families: Families) -> None:
+        self._roster = roster
+        self._families = families
+        self._arrays: dict[bytes, ArrayResults] = {}
+        self.arrays_with_exclusions: dict[bytes, ArrayResults] = {}
+        self.to_recall: list[tuple[KnownWorker, bytes]] = []  # newly excluded workers, each with its array
+        self.has_lifted = False  # an exclusion, since placement last looked
+
+    # -- Results -------------------------------------------------------------------------------------------------------
+
+    def on_ended(self, task: Task, array: bytes, now: float) -> None:
+        """A worker has reported the end of an attempt of this entry, and the ledger has recorded it."""
+        results = self._arrays.get(array)
+        if results is None:
+            results = self._arrays[array] = ArrayResults(task.spec.owner)
+        attempt = task.record.attempts[-1]
+        if task.state is SUCCEEDED:
+            if attempt.worker not in results.successes:
+                self._on_first_success(array, results, attempt.worker)
+            results.successes[attempt.worker] += 1
+        elif is_failure(attempt.outcome) and not task.record.cancel_wanted:
+            self._on_failure(array, results, task, now)
+
+    def _on_first_success(self, array: bytes, results: ArrayResults, node_id: int) -> None:
+        results.successes[node_id] = 0
+        if results.fails_everywhere:
+            results.fails_everywhere = False
+            results.failures.clear()  # Those entries would have failed on any worker.
+        results.failures.pop(node_id, None)
+        self._lift(array, results, [node_id])
+
+    def _on_failure(self, array: bytes, results: ArrayResults, task: Task, now: float) -> None:
+        attempt = task.record.attempts[-1]
+        node_id = attempt.worker
+        if task.state.is_final:
+            results.failed_entries[node_id] += 1
+        if node_id in results.successes or results.fails_everywhere:
+            return
+        results.failures[node_id] += 1
+        if max(results.failures.values()) < FAILURES_MAX:
+            return
+        if self._fails_everywhere(array, results, task):
+            results.fails_everywhere = True
+            self._lift(array, results, list(results.excluded))
+        elif results.failures[node_id] >= FAILURES_MAX:
+            self._exclude(array, results, attempt, now)
+
+    def _fails_everywhere(self, array: bytes, results: ArrayResults, task: Task) -> bool:
+        """Whether the other workers fail too, or none could run the array. An entry that is still open on a worker
+        without failures is waited for, because two workers can be broken."""
+        if results.successes:
+            return False
+        assert task.shape is not None
+        others = [worker for worker in self._roster if worker.may_take and worker.node_id not in results.failures]
+        if len(results.failures) == 1:
+            return not any(worker.could_run(task.shape) for worker in others)
+        return not any(any(entries_at(worker, array)) for worker in others)
+
+    def _exclude(self, array: bytes, results: ArrayResults, attempt: Attempt, now: float) -> None:
+        if attempt.worker not in results.excluded:
+            results.excluded[attempt.worker] = Exclusion(now + FIRST_TRIAL_S)
+            self.arrays_with_exclusions[array] = results
+            self.to_recall.append((self._roster.known(attempt.worker), array))
+        results.excluded[attempt.worker].last_error = _error_of(attempt)
+
+    def _lift(self, array: bytes, results: ArrayResults, node_ids: list[int]) -> None:
+        for node_id in node_ids:
+            if results.excluded.pop(node_id, None) is not None:
+                self.has_lifted = True
+        if not results.excluded:
+            self.arrays_with_exclusions.pop(array, None)
+
+    def tick(self, now: float) -> None:
+        """Forget arrays that have ended, and allow the trials that are due."""
+        for array in [array for array in self._arrays if self._families.get(array) is None]:
+            del self._arrays[array]
+            self.arrays_with_exclusions.pop(array, None)
+        for array, results in self.arrays_with_exclusions.items():
+            family = self._families.get(array)
+            assert family is not None
+            if not results.successes and family.counts[RUNNING]:
+                continue  # The entries that run will show whose fault it is.
+            for exclusion in results.excluded.values():
+                if exclusion.next_trial <= now and not exclusion.is_trial_due:
+                    exclusion.is_trial_due = True
+                    exclusion.wait_s *= 2
+                    exclusion.next_trial = now + exclusion.wait_s
+
+    # -- Placement -----------------------------------------------------------------------------------------------------
+
+    def excluded_for(self, array: bytes) -> frozenset[int]:
+        """The node ids of the workers that get no entry of this array now."""
+        results = self.arrays_with_exclusions.get(array)
+        if results is None:
+            return frozenset()
+        return frozenset(node_id for node_id, exclusion in results.excluded.items() if not exclusion.is_trial_due)
+
+    def may_prefetch(self, array: bytes, worker: KnownWorker) -> bool:
+        """Whether entries may wait at this worker. Not before its first success: a broken worker would fail hundreds
+        of short entries before the leader hears of the third."""
+        results = self._arrays.get(array)
+        return results is not None and (worker.node_id in results.successes or results.fails_everywhere)
+
+    def on_placed(self, array: bytes, worker: KnownWorker) -> None:
+        """An entry goes to a worker. If the worker is excluded, this entry is its trial."""
+        results = self.arrays_with_exclusions.get(array)
+        if results is not None and worker.node_id in results.excluded:
+            results.excluded[worker.node_id].is_trial_due = False
+
+    # -- In words ------------------------------------------------------------------------------------------------------
+
+    def names_for(self, array: bytes) -> str:
+        """The workers that are excluded for this array; empty if none is."""
+        results = self.arrays_with_exclusions.get(array)
+        return self._names(list(results.excluded)) if results is not None else ""
+
+    def where_failed(self, array: bytes, succeeded: int, failed: int) -> str:
+        """For example "all on lab4, where none succeeded". Empty unless all failed entries ended on excluded workers,
+        and this leader has seen all results."""
+        results = self.arrays_with_exclusions.get(array)
+        if results is None or not succeeded or not failed:
+            return ""
+        node_ids = [node_id for node_id in results.excluded if results.failed_entries[node_id]]
+        failed_there = sum(results.failed_entries[node_id] for node_id in node_ids)
+        if (sum(results.successes.values()), failed_there) != (succeeded, failed):
+            return ""
+        return f"all on {self._names(node_ids)}, where none succeeded"
+
+    def _names(self, node_ids: list[int]) -> str:
+        names = sorted(self._roster.name_of(node_id) for node_id in node_ids)
+        return " and ".join(names) if len(names) <= NAMED_MAX else f"{len(names)} workers"
+
+
+def entries_at(worker: KnownWorker, array: bytes) -> Iterator[Task]:
+    """The entries of this array that were given to the worker and have not ended."""
+    return (task for task in worker.assigned.values() if task.spec.entry is not None and task.spec.entry.array == array)
+
+
+def _error_of(attempt: Attempt) -> str:
+    """How an attempt failed, in one line."""
+    outcome = (attempt.outcome or Outcome.EXCEPTION).word.replace("_", " ")
+    try:
+        report = decode_report(attempt.report)
+    except msgspec.DecodeError:
+        return outcome
+    if report.error is not None:
+        text = report.error.message or report.error.type
+    else:
+        text = f"exit code {report.exit_code}" if report.exit_code else outcome
+        last_line = report.stderr_tail.strip().rpartition(b"\n")[2].decode(errors="replace")
+        if last_line:
+            text += f": {last_line}"
+    return " ".join(text[:ERROR_CHARS_MAX].split())

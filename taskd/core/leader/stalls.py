@@ -1,0 +1,186 @@
+"""Work that does not go on although nothing has failed loudly. These queries change nothing, and they look at the first
+task of each line and at open attempts, never at a whole backlog. Times are UTC seconds."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from msgspec import Struct
+
+from taskd.core.leader.leader import Leader
+from taskd.core.leader.roster import KnownWorker
+from taskd.core.tasks.shape import Shape
+from taskd.core.tasks.spec import ASSIGNED, RUNNING
+from taskd.core.tasks.task import Task
+
+STALLED_S = 15.0
+QUIET_S = 5.0  # After a worker got room, a task needs a moment to start there and to be reported.
+
+
+class Deadlock(Struct, frozen=True):
+    """Tasks that were submitted by running tasks cannot start, because such parents hold all that they could use.
+    The leader cannot see whether a parent really waits: one that only computes ends by itself."""
+
+    task: bytes  # the child that has waited longest
+    owner: str
+    since_s: float  # when that child became ready
+    parents: tuple[bytes, ...]  # the running tasks that are in its way
+    workers: tuple[str, ...]  # where they run
+
+
+class StalledTask(Struct, frozen=True):
+    """A task waits although this worker has room for it, and no rule explains that."""
+
+    task: bytes
+    owner: str
+    since_s: float
+    node_id: int
+    worker: str
+    is_assigned: bool  # The worker has the task and does not start it. Otherwise the leader does not hand it out.
+
+
+class ExcludedWorker(Struct, frozen=True):
+    """A worker on which the entries of an array fail, while they succeed on others."""
+
+    node_id: int
+    worker: str
+    array: bytes
+    owner: str
+    failures: int
+    last_error: str  # may contain output of the task, so only who may read the task should see it
+
+
+# -- Deadlocks ---------------------------------------------------------------------------------------------------------
+
+
+def find_deadlock(leader: Leader) -> Deadlock | None:
+    """The deadlock of the child that has waited longest, if any child is in one."""
+    parents = _waiting_parents(leader)
+    if not parents:
+        return None
+    children: dict[Shape, Task] = {}
+    for line in leader.holdings.queue.lines():
+        child = line.first() if line.shape.has_parent else None
+        if child is not None and child.spec.parent not in parents:
+            child = next((task for task in line.in_memory() if task.spec.parent in parents), None)
+        if child is not None:
+            children.setdefault(line.shape, child)
+    for worker in leader.roster:
+        for task in worker.not_begun:
+            if task.spec.parent in parents and task.shape is not None:
+                children.setdefault(task.shape, task)
+    oldest_first = sorted(children.values(), key=lambda task: task.changed_s)
+    return next(filter(None, (_deadlock_of(leader, child, parents) for child in oldest_first)), None)
+
+
+def deadlock_of(leader: Leader, task: Task) -> Deadlock | None:
+    """The deadlock that keeps this ready or assigned task from starting, if any does."""
+    return _deadlock_of(leader, task, _waiting_parents(leader)) if task.spec.parent else None
+
+
+def _waiting_parents(leader: Leader) -> dict[bytes, Task]:
+    """Running tasks with unfinished children, except those that have a descendant at work. By id."""
+    parents = {task.id: task for worker in leader.roster for task in leader.rules.parents.running_on(worker)}
+    if not parents:
+        return parents
+    running = (task for worker in leader.roster for task in worker.assigned.values() if task.state is RUNNING)
+    at_work = [task for task in running if task.id not in parents]
+    while at_work:
+        parent = parents.pop(at_work.pop().spec.parent, None)
+        if parent is not None:
+            at_work.append(parent)
+    return parents
+
+
+def _deadlock_of(leader: Leader, child: Task, parents: dict[bytes, Task]) -> Deadlock | None:
+    if child.spec.parent not in parents or not leader.rules.parents.is_child(child):
+        return None
+    assert child.shape is not None
+    in_the_way = _holding_the_limit(leader, child.shape, parents) or _holding_the_workers(leader, child.shape, parents)
+    if not in_the_way:
+        return None
+    workers = sorted({leader.roster.name_of(task.record.attempts[-1].worker) for task in in_the_way})
+    return Deadlock(child.id, child.spec.owner, child.changed_s, tuple(task.id for task in in_the_way), tuple(workers))
+
+
+def _holding_the_limit(leader: Leader, shape: Shape, parents: dict[bytes, Task]) -> list[Task]:
+    """The parents, if only they fill the queue or limit that stops this shape."""
+    cap = leader.order.stopped_by(shape)
+    if cap is None:
+        return []
+    holders = [task for task in parents.values() if task.shape is not None and cap in task.shape.caps]
+    return holders if len(holders) == leader.order.in_use[cap] else []
+
+
+def _holding_the_workers(leader: Leader, shape: Shape, parents: dict[bytes, Task]) -> list[Task]:
+    """The parents on the workers that could run this shape, if it fits next to them on none."""
+    holders: list[Task] = []
+    for worker in leader.roster:
+        if worker.may_take and worker.could_run(shape):
+            here = [task for task in worker.assigned.values() if task.id in parents]
+            if not worker.short_of(shape, here):
+                return []
+            holders += here
+    return holders
+
+
+# -- Tasks that wait although a worker has room ------------------------------------------------------------------------
+
+
+def stalled_tasks(leader: Leader, now_s: float) -> list[StalledTask]:
+    """For each worker at most one task that has waited for STALLED_S although the worker has room for it."""
+    if not leader.is_handing_out:
+        return []
+    workers = [worker for worker in leader.roster if worker.may_take]
+    found = {it.node_id: it for it in (*_not_handed_out(leader, workers, now_s), *_not_started(workers, now_s))}
+    return list(found.values())
+
+
+def _not_handed_out(leader: Leader, workers: list[KnownWorker], now_s: float) -> Iterator[StalledTask]:
+    queue = leader.holdings.queue
+    # Placement will ask these workers in a moment in any case.
+    pending = leader.roster.grown.keys() | leader.rules.kept_free.keys()
+    free = [it for it in workers if len(it.assigned) < it.offer.slots and it.node_id not in pending]
+    for line in queue.lines() if free else ():
+        task = line.first()
+        if task is None or now_s - task.changed_s < STALLED_S or line in queue.fresh:
+            continue
+        if queue.is_kept_back(line.shape) or leader.order.stopped_by(line.shape) is not None:
+            continue
+        if line.parked_by is not None and leader.roster.grown:
+            continue  # An attempt has just ended, or a worker has just arrived.
+        for worker in [worker for worker in free if worker.could_start(line.shape)]:
+            if leader.rules.rule_against(task, worker) is None:
+                free.remove(worker)
+                yield StalledTask(task.id, task.spec.owner, task.changed_s, worker.node_id, worker.name, False)
+
+
+def _not_started(workers: list[KnownWorker], now_s: float) -> Iterator[StalledTask]:
+    for worker in workers:
+        if now_s - max(worker.reported_s, worker.seen_s) < QUIET_S:
+            continue
+        # The oldest one, because a worker starts tasks in order.
+        task = next((task for task in worker.assigned.values() if task.state is ASSIGNED), None)
+        if task is None or now_s - task.changed_s < STALLED_S:
+            continue
+        if task.spec.files is not None or task.spec.after:
+            continue  # The worker fetches files or results first, which can take any time.
+        assert task.shape is not None
+        if not worker.short_of(task.shape, worker.begun):
+            yield StalledTask(task.id, task.spec.owner, task.changed_s, worker.node_id, worker.name, True)
+
+
+# -- Workers that are broken for an array ------------------------------------------------------------------------------
+
+
+def excluded_workers(leader: Leader) -> list[ExcludedWorker]:
+    """The workers that are excluded for an unfinished array whose entries succeed on other workers."""
+    found = []
+    for array, results in leader.rules.exclusions.arrays_with_exclusions.items():
+        if not results.successes or leader.holdings.families.get(array) is None:
+            continue
+        for node_id, exclusion in results.excluded.items():
+            name = leader.roster.name_of(node_id)
+            failures = results.failures[node_id]
+            found.append(ExcludedWorker(node_id, name, array, results.owner, failures, exclusion.last_error))
+    return found
