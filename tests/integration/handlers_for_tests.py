@@ -6,7 +6,7 @@ import asyncio
 import os
 import time
 
-from taskd import TaskHandler, current, task
+from taskd import Client, TaskHandler, current, task
 
 
 @task("noop")
@@ -101,3 +101,8 @@ class Shout(TaskHandler):
 
     def execute(self, params: dict[str, str]) -> str:
         return params["text"].upper()
+
+
+@task("submit_and_wait")
+def submit_and_wait() -> None:
+    Client().submit_command(["true"]).result()

@@ -380,7 +380,7 @@ class Clients:
             origin="worker" if len(self.wishes) % 3 == 1 else "scheduler",
             software=SLURM_JOB if len(self.wishes) % 6 == 4 else "",
         )
-        return self.world.neighbours.dress(spec)
+        return self.world.placement.dress(self.world.neighbours.dress(spec))
 
     def draw_plan(self, scale: float = 1.0) -> Plan:
         """What becomes of a task."""

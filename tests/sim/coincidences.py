@@ -870,3 +870,68 @@ def makes_ids_from_the_time_alone(world: World) -> None:
     mend(world, s1, s2)
     wait_for_copies(world, s1, s2)
     worker.start()
+
+
+# -- Placement ---------------------------------------------------------------------------------------------------------
+
+
+def _lab(world: World, workers: int) -> None:
+    leader = world.add(1, "scheduler")
+    hosts = [world.add(11 + number, "worker", slots=3) for number in range(workers)]
+    for host in (leader, *hosts):
+        host.start()
+    until(world, lambda: all(host.node_id in leader.database.nodes for host in hosts), "all workers have registered")
+
+
+@coincidence("24")
+def reserves_no_worker(world: World) -> None:
+    """Tasks that need a whole worker come during an endless stream of small tasks."""
+    _lab(world, 2)
+    world.placement.stream(is_short=False)
+
+
+@coincidence("24")
+def excludes_the_last_worker(world: World) -> None:
+    """An array fails on the only worker."""
+    _lab(world, 1)
+    world.placement.sweep(retries=0)
+
+
+@coincidence("25")
+def excludes_no_worker(world: World) -> None:
+    """An array runs while one of three workers is broken."""
+    _lab(world, 3)
+    world.placement.sweep(retries=0)
+
+
+@coincidence("25")
+def prefetches_before_the_first_success(world: World) -> None:
+    """The same, when tasks of this shape are known to be short."""
+    _lab(world, 3)
+    wait_for_state(world, world.hosts[0], submit(world, world.hosts[:1], [Plan((0.001,))]), TaskState.SUCCEEDED)
+    world.placement.sweep(retries=0)
+
+
+@coincidence("25")
+def retries_where_it_has_failed(world: World) -> None:
+    """A task with a retry fails on a broken worker, while the other worker is busy for a while."""
+    _lab(world, 2)
+    leader, busy, broken = world.hosts
+    submit(world, [leader], [Plan((3.0,))], cpus=3)
+    until(world, lambda: busy.processes.running, "the first worker is full")
+    world.placement.broken.add(broken.node_id)
+    (task_id,) = submit(world, [leader], [Plan()], retries=1)
+    until(world, lambda: task_id in world.referee.told, "the task has ended")
+    if world.referee.told[task_id][0] != TaskState.SUCCEEDED:
+        raise Violation("25", f"a task with a retry fails because {broken.name} is broken")
+
+
+@coincidence("26")
+def forgets_a_worker_that_was_reserved(world: World) -> None:
+    """A large task is cancelled while a small task waits for the slots that are reserved for the large one."""
+    _lab(world, 1)
+    leader = world.hosts[0]
+    submit(world, [leader], [Plan((30.0,))])
+    large = submit(world, [leader], [Plan()], cpus=3)
+    submit(world, [leader], [Plan()])
+    world.clients.cancel(large)

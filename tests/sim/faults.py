@@ -24,8 +24,9 @@ FAULTS: dict[str, tuple[Fault, float]] = {}
 
 OF_OWN_DISKS = ("failed_commit", "failed_read", "full_disk", "low_disk", "wiped_disk", "old_copy", "impostor")
 
-LATER = ("poison", "skew")
-"""Faults that are not struck from here: tasks that take their worker down, and clocks wrong from the start."""
+LATER = ("poison", "skew", "broken_worker")
+"""Faults that are not struck from here: tasks that take their worker down, clocks wrong from the start, and workers on
+which no program starts (placement.py)."""
 
 
 def fault(weight: float) -> Callable[[Fault], Fault]:
@@ -466,7 +467,7 @@ def changed_offer(world: World, random: Random) -> bool:
         return False
     host = random.choice(hosts)
     slots = random.randint(1, 3)
-    host.offer = msg.Offer(slots, {"cpus": units(slots)}, host.offer.labels, host.offer.types)
+    host.offer = msg.Offer(slots, host.offer.capacity | {"cpus": units(slots)}, host.offer.labels, host.offer.types)
     closed = replace(host.offer, slots=0, closed="paused")
     host.is_to_move_tasks |= slots == 1
     host.hear(host.tell, ev.OfferChanged(closed, ends_running=slots == 1))

@@ -29,15 +29,19 @@ from taskd.core.election.pause import Pause
 from taskd.core.leader import dependencies as dependencies_module
 from taskd.core.leader import leader as leader_module
 from taskd.core.leader import roster as roster_module
+from taskd.core.leader import rules as rules_module
 from taskd.core.leader.adoption import Adoption
 from taskd.core.leader.arrays import Arrays
 from taskd.core.leader.caution import Caution
 from taskd.core.leader.dependencies import Dependencies
+from taskd.core.leader.exclusion import Exclusions
 from taskd.core.leader.families import Families, Family
 from taskd.core.leader.late_results import LateResults
 from taskd.core.leader.leader import Leader
 from taskd.core.leader.ledger import Ledger
 from taskd.core.leader.order import Order
+from taskd.core.leader.reservation import Reservation
+from taskd.core.leader.rules import PlacementRules
 from taskd.core.leader.schedules import Schedules
 from taskd.core.reign import Reign
 from taskd.core.replication import join as join_module
@@ -1180,3 +1184,44 @@ def takes_up_an_attempt_that_was_given_up(patch: Patch) -> None:
             blind.undo()
 
     patch.set(Adoption, "sort_out", careless)
+
+
+# -- Placement ---------------------------------------------------------------------------------------------------------
+
+
+@plant
+def reserves_no_worker(patch: Patch) -> None:
+    """Small tasks take each slot that becomes free, while a large task waits."""
+    patch.set(Reservation, "on_no_room", _nothing)
+
+
+@plant
+def forgets_a_worker_that_was_reserved(patch: Patch) -> None:
+    """A reservation ends, and the tasks that it kept away are not placed again."""
+    patch.set(PlacementRules, "_offer_again", lambda rules: rules.kept_free.clear())
+    patch.set(ReadyQueue, "ask_all_again", _nothing)
+
+
+@plant
+def excludes_no_worker(patch: Patch) -> None:
+    """A worker gets entries of an array however many have failed there."""
+    patch.set(Exclusions, "_exclude", _nothing)
+
+
+@plant
+def excludes_the_last_worker(patch: Patch) -> None:
+    """A worker is excluded for an array that no other worker could run."""
+    patch.set(Exclusions, "_fails_everywhere", _nothing)
+    patch.set(PlacementRules, "_has_other_worker", lambda *_: True)
+
+
+@plant
+def prefetches_before_the_first_success(patch: Patch) -> None:
+    """Entries wait at a worker on which none has succeeded, so a broken worker fails them all at once."""
+    patch.set(Exclusions, "may_prefetch", lambda *_: True)
+
+
+@plant
+def retries_where_it_has_failed(patch: Patch) -> None:
+    """A retry goes to the worker where its task has just failed, because that worker is free."""
+    patch.set(rules_module, "avoided_by", lambda *_: frozenset())

@@ -34,7 +34,7 @@ AWAY = "its worker is gone"  # why a leader gives an attempt up
 MISTAKEN = ("its worker stopped", "its worker has lost it", "its worker restarted")  # and what is wrong if it runs
 HARMLESS = {
     "kill", "kill_leader", "power", "blackout", "crash_amid", "die_before_commit", "die_after_commit", "stop", "poison",
-    "restart", "changed_offer", "low_disk",
+    "restart", "changed_offer", "low_disk", "broken_worker",
 }  # fmt: skip
 """Faults that divide no histories: no scheduler leads while another one does."""
 HELD_BACK = (TaskState.SCHEDULED, TaskState.WAITING)
@@ -697,6 +697,8 @@ class Referee:
         cpus = sum(it.resources.get("cpus", 0) for it in specs)
         if len(specs) > offer.slots or cpus > offer.capacity["cpus"]:
             raise Violation("18", f"{host.name} runs {len(specs)} attempts on {offer.slots} slots, with {cpus} cpus")
+        if sum(it.resources.get("memory", 0) for it in specs) > offer.capacity.get("memory", 0):
+            raise Violation("18", f"{host.name} runs attempts that need more memory than it has")
 
     def on_begun(self, host: Host, begin: fx.Begin) -> None:
         """A worker starts a process."""

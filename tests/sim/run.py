@@ -13,7 +13,7 @@ from msgspec import Struct
 
 from taskd.core.settings import SchedulerSettings
 from tests.sim.disk import Database
-from tests.sim.faults import FAULTS, strike
+from tests.sim.faults import FAULTS, LATER, strike
 from tests.sim.host import LOOKED_AT_TWICE
 from tests.sim.referee import HARMLESS
 from tests.sim.sweeps import submit_linked
@@ -85,12 +85,22 @@ def play_out(world: World, misfortune: Callable[[], None]) -> Result:
 
 def _heal_and_judge(world: World) -> None:
     world.heal()
+    _finish_all(world, RESUMED_S)
+    if world.placement.is_here:
+        world.placement.judge()
+        _finish_all(world, 0.0)
+    check_end(world)
+    _check_idle(world)
+
+
+def _finish_all(world: World, least_s: float) -> None:
     started = progressed = world.engine.now
     decided, problem = 0, "?"
-    while problem or world.engine.now < started + RESUMED_S:
+    while problem or world.engine.now < started + least_s:
         world.engine.run_until(world.engine.now + 1.0)
         problem = unfinished(world)
         now = world.engine.now
+        world.placement.check_no_stall(are_workers_well=now > started + least_s and not world.poison)
         if (count := len(world.referee.told)) > decided:
             decided, progressed = count, now
         is_about_who_leads = problem.startswith("9") and "leads, and not" in problem and "nobody" not in problem
@@ -101,8 +111,6 @@ def _heal_and_judge(world: World) -> None:
         patience_s = (POISONED_S if world.poison else HEALING_S) + world.clock_error_s
         if problem and now - since > (HAND_OVER_S if is_about_who_leads else patience_s):
             raise Violation(problem.split()[0], f"{now - started:.0f} s after healing {problem.split(maxsplit=1)[1]}")
-    check_end(world)
-    _check_idle(world)
 
 
 def _check_idle(world: World) -> None:
@@ -162,6 +170,8 @@ def draw_world(seed: int, *, is_traced: bool = False) -> World:
         world.timetable.draw(length_s)
     if seed % 4 >= 2:
         world.neighbours.draw(length_s)
+    if seed % 7 == 5:
+        world.placement.draw(length_s)
     if seed % 6 == 4:  # Databases are far away.
         world.recent_max = random.choice((1, 5, 50))
         for host in world.schedulers:
@@ -263,7 +273,7 @@ def fault_table(results: list[Result]) -> list[tuple[str, int, int]]:
     for result in results:
         runs.update(result.faults.keys())
         strikes.update(result.faults)
-    return [(kind, runs[kind], strikes[kind]) for kind in sorted([*FAULTS, "poison", "skew"])]
+    return [(kind, runs[kind], strikes[kind]) for kind in sorted([*FAULTS, *LATER])]
 
 
 def shuffled_seeds(count: int, first: int = 0) -> list[int]:

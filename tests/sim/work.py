@@ -100,6 +100,9 @@ class Supervisor:
         plan = world.plan_of(key.task_id)
         duration_s = plan.durations_s[min(number, len(plan.durations_s) - 1)]
         outcome = plan.outcomes[min(number, len(plan.outcomes) - 1)]
+        if self._host.node_id in world.placement.broken:
+            duration_s = 0.001
+            outcome = Outcome.SPAWN_FAILED
         self.running[key] = Process(begin, self._host.node_id, outcome, world.engine.now, self._host.utc())
         later = world.engine.after
         if number < plan.kills_worker:

@@ -19,6 +19,7 @@ from tests.sim.engine import Engine
 from tests.sim.host import UTC_S, Host
 from tests.sim.neighbours import Neighbours
 from tests.sim.network import Way
+from tests.sim.placement import MEMORY, Placement
 from tests.sim.referee import Referee
 from tests.sim.shared import SharedDatabase
 from tests.sim.timetable import Timetable
@@ -40,6 +41,7 @@ class World:
         self.clients = Clients(self)
         self.timetable = Timetable(self)
         self.neighbours = Neighbours(self)
+        self.placement = Placement(self)
         self.plans: dict[bytes, Plan] = {}
         self.faults: Counter[str] = Counter()
         self.is_calm = False  # no more faults
@@ -71,7 +73,7 @@ class World:
     def add(self, node_id: int, *roles: msg.Role, settings: SchedulerSettings | None = None, slots: int = 2) -> Host:
         """A machine, not started yet."""
         labels = guards(holds_scheduler_key="scheduler" in roles, is_root=False)
-        offer = msg.Offer(slots, {"cpus": units(slots)}, labels, ("command", "http"))
+        offer = msg.Offer(slots, {"cpus": units(slots), "memory": MEMORY}, labels, ("command", "http"))
         host = Host(self, len(self.hosts), node_id, roles, settings or SchedulerSettings(), offer)
         for other in self.hosts:
             for pair in ((host.index, other.index), (other.index, host.index)):

@@ -13,6 +13,16 @@ AVOID_S = 60.0  # From when the retry is ready, because its backoff can be longe
 
 def avoided_by(task: Task, now_s: float) -> frozenset[int]:
     """The node ids of the workers that a task avoids at UTC `now_s`."""
-    if abs(now_s - task.changed_s) >= AVOID_S:  # The clock may have been set back.
+    if abs(now_s - avoids_since_s(task)) >= AVOID_S:  # The clock may have been set back.
         return frozenset()
     return frozenset(attempt.worker for attempt in task.record.attempts if is_failure(attempt.outcome))
+
+
+def avoids_since_s(task: Task) -> float:
+    """When a retry became ready, UTC; or when it was first handed out, so that giving it back starts no new wait."""
+    since_s = task.changed_s
+    for attempt in reversed(task.record.attempts):
+        if is_failure(attempt.outcome):
+            break
+        since_s = attempt.dispatched_s
+    return since_s

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from difflib import get_close_matches
 from itertools import takewhile
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from taskd.core.leader.avoidance import AVOID_S
+from taskd.core.leader.avoidance import AVOID_S, avoids_since_s
 from taskd.core.leader.roster import KnownWorker, Roster
 from taskd.core.leader.rules import PlacementRules, Rule
 from taskd.core.leader.stalls import deadlock_of
@@ -98,7 +99,10 @@ def _explain_open(scheduler: Scheduler, task: Task) -> Why:
     if not short:
         return Why("Assigned", f"it was sent to {where}, which has room for it and has not started it yet")
     wanted = "a free slot" if short == ["slots"] else f"free {' and '.join(short)}"
-    return Why("Assigned", f"it waits at {where} for {wanted}")
+    text = f"it waits at {where} for {wanted}"
+    if scheduler.leader is not None:
+        text = "; ".join([text, *_in_words(_kept_away(scheduler.leader.rules, task, scheduler.roster))])
+    return Why("Assigned", text)
 
 
 def _deadlock(scheduler: Scheduler, task: Task | None) -> str:
@@ -186,9 +190,7 @@ def _explain_rules(
     rules: PlacementRules, task: Task, able: list[KnownWorker], position: int | None, fits: tuple[Fit, ...]
 ) -> Why | None:
     """The answer if the task has the reservation, or if rules keep it from workers that have room."""
-    with_room = {fit.node_id for fit in fits if fit.fits}
-    found = {worker: rules.rule_against(task, worker) for worker in able if worker.node_id in with_room}
-    against = {worker: rule for worker, rule in found.items() if rule is not None}
+    against = _kept_away(rules, task, able)
     texts = {worker.node_id: _KEPT_AWAY[rule] for worker, rule in against.items()}
     reserved = rules.reservation.worker
     holder = rules.reservation.task
@@ -201,9 +203,19 @@ def _explain_rules(
     if not against:
         return None
     rule = next(iter(against.values()))
-    named = [f"{worker.name} {texts[worker.node_id]}" for worker in against][:NAMED_MAX]
-    until_s = task.changed_s + AVOID_S if rule is Rule.AVOIDANCE else None
-    return Why(rule.value, f"it waits for another worker: {'; '.join(named)}", position, until_s, fits)
+    until_s = avoids_since_s(task) + AVOID_S if rule is Rule.AVOIDANCE else None
+    return Why(rule.value, f"it waits for another worker: {'; '.join(_in_words(against))}", position, until_s, fits)
+
+
+def _kept_away(rules: PlacementRules, task: Task, workers: Iterable[KnownWorker]) -> dict[KnownWorker, Rule]:
+    """The workers that have room for a task, each with the rule that keeps the task away."""
+    assert task.shape is not None
+    with_room = [worker for worker in workers if worker.may_take and worker.could_start(task.shape)]
+    return {worker: rule for worker in with_room if (rule := rules.rule_against(task, worker)) is not None}
+
+
+def _in_words(against: dict[KnownWorker, Rule]) -> list[str]:
+    return [f"{worker.name} {_KEPT_AWAY[rule]}" for worker, rule in against.items()][:NAMED_MAX]
 
 
 def _stopped(cap: Cap, shape: Shape, roster: Roster) -> tuple[str, str]:

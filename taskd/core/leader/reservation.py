@@ -91,9 +91,9 @@ class Reservation:
             assert self.worker is not None
             self._reserve(line, limit, [self.worker, *grown])
             return
-        if not self._may_start(line):
-            return
-        if self._roster.is_large(line.shape) and self._may_take_over(line):
+        if limit < 0:
+            return  # It is kept back, and would not use any room.
+        if line.shape.needs and self._roster.is_large(line.shape) and self._may_take_over(line):
             self._reserve(line, limit, self._unclaimed_workers())
         self._lines_before.append(line)
 

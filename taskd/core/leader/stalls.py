@@ -15,6 +15,7 @@ from taskd.core.tasks.task import Task
 
 STALLED_S = 15.0
 QUIET_S = 5.0  # After a worker got room, a task needs a moment to start there and to be reported.
+LINES_MAX = 32  # That are compared with each free worker: the oldest ones, parked ones last.
 
 
 class Deadlock(Struct, frozen=True):
@@ -47,7 +48,7 @@ class ExcludedWorker(Struct, frozen=True):
     array: bytes
     owner: str
     failures: int
-    last_error: str  # may contain output of the task, so only who may read the task should see it
+    last_error: str  # may contain output of the task, so it is only for users who may read the task
 
 
 # -- Deadlocks ---------------------------------------------------------------------------------------------------------
@@ -141,9 +142,10 @@ def _not_handed_out(leader: Leader, workers: list[KnownWorker], now_s: float) ->
     # Placement will ask these workers in a moment in any case.
     pending = leader.roster.grown.keys() | leader.rules.kept_free.keys()
     free = [it for it in workers if len(it.assigned) < it.offer.slots and it.node_id not in pending]
-    for line in queue.lines() if free else ():
-        task = line.first()
-        if task is None or now_s - task.changed_s < STALLED_S or line in queue.fresh:
+    heads = [(line, task) for line in (queue.lines() if free else ()) if (task := line.first()) is not None]
+    heads.sort(key=lambda head: (head[0].parked_by is not None, head[1].changed_s))
+    for line, task in heads[:LINES_MAX]:
+        if now_s - task.changed_s < STALLED_S or line in queue.fresh:
             continue
         if queue.is_kept_back(line.shape) or leader.order.stopped_by(line.shape) is not None:
             continue

@@ -93,8 +93,13 @@ class Line:
 
     def first(self) -> Task | None:
         """The task that goes first, or None where none is ready."""
-        rank = self.head()
-        return self._waiting[rank[1]] if rank is not None else None
+        heap = self._heap
+        while heap:  # As in `head`, without the call: every task passes here.
+            task = self._waiting.get(heap[0][1])
+            if task is not None:
+                return task
+            heappop(heap)
+        return None
 
     def in_memory(self) -> list[Task]:
         """The tasks of the head, in no order."""
@@ -102,10 +107,10 @@ class Line:
 
     def pop(self) -> Task:
         """Remove and return the task that goes first. There must be one."""
-        rank = self.head()
-        assert rank is not None
-        heappop(self._heap)
-        return self._waiting.pop(rank[1])
+        while True:
+            task = self._waiting.pop(heappop(self._heap)[1], None)
+            if task is not None:  # Otherwise it was taken out in the meantime.
+                return task
 
     def push(self, task: Task) -> None:
         rank = rank_of(task)

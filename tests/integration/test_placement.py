@@ -1,0 +1,120 @@
+"""A broken worker, a large task behind small ones, and tasks that submit tasks, on real daemons."""
+
+from __future__ import annotations
+
+import os
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from taskd.cli.main import run as taskd
+from tests.integration.cluster import HANDLERS, Cluster, Daemon, eventually, free_port
+
+pytestmark = pytest.mark.slow
+
+TWO_SLOTS = {"TASKD_WORKER_SLOTS": "2", "TASKD_WORKER_CPUS": "2"}
+
+
+def explain(head: Daemon, task: str) -> dict[str, Any]:
+    found: dict[str, Any] = head.ok("GET", f"/v1/tasks/{task}/explain")
+    return found
+
+
+def test_a_program_is_missing_on_one_of_five_workers(
+    fresh: Cluster, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    programs = tmp_path / "bin"
+    programs.mkdir()
+    (programs / "simulate").write_text("#!/bin/sh\nsleep 0.1\n")
+    (programs / "simulate").chmod(0o755)
+    address = f"127.0.0.1:{free_port()}"
+    head = fresh.add("head", "scheduler", "--listen", address).start()
+    for number in range(1, 6):
+        path = os.defpath if number == 4 else f"{programs}:{os.defpath}"
+        fresh.add(f"lab{number}", "worker", "--join", address, env={**TWO_SLOTS, "PATH": path}).start()
+    fresh.wait_for_workers(5)
+
+    def sweep(*arguments: str) -> str:
+        """The last line of an array of 100 entries."""
+        taskd(["submit", "--socket", str(head.socket), "--wait", "--array", "1-100", *arguments])
+        return capsys.readouterr().err.splitlines()[-1]
+
+    count, _, where = sweep("--", "simulate").removeprefix("taskd: ").partition(" ")
+    assert where == "failed, all on lab4, where none succeeded"
+    assert int(count) <= 6
+    taskd(["show", "--socket", str(head.socket), "last"])
+    assert f"{count} {where}" in capsys.readouterr().out
+    assert "succeeded" in sweep("--retries", "1", "--", "simulate")
+    assert head.ok("GET", "/v1/tasks/last")["reason"] == "100 succeeded"
+    sweep("--", "false")
+    assert head.ok("GET", "/v1/tasks/last")["reason"] == "100 failed"
+
+
+@pytest.mark.parametrize(
+    ("small", "large"),
+    [({"cpus": 1}, {"cpus": 2}), ({"memory": "1GiB"}, {"memory": "2GiB"}), ({"gpus": 0.5}, {"gpus": 2})],
+    ids=["cpus", "memory", "gpus"],
+)
+def test_a_large_task_starts_when_the_small_tasks_of_one_worker_have_ended(
+    fresh: Cluster, tmp_path: Path, small: dict[str, Any], large: dict[str, Any]
+) -> None:
+    head = fresh.start(2, env={**TWO_SLOTS, "TASKD_WORKER_MEMORY": "2GiB", "TASKD_WORKER_GPUS": "2"}).head
+    # Each small task runs until its file exists, and for too long to be sent in advance.
+    ids = head.submit(
+        *[{"shell": f"sleep 1; until [ -e {tmp_path}/$TASKD_TASK_ID ]; do sleep 0.1; done", **small}] * 20
+    )
+
+    def running_on(worker: str) -> list[str]:
+        tasks = [head.ok("GET", f"/v1/tasks/{task}") for task in ids]
+        return [task["id"] for task in tasks if task["state"] == "running" and task["worker_name"] == worker]
+
+    def end(task: str) -> None:
+        (tmp_path / task).touch()
+        head.wait([task])
+
+    eventually(lambda: len(running_on("worker1")) == len(running_on("worker2")) == 2)
+    (big,) = head.submit({"argv": ["true"], "priority": 100, **large})
+    reserved, _, text = explain(head, big)["text"].partition(" ")
+    assert text == "is being emptied for it"
+    (other,) = {"worker1", "worker2"} - {reserved}
+    first, second = running_on(reserved)
+    end(first)
+    end(running_on(other)[0])
+    eventually(lambda: len(running_on(other)) == 2)
+    assert running_on(reserved) == [second]
+    assert explain(head, ids[-1])["reason"] == "WorkerReserved"
+    end(second)
+    assert head.wait([big])[big]["state"] == "succeeded"
+
+
+CLI = f"{sys.executable} -m taskd"
+IN_A_FUNCTION = """
+import sys, taskd
+with taskd.Executor(python=sys.executable) as pool:
+    pool.submit(exec, "import taskd; taskd.Client().submit_command(['true']).result()").result()
+"""
+
+
+@pytest.mark.parametrize(
+    ("parent", "slots"),
+    [
+        ({"shell": f"{CLI} run -n -- true"}, 1),
+        ({"shell": f"{CLI} slurm install $TMPDIR && $TMPDIR/sbatch --wait --output /dev/null --wrap true"}, 1),
+        ({"type": "submit_and_wait"}, 1),
+        ({"argv": [sys.executable, "-c", IN_A_FUNCTION]}, 2),
+    ],
+    ids=["command", "sbatch", "handler", "function"],
+)
+def test_explain_names_the_deadlock_of_a_task_that_waits_for_its_own_task(
+    fresh: Cluster, parent: dict[str, Any], slots: int
+) -> None:
+    head = fresh.start(1, env={**HANDLERS, "TASKD_WORKER_SLOTS": str(slots), "TASKD_WORKER_CPUS": str(slots)}).head
+    head.submit(parent)
+
+    def is_deadlock() -> bool:
+        tasks = head.ok("GET", "/v1/tasks")["tasks"]
+        return len(tasks) == slots + 1 and any(explain(head, task["id"])["reason"] == "Deadlock" for task in tasks)
+
+    eventually(is_deadlock)

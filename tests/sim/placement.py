@@ -1,0 +1,157 @@
+"""Large tasks and broken workers in a simulated world. They have random numbers of their own, so that other worlds stay
+as they are.
+
+They come once among the other faults, and again when the world has healed. Then there are bounds: how long a task may
+wait behind an endless stream of small ones, and how many entries a broken worker may fail.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from random import Random
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from taskd.core import events as ev
+from taskd.core.leader.exclusion import FAILURES_MAX
+from taskd.core.leader.stalls import stalled_tasks
+from taskd.core.tasks.arrays import entry_id
+from taskd.core.tasks.spec import ArraySpec, Backoff, TaskSpec, TaskState, encode
+from tests.sim.brief import short
+from tests.sim.sweeps import new_array
+from tests.sim.violation import Violation
+from tests.sim.work import Plan
+
+if TYPE_CHECKING:
+    from tests.sim.host import Host
+    from tests.sim.world import World
+
+MEMORY = 1200  # Of each worker.
+SMALL_TASK_S = 1.5  # At most.
+START_S = 20.0  # For a task behind the stream: some small tasks, and a task that is sent in advance and taken back.
+SWEEP_S = 50.0  # Less than the time until a trial entry.
+ENTRIES = 20
+
+
+class Placement:
+    """The large tasks and broken workers of one world."""
+
+    def __init__(self, world: World) -> None:
+        self.world = world
+        self.random = Random(world.seed ^ 0x91ACE)
+        self.is_here = False
+        self.broken: set[int] = set()  # the node ids of workers on which no program starts
+
+    @property
+    def _workers(self) -> list[Host]:
+        return [host for host in self.world.members if host.is_worker]
+
+    # -- Among other faults --------------------------------------------------------------------------------------------
+
+    def draw(self, length_s: float) -> None:
+        """Let them be in this world."""
+        self.is_here = True
+        for _ in range(self.random.choice((0, 1, 2))):
+            self.world.engine.at(self.random.uniform(0.0, length_s), self._break_one)
+
+    def _break_one(self) -> None:
+        node_id = self.random.choice(self._workers).node_id
+        self.broken.add(node_id)
+        self.world.count_fault("broken_worker")
+        self.world.engine.after(self.random.choice((2.0, 10.0, 20.0)), self.broken.discard, node_id)
+
+    def dress(self, spec: TaskSpec) -> TaskSpec:
+        """A task that may need much memory, and may claim that an earlier task has submitted it."""
+        if not self.is_here:
+            return spec
+        memory = self.random.choice((0, MEMORY // 3, MEMORY))
+        earlier = self.world.clients.ids[-5:]
+        parent = self.random.choice(earlier) if earlier and self.random.random() < 0.3 else b""
+        return replace(spec, resources={"memory": memory} if memory else {}, parent=parent)
+
+    def check_no_stall(self, *, are_workers_well: bool) -> None:
+        """No leader finds a task that waits although a worker has room for it."""
+        for host in self.world.leaders():
+            scheduler = host.node.scheduler
+            if scheduler is None or scheduler.leader is None:
+                continue
+            for stalled in stalled_tasks(scheduler.leader, host.utc()):
+                if are_workers_well or not stalled.is_assigned:
+                    raise Violation("26", f"{short(stalled.task)} waits, and {stalled.worker} has room for it")
+
+    # -- In a world that has healed ------------------------------------------------------------------------------------
+
+    def judge(self) -> None:
+        """Play one of the scenes with bounds."""
+        settings = self.world.schedulers[0].settings
+        if settings.min_replicas or settings.queued_max < 1000:
+            return  # Tasks may be refused.
+        self.broken.clear()
+        if self.random.random() < 0.5:
+            self.stream(is_short=self.random.random() < 0.3)
+        else:
+            self.sweep(retries=self.random.choice((0, 1)))
+
+    def stream(self, *, is_short: bool) -> None:
+        """Tasks that need a whole worker come while small tasks keep all workers full, until these have started.
+        `is_short`: the large tasks are so short that the second one is sent in advance."""
+        world, random = self.world, self.random
+        slots = sum(host.offer.slots for host in self._workers)
+        largest = max(host.offer.capacity["cpus"] for host in self._workers)
+        small = TaskSpec("command", owner="ann", resources={"memory": MEMORY // 3})
+        large = TaskSpec(
+            "command", owner=random.choice(("ann", "bob")),
+            resources=random.choice(({"memory": MEMORY}, {"cpus": largest})),
+        )  # fmt: skip
+        waiting: list[bytes] = []
+
+        def keep_full() -> None:
+            waiting[:] = [task_id for task_id in waiting if not world.referee.begun_count(task_id)]
+            plans = [Plan((random.uniform(0.3, SMALL_TASK_S),)) for _ in range(2 * slots - len(waiting))]
+            waiting.extend(self._submit(small, plans))
+
+        warm_at = world.engine.now + SMALL_TASK_S
+        self._run_until(lambda: world.engine.now > warm_at, START_S, keep_full)
+        for _ in range(2):
+            (task_id,) = self._submit(large, [Plan((0.01 if is_short else 1.2,))])
+            if not self._run_until(lambda id=task_id: id in world.referee.told, START_S, keep_full):  # type: ignore[misc]
+                raise Violation("24", f"{short(task_id)} fits a worker, and small tasks pass it for {START_S:.0f} s")
+
+    def sweep(self, retries: int) -> None:
+        """An array runs while no program starts on one worker."""
+        world = self.world
+        broken = self.random.choice(self._workers)
+        self.broken.add(broken.node_id)
+        world.count_fault("broken_worker")
+        spec = TaskSpec("command", submitted_s=world.utc_s, retries=retries, backoff=Backoff(initial_s=0.05))
+        array = new_array(world, spec, ArraySpec(((1, ENTRIES),)))
+        entries = [entry_id(array.id, number) for number in range(1, ENTRIES + 1)]
+        world.plans.update(dict.fromkeys(entries, Plan((self.random.choice((0.005, 0.5)),))))
+        world.clients.submit_as([array])
+        if not self._run_until(lambda: array.id in world.referee.told, SWEEP_S):
+            raise Violation("24", f"{short(array.id)} does not end while {broken.name} is broken")
+        self.broken.clear()
+        failed = sum(world.referee.told[entry][0] != TaskState.SUCCEEDED for entry in entries)
+        allowed = 0 if retries else FAILURES_MAX - 1 + broken.offer.slots
+        if len(self._workers) > 1 and failed > allowed:
+            raise Violation("25", f"{failed} entries with {retries} retries fail because {broken.name} is broken")
+
+    def _submit(self, spec: TaskSpec, plans: list[Plan]) -> list[bytes]:
+        spec = replace(spec, submitted_s=self.world.utc_s)
+        tasks = [ev.NewTask(self.world.new_id(), spec, encode(spec)) for _ in plans]
+        ids = [task.id for task in tasks]
+        self.world.plans.update(zip(ids, plans, strict=True))
+        if tasks:
+            self.world.clients.submit_as(tasks)
+        return ids
+
+    def _run_until(self, is_done: Callable[[], bool], most_s: float, step: Callable[[], None] | None = None) -> bool:
+        engine = self.world.engine
+        end = engine.now + most_s
+        while not is_done() and engine.now < end:
+            if step is not None:
+                step()
+            engine.run_until(engine.now + 0.25)
+            self.check_no_stall(are_workers_well=True)
+        return is_done()
