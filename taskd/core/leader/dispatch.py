@@ -27,9 +27,15 @@ class Dispatch:
         self._rules = rules
 
     def hand_out(self, now_s: float) -> None:
-        self._recall_excluded()
+        rules = self._rules
+        rules.review(now_s)
+        while rules.exclusions.to_recall:
+            worker, array = rules.exclusions.to_recall.pop()
+            self.recall(worker, [task for task in entries_at(worker, array) if task.state is ASSIGNED])
         self._place(now_s)
-        self._recall_from_reserved()
+        rules.review(now_s)
+        if rules.reservation.worker is not None:
+            self._recall_from_reserved(rules.reservation.worker)
         if not self._ledger.queue.stuck:
             # With nothing ready, work that waits at one worker while another could begin it is taken back.
             for worker, tasks in misplaced(self._roster, self._rules, now_s):
@@ -62,17 +68,10 @@ class Dispatch:
                 tasks.append(task)
         self.recall(worker, tasks)
 
-    def _recall_excluded(self) -> None:
-        to_recall = self._rules.exclusions.to_recall
-        while to_recall:
-            worker, array = to_recall.pop()
-            self.recall(worker, [task for task in entries_at(worker, array) if task.state is ASSIGNED])
-
-    def _recall_from_reserved(self) -> None:
+    def _recall_from_reserved(self, worker: KnownWorker) -> None:
         """Take back what waits for a slot at the reserved worker, unless the reservation is for a short task."""
         reservation = self._rules.reservation
-        worker = reservation.worker
-        if worker is None or reservation.limit > 1 or len(worker.assigned) <= worker.offer.slots:
+        if reservation.limit > 1 or len(worker.assigned) <= worker.offer.slots:
             return
         last = list(worker.assigned.values())[worker.offer.slots :]
         waiting = [task for task in last if task.state is ASSIGNED and not task.is_recalled]

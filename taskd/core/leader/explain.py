@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from taskd.core.leader.avoidance import AVOID_S, avoids_since_s
 from taskd.core.leader.roster import KnownWorker, Roster
-from taskd.core.leader.rules import PlacementRules, Rule
+from taskd.core.leader.rules import PlacementRule, PlacementRules
 from taskd.core.leader.stalls import deadlock_of
 from taskd.core.scheduler import Scheduler
 from taskd.core.tasks.access import WHY
@@ -30,9 +30,9 @@ _ENDINGS = {
     Outcome.SPAWN_FAILED: "could not start",
 }
 _KEPT_AWAY = {
-    Rule.AVOIDANCE: "has room, but the task has failed there",
-    Rule.EXCLUSION: "has room, but is excluded: tasks of this array have only failed there",
-    Rule.RESERVATION: "is being emptied for a larger task",
+    PlacementRule.AVOIDANCE: "has room, but the task has failed there",
+    PlacementRule.EXCLUSION: "has room, but is excluded: tasks of this array have only failed there",
+    PlacementRule.RESERVATION: "is being emptied for a larger task",
 }
 
 
@@ -203,18 +203,18 @@ def _explain_rules(
     if not against:
         return None
     rule = next(iter(against.values()))
-    until_s = avoids_since_s(task) + AVOID_S if rule is Rule.AVOIDANCE else None
+    until_s = avoids_since_s(task) + AVOID_S if rule is PlacementRule.AVOIDANCE else None
     return Why(rule.value, f"it waits for another worker: {'; '.join(_in_words(against))}", position, until_s, fits)
 
 
-def _kept_away(rules: PlacementRules, task: Task, workers: Iterable[KnownWorker]) -> dict[KnownWorker, Rule]:
+def _kept_away(rules: PlacementRules, task: Task, workers: Iterable[KnownWorker]) -> dict[KnownWorker, PlacementRule]:
     """The workers that have room for a task, each with the rule that keeps the task away."""
     assert task.shape is not None
     with_room = [worker for worker in workers if worker.may_take and worker.could_start(task.shape)]
     return {worker: rule for worker in with_room if (rule := rules.rule_against(task, worker)) is not None}
 
 
-def _in_words(against: dict[KnownWorker, Rule]) -> list[str]:
+def _in_words(against: dict[KnownWorker, PlacementRule]) -> list[str]:
     return [f"{worker.name} {_KEPT_AWAY[rule]}" for worker, rule in against.items()][:NAMED_MAX]
 
 

@@ -445,20 +445,17 @@ class Leader:
         self._caution.settle(now)
         self._follow_queues()
         self.schedules.settle(now)
-        self.is_handing_out = not (self.is_stopping or self._awaited or is_behind)
-        self.rules.review(now_s)
+        if self.rules.reservation.line is not None:
+            self.rules.reservation.review()  # Its task may have been cancelled, or its worker lost.
+        queue = self.ledger.queue
+        may_hand_out = self.is_handing_out = not (self.is_stopping or self._awaited or is_behind)
         while True:
-            if self._has_work_to_place:
+            if may_hand_out and (self.roster.grown or queue.fresh):
                 self._dispatch.hand_out(now_s)
-                self.rules.review(now_s)
             self.holdings.settle(now)
             # Handing tasks out makes room for others that are still in memory, or ends a reservation.
-            if not self._has_work_to_place:
+            if not (may_hand_out and (self.roster.grown or queue.fresh)):
                 break
-
-    @property
-    def _has_work_to_place(self) -> bool:
-        return self.is_handing_out and bool(self.roster.grown or self.ledger.queue.fresh)
 
     # -- Time ----------------------------------------------------------------------------------------------------------
 

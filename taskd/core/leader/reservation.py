@@ -68,8 +68,8 @@ class Reservation:
 
     def review(self) -> None:
         """End the reservation if its task is gone or may not start, or if its worker cannot take the task."""
-        if self.line is None or self.worker is None:
-            return
+        assert self.line is not None
+        assert self.worker is not None
         task = self.task
         if task is None or not self._may_start(self.line) or not self._candidates(task, [self.worker]):
             self.release()

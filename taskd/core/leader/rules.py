@@ -18,7 +18,7 @@ from taskd.core.tasks.line import Restriction
 from taskd.core.tasks.task import Task
 
 
-class Rule(Enum):
+class PlacementRule(Enum):
     """The values are reasons of `explain`."""
 
     AVOIDANCE = "FailedThere"
@@ -36,14 +36,14 @@ class PlacementRules:
         self.exclusions = Exclusions(roster, holdings.families)
         self.reservation = Reservation(holdings.queue, roster, self.parents, self.barred)
         self.kept_free: dict[int, KnownWorker] = {}  # workers that had room for a task, and a rule kept it away
-        self._now_s = 0.0  # UTC, of this turn
+        self._now_s = 0.0  # UTC, of the last round or tick
 
-    def rule_against(self, task: Task, worker: KnownWorker, limit: float = 1.0) -> Rule | None:
+    def rule_against(self, task: Task, worker: KnownWorker, limit: float = 1.0) -> PlacementRule | None:
         """The rule that keeps this task from this worker, if any. `limit`: the `load_max` of the task's shape."""
         if (task.record.attempts or self.exclusions.arrays_with_exclusions) and worker.node_id in self.barred(task):
-            return Rule.EXCLUSION if worker.node_id in self._excluded(task) else Rule.AVOIDANCE
+            return PlacementRule.EXCLUSION if worker.node_id in self._excluded(task) else PlacementRule.AVOIDANCE
         if worker is self.reservation.worker and self.reservation.blocks(task, worker, limit):
-            return Rule.RESERVATION
+            return PlacementRule.RESERVATION
         return None
 
     def barred(self, task: Task) -> frozenset[int]:
@@ -75,9 +75,10 @@ class PlacementRules:
     # -- When rules change ---------------------------------------------------------------------------------------------
 
     def review(self, now_s: float) -> None:
-        """Before each round of placement: offer workers again that a rule no longer keeps free."""
+        """Before and after each round of placement: offer workers again that a rule no longer keeps free."""
         self._now_s = now_s
-        self.reservation.review()
+        if self.reservation.line is not None:
+            self.reservation.review()
         if self.reservation.has_changed or self.exclusions.has_lifted:
             self.reservation.has_changed = False
             self.exclusions.has_lifted = False
