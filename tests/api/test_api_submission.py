@@ -46,6 +46,13 @@ async def test_an_own_limit_is_not_shared_with_other_users(service: FakeService)
     assert [tasks[0].spec.limits for tasks in service.submissions] == [{"own/alice/scan": 1}, {"own/bob/scan": 1}]
 
 
+async def test_the_parent_is_a_whole_id(service: FakeService) -> None:
+    parent = bytes(range(16))
+    assert (await spec_of(service, argv=["true"], parent=id_text(parent))).parent == parent
+    status, answer = await service.ask("POST", "/v1/tasks", {"argv": ["true"], "parent": "last"})
+    assert (status, answer["error"]["field"]) == (400, "parent")
+
+
 async def test_a_plain_command(service: FakeService) -> None:
     status, answer = await service.ask("POST", "/v1/tasks", {"argv": ["echo", "hi"]})
     task = id_text(service.submissions[0][0].id)
