@@ -8,15 +8,17 @@ from collections.abc import Callable, Iterator, Sequence
 from taskd.api.schema.problems import NO_LEADER
 from taskd.core.leader.leader import Leader
 from taskd.core.leader.schedules import StuckSchedule
+from taskd.core.leader.stalls import excluded_workers, find_deadlock, stalled_tasks
 from taskd.core.scheduler import Scheduler
 from taskd.daemon.cluster_view import Views
 from taskd.daemon.shell import Shell, monotonic
 from taskd.net.mesh import PeerView
-from taskd.protocol.messages import Problem
+from taskd.protocol.messages import Problem, id_text
 from taskd.values import format_duration
 
 CLOCK_OFFSET_S_MAX = 1.0  # From here on, times from different nodes are confusing.
 RECONNECT_S = 10.0  # A node gets this time to restart, or to find a new leader, before it counts as lost.
+DEADLOCK_S = 15.0  # A parent that submits a task and goes on computing often ends sooner.
 NAMED_MAX = 5
 STAGES = {"catching_up": "catching up"}
 ONE_DISK = "no standby is in sync, so accepted tasks are on one disk only"
@@ -46,7 +48,14 @@ class ClusterProblems:
             return
         if self._leads_since is None:
             self._leads_since = monotonic()
-        self._of_tasks = list(self._schedules(scheduler.leader))
+        leader = scheduler.leader
+        now_s = self._shell.utc()
+        self._of_tasks = [
+            *_deadlock(leader, now_s),
+            *_stalled_tasks(leader, now_s),
+            *_failing_workers(leader),
+            *_stuck_schedules(leader, now_s),
+        ]
 
     def find(self) -> Iterator[Found]:
         """The most urgent ones first."""
@@ -118,22 +127,55 @@ class ClusterProblems:
                 advice = "on both machines: sudo timedatectl set-ntp true"
                 yield peer.node.node_id, Problem("clock_offset", text, advice)
 
-    def _schedules(self, leader: Leader) -> Iterator[Found]:
-        """One problem for each owner, so that one user cannot fill the list. Names of schedules are private."""
-        by_owner: dict[str, list[StuckSchedule]] = defaultdict(list)
-        for stuck in leader.schedules.stuck(self._shell.utc()):
-            by_owner[stuck.owner].append(stuck)
-        for owner, schedules in sorted(by_owner.items()):
-            count = "a schedule" if len(schedules) == 1 else f"{len(schedules):,} schedules"
-            problem = Problem(
-                "schedule",
-                f"{count} of {owner} cannot run",
-                f"as {owner} or an administrator: taskd schedule list",
-                subject=owner,
-                detail="; ".join(f"{stuck.name}: {stuck.reason}" for stuck in schedules[:NAMED_MAX]),
-                owner=owner,
-            )
-            yield None, problem
+
+def _deadlock(leader: Leader, now_s: float) -> Iterator[Found]:
+    deadlock = find_deadlock(leader)
+    if deadlock is not None and now_s >= deadlock.since_s + DEADLOCK_S:
+        text = (
+            f"tasks of {deadlock.owner} cannot start, because the tasks that submitted them hold all slots on "
+            f"{_listed(deadlock.workers)}. If those tasks wait for them, this is a deadlock"
+        )
+        advice = f"add slots, or cancel one of those tasks: taskd cancel {id_text(deadlock.parents[0])}"
+        yield None, Problem("deadlock", text, advice, since_s=deadlock.since_s)
+
+
+def _stalled_tasks(leader: Leader, now_s: float) -> Iterator[Found]:
+    for stalled in stalled_tasks(leader, now_s):
+        text = f"a task of {stalled.owner} does not start, although this worker has a free slot"
+        advice = f"see the log of the worker, and: taskd explain {id_text(stalled.task)}"
+        yield stalled.node_id, Problem("stalled_task", text, advice, since_s=stalled.since_s)
+
+
+def _failing_workers(leader: Leader) -> Iterator[Found]:
+    """One problem for each worker and owner. The error may contain output of a task, so it is private."""
+    for excluded in excluded_workers(leader):
+        problem = Problem(
+            "failing_worker",
+            f"entries of an array of {excluded.owner} fail here, and succeed on other workers",
+            f"repair that machine; it gets a trial entry now and then. See: taskd show {id_text(excluded.array)}",
+            subject=excluded.owner,
+            detail=excluded.last_error,
+            owner=excluded.owner,
+        )
+        yield excluded.node_id, problem
+
+
+def _stuck_schedules(leader: Leader, now_s: float) -> Iterator[Found]:
+    """One problem for each owner, so that one user cannot fill the list. Names of schedules are private."""
+    by_owner: dict[str, list[StuckSchedule]] = defaultdict(list)
+    for stuck in leader.schedules.stuck(now_s):
+        by_owner[stuck.owner].append(stuck)
+    for owner, schedules in sorted(by_owner.items()):
+        count = "a schedule" if len(schedules) == 1 else f"{len(schedules):,} schedules"
+        problem = Problem(
+            "schedule",
+            f"{count} of {owner} cannot run",
+            f"as {owner} or an administrator: taskd schedule list",
+            subject=owner,
+            detail="; ".join(f"{stuck.name}: {stuck.reason}" for stuck in schedules[:NAMED_MAX]),
+            owner=owner,
+        )
+        yield None, problem
 
 
 def _no_leader(why: str) -> Problem:
@@ -146,6 +188,6 @@ def _no_leader(why: str) -> Problem:
     return Problem(NO_LEADER, why, advice)
 
 
-def _listed(names: list[str]) -> str:
+def _listed(names: Sequence[str]) -> str:
     more = ", …" if len(names) > NAMED_MAX else ""
     return ", ".join(names[:NAMED_MAX]) + more

@@ -1,6 +1,7 @@
-"""`python -m tests.integration.altered`: taskd with another version, or with a clock that a test sets.
+"""`python -m tests.integration.altered`: taskd with another version, with a clock that a test sets, or with a bug.
 
 ALTERED_VERSION and ALTERED_PROTOCOL are the versions. ALTERED_CLOCK names a file with the seconds to add to UTC.
+With ALTERED_RUN_QUEUE, the worker accepts tasks and never starts them.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import time
 from pathlib import Path
 
 from taskd import version
+from taskd.core.worker.room import Room
 from taskd.protocol import messages
 
 if __name__ == "__main__":
@@ -19,4 +21,6 @@ if __name__ == "__main__":
     if clock := os.environ.get("ALTERED_CLOCK"):
         real_time = time.time
         time.time = lambda: real_time() + float(Path(clock).read_text())
+    if "ALTERED_RUN_QUEUE" in os.environ:
+        Room.take_fitting = lambda self, running: []  # type: ignore[method-assign]
     runpy.run_module("taskd", run_name="__main__")

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import signal
+import sys
 from pathlib import Path
 
 import pytest
@@ -154,3 +156,46 @@ def test_a_clock_that_jumps_and_the_schedule_that_it_stops(fresh: Cluster, tmp_p
     head.ok("PUT", "/v1/schedules/tick", schedule)
     assert_all_well(head)
     eventually(lambda: head.ok("GET", "/v1/schedules/tick")["last"])
+
+
+def test_a_worker_on_which_an_array_fails(fresh: Cluster, tmp_path: Path) -> None:
+    head, address = start_head(fresh, {"TASKD_WORKER_SLOTS": "1"})
+    add_worker(fresh, address).start()
+    fresh.wait_for_workers(2)
+    script = '[ "$TASKD_NODE_NAME" = head ] || { echo libfoo is missing >&2; exit 1; }; sleep 1'
+    (array,) = head.submit({"shell": script, "array": {"numbers": "1-1000"}})
+    assert_shown(head, "failing_worker", "succeed on other workers")
+    assert [(it["node"], it["detail"]) for it in problems_of(head, "failing_worker")] == [
+        ("lab2", "exit code 1: libfoo is missing")
+    ]
+    head.ok("POST", f"/v1/tasks/{array}/cancel")
+    assert_all_well(head)
+
+
+def test_a_task_that_holds_the_only_slot_and_waits_for_its_own_task(fresh: Cluster) -> None:
+    head, address = start_head(fresh, {"TASKD_WORKER_SLOTS": "1"})
+    head.submit({"shell": f"{sys.executable} -m taskd run -n -- true"})
+    assert_shown(head, "deadlock", "hold all slots on head")
+    add_worker(fresh, address).start()
+    assert_all_well(head)
+
+
+@pytest.mark.usefixtures("altered")
+def test_a_task_that_waits_although_a_slot_is_free(fresh: Cluster) -> None:
+    head, address = start_head(fresh)
+    worker = add_worker(fresh, address).start(env={"ALTERED_RUN_QUEUE": "stuck"})
+    head.submit({"argv": ["true"], "constraints": ["node=lab2"]})
+    assert_shown(head, "stalled_task", "does not start, although this worker has a free slot")
+    worker.stop()
+    worker.start()
+    assert_all_well(head)
+
+
+def test_a_gpu_driver_that_fails(fresh: Cluster, tmp_path: Path) -> None:
+    program = tmp_path / "nvidia-smi"
+    program.write_text("#!/bin/sh\necho 'Driver/library version mismatch'; exit 18")
+    program.chmod(0o755)
+    head, _ = start_head(fresh, {"PATH": f"{tmp_path}:{os.defpath}", "TASKD_WORKER_GPUS": "1"})
+    assert_shown(head, "gpu", "Driver/library version mismatch")
+    program.write_text("#!/bin/sh\n")
+    assert_leaves(head, "gpu")

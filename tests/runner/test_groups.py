@@ -191,6 +191,7 @@ async def test_limited_task_runs_in_its_group(kernel: Kernel, supervised: Path) 
         resources = {"memory": (64 << 20) * 1000, "cpus": 2000, "pids": 10_000}
         key = stage.start("sh", "-c", "echo $0 $1; exit 5", "zero", "one two", resources=resources)
         end = await stage.end_of(key)
+        assert end.report.error is None
         assert (end.outcome, end.report.exit_code, end.stdout) == (Outcome.EXIT_NONZERO, 5, "zero one two\n")
         assert (end.report.cpu_s, end.report.memory_peak_bytes) == (2.5, 123456789)
         wanted = {

@@ -296,7 +296,7 @@ async def test_a_module_that_never_ends_is_left_out(tmp_path: Path, monkeypatch:
     monkeypatch.setattr("taskd.runner.handlers.pool.LOAD_S_FIRST", 2.0)
     monkeypatch.setattr("taskd.runner.handlers.pool.LOAD_S_MAX", 2.5)
     async with HandlerStage(tmp_path, modules=("endless", "moody")) as stage:
-        assert stage.pool.problems == ("module endless took more than 2 s", "module endless took more than 2.5 s")
+        assert stage.pool.problems == ("module endless took more than 2.5 s",)
         assert await stage.result("mood") == "good"
 
 

@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from difflib import get_close_matches
+from itertools import takewhile
 
 from msgspec import Struct
+from msgspec.structs import replace
 
+from taskd.core.leader.avoidance import AVOID_S, avoids_since_s
 from taskd.core.leader.roster import KnownWorker, Roster
+from taskd.core.leader.rules import PlacementRule, PlacementRules
+from taskd.core.leader.stalls import deadlock_of
 from taskd.core.scheduler import Scheduler
 from taskd.core.tasks.access import WHY
 from taskd.core.tasks.constraints import FILES_LABEL, matches
@@ -22,6 +28,11 @@ _ENDINGS = {
     Outcome.TIMEOUT: "took too long",
     Outcome.LOST: "was lost with its worker",
     Outcome.SPAWN_FAILED: "could not start",
+}
+_KEPT_AWAY = {
+    PlacementRule.AVOIDANCE: "has room, but the task has failed there",
+    PlacementRule.EXCLUSION: "has room, but is excluded: tasks of this array have only failed there",
+    PlacementRule.RESERVATION: "is being emptied for a larger task",
 }
 
 
@@ -51,7 +62,7 @@ class Why(Struct, frozen=True):
 def explain(scheduler: Scheduler, task: Task) -> Why:
     """Why this unfinished task is not further on. Reasons: BeginTime, Dependency, Entries, Backoff, NoHandler,
     NoMatchingNode, WorkerClosed, Resources, MayHaveRun, QueuePaused, QueueFull, Limit, Share, Priority, Starting,
-    Assigned, Running, Cancelling, WorkerAway."""
+    Reservation, WorkerReserved, WorkerExcluded, FailedThere, Deadlock, Assigned, Running, Cancelling, WorkerAway."""
     if task.state is TaskState.WAITING and scheduler.leader is not None:
         return Why("Dependency", scheduler.leader.dependencies.text(task.id))
     if task.state is TaskState.OPEN and scheduler.leader is not None:
@@ -80,7 +91,30 @@ def _explain_open(scheduler: Scheduler, task: Task) -> Why:
         return Why("Cancelling", f"it is being stopped on {where}")
     if task.state is TaskState.RUNNING:
         return Why("Running", f"it runs on {where}" + (f": {task.progress.line}" if task.progress is not None else ""))
-    return Why("Assigned", f"it waits at {where} for a free slot")
+    if text := _deadlock(scheduler, task):
+        return Why("Deadlock", text)
+    assert task.shape is not None
+    before = list(takewhile(lambda other: other is not task, worker.not_begun))
+    short = worker.short_of(task.shape, worker.begun + before)
+    if not short:
+        return Why("Assigned", f"it was sent to {where}, which has room for it and has not started it yet")
+    wanted = "a free slot" if short == ["slots"] else f"free {' and '.join(short)}"
+    text = f"it waits at {where} for {wanted}"
+    if scheduler.leader is not None:
+        text = "; ".join([text, *_in_words(_kept_away(scheduler.leader.rules, task, scheduler.roster))])
+    return Why("Assigned", text)
+
+
+def _deadlock(scheduler: Scheduler, task: Task | None) -> str:
+    """The deadlock that a task is in, in words; empty if it is in none."""
+    deadlock = deadlock_of(scheduler.leader, task) if scheduler.leader is not None and task is not None else None
+    if deadlock is None:
+        return ""
+    where = ", ".join(deadlock.workers[:NAMED_MAX]) + (", …" if len(deadlock.workers) > NAMED_MAX else "")
+    return (
+        f"a running task submitted it, and all that it could use is held by tasks with unfinished tasks of their own "
+        f"({len(deadlock.parents)} on {where}). If they wait for these, it is a deadlock: cancel one, or add slots"
+    )
 
 
 def explain_ready(scheduler: Scheduler, shape: Shape, task: Task | None = None) -> Why:
@@ -104,7 +138,7 @@ def explain_ready(scheduler: Scheduler, shape: Shape, task: Task | None = None) 
         return Why("NoMatchingNode", _nobody_here(fits), position, fits=fits)
     if not any(shape.type in worker.types for worker in here):
         close = get_close_matches(shape.type, sorted({type for worker in here for type in worker.types}), 1)
-        hint = f"; did you mean {close[0]!r}?" if close else "; `taskd doctor` on a worker shows load errors"
+        hint = f"; did you mean {close[0]!r}?" if close else ""
         text = f"no connected worker has a handler for {shape.type!r}{hint}"
         return Why("NoHandler", text, position, fits=fits)
     able = [worker for worker in here if worker.could_run(shape)]
@@ -128,8 +162,25 @@ def explain_ready(scheduler: Scheduler, shape: Shape, task: Task | None = None) 
     if queue.is_kept_back(shape):
         text = "another scheduler is away and may know that it has run, and on_lost is fail"
         return Why("MayHaveRun", text, position, queue.kept_until_s, fits)
-    if (cap := order.stopped_by(shape)) is not None:
+    why = _explain_turn(scheduler, shape, task or queue.first_task(shape), position, fits)
+    if why.reason == "Resources" and (outside := _gpus_outside(here, shape, no_files)):
+        return replace(why, text=f"{why.text}; {outside}")
+    return why
+
+
+def _explain_turn(
+    scheduler: Scheduler, shape: Shape, task: Task | None, position: int | None, fits: tuple[Fit, ...]
+) -> Why:
+    """Why a task waits that some worker may take."""
+    if text := _deadlock(scheduler, task):
+        return Why("Deadlock", text, fits=fits)
+    if (cap := scheduler.roster.order.stopped_by(shape)) is not None:
         return Why(*_stopped(cap, shape, scheduler.roster), fits=fits)
+    able = [worker for worker in scheduler.roster if worker.is_here and worker.could_run(shape)]
+    if scheduler.leader is not None and task is not None:
+        why = _explain_rules(scheduler.leader.rules, task, able, position, fits)
+        if why is not None:
+            return why
     if text := _share(scheduler, shape, able):
         return Why("Share", text, fits=fits)
     if position and any(fit.fits for fit in fits):
@@ -137,8 +188,6 @@ def explain_ready(scheduler: Scheduler, shape: Shape, task: Task | None = None) 
     if any(fit.fits for fit in fits):
         return Why("Starting", "it will start in a moment", position, fits=fits)
     text = "every worker that could run it is busy" + (f", and {_come_first(position)}" if position else "")
-    if outside := _gpus_outside(here, shape, no_files):
-        text += f"; {outside}"
     return Why("Resources", text, position, fits=fits)
 
 
@@ -149,6 +198,38 @@ def _gpus_outside(workers: list[KnownWorker], shape: Shape, no_files: str) -> st
         return ""
     more = ", …" if len(names) > NAMED_MAX else ""
     return f"GPUs are in use outside taskd on {', '.join(names[:NAMED_MAX])}{more}"
+
+
+def _explain_rules(
+    rules: PlacementRules, task: Task, able: list[KnownWorker], position: int | None, fits: tuple[Fit, ...]
+) -> Why | None:
+    """The answer if the task has the reservation, or if rules keep it from workers that have room."""
+    against = _kept_away(rules, task, able)
+    texts = {worker.node_id: _KEPT_AWAY[rule] for worker, rule in against.items()}
+    reserved = rules.reservation.worker
+    holder = rules.reservation.task
+    is_holder = holder is not None and holder.id == task.id
+    if reserved is not None and is_holder:
+        texts[reserved.node_id] = "is being emptied for it"
+    fits = tuple(replace(fit, fits=False, why=texts[fit.node_id]) if fit.node_id in texts else fit for fit in fits)
+    if reserved is not None and is_holder:
+        return Why("Reservation", f"{reserved.name} is being emptied for it", position, fits=fits)
+    if not against:
+        return None
+    rule = next(iter(against.values()))
+    until_s = avoids_since_s(task) + AVOID_S if rule is PlacementRule.AVOIDANCE else None
+    return Why(rule.value, f"it waits for another worker: {'; '.join(_in_words(against))}", position, until_s, fits)
+
+
+def _kept_away(rules: PlacementRules, task: Task, workers: Iterable[KnownWorker]) -> dict[KnownWorker, PlacementRule]:
+    """The workers that have room for a task, each with the rule that keeps the task away."""
+    assert task.shape is not None
+    with_room = [worker for worker in workers if worker.may_take and worker.could_start(task.shape)]
+    return {worker: rule for worker in with_room if (rule := rules.rule_against(task, worker)) is not None}
+
+
+def _in_words(against: dict[KnownWorker, PlacementRule]) -> list[str]:
+    return [f"{worker.name} {_KEPT_AWAY[rule]}" for worker, rule in against.items()][:NAMED_MAX]
 
 
 def _stopped(cap: Cap, shape: Shape, roster: Roster) -> tuple[str, str]:
