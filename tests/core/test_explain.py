@@ -109,8 +109,7 @@ def test_a_type_that_nobody_runs(world: World) -> None:
     world.cluster()
     (task,) = world.submit(type="resize")
     assert why(world, task).reason == "NoHandler"
-    hint = "`taskd doctor` on a worker shows load errors"
-    assert why(world, task).text == f"no connected worker has a handler for 'resize'; {hint}"
+    assert why(world, task).text == "no connected worker has a handler for 'resize'"
     assert fit(world, task) == Fit(11, "node11", False, False, "does not run type 'resize'")
 
 

@@ -159,10 +159,11 @@ def test_a_clock_that_jumps_and_the_schedule_that_it_stops(fresh: Cluster, tmp_p
 
 
 def test_a_worker_on_which_an_array_fails(fresh: Cluster, tmp_path: Path) -> None:
-    head, address = start_head(fresh, {"TASKD_WORKER_SLOTS": "1"})
+    head, address = start_head(fresh, {"TASKD_WORKER_SLOTS": "1", "PATH": f"{tmp_path}:{os.defpath}"})
     add_worker(fresh, address).start()
     fresh.wait_for_workers(2)
-    script = '[ "$TASKD_NODE_NAME" = head ] || { echo libfoo is missing >&2; exit 1; }; sleep 1'
+    (tmp_path / "simulate").symlink_to(shutil.which("sleep") or "")
+    script = "simulate 1 || { echo libfoo is missing >&2; exit 1; }"
     (array,) = head.submit({"shell": script, "array": {"numbers": "1-1000"}})
     assert_shown(head, "failing_worker", "succeed on other workers")
     assert [(it["node"], it["detail"]) for it in problems_of(head, "failing_worker")] == [
@@ -197,5 +198,5 @@ def test_a_gpu_driver_that_fails(fresh: Cluster, tmp_path: Path) -> None:
     program.chmod(0o755)
     head, _ = start_head(fresh, {"PATH": f"{tmp_path}:{os.defpath}", "TASKD_WORKER_GPUS": "1"})
     assert_shown(head, "gpu", "Driver/library version mismatch")
-    program.write_text("#!/bin/sh\n")
+    program.write_text("#!/bin/sh\ncase $1 in --query-gpu*) echo 0, GPU-1, 8192, 0, 0, T4; esac")
     assert_leaves(head, "gpu")
