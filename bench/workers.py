@@ -28,6 +28,7 @@ from taskd.daemon.usage import REFRESH_S
 from taskd.net.keyring import Keys, load_keys
 from taskd.net.mesh import Mesh
 from taskd.protocol import messages as msg
+from taskd.version import VERSION
 
 FIRST_ID = 1 << 40
 DIALS_AT_ONCE = 16  # A TLS handshake costs both ends a millisecond or two.
@@ -40,7 +41,7 @@ class Worker:
     def __init__(self, number: int, slots: int, task_s: float) -> None:
         node_id = FIRST_ID + number
         store_id = node_id.to_bytes(16, "big")
-        self.node = msg.NodeInfo(node_id, f"worker{number}", ("worker",), store_id, os.getpid(), "bench")
+        self.node = msg.NodeInfo(node_id, f"worker{number}", ("worker",), store_id, os.getpid(), VERSION)
         self.mesh: Mesh | None = None
         self.registered = asyncio.get_running_loop().create_future()
         self._offer = msg.Offer(slots, {"cpus": units(slots)}, {}, ("command", "http"))

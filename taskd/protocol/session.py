@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from enum import Enum, auto
+from math import floor
 from typing import Literal
 
 from taskd.errors import ProtocolError, Refused
@@ -20,6 +21,7 @@ HELLO_TIMEOUT_S = 5.0
 LATE_HEARTBEATS = 1.5  # After this many without a question, the peer is late.
 # At the latest after this many, a node sends a ping of its own, to measure the round trip and the peer's clock.
 MEASURE_HEARTBEATS = 8
+PING_MOMENTS = 2  # In each heartbeat interval.
 WINDOW_S = 1.0
 GREETING_BYTES_MAX = 64 << 10  # For everything up to and including the Hello.
 BYTES_PER_S_MAX = 256 << 20  # From one peer. Anything beyond is read in the next second.
@@ -210,7 +212,10 @@ class PeerSession:
         if self._ping_sent is None or now - self._ping_sent[1] > self._timeout_s:
             self._ping_sent = (self._ping_number, now, sent_utc)
         self._outgoing.append(encode(msg.Ping(self._ping_number, sent_utc)))
-        self._ping_due = now + self._heartbeat_s
+        # The pings of all connections are due at the same few moments. A hundred pings in one turn of the event loop
+        # take far less CPU time than a hundred separate wake-ups.
+        step_s = self._heartbeat_s / PING_MOMENTS
+        self._ping_due = floor((now + self._heartbeat_s) / step_s) * step_s
 
     def probe(self, now: float) -> int:
         """Ask the peer at once whether it is alive. When it is, `answered` reaches the returned number."""
