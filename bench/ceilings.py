@@ -13,7 +13,7 @@ from pathlib import Path
 import apsw
 import msgspec
 
-from taskd.net import security
+from taskd.net import tls
 from taskd.protocol.messages import NodeInfo
 
 
@@ -77,7 +77,7 @@ def spawns_per_s(count: int = 2000, at_once: int = 4) -> float:
 async def tls_echo_s(count: int = 1000) -> list[float]:
     """Seconds of each round trip of one small message over TLS on loopback, one after the other, within one process."""
     node = NodeInfo(1, "bench", ("scheduler",), bytes(16), 1, "bench")
-    credentials = security.Credentials(security.SchedulerKey.generate(), node)
+    credentials = tls.Credentials(tls.SchedulerKey.generate(), node)
     assert credentials.server is not None
     encoder = msgspec.msgpack.Encoder()
     payload = encoder.encode([os.urandom(16), 1, "x" * 100])

@@ -15,9 +15,9 @@ import pytest
 
 from bench.slow_turns import UNIT_S, slow_turns, unit
 from taskd.core import events as ev
-from taskd.core.disk.named import SCHEDULE_BYTES, TOTAL_BYTES_MAX
+from taskd.core.disk.metadata import SCHEDULE_BYTES, TOTAL_BYTES_MAX
 from taskd.core.shares import share
-from taskd.core.tasks.shape import SHAPES_MAX
+from taskd.core.tasks.scheduling_class import SHAPES_MAX
 from taskd.core.tasks.spec import Outcome, TaskSpec
 from taskd.core.tasks.spec import encode as encode_value
 from taskd.errors import ProtocolError

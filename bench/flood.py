@@ -28,7 +28,7 @@ from bench.ceilings import median, percentile
 from bench.depth import rss_bytes
 from bench.figures import Figure
 from bench.run import HANDLERS, NOOP, cpu_s, lag_ms
-from taskd.net import security
+from taskd.net import tls
 from taskd.protocol.messages import NodeInfo
 from tests.integration.load import Load
 from tests.integration.replicas import Replicas, replicas
@@ -106,7 +106,7 @@ def attack(host: str, port: int, source: str, seconds: float) -> Counter[str]:
     On bare sockets, for what it costs here is taken from the CPUs of those it attacks.
     """
     node = NodeInfo(66, "stranger", ("scheduler",), bytes(16), 1, "flood")
-    context = security.Credentials(security.SchedulerKey.generate(), node).client
+    context = tls.Credentials(tls.SchedulerKey.generate(), node).client
     kinds = itertools.cycle(KINDS)
     poll = select.epoll()
     at_work: dict[int, Stranger] = {}

@@ -24,7 +24,7 @@ from taskd.core import events as ev
 from taskd.core.tasks.spec import Outcome, units
 from taskd.core.worker.outcomes import OutcomeBatch
 from taskd.core.worker.worker import INVENTORY_S
-from taskd.daemon.usage import REFRESH_S
+from taskd.daemon.worker.usage import REFRESH_S
 from taskd.net.keyring import Keys, load_keys
 from taskd.net.mesh import Mesh
 from taskd.protocol import messages as msg

@@ -19,7 +19,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from taskd.service.files import CONFIG, NEEDRESTART, PROGRAM, files, settings_file
+from taskd.install.unit_files import CONFIG, NEEDRESTART, PROGRAM, files, settings_file
 from taskd.version import VERSION
 
 HERE = Path(__file__).parent

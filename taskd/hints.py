@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 
 from taskd.hint_reader import HintReader, decoder_for, is_pydantic_field, schema_for
-from taskd.signature import SCHEMA_BYTES_MAX, Checker, wrong_params
+from taskd.param_schema import SCHEMA_BYTES_MAX, Checker, wrong_params
 
 _NO_PARAMS = b"{}"
 _REQUIRED = inspect.Parameter.empty  # As a default: the parameter has none.

@@ -27,10 +27,10 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from taskd.client import submission
-from taskd.client.answers import decode_result
+from taskd.client.models import decode_result
 from taskd.hints import InvalidParams, Parameters, UnusableHint
 from taskd.json_form import to_json
-from taskd.signature import Checker
+from taskd.param_schema import Checker
 
 
 class Colour(enum.Enum):

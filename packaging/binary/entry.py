@@ -1,6 +1,6 @@
 """Where the self-contained executable begins."""
 
 if __name__ == "__main__":
-    from taskd.interpreter import main
+    from taskd.subprograms import main
 
     main()

@@ -10,8 +10,8 @@ from typing import ClassVar, TypeVar
 import msgspec
 from msgspec import Struct
 
+from taskd.api.schema.error_messages import NAMED_FIELD, in_words
 from taskd.api.schema.tasks import ErrorAnswer, ErrorBody
-from taskd.api.schema.wording import NAMED_FIELD, in_words
 from taskd.api.service import ApiResponse
 from taskd.errors import InvalidRequest, TaskdError, TooLarge
 

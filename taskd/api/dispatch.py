@@ -12,12 +12,12 @@ import msgspec
 from msgspec.structs import replace
 
 from taskd.api.bodies import error_body, read_error
-from taskd.api.own import seen_by
 from taskd.api.route import Route
 from taskd.api.routes import find_route
 from taskd.api.selection import ROWS_AT_ONCE
 from taskd.api.service import ApiRequest, ApiResponse, OwnReads, Service
 from taskd.api.streams import begin
+from taskd.api.visibility import seen_by
 from taskd.core.tasks.spec import TaskState
 from taskd.errors import Forbidden, InvalidRequest, NoLeader, NotFound, Stopping, TaskdError, TooLarge
 

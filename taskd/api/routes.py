@@ -9,8 +9,9 @@ from functools import cache
 from typing import Any
 from urllib.parse import unquote
 
-from taskd.api import cluster, files, live, output, queues, repeats, results, schedules, selection, tasks, waiting
+from taskd.api import array_results, selection
 from taskd.api.bodies import LINES
+from taskd.api.endpoints import cluster, live, output, queues, retry, schedules, tasks, wait
 from taskd.api.openapi import describe
 from taskd.api.route import Route
 from taskd.api.schema import cluster as ct
@@ -19,6 +20,7 @@ from taskd.api.schema import schedules as st
 from taskd.api.schema import tasks as t
 from taskd.api.service import ApiRequest, ApiResponse, Service
 from taskd.api.streams import EVENTS_TYPE
+from taskd.api.submit import files
 from taskd.errors import MethodNotAllowed, NotFound
 
 JSON = "application/json"
@@ -58,16 +60,16 @@ ROUTES: tuple[Route, ...] = (
         {JSON: (t.Plan,)}, body=t.Submission | list[t.Submission], errors=(413,),
     ),
     Route(
-        "POST", waiting.WAIT_PATH, waiting.wait, "Wait until tasks have ended",
+        "POST", wait.WAIT_PATH, wait.wait, "Wait until tasks have ended",
         {JSON: (t.Waited,), LINES: (t.TaskResult,)}, body=t.WaitRequest, errors=(404, 409, 413),
-        reads=waiting.awaited_ids, resumes="results",
+        reads=wait.awaited_ids, resumes="results",
     ),
     Route(
         "POST", "/v1/tasks/cancel", tasks.cancel_selected, "Cancel the unfinished tasks of a selection",
         {JSON: (t.Acted,)}, body=t.Selection, errors=(404, 409, 413), changes=True,
     ),
     Route(
-        "POST", "/v1/tasks/retry", repeats.retry_selected, "Run the finished tasks of a selection again, as new tasks",
+        "POST", "/v1/tasks/retry", retry.retry_selected, "Run the finished tasks of a selection again, as new tasks",
         {JSON: (t.Acted,)}, body=t.Selection, errors=(404, *_SUBMIT_ERRORS), makes_tasks=True, changes=True,
     ),
     Route(
@@ -85,11 +87,11 @@ ROUTES: tuple[Route, ...] = (
         errors=_TASK_ERRORS, reads=selection.named_ids,
     ),
     Route(
-        "GET", "/v1/tasks/{id}/result", waiting.result, "The result of a task, or its state", {JSON: (t.TaskResult,)},
-        (waiting.WAIT,), errors=_TASK_ERRORS, reads=selection.named_ids,
+        "GET", "/v1/tasks/{id}/result", wait.result, "The result of a task, or its state", {JSON: (t.TaskResult,)},
+        (wait.WAIT,), errors=_TASK_ERRORS, reads=selection.named_ids,
     ),
     Route(
-        "GET", "/v1/tasks/{id}/results", results.results, "The results of an array, a line for each of its tasks",
+        "GET", "/v1/tasks/{id}/results", array_results.results, "The results of an array, a line for each of its tasks",
         {LINES: (t.TaskResult,)}, errors=_TASK_ERRORS, reads=selection.named_ids,
     ),
     Route(
@@ -105,7 +107,7 @@ ROUTES: tuple[Route, ...] = (
         changes=True,
     ),
     Route(
-        "POST", "/v1/tasks/{id}/retry", repeats.retry, "Run a finished task again, as a new task", {JSON: (t.Acted,)},
+        "POST", "/v1/tasks/{id}/retry", retry.retry, "Run a finished task again, as a new task", {JSON: (t.Acted,)},
         errors=(404, *_SUBMIT_ERRORS), makes_tasks=True, changes=True,
     ),
     Route(

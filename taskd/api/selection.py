@@ -10,11 +10,11 @@ from typing import cast
 
 from msgspec.structs import replace
 
-from taskd.api.arrays import read_range
-from taskd.api.entries import rows_of
 from taskd.api.ids import parse_id
 from taskd.api.schema.tasks import Selection
 from taskd.api.service import ApiRequest, Service
+from taskd.api.submit.arrays import read_range
+from taskd.api.unwritten_entries import rows_of
 from taskd.core.tasks.arrays import entry_id, is_array, is_entry, number_of
 from taskd.core.tasks.spec import TaskState, decode_spec
 from taskd.errors import Ambiguous, Forbidden, InvalidRequest, NotFound, TooLarge

@@ -23,7 +23,7 @@ from taskd.api.schema.cluster import (
     Ready,
 )
 from taskd.api.schema.tasks import Explanation, ProgressView
-from taskd.api.server.turns import Turns
+from taskd.api.time_slicing import Turns
 from taskd.core.effects import Change
 from taskd.core.events import NewTask
 from taskd.core.tasks.schedule import Access, ScheduledRun
@@ -285,7 +285,7 @@ class Service(Protocol):
 
 
 class NamedRows(Protocol):
-    """What users have named, as core/disk/named.py has it in memory."""
+    """What users have named, as core/disk/metadata.py has it in memory."""
 
     def of(self, kind: NamedKind) -> Iterator[NamedRow]:
         """Those of one kind."""

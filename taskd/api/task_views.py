@@ -147,7 +147,7 @@ def command_text(spec: TaskSpec) -> str:
     elif spec.http is not None:
         text = f"{spec.http.method} {spec.http.url}"
     elif spec.params in (b"", b"{}") or spec.type == "python":  # The params of a function name its files.
-        text = spec.type or HIDDEN  # See own.py.
+        text = spec.type or HIDDEN  # See visibility.py.
     else:
         text = f"{spec.type} {spec.params[: COMMAND_CHARS_MAX * 4].decode(errors='replace')}"
     text = " ".join(text[: COMMAND_CHARS_MAX * 4].split())

@@ -14,12 +14,12 @@ from typing import NamedTuple
 
 import click
 
-from taskd.cli.outcome import OUTPUT_MISSING
+from taskd.cli.exit_codes import OUTPUT_MISSING
 from taskd.cli.output import clean, short, warn
 from taskd.cli.session import Session
 from taskd.client import endpoints
-from taskd.client.call import IDLE_MAX, Call, Patience, is_worth_repeating
 from taskd.client.errors import ApiError, ConnectionLost
+from taskd.client.request import IDLE_MAX, Call, Patience, is_worth_repeating
 from taskd.streams import TerminalFilter, discard
 
 BOTH = ("stdout", "stderr")

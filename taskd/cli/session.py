@@ -14,9 +14,9 @@ import click
 from taskd.cli.output import warn
 from taskd.client import endpoints
 from taskd.client.arrays import spread
-from taskd.client.call import ENDLESS, Call, Deadline
 from taskd.client.errors import ApiError
 from taskd.client.lines import LineSplitter
+from taskd.client.request import ENDLESS, Call, Deadline
 from taskd.client.transport import Transport
 from taskd.errors import TaskdError
 from taskd.paths import ROLE_SOCKET_NAMES

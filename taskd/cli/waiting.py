@@ -14,14 +14,14 @@ import msgspec
 
 from taskd.cli.commands.cancel import RETRIED_STATES
 from taskd.cli.commands.list import reason_text
+from taskd.cli.exit_codes import OUTPUT_MISSING, TIMED_OUT, exit_code_of, print_warnings, sentence, text_of
 from taskd.cli.files import warn_of_missing
-from taskd.cli.outcome import OUTPUT_MISSING, TIMED_OUT, exit_code_of, print_warnings, sentence, text_of
 from taskd.cli.output import clean, note, plural, print_json, print_lines, short, warn
 from taskd.cli.progress import ProgressLine
 from taskd.cli.session import Session
 from taskd.client import endpoints
 from taskd.client.arrays import entry_ids, is_array
-from taskd.client.call import ENDLESS, Deadline
+from taskd.client.request import ENDLESS, Deadline
 from taskd.client.results import MapWindow
 from taskd.client.streams import ResultFlow
 from taskd.client.submission import groups_of

@@ -7,7 +7,6 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from taskd.client.answers import Result
     from taskd.client.async_client import AsyncClient, AsyncHandle
     from taskd.client.client import Client, Handle
     from taskd.client.errors import (
@@ -20,6 +19,7 @@ if TYPE_CHECKING:
         TaskFailed,
         TaskTimedOut,
     )
+    from taskd.client.models import Result
     from taskd.client.submission import Options
 
 _HOMES = {

@@ -8,8 +8,13 @@ from collections.abc import AsyncIterator, Awaitable, Generator, Iterable, Mappi
 from contextlib import aclosing, asynccontextmanager, suppress
 from typing import Any, Unpack
 
-from taskd.client import answers, endpoints, submission
-from taskd.client.answers import (
+from taskd.client import endpoints, models, submission
+from taskd.client.async_streams import AsyncResultFlow
+from taskd.client.async_transport import AsyncTransport
+from taskd.client.client import AnyClient
+from taskd.client.endpoints import Filters
+from taskd.client.errors import TaskdError, TaskError
+from taskd.client.models import (
     Cluster,
     Explanation,
     Handler,
@@ -21,13 +26,8 @@ from taskd.client.answers import (
     TaskDetail,
     decode_schedule,
 )
-from taskd.client.async_streams import AsyncResultFlow
-from taskd.client.async_transport import AsyncTransport
-from taskd.client.call import ANSWER_S, Call, Deadline
-from taskd.client.client import AnyClient
-from taskd.client.endpoints import Filters
-from taskd.client.errors import TaskdError, TaskError
 from taskd.client.outputs import Written, decode_written
+from taskd.client.request import ANSWER_S, Call, Deadline
 from taskd.client.results import DoneAndPending, MapWindow, TaskReference
 from taskd.client.schedules import Scheduled, Times
 from taskd.client.submission import ArrayOptions, HttpOptions, Options, groups_of
@@ -61,7 +61,7 @@ class AsyncHandle(TaskReference["AsyncClient"]):
             if timeout:
                 with suppress(TaskdError, TimeoutError):
                     call = endpoints.explain(self.id)
-                    found = answers.decode_explanation(await self._client.transport.request(call, Deadline(ANSWER_S)))
+                    found = models.decode_explanation(await self._client.transport.request(call, Deadline(ANSWER_S)))
                     why = f": it is {found.state}: {found.text}"
             raise TimeoutError(f"task {self.id[-8:]} has not ended in time{why}")
         assert self.known_result is not None
@@ -87,7 +87,7 @@ class AsyncHandle(TaskReference["AsyncClient"]):
 
     async def info(self) -> TaskDetail:
         """Everything about the task, including its attempts."""
-        return answers.decode_detail(await self._client.transport.request(endpoints.task(self.id)))
+        return models.decode_detail(await self._client.transport.request(endpoints.task(self.id)))
 
     async def cancel(self) -> bool:
         """Cancel the task, waiting or running. Returns false if it has already ended."""
@@ -96,12 +96,12 @@ class AsyncHandle(TaskReference["AsyncClient"]):
     async def retry(self) -> AsyncHandle:
         """Run a task that did not succeed again, as a new task."""
         answer = await self._client.transport.request(endpoints.retry({"ids": [self.id]}))
-        (task_id,) = answers.decode_acted(answer).ids
+        (task_id,) = models.decode_acted(answer).ids
         return AsyncHandle(self._client, task_id)
 
     async def explain(self) -> Explanation:
         """Why the task is waiting, for each node."""
-        return answers.decode_explanation(await self._client.transport.request(endpoints.explain(self.id)))
+        return models.decode_explanation(await self._client.transport.request(endpoints.explain(self.id)))
 
     async def output(self, stream: str = "stdout", *, attempt: int | None = None) -> bytes:
         """The output so far to `stdout` or `stderr`, of the newest attempt or of `attempt`."""
@@ -115,7 +115,7 @@ class AsyncHandle(TaskReference["AsyncClient"]):
     async def results(self) -> AsyncIterator[Result]:
         """The entries of an array in the order of their numbers, each with its result, or with its state so far."""
         async for line in self._client.transport.lines(endpoints.results(self.id)):
-            yield answers.decode_result(line)
+            yield models.decode_result(line)
 
     async def failed(self) -> AsyncIterator[Result]:
         """Wait for the end of an array, and yield the entries that did not succeed."""
@@ -235,7 +235,7 @@ class AsyncClient(AnyClient[AsyncTransport]):
             self._batch.tasks[handle] = body
         else:
             answer = await self._accept(body)
-            (handle.id,) = answers.decode_acted(answer).ids  # Arrays get ids from the leader.
+            (handle.id,) = models.decode_acted(answer).ids  # Arrays get ids from the leader.
         return handle
 
     async def _named(self, options: Mapping[str, Any], *, is_array: bool = False) -> Mapping[str, Any]:
@@ -287,7 +287,7 @@ class AsyncClient(AnyClient[AsyncTransport]):
         """All matching tasks, newest first, page by page. See Client.tasks."""
         cursor: str | None = ""
         while cursor is not None:
-            page = answers.decode_page(await self.transport.request(endpoints.tasks(**filters, cursor=cursor)))
+            page = models.decode_page(await self.transport.request(endpoints.tasks(**filters, cursor=cursor)))
             for task in page.tasks:
                 yield task
             cursor = page.cursor
@@ -297,28 +297,28 @@ class AsyncClient(AnyClient[AsyncTransport]):
         cancelled = 0
         for group in groups_of(handle if isinstance(handle, str) else handle.id for handle in handles):
             answer = await self.transport.request(endpoints.cancel({"ids": group.ids}))
-            cancelled += len(answers.decode_acted(answer).ids)
+            cancelled += len(models.decode_acted(answer).ids)
         return cancelled
 
     async def nodes(self) -> list[Node]:
         """All nodes of the cluster, including those that are away."""
-        return answers.decode_nodes(await self.transport.request(endpoints.nodes())).nodes
+        return models.decode_nodes(await self.transport.request(endpoints.nodes())).nodes
 
     async def queues(self) -> list[Queue]:
         """All queues that have settings or unfinished tasks."""
-        return answers.decode_queues(await self.transport.request(endpoints.queues())).queues
+        return models.decode_queues(await self.transport.request(endpoints.queues())).queues
 
     async def set_queue(
         self, name: str, /, *, at_once: int | None = None, paused: bool = False, priority: int = 0
     ) -> Queue:
         """Give a queue exactly these settings. Only for administrators."""
         settings = {"at_once": at_once, "paused": paused, "priority": priority}
-        return answers.decode_queue(await self.transport.request(endpoints.set_queue(name, settings)))
+        return models.decode_queue(await self.transport.request(endpoints.set_queue(name, settings)))
 
     async def cluster(self) -> Cluster:
         """The state of the cluster."""
-        return answers.decode_cluster(await self.transport.request(endpoints.cluster()))
+        return models.decode_cluster(await self.transport.request(endpoints.cluster()))
 
     async def handlers(self) -> list[Handler]:
         """All types of tasks that have a handler."""
-        return answers.decode_handlers(await self.transport.request(endpoints.handlers())).handlers
+        return models.decode_handlers(await self.transport.request(endpoints.handlers())).handlers

@@ -7,10 +7,10 @@ import time
 from collections.abc import AsyncGenerator
 
 from taskd.client import endpoints
-from taskd.client.answers import Result
 from taskd.client.async_transport import AsyncStream, AsyncTransport
-from taskd.client.call import DELAY_FIRST_S, FULL_DELAY_S, Deadline, Patience
 from taskd.client.errors import ApiError, ConnectionLost
+from taskd.client.models import Result
+from taskd.client.request import DELAY_FIRST_S, FULL_DELAY_S, Deadline, Patience
 from taskd.client.results import MapWindow, ResultReader
 
 

@@ -12,7 +12,9 @@ from typing import TypeVar
 import aiohttp
 from yarl import URL
 
-from taskd.client.call import (
+from taskd.client.errors import ApiError, ConnectionLost, NoDaemon, ProtocolError
+from taskd.client.lines import LineSplitter
+from taskd.client.request import (
     ANSWER_S,
     CALLS_MAX,
     CLOSED,
@@ -25,8 +27,6 @@ from taskd.client.call import (
     Patience,
     error_from,
 )
-from taskd.client.errors import ApiError, ConnectionLost, NoDaemon, ProtocolError
-from taskd.client.lines import LineSplitter
 from taskd.client.transport import AnyTransport
 from taskd.version import VERSION
 

@@ -8,8 +8,11 @@ from contextlib import closing, contextmanager, suppress
 from copy import copy
 from typing import Any, Generic, Self, TypeVar, Unpack
 
-from taskd.client import answers, endpoints, submission
-from taskd.client.answers import (
+from taskd.client import endpoints, models, submission
+from taskd.client.endpoints import Filters
+from taskd.client.errors import TaskdError, TaskError
+from taskd.client.files import TaskFiles
+from taskd.client.models import (
     Cluster,
     Explanation,
     Handler,
@@ -21,11 +24,8 @@ from taskd.client.answers import (
     TaskDetail,
     decode_schedule,
 )
-from taskd.client.call import ANSWER_S, PATIENCE_S, Call, Deadline
-from taskd.client.endpoints import Filters
-from taskd.client.errors import TaskdError, TaskError
-from taskd.client.files import TaskFiles
 from taskd.client.outputs import Written, decode_written
+from taskd.client.request import ANSWER_S, PATIENCE_S, Call, Deadline
 from taskd.client.results import DoneAndPending, MapWindow, TaskReference
 from taskd.client.schedules import Scheduled, Times
 from taskd.client.streams import ResultFlow
@@ -63,7 +63,7 @@ class Handle(TaskReference["Client"]):
             if timeout:
                 with suppress(TaskdError, TimeoutError):
                     call = endpoints.explain(self.id)
-                    found = answers.decode_explanation(self._client.transport.request(call, Deadline(ANSWER_S)))
+                    found = models.decode_explanation(self._client.transport.request(call, Deadline(ANSWER_S)))
                     why = f": it is {found.state}: {found.text}"
             raise TimeoutError(f"task {self.id[-8:]} has not ended in time{why}")
         assert self.known_result is not None
@@ -90,20 +90,20 @@ class Handle(TaskReference["Client"]):
 
     def info(self) -> TaskDetail:
         """Everything about the task, including its attempts."""
-        return answers.decode_detail(self._client.transport.request(endpoints.task(self.id)))
+        return models.decode_detail(self._client.transport.request(endpoints.task(self.id)))
 
     def cancel(self) -> bool:
         """Cancel the task, waiting or running. Returns false if it has already ended."""
-        return bool(answers.decode_acted(self._client.transport.request(endpoints.cancel({"ids": [self.id]}))).ids)
+        return bool(models.decode_acted(self._client.transport.request(endpoints.cancel({"ids": [self.id]}))).ids)
 
     def retry(self) -> Handle:
         """Run a task that did not succeed again, as a new task."""
-        (task_id,) = answers.decode_acted(self._client.transport.request(endpoints.retry({"ids": [self.id]}))).ids
+        (task_id,) = models.decode_acted(self._client.transport.request(endpoints.retry({"ids": [self.id]}))).ids
         return Handle(self._client, task_id)
 
     def explain(self) -> Explanation:
         """Why the task is waiting, for each node."""
-        return answers.decode_explanation(self._client.transport.request(endpoints.explain(self.id)))
+        return models.decode_explanation(self._client.transport.request(endpoints.explain(self.id)))
 
     def output(self, stream: str = "stdout", *, attempt: int | None = None) -> bytes:
         """The output so far to `stdout` or `stderr`, of the newest attempt or of `attempt`."""
@@ -116,7 +116,7 @@ class Handle(TaskReference["Client"]):
 
     def results(self) -> Iterator[Result]:
         """The entries of an array in the order of their numbers, each with its result, or with its state so far."""
-        return map(answers.decode_result, self._client.transport.lines(endpoints.results(self.id)))
+        return map(models.decode_result, self._client.transport.lines(endpoints.results(self.id)))
 
     def failed(self) -> Iterator[Result]:
         """Wait for the end of an array, and yield the entries that did not succeed."""
@@ -304,7 +304,7 @@ class Client(AnyClient[Transport]):
             self._batch.tasks[handle] = body
         else:
             answer = self.files.submit(endpoints.submit(body))
-            (handle.id,) = answers.decode_acted(answer).ids  # Arrays get ids from the leader.
+            (handle.id,) = models.decode_acted(answer).ids  # Arrays get ids from the leader.
         return handle
 
     # -- Waiting -------------------------------------------------------------------------------------------------------
@@ -343,7 +343,7 @@ class Client(AnyClient[Transport]):
         """All matching tasks, newest first, page by page."""
         cursor: str | None = ""
         while cursor is not None:
-            page = answers.decode_page(self.transport.request(endpoints.tasks(**filters, cursor=cursor)))
+            page = models.decode_page(self.transport.request(endpoints.tasks(**filters, cursor=cursor)))
             yield from page.tasks
             cursor = page.cursor
 
@@ -352,29 +352,29 @@ class Client(AnyClient[Transport]):
         cancelled = 0
         for group in groups_of(handle if isinstance(handle, str) else handle.id for handle in handles):
             answer = self.transport.request(endpoints.cancel({"ids": group.ids}))
-            cancelled += len(answers.decode_acted(answer).ids)
+            cancelled += len(models.decode_acted(answer).ids)
         return cancelled
 
     def nodes(self) -> list[Node]:
         """All nodes of the cluster, including those that are away."""
-        return answers.decode_nodes(self.transport.request(endpoints.nodes())).nodes
+        return models.decode_nodes(self.transport.request(endpoints.nodes())).nodes
 
     def queues(self) -> list[Queue]:
         """All queues that have settings or unfinished tasks."""
-        return answers.decode_queues(self.transport.request(endpoints.queues())).queues
+        return models.decode_queues(self.transport.request(endpoints.queues())).queues
 
     def set_queue(self, name: str, /, *, at_once: int | None = None, paused: bool = False, priority: int = 0) -> Queue:
         """Give a queue exactly these settings. Only for administrators."""
         settings = {"at_once": at_once, "paused": paused, "priority": priority}
-        return answers.decode_queue(self.transport.request(endpoints.set_queue(name, settings)))
+        return models.decode_queue(self.transport.request(endpoints.set_queue(name, settings)))
 
     def cluster(self) -> Cluster:
         """The state of the cluster."""
-        return answers.decode_cluster(self.transport.request(endpoints.cluster()))
+        return models.decode_cluster(self.transport.request(endpoints.cluster()))
 
     def handlers(self) -> list[Handler]:
         """All types of tasks that have a handler."""
-        return answers.decode_handlers(self.transport.request(endpoints.handlers())).handlers
+        return models.decode_handlers(self.transport.request(endpoints.handlers())).handlers
 
 
 def _values(flow: ResultFlow, return_exceptions: bool) -> Iterator[Any]:

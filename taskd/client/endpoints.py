@@ -8,8 +8,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import TypedDict, Unpack, cast
 
-from taskd.client.call import TIMEOUT_S, Call
 from taskd.client.http1 import query, quote
+from taskd.client.request import TIMEOUT_S, Call
 
 BODY_BYTES_MAX = 16 << 20  # Of a request; the daemon rejects larger ones.
 # Of one request for many tasks: large enough for group commits, small enough that results of the first come early.

@@ -21,11 +21,11 @@ from tarfile import TarInfo
 from typing import Any, BinaryIO
 
 from taskd.client import endpoints, typed_patterns
-from taskd.client.answers import UNFINISHED, Result, TaskDetail, decode_detail, decode_result
 from taskd.client.arrays import short_id
-from taskd.client.call import Call
 from taskd.client.errors import ApiError
 from taskd.client.http1 import quote
+from taskd.client.models import UNFINISHED, Result, TaskDetail, decode_detail, decode_result
+from taskd.client.request import Call
 from taskd.client.transport import Transport
 from taskd.errors import Conflict, Forbidden, InvalidRequest, ProtocolError
 from taskd.files.archive import Sink, Tally, decompress, unpack, write

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from taskd.client.call import error_from
 from taskd.client.errors import ProtocolError
+from taskd.client.request import error_from
 
 LINE_BYTES_MAX = 64 << 20  # A result and its error are a few MiB, even with every character escaped.
 

@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-from taskd.client.call import trouble_connecting
 from taskd.client.errors import NoDaemon
+from taskd.client.request import trouble_connecting
 from taskd.errors import ConfigError
 from taskd.private_files import read_private
 

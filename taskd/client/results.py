@@ -9,9 +9,9 @@ from typing import Any, Generic, NamedTuple, TypeVar
 import msgspec
 
 from taskd.client import endpoints
-from taskd.client.answers import Result, decode_result
-from taskd.client.call import ANSWER_S, RECEIVED_S, Call, Deadline
 from taskd.client.lines import LineSplitter
+from taskd.client.models import Result, decode_result
+from taskd.client.request import ANSWER_S, RECEIVED_S, Call, Deadline
 from taskd.client.submission import Chunk
 
 _Client = TypeVar("_Client")

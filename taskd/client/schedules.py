@@ -8,8 +8,8 @@ from typing import Any, Generic, Literal, TypedDict, TypeVar, Unpack
 import msgspec
 
 from taskd.client import endpoints, submission
-from taskd.client.call import Call
 from taskd.client.files import TaskFiles
+from taskd.client.request import Call
 from taskd.client.submission import Options
 from taskd.client.zone import default_zone
 from taskd.json_form import to_json

@@ -8,9 +8,9 @@ from collections.abc import Generator, Iterable
 from socket import socket
 
 from taskd.client import endpoints
-from taskd.client.answers import Result
-from taskd.client.call import DELAY_FIRST_S, FULL_DELAY_S, Deadline, Patience
 from taskd.client.errors import ApiError, ConnectionLost
+from taskd.client.models import Result
+from taskd.client.request import DELAY_FIRST_S, FULL_DELAY_S, Deadline, Patience
 from taskd.client.results import MapWindow, ResultReader
 from taskd.client.submission import Chunk
 from taskd.client.transport import Stream, Transport

@@ -8,11 +8,11 @@ from datetime import datetime, timedelta
 from itertools import islice
 from typing import Any, Literal, NamedTuple, TypedDict
 
-from taskd.client.answers import decode_acted
 from taskd.client.arrays import packed
 from taskd.client.directory import current_directory, current_umask
 from taskd.client.endpoints import lists_of
 from taskd.client.ids import new_id
+from taskd.client.models import decode_acted
 from taskd.json_form import to_json
 from taskd.running_task import parent_field
 

@@ -13,7 +13,10 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import TYPE_CHECKING, TypeVar
 
-from taskd.client.call import (
+from taskd.client.errors import ApiError, ConnectionLost, NoDaemon, ProtocolError, TaskdError
+from taskd.client.http1 import READ_BYTES, ResponseReader, encode_request
+from taskd.client.lines import LineSplitter
+from taskd.client.request import (
     CLOSED,
     ENDLESS,
     ERROR_BYTES_MAX,
@@ -26,9 +29,6 @@ from taskd.client.call import (
     error_from,
     trouble_connecting,
 )
-from taskd.client.errors import ApiError, ConnectionLost, NoDaemon, ProtocolError, TaskdError
-from taskd.client.http1 import READ_BYTES, ResponseReader, encode_request
-from taskd.client.lines import LineSplitter
 from taskd.paths import find_access, find_socket
 
 if TYPE_CHECKING:

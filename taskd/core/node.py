@@ -13,11 +13,11 @@ from typing import Any
 
 from taskd.core import events as ev
 from taskd.core import scheduler
+from taskd.core.context import Common
 from taskd.core.deadlines import earliest
 from taskd.core.disk.outbox import Continue
 from taskd.core.effects import Effect, Exit, Send
 from taskd.core.election import leadership
-from taskd.core.reign import Common
 from taskd.core.scheduler import Scheduler
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.schedule import NextAfter

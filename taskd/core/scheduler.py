@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Any
 
 from taskd.core import events as ev
+from taskd.core.context import Common, Reign
 from taskd.core.deadlines import earliest
 from taskd.core.disk.nodes import is_doubtful
 from taskd.core.disk.outbox import NO_TERM
@@ -17,13 +18,12 @@ from taskd.core.effects import Commit, Disconnect, Effect, Exit, Log, Reply
 from taskd.core.election.election import JOIN_S, SIGN_S
 from taskd.core.election.leadership import Leadership
 from taskd.core.leader.arrays import Progress
-from taskd.core.leader.holdings import Holdings
 from taskd.core.leader.leader import ON_CLIENT, ON_WORKER, Leader
-from taskd.core.leader.roster import Roster
-from taskd.core.reign import Common, Reign
+from taskd.core.leader.task_cache import Holdings
+from taskd.core.leader.worker_registry import Roster
 from taskd.core.replication.row_checks import misfit
 from taskd.core.replication.standby import Stage, Standby
-from taskd.core.replication.standbys import StandbyView
+from taskd.core.replication.standby_tracker import StandbyView
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.spec import decode_record
 from taskd.core.tasks.task import Task

@@ -20,7 +20,7 @@ from msgspec import Struct
 from taskd.api.service import ApiRequest, ApiResponse
 from taskd.core.effects import Forged
 from taskd.daemon.logs import log
-from taskd.net.refusals import Refusals
+from taskd.net.refusal_log import Refusals
 
 TEXT_CHARS_MAX = 1000  # Of a path or a query.
 _SUBMISSION = "/v1/tasks"

@@ -1,5 +1,5 @@
 """The daemon's side of files that travel with tasks. It opens the socket and the port, and starts the file process
-(files/process.py) at the first connection. So a cluster that sends no files pays nothing.
+(fileserver/main.py) at the first connection. So a cluster that sends no files pays nothing.
 """
 
 from __future__ import annotations
@@ -21,23 +21,23 @@ import aiohttp
 import msgspec
 from msgspec.structs import replace
 
-from taskd import interpreter, paths
+from taskd import paths, subprograms
 from taskd.api.dispatch import error_response
 from taskd.api.schema.cluster import FileStore, FreeRequest
 from taskd.api.server.unix_socket import open_socket
 from taskd.api.service import ApiResponse, Caller
 from taskd.config.settings import Config
-from taskd.core.disk.named import Named
+from taskd.core.disk.metadata import Named
 from taskd.core.events import NewTask
 from taskd.core.tasks.spec import FINAL, TaskState
 from taskd.daemon.logs import log
 from taskd.daemon.relay.outputs import error_of
 from taskd.daemon.shell import Shell, monotonic
 from taskd.errors import DiskFull, FilesMissing, Overloaded, StoreError, TooLarge, Unavailable
-from taskd.files.copies import Comparison
-from taskd.files.process import MESSAGE_BYTES_MAX, Setup, sender_headers, sender_of
-from taskd.files.schedulers import Cluster, FilesPort
-from taskd.files.store import RELEASED_S, ArchiveStore
+from taskd.fileserver.blob_store import RELEASED_S, ArchiveStore
+from taskd.fileserver.main import MESSAGE_BYTES_MAX, Setup, sender_headers, sender_of
+from taskd.fileserver.replication import Comparison
+from taskd.fileserver.schedulers import Cluster, FilesPort
 from taskd.net.acceptor import listener, reset
 from taskd.net.dialing import split_address
 from taskd.net.mesh import ALL_ADDRESSES, Mesh
@@ -268,11 +268,11 @@ class Files:
         files = [each.fileno() for each in (theirs, *self._listeners)]
         try:
             self._process = subprocess.Popen(
-                interpreter.command("files", *files),
+                subprograms.command("files", *files),
                 stdin=subprocess.DEVNULL,
                 pass_fds=files,
                 # asyncio's sendfile raises AttributeError when the other end of a TLS connection is gone.
-                env=interpreter.environment({**os.environ, "AIOHTTP_NOSENDFILE": "1"}),
+                env=subprograms.environment({**os.environ, "AIOHTTP_NOSENDFILE": "1"}),
                 process_group=0,  # The daemon handles a Ctrl-C at the terminal.
             )
         except OSError as error:  # `run` tries again.

@@ -12,16 +12,16 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from taskd.api.server.app import ApiServer
-from taskd.api.server.bearers import Bearers
-from taskd.api.server.budgets import Budgets
 from taskd.api.server.https import TlsListener, fingerprint_of, own_certificate, server_context
+from taskd.api.server.rate_limits import Budgets
+from taskd.api.server.token_auth import Bearers
 from taskd.api.service import Service
 from taskd.config.settings import Config, key_path, tokens_path
 from taskd.daemon.logs import log
 from taskd.errors import AlreadyRunning, ConfigError, TaskdError
 from taskd.net.acceptor import listener
 from taskd.net.dialing import split_address
-from taskd.net.refusals import Refusals
+from taskd.net.refusal_log import Refusals
 from taskd.protocol.messages import Problem
 
 RETRY_S = 2.0

@@ -1,4 +1,4 @@
-"""One daemon from start to end: opens its parts in order (parts.py), serves, and closes them in reverse."""
+"""One daemon from start to end: opens its parts in order (startup.py), serves, and closes them in reverse."""
 
 from __future__ import annotations
 
@@ -23,10 +23,14 @@ from taskd.core import effects as fx
 from taskd.core import events as ev
 from taskd.daemon import logs
 from taskd.daemon.audit import AuditLog
+from taskd.daemon.console_log import greet
 from taskd.daemon.files import Files
-from taskd.daemon.greeting import greet
+from taskd.daemon.join_log import report_leader
 from taskd.daemon.logs import log
-from taskd.daemon.parts import (
+from taskd.daemon.relay.calls import Calls
+from taskd.daemon.sd_notify import Manager, Notifier, Startup, Vitals
+from taskd.daemon.shell import Shell
+from taskd.daemon.startup import (
     Background,
     open_mesh,
     open_shell,
@@ -35,16 +39,12 @@ from taskd.daemon.parts import (
     serve_api,
     start_worker,
 )
-from taskd.daemon.relay.calls import Calls
-from taskd.daemon.search import report_leader
-from taskd.daemon.service_manager import Manager, Notifier, Startup, Vitals
-from taskd.daemon.shell import Shell
-from taskd.daemon.state import StateDirectory, choose_socket, identify
-from taskd.daemon.work import Work
+from taskd.daemon.state_dir import StateDirectory, choose_socket, identify
+from taskd.daemon.worker.runners import Work
 from taskd.errors import ConfigError, TaskdError
 from taskd.net.keyring import Keys, load_keys
 from taskd.net.mesh import Mesh
-from taskd.net.security import SchedulerKey
+from taskd.net.tls import SchedulerKey
 from taskd.protocol.messages import NodeInfo, Problem, Role, is_printable
 from taskd.store.base import Store
 from taskd.version import VERSION

@@ -11,17 +11,17 @@ from contextlib import suppress
 
 from msgspec.structs import asdict, astuple, replace
 
-from taskd.api.after import WHOLE_TASKS
 from taskd.api.dispatch import dispatch
 from taskd.api.ids import KEY_WINDOW_MS
 from taskd.api.schema.cluster import ClusterView, FileStore, FreeRequest
 from taskd.api.schema.tasks import Explanation, NodeFit, ProgressView
-from taskd.api.server.turns import FEW, FairShare, Turns
 from taskd.api.service import ApiRequest, ApiResponse, OwnReads, Receipt, Watch
 from taskd.api.streams import close_stream
+from taskd.api.submit.dependencies import WHOLE_TASKS
 from taskd.api.task_views import change_of
+from taskd.api.time_slicing import FEW, FairShare, Turns
 from taskd.core import events as ev
-from taskd.core.disk.named import Named
+from taskd.core.disk.metadata import Named
 from taskd.core.disk.nodes import is_doubtful
 from taskd.core.leader.arrays import progress_of
 from taskd.core.leader.explain import explain
@@ -29,24 +29,24 @@ from taskd.core.scheduler import Scheduler
 from taskd.core.tasks.arrays import is_entry
 from taskd.core.tasks.demand import Demand, demand_of
 from taskd.core.tasks.schedule import Access, ScheduledRun
-from taskd.core.tasks.shape import SHAPES_MAX, ShapeKey
+from taskd.core.tasks.scheduling_class import SHAPES_MAX, ShapeKey
 from taskd.core.tasks.spec import TaskState, decode_spec
+from taskd.daemon.admin.backup import Backups
 from taskd.daemon.audit import AuditLog
-from taskd.daemon.backups import Backups
-from taskd.daemon.closing import SetPause
-from taskd.daemon.cluster_problems import ClusterProblems
-from taskd.daemon.cluster_view import NO_DATABASE, Views
 from taskd.daemon.files import Files
-from taskd.daemon.handlers import find_handler
-from taskd.daemon.hub import TaskWatch
+from taskd.daemon.handler_registry import find_handler
 from taskd.daemon.ids import IdSource
-from taskd.daemon.live import LiveFeed
-from taskd.daemon.problems import ProblemList
 from taskd.daemon.relay.calls import Calls
 from taskd.daemon.relay.executors import ExecutorEnds
 from taskd.daemon.relay.outputs import ReadOutput, output_request, read_answer
 from taskd.daemon.relay.relay import Relay
 from taskd.daemon.shell import Shell, monotonic
+from taskd.daemon.status.cluster_problems import ClusterProblems
+from taskd.daemon.status.cluster_view import NO_DATABASE, Views
+from taskd.daemon.status.live_feed import LiveFeed
+from taskd.daemon.status.problems import ProblemList
+from taskd.daemon.subscriptions import TaskWatch
+from taskd.daemon.worker.availability import SetPause
 from taskd.errors import Conflict, DiskFull, NoLeader, Overloaded, Stopping, StoreError, Unavailable
 from taskd.net.mesh import PeerView
 from taskd.protocol.messages import NamedKind, NodeRow, TaskRow, id_text

@@ -21,11 +21,11 @@ from taskd.core import effects as fx
 from taskd.core import events as ev
 from taskd.core.node import Node
 from taskd.core.stats import Histogram
-from taskd.daemon.clock_jumps import ClockJumps
-from taskd.daemon.hub import Hub
 from taskd.daemon.ids import NO_ID
 from taskd.daemon.logs import log, log_bug
-from taskd.daemon.reading import Readings
+from taskd.daemon.status.clock_jumps import ClockJumps
+from taskd.daemon.store_reader import Readings
+from taskd.daemon.subscriptions import Hub
 from taskd.errors import NoRoom, Overloaded, Stopping, StoreError, TaskdError
 from taskd.net.connection import monotonic as monotonic  # noqa: PLC0414  # The clock of the whole daemon.
 from taskd.net.mesh import Mesh

@@ -13,9 +13,9 @@ from typing import Any
 from msgspec import Struct
 
 from taskd.client import submission
-from taskd.client.answers import Result
 from taskd.client.errors import TaskdError
 from taskd.client.files import TaskFiles
+from taskd.client.models import Result
 from taskd.futures.batches import PickledCall
 from taskd.futures.blobs import Blob, BlobCache
 from taskd.futures.module_upload import OwnModules

@@ -14,7 +14,7 @@ import struct
 from collections.abc import Callable
 
 from taskd.net.connection import monotonic, plain_host
-from taskd.net.gate import Bucket
+from taskd.net.handshake_limits import Bucket
 
 BACKLOG = 1024
 ACCEPTS_A_TURN = 8  # Few, because clients that submit tasks meanwhile wait for several turns of the loop.

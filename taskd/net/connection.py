@@ -11,9 +11,9 @@ from collections.abc import Sequence
 from typing import Protocol, cast
 
 from taskd.errors import ProtocolError, Refused
-from taskd.net.gate import source_of
+from taskd.net.dial_errors import Obstacles
+from taskd.net.handshake_limits import source_of
 from taskd.net.keyring import Ring, server_name
-from taskd.net.obstacles import Obstacles
 from taskd.protocol.frames import encode
 from taskd.protocol.messages import Goodbye, Message, NodeInfo, Problem, Role
 from taskd.protocol.session import Mismatch, PeerSession, State

@@ -11,10 +11,10 @@ import contextlib
 from collections.abc import Sequence
 from random import Random
 
+from taskd.net.address_book import Hints
 from taskd.net.connection import Connection, Home, monotonic
-from taskd.net.gate import Bucket
-from taskd.net.hints import Hints
-from taskd.net.obstacles import REMEMBERED_S
+from taskd.net.dial_errors import REMEMBERED_S
+from taskd.net.handshake_limits import Bucket
 
 DIAL_TIMEOUT_S = 3.0
 DIAL_STAGGER_S = 0.1  # Before the next address of a node is also tried.

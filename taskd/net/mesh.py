@@ -1,7 +1,8 @@
 """All connections of one node: who may connect, one connection for each pair of nodes, and their messages.
 
 Workers connect to every scheduler that they hear of. Of two schedulers, the one with the higher node id connects.
-Discovery gives only hints; certificates prove who is there. gate.py limits unknown clients on the listening port.
+Discovery gives only hints; certificates prove who is there. handshake_limits.py limits unknown clients on the listening
+port.
 """
 
 from __future__ import annotations
@@ -19,16 +20,16 @@ from msgspec import Struct
 
 from taskd.core.events import Collided, PeerDown, PeerUp, Received
 from taskd.errors import ConfigError
-from taskd.net import gate
+from taskd.net import handshake_limits
 from taskd.net.acceptor import Acceptor, listener, reset
+from taskd.net.address_book import Hints
 from taskd.net.connection import Connection, address_text, monotonic
+from taskd.net.dial_errors import REMEMBERED_S, Obstacles
 from taskd.net.dialing import Dialer, split_address
-from taskd.net.gate import Gate, source_of
-from taskd.net.hints import Hints
+from taskd.net.handshake_limits import Gate, source_of
 from taskd.net.keyring import Keys, Ring
-from taskd.net.neighbours import Neighbours
-from taskd.net.obstacles import REMEMBERED_S, Obstacles
-from taskd.net.refusals import Refusals
+from taskd.net.peer_exchange import Neighbours
+from taskd.net.refusal_log import Refusals
 from taskd.net.refused_nodes import RefusedNodes
 from taskd.net.rotation import Rotation
 from taskd.protocol import messages as msg
@@ -327,9 +328,9 @@ class Mesh:
         accepted = [other for other in self._half_open if not other.is_dialled]
         source = source_of(host)
         mine = [other for other in accepted if source_of(other.host) == source]
-        if len(mine) >= gate.HALF_OPEN_PER_SOURCE_MAX:
+        if len(mine) >= handshake_limits.HALF_OPEN_PER_SOURCE_MAX:
             mine[0].close("has too many unfinished connections", is_refusal=True)
-        elif len(accepted) >= gate.HALF_OPEN_MAX:
+        elif len(accepted) >= handshake_limits.HALF_OPEN_MAX:
             ((busiest, _),) = Counter(source_of(other.host) for other in accepted).most_common(1)
             oldest = next(other for other in accepted if source_of(other.host) == busiest)
             oldest.close("has too many unfinished connections", is_refusal=True)

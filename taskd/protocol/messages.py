@@ -84,8 +84,8 @@ class Term(Part, frozen=True):
 class AttemptKey(Part, frozen=True):
     """Identifies one attempt of one task, for ever. `lsn` counts the commits of its term.
 
-    `seal` proves that the leader of this term handed out the attempt (core/seals.py). Only schedulers and the worker of
-    the attempt know it. It is not part of the fencing token, and neither tasks nor the API see it.
+    `seal` proves that the leader of this term handed out the attempt (core/signing.py). Only schedulers and the worker
+    of the attempt know it. It is not part of the fencing token, and neither tasks nor the API see it.
     """
 
     task_id: TaskId
@@ -248,8 +248,8 @@ class Problem(Part, frozen=True):
     """Something that is wrong now, and that a person should repair. `advice` says what to type.
 
     `kind` and `subject` identify the problem while its text changes. `subject` is the module, path or machine that the
-    problem is about, if a node can have several problems of this kind. `since_s` is set by daemon/problems.py. `detail`
-    is only shown to administrators and to the user `owner`.
+    problem is about, if a node can have several problems of this kind. `since_s` is set by daemon/status/problems.py.
+    `detail` is only shown to administrators and to the user `owner`.
     """
 
     kind: Annotated[str, Meta(pattern=r"\A[a-z_]{1,32}\Z")]

@@ -14,17 +14,17 @@ from contextlib import ExitStack
 
 import msgspec
 
-from taskd import interpreter
+from taskd import subprograms
 from taskd.core.tasks.spec import RESULT_BYTES_MAX, ErrorInfo, Outcome, TaskSpec, decode_report
 from taskd.ipc.asyncio_loop import AsyncioWatcher
 from taskd.ipc.frames import FrameStream
 from taskd.ipc.loop import FrameChannel
 from taskd.protocol.messages import AttemptKey
 from taskd.runner.base import Workplace
-from taskd.runner.handlers.printed import make_file
 from taskd.runner.handlers.spawn import own
 from taskd.runner.http import CallFailed, CallNotMade
 from taskd.runner.http_program import WORKER_DESCRIPTOR, CallEnded, CancelCall, StartCall
+from taskd.runner.output.memory_capture import make_file
 from taskd.runner.supervisor_client import SupervisorClient
 from taskd.supervisor.machine_check import error_type
 from taskd.supervisor.messages import CommandLine, ProcessBegan, ProcessEnded, StartProcess
@@ -110,7 +110,7 @@ class HttpProcess:
         self._channel = FrameChannel(AsyncioWatcher(), FrameStream(ours), self._on_frames, self._on_closed)
         variables = {variable: os.environ[variable] for variable in _TRUST_VARIABLES if variable in os.environ}
         variables["PYTHONNOUSERSITE"] = "1"  # Tasks may be able to write modules into the home of this user.
-        line = CommandLine(tuple(interpreter.command("http")), variables)
+        line = CommandLine(tuple(subprograms.command("http")), variables)
         files = [stdout, stderr, theirs.detach()]
         assert len(files) == WORKER_DESCRIPTOR
         supervisor.start(StartProcess(name, _encode(line), len(files), owner=owner, origin=origin), self, files)

@@ -32,9 +32,9 @@ from taskd.ipc.loop import FrameChannel
 from taskd.protocol.messages import AttemptKey, AttemptStarted
 from taskd.runner.base import STARTED_AFTER_S, EndBuffer, OnProgress, Workplace, ended, not_started
 from taskd.runner.commands import limits, submit_dir, umask
-from taskd.runner.handlers.fleet import status_words
-from taskd.runner.handlers.printed import Printed, make_file
+from taskd.runner.handlers.process_manager import status_words
 from taskd.runner.handlers.spawn import own
+from taskd.runner.output.memory_capture import Printed, make_file
 from taskd.runner.supervisor_client import SupervisorClient
 from taskd.supervisor.machine_check import error_type
 from taskd.supervisor.messages import CommandLine, ProcessBegan, ProcessEnded, StartProcess

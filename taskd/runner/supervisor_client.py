@@ -15,7 +15,7 @@ from typing import Protocol
 
 import msgspec
 
-from taskd import interpreter
+from taskd import subprograms
 from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, encode, error_info
 from taskd.errors import ConfigError
 from taskd.ipc.asyncio_loop import AsyncioWatcher
@@ -326,12 +326,12 @@ class SupervisorClient:
     def _start(self) -> subprocess.Popen[bytes]:
         with open(self._log_path, "wb") as log:
             return subprocess.Popen(
-                interpreter.command("supervisor", msgspec.json.encode(self._settings).decode()),
+                subprograms.command("supervisor", msgspec.json.encode(self._settings).decode()),
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
                 cwd="/",
-                env=interpreter.environment(os.environ),
+                env=subprograms.environment(os.environ),
                 start_new_session=True,  # Ctrl-C is for the worker, which decides what happens to tasks.
             )
 

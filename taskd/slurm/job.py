@@ -17,8 +17,8 @@ from functools import cache
 from io import FileIO
 from typing import NoReturn
 
+from taskd.exec_wrapper import end_like, spawn
 from taskd.programs import status_of, why_not_started
-from taskd.stand_in import end_like, spawn
 
 STEPS = ".slurm_steps"  # The processes srun, in the task's directory.
 COPIED_BYTES_MAX = 1 << 20  # The end of each output file, for `taskd logs`.

@@ -14,9 +14,9 @@ from typing import Any, NoReturn
 
 from taskd.client import endpoints
 from taskd.client.arrays import is_array, short_id
-from taskd.client.call import Call
 from taskd.client.endpoints import Filters
 from taskd.client.errors import ApiError
+from taskd.client.request import Call
 from taskd.client.transport import Transport
 from taskd.errors import InvalidRequest, TaskdError
 from taskd.slurm import syntax

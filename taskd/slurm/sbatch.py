@@ -16,9 +16,9 @@ from contextlib import suppress
 from typing import Any
 
 from taskd.client import endpoints
-from taskd.client.call import Call
 from taskd.client.directory import current_directory, current_umask
 from taskd.client.ids import new_id
+from taskd.client.request import Call
 from taskd.client.transport import Transport
 from taskd.errors import InvalidRequest, TaskdError
 from taskd.running_task import parent_field

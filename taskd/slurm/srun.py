@@ -8,9 +8,9 @@ import sys
 from collections.abc import Sequence
 
 from taskd.errors import InvalidRequest
+from taskd.exec_wrapper import spawn
 from taskd.slurm import syntax
 from taskd.slurm.job import STEPS, streams
-from taskd.stand_in import spawn
 
 # Beyond those of sbatch.
 SRUN = """accel-bind= cpu-bind= exact immediate,I? jobid= kill-on-bad-exit,K? label,l mpi= multi-prog preserve-env,E pty

@@ -21,7 +21,7 @@ from typing import NoReturn
 import msgspec
 from msgspec import Struct
 
-from taskd import interpreter, linux, user_pool
+from taskd import linux, subprograms, user_pool
 from taskd.errors import ConfigError
 from taskd.ipc.frames import FrameStream
 from taskd.ipc.loop import FrameChannel, Loop
@@ -233,8 +233,8 @@ class SupervisorServer:
 def become(settings: SupervisorSettings) -> NoReturn:
     """Replace this process by a supervisor: a program without the modules of the command line, because it forks
     often."""
-    command = interpreter.command("supervisor", msgspec.json.encode(settings).decode())
-    os.execve(command[0], command, interpreter.environment(os.environ))  # noqa: S606
+    command = subprograms.command("supervisor", msgspec.json.encode(settings).decode())
+    os.execve(command[0], command, subprograms.environment(os.environ))  # noqa: S606
 
 
 def main(arguments: list[str]) -> None:

@@ -19,8 +19,8 @@ from aiohttp import ClientError, web
 
 from taskd.client.async_transport import AsyncTransport
 from taskd.errors import Forbidden, InvalidRequest, MethodNotAllowed, NotFound, TaskdError, Unauthorized, Unavailable
-from taskd.web.peer import user_name, user_of
 from taskd.web.session import BrowserSession
+from taskd.web.socket_owner import user_name, user_of
 
 HOST = "127.0.0.1"
 UI = Path(__file__).parent / "ui"

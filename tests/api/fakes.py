@@ -28,7 +28,6 @@ from taskd.api.schema.cluster import (
     SchedulerView,
 )
 from taskd.api.schema.tasks import Explanation, NodeFit, ProgressView
-from taskd.api.server.turns import Turns
 from taskd.api.service import (
     ApiRequest,
     ApiResponse,
@@ -39,9 +38,10 @@ from taskd.api.service import (
     Receipt,
     Service,
 )
+from taskd.api.time_slicing import Turns
 from taskd.core.effects import Change
 from taskd.core.events import NewTask
-from taskd.core.seals import Seal
+from taskd.core.signing import Seal
 from taskd.core.tasks.arrays import Entries, entry_id, family_of, is_array, is_entry
 from taskd.core.tasks.schedule import Access, ScheduledRun, mark_name
 from taskd.core.tasks.spec import Attempt, Outcome, Record, Report, TaskState, decode_record, decode_spec, encode

@@ -10,10 +10,10 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from taskd.api.bodies import encode
+from taskd.api.endpoints.wait import WAIT_PATH
 from taskd.api.routes import ROUTES
 from taskd.api.schema.tasks import Submission
 from taskd.api.service import Caller
-from taskd.api.waiting import WAIT_PATH
 from taskd.core.tasks.constraints import parse
 from taskd.core.tasks.spec import decode_spec
 from tests.api.fakes import ALICE, BOB, ROOT, FakeService

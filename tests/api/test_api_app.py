@@ -14,10 +14,10 @@ import msgspec
 import pytest
 
 from taskd.api.schema.cluster import EventView
-from taskd.api.server import app, incoming
+from taskd.api.server import app, request_reader
 from taskd.api.server.app import ApiServer, serve
-from taskd.api.server.budgets import Budgets
-from taskd.api.server.turns import FairShare
+from taskd.api.server.rate_limits import Budgets
+from taskd.api.time_slicing import FairShare
 from taskd.core.tasks.spec import Report
 from taskd.errors import ConfigError, Unavailable
 from tests.api.fakes import ALICE, BOB, NOW_S, ROOT, FakeService, written
@@ -189,7 +189,7 @@ async def test_a_body_of_unknown_length_beyond_the_bound(service: FakeService, p
 
 @on_both_loops
 async def test_a_body_that_does_not_come(service: FakeService, path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(incoming, "BODY_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(request_reader, "BODY_TIMEOUT_S", 0.01)
     async with connected(service, path) as http:
         http.send("POST", "/v1/tasks", b'{"argv"', Content_Length="100")
         status, headers, raw = await http.answer()
@@ -414,7 +414,7 @@ async def test_large_bodies_of_one_user_wait_for_each_other(
         while not budgets.bodies._held:  # noqa: ASYNC110 - nothing tells of it
             await asyncio.sleep(0.001)
         assert (await other.ask("POST", "/v1/tasks", {"argv": ["true"]}))[0] == 200, "small ones do not wait"
-        monkeypatch.setattr(incoming, "BODY_TIMEOUT_S", 0.05)
+        monkeypatch.setattr(request_reader, "BODY_TIMEOUT_S", 0.05)
         assert (await other.ask("POST", "/v1/tasks", body))[0] == 429
         await other.close()
         slow.writer.write(body[-1:])
@@ -427,7 +427,7 @@ async def test_whoever_waits_for_results_holds_no_room_for_large_bodies(
     service: FakeService, path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A task may run for hours."""
-    monkeypatch.setattr(incoming, "BODY_TIMEOUT_S", 1.0)
+    monkeypatch.setattr(request_reader, "BODY_TIMEOUT_S", 1.0)
     budgets = Budgets(0)
     budgets.bodies = FairShare(1_000_000, 1_000_000)
     body = msgspec.json.encode({"type": "resize", "params": {"text": "x" * 900_000}})

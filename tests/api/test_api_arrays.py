@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from taskd.api import waiting
-from taskd.api.after import WHOLE_TASKS
 from taskd.api.dispatch import dispatch
+from taskd.api.endpoints import wait
+from taskd.api.submit.dependencies import WHOLE_TASKS
 from taskd.core.tasks.arrays import BLOCK_ITEMS, Entries, entry_id, is_array
 from taskd.core.tasks.spec import ArraySpec, Condition, Outcome, Report, TaskSpec, TaskState, decode_spec
 from taskd.protocol.messages import id_text
@@ -273,7 +273,7 @@ async def test_waiting_for_entries_before_they_are_written(service: FakeService)
 
 
 async def test_a_stream_shows_how_far_an_array_is(service: FakeService, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(waiting, "COUNT_S", 0.001)
+    monkeypatch.setattr(wait, "COUNT_S", 0.001)
     array = await service.add({"argv": ["a"], "array": {"numbers": "1-3"}})
     service.counts[raw_id(array)] = COUNT
     response = await service.response("POST", "/v1/tasks/wait", {"ids": [array], "stream": True})

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from taskd.api import cluster
 from taskd.api.dispatch import dispatch, error_response, says_no_leader
+from taskd.api.endpoints import cluster
 from taskd.api.service import ApiRequest, ApiResponse, Caller, OwnReads
 from taskd.core.tasks.spec import decode_spec
 from taskd.errors import Forbidden, NoLeader, Stopping, TaskdError, Unavailable

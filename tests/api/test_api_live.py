@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from taskd.api import live, tasks
+from taskd.api.endpoints import live, tasks
 from taskd.api.service import Caller
 from taskd.core.tasks.spec import Outcome, Report, TaskState
 from tests.api.fakes import ALICE, BOB, NOW_S, ROOT, FakeService

@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from taskd.api.dispatch import dispatch
-from taskd.api.schedules import start_run
+from taskd.api.endpoints.schedules import start_run
 from taskd.api.service import ApiRequest, Caller
 from taskd.core.events import RunLeftOut
 from taskd.core.tasks.schedule import ScheduledRun, mark_name
@@ -207,7 +207,7 @@ async def test_other_requests_are_served_while_schedules_are_listed(
     for number in range(10):
         await service.ask("PUT", f"{PATH}{number}", NIGHTLY)
     found: list[object] = []
-    monkeypatch.setattr("taskd.api.schedules.next_after", lambda *arguments: found.append(arguments))
+    monkeypatch.setattr("taskd.api.endpoints.schedules.next_after", lambda *arguments: found.append(arguments))
     listings = asyncio.gather(*(service.ask("GET", "/v1/schedules") for _ in range(3)))
     counts = [0]
     while not listings.done():

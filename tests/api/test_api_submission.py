@@ -12,8 +12,8 @@ import pytest
 from taskd.api.bodies import TASKS_MAX, refuse_duplicates, split_list
 from taskd.api.ids import KEY_WINDOW_MS, KEY_WINDOWS
 from taskd.api.service import HandlerDefaults
-from taskd.api.submission import ARGUMENT_BYTES_MAX, ARGUMENTS_BYTES_MAX
-from taskd.core.seals import Seal
+from taskd.api.submit.validate import ARGUMENT_BYTES_MAX, ARGUMENTS_BYTES_MAX
+from taskd.core.signing import Seal
 from taskd.core.tasks.spec import PARAMS_BYTES_MAX, Backoff, HttpCall, TaskSpec, decode_spec
 from taskd.errors import InvalidRequest, Overloaded, TooLarge
 from taskd.protocol.messages import id_text

@@ -7,8 +7,9 @@ from typing import Any
 
 import pytest
 
-from taskd.api import repeats, selection
+from taskd.api import selection
 from taskd.api.dispatch import dispatch
+from taskd.api.endpoints import retry
 from taskd.api.service import ApiRequest
 from taskd.api.task_views import COMMAND_CHARS_MAX, command_text, last_line
 from taskd.core.tasks.spec import (
@@ -401,7 +402,7 @@ async def test_a_selection_of_many_goes_on_from_its_cursor(
     service: FakeService, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(selection, "ROWS_AT_ONCE", 2)
-    monkeypatch.setattr(repeats, "SELECTED_MAX", 4)
+    monkeypatch.setattr(retry, "SELECTED_MAX", 4)
     ids = [await service.add() for _ in range(7)]
     for task in ids:
         service.end(task)

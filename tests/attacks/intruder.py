@@ -11,7 +11,7 @@ import struct
 from typing import Any, ClassVar
 
 from taskd.net.connection import BANNER
-from taskd.net.security import Authority, Credentials, Key, SchedulerKey, _derive
+from taskd.net.tls import Authority, Credentials, Key, SchedulerKey, _derive
 from taskd.protocol import messages as msg
 from taskd.protocol.frames import FrameReader, encode
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pwd
 import socket
 
-from taskd.web.peer import user_of
+from taskd.web.socket_owner import user_of
 from tests.integration.cluster import LOOPBACK, Daemon
 from tests.runner.handler_stage import python_for_everybody
 from tests.runner.stage import USER, WAIT_S, needs_root, open_directory

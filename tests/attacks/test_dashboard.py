@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from taskd.web.peer import user_of
 from taskd.web.session import CODE_S
+from taskd.web.socket_owner import user_of
 from tests.runner.stage import USER, needs_root
 from tests.web.gateways import Dashboard, dashboard
 

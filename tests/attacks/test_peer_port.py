@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from taskd.net.keyring import Keys, load_keys
-from taskd.net.security import SchedulerKey
+from taskd.net.tls import SchedulerKey
 from taskd.protocol import messages as msg
 from taskd.protocol.frames import encode
 from tests.attacks.intruder import Intruder, open_context, own_address, show

@@ -255,7 +255,7 @@ def test_what_others_wrote_does_not_repaint_the_screen(taskd: Taskd, daemon: Fak
 
 
 def test_a_key_goes_from_a_scheduler_to_a_worker(taskd: Taskd, home: Path, stdin: Callable[[str], None]) -> None:
-    from taskd.net.security import SchedulerKey
+    from taskd.net.tls import SchedulerKey
 
     path = home / "config" / "taskd" / "cluster.key"
     ran = taskd("key", "show")
@@ -281,7 +281,7 @@ def test_a_key_goes_from_a_scheduler_to_a_worker(taskd: Taskd, home: Path, stdin
 
 
 def test_an_import_replaces_nothing_unless_told(taskd: Taskd, home: Path, stdin: Callable[[str], None]) -> None:
-    from taskd.net.security import SchedulerKey
+    from taskd.net.tls import SchedulerKey
 
     first, second = SchedulerKey.generate(), SchedulerKey.generate()
     path = home / "config" / "taskd" / "cluster.key"

@@ -19,8 +19,8 @@ from msgspec.structs import replace
 
 from taskd.api.schema.live import Failure, Live, LiveCurves, LiveNode, LiveWait
 from taskd.api.schema.problems import ProblemView
-from taskd.cli.live_frame import frame
 from taskd.cli.output import cells
+from taskd.cli.status_screen import frame
 from tests.cli.conftest import ROOT, Taskd
 from tests.client.fake_daemon import FakeDaemon, problem
 

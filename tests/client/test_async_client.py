@@ -99,7 +99,7 @@ async def test_a_wait_ends_in_time_where_nobody_leads(client: AsyncClient, daemo
 
 
 async def test_a_wait_ends_in_time_where_the_daemon_is_silent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in ("call", "async_client"):
+    for module in ("request", "async_client"):
         monkeypatch.setattr(f"taskd.client.{module}.ANSWER_S", 0.01)
     with silent_daemon(tmp_path / "silent.sock"):
         async with AsyncClient(tmp_path / "silent.sock") as client:

@@ -168,7 +168,7 @@ def test_a_wait_may_be_very_long(client: Client, daemon: FakeDaemon, timeout: fl
 
 
 def test_a_long_wait_goes_in_steps(client: Client, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("taskd.client.call.STEP_S_MAX", 0.2)  # It bounds each request too, also on a busy machine.
+    monkeypatch.setattr("taskd.client.request.STEP_S_MAX", 0.2)  # It bounds each request too, also on a busy machine.
     found: list[object] = []
     held = client.submit("hold")
     thread = threading.Thread(target=lambda: found.append(held.result(timeout=1e10)))

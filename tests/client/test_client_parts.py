@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from taskd.client.answers import Result
-from taskd.client.call import ANSWER_S, ENDLESS, Call, Deadline, Patience, error_from, is_worth_repeating
 from taskd.client.directory import current_directory
 from taskd.client.errors import ApiError, ConnectionLost, NoDaemon, ProtocolError
 from taskd.client.ids import new_id
 from taskd.client.lines import LINE_BYTES_MAX, LineSplitter
+from taskd.client.models import Result
+from taskd.client.request import ANSWER_S, ENDLESS, Call, Deadline, Patience, error_from, is_worth_repeating
 from taskd.client.results import MapWindow, ResultReader
 from taskd.client.submission import Chunk, chunks, groups_of
 

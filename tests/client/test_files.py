@@ -11,8 +11,8 @@ from typing import Any, BinaryIO
 
 import pytest
 
-from taskd.client.answers import Result
 from taskd.client.files import Returned, TaskFiles
+from taskd.client.models import Result
 from taskd.client.transport import Transport
 from taskd.errors import Forbidden, InvalidRequest
 

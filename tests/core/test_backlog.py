@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from taskd.core import effects as fx
 from taskd.core import events as ev
 from taskd.core.disk import reads
-from taskd.core.leader import holdings
+from taskd.core.leader import task_cache
 from taskd.core.leader.explain import explain
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks import backlog
@@ -153,7 +153,7 @@ def test_tasks_that_a_worker_keeps_away_never_come_to_it(world: World, is_restar
 def test_however_many_shapes_come_back_only_a_few_readings_are_made_at_a_time(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(holdings, "PAGE_TASKS", 10)
+    monkeypatch.setattr(task_cache, "PAGE_TASKS", 10)
     ids = [task for amount in range(200) for task in world.submit(2, resources={"memory": amount})]
     world.crash(1)
     world.holds_reads = True
@@ -164,7 +164,7 @@ def test_however_many_shapes_come_back_only_a_few_readings_are_made_at_a_time(
     assert in_memory(world) == 0
     sizes = []
     while world.held_reads:
-        assert len(world.held_reads) <= holdings.PAGES_AT_ONCE
+        assert len(world.held_reads) <= task_cache.PAGES_AT_ONCE
         ((_, effect), *_) = world.held_reads
         assert isinstance(effect, fx.ReadRows)
         sizes.append(len(effect.ids))
@@ -279,9 +279,9 @@ def test_what_has_ended_while_it_was_read_is_read_once_more(world: World) -> Non
 
 def test_all_that_wait_can_be_explained(world: World) -> None:
     ids = world.submit(100)
-    holdings = world.scheduler.holdings
+    cache = world.scheduler.holdings
     for position, task_id in enumerate(ids):
-        task = holdings.tasks.get(task_id) or holdings.looked_up(world.hosts[1].rows[task_id])
+        task = cache.tasks.get(task_id) or cache.looked_up(world.hosts[1].rows[task_id])
         assert explain(world.scheduler, task).position == position
 
 

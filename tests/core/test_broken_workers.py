@@ -13,7 +13,7 @@ from taskd.core.leader.explain import Why, explain
 from taskd.core.leader.leader import Leader
 from taskd.core.leader.stalls import ExcludedWorker, excluded_workers, stalled_tasks
 from taskd.core.settings import SchedulerSettings
-from taskd.core.tasks import ready
+from taskd.core.tasks import ready_queue
 from taskd.core.tasks.arrays import entry_id
 from taskd.core.tasks.spec import Backoff, Outcome, TaskSpec, TaskState
 from tests.core.test_arrays import entries, submit
@@ -218,7 +218,7 @@ def test_an_excluded_worker_runs_other_tasks(owner: str) -> None:
 
 
 def test_an_exclusion_holds_when_side_lines_are_full(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ready, "SIDE_TASKS_MAX", 2)
+    monkeypatch.setattr(ready_queue, "SIDE_TASKS_MAX", 2)
     lab = Lab(2, 12, slots=1)
     array = submit(lab, 20)
     lab.finish(array)

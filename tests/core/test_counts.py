@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from taskd.core.tasks.shape import shape_key
+from taskd.core.tasks.scheduling_class import shape_key
 from taskd.core.tasks.spec import Backoff, Outcome, TaskState, decode_spec
 from tests.core.world import World, offer
 

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from taskd.core.election.election import DENIED_WAIT_S, GRANT_S, JOIN_S, LOST_WAIT_S, SPEAK_WAIT_S, Election
-from taskd.core.terms import EPOCH_JUMP_MAX, EPOCH_MAX, EPOCH_TOP
+from taskd.core.epochs import EPOCH_JUMP_MAX, EPOCH_MAX, EPOCH_TOP
 from taskd.protocol.messages import Leading, Role, Term
 from tests.core.world import info
 

@@ -9,15 +9,15 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from taskd.core.leader.holdings import Holdings
+from taskd.core.context import Common, Reign
 from taskd.core.leader.placement import RECALL_TASK_S_MIN, RECALL_WAITED_S, misplaced, place
-from taskd.core.leader.roster import PREFETCH_TASK_S_MAX, KnownWorker, Roster
-from taskd.core.leader.rules import PlacementRules
-from taskd.core.reign import Common, Reign
+from taskd.core.leader.placement_rules import PlacementRules
+from taskd.core.leader.task_cache import Holdings
+from taskd.core.leader.worker_registry import PREFETCH_TASK_S_MAX, KnownWorker, Roster
 from taskd.core.settings import SchedulerSettings
+from taskd.core.tasks.class_queue import rank_of
 from taskd.core.tasks.constraints import matches
-from taskd.core.tasks.line import rank_of
-from taskd.core.tasks.shape import NO_WORKER, Shape
+from taskd.core.tasks.scheduling_class import NO_WORKER, Shape
 from taskd.core.tasks.spec import Attempt, Record, TaskSpec, TaskState
 from taskd.core.tasks.task import Task
 from taskd.cron import next_after

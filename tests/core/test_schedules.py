@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from taskd.core import events as ev
-from taskd.core.disk.named import Named
+from taskd.core.disk.metadata import Named
 from taskd.core.disk.outbox import Outbox
 from taskd.core.effects import Commit
 from taskd.core.tasks.schedule import Schedule

@@ -8,18 +8,18 @@ import msgspec
 import pytest
 
 from taskd.core import events as ev
-from taskd.core.disk import named
-from taskd.core.election import claim
+from taskd.core.disk import metadata
+from taskd.core.election import candidate
 from taskd.core.leader import admission, schedules
 from taskd.core.leader.leader import Leader
-from taskd.core.leader.roster import KnownWorker
-from taskd.core.replication import sender
+from taskd.core.leader.worker_registry import KnownWorker
+from taskd.core.replication import page_sender
 from taskd.core.tasks.arrays import array_id
 from taskd.core.tasks.backlog import Backlog
 from taskd.core.tasks.demand import demand_of
 from taskd.core.tasks.job_numbers import SLURM_JOB
 from taskd.core.tasks.schedule import Schedule
-from taskd.core.tasks.shape import Shape
+from taskd.core.tasks.scheduling_class import Shape
 from taskd.core.tasks.spec import ArraySpec, Condition, TaskSpec, encode
 from taskd.errors import DiskFull, Overloaded
 from taskd.protocol import messages as msg
@@ -123,7 +123,7 @@ def test_a_shape_with_many_constraints_counts_several_times(monkeypatch: pytest.
 
 
 def test_a_new_leader_takes_in_a_few_shapes_in_each_turn(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(claim, "LOADED_AT_ONCE", 2)
+    monkeypatch.setattr(candidate, "LOADED_AT_ONCE", 2)
     world = cluster(World(), 1, 0)
     for number in range(7):
         assert accepts(world, "bob", queue=f"q{number}")
@@ -260,7 +260,7 @@ def test_an_owner_gets_new_job_numbers_on_the_next_day(monkeypatch: pytest.Monke
 def test_schedules_of_one_owner_leave_room_and_invented_owners_leave_the_reserve(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(named, "TOTAL_BYTES_MAX", 100 << 10)
+    monkeypatch.setattr(metadata, "TOTAL_BYTES_MAX", 100 << 10)
     world = cluster(World(), 1, 0)
     assert sum(sets_schedule(world, "bob", f"job{number}") for number in range(30)) == 10
     assert sets_schedule(world, "alice", "job")
@@ -274,7 +274,7 @@ def test_schedules_of_one_owner_leave_room_and_invented_owners_leave_the_reserve
 
 
 def test_replaced_and_removed_schedules_count_until_they_are_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(named, "TOTAL_BYTES_MAX", 40 << 10)
+    monkeypatch.setattr(metadata, "TOTAL_BYTES_MAX", 40 << 10)
     world = cluster(World(), 1, 0)
     assert 10 < sum(sets_schedule(world, "bob", "job") for _ in range(50)) < 30
     assert sets_schedule(world, "bob", "job", "")
@@ -288,7 +288,7 @@ def test_replaced_and_removed_schedules_count_until_they_are_forgotten(monkeypat
 
 
 def test_a_standby_gets_schedules_in_pages(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sender, "PAGE_BYTES", 1000)
+    monkeypatch.setattr(page_sender, "PAGE_BYTES", 1000)
     world = cluster(World(), 1, 0)
     for number in range(20):
         sets_schedule(world, "bob", f"job{number % 5}")

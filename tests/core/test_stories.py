@@ -10,8 +10,8 @@ from msgspec.structs import replace
 from taskd.core import effects as fx
 from taskd.core import events as ev
 from taskd.core.leader.explain import explain
-from taskd.core.seals import FORGED_MAX, Seal
 from taskd.core.settings import SchedulerSettings
+from taskd.core.signing import FORGED_MAX, Seal
 from taskd.core.tasks.demand import Demand
 from taskd.core.tasks.spec import Backoff, Outcome, TaskSpec, TaskState, encode
 from taskd.errors import NoLeader, Overloaded, Unavailable

@@ -9,7 +9,7 @@ from taskd.core import effects as fx
 from taskd.core import events as ev
 from taskd.core.tasks.spec import Outcome, TaskSpec, decode_report, encode, units
 from taskd.core.worker.outcomes import FINISHED_BYTES_MAX, TELL_S
-from taskd.core.worker.room import SCANNED_MAX
+from taskd.core.worker.run_queue import SCANNED_MAX
 from taskd.core.worker.worker import (
     INTERRUPTED_S,
     INVENTORY_S,

@@ -17,8 +17,8 @@ from taskd.core import effects as fx
 from taskd.core import events as ev
 from taskd.core.node import Node
 from taskd.core.scheduler import Scheduler
-from taskd.core.seals import Seal
 from taskd.core.settings import SchedulerSettings
+from taskd.core.signing import Seal
 from taskd.core.tasks.schedule import ScheduledRun
 from taskd.core.tasks.spec import Outcome, Record, TaskSpec, TaskState, decode_record, encode, units
 from taskd.cron import next_after

@@ -11,9 +11,9 @@ import pytest
 
 from taskd.config.settings import Config, WorkerSection, load
 from taskd.core.tasks.constraints import matches, parse
-from taskd.daemon import work
-from taskd.daemon.capacity import default_labels, offer, resources, usable_cpus, usable_memory_bytes, usable_pids
-from taskd.daemon.work import task_user
+from taskd.daemon.worker import runners
+from taskd.daemon.worker.capacity import default_labels, offer, resources, usable_cpus, usable_memory_bytes, usable_pids
+from taskd.daemon.worker.runners import task_user
 from taskd.errors import ConfigError
 from taskd.protocol.messages import HandlerInfo
 from taskd.runner.base import Workplace
@@ -164,13 +164,13 @@ def test_this_machine_has_something_to_offer():
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="other users run tasks as themselves")
 def test_root_runs_tasks_as_the_packages_do_where_their_user_exists(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(work, "USUAL_TASK_USER", "no-such-user")
+    monkeypatch.setattr(runners, "USUAL_TASK_USER", "no-such-user")
     assert task_user(WorkerSection()) == ""
-    monkeypatch.setattr(work, "USUAL_TASK_USER", "daemon")
+    monkeypatch.setattr(runners, "USUAL_TASK_USER", "daemon")
     assert task_user(WorkerSection()) == "daemon"
     assert task_user(WorkerSection(task_user="self")) == "self"
 
 
 def test_only_the_service_runs_tasks_as_their_submitters(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="only the installed service"):
-        work._supervisor_client(Workplace(tmp_path, "", "00" * 16), WorkerSection(task_user="@submitter"))
+        runners._supervisor_client(Workplace(tmp_path, "", "00" * 16), WorkerSection(task_user="@submitter"))

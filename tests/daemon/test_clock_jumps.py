@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from taskd.daemon.clock_jumps import ACCEPTED_AFTER_S, ClockJumps
+from taskd.daemon.status.clock_jumps import ACCEPTED_AFTER_S, ClockJumps
 
 
 def texts(jumps: ClockJumps, offset_s: float, now: float) -> list[str]:

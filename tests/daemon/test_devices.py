@@ -10,7 +10,7 @@ import pytest
 from taskd.config.settings import WorkerSection
 from taskd.core.effects import Begin
 from taskd.core.tasks.spec import TaskSpec, units
-from taskd.daemon.devices import Devices
+from taskd.daemon.worker.devices import Devices
 from taskd.protocol.messages import AttemptKey, Offer, Term
 
 GPUS = "TASKD_RESOURCE_GPUS"

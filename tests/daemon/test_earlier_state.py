@@ -12,7 +12,7 @@ import pytest
 from taskd import paths
 from taskd.config.settings import NodeSection
 from taskd.daemon import earlier_state
-from taskd.daemon.state import StateDirectory, identify
+from taskd.daemon.state_dir import StateDirectory, identify
 from taskd.errors import ConfigError
 from taskd.protocol.messages import Role
 

@@ -16,16 +16,16 @@ from msgspec.structs import replace
 from taskd.api.schema.cluster import FreeRequest
 from taskd.api.service import Caller
 from taskd.config.settings import Config, NetworkSection
-from taskd.core.disk.named import Named
+from taskd.core.disk.metadata import Named
 from taskd.core.disk.outbox import Outbox
 from taskd.core.events import NewTask
 from taskd.core.tasks.spec import FilesSpec, Report, ReturnedFiles, TaskSpec, TaskState, encode
 from taskd.daemon import files as files_module
 from taskd.daemon.files import Files
-from taskd.daemon.hub import Hub
 from taskd.daemon.shell import Shell
+from taskd.daemon.subscriptions import Hub
 from taskd.errors import FilesMissing
-from taskd.files.store import SENDER_SUFFIX, Sender
+from taskd.fileserver.blob_store import SENDER_SUFFIX, Sender
 from taskd.net.keyring import Keys
 from taskd.net.mesh import Mesh, PeerView
 from taskd.protocol.messages import NamedRow, NodeInfo, TaskRow

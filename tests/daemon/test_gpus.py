@@ -11,8 +11,8 @@ import pytest
 
 from taskd.config.settings import WorkerSection
 from taskd.core.tasks.constraints import matches, parse
-from taskd.daemon.devices import Devices
-from taskd.daemon.gpus import GpuMonitor
+from taskd.daemon.worker.devices import Devices
+from taskd.daemon.worker.gpus import GpuMonitor
 from taskd.protocol.messages import GpuUsage
 from taskd.runner.supervisor_client import SupervisorClient
 from taskd.supervisor import messages as msg

@@ -8,8 +8,8 @@ from pathlib import Path
 
 from prometheus_client.metrics_core import Metric
 
-from taskd.daemon.metrics import NodeCollector
 from taskd.daemon.shell import Shell
+from taskd.daemon.status.metrics import NodeCollector
 from tests.daemon.test_shell import head, store  # noqa: F401  # fixtures
 
 ROOT = Path(__file__).parents[2]

@@ -9,8 +9,8 @@ from typing import Any, cast
 
 import pytest
 
-from taskd.api.server.budgets import Budgets
 from taskd.api.server.https import CERTIFICATE_NAME
+from taskd.api.server.rate_limits import Budgets
 from taskd.api.service import Service
 from taskd.config.settings import load
 from taskd.daemon import https as https_module

@@ -16,8 +16,8 @@ from taskd.api.dispatch import error_response
 from taskd.api.service import ApiRequest, ApiResponse
 from taskd.core.effects import Begin
 from taskd.core.tasks.spec import Condition, FilesSpec, Outcome, Report, TaskSpec
-from taskd.daemon import inputs as inputs_module
-from taskd.daemon.inputs import Inputs
+from taskd.daemon.worker import inputs as inputs_module
+from taskd.daemon.worker.inputs import Inputs
 from taskd.errors import NoLeader, NotFound, TaskdError
 from taskd.protocol.messages import AttemptEnded, AttemptStarted, id_text
 from taskd.runner.base import ended

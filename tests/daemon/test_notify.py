@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from taskd.daemon.service_manager import Notifier
+from taskd.daemon.sd_notify import Notifier
 
 
 @pytest.fixture(params=["path", "abstract"])
@@ -61,7 +61,7 @@ def test_without_a_manager_nothing_happens(name):
 
 def test_a_manager_that_does_not_read_does_not_hold_us_up(manager, monkeypatch):
     channel, environ = manager
-    monkeypatch.setattr("taskd.daemon.service_manager.SEND_TIMEOUT_S", 0.01)
+    monkeypatch.setattr("taskd.daemon.sd_notify.SEND_TIMEOUT_S", 0.01)
     notifier = Notifier(environ)
     sent = 0
     while notifier.watchdog():

@@ -11,10 +11,10 @@ import pytest
 from taskd.api.bodies import LINES, error_body
 from taskd.api.dispatch import error_response
 from taskd.api.service import ApiRequest, ApiResponse, Caller
-from taskd.daemon.hub import Hub
 from taskd.daemon.relay import relay as relay_module
 from taskd.daemon.relay.calls import BrokenOff, PeerLost
 from taskd.daemon.relay.relay import Relay
+from taskd.daemon.subscriptions import Hub
 from taskd.errors import NoLeader, NotFound, Stopping, Unavailable
 from taskd.protocol.messages import NodeInfo, Term
 

@@ -11,8 +11,8 @@ import pytest
 
 from taskd.backup_file import FORMAT, BackupFile, Manifest, head, tail
 from taskd.core.tasks.spec import TaskState
-from taskd.daemon.restore import restore
-from taskd.daemon.state import StateDirectory, identify
+from taskd.daemon.admin.restore import restore
+from taskd.daemon.state_dir import StateDirectory, identify
 from taskd.errors import AlreadyRunning, Conflict, StoreError
 from taskd.store.sqlite import schema
 from taskd.store.sqlite.snapshot import snapshot

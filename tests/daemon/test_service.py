@@ -16,18 +16,18 @@ from taskd.core import events as ev
 from taskd.core.disk.nodes import AWAY_MAX_S, KnownNodes
 from taskd.core.disk.outbox import Outbox
 from taskd.core.effects import Change
-from taskd.core.replication.standbys import StandbyView
+from taskd.core.replication.standby_tracker import StandbyView
 from taskd.core.tasks.counts import Counts
 from taskd.core.tasks.spec import Record, TaskSpec, TaskState, encode
-from taskd.daemon import cluster_view as views_module
 from taskd.daemon import service as service_module
-from taskd.daemon.closing import no_worker
-from taskd.daemon.hub import Hub
 from taskd.daemon.relay.executors import ExecutorEnds
 from taskd.daemon.service import DaemonService
 from taskd.daemon.shell import Answered, monotonic
+from taskd.daemon.status import cluster_view as views_module
+from taskd.daemon.subscriptions import Hub
+from taskd.daemon.worker.availability import no_worker
 from taskd.errors import DiskFull, NoLeader, Unavailable
-from taskd.net.obstacles import Obstacles
+from taskd.net.dial_errors import Obstacles
 from taskd.protocol.messages import HandlerInfo, NodeInfo, NodeRow, TaskRow, Term
 
 OWN, OTHER, THIRD, WORKER = 5, 1, 8, 9

@@ -18,14 +18,14 @@ from taskd.core import effects as fx
 from taskd.core import events as ev
 from taskd.core import scheduler
 from taskd.core.node import Node
-from taskd.core.replication.standbys import StandbyView
+from taskd.core.replication.standby_tracker import StandbyView
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.backlog import Backlog
 from taskd.core.tasks.spec import TaskSpec, encode
 from taskd.daemon import shell as shell_module
-from taskd.daemon.hub import Hub
-from taskd.daemon.metrics import NodeCollector
 from taskd.daemon.shell import Answered, Shell
+from taskd.daemon.status.metrics import NodeCollector
+from taskd.daemon.subscriptions import Hub
 from taskd.errors import NoRoom, StoreError, Unavailable
 from taskd.protocol import messages as msg
 

@@ -9,7 +9,7 @@ import pytest
 from taskd.config.settings import WorkerSection
 from taskd.core.effects import Begin
 from taskd.core.tasks.spec import ErrorInfo, TaskSpec
-from taskd.daemon.software import Software
+from taskd.daemon.worker.software import Software
 from taskd.protocol.messages import AttemptKey, Term
 
 KEY = AttemptKey(bytes(16), 1, Term(1, 2, 3), 4)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from taskd.daemon.usage import UsageMeter, is_large_change
+from taskd.daemon.worker.usage import UsageMeter, is_large_change
 from taskd.protocol.messages import GpuUsage, Usage
 
 GPU = GpuUsage("0", "T4", 1600, 0, 0.0, is_used_outside=False)

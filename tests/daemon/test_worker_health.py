@@ -13,8 +13,8 @@ import pytest
 
 from taskd.core.effects import Begin
 from taskd.core.tasks.spec import HttpCall, Outcome, TaskSpec, error_info
-from taskd.daemon import worker_health
-from taskd.daemon.worker_health import TRIES_MAX, WorkerHealth
+from taskd.daemon.worker import health
+from taskd.daemon.worker.health import TRIES_MAX, WorkerHealth
 from taskd.protocol.messages import AttemptEnded
 from taskd.runner.base import not_started
 from taskd.runner.http import HttpKind
@@ -26,8 +26,8 @@ from tests.runner.stage import Stage, new_key, until
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("CHECK_S", "RETRY_S", "RECOVERY_S"):
-        monkeypatch.setattr(worker_health, name, 0.02)
-    monkeypatch.setattr(worker_health, "ANSWER_WAIT_S", 60.0)
+        monkeypatch.setattr(health, name, 0.02)
+    monkeypatch.setattr(health, "ANSWER_WAIT_S", 60.0)
 
 
 @asynccontextmanager

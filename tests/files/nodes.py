@@ -13,12 +13,12 @@ from pathlib import Path
 import msgspec
 
 from taskd.config.settings import Config, NodeSection, SchedulerSection
-from taskd.files.copies import Comparison
 from taskd.files.keys import task_key
-from taskd.files.process import MESSAGE_BYTES_MAX, Setup, main
-from taskd.files.schedulers import Cluster, FilesPort
+from taskd.fileserver.main import MESSAGE_BYTES_MAX, Setup, main
+from taskd.fileserver.replication import Comparison
+from taskd.fileserver.schedulers import Cluster, FilesPort
 from taskd.net.keyring import Keys, Ring, server_name
-from taskd.net.security import Key, SchedulerKey
+from taskd.net.tls import Key, SchedulerKey
 from taskd.protocol.messages import NodeInfo, Role
 
 KEY = SchedulerKey(bytes(range(32)))

@@ -8,8 +8,8 @@ from concurrent.futures.process import BrokenProcessPool
 
 import pytest
 
-from taskd.client.answers import Fault, Result
 from taskd.client.errors import TaskFailed
+from taskd.client.models import Fault, Result
 from taskd.futures.outcomes import Outcomes, WorkerCrashed, error_of_task
 
 

@@ -12,7 +12,7 @@ import time
 from pathlib import Path
 
 from taskd import version
-from taskd.core.worker.room import Room
+from taskd.core.worker.run_queue import Room
 from taskd.protocol import messages
 
 if __name__ == "__main__":

@@ -73,7 +73,7 @@ def process_of(daemon: Daemon) -> int:
     home = f"TEST_HOME={daemon.home}\0".encode()
     for path in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):
-            if b"taskd.files.process" in (path / "cmdline").read_bytes() and home in (path / "environ").read_bytes():
+            if b"taskd.fileserver.main" in (path / "cmdline").read_bytes() and home in (path / "environ").read_bytes():
                 return int(path.name)
     raise AssertionError("no process")
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from taskd.net.keyring import Keys
-from taskd.net.security import SchedulerKey
+from taskd.net.tls import SchedulerKey
 from tests.integration.cluster import Cluster, Daemon, eventually, free_port
 
 ALONE = {"TASKD_NETWORK_MDNS": "false"}

@@ -70,7 +70,7 @@ def file_process(daemon: Daemon) -> int:
     assert daemon.process is not None
     tasks = Path(f"/proc/{daemon.process.pid}/task")
     children = [int(pid) for path in tasks.glob("*/children") for pid in path.read_text().split()]
-    return next(pid for pid in children if b"taskd.files.process" in Path(f"/proc/{pid}/cmdline").read_bytes())
+    return next(pid for pid in children if b"taskd.fileserver.main" in Path(f"/proc/{pid}/cmdline").read_bytes())
 
 
 def has_unread_request(pid: int) -> bool:

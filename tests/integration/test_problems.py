@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from taskd.net.security import SchedulerKey
+from taskd.net.tls import SchedulerKey
 from tests.integration.cluster import Cluster, Daemon, Events, eventually, free_port
 from tests.integration.problems import assert_all_well, assert_leaves, assert_shown, problems_of
 from tests.integration.replicas import replicas

@@ -12,7 +12,7 @@ import sys
 from pathlib import Path
 
 from taskd.net.keyring import Keys
-from taskd.net.security import SchedulerKey
+from taskd.net.tls import SchedulerKey
 from tests.integration.cluster import LOOPBACK, Cluster, Daemon, eventually, free_port
 
 ALONE = {**LOOPBACK, "TASKD_NETWORK_MDNS": "false"}

@@ -11,7 +11,7 @@ from typing import Any
 from taskd.core.events import PeerDown, PeerUp, Received
 from taskd.net.keyring import Keys
 from taskd.net.mesh import Mesh
-from taskd.net.security import Key, SchedulerKey
+from taskd.net.tls import Key, SchedulerKey
 from taskd.protocol.messages import Message, NodeInfo, Role
 
 WAIT_S = 20.0  # Never reached, unless something is broken.

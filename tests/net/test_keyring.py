@@ -10,7 +10,7 @@ import pytest
 
 from taskd.errors import ConfigError
 from taskd.net.keyring import Keys, Replaced, Ring, load_keys, parse_keys
-from taskd.net.security import SchedulerKey
+from taskd.net.tls import SchedulerKey
 from tests.net.peers import KEY, OTHER_KEY, WAIT_S, Node, Peers
 
 OLD, NEW = KEY, OTHER_KEY

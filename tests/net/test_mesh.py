@@ -18,14 +18,14 @@ import uvloop
 
 from taskd.core.events import Collided, PeerDown, PeerUp, Received
 from taskd.errors import ConfigError
+from taskd.net import address_book as hints_module
 from taskd.net import connection as connection_module
-from taskd.net import gate as gate_module
-from taskd.net import hints as hints_module
+from taskd.net import handshake_limits as gate_module
 from taskd.net.connection import BANNER, STEP_S, Connection
+from taskd.net.dial_errors import REMEMBERED_S
 from taskd.net.dialing import Dialer, split_address
-from taskd.net.neighbours import _may_dial
-from taskd.net.obstacles import REMEMBERED_S
-from taskd.net.security import Authority, Credentials, _derive
+from taskd.net.peer_exchange import _may_dial
+from taskd.net.tls import Authority, Credentials, _derive
 from taskd.protocol import messages as msg
 from taskd.protocol.frames import FRAME_BYTES_MAX, FrameReader, encode
 from tests.net.peers import KEY, OTHER_KEY, WAIT_S, Node, Peers, until

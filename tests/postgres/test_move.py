@@ -12,7 +12,7 @@ from uuid import UUID
 import apsw
 import pytest
 
-from taskd.daemon.moving import move_back
+from taskd.daemon.admin.migrate import move_back
 from taskd.errors import StoreError
 from tests.integration.cluster import Cluster, cluster
 from tests.integration.replicas import replicas, store_of

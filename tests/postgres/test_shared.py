@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from taskd.daemon.moving import check
+from taskd.daemon.admin.migrate import check
 from taskd.errors import StoreError
 from tests.integration.cluster import Daemon, cluster, eventually
 from tests.integration.replicas import Replicas, replicas

@@ -24,8 +24,8 @@ from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, TaskSpec, decode_r
 from taskd.protocol.messages import AttemptEnded, AttemptKey, AttemptStarted, Term
 from taskd.runner.base import Workplace, base_environment
 from taskd.runner.commands import CommandKind, held_notes
-from taskd.runner.output.archive import Stream
 from taskd.runner.output.output import Output
+from taskd.runner.output.retention import Stream
 from taskd.runner.supervisor_client import SupervisorClient
 from taskd.supervisor.main import SupervisorSettings
 from taskd.supervisor.messages import Configure, Connect

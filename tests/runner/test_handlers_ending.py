@@ -86,7 +86,7 @@ async def test_a_death_between_calls_costs_nothing(stage: HandlerStage) -> None:
 async def test_processes_that_die_at_their_start_are_started_again_later(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("taskd.runner.handlers.fleet.BACKOFF_S_MIN", 0.001)
+    monkeypatch.setattr("taskd.runner.handlers.process_manager.BACKOFF_S_MIN", 0.001)
     async with HandlerStage(tmp_path, modules=("moody",)) as stage:
         bad = stage.place.socket + ".bad"
         os.mkfifo(bad)

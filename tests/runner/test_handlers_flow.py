@@ -10,7 +10,7 @@ import pytest_asyncio
 
 from taskd.core.effects import Begin
 from taskd.core.tasks.spec import Outcome, TaskSpec
-from taskd.runner.handlers.printed import KEPT_BYTES_MAX
+from taskd.runner.output.memory_capture import KEPT_BYTES_MAX
 from tests.runner.handler_stage import HandlerStage, result_of
 from tests.runner.stage import new_key, until
 

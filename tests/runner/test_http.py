@@ -22,7 +22,7 @@ from taskd.protocol.messages import AttemptKey
 from taskd.runner.base import Workplace
 from taskd.runner.http import DirectCalls, HttpCalls, HttpKind
 from taskd.runner.http_processes import CallsAsTaskUser
-from taskd.web.peer import user_of
+from taskd.web.socket_owner import user_of
 from tests.runner.handler_stage import python_for_everybody
 from tests.runner.stage import USER, WAIT_S, Audience, End, descendants, is_ours, needs_root, new_key, supervisor_client
 

@@ -15,10 +15,10 @@ import pytest
 from taskd.core.tasks.spec import OUTPUT_TAIL_BYTES, REPORTS_KEPT, Outcome
 from taskd.ipc.frames import close_all
 from taskd.protocol.messages import AttemptKey
-from taskd.runner.handlers.printed import WrittenOutput
-from taskd.runner.output.archive import Archive, Stream
 from taskd.runner.output.capture import Capture
+from taskd.runner.output.memory_capture import WrittenOutput
 from taskd.runner.output.output import Output
+from taskd.runner.output.retention import Archive, Stream
 from taskd.supervisor.messages import Configure
 from taskd.supervisor.output import OutputCopier, OutputLost
 from tests.runner.stage import WAIT_S, Stage, new_key

@@ -12,7 +12,7 @@ from unittest.mock import Mock
 import pytest
 
 from taskd import user_pool
-from taskd.api.server import peers
+from taskd.api.server import unix_auth
 from taskd.api.service import Caller
 from taskd.errors import Forbidden
 from taskd.supervisor.owner_users import OwnerUsers
@@ -65,6 +65,6 @@ def test_a_worker_key_cannot_use_up_the_pool(leases: Leases) -> None:
 def test_on_the_api_a_task_counts_as_its_owner(leases: Leases, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(user_pool, "Leases", lambda: leases)
     name = name_for(OwnerUsers(leases, ()), "root", "worker")
-    assert peers._owner_of(name) == Caller("root", is_admin=False, origin="worker")
+    assert unix_auth._owner_of(name) == Caller("root", is_admin=False, origin="worker")
     with pytest.raises(Forbidden):
-        peers._owner_of(NAMES[1])
+        unix_auth._owner_of(NAMES[1])

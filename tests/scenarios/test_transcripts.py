@@ -16,7 +16,7 @@ from taskd.core import effects as fx
 from taskd.core import events as ev
 from tests.core.test_take_over import cluster, submit
 from tests.core.world import Host, World
-from tests.sim.brief import brief
+from tests.sim.trace_format import brief
 
 HERE = Path(__file__).parent
 

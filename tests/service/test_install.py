@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from taskd.errors import ConfigError
-from taskd.service import steps
-from taskd.service.files import File
+from taskd.install import steps
+from taskd.install.unit_files import File
 
 PROGRAM = "/opt/taskd/bin/taskd"
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="installing takes root")
@@ -178,7 +178,7 @@ def test_what_runs_without_being_enabled_is_not_purged(
 @needs_root
 @needs_systemd
 def test_what_the_systems_package_has_is_not_written_again(image: Path) -> None:
-    from taskd.service.files import files
+    from taskd.install.unit_files import files
 
     for file in files(["/usr/bin/taskd"], is_package=True):
         path = image / file.path

@@ -13,7 +13,7 @@ import pytest
 
 from taskd.config import settings as config
 from taskd.errors import ConfigError
-from taskd.service.files import NEEDRESTART, PROGRAM, check_reachable, check_trusted, files, settings_file
+from taskd.install.unit_files import NEEDRESTART, PROGRAM, check_reachable, check_trusted, files, settings_file
 
 needs_systemd = pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="there is no systemd-analyze here")
 

@@ -20,13 +20,13 @@ def main() -> int:
         "--trace", action="store_true", help="print everything that happens; of many seeds, of bad ones"
     )
     parser.add_argument("--lines", type=int, default=60, help="how many lines of the trace of a bad seed")
-    parser.add_argument("--plant", default="", help="plant a bug; see plants.py")
-    parser.add_argument("--script", default="", help="play the scripted world of this name; see coincidences.py")
+    parser.add_argument("--plant", default="", help="plant a bug; see mutants.py")
+    parser.add_argument("--script", default="", help="play the scripted world of this name; see scripted_cases.py")
     parser.add_argument("--teeth", action="store_true", help="the table of all planted bugs")
     parser.add_argument("--digest", action="store_true", help="print a hash of the whole trace")
     arguments = parser.parse_args()
     if arguments.teeth:
-        from tests.sim.teeth import print_table
+        from tests.sim.mutation_score import print_table
 
         return print_table(arguments.seeds if arguments.seeds > 1 else 5000, arguments.jobs)
     if arguments.script:
@@ -43,8 +43,8 @@ def main() -> int:
 
 
 def _play_script(arguments: argparse.Namespace) -> int:
-    from tests.sim.coincidences import play_script
-    from tests.sim.plants import planted
+    from tests.sim.mutants import planted
+    from tests.sim.scripted_cases import play_script
 
     with planted(arguments.plant) if arguments.plant else nullcontext():
         result = play_script(arguments.script, arguments.seed, is_traced=arguments.trace)

@@ -26,7 +26,7 @@ def _one(item: tuple[int, str, bool]) -> Result:
     seed, plant, is_traced = item
     if not plant:
         return run(seed, is_traced=is_traced)
-    from tests.sim.plants import planted
+    from tests.sim.mutants import planted
 
     with planted(plant):
         return run(seed, is_traced=is_traced)

@@ -18,8 +18,8 @@ from taskd.core.leader.exclusion import FAILURES_MAX
 from taskd.core.leader.stalls import stalled_tasks
 from taskd.core.tasks.arrays import entry_id
 from taskd.core.tasks.spec import ArraySpec, Backoff, TaskSpec, TaskState, encode
-from tests.sim.brief import short
 from tests.sim.sweeps import new_array
+from tests.sim.trace_format import short
 from tests.sim.violation import Violation
 from tests.sim.work import Plan
 

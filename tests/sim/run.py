@@ -14,11 +14,11 @@ from msgspec import Struct
 from taskd.core.settings import SchedulerSettings
 from tests.sim.disk import Database
 from tests.sim.faults import FAULTS, LATER, strike
+from tests.sim.final_checks import check_end, unfinished
 from tests.sim.host import LOOKED_AT_TWICE
-from tests.sim.referee import HARMLESS
+from tests.sim.invariants import HARMLESS
+from tests.sim.schedules import EVERY
 from tests.sim.sweeps import submit_linked
-from tests.sim.timetable import EVERY
-from tests.sim.verdict import check_end, unfinished
 from tests.sim.violation import Violation
 from tests.sim.world import World
 

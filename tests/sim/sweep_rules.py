@@ -13,13 +13,13 @@ from taskd.core.leader import arrays as arrays_module
 from taskd.core.tasks.arrays import entry_id, family_of, is_array, is_entry, number_of, numbers_from
 from taskd.core.tasks.spec import ArraySpec, Condition, TaskState
 from taskd.protocol.messages import Dot, TaskRow
-from tests.sim.brief import short
 from tests.sim.rows import is_final, record_of, spec_of
+from tests.sim.trace_format import short
 from tests.sim.violation import Violation
 
 if TYPE_CHECKING:
     from tests.sim.host import Host
-    from tests.sim.referee import Referee
+    from tests.sim.invariants import Referee
 
 Find = Callable[[bytes], TaskRow | None]
 _NAMES_OTHERS = b"\xa5after"  # In the msgpack of a spec that has conditions.

@@ -9,11 +9,11 @@ import sys
 import pytest
 
 from taskd.protocol import messages as msg
-from tests.sim.coincidences import COINCIDENCES, play_script
 from tests.sim.deaths import DRAINED, FIRST, SECOND, SENT, play_death
-from tests.sim.plants import PLANTS, planted
+from tests.sim.mutants import PLANTS, planted
+from tests.sim.mutation_score import COMMON_SEEDS, catch
 from tests.sim.run import run
-from tests.sim.teeth import COMMON_SEEDS, catch
+from tests.sim.scripted_cases import COINCIDENCES, play_script
 
 SEEDS = 100
 
@@ -53,7 +53,7 @@ def test_a_seed_replays_the_same_world_whatever_the_order_of_hashes(seed: int) -
 @pytest.mark.parametrize("name", [name for name in PLANTS if name not in COINCIDENCES])
 def test_a_planted_bug_is_noticed(name: str) -> None:
     result = catch(name)
-    assert result is not None, f"{COMMON_SEEDS} worlds do not notice it: write one that does, in coincidences.py"
+    assert result is not None, f"{COMMON_SEEDS} worlds do not notice it: write one that does, in scripted_cases.py"
     assert result.invariant != "core", f"the plant does not fit the core any more: {result.text}"
 
 

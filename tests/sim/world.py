@@ -12,17 +12,17 @@ from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.access import guards
 from taskd.core.tasks.spec import units
 from taskd.protocol import messages as msg
-from tests.sim.brief import brief
 from tests.sim.clients import Clients
 from tests.sim.disk import Database
 from tests.sim.engine import Engine
 from tests.sim.host import UTC_S, Host
-from tests.sim.neighbours import Neighbours
+from tests.sim.invariants import Referee
 from tests.sim.network import Way
 from tests.sim.placement import MEMORY, Placement
-from tests.sim.referee import Referee
+from tests.sim.schedules import Timetable
 from tests.sim.shared import SharedDatabase
-from tests.sim.timetable import Timetable
+from tests.sim.tenants import Neighbours
+from tests.sim.trace_format import brief
 from tests.sim.work import Plan
 
 RESTART_S = (0.1, 1.0)  # How soon the service manager starts a daemon again.

@@ -19,11 +19,11 @@ from aiohttp import web
 
 from taskd.api.dispatch import dispatch, error_response
 from taskd.api.routes import allowed_methods
-from taskd.api.server.bearers import Bearers
-from taskd.api.server.budgets import Budgets, Strangers
 from taskd.api.server.https import TlsListener
-from taskd.api.server.incoming import read_body, target_of
-from taskd.api.server.peers import Door
+from taskd.api.server.rate_limits import Budgets, Strangers
+from taskd.api.server.request_reader import read_body, target_of
+from taskd.api.server.token_auth import Bearers
+from taskd.api.server.unix_auth import Door
 from taskd.api.server.unix_socket import BACKLOG, open_socket
 from taskd.api.service import ApiRequest, ApiResponse, Caller, Service
 from taskd.api.streams import close_stream
@@ -66,8 +66,8 @@ async def serve(
     budgets: Budgets | None = None,
     pause_group: str = "",
 ) -> ApiServer:
-    """Serve on a Unix socket until closed. `mode` and `group` belong to its file and decide who may connect (peers.py).
-    Raises ConfigError if the path cannot be used or is not free."""
+    """Serve on a Unix socket until closed. `mode` and `group` belong to its file and decide who may connect
+    (unix_auth.py). Raises ConfigError if the path cannot be used or is not free."""
     listener, mode = open_socket(path, mode, group)
     server = ApiServer(service, Door(group, mode, pause_group), body_bytes_max, budgets)
     server.file = path

@@ -14,7 +14,7 @@ from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address
 from pathlib import Path
 
-from taskd.api.server.budgets import Strangers
+from taskd.api.server.rate_limits import Strangers
 from taskd.errors import ConfigError
 from taskd.private_files import changing, read_private, save_private
 

@@ -6,7 +6,7 @@ import os
 import socket
 from pathlib import Path
 
-from taskd.api.server.peers import group_id
+from taskd.api.server.unix_auth import group_id
 from taskd.errors import ConfigError
 
 BACKLOG = 512

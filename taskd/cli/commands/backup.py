@@ -83,8 +83,8 @@ def restore(
     """Put a backup into the state directory of a scheduler that is stopped."""
     from taskd import paths
     from taskd.config import settings as config
-    from taskd.daemon.restore import not_restored, require_key
-    from taskd.daemon.restore import restore as put_in_place
+    from taskd.daemon.admin.restore import not_restored, require_key
+    from taskd.daemon.admin.restore import restore as put_in_place
 
     settings = config.load(None, os.environ, {"node.key_file": key_file} if key_file else {})
     require_key(config.key_path(settings))

@@ -12,7 +12,7 @@ from taskd.cli.output import clean, name_of, note, plural, print_json, warn
 from taskd.cli.selection import filters, ids_argument, selection
 from taskd.cli.session import Session, talks
 from taskd.client import endpoints
-from taskd.client.call import Call
+from taskd.client.request import Call
 
 # The default for `taskd retry`. It does not run tasks again that somebody has cancelled.
 RETRIED_STATES = ["failed", "timed_out", "expired"]

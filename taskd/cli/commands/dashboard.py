@@ -104,7 +104,7 @@ def _has_screen() -> bool:
 
 def _ssh_command(port: int) -> str:
     """The command that brings the port to the computer of the user."""
-    from taskd.web.peer import user_name
+    from taskd.web.socket_owner import user_name
 
     # Of ssh: the address and port of the client, then those by which it has reached this machine.
     *_, host, ssh_port = os.environ.get("SSH_CONNECTION", f"{socket.gethostname()} 22").split()

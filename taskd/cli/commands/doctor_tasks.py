@@ -13,15 +13,15 @@ from pathlib import Path
 from typing import Any
 
 from taskd.cli.commands.doctor_machine import FAIL, NOTE, OK, Finding
-from taskd.cli.outcome import text_of
+from taskd.cli.exit_codes import text_of
 from taskd.cli.output import clean, plural
 from taskd.cli.session import Session
 from taskd.client import endpoints
-from taskd.client.answers import decode_result
-from taskd.client.call import Deadline
 from taskd.client.errors import ApiError
 from taskd.client.files import Returned, TaskFiles
 from taskd.client.ids import new_id
+from taskd.client.models import decode_result
+from taskd.client.request import Deadline
 from taskd.errors import TaskdError
 
 TIME_S_MAX = 30.0  # Longer than a worker needs to find out that it is out of order.

@@ -14,9 +14,9 @@ import click
 from taskd.cli.output import clean, json_text, short, state_text, warn
 from taskd.cli.session import Session, talks
 from taskd.client import endpoints
-from taskd.client.call import Call, Deadline
 from taskd.client.errors import ConnectionLost
 from taskd.client.lines import LineSplitter
+from taskd.client.request import Call, Deadline
 from taskd.errors import TaskdError
 
 SUBJECT_CHARS = len("durability")

@@ -7,8 +7,8 @@ import shlex
 
 import click
 
+from taskd.cli.exit_codes import print_warnings
 from taskd.cli.files import show_bytes, warn_of_missing
-from taskd.cli.outcome import print_warnings
 from taskd.cli.output import clean
 from taskd.cli.selection import id_argument
 from taskd.cli.session import Session, talks

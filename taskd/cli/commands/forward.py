@@ -9,7 +9,7 @@ import click
 
 from taskd.cli.output import clean, plural, warn
 from taskd.cli.parameters import DURATION
-from taskd.client.call import PATIENCE_S
+from taskd.client.request import PATIENCE_S
 from taskd.errors import ConfigError
 
 ROLE = "taskd-forward"  # The user of the systemd unit. PostgreSQL lets it in without a password, on the same machine.

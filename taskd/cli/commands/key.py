@@ -132,7 +132,7 @@ def rotate(grace: float | None, path: Path) -> None:
     present key is useless from the reload on.
     """
     from taskd.config.settings import load
-    from taskd.net.security import SchedulerKey
+    from taskd.net.tls import SchedulerKey
     from taskd.values import format_instant
 
     found = _load(path)

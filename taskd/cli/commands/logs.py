@@ -9,8 +9,8 @@ import sys
 import click
 
 from taskd.cli.commands.cancel import ENDED_STATES
+from taskd.cli.exit_codes import OUTPUT_MISSING
 from taskd.cli.following import BOTH, Printer, follow, print_output, raw_option, save_output
-from taskd.cli.outcome import OUTPUT_MISSING
 from taskd.cli.output import clean, note, plural, short, warn
 from taskd.cli.selection import id_argument
 from taskd.cli.session import Session, talks

@@ -10,8 +10,8 @@ from taskd.cli.output import clean, plural
 from taskd.cli.parameters import DURATION
 from taskd.cli.session import Session, talks, worker_beside
 from taskd.client import endpoints
-from taskd.client.call import Call
 from taskd.client.errors import ApiError
+from taskd.client.request import Call
 
 
 @click.command("pause", epilog="\b\nExamples:\n  taskd pause\n  taskd pause --for 2h --stop")

@@ -13,10 +13,10 @@ from typing import Any
 import click
 
 from taskd.cli.commands.submit import what_to_do
+from taskd.cli.exit_codes import OUTPUT_MISSING, exit_code_of, print_warnings, text_of
 from taskd.cli.files import check_words, is_input, warn_of_missing
 from taskd.cli.following import Printer, follow, raw_option
 from taskd.cli.grouped_help import GroupedCommand
-from taskd.cli.outcome import OUTPUT_MISSING, exit_code_of, print_warnings, text_of
 from taskd.cli.output import short, warn
 from taskd.cli.session import Session, talks
 from taskd.cli.submission import conditions, encode, refusal, task_options

@@ -48,8 +48,8 @@ It is safe to repeat. After an upgrade, repeat it to update the units.""",
 def install(roles: tuple[Role, ...], is_now: bool, program: str | None, is_dry: bool, root: str) -> None:
     """Have a daemon start with the machine."""
     from taskd.errors import ConfigError
-    from taskd.service.files import check_reachable, check_trusted, unit
-    from taskd.service.steps import Installation
+    from taskd.install.steps import Installation
+    from taskd.install.unit_files import check_reachable, check_trusted, unit
 
     if program is not None and not program.startswith("/"):
         raise ConfigError(f"--program {program}: give the whole path", field="program")
@@ -73,7 +73,7 @@ def install(roles: tuple[Role, ...], is_now: bool, program: str | None, is_dry: 
 @_root
 def remove(roles: tuple[Role, ...], is_purge: bool, is_dry: bool, root: str) -> None:
     """Stop a daemon and undo its installation; tasks, settings and key are kept."""
-    from taskd.service.steps import Installation
+    from taskd.install.steps import Installation
 
     Installation(Path(root), is_dry, click.echo).remove(roles, is_purge)
 
@@ -121,7 +121,7 @@ the files that it has made anywhere else.""",
 @click.argument("name")
 def free_user(name: str) -> None:
     """Let a system user run the tasks of another owner."""
-    from taskd.service import pool
+    from taskd.install import task_users
 
-    pool.free_user(name)
+    task_users.free_user(name)
     click.echo(f"{name} is free")

@@ -12,7 +12,7 @@ from typing import Any
 import click
 
 from taskd.cli.commands.list import took_s
-from taskd.cli.outcome import signal_text
+from taskd.cli.exit_codes import signal_text
 from taskd.cli.output import (
     amounts_text,
     clean,
@@ -31,7 +31,7 @@ from taskd.cli.progress import progress_text
 from taskd.cli.selection import for_each, id_argument
 from taskd.cli.session import Session, talks
 from taskd.client import endpoints
-from taskd.client.call import Deadline
+from taskd.client.request import Deadline
 from taskd.errors import TaskdError
 
 TAIL_LINES = 10

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import click
 
-from taskd import interpreter
+from taskd import subprograms
 
 COMMANDS = ("sbatch", "squeue", "scancel", "sacct", "srun", "sinfo")
 
@@ -26,6 +26,6 @@ def install(directory: Path) -> None:
         if path.exists() and b"taskd" not in path.read_bytes():
             raise click.UsageError(f"{path} is another program: choose a directory of your own")
         # Other shells drop functions that users have exported, such as `module`. With -p, $BASH_ENV is not read.
-        path.write_text(f'#!/bin/bash -p\nexec {shlex.join(interpreter.command("slurm", path.name))} "$@"\n')
+        path.write_text(f'#!/bin/bash -p\nexec {shlex.join(subprograms.command("slurm", path.name))} "$@"\n')
         path.chmod(0o755)
     click.echo(f'{", ".join(COMMANDS)} are in {directory}. To use them: export PATH="{directory}:$PATH"')

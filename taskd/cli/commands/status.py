@@ -15,11 +15,11 @@ from typing import Any
 
 import click
 
-from taskd.cli.live_frame import frame
 from taskd.cli.output import note, print_json
 from taskd.cli.session import Session, talks
+from taskd.cli.status_screen import frame
 from taskd.client import endpoints
-from taskd.client.call import is_worth_repeating
+from taskd.client.request import is_worth_repeating
 from taskd.errors import TaskdError
 from taskd.streams import unescaped
 

@@ -61,7 +61,7 @@ def move(url: str, state_dir: str | None, *, back: bool) -> None:
 def _tools() -> ModuleType:
     """What needs the driver. Raises ConfigError if that is missing."""
     try:
-        from taskd.daemon import moving
+        from taskd.daemon.admin import migrate
     except ModuleNotFoundError as error:
         raise ConfigError(f"{error.name} is missing: {sys.executable} -m pip install {error.name}") from None
-    return moving
+    return migrate

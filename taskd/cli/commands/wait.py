@@ -7,12 +7,12 @@ from typing import Any
 import click
 
 from taskd.cli.commands.cancel import ENDED_STATES
-from taskd.cli.outcome import TIMED_OUT
+from taskd.cli.exit_codes import TIMED_OUT
 from taskd.cli.output import warn
 from taskd.cli.parameters import DURATION
 from taskd.cli.selection import filters, ids_argument, selection
 from taskd.cli.session import Session, talks
-from taskd.client.call import Deadline
+from taskd.client.request import Deadline
 
 
 @click.command(

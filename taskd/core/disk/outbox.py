@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable
 
-from taskd.core.disk.recent import Recent
-from taskd.core.disk.seen import Seen
+from taskd.core.disk.recent_changes import Recent
+from taskd.core.disk.version_vector import Seen
 from taskd.core.effects import Announce, Change, Commit, Effect, Purge, Reply, Send
 from taskd.core.tasks.spec import NO_ATTEMPT, deciding_attempt
 from taskd.core.tasks.task import Task

@@ -1,7 +1,7 @@
 """Who should lead: the live scheduler with the lowest node id, if no leader is heard of any more.
 
 The low id says who should lead; terms say what is valid: every reign has its own, greater than all before it.
-This file knows which nodes are there and what they say; claim.py carries a claim through.
+This file knows which nodes are there and what they say; candidate.py carries a claim through.
 """
 
 from __future__ import annotations
@@ -10,8 +10,8 @@ from collections.abc import Iterator
 
 from msgspec import Struct
 
+from taskd.core.epochs import is_absurd
 from taskd.core.settings import LOST_WAIT_S
-from taskd.core.terms import is_absurd
 from taskd.protocol.messages import Leading, NodeInfo, Term
 
 JOIN_S = 0.6  # Long enough to hear of a scheduler on the LAN: discovery takes about 0.1 s, a handshake 0.02 s.

@@ -1,7 +1,7 @@
 """Who decides: this scheduler itself, another one that it follows as a standby, or none yet.
 
-Who should lead is decided in election.py, a claim is carried through in claim.py, and a reign is leader/leader.py. This
-file takes the scheduler from one to the next: following, claiming, leading, handing over, stepping down.
+Who should lead is decided in election.py, a claim is carried through in candidate.py, and a reign is leader/leader.py.
+This file takes the scheduler from one to the next: following, claiming, leading, handing over, stepping down.
 """
 
 from __future__ import annotations
@@ -11,15 +11,15 @@ from functools import partial
 from typing import Any
 
 from taskd.core import events as ev
+from taskd.core.context import Common, Reign
 from taskd.core.deadlines import earliest
 from taskd.core.disk.outbox import Continue
-from taskd.core.disk.seen import Seen
+from taskd.core.disk.version_vector import Seen
 from taskd.core.effects import AnnounceNode, Disconnect, Exit, Follow, Log, Reply
-from taskd.core.election.claim import Takeover
+from taskd.core.election.candidate import Takeover
 from taskd.core.election.election import JOIN_S, Election
-from taskd.core.election.pause import HAND_OVER_S, HEIR_WAIT_S, Pause, PauseReason
+from taskd.core.election.quiesce import HAND_OVER_S, HEIR_WAIT_S, Pause, PauseReason
 from taskd.core.leader.leader import Leader
-from taskd.core.reign import Common, Reign
 from taskd.core.replication.standby import Stage, Standby
 from taskd.errors import NoLeader
 from taskd.protocol import messages as msg

@@ -6,12 +6,12 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 
+from taskd.core.context import Reign
 from taskd.core.events import Submitted
-from taskd.core.reign import Reign
 from taskd.core.shares import share
 from taskd.core.tasks.counts import Counts
 from taskd.core.tasks.demand import Demand, demand_of
-from taskd.core.tasks.shape import SHAPES_MAX, ShapeKey, limits_of, weight_of
+from taskd.core.tasks.scheduling_class import SHAPES_MAX, ShapeKey, limits_of, weight_of
 
 LIMITS_MAX = 1000  # Names in use. They are listed in one answer.
 ARRAYS_MAX = 10_000  # Unfinished ones. Each turn looks at those that wait for room for their entries.

@@ -11,12 +11,12 @@ from itertools import chain, takewhile
 
 from msgspec import Struct
 
+from taskd.core.context import Reign
 from taskd.core.effects import Log, ReadEntries, ReadIds
 from taskd.core.events import EntriesRead, IdsRead, NewTask
+from taskd.core.leader.array_counts import Family
 from taskd.core.leader.exclusion import Exclusions
-from taskd.core.leader.families import Family
-from taskd.core.leader.ledger import Ledger
-from taskd.core.reign import Reign
+from taskd.core.leader.lifecycle import Ledger
 from taskd.core.tasks.arrays import count_of, entry_id, has_number, is_entry, number_of, numbers_from
 from taskd.core.tasks.spec import CANCELLED, CANCELLING, FAILED, RUNNING, SUCCEEDED, TaskSpec, encode
 from taskd.core.tasks.task import Task

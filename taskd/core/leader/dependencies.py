@@ -10,14 +10,14 @@ from collections import deque
 from collections.abc import Iterable
 from functools import partial
 
+from taskd.core.context import Have, Reign
 from taskd.core.effects import ReadStates
 from taskd.core.events import StatesRead
-from taskd.core.leader.ledger import Ledger
-from taskd.core.reign import Have, Reign
-from taskd.core.replication.standbys import Standbys
+from taskd.core.leader.lifecycle import Ledger
+from taskd.core.replication.standby_tracker import Standbys
 from taskd.core.tasks.arrays import ENTRIES_MAX, array_prefix, family_of, is_array, is_entry, number_of
 from taskd.core.tasks.backlog import ID_BYTES
-from taskd.core.tasks.packed import PackedSet
+from taskd.core.tasks.packed_set import PackedSet
 from taskd.core.tasks.spec import CANCELLED, EXPIRED, FAILED, SUCCEEDED, TIMED_OUT, WAITING, Condition, TaskSpec
 from taskd.core.tasks.task import Task
 from taskd.protocol.messages import TaskRow

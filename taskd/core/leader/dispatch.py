@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from math import inf
 
+from taskd.core.context import Reign
 from taskd.core.leader.exclusion import entries_at
-from taskd.core.leader.ledger import Ledger
+from taskd.core.leader.lifecycle import Ledger
 from taskd.core.leader.placement import RECALL_WAITED_S, misplaced, place
-from taskd.core.leader.roster import KnownWorker, Roster
-from taskd.core.leader.rules import PlacementRules
-from taskd.core.reign import Reign
+from taskd.core.leader.placement_rules import PlacementRules
+from taskd.core.leader.worker_registry import KnownWorker, Roster
 from taskd.core.tasks.spec import ASSIGNED
 from taskd.core.tasks.task import Task
 from taskd.protocol.messages import Assignment, Recall, Run

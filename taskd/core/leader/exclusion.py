@@ -12,8 +12,8 @@ from collections.abc import Iterator
 import msgspec
 from msgspec import Struct
 
-from taskd.core.leader.families import Families
-from taskd.core.leader.roster import KnownWorker, Roster
+from taskd.core.leader.array_counts import Families
+from taskd.core.leader.worker_registry import KnownWorker, Roster
 from taskd.core.tasks.retry import is_failure
 from taskd.core.tasks.spec import RUNNING, SUCCEEDED, Attempt, Outcome, decode_report
 from taskd.core.tasks.task import Task

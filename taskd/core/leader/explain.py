@@ -10,13 +10,13 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from taskd.core.leader.avoidance import AVOID_S, avoids_since_s
-from taskd.core.leader.roster import KnownWorker, Roster
-from taskd.core.leader.rules import PlacementRule, PlacementRules
+from taskd.core.leader.placement_rules import PlacementRule, PlacementRules
 from taskd.core.leader.stalls import deadlock_of
+from taskd.core.leader.worker_registry import KnownWorker, Roster
 from taskd.core.scheduler import Scheduler
 from taskd.core.tasks.access import WHY
 from taskd.core.tasks.constraints import FILES_LABEL, matches
-from taskd.core.tasks.shape import Cap, Shape
+from taskd.core.tasks.scheduling_class import Cap, Shape
 from taskd.core.tasks.spec import Outcome, TaskState
 from taskd.core.tasks.task import Task
 from taskd.protocol.messages import NOTHING_OFFERED

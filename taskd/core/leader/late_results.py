@@ -11,11 +11,11 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable
 
+from taskd.core.context import Have, Reign
 from taskd.core.effects import Forged
-from taskd.core.leader.ledger import Ledger
-from taskd.core.leader.roster import Roster
-from taskd.core.reign import Have, Reign
-from taskd.core.replication.standbys import Standbys
+from taskd.core.leader.lifecycle import Ledger
+from taskd.core.leader.worker_registry import Roster
+from taskd.core.replication.standby_tracker import Standbys
 from taskd.core.tasks.spec import Outcome
 from taskd.core.tasks.task import Task
 from taskd.protocol.messages import AttemptEnded, AttemptKey, Cancel, Finished, TaskRow

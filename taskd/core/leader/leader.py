@@ -1,6 +1,6 @@
 """The leader: takes submissions, hands attempts to workers, hears how they ended. Made by a claim, dropped at its end.
 
-What becomes of a task is decided in ledger.py, which worker it gets in placement.py, who leads in election.py. This
+What becomes of a task is decided in lifecycle.py, which worker it gets in placement.py, who leads in election.py. This
 file ties them to the messages of workers. Placement happens once a turn, in settle(), for all that the turn brought.
 """
 
@@ -12,26 +12,26 @@ from functools import partial
 from typing import Any
 
 from taskd.core import events as ev
+from taskd.core.context import Reign
 from taskd.core.deadlines import Deadlines, earliest
 from taskd.core.effects import AnnounceNode, Log, ReadOld, Reply
 from taskd.core.leader.admission import Admission
-from taskd.core.leader.adoption import Adoption
 from taskd.core.leader.arrays import Arrays
-from taskd.core.leader.caution import Caution
+from taskd.core.leader.at_most_once import Caution
 from taskd.core.leader.dependencies import Dependencies
 from taskd.core.leader.dispatch import STUCK_EVERY_S, Dispatch
-from taskd.core.leader.holdings import Holdings
-from taskd.core.leader.jobs import with_job_number
+from taskd.core.leader.job_counter import with_job_number
 from taskd.core.leader.late_results import LateResults
-from taskd.core.leader.ledger import Ledger
-from taskd.core.leader.order import Order
-from taskd.core.leader.roster import KnownWorker, Roster
-from taskd.core.leader.rules import PlacementRules
+from taskd.core.leader.lifecycle import Ledger
+from taskd.core.leader.placement_rules import PlacementRules
+from taskd.core.leader.policy import Order
+from taskd.core.leader.reconcile import Adoption
 from taskd.core.leader.schedules import Schedules
-from taskd.core.leader.upkeep import TIDY_S, Upkeep
-from taskd.core.reign import Reign
+from taskd.core.leader.task_cache import Holdings
+from taskd.core.leader.worker_expiry import TIDY_S, Upkeep
+from taskd.core.leader.worker_registry import KnownWorker, Roster
 from taskd.core.replication.merger import Merger
-from taskd.core.replication.standbys import Standbys
+from taskd.core.replication.standby_tracker import Standbys
 from taskd.core.tasks.backlog import Backlog
 from taskd.core.tasks.spec import RUNNING
 from taskd.core.tasks.task import Task
@@ -110,7 +110,7 @@ class Leader:
 
     def begin(self, others: list[msg.NodeInfo], now: float, *, is_behind: bool) -> None:
         """Everything is loaded: decide from now on. `others`: schedulers that are connected. `is_behind`: see
-        caution.py."""
+        at_most_once.py."""
         self._remember_schedulers(now)
         for node in others:
             if self._nodes.get(node.node_id) is None:

@@ -5,8 +5,8 @@ A client names the parent in each task. The leader believes it only while that t
 
 from __future__ import annotations
 
-from taskd.core.leader.holdings import Holdings
-from taskd.core.leader.roster import KnownWorker
+from taskd.core.leader.task_cache import Holdings
+from taskd.core.leader.worker_registry import KnownWorker
 from taskd.core.tasks.spec import RUNNING
 from taskd.core.tasks.task import Task
 

@@ -1,9 +1,10 @@
 """Which worker gets which task.
 
 The next task is of the queue with the highest priority, then of the owner who uses least; of that owner's tasks it is
-the best by priority and age (order.py). It goes to the worker that would be least loaded with it, by whatever is
+the best by priority and age (policy.py). It goes to the worker that would be least loaded with it, by whatever is
 scarcest there, so that it waits nowhere while another worker could begin it.
-A task that fits nowhere now does not hold back those of other shapes, except on one reserved worker (rules.py).
+A task that fits nowhere now does not hold back those of other shapes, except on one reserved worker
+(placement_rules.py).
 """
 
 from __future__ import annotations
@@ -12,11 +13,11 @@ from collections.abc import Iterable, Iterator
 from heapq import heapify, heappop, heappush, heapreplace
 from math import inf
 
-from taskd.core.leader.roster import KnownWorker, Roster, load_max
-from taskd.core.leader.rules import PlacementRules
-from taskd.core.tasks.line import Line, Rank
-from taskd.core.tasks.ready import ReadyQueue
-from taskd.core.tasks.shape import NO_WORKER, Cap, Shape
+from taskd.core.leader.placement_rules import PlacementRules
+from taskd.core.leader.worker_registry import KnownWorker, Roster, load_max
+from taskd.core.tasks.class_queue import Line, Rank
+from taskd.core.tasks.ready_queue import ReadyQueue
+from taskd.core.tasks.scheduling_class import NO_WORKER, Cap, Shape
 from taskd.core.tasks.spec import ASSIGNED
 from taskd.core.tasks.task import Task
 

@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from taskd.core.leader.parents import Parents
-from taskd.core.leader.roster import KnownWorker, Roster
-from taskd.core.tasks.line import Line, rank_of
-from taskd.core.tasks.ready import ReadyQueue
+from taskd.core.leader.worker_registry import KnownWorker, Roster
+from taskd.core.tasks.class_queue import Line, rank_of
+from taskd.core.tasks.ready_queue import ReadyQueue
 from taskd.core.tasks.task import Task
 
 

@@ -9,9 +9,9 @@ from typing import Literal
 
 from msgspec import Struct
 
+from taskd.core.context import Reign
 from taskd.core.deadlines import Deadlines
 from taskd.core.effects import AnnounceNode, StartRun
-from taskd.core.reign import Reign
 from taskd.core.tasks.schedule import MISSED, OVERLAPS, Schedule, ScheduledRun, decode_schedule, mark_name
 from taskd.protocol.messages import NamedRow
 

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from msgspec import Struct
 
 from taskd.core.leader.leader import Leader
-from taskd.core.leader.roster import KnownWorker
-from taskd.core.tasks.shape import Shape
+from taskd.core.leader.worker_registry import KnownWorker
+from taskd.core.tasks.scheduling_class import Shape
 from taskd.core.tasks.spec import ASSIGNED, RUNNING
 from taskd.core.tasks.task import Task
 

@@ -13,12 +13,12 @@ from functools import partial
 
 from msgspec import Struct
 
-from taskd.core.disk.seen import Seen
+from taskd.core.context import Reign
+from taskd.core.disk.version_vector import Seen
 from taskd.core.effects import AnnounceNode, Log, ReadIds, ReadRows, Superseded
 from taskd.core.events import IdsRead, RowsRead
-from taskd.core.leader.adoption import Adoption
-from taskd.core.reign import Reign
-from taskd.core.replication.join import join
+from taskd.core.leader.reconcile import Adoption
+from taskd.core.replication.merge_rules import join
 from taskd.core.tasks.spec import TaskState, decode_record
 from taskd.protocol.messages import Dot, NodeRow, Page, PageTaken, TaskRow, Term
 

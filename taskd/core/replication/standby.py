@@ -11,12 +11,12 @@ from __future__ import annotations
 
 from enum import Enum
 
-from taskd.core.disk.named import Named
+from taskd.core.disk.metadata import Named
 from taskd.core.disk.nodes import KnownNodes
 from taskd.core.disk.outbox import Continue, Outbox
-from taskd.core.disk.seen import Seen
+from taskd.core.disk.version_vector import Seen
 from taskd.core.effects import AnnounceRows, Log, Purge, Send
-from taskd.core.replication.sender import PageSender
+from taskd.core.replication.page_sender import PageSender
 from taskd.protocol import messages as msg
 
 

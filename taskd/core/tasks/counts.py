@@ -6,7 +6,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection
 
-from taskd.core.tasks.shape import ShapeKey, shape_key, weight_of
+from taskd.core.tasks.scheduling_class import ShapeKey, shape_key, weight_of
 from taskd.core.tasks.spec import TaskSpec, TaskState
 
 QUEUES_KEPT = 1024  # At least, before those that are empty are forgotten.

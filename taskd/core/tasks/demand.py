@@ -9,7 +9,7 @@ from msgspec import Struct
 from taskd.core.tasks.arrays import count_of
 from taskd.core.tasks.counts import items_bytes_of
 from taskd.core.tasks.job_numbers import SLURM_JOB
-from taskd.core.tasks.shape import ShapeKey, shape_key
+from taskd.core.tasks.scheduling_class import ShapeKey, shape_key
 from taskd.core.tasks.spec import TaskSpec
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from taskd.core.tasks.shape import Shape
+from taskd.core.tasks.scheduling_class import Shape
 from taskd.core.tasks.spec import (
     SUCCEEDED,
     TRANSITIONS,

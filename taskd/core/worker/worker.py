@@ -15,10 +15,10 @@ from msgspec.structs import replace
 from taskd.core import events as ev
 from taskd.core.deadlines import Deadlines, earliest
 from taskd.core.effects import Begin, Effect, Exit, Follow, Kill, Log, Send, Start, Terminate, WriteJournal
+from taskd.core.epochs import is_absurd
 from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, TaskSpec, decode_spec, encode
-from taskd.core.terms import is_absurd
 from taskd.core.worker.outcomes import OutcomeBatch, finished_messages
-from taskd.core.worker.room import Place, Room
+from taskd.core.worker.run_queue import Place, Room
 from taskd.protocol import messages as msg
 from taskd.protocol.messages import NOTHING_OFFERED
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from taskd.api.server.incoming import BODY_TIMEOUT_S
+from taskd.api.server.request_reader import BODY_TIMEOUT_S
 from taskd.errors import Overloaded, TaskdError, TooLarge, TooSlow
 from taskd.protocol import messages as msg
 

@@ -13,12 +13,12 @@ import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 
 from taskd.api.bodies import LINES, read_error
-from taskd.api.cluster import leader_changed
 from taskd.api.dispatch import says_no_leader
+from taskd.api.endpoints.cluster import leader_changed
+from taskd.api.endpoints.wait import shortened
 from taskd.api.routes import find_route
 from taskd.api.service import ApiRequest, ApiResponse
 from taskd.api.streams import close_stream
-from taskd.api.waiting import shortened
 from taskd.daemon.relay.calls import BrokenOff, Calls, PeerLost
 from taskd.daemon.relay.outputs import error_of
 from taskd.daemon.shell import Shell

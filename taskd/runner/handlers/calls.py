@@ -22,7 +22,7 @@ from taskd.hints import InvalidParams
 from taskd.json_form import class_name, to_json
 from taskd.runner.handlers.leftovers import LeftoverProcesses, LeftoverTasks, processes_warning, tasks_warning
 from taskd.runner.handlers.messages import Call
-from taskd.runner.handlers.printed import Printed
+from taskd.runner.output.memory_capture import Printed
 
 if TYPE_CHECKING:
     import asyncio

@@ -33,8 +33,8 @@ from taskd.runner.handlers.messages import (
     decode_to_pool,
     encode,
 )
-from taskd.runner.handlers.printed import WrittenOutput, read_written
 from taskd.runner.handlers.spawn import Spawned
+from taskd.runner.output.memory_capture import WrittenOutput, read_written
 from taskd.runner.supervisor_client import SupervisorClient
 from taskd.supervisor.messages import ProcessBegan, ProcessEnded
 

@@ -3,7 +3,7 @@
 Two sockets join them. On the *stream*, frames of a four-byte length and msgpack go down as Setup, then lists of Call,
 and come up as Ready, then lists of Done; the pool's end of file means "finish what you have, then leave". On the
 *control* socket each packet is one message, and is answered even while a call runs. What a process has done and not yet
-said is in memory that both share (page.py).
+said is in memory that both share (shared_memory.py).
 
 Calls are numbered from 1 as they are sent to a process, and begun in that order.
 """

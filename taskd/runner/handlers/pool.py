@@ -4,7 +4,7 @@ the daemon.
 Each process makes one call at a time. Where more calls come than there are processes, they wait in the processes, so
 that short ones follow each other without waking the daemon; they are taken back from a process whose call turns out to
 be long while another idles. A process that dies costs the one call that it was making an attempt: what had ended is
-known (page.py), what had not begun is begun elsewhere, and another process takes its place.
+known (shared_memory.py), what had not begun is begun elsewhere, and another process takes its place.
 
 What a handler can do wrong, and what becomes of its call: it raises, or returns what is no JSON: `exception`. It ends
 its process: `exit_nonzero`. It crashes it: `signal`, with the traceback in stderr. It exceeds its `--memory`: `oom`. It
@@ -34,8 +34,8 @@ from taskd.runner.base import (
     say,
 )
 from taskd.runner.handlers.child import Child, memory_limit
-from taskd.runner.handlers.fleet import Fleet, end_of, status_words
 from taskd.runner.handlers.messages import Advanced, Done, Ready, Setup
+from taskd.runner.handlers.process_manager import Fleet, end_of, status_words
 from taskd.runner.supervisor_client import SupervisorClient
 from taskd.supervisor.machine_check import MACHINE_ERROR
 from taskd.supervisor.shim import out_of_memory

@@ -5,7 +5,7 @@ code to run. A second thread, the watcher, answers the control socket while a ca
 would hold up, and keeps what handlers print within its bounds. It sleeps while the process idles.
 
 A result is sent when nothing is left to do, when FLUSH_S have passed since the last ones, before a call of a type that
-is not known to be short, and by the watcher otherwise. In the meantime it is safe in the page (page.py).
+is not known to be short, and by the watcher otherwise. In the meantime it is safe in the page (shared_memory.py).
 """
 
 from __future__ import annotations
@@ -49,8 +49,8 @@ from taskd.runner.handlers.messages import (
     decode_to_process,
     encode,
 )
-from taskd.runner.handlers.page import SharedPage
-from taskd.runner.handlers.printed import Printed
+from taskd.runner.handlers.shared_memory import SharedPage
+from taskd.runner.output.memory_capture import Printed
 
 FLUSH_S = 0.002  # Between two lots of results: waking the daemon costs as much as ten short calls.
 SHORT_S = 0.0005  # Calls of types that take longer than this never keep results waiting.

@@ -9,9 +9,9 @@ from contextlib import ExitStack
 
 import msgspec
 
-from taskd import interpreter
-from taskd.runner.handlers.page import SharedPage
-from taskd.runner.handlers.printed import make_file
+from taskd import subprograms
+from taskd.runner.handlers.shared_memory import SharedPage
+from taskd.runner.output.memory_capture import make_file
 from taskd.runner.supervisor_client import ProcessOwner, SupervisorClient
 from taskd.supervisor.messages import CommandLine, StartProcess
 
@@ -21,7 +21,8 @@ _encode = msgspec.msgpack.Encoder().encode
 
 class Spawned:
     """A handler process, and the worker's ends of what joins them: the stream and the control socket (messages.py),
-    neither blocking, the page (page.py), and the files that it writes its stdout and stderr to. Raises OSError."""
+    neither blocking, the page (shared_memory.py), and the files that it writes its stdout and stderr to. Raises
+    OSError."""
 
     def __init__(
         self, supervisor: SupervisorClient, environment: Mapping[str, str], mark: str, owner: ProcessOwner
@@ -46,8 +47,8 @@ class Spawned:
             theirs.pop_all()  # The supervisor gets them.
         variables = dict(environment)
         if not supervisor.is_for_others:  # Another user cannot read what our executable has unpacked.
-            variables = interpreter.environment(variables)
-        line = CommandLine(tuple(interpreter.command("handlers", *_FILES)), variables)
+            variables = subprograms.environment(variables)
+        line = CommandLine(tuple(subprograms.command("handlers", *_FILES)), variables)
         supervisor.start(StartProcess(self._name, _encode(line), len(given)), owner, given)
 
     def kill(self) -> None:

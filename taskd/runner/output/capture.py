@@ -13,8 +13,8 @@ import os
 from taskd.core.tasks.spec import OUTPUT_TAIL_BYTES
 from taskd.ipc.frames import close_all
 from taskd.protocol.messages import AttemptKey
-from taskd.runner.handlers.printed import WrittenOutput
-from taskd.runner.output.archive import STREAMS, Stream
+from taskd.runner.output.memory_capture import WrittenOutput
+from taskd.runner.output.retention import STREAMS, Stream
 
 
 class Capture:

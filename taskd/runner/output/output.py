@@ -1,5 +1,5 @@
-"""The output of commands on this worker: files while they run (capture.py), kept files afterwards (archive.py), and one
-way to read both, from any offset, to the end or for as long as an attempt runs.
+"""The output of commands on this worker: files while they run (capture.py), kept files afterwards (retention.py), and
+one way to read both, from any offset, to the end or for as long as an attempt runs.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ from collections.abc import AsyncIterator, Collection
 from pathlib import Path
 
 from taskd.protocol.messages import AttemptKey
-from taskd.runner.output.archive import STREAMS, Archive, Stream
 from taskd.runner.output.capture import Capture, attempt_of, first_kept
+from taskd.runner.output.retention import STREAMS, Archive, Stream
 
 CHUNK_BYTES = 64 << 10
 # How long a reader who follows waits before it looks again: short after news, longer in a lull.

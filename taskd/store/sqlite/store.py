@@ -20,7 +20,7 @@ from pathlib import Path
 import apsw
 import msgspec
 
-from taskd import interpreter
+from taskd import subprograms
 from taskd.core.effects import Commit
 from taskd.core.events import Loaded
 from taskd.core.tasks.arrays import number_of
@@ -325,10 +325,10 @@ def _start_process(path: Path, writer: bytes, *sockets: socket.socket) -> subpro
     files = [each.fileno() for each in sockets]
     try:
         return subprocess.Popen(
-            interpreter.command("store", path, writer.hex(), *files),
+            subprograms.command("store", path, writer.hex(), *files),
             stdin=subprocess.DEVNULL,
             pass_fds=files,
-            env=interpreter.environment(os.environ),
+            env=subprograms.environment(os.environ),
             process_group=0,  # The daemon handles a Ctrl-C at the terminal.
         )
     except OSError as error:

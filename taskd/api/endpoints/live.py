@@ -1,0 +1,136 @@
+"""What screens ask for that show the cluster now: the digest, failures by cause, and an array at a glance."""
+
+from __future__ import annotations
+
+import re
+from itertools import islice, takewhile
+
+from msgspec.structs import replace
+
+from taskd.api.array_results import Chains
+from taskd.api.bodies import answer
+from taskd.api.schema.live import ArrayMap, Failure, Failures, Me
+from taskd.api.schema.parameters import WholeNumber
+from taskd.api.schema.tasks import TaskView
+from taskd.api.selection import find_row
+from taskd.api.service import ApiRequest, ApiResponse, Service
+from taskd.api.streams import EVENTS_TYPE, server_sent
+from taskd.api.task_views import task_view
+from taskd.api.visibility import viewer
+from taskd.core.tasks.arrays import NUMBER_MAX, entry_id, has_number, is_array, is_entry, numbers_from
+from taskd.core.tasks.spec import SUCCEEDED, TaskState, decode_spec
+from taskd.errors import Conflict, NotFound
+from taskd.protocol.messages import TaskRow
+from taskd.store.base import DOCTOR_ID_START, Query
+
+FAILURES_MAX = 1000
+FAILURES_AT_ONCE = 100  # Rows in memory: each may have some MiB of params and output.
+FAILURES_AGE_S = 86_400.0
+SHARED_S = 3.0  # All who look within this time get the same answer.
+UNWELL = (int(TaskState.FAILED), int(TaskState.TIMED_OUT), int(TaskState.EXPIRED))
+CELLS_MAX = 10_000  # In one answer.
+LETTERS = {
+    TaskState.RUNNING: "r", TaskState.CANCELLING: "r", TaskState.SUCCEEDED: "s", TaskState.FAILED: "f",
+    TaskState.TIMED_OUT: "f", TaskState.EXPIRED: "f", TaskState.CANCELLED: "c",
+}  # fmt: skip
+
+FIRST = WholeNumber("first", "The number of the first entry that is shown", 0, NUMBER_MAX, 0)
+
+_NUMBER = re.compile(r"0x[0-9a-f]+|[0-9]+")
+
+
+async def me(request: ApiRequest, service: Service) -> ApiResponse:
+    """Who asks, and what they may do."""
+    caller = request.caller
+    return answer(Me(caller.user, caller.is_admin, caller.may_change))
+
+
+async def live(request: ApiRequest, service: Service) -> ApiResponse:
+    """The digest of the cluster, as server-sent events `tick`, at most two a second."""
+    stream = server_sent(service.live(request.caller), b"event: tick\ndata: %b\n\n".__mod__)
+    return ApiResponse(content_type=EVENTS_TYPE, stream=stream)
+
+
+# -- Failures ----------------------------------------------------------------------------------------------------------
+
+
+async def failures(request: ApiRequest, service: Service) -> ApiResponse:
+    """The newest failures that were not retried, by cause."""
+    key = ("failures", viewer(request.caller, service))
+    return await service.turns.shared(key, SHARED_S, lambda: _failures(service))
+
+
+async def _failures(service: Service) -> ApiResponse:
+    groups: dict[tuple[str, ...], list[TaskView]] = {}
+    since_s, seen = service.now_s() - FAILURES_AGE_S, 0
+    query = Query(states=UNWELL, skips_retried=True, with_entries=True, limit=FAILURES_AT_ONCE)
+    chains = Chains(service)
+    before: bytes | None = b""
+    while before is not None and seen < FAILURES_MAX:
+        rows, before = await service.scan(replace(query, before=before))
+        seen += len(rows)
+        # An array has failed because its entries have.
+        lately = [row for row in rows if row.finished_s > since_s and not is_array(row.id)]
+        lately = [row for row in lately if not row.id.startswith(DOCTOR_ID_START)]
+        left = [row for row in lately if not await _is_retried_entry(row, chains)]
+        for view in await service.turns.each(lambda row: task_view(row, service), left):
+            groups.setdefault(_cause(view), []).append(view)
+    found = [_failure(views) for views in groups.values()]
+    found.sort(key=lambda failure: failure.newest, reverse=True)
+    return answer(Failures(found, before is not None))
+
+
+async def _is_retried_entry(row: TaskRow, chains: Chains) -> bool:
+    """A retry of entries marks only their array, so the store cannot leave these entries out."""
+    entry = decode_spec(row.spec).entry if is_entry(row.id) else None
+    if entry is None:
+        return False
+    try:
+        chain = await chains.of(entry.array)
+    except NotFound:
+        return False  # The array was purged a moment ago.
+    newer = takewhile(lambda link: link.id != entry.array, chain)
+    return any(has_number(link.array, entry.number) for link in newer)
+
+
+def _cause(view: TaskView) -> tuple[str, ...]:
+    """What failures have in common that are shown as one. Numbers in messages differ between tasks."""
+    program = view.command.partition(" ")[0] if view.type == "command" else ""
+    return view.owner, view.type, program, view.state, str(view.exit_code), _NUMBER.sub("#", view.reason)
+
+
+def _failure(views: list[TaskView]) -> Failure:
+    views.sort(key=lambda view: view.finished or 0.0, reverse=True)
+    newest = views[0]
+    exit = f"exit {newest.exit_code}" if newest.exit_code else ""
+    return Failure(
+        count=len(views), type=newest.type, name=newest.name, command=newest.command,
+        reason=": ".join(filter(None, (exit, newest.reason))), state=newest.state,
+        nodes=sorted({view.worker_name for view in views if view.worker_name}), owner=newest.owner,
+        newest=newest.finished or 0.0, ids=[view.id for view in views],
+    )  # fmt: skip
+
+
+# -- Arrays ------------------------------------------------------------------------------------------------------------
+
+
+async def array_map(request: ApiRequest, service: Service) -> ApiResponse:
+    """The states of an array's entries, a letter each."""
+    row = await find_row(request, service)
+    array = decode_spec(row.spec).array
+    if array is None:
+        raise Conflict("this task is not an array: GET /v1/tasks/{id} shows its state")
+    numbers = list(islice(numbers_from(array, FIRST.read(request.query) or 0), CELLS_MAX + 1))
+    after = numbers.pop() if len(numbers) > CELLS_MAX else None
+    states = await service.states([entry_id(row.id, number) for number in numbers])
+    absent = "c" if row.state >= SUCCEEDED else "w"  # An array that has ended gets no more entries.
+    letters = [
+        LETTERS.get(TaskState(state), "w") if (state := states.get(entry_id(row.id, number))) is not None else absent
+        for number in numbers
+    ]
+    shown = [
+        (max(first, numbers[0]), min(last, numbers[-1]))
+        for first, last in array.numbers
+        if numbers and first <= numbers[-1] and last >= numbers[0]
+    ]
+    return answer(ArrayMap(shown, "".join(letters), after))

@@ -1,0 +1,263 @@
+"""Returns what a task wrote: from its record if that has everything, else from the worker where it ran.
+
+`follow` follows the task, not one attempt: it waits until an attempt starts, and continues with the next one until the
+task has ended. With `attempt` it stays with that one.
+
+The answer for one stream is plain bytes, with a line in place of any bytes that are missing. For `both` or with `lines`
+it is lines of JSON, whose data is only what the task wrote.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Container
+from contextlib import aclosing, closing, suppress
+from typing import Literal
+
+import msgspec
+from msgspec import Struct
+
+from taskd.api.bodies import LINES, encode, error_line
+from taskd.api.schema.parameters import Choice, Flag, WholeNumber
+from taskd.api.schema.tasks import OutputPart
+from taskd.api.selection import find_row
+from taskd.api.service import ApiRequest, ApiResponse, Service
+from taskd.api.streams import close_stream
+from taskd.api.unwritten_entries import watch_all
+from taskd.api.visibility import check_visible
+from taskd.core.tasks.spec import Attempt, Outcome, Record, TaskState, deciding_attempt, decode_record, decode_report
+from taskd.errors import InvalidRequest, NotFound, TaskdError, Unavailable
+from taskd.protocol.messages import id_text
+
+StreamName = Literal["stdout", "stderr"]
+
+# There is no event when a task starts, so its row is read again: soon at first, then more rarely.
+LOOK_AGAIN_S_MIN, LOOK_AGAIN_S_MAX = 0.02, 0.5
+_MAY_LEAVE_NOTHING = frozenset({Outcome.LOST, Outcome.PREEMPTED})
+PARTS_WAITING_MAX = 8  # Of both streams together, for a reader that is slower than the task.
+
+STREAM = Choice("stream", "Which stream; `both` answers lines of JSON", ("stdout", "stderr", "both"), "stdout")
+AS_LINES = Flag("lines", "Answer lines of JSON for one stream too. They count missing bytes apart from the data")
+FOLLOW = Flag("follow", "Continue until the task has ended, including retries; wait for it to start")
+OFFSET = WholeNumber("offset", "Bytes to skip; below 0 it counts from the end of what is written", -1 << 62, 1 << 62, 0)
+ATTEMPT = WholeNumber("attempt", "Number of the attempt. Default: the newest", 1, 1 << 31)
+
+
+class _WantedOutput(Struct, frozen=True):
+    """Which output a client wants. `number` is None for the newest attempt, or for all attempts with `follow`. An
+    `offset` below 0 counts from the end of what is written so far."""
+
+    task_id: bytes
+    stream: StreamName
+    number: int | None
+    offset: int
+
+
+async def output(request: ApiRequest, service: Service) -> ApiResponse:
+    """The output of a task: stdout, stderr or both."""
+    query = request.query
+    stream, follow = STREAM.read(query), FOLLOW.read(query)
+    offset, number = OFFSET.read(query) or 0, ATTEMPT.read(query)
+    if stream == "both" and offset > 0:
+        raise InvalidRequest(
+            "an offset counts the bytes of one stream: give `stream=stdout` or `stderr`", field="offset"
+        )
+    row = await find_row(request, service)
+    check_visible(row)
+    record = decode_record(row.record)
+    if number is not None and number not in {attempt.number for attempt in record.attempts}:
+        raise NotFound(f"the task has no attempt {number}; it has had {len(record.attempts)}", field="attempt")
+    newest = _find(record, number)
+    wanted = [_WantedOutput(row.id, name, number, offset) for name in _STREAMS if stream in (name, "both")]
+    sources = [_followed(it, service) if follow else _rest(it, newest, offset, (), service) for it in wanted]
+    if not AS_LINES.read(query) and stream != "both":
+        return ApiResponse(content_type="text/plain; charset=utf-8", stream=_bytes(sources[0]))
+    return ApiResponse(content_type=LINES, stream=_lines(_merged(*sources)) if follow else _lines(*sources))
+
+
+_STREAMS: tuple[StreamName, StreamName] = ("stdout", "stderr")
+_Parts = AsyncGenerator[OutputPart, None]
+
+
+async def _bytes(parts: _Parts) -> AsyncIterator[bytes]:
+    async with aclosing(parts):
+        async for part in parts:
+            notice = b"[taskd: %d bytes are missing here: the worker has not kept them]\n" % part.missing
+            yield notice + part.data if part.missing else part.data
+
+
+async def _lines(*streams: _Parts) -> AsyncIterator[bytes]:
+    """Output as lines of JSON, one stream after the other. An error after the first part is the last line."""
+    has_begun = False
+    try:
+        for parts in streams:
+            async with aclosing(parts):
+                async for part in parts:
+                    has_begun = True
+                    yield encode(part) + b"\n" if part.data or part.missing else b""
+    except TaskdError as error:
+        if not has_begun:
+            raise
+        yield error_line(error)
+
+
+# -- Output so far -----------------------------------------------------------------------------------------------------
+
+
+async def _rest(
+    wanted: _WantedOutput, attempt: Attempt | None, offset: int, may_lack: Container[int], service: Service
+) -> _Parts:
+    """What an attempt has written from `offset` on: from its report if that has everything, else from its worker. If
+    the worker does not answer or has nothing, this is the recorded end, with the count of missing bytes. It is
+    not an error if nothing is left of an attempt with an outcome in `may_lack`."""
+    if attempt is None:
+        return
+    tail, begins = _recorded(attempt, wanted.stream)
+    if tail is not None:
+        offset = offset if offset >= 0 else max(0, begins + len(tail) + offset)
+        if begins <= offset:
+            yield OutputPart(wanted.stream, tail[offset - begins :], attempt.number)
+            return
+    reader = _WorkerReader(wanted, attempt, offset, service)
+    try:
+        async with aclosing(reader.parts(follow=False)) as parts:
+            async for part in parts:
+                yield part
+    except (Unavailable, NotFound):
+        if (reader.offset != offset or tail is None) and attempt.outcome not in may_lack:
+            raise
+    if tail is not None and reader.offset < begins + len(tail):
+        rest = tail[max(0, reader.offset - begins) :]
+        yield OutputPart(wanted.stream, rest, attempt.number, missing=max(0, begins - reader.offset))
+
+
+def _recorded(attempt: Attempt, stream: StreamName) -> tuple[bytes | None, int]:
+    """The end of a stream in the report, and the offset where it starts. None if there is no readable report."""
+    if attempt.outcome is None or not attempt.report:
+        return None, 0
+    try:
+        report = decode_report(attempt.report)
+    except msgspec.DecodeError:
+        return None, 0
+    if stream == "stdout":
+        return report.stdout_tail, report.stdout_bytes - len(report.stdout_tail)
+    return report.stderr_tail, report.stderr_bytes - len(report.stderr_tail)
+
+
+class _WorkerReader:
+    """Reads one stream of an attempt from its worker. `offset` is how far it has come."""
+
+    def __init__(self, wanted: _WantedOutput, attempt: Attempt, offset: int, service: Service) -> None:
+        self.offset = offset  # If it is below 0, the worker's first chunk replaces it.
+        self.is_known = False  # The worker has this output.
+        self._wanted = wanted
+        self._attempt = attempt
+        self._service = service
+
+    async def parts(self, *, follow: bool) -> _Parts:
+        """Raises Unavailable, NotFound."""
+        wanted, attempt = self._wanted, self._attempt
+        chunks = self._service.output(
+            wanted.task_id, attempt.number, attempt.worker, wanted.stream, self.offset, follow
+        )
+        try:
+            async for start, data in chunks:
+                missing = max(0, start - self.offset) if self.offset >= 0 else 0
+                self.offset = start + len(data)
+                self.is_known = True
+                if data or missing:
+                    yield OutputPart(wanted.stream, data, attempt.number, missing)
+        finally:
+            await close_stream(chunks)
+
+
+# -- Output to come ----------------------------------------------------------------------------------------------------
+
+
+async def _followed(wanted: _WantedOutput, service: Service) -> _Parts:
+    """What attempts write, until the task (or the wanted attempt) has ended. Starts with an empty part."""
+    number, offset = wanted.number, wanted.offset
+    is_whole = False  # everything that the attempt wrote was passed on
+    pause_s = LOOK_AGAIN_S_MIN
+    with closing(await watch_all([wanted.task_id], service)) as watch:
+        yield OutputPart(wanted.stream, b"", 0)
+        while True:
+            was_open = watch.open > 0  # Read before the row, so the row includes everything that has ended by then.
+            state, attempt = await _look(wanted, number, service)
+            if attempt is not None and attempt.outcome is not None:
+                if not is_whole or attempt.report:  # The report shows whether really everything has come.
+                    async with aclosing(_rest(wanted, attempt, offset, _MAY_LEAVE_NOTHING, service)) as parts:
+                        async for part in parts:
+                            yield part
+                if wanted.number is not None:
+                    return
+                number, offset, is_whole, pause_s = attempt.number + 1, 0, False, LOOK_AGAIN_S_MIN
+                continue
+            if state.is_final:
+                return
+            if not was_open:
+                raise Unavailable("this daemon is stopping; ask again")
+            if attempt is not None and not is_whole:
+                number = attempt.number
+                reader = _WorkerReader(wanted, attempt, offset, service)
+                # A worker that does not answer will be back soon or be lost. The row will show it.
+                with suppress(Unavailable, NotFound):
+                    async with aclosing(reader.parts(follow=True)) as parts:
+                        async for part in parts:
+                            pause_s = LOOK_AGAIN_S_MIN
+                            yield part
+                    # The end of the stream means the end of the attempt, unless the attempt has not started there.
+                    is_whole = reader.is_known
+                offset = reader.offset
+            await watch.next(pause_s)
+            pause_s = min(pause_s * 2, LOOK_AGAIN_S_MAX)
+
+
+async def _look(wanted: _WantedOutput, number: int | None, service: Service) -> tuple[TaskState, Attempt | None]:
+    """The state of the task, and its attempt with this number (None: the newest one), if it exists."""
+    rows = await service.rows([wanted.task_id])
+    if not rows:
+        raise NotFound(f"the task {id_text(wanted.task_id)} is no longer there")
+    return TaskState(rows[0].state), _find(decode_record(rows[0].record), number)
+
+
+def _find(record: Record, number: int | None) -> Attempt | None:
+    """The attempt with this number, or the next one; None: the newest."""
+    if number is None:
+        return deciding_attempt(record)
+    # A number can be missing, because an attempt that was returned before it started need not be kept.
+    return next((attempt for attempt in record.attempts if attempt.number >= number), None)
+
+
+# -- Both streams ------------------------------------------------------------------------------------------------------
+
+
+async def _merged(*sources: _Parts) -> _Parts:
+    """All at the same time, until each has ended or one breaks."""
+    queue: asyncio.Queue[OutputPart | Exception | None] = asyncio.Queue(PARTS_WAITING_MAX)
+
+    async def pump(source: _Parts) -> None:
+        last: Exception | None = None
+        try:
+            async with aclosing(source):
+                async for part in source:
+                    await queue.put(part)
+        except Exception as error:
+            last = error
+        await queue.put(last)
+
+    pumps = [asyncio.create_task(pump(source)) for source in sources]
+    running = len(pumps)
+    try:
+        while running:
+            item = await queue.get()
+            if item is None:
+                running -= 1
+            elif isinstance(item, Exception):
+                raise item
+            else:
+                yield item
+    finally:
+        for task in pumps:
+            task.cancel()
+        await asyncio.gather(*pumps, return_exceptions=True)

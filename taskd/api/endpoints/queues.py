@@ -1,0 +1,50 @@
+"""Queues and limits: what decides which task is next."""
+
+from __future__ import annotations
+
+import msgspec
+
+from taskd.api.bodies import answer, decode, encode
+from taskd.api.schema.cluster import Limits, QueueRequest, Queues, QueueView
+from taskd.api.service import ApiRequest, ApiResponse, Service
+from taskd.api.submit.names import check_name
+from taskd.errors import NotFound
+
+_queue_request = msgspec.json.Decoder(QueueRequest)
+
+
+async def queues(request: ApiRequest, service: Service) -> ApiResponse:
+    """All queues that have settings or unfinished tasks."""
+    return answer(Queues(service.queues()))
+
+
+async def queue(request: ApiRequest, service: Service) -> ApiResponse:
+    """One queue."""
+    return answer(_find(request.argument, service))
+
+
+async def set_queue(request: ApiRequest, service: Service) -> ApiResponse:
+    """Go by these settings of a queue from now on."""
+    name, settings = request.argument, encode(decode(_queue_request, request.body))
+    check_name(name, "id")
+    await service.set_named("queue", "", name, settings, may_use_reserve=request.may_use_reserve)
+    return answer(_find(name, service), did=f"set queue {name} {settings.decode()}")
+
+
+async def remove_queue(request: ApiRequest, service: Service) -> ApiResponse:
+    """Forget the settings of a queue. The answer is what they were."""
+    found = _find(request.argument, service)
+    await service.set_named("queue", "", found.name, b"", may_use_reserve=request.may_use_reserve)
+    return answer(found, did=f"removed queue {found.name}")
+
+
+def _find(name: str, service: Service) -> QueueView:
+    for view in service.queues():
+        if view.name == name:
+            return view
+    raise NotFound(f"the queue {name} has no settings and no unfinished tasks", field="id")
+
+
+async def limits(request: ApiRequest, service: Service) -> ApiResponse:
+    """All limits in use."""
+    return answer(Limits(service.limits()))

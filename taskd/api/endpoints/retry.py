@@ -1,0 +1,176 @@
+"""Runs finished tasks again, as new tasks. The old ones do not change."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import aclosing
+from graphlib import TopologicalSorter
+
+import msgspec
+from msgspec.structs import replace
+
+from taskd.api.array_results import Chains, Link, conditions, numbers_of
+from taskd.api.bodies import decode
+from taskd.api.endpoints.tasks import SELECTED_MAX, acted
+from taskd.api.ids import RequestIds
+from taskd.api.schema.tasks import Selection
+from taskd.api.selection import ROWS_AT_ONCE, find_own_row, selected
+from taskd.api.service import ApiRequest, ApiResponse, Service
+from taskd.api.submit.arrays import RANGES_MAX, array_ids
+from taskd.api.submit.validate import NO_TIME_S
+from taskd.api.time_slicing import USER_LISTS_BYTES_MAX
+from taskd.api.unwritten_entries import rows_of
+from taskd.core.events import NewTask
+from taskd.core.tasks.arrays import BLOCK_ITEMS, count_of, is_array
+from taskd.core.tasks.spec import FINAL, OPEN, SUCCEEDED, ArraySpec, TaskSpec, TaskState, decode_spec, encode
+from taskd.errors import Conflict, TooLarge
+from taskd.protocol.messages import TaskRow, id_text
+
+SELECTED_BYTES_MAX = 64 << 20  # In one call.
+
+_selection = msgspec.json.Decoder(Selection)
+
+
+async def retry(request: ApiRequest, service: Service) -> ApiResponse:
+    """Run a finished task again, or those tasks of an array that did not succeed."""
+    row = await find_own_row(request, service)
+    if row.state not in FINAL:
+        raise Conflict(f"the task has not ended: it is {TaskState(row.state).word}")
+    return await acted(service, "made", await _repeat([row], request, service, are_named=True))
+
+
+async def retry_selected(request: ApiRequest, service: Service) -> ApiResponse:
+    """Submit the finished tasks of a selection again, each as a new task, but those of one array as one array."""
+    found: list[TaskRow] = []
+    size, cursor, selection = 0, None, decode(_selection, request.body)
+    async with aclosing(selected(selection, FINAL, request, service)) as batches:
+        async for rows in batches:
+            # Results and output are not needed, and may be large.
+            found += [replace(row, record=b"") for row in rows]
+            size += sum(len(row.spec) for row in rows)
+            if len(found) >= SELECTED_MAX or size > SELECTED_BYTES_MAX:
+                cursor = found[-1].id
+                break
+    if cursor is not None and any(decode_spec(row.spec).after for row in found):
+        raise TooLarge("some of these tasks wait for others, and they are too many to retry together: select fewer")
+    return await acted(service, "made", await _repeat(found, request, service, are_named=bool(selection.ids)), cursor)
+
+
+async def _repeat(rows: list[TaskRow], request: ApiRequest, service: Service, *, are_named: bool) -> list[bytes]:
+    """Submit these tasks again, which are given newest first. Returns the new ids. Raises Conflict if the user has
+    named the tasks (`are_named`) and nothing is left to run."""
+    # One request of a user at a time: the next one must see what runs again already.
+    async with service.turns.lists.hold(request.caller.user, USER_LISTS_BYTES_MAX):
+        made = await _already_made(request, service)
+        repeats = _Repeats(request, service, made)
+        why = await repeats.collect(rows[::-1], are_named=are_named)
+        if why and are_named and not made:
+            raise Conflict(why)
+        earlier, new = len(made) - len(repeats.new), await repeats.link()
+        if new:
+            tasks = await service.turns.each(lambda it: NewTask(*it, encode(it[1])), new)
+            await service.submit(tasks, may_use_reserve=request.may_use_reserve)
+    return [*list(made.values())[:earlier], *(task_id for task_id, _ in new)]
+
+
+class _Repeats:
+    """The new tasks of one request. If it is answered again, more tasks may be selected by then: tasks that were
+    already made keep their ids, others get the next ids. `made`: the new ids by the old ones."""
+
+    def __init__(self, request: ApiRequest, service: Service, made: dict[bytes, bytes]) -> None:
+        self.new: dict[bytes, TaskSpec] = {}
+        self._made, self._service, self._origin, self._now_s = made, service, request.origin, service.now_s()
+        self._ids, self._chains = RequestIds(request.first_id, self._now_s), Chains(service)
+
+    async def collect(self, rows: list[TaskRow], *, are_named: bool) -> str:
+        """Add what is to run again. If nothing is left of an array, returns why."""
+        wanted: dict[bytes, set[int] | None] = {}  # numbers, by the newest array of their chain; None: all
+        upstreams: set[bytes] = set()
+        for row in rows:  # It grows: what is left of an array runs again before a task that waits for it.
+            await asyncio.sleep(0)
+            spec = decode_spec(row.spec)
+            if spec.entry is not None:
+                numbers = wanted.setdefault((await self._chains.of(spec.entry.array))[0].id, set())
+                if numbers is not None:
+                    numbers.add(spec.entry.number)
+            elif spec.array is not None:
+                wanted[(await self._chains.of(row.id))[0].id] = None
+            elif row.id not in self._made:
+                self._add(row.id, spec)
+            arrays = {it.id for it in spec.after if is_array(it.id) and not it.is_any} - upstreams
+            upstreams |= arrays
+            found = [one for one in await self._service.rows(list(arrays)) if one.owner == row.owner] if arrays else []
+            rows += [one for one in found if one.retried_as or one.state in FINAL - {SUCCEEDED}]
+        why, earlier = "", set(self._made.values())
+        for array, numbers in wanted.items():
+            chain = await self._chains.of(array)
+            if earlier.isdisjoint(link.id for link in chain):
+                why = await self._add_array(chain, numbers, are_named=are_named) or why
+        return why
+
+    async def _add_array(self, chain: list[Link], picked: set[int] | None, *, are_named: bool) -> str:
+        why = f"all {count_of(chain[-1].array):,} have succeeded"
+        ranges: list[tuple[int, int]] = []
+        numbers = numbers_of(chain) if picked is None else sorted(picked)
+        async for number, link, state in self._chains.states(chain, numbers):
+            if state not in FINAL:
+                why = f"it is being retried as {id_text(link.id)[-8:]}"
+            elif state != SUCCEEDED or (picked and are_named):
+                first = ranges.pop()[0] if ranges and ranges[-1][1] == number - 1 else number
+                ranges.append((first, number))
+        if not ranges:
+            return why
+        if len(ranges) > RANGES_MAX:
+            text = f"the tasks that did not succeed are in {len(ranges):,} places, more than {RANGES_MAX:,}"
+            raise TooLarge(f"{text}: retry some by their numbers first, such as ID.1-10000")
+        wanted = set().union(*(range((first - 1) // BLOCK_ITEMS, -(-last // BLOCK_ITEMS)) for first, last in ranges))
+        blocks = enumerate(zip(*(link.array.items for link in chain), strict=True))  # Each has those that it needed.
+        items = tuple(max(same) if place in wanted else b"" for place, same in blocks)
+        array, spec = replace(chain[0].array, numbers=tuple(ranges), items=items), chain[0].spec
+        chain.insert(0, Link(self._add(chain[0].id, spec, array), OPEN, spec, array))
+        return ""
+
+    def _add(self, old: bytes, spec: TaskSpec, array: ArraySpec | None = None) -> bytes:
+        task_id = self._ids.id(len(self._made))
+        self._made[old] = new = task_id if array is None else array_ids(task_id, self._service)[0]
+        self.new[new] = replace(
+            spec,
+            submitted_s=self._now_s,
+            parent=b"",
+            not_before_s=NO_TIME_S,
+            deadline_s=self._now_s + (spec.deadline_s - spec.submitted_s) if spec.deadline_s else NO_TIME_S,
+            retry_of=old,
+            origin=spec.origin if self._origin == "scheduler" else self._origin,  # Never raised for a retry.
+            array=array,
+        )
+        return new
+
+    async def link(self) -> list[tuple[bytes, TaskSpec]]:
+        """The new tasks in the order of submission. They wait for new tasks instead of old ones."""
+        if not any(spec.after for spec in self.new.values()):
+            return list(self.new.items())
+        found: dict[bytes, list[bytes]] = {}
+        for task_id, spec in self.new.items():
+            for upstream in {condition.id for condition in spec.after} - found.keys():
+                rows = await rows_of([upstream], self._service)
+                newest = await self._chains.upstreams(rows[0]) if rows else [upstream]
+                found[upstream] = [it if is_array(it) else self._made.get(it, it) for it in newest]
+            self.new[task_id] = replace(spec, after=conditions((found[it.id], it.is_any) for it in spec.after))
+        upstreams = {task_id: [condition.id for condition in spec.after] for task_id, spec in self.new.items()}
+        order = TopologicalSorter(upstreams).static_order()
+        return [(task_id, self.new[task_id]) for task_id in order if task_id in self.new]
+
+
+async def _already_made(request: ApiRequest, service: Service) -> dict[bytes, bytes]:
+    """The new tasks that this request has made, if it was answered before, by the ids of the old ones."""
+    ids = RequestIds(request.first_id, service.now_s())
+    made: dict[bytes, bytes] = {}
+    size = 1
+    while True:
+        wanted = [ids.id(len(made) + place) for place in range(size)]
+        rows = await service.rows(wanted + [array for task_id in wanted for array in array_ids(task_id, service)])
+        if not rows:
+            return made
+        made.update((decode_spec(row.spec).retry_of, row.id) for row in rows)
+        size = ROWS_AT_ONCE
+        await asyncio.sleep(0)

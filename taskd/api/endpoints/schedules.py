@@ -1,0 +1,302 @@
+"""Schedules: list, add, change and remove them, and make the tasks of a run."""
+
+from __future__ import annotations
+
+import json
+import logging
+import re
+from collections.abc import Callable
+
+import msgspec
+from msgspec.structs import replace
+
+from taskd.api.bodies import answer, decode, encode, split_list
+from taskd.api.ids import RequestIds, run_ids
+from taskd.api.schema.parameters import TextLine, parsed
+from taskd.api.schema.schedules import ScheduleList, ScheduleRequest, ScheduleView
+from taskd.api.schema.tasks import Accepted, Submission
+from taskd.api.service import ApiRequest, ApiResponse, Caller, Service
+from taskd.api.submit.arrays import array_ids
+from taskd.api.submit.dependencies import WHOLE_TASKS
+from taskd.api.submit.validate import new_tasks
+from taskd.core.events import RunLeftOut
+from taskd.core.tasks.schedule import OVERLAPS, Access, Schedule, ScheduledRun, decode_schedule, mark_name
+from taskd.core.tasks.spec import SUCCEEDED, TaskState
+from taskd.cron import find_next, find_zone, next_after
+from taskd.errors import Conflict, Forbidden, InvalidRequest, NotFound, TaskdError, TooLarge
+from taskd.protocol.messages import NAMED_BYTES_MAX, NamedRow, Role, id_text
+from taskd.values import duration_s
+
+OWNER = TextLine("owner", "Whose schedule it is, for administrators", 255)
+
+_NAME = re.compile(r"\w[\w.@-]{0,62}")
+_request = msgspec.json.Decoder(ScheduleRequest)
+_decode_submission = msgspec.json.Decoder(Submission).decode
+_log = logging.getLogger("taskd.api")
+
+
+# -- Requests ----------------------------------------------------------------------------------------------------------
+
+
+async def list_schedules(request: ApiRequest, service: Service) -> ApiResponse:
+    """Those of the caller; for administrators, those of all users."""
+    caller = request.caller
+    rows = [row for row in service.named.of("schedule") if caller.is_admin or row.owner == caller.user]
+    rows.sort(key=lambda row: (row.name, row.owner))
+    views = []
+    for row in rows:
+        await service.turns.wait()  # Finding the next time of one schedule may take milliseconds.
+        views.append(await _view(row, service))
+    return answer(ScheduleList(views))
+
+
+async def show_schedule(request: ApiRequest, service: Service) -> ApiResponse:
+    """One schedule."""
+    return answer(await _view(_find(request, service), service))
+
+
+async def put_schedule(request: ApiRequest, service: Service) -> ApiResponse:
+    """Add or replace a schedule. The same request again changes nothing."""
+    name, owner = request.argument, _owner(request)
+    if not _NAME.fullmatch(name):
+        raise InvalidRequest(f"{name!r}: up to 63 letters, digits, dots, hyphens and underscores make a name")
+    schedule = await _schedule(decode(_request, request.body), owner, request, service)
+    if not schedule.paused:
+        await _require_lasting_access(request, service)
+    row = service.named.get("schedule", owner, name)
+    before = decode_schedule(row.value) if row is not None else None
+    schedule = _with_rights(schedule, before, owner, request, service)
+    if row is not None and before is not None:
+        is_in_future = before.is_in_future(service.named.marked(owner, mark_name("dealt", row)), service.now_s())
+        if replace(before, since_s=schedule.since_s, ran_s=0.0) == schedule and not is_in_future:
+            return answer(await _view(row, service))
+        schedule = replace(schedule, ran_s=0.0 if is_in_future else _last_s(row, before, service))
+    value = encode(schedule)
+    if len(value) > NAMED_BYTES_MAX:
+        raise TooLarge(f"a schedule takes at most {NAMED_BYTES_MAX >> 10} KiB: put the rest into a file")
+    await service.set_named("schedule", owner, name, value, may_use_reserve=request.may_use_reserve)
+    return answer(await _view(_find(request, service), service), did=f"set the schedule {name} of {owner}")
+
+
+async def delete_schedule(request: ApiRequest, service: Service) -> ApiResponse:
+    """Remove a schedule. Its tasks continue."""
+    row = _find(request, service)
+    view = await _view(row, service)
+    await service.set_named("schedule", row.owner, row.name, b"")
+    return answer(view, did=f"removed the schedule {row.name} of {row.owner}")
+
+
+async def run_schedule(request: ApiRequest, service: Service) -> ApiResponse:
+    """Start a run now. Its moment is that of the request, so a request that is relayed again makes the same tasks."""
+    row = _find(request, service)
+    RequestIds(request.first_id, service.now_s())  # It checks the time in it.
+    schedule = decode_schedule(row.value)
+    if reason := schedule.paused_because or await _why_access_ended(schedule.access, service):
+        if not schedule.paused_because:
+            await _pause(row, reason, service)
+        which = f"{row.name} --owner {row.owner}"
+        raise Conflict(
+            f"{row.name} is paused, because {reason}. Check it with `taskd schedule show {which}`, "
+            f"then type: taskd schedule resume {which}"
+        )
+    at_s = int.from_bytes(request.first_id[:6]) / 1000
+    run = ScheduledRun(row.owner, row.name, row.dot, at_s, is_due=False)
+    accepted = await _submit(run, row, service, request.origin)
+    return answer(accepted, did=f"ran the schedule {row.name} of {row.owner}: {accepted.ids[0]}")
+
+
+def _owner(request: ApiRequest) -> str:
+    caller = request.caller
+    owner = OWNER.read(request.query) or caller.user
+    if owner != caller.user and not caller.is_admin:
+        raise Forbidden(f"only {owner} and administrators can see or change the schedules of {owner}")
+    return owner
+
+
+def _find(request: ApiRequest, service: Service) -> NamedRow:
+    """The schedule in the path, of this user or of the owner that an administrator has named."""
+    name, owner = request.argument, _owner(request)
+    row = service.named.get("schedule", owner, name)
+    if row is not None:
+        return row
+    who, hint = "you have" if owner == request.caller.user else f"{owner} has", "list them: taskd schedule list"
+    others = [row.owner for row in service.named.of("schedule") if row.name == name and request.caller.is_admin]
+    if others:
+        hint = f"{' and '.join(others)} {'has' if len(others) == 1 else 'have'} one: add --owner {others[0]}"
+    raise NotFound(f"{who} no schedule {name}; {hint}")
+
+
+async def _schedule(asked: ScheduleRequest, owner: str, request: ApiRequest, service: Service) -> Schedule:
+    """Check everything that can be checked before the first run. Raises InvalidRequest, TooLarge, FilesMissing."""
+    every_s = round(parsed(duration_s, asked.every, "every") if isinstance(asked.every, str) else asked.every)
+    if bool(asked.cron) == bool(every_s):
+        raise InvalidRequest("give either `cron`, such as '30 2 * * *', or `every`, at least one second", field="cron")
+    parsed(find_zone, asked.zone, "zone")
+    if asked.cron:
+        parsed(lambda cron: find_next(cron, asked.zone, service.now_s()), asked.cron, "cron")
+    body = bytes(asked.tasks)
+    if len(split_list(body)) > WHOLE_TASKS:
+        raise TooLarge(f"a schedule has at most {WHOLE_TASKS} tasks, because each run is accepted as a whole")
+    submission = _submission(body, owner, request.origin)
+    await service.need_files(await new_tasks(submission, service, lambda place: place.to_bytes(16)))
+    for task in map(_decode_submission, split_list(body)):
+        if task.id or task.at:
+            raise InvalidRequest("each run of a schedule has its own", field="id" if task.id else "at")
+    return Schedule(
+        int(service.now_s()), asked.tasks, " ".join(asked.cron.split()), every_s, asked.zone, asked.missed,
+        asked.overlap, asked.paused, origin=request.origin,
+    )  # fmt: skip
+
+
+async def _require_lasting_access(request: ApiRequest, service: Service) -> None:
+    """Raises Forbidden if the check before the first run would fail. That happens to a task whose owner has no account
+    on its worker."""
+    access = _access_of(request, service)
+    if await service.has_ended(access):
+        raise Forbidden(
+            f"{access.user} has no account on {service.node_name(access.node_id)} that may use taskd, and a schedule "
+            f"runs only as long as that account exists. Add the schedule on a machine where {access.user} can log in, "
+            "or with a token"
+        )
+
+
+def _access_of(request: ApiRequest, service: Service) -> Access:
+    """How this request was let in, without the key."""
+    node_id = service.node_id if request.relayed_by is None else request.relayed_by
+    return Access(node_id, request.caller.user, request.caller.token)
+
+
+def _with_rights(
+    schedule: Schedule, before: Schedule | None, owner: str, request: ApiRequest, service: Service
+) -> Schedule:
+    """The schedule with the origin and the access that it has after this request."""
+    origin = _lowest(request.origin, before.origin) if before is not None else request.origin
+    schedule = replace(schedule, origin=origin)
+    # While two keys are accepted, the request may have come with the older one.
+    access = replace(_access_of(request, service), key=service.key_ids()[-1] if origin == "worker" else "")
+    if before is None or before.access is None:
+        return replace(schedule, access=access)
+    if before.paused_because and schedule.paused:
+        return replace(schedule, access=before.access, paused_because=before.paused_because)
+    if before.paused_because:  # The user who resumes the schedule takes responsibility for it.
+        return replace(schedule, access=access)
+    is_owner = request.caller.user == owner  # A change by an administrator does not prolong the access of the owner.
+    if is_owner and not _are_same_tasks(before.tasks, schedule.tasks):
+        return replace(schedule, access=access)
+    # A thief may have written these tasks, so they still end with the token or the key that brought them.
+    is_first_token = is_owner and bool(access.token) and not before.access.token
+    kept = access if is_first_token else before.access
+    return replace(schedule, access=replace(kept, key=before.access.key or access.key))
+
+
+def _are_same_tasks(one: msgspec.Raw, other: msgspec.Raw) -> bool:
+    """Compares values, because a client that pauses a schedule sends its tasks back with other spaces and escapes."""
+    try:
+        return bool(json.loads(bytes(one)) == json.loads(bytes(other)))
+    except (ValueError, RecursionError):
+        return True  # The safe answer: it renews nothing.
+
+
+def _lowest(origin: Role, other: Role) -> Role:
+    return other if origin == "scheduler" else origin
+
+
+async def _view(row: NamedRow, service: Service) -> ScheduleView:
+    schedule = decode_schedule(row.value)
+    dealt_s = max(service.named.marked(row.owner, mark_name("dealt", row)), schedule.since_s)
+    last_s = _last_s(row, schedule, service)
+    states = await _states(row, schedule, last_s, service) if last_s else {}
+    # One that has not ended, else the worst.
+    state = max(states.values(), key=lambda state: (state < SUCCEEDED, state), default=None)
+    mark = service.named.get("mark", row.owner, mark_name("dealt", row))  # None if that moment ran.
+    skipped, reason = (mark.number, mark.value.decode()) if mark and mark.number > last_s else (None, "")
+    return ScheduleView(
+        schedule.tasks, schedule.cron, schedule.every_s, schedule.zone, schedule.missed,
+        schedule.overlap, schedule.paused, name=row.name, owner=row.owner,
+        next=None if schedule.paused else schedule.next_after(dealt_s, next_after), last=last_s or None,
+        last_id=id_text(min(states)) if states else "", last_state="" if state is None else TaskState(state).word,
+        skipped=skipped, skipped_because=reason, origin=schedule.origin, paused_because=schedule.paused_because,
+    )  # fmt: skip
+
+
+# -- Runs --------------------------------------------------------------------------------------------------------------
+
+
+async def start_run(run: ScheduledRun, service: Service) -> RunLeftOut | None:
+    """Submit the tasks of a run that is due. Returns why it is left out. None: it was started, its schedule was paused,
+    or the leader is to try again later."""
+    row = service.named.get("schedule", run.owner, run.name)
+    if row is None or row.dot != run.dot:
+        return None
+    try:
+        schedule = decode_schedule(row.value)
+        if reason := await _why_access_ended(schedule.access, service):
+            await _pause(row, reason, service)
+            return None
+        if schedule.overlap == "skip" and run.last_s:
+            states = await _states(row, schedule, run.last_s, service)
+            if any(state < SUCCEEDED for state in states.values()):
+                return RunLeftOut(run, "skipped", OVERLAPS)
+        await _submit(run, row, service, schedule.origin)
+    except TaskdError as error:
+        return RunLeftOut(run, "failed", error.message) if error.status < 500 and error.status != 429 else None
+    except Exception:
+        _log.exception("a run of the schedule %s failed", run.name)
+        return RunLeftOut(run, "failed", "something went wrong inside taskd; its log has the details")
+    return None
+
+
+async def _why_access_ended(access: Access | None, service: Service) -> str:
+    """Empty if the access still exists."""
+    if access is None:
+        return ""
+    if access.key and access.key not in service.key_ids():
+        return "it came from a machine with the worker key, and that key was replaced"
+    if not await service.has_ended(access):
+        return ""
+    node = service.node_name(access.node_id)
+    if access.token:
+        return f"the token of {access.user} on {node} was revoked or has expired"
+    return f"the user {access.user} may not use taskd on {node} any more"
+
+
+async def _pause(row: NamedRow, reason: str, service: Service) -> None:
+    """Pause a schedule, unless it was changed in the meantime. Raises TaskdError."""
+    if service.named.get("schedule", row.owner, row.name) != row:
+        return
+    schedule = decode_schedule(row.value)
+    paused = replace(schedule, paused=True, paused_because=reason, ran_s=_last_s(row, schedule, service))
+    await service.set_named("schedule", row.owner, row.name, encode(paused), may_use_reserve=True)
+    _log.warning("a schedule was paused", extra={"fields": {"name": row.name, "owner": row.owner, "reason": reason}})
+
+
+async def _submit(run: ScheduledRun, row: NamedRow, service: Service, origin: Role) -> Accepted:
+    """`origin` is that of the request for this run. Raises TaskdError."""
+    schedule = decode_schedule(row.value)
+    request = _submission(bytes(schedule.tasks), run.owner, _lowest(origin, schedule.origin))
+    tasks = await new_tasks(request, service, _ids(row, run.at_s, service)[0])
+    receipt = await service.submit(tasks, run)
+    return Accepted([id_text(task.id) for task in tasks], receipt.durability, len(receipt.known))
+
+
+def _submission(body: bytes, owner: str, origin: Role) -> ApiRequest:
+    return ApiRequest("POST", "/v1/tasks", {}, Caller(owner, False), body, origin=origin)
+
+
+def _ids(row: NamedRow, at_s: float, service: Service) -> list[Callable[[int], bytes]]:
+    """The ids for the tasks of a run, then those that they have if the cluster key was replaced since."""
+    return [run_ids(digest, at_s).id for digest in service.digests(f"{row.owner}\0{row.name}\0{at_s:.3f}")]
+
+
+def _last_s(row: NamedRow, schedule: Schedule, service: Service) -> float:
+    """When the last run was; 0: never."""
+    return service.named.marked(row.owner, mark_name("ran", row)) or schedule.ran_s
+
+
+async def _states(row: NamedRow, schedule: Schedule, at_s: float, service: Service) -> dict[bytes, int]:
+    """The states of the tasks of a run, by id. Arrays get ids of their own."""
+    wanted = []
+    for id_of in _ids(row, at_s, service):
+        for place, part in enumerate(split_list(bytes(schedule.tasks))):
+            wanted += [id_of(place), *(array_ids(id_of(place), service) if b'"array"' in bytes(part) else ())]
+    return await service.states(wanted)

@@ -1,0 +1,247 @@
+"""The requests of users about tasks: submit, list, show, cancel, retry, explain. See also wait.py and output.py."""
+
+from __future__ import annotations
+
+from contextlib import aclosing, nullcontext
+from time import perf_counter
+
+import msgspec
+from msgspec.structs import replace
+
+from taskd.api.bodies import LINES, answer, decode, encode, has_list, split_list
+from taskd.api.endpoints.wait import WAIT_S_MAX, lines, now_or_later, waited
+from taskd.api.ids import RequestIds
+from taskd.api.schema.parameters import Flag, Span, TextLine, WholeNumber, Words
+from taskd.api.schema.problems import visible_problems
+from taskd.api.schema.tasks import Accepted, Acted, Attempts, Explanation, Plan, Selection, TaskPage, TaskView
+from taskd.api.selection import (
+    find_array,
+    find_cursor,
+    find_own_row,
+    find_owners,
+    find_row,
+    find_states,
+    selected,
+    skips_retried,
+)
+from taskd.api.service import ApiRequest, ApiResponse, Service
+from taskd.api.submit.arrays import array_ids
+from taskd.api.submit.idempotency import count_known, ids_of_key
+from taskd.api.submit.validate import new_tasks
+from taskd.api.task_views import attempt_views, cause_of, planned, result_of_row, task_detail, task_view
+from taskd.api.unwritten_entries import explain_to_come
+from taskd.api.visibility import viewer
+from taskd.core.tasks.arrays import is_array, is_entry
+from taskd.core.tasks.spec import FINAL, TaskState, decode_record
+from taskd.errors import Conflict, InvalidRequest, TaskdError, TooLarge
+from taskd.protocol.messages import id_text
+from taskd.store.base import Query
+
+PLAN_MAX = 1000  # In one dry run, because the answer is many times as large as the request.
+SELECTED_MAX = 100_000  # In one call. The answer says where the next call continues.
+PAGE_MAX = 1000
+LISTED_AT_ONCE = 50  # Rows in memory: each may have some MiB of params and output, of which lists show nothing.
+PATIENCE_S_MAX = 60.0
+TICK_S = 0.5
+KEY_CHARS_MAX = 255
+SHORT_BYTES = 4 << 10  # A list up to this size need not wait for its turn.
+
+WAIT = Span("wait", "Wait up to this time for all tasks to end, and return the results", WAIT_S_MAX)
+STREAM = Flag("stream", "Return lines of JSON: what was accepted, then each result as it arrives")
+KEY = TextLine("idempotency_key", "The same as the header Idempotency-Key", KEY_CHARS_MAX)
+
+STATE = Words("state", "States, or `unfinished`, or `finished`")
+QUEUE = Words("queue", "Names of queues")
+TYPE = Words("type", "Types of tasks")
+LABEL = Words("label", "Labels that all must match, each as key=value")
+OWNER = Words("owner", "Users; `me` stands for the caller")
+NAME = Words("name", "Names of tasks")
+IN = TextLine("in", "An array: lists its entries, which are left out otherwise", 255)
+ENDED_WITHIN = Span("ended_within", "Leave out tasks that ended longer ago than this", 1e9)
+CURSOR = TextLine("cursor", "The `cursor` of the previous page", 36)
+LIMIT = WholeNumber("limit", "Tasks on a page", 1, PAGE_MAX, 100)
+PATIENCE = Span("patience", "Answer after this time with what was found, and a cursor to search on", PATIENCE_S_MAX)
+TICK = TextLine("tick", f"`at` of the newest digest. Equal requests share one answer, with `patience` {TICK_S}", 32)
+
+CANCELLABLE = tuple(state for state in TaskState if not state.is_final)
+
+
+_selection = msgspec.json.Decoder(Selection)
+
+
+# -- Submitting --------------------------------------------------------------------------------------------------------
+
+
+async def submit(request: ApiRequest, service: Service) -> ApiResponse:
+    """Accept one task or thousands, durably."""
+    wait_s, is_stream = WAIT.read(request.query), STREAM.read(request.query)
+    caller, turns = request.caller, service.turns
+    size = len(request.body)
+    async with turns.lists.hold(caller.user, size) if size > SHORT_BYTES and has_list(request.body) else nullcontext():
+        made = RequestIds(request.first_id, service.now_s())
+        key = KEY.read(request.query)
+        id_of, is_known = (
+            await ids_of_key(caller.user, key, request.body, service) if key else (made.id, b'"id"' in request.body)
+        )
+        tasks = await new_tasks(request, service, id_of)
+        compared = await count_known(tasks, service) if is_known else 0
+        receipt = await service.submit(tasks, may_use_reserve=request.may_use_reserve)
+        known = receipt.known
+
+        def is_older(place: int) -> bool:
+            # If a leader accepted tasks but could not answer any more, their ids are known now. For the client they are
+            # new.
+            task_id, own = tasks[place].id, made.id(place)
+            return task_id in known and task_id not in (array_ids(own, service) if is_array(task_id) else (own,))
+
+        existing = sum(await turns.each(is_older, range(len(tasks)))) if known else 0
+        if existing > compared:  # Another request with the same ids was faster.
+            await count_known(tasks, service)
+        tasks.reverse()  # Freed one by one, because freeing a long list at once takes 40 ms.
+        ids = await turns.each(lambda _: tasks.pop().id, range(len(tasks)))
+        accepted = Accepted(await turns.each(id_text, ids), receipt.durability, existing)
+    did = f"submitted {_some(accepted.ids)}"
+    if is_stream:
+        parts = lines(ids, wait_s, service, caller, encode(accepted) + b"\n")
+        return ApiResponse(content_type=LINES, stream=parts, did=did)
+    if wait_s is not None:
+        return replace(await now_or_later(waited(ids, wait_s, service, caller, accepted), wait_s), did=did)
+    return answer(accepted, did=did)
+
+
+def _some(ids: list[str]) -> str:
+    """A short summary of tasks, for the audit file."""
+    return f"{len(ids)} tasks, {ids[0]} to {ids[-1]}" if len(ids) > 1 else (ids or ["nothing"])[0]
+
+
+async def plan(request: ApiRequest, service: Service) -> ApiResponse:
+    """Check a submission and return what it would become, without accepting it."""
+    if len(split_list(request.body)) > PLAN_MAX:
+        raise TooLarge(f"a plan takes at most {PLAN_MAX} tasks")
+    tasks = await new_tasks(request, service, lambda place: bytes(16))
+    return answer(Plan([planned(task, service) for task in tasks]))
+
+
+# -- Reading -----------------------------------------------------------------------------------------------------------
+
+
+async def list_tasks(request: ApiRequest, service: Service) -> ApiResponse:
+    """One page of tasks, newest first."""
+    limit = LIMIT.read(request.query)
+    assert limit is not None
+    query = Query(
+        states=find_states(STATE.read(request.query), STATE.name),
+        skips_retried=skips_retried(STATE.read(request.query)),
+        queues=QUEUE.read(request.query),
+        types=TYPE.read(request.query),
+        owners=find_owners(OWNER.read(request.query), request),
+        names=NAME.read(request.query),
+        labels=tuple(_label(text) for text in LABEL.read(request.query)),
+        before=find_cursor(CURSOR.read(request.query)),
+        array=await find_array(IN.read(request.query), request, service),
+        limit=min(limit + 1, LISTED_AT_ONCE),  # One more shows whether there is another page.
+    )
+    if (ended_within_s := ENDED_WITHIN.read(request.query)) is not None:
+        query = replace(query, ended_after_s=service.now_s() - ended_within_s)
+    if tick := TICK.read(request.query):  # Its search goes on if the caller hangs up, so it has to be short.
+        key = (query, limit, tick, viewer(request.caller, service))
+        return await service.turns.shared(key, 2 * TICK_S, lambda: _page(query, limit, TICK_S, service))
+    return await _page(query, limit, PATIENCE.read(request.query), service)
+
+
+async def _page(query: Query, limit: int, patience_s: float | None, service: Service) -> ApiResponse:
+    begun_s, views = perf_counter(), list[TaskView]()
+    while True:
+        rows, before = await service.scan(query)
+        views += [task_view(row, service) for row in rows]
+        if len(views) > limit:
+            return answer(TaskPage(views[:limit], views[limit - 1].id))
+        if before is None:
+            return answer(TaskPage(views, None))
+        if patience_s is not None and perf_counter() > begun_s + patience_s:
+            return answer(TaskPage(views, id_text(before)))
+        query = replace(query, before=before)
+
+
+def _label(text: str) -> tuple[str, str]:
+    name, equals, value = text.partition("=")
+    if not equals or not name:
+        raise InvalidRequest(f"{text!r} is not a label: write key=value", field=LABEL.name)
+    return name, value
+
+
+async def show(request: ApiRequest, service: Service) -> ApiResponse:
+    """One task with all its fields."""
+    row = await find_row(request, service)
+    detail = task_detail(row, service, request.caller)
+    if is_array(row.id):
+        detail = replace(detail, count=await service.count(row))
+    return answer(detail)
+
+
+async def attempts(request: ApiRequest, service: Service) -> ApiResponse:
+    """All attempts of a task."""
+    row = await find_row(request, service)
+    return answer(Attempts(attempt_views(row.id, decode_record(row.record), service)))
+
+
+async def explain(request: ApiRequest, service: Service) -> ApiResponse:
+    """Why a task is waiting."""
+    row = await find_row(request, service)
+    why = await service.explain(row.id)
+    if why is None and is_entry(row.id) and row.state not in FINAL:
+        why = await explain_to_come(row.id, service)
+    if why is None:
+        # It has ended. Read it again, because that may have happened just now.
+        row = (await service.rows([row.id]) or [row])[0]
+        result = result_of_row(row, service, request.caller)
+        cause = cause_of(result)
+        text = f"it has ended: {result.state.replace('_', ' ')}" + (f" ({cause})" if cause else "")
+        why = Explanation(id_text(row.id), result.state, "Ended", text, None, None, [])
+    elif why.state != TaskState.RUNNING.word:
+        caller = request.caller
+        why = replace(why, problems=visible_problems(service.cluster().problems, caller.user, is_admin=caller.is_admin))
+    return answer(why)
+
+
+# -- Cancelling --------------------------------------------------------------------------------------------------------
+
+
+async def cancel(request: ApiRequest, service: Service) -> ApiResponse:
+    """Cancel one task: at once if it is waiting, with TERM, a grace period and KILL if it is running."""
+    row = await find_own_row(request, service)
+    cancelled = await service.cancel([row.id])
+    if not cancelled:
+        state = TaskState((await service.rows([row.id]) or [row])[0].state)
+        if state is not TaskState.CANCELLED:
+            raise Conflict(f"the task has ended already: {state.word.replace('_', ' ')}")
+    return await acted(service, "cancelled", cancelled)
+
+
+async def cancel_selected(request: ApiRequest, service: Service) -> ApiResponse:
+    """Cancel the unfinished tasks of a selection, batch by batch."""
+    done: list[bytes] = []
+    seen = 0
+    cursor = None
+    async with aclosing(selected(decode(_selection, request.body), CANCELLABLE, request, service)) as batches:
+        async for rows in batches:
+            if not rows:
+                continue
+            try:
+                done += await service.cancel([row.id for row in rows])
+            except TaskdError:
+                if not done:
+                    raise
+                break  # The caller is told what was done so far. Continuing from the cursor will show the error.
+            seen += len(rows)
+            cursor = rows[-1].id
+            if seen >= SELECTED_MAX:
+                break
+        else:
+            cursor = None
+    return await acted(service, "cancelled", done, cursor)
+
+
+async def acted(service: Service, word: str, done: list[bytes], cursor: bytes | None = None) -> ApiResponse:
+    ids = await service.turns.each(id_text, done)
+    return answer(Acted(ids, id_text(cursor) if cursor is not None else None), did=f"{word} {_some(ids)}")

@@ -1,0 +1,203 @@
+"""Waits for tasks to end. Returns one answer when all have ended or the time is up, or one line of JSON for each task
+as it ends.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import closing
+
+import msgspec
+from msgspec.structs import replace
+
+from taskd.api.bodies import LINES, decode, encode, encode_lines, error_line
+from taskd.api.ids import parse_id
+from taskd.api.schema.parameters import Span
+from taskd.api.schema.tasks import Accepted, AcceptedResults, ProgressView, TaskResult, Waited, WaitRequest
+from taskd.api.selection import ROWS_AT_ONCE, find_ids, find_row
+from taskd.api.service import ApiRequest, ApiResponse, Caller, Service, Watch
+from taskd.api.task_views import result_of_row, results_of
+from taskd.api.unwritten_entries import watch_all
+from taskd.core.effects import Change
+from taskd.core.tasks.arrays import is_array
+from taskd.core.tasks.spec import TaskState
+from taskd.errors import InvalidRequest, NotFound, Stopping, TooLarge
+from taskd.protocol.messages import id_text
+
+WAIT_S_MAX = 86400.0
+# After this time the answer is started, so that no proxy takes the silence for a dead connection.
+SILENCE_S_MAX = 60.0
+RESULTS_BYTES_MAX = 64 << 20  # Of results in one answer. A stream has no limit.
+COUNT_S = 1.0  # Between two lines about an array, or about the only task.
+COUNTED_MAX = 100  # Arrays in one request with such lines.
+RESULTS_AT_ONCE = 256  # Lines in one part of a stream.
+
+WAIT_PATH = "/v1/tasks/wait"
+WAIT = Span("wait", "Wait up to this time for the task to end, and return its state", WAIT_S_MAX)
+
+_wait_request = msgspec.json.Decoder(WaitRequest)
+
+
+# -- Requests ----------------------------------------------------------------------------------------------------------
+
+
+async def result(request: ApiRequest, service: Service) -> ApiResponse:
+    """How a task ended. With `wait`, the answer comes when it has ended; otherwise its state shows whether it has."""
+    wait_s = WAIT.read(request.query) or 0.0
+    row = await find_row(request, service)
+    if TaskState(row.state).is_final or not wait_s:
+        return ApiResponse(body=encode(result_of_row(row, service, request.caller)))
+    return await now_or_later(_later_result(row.id, wait_s, service, request.caller), wait_s)
+
+
+async def _later_result(task_id: bytes, wait_s: float, service: Service, caller: Caller) -> AsyncIterator[bytes]:
+    with closing(await watch_all([task_id], service)) as watch:
+        yield b""
+        async for changes in _ended(watch, wait_s):
+            yield encode((await results_of(changes[-1:], service, caller))[0])
+            return
+    rows = await service.rows([task_id])
+    if not rows:
+        raise NotFound(f"the task {id_text(task_id)} is no longer there")
+    yield encode(result_of_row(rows[0], service, caller))
+
+
+async def wait(request: ApiRequest, service: Service) -> ApiResponse:
+    """Wait for tasks to end: one answer for all, or one line for each."""
+    asked = decode(_wait_request, request.body)
+    if not asked.ids:
+        raise InvalidRequest("there are no tasks to wait for", field="ids")
+    ids = await find_ids(asked.ids, request, service)
+    if asked.stream:
+        return ApiResponse(content_type=LINES, stream=lines(ids, asked.timeout, service, request.caller, b""))
+    return await now_or_later(waited(ids, asked.timeout, service, request.caller, None), asked.timeout)
+
+
+def awaited_ids(request: ApiRequest) -> list[bytes] | None:
+    """The tasks in a request to wait. None if it has incomplete ids, very many ids, or cannot be read."""
+    try:
+        asked = decode(_wait_request, request.body)
+    except InvalidRequest:
+        return None
+    if len(asked.ids) > ROWS_AT_ONCE:
+        return None
+    ids = {parse_id(text.lower()): None for text in asked.ids}
+    return None if None in ids else [task_id for task_id in ids if task_id is not None]
+
+
+def shortened(request: ApiRequest, elapsed_s: float) -> ApiRequest:
+    """The same request again, for the remaining time."""
+    text = request.query.get(WAIT.name)
+    if text is not None:
+        left_s = max(0.0, (WAIT.read(request.query) or 0.0) - elapsed_s)
+        return replace(request, query={**request.query, WAIT.name: f"{left_s:.3f}"})
+    if request.path != WAIT_PATH:
+        return request
+    asked = decode(_wait_request, request.body)
+    return replace(request, body=encode(replace(asked, timeout=max(0.0, asked.timeout - elapsed_s))))
+
+
+async def now_or_later(parts: AsyncIterator[bytes], wait_s: float) -> ApiResponse:
+    """An answer that takes up to `wait_s`, complete or as a stream."""
+    if wait_s > SILENCE_S_MAX:
+        return ApiResponse(stream=parts)
+    return ApiResponse(body=b"".join([part async for part in parts]))
+
+
+# -- Answers -----------------------------------------------------------------------------------------------------------
+
+
+async def waited(
+    ids: list[bytes], wait_s: float, service: Service, caller: Caller, accepted: Accepted | None
+) -> AsyncIterator[bytes]:
+    """One JSON text, after an empty part that shows that the tasks exist. `accepted`: the answer to their submission,
+    which the results are added to."""
+    changes: dict[bytes, Change] = {}
+    size = 0
+    with closing(await watch_all(ids, service)) as watch:
+        for change in await _first(watch, ids, service):
+            changes[change.id] = change
+        yield b""
+        async for batch in _ended(watch, wait_s):
+            for change in batch:
+                changes[change.id] = change
+                size += len(change.report)
+            if size > RESULTS_BYTES_MAX:
+                raise TooLarge("the results together are too large for one answer: ask for them as a stream")
+        if not watch.open and len(changes) < len(ids):
+            raise Stopping()
+    await asyncio.sleep(0)  # Going through 100,000 takes some 10 ms each time.
+    ended = [changes[it] for it in ids if it in changes]
+    results: list[TaskResult] = []
+    for start in range(0, len(ended), RESULTS_AT_ONCE):
+        results += await results_of(ended[start : start + RESULTS_AT_ONCE], service, caller)
+    pending = len(ids) - len(results)
+    if accepted is None:
+        yield encode(Waited(results, pending))
+    else:
+        yield encode(
+            AcceptedResults(accepted.ids, accepted.durability, accepted.existing, results=results, pending=pending)
+        )
+
+
+async def lines(
+    ids: list[bytes], wait_s: float | None, service: Service, caller: Caller, head: bytes
+) -> AsyncIterator[bytes]:
+    """`head`, then one line for each task as it ends. When the time is up, the rest is missing. When the daemon stops,
+    the last line says so."""
+    missing, clock, next_s = len(ids), asyncio.get_running_loop().time, 0.0
+    watched = [task_id for task_id in ids if is_array(task_id) or len(ids) == 1][:COUNTED_MAX]
+    told: dict[bytes, dict[str, int] | ProgressView | None] = {}
+    with closing(await watch_all(ids, service)) as watch:
+        first = await _first(watch, ids, service)
+        yield head
+        async for changes in _ended(watch, wait_s, first, COUNT_S if watched else WAIT_S_MAX):
+            missing -= len(changes)
+            for start in range(0, len(changes), RESULTS_AT_ONCE):
+                yield encode_lines(await results_of(changes[start : start + RESULTS_AT_ONCE], service, caller))
+                await asyncio.sleep(0)
+            if watched and clock() >= next_s:
+                known = {it: service.progress(it) if is_array(it) else service.reported(it) for it in watched}
+                news = [it for it, progress in known.items() if progress not in (None, told.get(it))]
+                for it in news:
+                    yield encode_lines([{"id": id_text(it), "count" if is_array(it) else "progress": known[it]}])
+                told, next_s = known, clock() + COUNT_S
+        if missing and not watch.open:
+            yield error_line(Stopping("this daemon is stopping; ask again for the tasks that are missing here"))
+
+
+async def _first(watch: Watch, ids: list[bytes], service: Service) -> list[Change]:
+    """The results of tasks that have already ended. Raises NotFound if one of `ids` is unknown."""
+    ended = await watch.next(0)
+    if watch.open + len(ended) < len(ids):
+        known = {change.id for change in ended}
+        for start in range(0, len(ids), ROWS_AT_ONCE):
+            known.update(row.id for row in await service.rows(ids[start : start + ROWS_AT_ONCE]))
+            await asyncio.sleep(0)
+        for place, task_id in enumerate(ids):
+            if task_id not in known:
+                raise NotFound(f"there is no task {id_text(task_id)}", field=f"ids[{place}]")
+    return ended
+
+
+async def _ended(
+    watch: Watch, wait_s: float | None, first: list[Change] | None = None, pause_s: float = WAIT_S_MAX
+) -> AsyncIterator[list[Change]]:
+    """`first`, then tasks as they end, until all have, the time is up (None: no limit), or the daemon stops. After
+    `pause_s` without any, an empty list."""
+    if first is not None:
+        yield first
+    clock = asyncio.get_running_loop().time
+    end = clock() + (WAIT_S_MAX if wait_s is None else wait_s)
+    while True:
+        # Read before asking, so that tasks that end from now on are in one of the next batches.
+        is_last = not watch.open
+        left_s = end - clock()
+        if wait_s is None and left_s <= 0:
+            end, left_s = clock() + WAIT_S_MAX, WAIT_S_MAX
+        changes = await watch.next(0 if is_last else max(0.0, min(left_s, pause_s)))
+        if changes or (left_s > pause_s and not is_last):
+            yield changes
+        elif is_last or left_s <= 0:
+            return

@@ -1,0 +1,79 @@
+"""Limits of users and addresses: the rate of requests, the memory for large bodies, and connections without a known
+caller. So a program in a loop only slows down its own user.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Generic, TypeVar
+
+from taskd.api.time_slicing import FairShare
+
+BURST_S = 2.0  # Seconds at the full rate that can be used at once.
+USERS_KEPT = 1024
+# Of large bodies, from their first bytes until the request is answered. What is too much waits with the client.
+BODIES_BYTES_MAX = 256 << 20
+USER_BODIES_BYTES_MAX = 64 << 20
+
+Guest = TypeVar("Guest")
+
+
+class RateLimit:
+    """A token bucket for each user or address. `per_s`: requests per second in the long run; 0: no limit. `burst`: how
+    many can be used at once."""
+
+    def __init__(self, per_s: float, burst: float) -> None:
+        self._per_s = per_s
+        self._burst = max(1.0, burst)
+        # How many more are allowed, and when that was computed.
+        self._left: dict[str, tuple[float, float]] = {}
+
+    def take(self, user: str, now: float) -> bool:
+        """Whether this user may send one more request at the monotonic time `now`."""
+        if not self._per_s:
+            return True
+        left, at = self._left.pop(user, (self._burst, now))
+        left = min(self._burst, left + (now - at) * self._per_s)
+        if len(self._left) >= USERS_KEPT:
+            # The user who was silent for longest. This bucket is full, or nearly full.
+            del self._left[next(iter(self._left))]
+        self._left[user] = (left - 1.0 if left >= 1.0 else left, now)
+        return left >= 1.0
+
+
+class Budgets(RateLimit):
+    """The limits of all users of one daemon."""
+
+    def __init__(self, per_s: int) -> None:
+        super().__init__(per_s, per_s * BURST_S)
+        self.bodies = FairShare(BODIES_BYTES_MAX, USER_BODIES_BYTES_MAX)
+
+
+class Strangers(Generic[Guest]):
+    """Connections whose caller is not known so far, at most `at_most` (1 or more). If there are too many, the address
+    with the most of them loses its oldest one, so a crowd that only waits keeps out nobody else."""
+
+    def __init__(self, at_most: int) -> None:
+        self._at_most = at_most
+        self._addresses: dict[Guest, str] = {}  # in order of arrival
+
+    @property
+    def is_full(self) -> bool:
+        """Whether one more would be too many."""
+        return len(self._addresses) >= self._at_most
+
+    def add(self, guest: Guest, address: str) -> None:
+        """Add a connection."""
+        self._addresses[guest] = address
+
+    def remove(self, guest: Guest) -> None:
+        """It is closed, or its caller is known. Can be called more than once."""
+        self._addresses.pop(guest, None)
+
+    def show_out(self) -> Guest:
+        """Remove the connection that has to go and return it. Raises ValueError if there is none."""
+        counts = Counter(self._addresses.values())
+        loudest = max(counts, key=counts.__getitem__)
+        guest = next(guest for guest, address in self._addresses.items() if address == loudest)
+        self.remove(guest)
+        return guest

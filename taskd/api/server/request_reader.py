@@ -1,0 +1,94 @@
+"""Reads an HTTP request: its path, query and body, within limits."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import AbstractAsyncContextManager, AsyncExitStack
+from urllib.parse import parse_qsl
+
+from aiohttp import web
+
+from taskd.api.time_slicing import FairShare
+from taskd.errors import InvalidRequest, Overloaded, TooLarge, TooSlow
+
+BODY_TIMEOUT_S = 60.0  # For the whole body. A local client sends 16 MiB in a fraction of a second.
+QUERY_FIELDS_MAX = 64
+# Bodies up to this size are not counted. For all connections together these are 128 MiB.
+SMALL_BYTES = 256 << 10
+
+
+def target_of(request: web.BaseRequest) -> tuple[str, dict[str, str]]:
+    """The path, still encoded, and the query. Raises InvalidRequest."""
+    target = request.raw_path
+    if not target.startswith("/"):
+        target = request.rel_url.raw_path_qs  # The absolute form, as for a proxy.
+    path, _, text = target.partition("?")
+    query: dict[str, str] = {}
+    if text:
+        try:
+            fields = parse_qsl(text, keep_blank_values=True, errors="strict", max_num_fields=QUERY_FIELDS_MAX)
+        except ValueError:
+            raise InvalidRequest(f"the query cannot be read: UTF-8, at most {QUERY_FIELDS_MAX} fields") from None
+        for name, value in fields:
+            query[name] = f"{query[name]},{value}" if name in query else value
+    key = request.headers.get("Idempotency-Key")
+    if key is not None and path == "/v1/tasks" and request.method == "POST":
+        query["idempotency_key"] = key  # Headers are not sent to the leader.
+    return path, query
+
+
+async def read_body(
+    request: web.BaseRequest, bytes_max: int, user: str, bodies: FairShare, held: AsyncExitStack
+) -> bytes:
+    """The whole body. A large one waits for memory, which `held` gives back. Raises TooLarge, TooSlow, Overloaded,
+    InvalidRequest."""
+    content = request.content
+    if not request.body_exists:
+        return b""
+    if (request.content_length or 0) > bytes_max:
+        raise _too_large(bytes_max)
+    if request.headers.get("Content-Encoding", "identity") != "identity":
+        raise InvalidRequest("send the body as it is, without a Content-Encoding")
+    if content.is_eof():  # Small bodies arrive together with the head.
+        body = content.read_nowait()
+        if len(body) > bytes_max:
+            raise _too_large(bytes_max)
+        return body
+    accept_body(request)
+    parts: list[bytes] = []
+    size, is_large, clock = 0, False, asyncio.get_running_loop().time
+    try:
+        async with asyncio.timeout(BODY_TIMEOUT_S) as reading:
+            while part := await content.readany():
+                parts.append(part)
+                size += len(part)
+                if size > bytes_max:
+                    raise _too_large(bytes_max)
+                if size > SMALL_BYTES and not is_large:
+                    is_large = True
+                    reading.reschedule(None)
+                    await _enter(held, bodies.hold(user, request.content_length or bytes_max))
+                    reading.reschedule(clock() + BODY_TIMEOUT_S)
+    except TimeoutError:
+        raise TooSlow() from None
+    except web.RequestPayloadError as error:
+        raise InvalidRequest(f"the body cannot be read: {error}") from None
+    return b"".join(parts)
+
+
+async def _enter(held: AsyncExitStack, room: AbstractAsyncContextManager[None]) -> None:
+    try:
+        async with asyncio.timeout(BODY_TIMEOUT_S):
+            await held.enter_async_context(room)
+    except TimeoutError:
+        raise Overloaded("too many large requests at the same time; try again later") from None
+
+
+def accept_body(request: web.BaseRequest) -> None:
+    """Tell a client that asks first to send the body."""
+    if request.headers.get("Expect", "").lower() == "100-continue" and request.transport is not None:
+        request.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+
+
+def _too_large(bytes_max: int) -> TooLarge:
+    return TooLarge(f"a body takes at most {bytes_max} bytes")

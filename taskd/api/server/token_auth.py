@@ -1,0 +1,86 @@
+"""Identifies callers over HTTPS by their token. Without a valid token, the only answer is that one is needed."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+from taskd.api.server.https import plain_host
+from taskd.api.server.rate_limits import RateLimit
+from taskd.api.service import Caller
+from taskd.errors import ConfigError, Overloaded, Unauthorized
+from taskd.tokens import Token, TokenFile, digest
+
+GUESSES_BURST = 20.0  # Wrong tokens from one address. Valid ones are always accepted.
+GUESSES_PER_S = 1.0
+TOKEN_CHARS_MAX = 200
+
+
+class Bearers:
+    """Checks tokens. A change of their file applies from the next request on. While the file cannot be read, no token
+    is valid. `complain` gets warnings for the operator, which may come often."""
+
+    def __init__(self, path: Path, complain: Callable[[str], None]) -> None:
+        self._file = TokenFile(path)
+        self._complain = complain
+        self._version: tuple[int, int, int] | None = None
+        self._tokens: dict[str, Token] = {}
+        self._guesses = RateLimit(GUESSES_PER_S, GUESSES_BURST)  # by address
+
+    def greet(self, transport: asyncio.BaseTransport) -> tuple[None, str]:
+        """The address of a new connection, which identifies nobody."""
+        peer = transport.get_extra_info("peername")
+        return None, plain_host(peer[0]) if peer else "unknown"
+
+    def authenticate(self, authorization: str | None, address: str) -> tuple[Caller, str]:
+        """The caller with this Authorization header, also for the audit file. Raises Unauthorized, and Overloaded after
+        too many wrong tokens from this address."""
+        token, why = self._find(authorization)
+        if token is not None:
+            may_change = token.role != "read-only"
+            caller = Caller(token.user, token.role == "admin", may_change, is_remote=True, token=token.id)
+            return caller, f"token {token.name} from {address}"
+        if not self._guesses.take(address, time.monotonic()):
+            self._complain(f"too many requests without a valid token: address={address}")
+            raise Overloaded("too many requests without a valid token; try again later")
+        if authorization is not None:
+            self._complain(f"a request without a valid token was refused: address={address}")
+        raise Unauthorized(why)
+
+    def is_accepted(self, authorization: str | None) -> bool:
+        """Whether this header is still valid: an answer may take longer than its token lives."""
+        return self._find(authorization)[0] is not None
+
+    def _find(self, authorization: str | None) -> tuple[Token | None, str]:
+        """The token in a header, or why it is not valid."""
+        scheme, _, secret = (authorization or "").partition(" ")
+        secret = secret.strip()
+        if scheme.lower() != "bearer" or not 0 < len(secret) <= TOKEN_CHARS_MAX:
+            return None, "send a token made with `taskd token create`, as the header `Authorization: Bearer ...`"
+        self._refresh()
+        # Looked up by its digest, so the time that this takes reveals nothing about the token.
+        token = self._tokens.get(digest(secret))
+        if token is None:
+            return None, "this token is unknown or was revoked"
+        if token.is_over(time.time()):
+            return None, "the token has expired"
+        return token, ""
+
+    def _refresh(self) -> None:
+        try:
+            found = os.stat(self._file.path)
+            version = (found.st_ino, found.st_mtime_ns, found.st_size)
+        except OSError:
+            version = (0, 0, 0)
+        if version == self._version:
+            return
+        try:
+            self._tokens = {token.sha256: token for token in self._file.load()}
+        except ConfigError as error:
+            self._tokens = {}
+            self._complain(f"tokens cannot be checked: {error.message}")
+            return  # And checked again at the next request.
+        self._version = version

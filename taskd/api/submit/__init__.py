@@ -1,0 +1,1 @@
+"""Turns the JSON of a submission into validated tasks."""

@@ -1,0 +1,63 @@
+"""Completes the tasks of a submission that are arrays or wait for other tasks."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+
+from msgspec.structs import replace
+
+from taskd.api.array_results import Chains, conditions
+from taskd.api.bodies import has_list, locate
+from taskd.api.ids import parse_id
+from taskd.api.schema.tasks import Submission
+from taskd.api.selection import find_row
+from taskd.api.service import ApiRequest, ParamsCheck, Service
+from taskd.api.submit.arrays import new_array
+from taskd.core.events import NewTask
+from taskd.core.tasks.spec import encode
+from taskd.errors import InvalidRequest, TaskdError, TooLarge
+
+WHOLE_TASKS = 2000  # A list up to this size is taken whole or not at all. A longer one is written in parts.
+
+
+async def complete(
+    tasks: list[NewTask], linked: Mapping[int, tuple[Submission, ParamsCheck | None]], own_ids: Mapping[bytes, int],
+    request: ApiRequest, service: Service,
+) -> None:  # fmt: skip
+    """Make the arrays and add the conditions. `linked`: what needs this, by place; `own_ids`: the places of tasks whose
+    ids the client chose. Raises InvalidRequest, TooLarge, NotFound, Ambiguous."""
+    names: dict[str, int] = {}  # of the tasks so far, with the place of the last one
+    found: dict[str, list[bytes]] = {}  # other tasks
+    chains = Chains(service)
+
+    async def find(name: str, place: int, field: str) -> list[bytes]:
+        earlier = names.get(name[1:]) if name.startswith("@") else own_ids.get(parse_id(name.lower()) or b"")
+        if earlier is not None and earlier < place:
+            if len(tasks) > WHOLE_TASKS:
+                raise TooLarge(f"at most {WHOLE_TASKS} tasks can name each other", field=field)
+            return [tasks[earlier].id]
+        if name.startswith("@"):
+            raise InvalidRequest(f"no earlier task of this list has the name {name[1:]!r}", field=field)
+        if name not in found:
+            found[name] = await chains.upstreams(await find_row(request, service, name or " ", field))
+        return found[name]
+
+    seen = 0
+    for place, (submission, check) in linked.items():
+        names.update((tasks[number].spec.name, number) for number in range(seen, place))
+        seen = place
+        await asyncio.sleep(0)
+        try:
+            if submission.array is not None:
+                tasks[place] = await new_array(tasks[place], submission.array, check, service)
+            names_of = [text.removeprefix("any:") for text in submission.after]
+            upstreams = [await find(name, place, f"after[{number}]") for number, name in enumerate(names_of)]
+            if upstreams:
+                are_any = [text.startswith("any:") for text in submission.after]
+                spec = replace(tasks[place].spec, after=conditions(zip(upstreams, are_any, strict=True)))
+                tasks[place] = NewTask(tasks[place].id, spec, encode(spec))
+        except TaskdError as error:
+            if has_list(request.body):
+                locate(error, place)
+            raise

@@ -1,0 +1,104 @@
+"""What a submission says about the files, input, software and directory of a command. Also archives for clients that
+cannot use the socket for files, and the file store as administrators see it."""
+
+from __future__ import annotations
+
+import msgspec
+
+from taskd.api.bodies import answer, decode
+from taskd.api.endpoints.cluster import TAR_TYPE
+from taskd.api.schema.cluster import FreeRequest
+from taskd.api.schema.tasks import Submission, SubmitDirectory
+from taskd.api.selection import find_row
+from taskd.api.service import ApiRequest, ApiResponse, Service
+from taskd.api.task_views import result_of_row
+from taskd.core.tasks.constraints import SOFTWARE_LABEL, is_label_key
+from taskd.core.tasks.spec import INPUT_BYTES_MAX, FilesSpec
+from taskd.errors import Forbidden, InvalidRequest, NotFound, TooLarge
+from taskd.files.archive import decompress
+
+_free_request = msgspec.json.Decoder(FreeRequest)
+
+
+async def put_files(request: ApiRequest, service: Service) -> ApiResponse:
+    """Store an archive."""
+    return await service.archive(request.caller, "PUT", request.argument, request.body)
+
+
+async def get_files(request: ApiRequest, service: Service) -> ApiResponse:
+    """An archive."""
+    return await service.archive(request.caller, "GET", request.argument)
+
+
+async def file_store(request: ApiRequest, service: Service) -> ApiResponse:
+    """How much of the file store each owner has."""
+    return answer(await service.file_store())
+
+
+async def free_files(request: ApiRequest, service: Service) -> ApiResponse:
+    """Delete files of one owner."""
+    wanted = decode(_free_request, request.body)
+    await service.free_files(wanted)
+    which = "unused files and those of finished tasks" if wanted.finished else "unused files"
+    return answer(await service.file_store(), did=f"deleted {which} of {wanted.owner}")
+
+
+async def returned_files(request: ApiRequest, service: Service) -> ApiResponse:
+    """The archive of the files that a task has returned, from its record or from the file store."""
+    row = await find_row(request, service)
+    files = result_of_row(row, service, request.caller).files
+    if files is None:
+        raise NotFound("this task has not returned any files", field="id")
+    if not files.name:
+        raise Forbidden("only the owner of a task and administrators can fetch its files")
+    if files.data is not None:
+        return ApiResponse(content_type=TAR_TYPE, body=decompress(files.data))
+    return await service.archive(request.caller, "GET", files.name)
+
+
+def implied_by(task: Submission) -> tuple[str, ...]:
+    """The constraints that the input and the software of a command imply. Raises InvalidRequest, TooLarge."""
+    if task.type != "command" and (task.input or task.type != "python"):
+        raise InvalidRequest("only a command can have this", field="input" if task.input else "software")
+    if len(task.input) > INPUT_BYTES_MAX:
+        text = f"the input takes {len(task.input)} bytes; {INPUT_BYTES_MAX} are allowed"
+        raise TooLarge(f"{text}: store it as a file, and name that in `input_file`", field="input")
+    if task.software and not is_label_key(task.software):
+        raise InvalidRequest(f"{task.software!r} cannot be the name of software on a worker", field="software")
+    return (SOFTWARE_LABEL + task.software,) if task.software else ()
+
+
+def directory_of(task: Submission, files: FilesSpec | None) -> str:
+    """The working directory of a command. Raises InvalidRequest."""
+    if not (task.cwd.startswith("/") or files is not None):
+        raise InvalidRequest("give an absolute path: it is one on the worker", field="cwd")
+    if task.fetch and task.cwd.startswith("/"):
+        text = "only files in the task's own directory can be fetched, and this command would write to another one"
+        raise InvalidRequest(f"{text}: leave out `cwd` or `fetch`", field="cwd")
+    if "\0" in task.cwd:
+        raise InvalidRequest("a NUL character cannot be part of a path", field="cwd")
+    return task.cwd
+
+
+def files_of(task: Submission) -> FilesSpec:
+    """The files of a command. Raises InvalidRequest."""
+    if task.type != "command" and (task.fetch or task.input_file or task.type != "python"):
+        field = "send" if task.send else "fetch" if task.fetch else "input_file"
+        raise InvalidRequest("only commands have files", field=field)
+    if task.input and task.input_file:
+        raise InvalidRequest("give either `input` or `input_file`, not both", field="input_file")
+    for pattern in task.fetch:
+        if pattern.startswith("/") or ".." in pattern.split("/"):
+            raise InvalidRequest(f"{pattern!r} is not below the directory of the task", field="fetch")
+    return FilesSpec(tuple(dict.fromkeys(task.send)), tuple(task.fetch), task.input_file)
+
+
+def submit_dir_of(task: Submission, directory: SubmitDirectory) -> tuple[str, int] | None:
+    """Where the user stands, if the command is to start there. Raises InvalidRequest."""
+    if "\0" in directory.path:
+        raise InvalidRequest("a NUL character cannot be part of a path", field="submit_dir.path")
+    if directory.inode >= 1 << 64:
+        raise InvalidRequest("an inode number has at most 64 bits", field="submit_dir.inode")
+    has_files = task.type == "command" and (task.send or task.fetch)
+    starts_there = task.type in ("command", "python") and not (task.cwd or has_files)
+    return (directory.path, directory.inode) if starts_there else None

@@ -1,0 +1,56 @@
+"""Recognises submissions that are sent again, by an Idempotency-Key or by their own ids."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from operator import attrgetter
+
+from taskd.api.ids import KeyedIds
+from taskd.api.service import Service
+from taskd.api.submit.arrays import array_ids
+from taskd.core.events import NewTask
+from taskd.core.tasks.spec import TaskSpec, decode_spec
+from taskd.errors import Conflict
+from taskd.protocol.messages import TaskRow, id_text
+
+ROWS_AT_ONCE = 100  # In memory, and read in less than a millisecond.
+# What a client asked for. Times are left out because they depend on the moment of submission. Defaults of handlers are
+# left out because the workers may have changed since, and `after` because `last` means another task by now.
+_content = attrgetter(
+    "type", "name", "queue", "priority", "argv", "shell", "http", "params", "env", "cwd", "resources", "constraints",
+    "on_lost", "labels", "secrets", "array", "files", "input", "software", "limits",
+)  # fmt: skip
+
+
+async def ids_of_key(user: str, key: str, body: bytes, service: Service) -> tuple[Callable[[int], bytes], bool]:
+    """The ids for the tasks of a submission, and whether its key was used before. After a change of the cluster key,
+    the ids of the previous key are looked up too."""
+    may_be_array = b'"array"' in body  # The first task, which has another id then.
+    found = [KeyedIds(digest, service.now_s()) for digest in service.digests(f"{user}\0{key}")]
+    for ids in found:
+        firsts = {first: first for first in ids.candidates()}
+        if may_be_array:
+            firsts |= {array: first for first in ids.candidates() for array in array_ids(first, service)}
+        if earlier := await service.rows(list(firsts)):
+            ids.adopt(firsts[earlier[0].id])
+            return ids.id, True
+    return found[0].id, False
+
+
+async def count_known(tasks: list[NewTask], service: Service) -> int:
+    """How many of these tasks exist. Raises Conflict if one of them has another owner or other content. Tasks that were
+    deleted since are new again."""
+    count = 0
+    for start in range(0, len(tasks), ROWS_AT_ONCE):
+        part = {task.id: task.spec for task in tasks[start : start + ROWS_AT_ONCE]}
+
+        def compare(row: TaskRow, part: dict[bytes, TaskSpec] = part) -> None:
+            spec = part[row.id]
+            if row.owner != spec.owner or _content(decode_spec(row.spec)) != _content(spec):
+                raise Conflict(
+                    f"the task {id_text(row.id)} already exists with other content: use a new Idempotency-Key, or a "
+                    "new id, for each new task"
+                )
+
+        count += len(await service.turns.each(compare, await service.rows(list(part))))
+    return count

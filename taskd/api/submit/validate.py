@@ -1,0 +1,378 @@
+"""Checks a submission and turns it into TaskSpecs.
+
+One request can have thousands of tasks, so unset fields must cost almost nothing. A simple handler task takes about
+three microseconds here, and its params are never decoded.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from urllib.parse import urlsplit
+
+import msgspec
+
+from taskd.api.bodies import decode, decode_part, has_list, locate, split_list
+from taskd.api.ids import parse_id, parse_own_id
+from taskd.api.schema.parameters import parsed
+from taskd.api.schema.tasks import BackoffRequest, HttpTarget, Submission
+from taskd.api.service import ApiRequest, HandlerDefaults, ParamsCheck, Service
+from taskd.api.submit.arrays import check_each
+from taskd.api.submit.dependencies import complete
+from taskd.api.submit.files import directory_of, files_of, implied_by, submit_dir_of
+from taskd.api.submit.names import check_name, checked, limits_of
+from taskd.core.events import NewTask
+from taskd.core.tasks.constraints import FILES_LABEL, is_label_key, parse
+from taskd.core.tasks.spec import PARAMS_BYTES_MAX, Backoff, HttpCall, TaskSpec, encode, units
+from taskd.errors import InvalidRequest, TaskdError, TooLarge
+from taskd.protocol.messages import Role
+from taskd.values import duration_s, instant_s, size_bytes
+
+ARGUMENT_BYTES_MAX = (128 << 10) - 1  # The limit of Linux for a single argument or variable (MAX_ARG_STRLEN).
+ARGUMENTS_BYTES_MAX = 1 << 20  # For a command and its variables together: half of what Linux allows by default.
+MEMORY_BYTES_MIN = 1 << 20  # A smaller number probably lacks its unit: Slurm counts in megabytes.
+SPEC_BYTES_MAX = 4 << 20  # So that any task fits into a frame several times.
+
+_VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,254}")
+_SECRET = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
+_HEADER_NAME = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]+")
+_HEADER_VALUE = re.compile(r"[^\x00-\x08\x0a-\x1f\x7f]*")
+# Headers that belong to the connection, not to the call.
+_HEADERS_OF_OURS = frozenset({"connection", "content-length", "expect", "host", "te", "trailer", "transfer-encoding"})
+_METHODS_WITHOUT_BODY = frozenset({"GET", "DELETE"})
+_NO_PARAMS = b"{}"
+
+_BUILT_IN = frozenset({"command", "http", "python"})
+_NO_DEFAULTS = HandlerDefaults()
+_UNSET = msgspec.UNSET
+_PLAIN = Submission()
+_PLAIN_GRACE, _PLAIN_BACKOFF = _PLAIN.grace, _PLAIN.backoff
+# The same objects as the defaults, because the encoder leaves out only those.
+_DEFAULT = TaskSpec(type="")
+NO_TIME_S, _GRACE_S, _BACKOFF = _DEFAULT.timeout_s, _DEFAULT.grace_s, _DEFAULT.backoff
+
+_task = msgspec.json.Decoder(Submission)
+
+
+async def new_tasks(request: ApiRequest, service: Service, id_of: Callable[[int], bytes]) -> list[NewTask]:
+    """Check all tasks and convert them. `id_of` makes the id for the task at a place, if it has none of its own. Raises
+    InvalidRequest and TooLarge with the field that is wrong."""
+    checks = Checks(has_list(request.body), request, service, id_of)
+    tasks = await service.turns.each(checks.new_task, split_list(request.body))
+    if checks.linked:
+        await complete(tasks, checks.linked, checks.own_ids, request, service)
+    return tasks
+
+
+class Checks:
+    """Checks the tasks of one submission, in order."""
+
+    def __init__(self, is_list: bool, request: ApiRequest, service: Service, id_of: Callable[[int], bytes]) -> None:
+        self._is_list = is_list
+        self._owner, self._origin = request.caller.user, request.origin
+        self._service, self._id_of = service, id_of
+        self._now_s, self._place = service.now_s(), 0
+        self.own_ids: dict[bytes, int] = {}
+        self.linked: dict[int, tuple[Submission, ParamsCheck | None]] = {}  # arrays and tasks that wait, by place
+        self._kinds: dict[str, tuple[HandlerDefaults, ParamsCheck | None]] = dict.fromkeys(
+            _BUILT_IN, (_NO_DEFAULTS, None)
+        )
+
+    def new_task(self, part: msgspec.Raw) -> NewTask:
+        """Check and convert the next task. Raises InvalidRequest, TooLarge."""
+        try:
+            task = self._new_task((decode_part if self._is_list else decode)(_task, part))
+        except TaskdError as error:
+            if self._is_list:
+                locate(error, self._place)
+            raise
+        self._place += 1
+        return task
+
+    def _new_task(self, submission: Submission) -> NewTask:
+        service, now_s = self._service, self._now_s
+        kind = self._kinds.get(submission.type)
+        if kind is None:
+            kind = self._kinds[submission.type] = service.handler(submission.type)
+        spec = _spec(submission, self._owner, self._origin, now_s, kind[0])
+        if submission.after or submission.array is not None:
+            self.linked[self._place] = submission, kind[1]
+        if submission.many:
+            if submission.type in _BUILT_IN:
+                raise InvalidRequest("only a handler can be called many times", field="many")
+            check_each(submission, kind[1])
+        elif kind[1] is not None and submission.array is None:
+            kind[1](spec.params)
+        if submission.id:
+            task_id = parse_own_id(submission.id, now_s, "id")
+            first = self.own_ids.setdefault(task_id, self._place)
+            if first != self._place:
+                raise InvalidRequest(f"the task at [{first}] has the same id", field="id")
+        else:
+            task_id = self._id_of(self._place)
+        spec_bytes = encode(spec)
+        if len(spec_bytes) > SPEC_BYTES_MAX:
+            raise TooLarge(f"the task takes {len(spec_bytes)} bytes; {SPEC_BYTES_MAX} are allowed")
+        return NewTask(task_id, spec, spec_bytes)
+
+
+def _spec(task: Submission, owner: str, origin: Role, now_s: float, defaults: HandlerDefaults) -> TaskSpec:
+    kind = task.type
+    params = b""
+    http = None
+    if kind == "command":
+        _check_command(task)
+    else:
+        if task.argv or task.shell:
+            wrong = "argv" if task.argv else "shell"
+            raise InvalidRequest(f"a task of type {kind!r} has no command; use type `command`", field=wrong)
+        params = bytes(task.params) or _NO_PARAMS
+        if len(params) > PARAMS_BYTES_MAX:
+            raise TooLarge(f"the params take {len(params)} bytes; {PARAMS_BYTES_MAX} are allowed", field="params")
+        if kind == "http":
+            http = _http(task)
+            if http.method in _METHODS_WITHOUT_BODY:
+                params = b""
+        elif task.http is not None:
+            raise InvalidRequest("only a task of type `http` takes this", field="http")
+    if kind not in checked:
+        check_name(kind, "type")
+    if task.queue not in checked:
+        check_name(task.queue, "queue")
+    not_before_s = _not_before_s(task, now_s) if task.delay or task.at else NO_TIME_S
+    files = files_of(task) if task.send or task.fetch or task.input_file else None
+    constraints = task.constraints if files is None else (*task.constraints, FILES_LABEL)
+    if task.input or task.software:
+        constraints += implied_by(task)
+    # By position, in the order of TaskSpec: with names a task would take 4.7 µs here instead of 3.6 µs.
+    return TaskSpec(
+        kind,
+        task.name if not task.name or task.name.isprintable() else _unprintable("name"),
+        task.queue,
+        task.priority,
+        owner,
+        now_s,
+        task.argv,
+        task.shell,
+        http,
+        params,
+        _env(task) if task.env else task.env,
+        directory_of(task, files) if task.cwd else "",
+        _resources(task) if task.cpus or task.memory or task.gpus or task.resources else {},
+        _constraints(constraints) if constraints else (),
+        not_before_s,
+        _deadline_s(task, now_s, not_before_s) if task.deadline else NO_TIME_S,
+        _timeout_s(task.timeout, defaults) if task.timeout is not _UNSET or defaults.timeout_s else NO_TIME_S,
+        _GRACE_S if task.grace is _PLAIN_GRACE else _seconds(task.grace, "grace"),
+        defaults.retries if task.retries is _UNSET else task.retries,
+        _BACKOFF if task.backoff is _PLAIN_BACKOFF else _backoff(task.backoff),
+        task.on_lost,
+        _labels(task) if task.labels else task.labels,
+        b"",
+        _secrets(task) if task.secrets else task.secrets,
+        (),
+        None,
+        None,
+        files,
+        task.input,
+        task.software,
+        submit_dir_of(task, task.submit_dir) if task.submit_dir is not None else None,
+        task.umask if kind in ("command", "python") else None,
+        limits_of(task.limits, owner) if task.limits else {},
+        task.many,
+        0,
+        _parent(task.parent) if task.parent else b"",
+        origin,
+    )
+
+
+def _parent(text: str) -> bytes:
+    parent = parse_id(text)
+    if parent is None:
+        raise InvalidRequest(f"{text!r} is not the whole id of a task", field="parent")
+    return parent
+
+
+# -- What to run -------------------------------------------------------------------------------------------------------
+
+
+def _check_command(task: Submission) -> None:
+    argv, shell = task.argv, task.shell
+    if not argv and not shell:
+        raise InvalidRequest("a command needs `argv` or `shell`", field="argv")
+    if argv and shell:
+        raise InvalidRequest("give either `argv` or `shell`, not both", field="shell")
+    if task.http is not None:
+        raise InvalidRequest("only a task of type `http` takes this", field="http")
+    if bytes(task.params):
+        raise InvalidRequest("a command takes no params; use `argv` or `env`", field="params")
+    if argv and not argv[0]:
+        raise InvalidRequest("the program's name is empty", field="argv[0]")
+    what = "argv" if argv else "shell"
+    _check_strings(argv or (shell,), what, ARGUMENTS_BYTES_MAX - _bytes_of_env(task))
+
+
+def _check_strings(strings: tuple[str, ...], field: str, bytes_max: int) -> None:
+    """Check for NUL characters, the length of each string, and the total length."""
+    joined = "\0".join(strings)
+    if joined.count("\0") >= len(strings):
+        raise InvalidRequest("a NUL character cannot be passed to a program", field=field)
+    size = len(joined.encode())
+    if size > bytes_max:
+        raise TooLarge(f"command and environment take more than {ARGUMENTS_BYTES_MAX} bytes", field=field)
+    if size > ARGUMENT_BYTES_MAX:
+        longest = max(len(string.encode()) for string in strings)
+        if longest > ARGUMENT_BYTES_MAX:
+            raise TooLarge(f"one of the strings takes {longest} bytes; {ARGUMENT_BYTES_MAX} are allowed", field=field)
+
+
+def _bytes_of_env(task: Submission) -> int:
+    return sum(len(name.encode()) + len(value.encode()) + 2 for name, value in task.env.items())
+
+
+def _env(task: Submission) -> dict[str, str]:
+    for name, value in task.env.items():
+        if not name or "=" in name or "\0" in name:
+            raise InvalidRequest(f"{name!r} cannot be the name of an environment variable", field="env")
+        if "\0" in value:
+            raise InvalidRequest("a NUL character cannot be passed to a program", field=f"env.{name}")
+        if len(name.encode()) + len(value.encode()) + 1 > ARGUMENT_BYTES_MAX:
+            raise TooLarge(f"a variable takes at most {ARGUMENT_BYTES_MAX} bytes", field=f"env.{name}")
+    if _bytes_of_env(task) > ARGUMENTS_BYTES_MAX:
+        raise TooLarge(f"the environment takes more than {ARGUMENTS_BYTES_MAX} bytes", field="env")
+    return task.env
+
+
+def _secrets(task: Submission) -> dict[str, str]:
+    for variable, name in task.secrets.items():
+        if _VARIABLE.fullmatch(variable) is None or variable in task.env or variable.startswith("TASKD_"):
+            problem = "is set in `env` too" if variable in task.env else "cannot be the variable of a secret"
+            raise InvalidRequest(f"{variable!r} {problem}", field="secrets")
+        if _SECRET.fullmatch(name) is None:
+            problem = "cannot be the name of a secret: letters, digits, dots, hyphens, underscores"
+            raise InvalidRequest(f"{name!r} {problem}", field=f"secrets.{variable}")
+    return task.secrets
+
+
+def _http(task: Submission) -> HttpCall:
+    target = task.http
+    if target is None:
+        raise InvalidRequest("a task of type `http` needs the call: at least its url", field="http")
+    if task.env or task.cwd:
+        raise InvalidRequest("an http task runs no program", field="env" if task.env else "cwd")
+    _check_url(target)
+    if target.method in _METHODS_WITHOUT_BODY and bytes(task.params):
+        raise InvalidRequest(f"a {target.method} call has no body to carry params", field="params")
+    for name, value in target.headers.items():
+        if _HEADER_NAME.fullmatch(name) is None:
+            raise InvalidRequest(f"{name!r} cannot be the name of a header", field="http.headers")
+        if name.lower() in _HEADERS_OF_OURS:
+            raise InvalidRequest("taskd sets this header itself", field=f"http.headers.{name}")
+        if _HEADER_VALUE.fullmatch(value) is None:
+            raise InvalidRequest("a header is one line of printable text", field=f"http.headers.{name}")
+    return HttpCall(target.url, target.method, target.headers, target.expect_status)
+
+
+def _check_url(target: HttpTarget) -> None:
+    url = target.url
+    try:
+        parts = urlsplit(url)
+        is_good = bool(parts.hostname) and parts.port != 0 and url.isprintable() and " " not in url
+    except ValueError:
+        is_good = False
+    if not is_good:
+        raise InvalidRequest(f"{url!r} is not the URL of a service", field="http.url")
+
+
+# -- Where -------------------------------------------------------------------------------------------------------------
+
+
+def _resources(task: Submission) -> dict[str, int]:
+    resources: dict[str, int] = {}
+    if task.cpus:
+        resources["cpus"] = _amount(task.cpus, "cpus")
+    if task.memory:
+        size = task.memory if isinstance(task.memory, int) else parsed(size_bytes, task.memory, "memory")
+        if 0 < size < MEMORY_BYTES_MIN:
+            raise InvalidRequest(
+                f"{size} bytes is too little for any program; for megabytes write {size}M", field="memory"
+            )
+        if size:
+            resources["memory"] = size * 1000
+    if task.gpus:
+        resources["gpus"] = _amount(task.gpus, "gpus")
+        if task.gpus > 1 and resources["gpus"] % 1000:
+            raise InvalidRequest("a task gets whole GPUs, or a part of one", field="gpus")
+    for name, amount in task.resources.items():
+        if name in ("cpus", "memory", "gpus"):
+            raise InvalidRequest(f"{name} has a field of its own", field=f"resources.{name}")
+        if not is_label_key(name):
+            raise InvalidRequest(f"{name!r} cannot be the name of a resource", field="resources")
+        if amount:
+            resources[name] = _amount(amount, f"resources.{name}")
+    return resources
+
+
+def _amount(amount: float, field: str) -> int:
+    thousandths = units(amount)
+    if not thousandths:
+        raise InvalidRequest("the smallest amount is 0.001", field=field)
+    return thousandths
+
+
+def _constraints(texts: tuple[str, ...]) -> tuple[str, ...]:
+    return tuple(parsed(parse, text, f"constraints[{place}]").text for place, text in enumerate(texts))
+
+
+# -- When --------------------------------------------------------------------------------------------------------------
+
+
+def _seconds(value: float | str, field: str) -> float:
+    return (parsed(duration_s, value, field) or NO_TIME_S) if isinstance(value, str) else value
+
+
+def _not_before_s(task: Submission, now_s: float) -> float:
+    if not task.at:
+        delay_s = _seconds(task.delay, "delay")
+        return now_s + delay_s if delay_s else NO_TIME_S
+    if task.delay:
+        raise InvalidRequest("give either `delay` or `at`, not both", field="at")
+    return parsed(lambda text: instant_s(text, now_s), task.at, "at") if isinstance(task.at, str) else task.at
+
+
+def _deadline_s(task: Submission, now_s: float, not_before_s: float) -> float:
+    deadline_s = _seconds(task.deadline, "deadline")
+    if not deadline_s:
+        return NO_TIME_S
+    if now_s + deadline_s <= not_before_s:
+        raise InvalidRequest("the deadline passes before the task may begin", field="deadline")
+    return now_s + deadline_s
+
+
+def _timeout_s(timeout: float | str | msgspec.UnsetType, defaults: HandlerDefaults) -> float:
+    if timeout is _UNSET:
+        return defaults.timeout_s or NO_TIME_S
+    return _seconds(timeout, "timeout") if timeout else NO_TIME_S
+
+
+def _backoff(backoff: BackoffRequest) -> Backoff:
+    return Backoff(
+        _seconds(backoff.initial, "backoff.initial"), backoff.factor, _seconds(backoff.max, "backoff.max"),
+        backoff.jitter,
+    )  # fmt: skip
+
+
+# -- Labels ------------------------------------------------------------------------------------------------------------
+
+
+def _labels(task: Submission) -> dict[str, str]:
+    for name, value in task.labels.items():
+        if not is_label_key(name):
+            raise InvalidRequest(f"{name!r} cannot be a label: letters, digits and ._/- are allowed", field="labels")
+        if not value.isprintable():
+            _unprintable(f"labels.{name}")
+    return task.labels
+
+
+def _unprintable(field: str) -> str:
+    raise InvalidRequest("printable characters are allowed, in one line", field=field)

@@ -1,0 +1,112 @@
+"""What a scheduler has in every reign, and one reign: a term, and an end after which nothing of it goes on."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Iterable
+from random import Random
+from typing import Any
+
+from taskd.core.disk.metadata import Named
+from taskd.core.disk.nodes import KnownNodes
+from taskd.core.disk.outbox import Continue, Outbox
+from taskd.core.disk.reads import ReadEffect, Reads
+from taskd.core.effects import ReadRows
+from taskd.core.events import RowsRead
+from taskd.core.replication.flaps import Flaps
+from taskd.core.replication.page_sender import PageSender
+from taskd.core.settings import SchedulerSettings
+from taskd.core.signing import Seal
+from taskd.core.stats import Stats
+from taskd.core.tasks.schedule import NextAfter
+from taskd.protocol.messages import NodeInfo, TaskRow, Term
+
+
+class Common:
+    """What all parts of a scheduler use, whoever leads."""
+
+    def __init__(
+        self, node: NodeInfo, settings: SchedulerSettings, random: Random, utc: Callable[[float], float],
+        next_after: NextAfter,
+    ) -> None:  # fmt: skip
+        self.node = node
+        self.settings = settings  # as they are now
+        self.is_shared = settings.is_shared
+        self.random = random
+        self.utc = utc  # turns the monotonic `now` into UTC
+        self.next_after = next_after
+        self.connected: dict[int, NodeInfo] = {}  # the nodes that we have a connection to, as they are now
+        self.outbox = Outbox(is_shared=settings.is_shared)
+        self.reads = Reads(self.outbox)
+        self.nodes = KnownNodes(self.outbox)
+        self.named = Named(self.outbox)
+        self.sender = PageSender(self.outbox, self.reads, self.nodes, self.named)
+        self.flaps = Flaps()
+        self.seal = Seal(b"")  # of schedulers that have a secret: with that
+        self.stats = Stats()
+
+
+Have = Callable[[list[bytes], Callable[[dict[bytes, TaskRow], float], None], float], None]  # See Leader.have.
+
+
+class Reign:
+    """Begins with a claim. It is over when the claim fails or another scheduler leads.
+
+    Callbacks go through `after_commit` and `read`, which drop them once the reign is over."""
+
+    def __init__(self, term: Term, common: Common) -> None:
+        self.term = term
+        self.common = common
+        self.outbox = common.outbox
+        self.utc = common.utc
+        self.is_over = False
+
+    @property
+    def settings(self) -> SchedulerSettings:
+        return self.common.settings
+
+    def after_commit(self, go_on: Callable[[float], None]) -> None:
+        """Go on when everything written so far is durable."""
+
+        def durable(now: float) -> None:
+            if not self.is_over:
+                go_on(now)
+
+        self.outbox.then(Continue(durable))
+
+    def read(self, make: ReadEffect, then: Callable[[Any, float], None]) -> None:
+        """Have something read; what is durable now is in the answer."""
+
+        def answered(event: Any, now: float) -> None:
+            if not self.is_over:
+                then(event, now)
+
+        self.common.reads.ask(make, answered)
+
+    def read_rows(
+        self,
+        ids: Iterable[bytes],
+        then: Callable[[dict[bytes, TaskRow], float], None],
+        now: float,
+        but: Container[bytes] = (),
+    ) -> None:
+        """Have tasks read, except those that are in `but`; `then` gets the rows that exist, by id. Each is as it is on
+        the disk now: a task that changes meanwhile is read again, and so is one that leaves `but`."""
+        read: dict[bytes, TaskRow | None] = {}
+
+        def go_on(now: float) -> None:
+            is_outdated = self.outbox.is_outdated
+            # All are read again, because changes are only remembered while one read is in progress.
+            wanted = [id for id in ids if id not in but]
+            if all(id in read and not is_outdated(id, read[id]) for id in wanted):
+                then({id: row for id, row in read.items() if row is not None and id not in but}, now)
+                return
+
+            def found(event: RowsRead, now: float) -> None:
+                read.clear()
+                read.update(dict.fromkeys(wanted))
+                read.update((row.id, row) for row in event.rows)
+                go_on(now)
+
+            self.after_commit(lambda now: self.read(lambda call: ReadRows(call, wanted), found))
+
+        go_on(now)

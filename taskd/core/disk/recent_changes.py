@@ -1,0 +1,93 @@
+"""Which tasks changed last, so that a peer that lacks only a little is served without looking through the table."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+
+from taskd.core.disk.version_vector import Seen
+from taskd.protocol.messages import Dot, TaskRow, Term
+
+IDS_MAX = 50_000
+
+
+class Recent:
+    """The last change of each task that changed lately. Everything up to `seen`, where it begins, counts as forgotten;
+    beyond `ids_max` tasks the oldest changes are, except those since the oldest read in progress began."""
+
+    def __init__(self, seen: Seen, ids_max: int = IDS_MAX) -> None:
+        self.ids_max = ids_max
+        self._floor = Seen(seen.dots())  # of each term: up to there it knows nothing
+        # In the order of the changes. A plain dict would look for its oldest entry among all that were taken out.
+        # With each, the number of reads that had begun before it.
+        self._last: OrderedDict[bytes, tuple[Dot, int]] = OrderedDict()
+        self._reads = 0
+        self._reading: dict[int, None] = {}  # in progress, oldest first
+
+    def begin_read(self) -> int:
+        """Forget no change from now on, until end_read gets the number that this returns."""
+        self._reads += 1
+        self._reading[self._reads] = None
+        return self._reads
+
+    def end_read(self, number: int) -> None:
+        del self._reading[number]
+
+    @contextmanager
+    def reading(self) -> Iterator[None]:
+        """Forget no change meanwhile."""
+        number = self.begin_read()
+        try:
+            yield
+        finally:
+            self.end_read(number)
+
+    def note(self, dot: Dot, ids: Iterable[bytes]) -> None:
+        """Tasks have changed with this commit, or rows of it have come from elsewhere."""
+        last, change = self._last, (dot, self._reads)
+        for task_id in ids:
+            last[task_id] = change
+            last.move_to_end(task_id)
+        oldest_read = next(iter(self._reading), self._reads + 1)
+        while len(last) > self.ids_max:
+            task_id, change = last.popitem(last=False)
+            if change[1] >= oldest_read:
+                last[task_id] = change
+                last.move_to_end(task_id, last=False)
+                break
+            self._floor.advance(change[0])
+
+    def forget(self, ids: Iterable[bytes]) -> None:
+        """These tasks were purged."""
+        for task_id in ids:
+            self._last.pop(task_id, None)
+
+    def forget_all(self) -> None:
+        """Tasks were purged, and it is not known here which."""
+        self.forget_before(dot for dot, _ in self._last.values())
+        self._last.clear()
+
+    def forget_before(self, dots: Iterable[Dot]) -> None:
+        """Up to these commits there may be rows of which nothing is known here."""
+        for dot in dots:
+            self._floor.advance(dot)
+
+    def is_outdated(self, task_id: bytes, row: TaskRow | None) -> bool:
+        """Whether a task has changed since this row, or its absence, was read."""
+        last = self._last.get(task_id)
+        return last is not None and (row is None or row.dot.rank() < last[0].rank())
+
+    def beyond(self, theirs: Seen, ours: Seen) -> list[bytes] | None:
+        """The tasks whose last change `theirs` does not cover and `ours` does; None where that goes further back than
+        what is remembered."""
+        lacking: set[Term] = set()
+        for dot in ours.dots():
+            known = theirs.lsn_of(dot.term)
+            if known < dot.lsn:
+                if known < self._floor.lsn_of(dot.term):
+                    return None
+                lacking.add(dot.term)
+        if not lacking:
+            return []
+        return [task_id for task_id, (dot, _) in self._last.items() if dot.term in lacking and not theirs.covers(dot)]

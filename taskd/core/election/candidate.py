@@ -1,0 +1,119 @@
+"""A claim to lead: the term made durable, everything that live schedulers have collected, the tasks loaded.
+
+    term durable ─▶ Claim to every live scheduler ─▶ their pages merged ─▶ strays taken in ─▶ tasks loaded ─▶ won
+    in a shared database: term durable ─▶ everything loaded ─▶ won
+
+Each scheduler that answers has written the term down first and decides nothing below it any more. So whatever any live
+standby acknowledged to the leader before is here when the new one begins to decide. A scheduler that dies on the way is
+left out: what it alone knew comes back with it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from taskd.core.context import Reign
+from taskd.core.effects import ReadAll, ReadBacklog, ReadLacking, ReadRows
+from taskd.core.events import BacklogRead, Reloaded, RowsRead
+from taskd.core.leader.leader import Leader
+from taskd.core.replication.merger import Merger
+from taskd.core.tasks.backlog import Backlog
+from taskd.protocol import messages as msg
+
+LOADED_AT_ONCE = 500  # Groups of tasks with the same shape and priority. Each takes some 20 µs.
+
+
+class Takeover:
+    """One attempt to lead. `won` is called with the leader that is to begin."""
+
+    def __init__(self, reign: Reign, won: Callable[[Leader, float], None]) -> None:
+        self.term = reign.term
+        self.is_loading = False
+        self._reign = reign
+        self._outbox = reign.outbox
+        self._leader = Leader(reign)
+        self.merger = Merger(reign, self._leader.upkeep.learn)
+        self._won = won
+        self._had_strays = False
+        # Schedulers that have not given everything yet. We are one of them until our term is durable.
+        self._missing = {self.term.node_id: None}
+
+    def start(self, others: list[int]) -> None:
+        """Make the term durable, and ask the others."""
+        self._had_strays = self._outbox.has_strays
+        self._outbox.begin(self.term)
+        self._reign.after_commit(partial(self._granted, self.term.node_id))
+        if self._outbox.is_shared:
+            return
+        for node_id in others:
+            self.ask(node_id)
+
+    def ask(self, node_id: int) -> None:
+        """Ask a scheduler for what we lack; one that has just come, too."""
+        if self.is_loading or self._outbox.is_shared:
+            return
+        self._missing[node_id] = None
+        self.merger.expect(node_id, self.term, partial(self._granted, node_id))
+        self._outbox.send(node_id, msg.Claim(self.term, self._outbox.seen.dots()))
+
+    def gone(self, node_id: int, now: float) -> None:
+        """A scheduler is gone: go on without it."""
+        self.merger.forget(node_id)
+        self._granted(node_id, now)
+
+    def close(self) -> None:
+        self._reign.is_over = True
+
+    def _granted(self, node_id: int, now: float) -> None:
+        self._missing.pop(node_id, None)
+        if not self._missing and not self.is_loading:
+            self.is_loading = True
+            if self._outbox.is_shared:
+                self._reign.read(ReadAll, self._reloaded)
+                return
+            if not self._had_strays and not self.merger.leaves_strays:
+                self._outbox.expect_strays(has_strays=False)  # All that was given was given whole.
+            self._reign.after_commit(lambda now: self._take_in_strays(b""))
+
+    def _reloaded(self, event: Reloaded, now: float) -> None:
+        """What others have written to the shared database since we read it last."""
+        common, loaded = self._reign.common, event.loaded
+        self._outbox.reload(loaded.seen)
+        common.nodes.load(loaded.nodes)
+        common.named.load(loaded.named)
+        self._leader = Leader(self._reign)
+        self._load(b"")
+
+    def _take_in_strays(self, after: bytes) -> None:
+        """Make rows that came without what belongs to them decisions of our own, so that standbys learn of them."""
+        if self._outbox.has_strays:
+            seen = self._outbox.seen.dots()
+            self._reign.read(lambda call: ReadLacking(call, seen, after), self._found_strays)
+        else:
+            self._load(b"")
+
+    def _found_strays(self, event: RowsRead, now: float) -> None:
+        outbox = self._outbox
+        outbox.take([row.at(outbox.dot) for row in event.rows])
+        after = event.after
+        if after is None:
+            outbox.expect_strays(has_strays=False)
+        self._reign.after_commit(lambda now: self._take_in_strays(after or b""))
+
+    def _load(self, after: bytes) -> None:
+        self._reign.read(lambda call: ReadBacklog(call, after), self._loaded)
+
+    def _loaded(self, event: BacklogRead, now: float) -> None:
+        self._take_in(event.backlog.parts(LOADED_AT_ONCE), event.after, now)
+
+    def _take_in(self, parts: list[Backlog], after: bytes | None, now: float) -> None:
+        """Take in the parts of one page, each in a turn of its own."""
+        self._leader.load(parts[0], now)
+        if parts[1:]:
+            # A read of nothing ends this turn. Its answer begins another one.
+            self._reign.read(lambda call: ReadRows(call, []), lambda _, now: self._take_in(parts[1:], after, now))
+        elif after is not None:
+            self._load(after)
+        else:
+            self._leader.arrays.load(lambda now: self._won(self._leader, now), now)

@@ -1,0 +1,51 @@
+"""Keeps tasks back that must not run twice, as long as another scheduler may know that they have run.
+
+A new leader may lack the last decisions of an earlier one, because it was down or not in sync. Tasks that have run
+meanwhile are still in its queue. Most tasks may run again. Those with `on_lost = "fail"` wait until all schedulers are
+back, but not longer than `restart_grace_s` in a reign, whatever workers say.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from taskd.core.context import Reign
+from taskd.core.replication.standby_tracker import Standbys
+from taskd.core.tasks.ready_queue import ReadyQueue
+from taskd.protocol.messages import AttemptKey
+
+
+class Caution:
+    """The tasks that one reign keeps back."""
+
+    def __init__(self, reign: Reign, queue: ReadyQueue, standbys: Standbys) -> None:
+        self._reign = reign
+        self._queue = queue
+        self._standbys = standbys
+        self._until = 0.0
+
+    def begin(self, until: float, *, is_behind: bool) -> None:
+        """The reign begins. `is_behind`: this scheduler did not have everything of the last leader that it knows of."""
+        self._until = until
+        if is_behind:
+            self._keep_back()
+
+    def hear(self, keys: Iterable[AttemptKey], now: float) -> None:
+        """A worker names attempts that leaders gave it: one that is unknown here shows that something is missing."""
+        covers = self._reign.outbox.seen.covers
+        if now < self._until and any(self._reign.common.seal.genuine(key for key in keys if not covers(key.dot))):
+            self._keep_back()
+
+    def _keep_back(self) -> None:
+        self._queue.kept_until_s = self._reign.utc(self._until)
+
+    @property
+    def due(self) -> float | None:
+        """When it ends, monotonic; None where nothing is kept back."""
+        return self._until if self._queue.kept_until_s is not None else None
+
+    def settle(self, now: float) -> None:
+        """Keep nothing back any more if the time is over, or if everything is here."""
+        if self._queue.kept_until_s is not None and (now >= self._until or self._standbys.is_all_here(now)):
+            self._queue.kept_until_s = None
+            self._queue.ask_all_again()

@@ -1,0 +1,355 @@
+"""The leader's tasks: what becomes of each one, from acceptance to the end. Every change is written to the outbox.
+
+Where they are, in memory or on the disk alone, is in task_cache.py.
+
+`now_s` is UTC throughout: tasks live by the calendar, connections by the monotonic clock.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from taskd.core.context import Reign
+from taskd.core.effects import AnnounceNode
+from taskd.core.events import NewTask
+from taskd.core.leader.task_cache import Holdings
+from taskd.core.tasks import retry
+from taskd.core.tasks.arrays import family_of, is_entry
+from taskd.core.tasks.backlog import Backlog
+from taskd.core.tasks.spec import (
+    ASSIGNED,
+    CANCELLED,
+    CANCELLING,
+    EXPIRED,
+    FAILED,
+    OPEN,
+    QUEUED,
+    REPORTS_KEPT,
+    RETRYING,
+    RUNNING,
+    SCHEDULED,
+    SUCCEEDED,
+    TIMED_OUT,
+    WAITING,
+    Attempt,
+    Outcome,
+    Record,
+    TaskState,
+    decode_report,
+)
+from taskd.core.tasks.task import Task
+from taskd.core.tasks.timers import Due
+from taskd.protocol.messages import AttemptEnded, AttemptKey, AttemptStarted, TaskRow
+
+# Looked up once, as the states: see task.py.
+_OUTCOMES = {int(outcome): outcome for outcome in Outcome}
+REASON_CHARS_MAX = 200
+_OK, _EXCEPTION, _LOST, _PREEMPTED = Outcome.OK, Outcome.EXCEPTION, Outcome.LOST, Outcome.PREEMPTED
+
+
+class Ledger:
+    """One reign's tasks."""
+
+    def __init__(self, reign: Reign, holdings: Holdings) -> None:
+        self.holdings = holdings
+        # The same objects, because every task passes them several times.
+        self.tasks, self.queue, self._calendar = holdings.tasks, holdings.queue, holdings.calendar
+        self._outbox = reign.outbox
+        self._seal = reign.common.seal
+        self._stats = reign.common.stats
+        self._random = reign.common.random
+        self._crash_limit = reign.settings.crash_limit
+        # For dependencies.py: tasks that wait for others, and while there are any, all tasks that end.
+        self.news: list[Task] = []
+        self.has_dependents = False
+
+    # -- From the outside ----------------------------------------------------------------------------------------------
+
+    def load(self, backlog: Backlog, now_s: float) -> list[Task]:
+        """Take in unfinished tasks from the store; returns those with an attempt still open."""
+        tasks = self.holdings.load(backlog)
+        for task in tasks:
+            if task.spec.after:
+                self.note(task)
+            self._end_if_unwanted(task, now_s)
+        return [task for task in tasks if task.key is not None]
+
+    def adopt(self, row: TaskRow, *, is_new: bool, now_s: float) -> Task:
+        """Go on from what several leaders have made of a task: it is written as it stands in `row`."""
+        task = self.tasks.get(row.id)
+        fresh = Task.from_row(row)
+        if task is None:
+            task = fresh
+        else:
+            self.holdings.take_out(task)
+            task.spec = fresh.spec
+            task.spec_bytes = fresh.spec_bytes
+            task.state, task.record, task.key = fresh.state, fresh.record, fresh.key
+            task.changed_s, task.finished_s, task.retried_as = fresh.changed_s, fresh.finished_s, fresh.retried_as
+        if is_new:
+            self._outbox.insert(task)
+        else:
+            self._outbox.update(task)
+        if task.spec.after or self.has_dependents:
+            self.note(task)
+        if task.state < SUCCEEDED:
+            self.holdings.add(task)
+            self._end_if_unwanted(task, now_s)
+        elif task.spec.entry is not None and is_entry(task.id):
+            self.holdings.families.enter(task.id, task.state)
+        return task
+
+    def note(self, task: Task) -> None:
+        """A task waits for others, or others may wait for it."""
+        self.news.append(task)
+        self.has_dependents = True
+
+    def _end_if_unwanted(self, task: Task, now_s: float) -> None:
+        """One leader wanted a task cancelled while the attempt of another ended: nothing is open any more. An array
+        ends after its entries."""
+        if task.key is None and task.record.cancel_wanted and task.state is not OPEN:
+            self.finish(task, CANCELLED, now_s)
+
+    def accept(self, new: NewTask, now_s: float) -> bool:
+        """Take a new task; False where its id is known: the same submission, sent again. It may have ended since the
+        store was asked for it."""
+        if new.id in self.tasks or self._outbox.is_outdated(new.id, None):
+            return False
+        spec = new.spec
+        is_early = spec.not_before_s > now_s
+        state = SCHEDULED if is_early else QUEUED
+        if spec.after and not is_entry(new.id):
+            is_early, state = False, WAITING
+        elif spec.array is not None and not is_early:
+            state = OPEN
+        task = Task(new.id, spec, new.spec_bytes, state, Record([], due_s=spec.not_before_s if is_early else 0.0))
+        self.holdings.add(task)
+        self._outbox.insert(task)
+        if spec.array is None:
+            self._stats.count_submitted(spec.type, spec.queue)
+        if state is WAITING:
+            self.note(task)
+        return True
+
+    def release(self, task: Task, now_s: float) -> None:
+        """All tasks that this one waited for have ended as wanted: now it waits for its time, or for a worker."""
+        if task.spec.not_before_s > now_s:
+            task.record.due_s = task.spec.not_before_s
+            self.holdings.move(task, SCHEDULED, now_s)
+            self._outbox.update(task)
+        else:
+            self._requeue(task, now_s)
+
+    def note_retry(self, task: Task, retry_id: bytes) -> None:
+        """A task that has ended, or some entries of an array, are repeated by a new one."""
+        task.retried_as = max(task.retried_as, retry_id)
+        if task.finished_s:
+            self._outbox.amend(task)
+        else:
+            self._outbox.update(task)
+
+    def cancel(self, task: Task, now_s: float) -> None:
+        """Want a task cancelled: at once where no attempt is open, otherwise when that has ended."""
+        if task.record.cancel_wanted:
+            return
+        task.record.cancel_wanted = True
+        if task.state is OPEN:
+            self.holdings.families.stir(family_of(task.id))  # Its entries are cancelled first.
+            self._outbox.update(task)
+        elif task.key is None:
+            self.finish(task, CANCELLED, now_s)
+        else:
+            self.holdings.move(task, CANCELLING, now_s)
+            self._outbox.update(task)
+
+    # -- Attempts ------------------------------------------------------------------------------------------------------
+
+    def begin(self, task: Task, worker: int, now_s: float) -> AttemptKey:
+        """Mint the next attempt of a task just taken from the queue, for this worker."""
+        outbox = self._outbox
+        attempts = task.record.attempts
+        number = len(attempts) + 1
+        if number == 1 and task.spec.entry is None:  # Entries have the time of their array.
+            self._stats.wait.observe(now_s - max(task.spec.submitted_s, task.spec.not_before_s))
+        term, lsn = outbox.term, outbox.lsn
+        seal = self._seal.of_attempt(task.id, number, term, lsn)
+        attempts.append(Attempt(number, term, lsn, worker, now_s, seal=seal))
+        key = task.key = AttemptKey(task.id, number, term, lsn, seal)
+        task.is_recalled = False
+        self.holdings.move(task, ASSIGNED, now_s)
+        outbox.update(task)
+        return key
+
+    def current(self, key: AttemptKey) -> Task | None:
+        """The task whose open attempt this is, or None: the attempt is over, or not of this history."""
+        task = self.tasks.get(key.task_id)
+        return task if task is not None and task.key == key else None
+
+    def started(self, started: AttemptStarted, now_s: float) -> None:
+        """A worker began an attempt, or its task reports progress."""
+        task = self.current(started.key)
+        if task is not None and started.progress not in (None, task.progress):
+            task.progress = started.progress
+            worker = task.record.attempts[-1].worker
+            self._outbox.then(AnnounceNode("task.progress", worker, started.progress.line, task.id, task.spec.owner))
+        if task is None or task.state is not ASSIGNED:
+            return  # Ended, cancelled or lost in the meantime.
+        task.record.attempts[-1].started_s = started.started_s
+        self.holdings.move(task, RUNNING, now_s)
+        self._outbox.update(task)
+
+    def ended(self, task: Task, ended: AttemptEnded, now_s: float) -> None:
+        """The open attempt of a task has ended: decide what follows."""
+        outcome = _OUTCOMES.get(ended.outcome, _EXCEPTION)  # which is what one of a newer worker is taken for
+        attempt = task.record.attempts[-1]
+        attempt.started_s = ended.started_s or attempt.started_s
+        attempt.ended_s = ended.ended_s
+        attempt.report = ended.report
+        if ended.started_s and outcome is not _PREEMPTED:
+            duration_s = ended.ended_s - ended.started_s if ended.ended_s > ended.started_s else 0.0
+            self._stats.duration.observe(duration_s)
+            assert task.shape is not None
+            task.shape.ran(duration_s)
+        if outcome is _LOST:
+            # Its worker knows from its journal that it had begun, and not when: at this time or later.
+            attempt.started_s = attempt.started_s or attempt.dispatched_s
+            self.lose(task, _why_lost(ended.report), "worker_restarted", now_s)
+            return
+        self._close(task, attempt, outcome)
+        if outcome is _OK:
+            self.finish(task, SUCCEEDED, now_s)
+        elif task.record.cancel_wanted:
+            self.finish(task, CANCELLED, now_s)
+        elif outcome is _PREEMPTED:
+            if ended.started_s and task.spec.on_lost == "fail":
+                self.finish(task, FAILED, now_s, "its worker stopped while it ran, and on_lost is fail")
+            else:
+                self._requeue(task, now_s)
+        else:
+            self._failed(task, outcome, now_s)
+
+    def lose(self, task: Task, reason: str, cause: str, now_s: float) -> None:
+        """The open attempt is lost with its worker: again, unless the task must not or has done so too often."""
+        attempt = task.record.attempts[-1]
+        attempt.reason = reason
+        attempt.ended_s = attempt.ended_s or now_s
+        self._close(task, attempt, _LOST)
+        self._stats.lost[cause] += 1
+        count = retry.losses(task.record)
+        if task.record.cancel_wanted:
+            self.finish(task, CANCELLED, now_s, reason)
+        elif task.spec.on_lost == "fail":
+            self.finish(task, FAILED, now_s, f"lost ({reason}), and on_lost is fail")
+        elif count >= self._crash_limit:
+            self.finish(task, FAILED, now_s, f"lost {count} times: it may be the cause")
+        else:
+            self._requeue(task, now_s)
+
+    # -- Attempts that are not the open one ----------------------------------------------------------------------------
+
+    def resume(self, task: Task, key: AttemptKey, worker: int, now_s: float) -> None:
+        """A queued task is at a worker already, from a leader whose word did not reach us: that is its open attempt."""
+        self.queue.remove(task)
+        task.record.attempts.append(Attempt.of(key, worker, now_s))
+        task.key = key
+        self.holdings.move(task, ASSIGNED, now_s)
+        self._outbox.update(task)
+
+    def late_success(self, task: Task, ended: AttemptEnded, worker: int, now_s: float) -> None:
+        """An attempt that had been given up, or of which we knew nothing, has succeeded: the task is done."""
+        attempt = task.record.open_attempt
+        if attempt is not None:
+            attempt.reason = "another attempt succeeded first"
+            attempt.ended_s = now_s
+            self._close(task, attempt, _LOST)
+        late = task.attempt(ended.key) or Attempt.of(ended.key, worker, 0.0)
+        _write_result(late, ended)
+        # The one that speaks for the task is the last.
+        task.record.attempts = [other for other in task.record.attempts if other is not late] + [late]
+        self.finish(task, SUCCEEDED, now_s)
+
+    def note_late(self, task: Task, ended: AttemptEnded, worker: int) -> None:
+        """Write down the result of an attempt that decides nothing any more."""
+        attempts = task.record.attempts
+        late = task.attempt(ended.key)
+        if late is None:
+            late = Attempt.of(ended.key, worker, ended.started_s)
+            attempts.insert(max(0, len(attempts) - 1), late)  # The last one speaks for the task.
+        speaks = task.state >= SUCCEEDED and late is attempts[-1]
+        if late.outcome is None or (late.outcome is _LOST and not speaks):
+            _write_result(late, ended)
+            self._outbox.update(task)
+
+    def _failed(self, task: Task, outcome: Outcome, now_s: float) -> None:
+        count = retry.failures(task.record)
+        if count > task.spec.retries:
+            self.finish(task, TIMED_OUT if outcome is Outcome.TIMEOUT else FAILED, now_s)
+            return
+        self._stats.retries += 1
+        task.record.due_s = now_s + retry.delay_s(task.spec.backoff, count, self._random)
+        self.holdings.move(task, RETRYING, now_s)
+        self._outbox.update(task)
+
+    def _close(self, task: Task, attempt: Attempt, outcome: Outcome) -> None:
+        attempt.outcome = outcome
+        task.key = task.progress = None
+        attempts = task.record.attempts
+        if len(attempts) > REPORTS_KEPT:
+            attempts[-1 - REPORTS_KEPT].report = b""
+
+    def _requeue(self, task: Task, now_s: float) -> None:
+        self.holdings.move(task, QUEUED if task.spec.array is None else OPEN, now_s)
+        self._outbox.update(task)
+
+    def finish(self, task: Task, state: TaskState, now_s: float, reason: str = "") -> None:
+        """End a task. It has no open attempt any more."""
+        task.record.reason = reason
+        self.holdings.move(task, state, now_s)
+        attempts = task.record.attempts
+        outcome = attempts[-1].outcome if attempts else None
+        spec = task.spec
+        if spec.array is None:
+            self._stats.count_finished(spec.type, spec.queue, _PREEMPTED if outcome is None else outcome)
+        else:
+            self.holdings.families.close(task)
+        self._outbox.update(task)
+        if self.has_dependents:
+            self.news.append(task)
+
+    def tick(self, now_s: float) -> bool:
+        """Do what is due; returns whether there is more."""
+        for kind, task_id in self._calendar.pop_due(now_s):
+            self._on_due(kind, task_id, now_s)
+        return self._calendar.has_due(now_s)
+
+    def _on_due(self, kind: Due, task_id: bytes, now_s: float) -> None:
+        task = self.tasks.get(task_id)
+        if task is None:
+            return  # Its time to begin and its deadline came together: it has just expired.
+        if kind is Due.READY:
+            task.record.due_s = 0.0
+            self._requeue(task, now_s)
+        else:
+            self.finish(task, EXPIRED, now_s, "it did not start before its deadline")
+
+
+def _write_result(attempt: Attempt, ended: AttemptEnded) -> None:
+    outcome = _OUTCOMES.get(ended.outcome, _EXCEPTION)
+    # What was lost stays so, unless it has succeeded after all: it was counted as that, and most that end later were
+    # ended because they were lost. As a failure it would take one of the retries.
+    if attempt.outcome is not _LOST or outcome is Outcome.OK:
+        attempt.outcome = outcome
+    attempt.started_s = ended.started_s or attempt.started_s
+    attempt.ended_s = ended.ended_s
+    attempt.report = ended.report
+
+
+def _why_lost(report: bytes) -> str:
+    """Why a worker reports an attempt as lost: it has restarted itself, or a process between it and the task died."""
+    try:
+        error = decode_report(report).error
+    except msgspec.DecodeError:
+        error = None
+    if error is None or error.type == "WorkerRestarted":
+        return "its worker restarted"
+    return error.message[:REASON_CHARS_MAX]

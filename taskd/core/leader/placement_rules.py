@@ -1,0 +1,100 @@
+"""The rules that keep a task from a worker that has room for it: avoidance, exclusion and the reservation.
+
+Placement asks once for each shape, but these rules differ between tasks of one shape. So a task that a rule stops moves
+to a side line (tasks/ready_queue.py), where it does not hold up the tasks behind it.
+"""
+
+from __future__ import annotations
+
+from enum import Enum
+
+from taskd.core.leader.avoidance import avoided_by
+from taskd.core.leader.exclusion import Exclusions
+from taskd.core.leader.parents import Parents
+from taskd.core.leader.reservation import Reservation
+from taskd.core.leader.task_cache import Holdings
+from taskd.core.leader.worker_registry import KnownWorker, Roster
+from taskd.core.tasks.class_queue import Restriction
+from taskd.core.tasks.task import Task
+
+
+class PlacementRule(Enum):
+    """The values are reasons of `explain`."""
+
+    AVOIDANCE = "FailedThere"
+    EXCLUSION = "WorkerExcluded"
+    RESERVATION = "WorkerReserved"
+
+
+class PlacementRules:
+    """The rules of one reign."""
+
+    def __init__(self, holdings: Holdings, roster: Roster) -> None:
+        self._queue = holdings.queue
+        self._roster = roster
+        self.parents = Parents(holdings)
+        self.exclusions = Exclusions(roster, holdings.families)
+        self.reservation = Reservation(holdings.queue, roster, self.parents, self.barred)
+        self.kept_free: dict[int, KnownWorker] = {}  # workers that had room for a task, and a rule kept it away
+        self._now_s = 0.0  # UTC, of the last round or tick
+
+    def rule_against(self, task: Task, worker: KnownWorker, limit: float = 1.0) -> PlacementRule | None:
+        """The rule that keeps this task from this worker, if any. `limit`: the `load_max` of the task's shape."""
+        if (task.record.attempts or self.exclusions.arrays_with_exclusions) and worker.node_id in self.barred(task):
+            return PlacementRule.EXCLUSION if worker.node_id in self._excluded(task) else PlacementRule.AVOIDANCE
+        if worker is self.reservation.worker and self.reservation.blocks(task, worker, limit):
+            return PlacementRule.RESERVATION
+        return None
+
+    def barred(self, task: Task) -> frozenset[int]:
+        """The node ids of the workers that this task avoids or is excluded from. Never all workers that could run it:
+        then avoidance gives way first."""
+        excluded = self._excluded(task)
+        for node_ids in (excluded | avoided_by(task, self._now_s), excluded):
+            if node_ids and self._has_other_worker(task, node_ids):
+                return node_ids
+        return frozenset()
+
+    def _excluded(self, task: Task) -> frozenset[int]:
+        entry = task.spec.entry
+        return self.exclusions.excluded_for(entry.array) if entry is not None else frozenset()
+
+    def _has_other_worker(self, task: Task, node_ids: frozenset[int]) -> bool:
+        assert task.shape is not None
+        return any(it.may_take and it.node_id not in node_ids and it.could_run(task.shape) for it in self._roster)
+
+    def restriction_of(self, task: Task) -> Restriction | None:
+        """What makes the rules treat this task differently from others of its shape; None if nothing does."""
+        entry = task.spec.entry
+        has_exclusions = entry is not None and entry.array in self.exclusions.arrays_with_exclusions
+        array = entry.array if entry is not None and has_exclusions else b""
+        avoided = avoided_by(task, self._now_s)
+        is_orphan = bool(task.spec.parent) and not self.parents.is_child(task)
+        return Restriction(array, avoided, is_orphan) if array or avoided or is_orphan else None
+
+    # -- When rules change ---------------------------------------------------------------------------------------------
+
+    def review(self, now_s: float) -> None:
+        """Before and after each round of placement: offer workers again that a rule no longer keeps free."""
+        self._now_s = now_s
+        if self.reservation.line is not None:
+            self.reservation.review()
+        if self.reservation.has_changed or self.exclusions.has_lifted:
+            self.reservation.has_changed = False
+            self.exclusions.has_lifted = False
+            self._offer_again()
+
+    def tick(self, now: float, now_s: float) -> None:
+        """Once a second. Rules also end with time, or because another worker has left."""
+        self._now_s = now_s
+        self.exclusions.tick(now)
+        for line in self._queue.side_lines():
+            if line.restriction is not None and line.restriction.avoided:
+                for task in line.in_memory():
+                    if not avoided_by(task, now_s):
+                        self._queue.move(task, None)
+        self._offer_again()
+
+    def _offer_again(self) -> None:
+        self._roster.grown.update(self.kept_free)
+        self.kept_free.clear()

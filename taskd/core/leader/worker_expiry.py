@@ -1,0 +1,101 @@
+"""Workers over the years: what the cluster remembers of them, and which ones it forgets.
+
+An operator may forget a node that is away. By themselves those are forgotten that were away for a week, and of too many
+the ones that were away for longest: one worker key is enough to come under any number of ids.
+"""
+
+from __future__ import annotations
+
+from taskd.core import events as ev
+from taskd.core.context import Reign
+from taskd.core.disk.nodes import AWAY_MAX_S
+from taskd.core.effects import AnnounceNode, Reply
+from taskd.core.leader.worker_registry import KnownWorker, Roster
+from taskd.errors import Conflict, NotFound, TaskdError
+from taskd.protocol import messages as msg
+
+TIDY_S = 3600.0
+SEEN_S = 86_400.0  # How often it is written down that a worker is still here.
+AWAY_KEPT_MAX = 2000
+AWAY_SURPLUS = 500  # So many more may be away before the oldest are forgotten, all in one go.
+
+
+class Upkeep:
+    """The workers of one reign."""
+
+    def __init__(self, reign: Reign, roster: Roster) -> None:
+        self._reign = reign
+        self._roster = roster
+        self._nodes = reign.common.nodes
+        self._connected = reign.common.connected
+        self._outbox = reign.outbox
+
+    def remember(self, worker: KnownWorker, now: float) -> None:
+        """Write down what is known of a worker."""
+        self._write(worker)
+        if len(self._roster) > len(self._connected) + AWAY_KEPT_MAX + AWAY_SURPLUS:
+            self.tidy(now)
+
+    def _write(self, worker: KnownWorker) -> None:
+        info = worker.info
+        roles: tuple[msg.Role, ...] = info.roles if info is not None else ("worker",)
+        row = msg.NodeRow(worker.node_id, worker.name, roles, worker.drain_reason, worker.seen_s, worker.has_stopped)
+        self._nodes.write_worker(row, is_here=info is not None)
+
+    # -- Forgetting ----------------------------------------------------------------------------------------------------
+
+    def on_forget_wanted(self, event: ev.ForgetWanted, now: float) -> None:
+        """Forget a node that is away, a scheduler too: as if it had been away for a week."""
+        problem = self._why_kept(event.node_id)
+        if problem is None:
+            self._forget(event.node_id, now)
+        self._outbox.then(Reply(event.call, problem))
+
+    def _why_kept(self, node_id: int) -> TaskdError | None:
+        worker, row = self._roster.get(node_id), self._nodes.get(node_id)
+        if worker is None and (row is None or not row.roles):
+            return NotFound(f"no node has the id {node_id}")
+        if node_id == self._reign.term.node_id or node_id in self._connected:
+            return Conflict("the node is connected: stop taskd there first")
+        if worker is not None and (count := len(worker.assigned) + len(worker.foreign)):
+            return Conflict(
+                f"the node still has {count} unfinished tasks: try again when they are given up, or cancel them"
+            )
+        return None
+
+    def _forget(self, node_id: int, now: float) -> None:
+        self._roster.remove(node_id)
+        self._nodes.forget(node_id, self._reign.utc(now))
+        self._outbox.then(AnnounceNode("node.forgotten", node_id, ""))
+
+    def tidy(self, now: float) -> None:
+        """Forget workers that were away for too long."""
+        now_s = self._reign.utc(now)
+        away: list[KnownWorker] = []
+        for worker in self._roster:
+            if worker.is_here:
+                if worker.seen_s < now_s - SEEN_S:
+                    worker.seen_s = now_s
+                    self._write(worker)
+            elif self._why_kept(worker.node_id) is None:
+                away.append(worker)
+        schedulers = {row.node_id for row in self._nodes.schedulers(now_s)}  # They may have tasks that nobody else has.
+        away = [worker for worker in away if worker.node_id not in schedulers]
+        away.sort(key=lambda worker: (worker.drain_reason is not None, worker.seen_s))  # Drained ones are kept longest.
+        surplus = len(away) - AWAY_KEPT_MAX
+        for index, worker in enumerate(away):
+            if index < surplus or (worker.drain_reason is None and worker.seen_s < now_s - AWAY_MAX_S):
+                self._forget(worker.node_id, now)
+
+    def learn(self, row: msg.NodeRow) -> None:
+        """Another leader has remembered a node, or forgotten it."""
+        if not self._nodes.learn(row):
+            return  # We have heard of it since.
+        worker = self._roster.get(row.node_id)
+        if "worker" in row.roles:
+            self._roster.load_row(row)
+        elif worker is not None and not row.roles:
+            if self._why_kept(row.node_id) is None:
+                self._roster.remove(row.node_id)
+            else:
+                self._write(worker)

@@ -1,0 +1,163 @@
+"""Gives another scheduler the rows that it lacks, page by page: to a claimer, to a leader, to a standby.
+
+What the other lacks is what its `seen` does not cover, strays of ours included: nobody else may have them. Where this
+is little, memory knows which tasks; otherwise the whole table is looked through. A page leaves when the one before
+is durable over there, so that nothing piles up.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from msgspec import Struct
+
+from taskd.core.disk.metadata import Named, NamedKey, row_bytes
+from taskd.core.disk.outbox import Outbox
+from taskd.core.disk.reads import ReadEffect, Reads
+from taskd.core.disk.version_vector import Seen
+from taskd.core.effects import ReadIds, ReadLacking, ReadRows
+from taskd.core.events import IdsRead, RowsRead
+from taskd.protocol.messages import Dot, NamedRow, NodeRow, Page, PageTaken, TaskRow, Term
+
+PAGE_ROWS = 500
+PAGE_BYTES = 1 << 20  # Of specs and records, unless a single row is larger: far below a frame.
+
+
+class PageSender:
+    """All streams of pages that go out, one a receiver."""
+
+    def __init__(self, outbox: Outbox, reads: Reads, nodes: Mapping[int, NodeRow], named: Named) -> None:
+        self._outbox = outbox
+        self._reads = reads
+        self._nodes = nodes
+        self._named = named
+        self._streams: dict[int, _Stream] = {}
+
+    def start(self, receiver: int, term: Term, theirs: Seen) -> None:
+        """Begin to give `receiver` what it lacks, in answer to its message of `term`; and where it may have missed that
+        tasks were purged, which ones are still there. Everything of ours must be durable."""
+        last_purge = self._outbox.last_purge
+        must_sweep = last_purge is not None and not theirs.covers(last_purge)
+        ours = self._outbox.seen
+        ids = None if self._outbox.has_strays else self._outbox.recent.beyond(theirs, ours)
+        stream = self._streams[receiver] = _Stream(receiver, term, theirs, ours.dots(), must_sweep, ids)
+        self._go_on(stream)
+
+    def stop(self, receiver: int) -> None:
+        """It is gone, or wants nothing any more."""
+        self._streams.pop(receiver, None)
+
+    def taken(self, receiver: int, message: PageTaken) -> None:
+        """A page is durable over there: send the next. Said twice (of an earlier connection, too, where pages have the
+        same numbers), it counts once: of two readings under way the second would drop what the first has brought."""
+        stream = self._streams.get(receiver)
+        if stream is None or not stream.is_sent or (stream.term, stream.number) != (message.term, message.number):
+            return
+        stream.is_sent = False
+        self._go_on(stream)
+
+    def given(self, receiver: int) -> int:
+        """How many tasks it was given so far; 0 where nothing is on its way to it."""
+        stream = self._streams.get(receiver)
+        return stream.given if stream is not None else 0
+
+    # -- One stream ----------------------------------------------------------------------------------------------------
+
+    def _go_on(self, stream: _Stream) -> None:
+        if stream.rows:
+            self._send(stream, stream.take_rows())
+        elif stream.ids:
+            ids, stream.ids = stream.ids[:PAGE_ROWS], stream.ids[PAGE_ROWS:]
+            self._read(stream, lambda call: ReadRows(call, ids), self._on_rows)
+        elif stream.ids is None and stream.after is not None:
+            after, seen = stream.after, stream.theirs.dots()
+            self._read(stream, lambda call: ReadLacking(call, seen, after), self._on_rows)
+        elif stream.must_sweep:
+            after = stream.swept
+            self._read(stream, lambda call: ReadIds(call, after), self._on_ids)
+        else:
+            named = self._take_named(stream)
+            self._send(stream, (), named=named, is_last=not stream.named)
+            if not stream.named:
+                self._streams.pop(stream.receiver, None)
+
+    def _take_named(self, stream: _Stream) -> tuple[NamedRow, ...]:
+        """The next page of queues, schedules and marks. They come after all tasks, as they are at this moment."""
+        if stream.named is None:
+            stream.named = deque(row.key for row in self._named.rows())
+        rows: list[NamedRow] = []
+        size = 0
+        while stream.named and len(rows) < PAGE_ROWS and size < PAGE_BYTES:
+            row = self._named.row(stream.named.popleft())
+            if row is not None:
+                rows.append(row)
+                size += row_bytes(row)
+        return tuple(rows)
+
+    def _read(self, stream: _Stream, make: ReadEffect, then: Callable[[_Stream, Any], None]) -> None:
+        def answered(event: Any, now: float) -> None:
+            if self._streams.get(stream.receiver) is stream:
+                then(stream, event)
+
+        self._reads.ask(make, answered)
+
+    def _on_rows(self, stream: _Stream, event: RowsRead) -> None:
+        stream.rows = event.rows
+        stream.after = event.after
+        self._go_on(stream)
+
+    def _on_ids(self, stream: _Stream, event: IdsRead) -> None:
+        after, until = stream.swept, event.ids[-1] if event.after is not None and event.ids else b""
+        stream.swept = until
+        stream.must_sweep = event.after is not None
+        self._send(stream, (), present=tuple(event.ids), after=after, until=until)
+
+    def _send(
+        self,
+        stream: _Stream,
+        rows: tuple[TaskRow, ...],
+        *,
+        named: tuple[NamedRow, ...] = (),
+        is_last: bool = False,
+        present: tuple[bytes, ...] | None = None,
+        after: bytes = b"",
+        until: bytes = b"",
+    ) -> None:
+        stream.number += 1
+        stream.is_sent = True
+        stream.given += len(rows)
+        nodes = tuple(self._nodes.values()) if is_last else ()
+        page = Page(stream.term, stream.number, rows, nodes, stream.ours, is_last, present, after, until, named)
+        self._outbox.send(stream.receiver, page)
+
+
+class _Stream(Struct, eq=False):
+    """Pages for one receiver."""
+
+    receiver: int
+    term: Term
+    theirs: Seen
+    ours: tuple[Dot, ...]
+    must_sweep: bool
+    ids: list[bytes] | None  # to be read; None: look through the table
+    number: int = 0
+    is_sent: bool = False  # the page of that number, and not yet taken
+    given: int = 0  # tasks
+    rows: list[TaskRow] = []  # read, not sent yet
+    after: bytes | None = b""  # where to go on looking; None: at the end
+    swept: bytes = b""  # up to there the ids were told
+    named: deque[NamedKey] | None = None  # to be sent; None until all tasks are
+
+    def take_rows(self) -> tuple[TaskRow, ...]:
+        """The rows of the next page."""
+        size = 0
+        for count, row in enumerate(self.rows):
+            size += len(row.spec) + len(row.record)
+            if count and size > PAGE_BYTES:
+                break
+        else:
+            count = len(self.rows)
+        taken, self.rows = self.rows[:count], self.rows[count:]
+        return tuple(taken)

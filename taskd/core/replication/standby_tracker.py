@@ -1,0 +1,317 @@
+"""The leader's standbys: brings each up to date, streams every commit to them, and knows who holds a copy.
+
+    MERGING ──it gave what we lacked──▶ CATCHING_UP ──its first word after the last page──▶ IN_SYNC
+
+While one is in sync, nothing is promised that no standby has. When the last is gone, promises wait a moment for it to
+come back, and then do without, which is said in every answer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from enum import Enum
+from math import inf
+
+from msgspec import Struct
+
+from taskd.core.context import Reign
+from taskd.core.deadlines import earliest
+from taskd.core.disk.version_vector import Seen
+from taskd.core.effects import AnnounceNode, Commit, Log
+from taskd.core.replication.merger import Merger
+from taskd.core.replication.page_sender import PAGE_BYTES
+from taskd.protocol import messages as msg
+
+PUT_OFF_S = 10.0
+EVERYTHING = 1 << 63  # What a scheduler has that reads the same database.
+PART_ROWS = 2000
+
+
+class StandbyStage(Enum):
+    """How far a standby is, as the leader sees it."""
+
+    MERGING = "merging"
+    CATCHING_UP = "catching_up"
+    IN_SYNC = "in_sync"
+    STALLED = "stalled"  # connected, and behind for too long
+
+
+class StandbyView(Struct, frozen=True):
+    """A standby as the leader sees it. `lag_s`: for how long it has been behind."""
+
+    node_id: int
+    stage: str
+    lag_commits: int
+    lag_s: float
+    given: int = 0  # tasks, to one that catches up
+
+
+class _Attached(Struct, eq=False):
+    """One attached standby."""
+
+    info: msg.NodeInfo
+    seen: Seen
+    since: float  # it has been in this stage
+    stage: StandbyStage = StandbyStage.MERGING
+    acknowledged: int = 0
+    behind_since: float | None = None
+    may_lead_at: float = 0.0  # not before, though it has been well for long enough
+
+
+class Standbys:
+    """All attached standbys of one reign. `merged` is called when one has sent everything that we lacked."""
+
+    def __init__(self, reign: Reign, merger: Merger, merged: Callable[[float], None]) -> None:
+        self._reign = reign
+        self._term = reign.term
+        self._outbox = reign.outbox
+        self._sender = reign.common.sender
+        self._merger = merger
+        self._nodes = reign.common.nodes
+        self._merged = merged
+        self._standbys: dict[int, _Attached] = {}
+        self._expected: set[int] = set()  # to follow us, from the start of our reign
+        self._in_flight: Commit | None = None  # with `last_lsn`
+        self.last_lsn = 0  # streamed
+        self._progress_at = 0.0  # when a standby last brought us on, or had nothing to do
+        self._alone_at: float | None = None  # From then on promises are kept without a standby.
+        self._is_told = False  # that there are copies
+
+    def expect(self, node_ids: Iterable[int], now: float) -> None:
+        """Others are connected that are about to follow us: what is promised waits a moment for them, so that a change
+        of leaders is no gap in the copies."""
+        if self._outbox.is_shared:
+            return
+        self._expected = set(node_ids)
+        self._outbox.needs_copy = True
+        self._progress_at = now
+        self._check_copies(now)
+
+    def expect_nobody(self, now: float) -> None:
+        """Other schedulers are known, but none is connected. If that lasts, log that there is no copy."""
+        self._alone_at = now + self._reign.settings.copy_wait_s
+
+    # -- Attached ones ------------------------------------------------------------------------------------------------
+
+    def attach(self, node: msg.NodeInfo, message: msg.Attach, now: float) -> None:
+        """A scheduler follows us: first take what we lack, then give what it lacks."""
+        node_id = node.node_id
+        self._sender.stop(node_id)
+        self._merger.forget(node_id)
+        if self._outbox.is_shared:
+            self._standbys[node_id] = _Attached(node, Seen(), now, StandbyStage.IN_SYNC, EVERYTHING)
+            return
+        self._standbys[node_id] = _Attached(node, Seen(message.seen), now)
+        self._check_copies(now)
+        if all(map(self._outbox.seen.covers, message.seen)) and not message.has_strays:
+            self._catch_up(node_id, now)
+            return
+        self._merger.expect(node_id, self._term, lambda now: self._gave(node_id, now))
+        self._outbox.send(node_id, msg.Wanted(self._term, self._outbox.seen.dots()))
+
+    def _gave(self, node_id: int, now: float) -> None:
+        self._merged(now)
+        if node_id in self._standbys:
+            self._catch_up(node_id, now)
+
+    def _catch_up(self, node_id: int, now: float) -> None:
+        standby = self._standbys[node_id]
+        standby.stage, standby.since = StandbyStage.CATCHING_UP, now
+        # Pages do not contain the commit on its way to the disk, and it was streamed before this standby came.
+        if self._in_flight is not None:
+            for part in _parts(self._term, self._in_flight, self.last_lsn):
+                self._outbox.send(node_id, part)
+        self._sender.start(node_id, self._term, standby.seen)
+
+    def gone(self, node_id: int, now: float, *, is_orderly: bool) -> None:
+        standby = self._standbys.pop(node_id, None)
+        self._expected.discard(node_id)
+        if standby is None:
+            if not self._expected and not self._is_told:
+                self._check_copies(now, 0.0)  # Nobody else is to come.
+            return
+        self._sender.stop(node_id)
+        self._merger.forget(node_id)
+        if standby.stage in (StandbyStage.IN_SYNC, StandbyStage.STALLED):
+            held_until = now if standby.behind_since is None else standby.behind_since
+            self._nodes.write_scheduler(standby.info, self._reign.utc(held_until))
+            self._outbox.at_once(AnnounceNode("standby.gone", node_id, standby.info.name))
+        self._check_copies(now, 0.0 if is_orderly else self._reign.settings.lost_standby_wait_s)
+
+    @property
+    def is_promising(self) -> bool:
+        """Whether what is accepted now will have a copy: one is in sync, or about to be at the start of our reign."""
+        if self._outbox.is_shared:
+            return self._outbox.is_store_copied
+        return bool(self.in_sync) or (self._outbox.needs_copy and not self._is_told)
+
+    @property
+    def in_sync(self) -> list[int]:
+        """Node ids of those that hold everything, lowest first."""
+        return sorted(node_id for node_id, standby in self._standbys.items() if standby.stage is StandbyStage.IN_SYNC)
+
+    def away(self, now: float) -> list[msg.NodeRow]:
+        """Schedulers that the cluster has had lately and that do not hold a copy of everything now."""
+        return self._nodes.away(self._reign.utc(now), (self._term.node_id, *self.in_sync))
+
+    def is_all_here(self, now: float) -> bool:
+        """Whether we have everything that any scheduler knows."""
+        return not self._merger.is_busy and not self.away(now)
+
+    def is_level(self, node_id: int) -> bool:
+        """Whether a standby holds everything that was decided so far."""
+        standby = self._standbys.get(node_id)
+        return standby is not None and standby.stage is StandbyStage.IN_SYNC and standby.acknowledged >= self.last_lsn
+
+    def views(self, now: float) -> list[StandbyView]:
+        return [
+            StandbyView(
+                node_id,
+                standby.stage.value,
+                max(0, self.last_lsn - standby.acknowledged) if standby.stage is not StandbyStage.CATCHING_UP else 0,
+                now - standby.behind_since if standby.behind_since is not None else 0.0,
+                self._sender.given(node_id),
+            )
+            for node_id, standby in sorted(self._standbys.items())
+        ]
+
+    # -- The stream ----------------------------------------------------------------------------------------------------
+
+    def stream(self, commit: Commit, lsn: int, now: float) -> None:
+        """A commit of ours is on its way to the disk: have the standbys write it at the same time."""
+        self._in_flight, self.last_lsn = commit, lsn
+        if self._stalls_at == inf:
+            self._progress_at = now
+        fed = [it for it in self._standbys.items() if it[1].stage is not StandbyStage.MERGING]
+        if self._outbox.is_shared:
+            fed = []
+        parts = _parts(self._term, commit, lsn) if fed else []
+        for node_id, standby in fed:
+            for part in parts:
+                self._outbox.send(node_id, part)
+            if standby.behind_since is None:
+                standby.behind_since = now
+
+    def committed(self) -> None:
+        """The commit on its way to the disk has arrived: pages that begin now show it."""
+        self._in_flight = None
+
+    def replicated(self, sender: int, message: msg.Replicated, now: float) -> None:
+        """A standby holds everything up to a commit: do what waited for that."""
+        standby = self._standbys.get(sender)
+        if standby is None or message.term != self._term or standby.stage is StandbyStage.MERGING:
+            return
+        standby.acknowledged = max(standby.acknowledged, message.lsn)
+        is_level = standby.acknowledged >= self.last_lsn
+        standby.behind_since = None if is_level else now
+        if standby.stage is StandbyStage.CATCHING_UP or (standby.stage is StandbyStage.STALLED and is_level):
+            is_new = standby.stage is StandbyStage.CATCHING_UP
+            standby.stage, standby.since = StandbyStage.IN_SYNC, now
+            self._log("info", "standby in sync", node=standby.info.name, lsn=message.lsn)
+            self._nodes.write_scheduler(standby.info, self._reign.utc(now))
+            if is_new:
+                self._outbox.at_once(AnnounceNode("standby.in_sync", sender, standby.info.name))
+            self._check_copies(now)
+        if standby.stage is not StandbyStage.IN_SYNC:
+            return
+        self._progress_at = now
+        self._outbox.at_once(*self._outbox.copied(message.lsn))
+
+    # -- Durability ----------------------------------------------------------------------------------------------------
+
+    def _check_copies(self, now: float, wait_max_s: float = inf) -> None:
+        """Whether promises wait for standbys: while one is in sync, and a moment longer."""
+        self._outbox.refuses_local = self._reign.settings.min_replicas > 0
+        if self._outbox.is_shared:
+            return
+        if self.in_sync:
+            self._alone_at = None
+            if not self._is_told:
+                self._outbox.needs_copy = self._is_told = True
+                self._progress_at = now
+                self._tell("durability.replicated", "a standby keeps a copy of everything")
+        elif self._outbox.needs_copy:
+            waited_s = now - self._progress_at if self._outbox.lag else 0.0
+            grace_s = max(0.0, self._reign.settings.copy_wait_s - waited_s)
+            self._alone_at = now + min(grace_s, wait_max_s)
+
+    def tick(self, now: float) -> None:
+        if now >= self._stalls_at:
+            self._give_up_stalled(now)
+        if self._alone_at is not None and now >= self._alone_at:
+            self._alone_at = None
+            self._is_told = False
+            text = "no standby keeps a copy any more: what is accepted from now on is on this machine's disk alone"
+            self._log("warning", "durability is local", reason=text)
+            self._tell("durability.local", text)
+            self._outbox.at_once(*self._outbox.do_without_copies())
+
+    def _give_up_stalled(self, now: float) -> None:
+        for standby in self._standbys.values():
+            if now >= self._stall_of(standby):
+                standby.stage, standby.since = StandbyStage.STALLED, now
+                self._log("warning", "standby does not keep up", node=standby.info.name)
+                self._outbox.at_once(AnnounceNode("standby.behind", standby.info.node_id, standby.info.name))
+        self._check_copies(now)
+
+    @property
+    def _stalls_at(self) -> float:
+        """When the standby in sync that is behind for longest counts as gone."""
+        return min(map(self._stall_of, self._standbys.values()), default=inf)
+
+    def _stall_of(self, standby: _Attached) -> float:
+        if standby.stage is not StandbyStage.IN_SYNC or standby.behind_since is None:
+            return inf
+        return standby.behind_since + 2 * self._reign.settings.copy_wait_s
+
+    def next_deadline(self, now: float) -> float | None:
+        """When tick has something to do, or hand_over_to may change."""
+        lower = [self._well_at(node_id) for node_id in self._standbys if node_id < self._term.node_id]
+        due = [time for time in lower if now < time < inf]
+        return earliest(self._alone_at, None if self._stalls_at == inf else self._stalls_at, *due)
+
+    # -- Hand-over -----------------------------------------------------------------------------------------------------
+
+    def hand_over_to(self, now: float) -> int | None:
+        """A standby with a lower id that has been well for long enough; None: there is none."""
+        for node_id in self.in_sync:
+            if node_id < self._term.node_id and now >= self._well_at(node_id):
+                return node_id
+        return None
+
+    def _well_at(self, node_id: int) -> float:
+        standby = self._standbys[node_id]
+        if standby.stage is not StandbyStage.IN_SYNC:
+            return inf
+        wait_s = self._reign.common.flaps.wait_s(node_id, standby.since, self._reign.settings.hand_over_after_s)
+        return max(standby.since + wait_s, standby.may_lead_at)
+
+    def put_off(self, node_id: int, now: float) -> None:
+        """A hand-over has failed: do not stop for this standby again at once."""
+        if node_id in self._standbys:
+            self._standbys[node_id].may_lead_at = now + PUT_OFF_S
+
+    def _tell(self, kind: str, detail: str) -> None:
+        self._outbox.at_once(AnnounceNode(kind, self._term.node_id, detail))
+
+    def _log(self, level: str, event: str, **fields: object) -> None:
+        self._outbox.at_once(Log(level, event, fields))
+
+
+def _parts(term: msg.Term, commit: Commit, lsn: int) -> list[msg.Replicate]:
+    """A commit as messages, each far below a frame."""
+    rows = [*commit.inserted, *commit.updated]
+    parts: list[msg.Replicate] = []
+    start = size = 0
+    for position, row in enumerate(rows):
+        size += len(row.spec) + len(row.record)
+        if position > start and (size > PAGE_BYTES or position - start >= PART_ROWS):
+            parts.append(msg.Replicate(term, lsn, tuple(rows[start:position]), (), (), (), is_last=False))
+            start, size = position, len(row.spec) + len(row.record)
+    others = tuple(dot for dot in commit.seen if dot.term != term)
+    parts.append(
+        msg.Replicate(
+            term, lsn, tuple(rows[start:]), tuple(commit.nodes), tuple(commit.purged), others, True, tuple(commit.named)
+        )
+    )
+    return parts

@@ -1,0 +1,250 @@
+"""The ready tasks of one shape, ordered by priority (higher first), then age.
+
+Only the head is in memory, so that a million tasks that wait take little more than their ids. What comes after it is
+spilled: tasks stay in memory until their rows are durable, then they are on the disk alone. When the head gets short,
+the next page comes back from there.
+
+    head (a heap of tasks)  <  coming (being read)  <  spilled (tasks, not durable yet), on disk (their ids alone)
+
+Age is when a task was submitted, then its id: an entry of both says it in an order of bytes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from heapq import heapify, heappop, heappush, nsmallest
+from itertools import chain
+from typing import NamedTuple
+
+from taskd.core.tasks.backlog import ENTRY_BYTES, entry_of
+from taskd.core.tasks.packed_set import PackedSet, take_first
+from taskd.core.tasks.scheduling_class import Cap, Shape
+from taskd.core.tasks.spec import TaskSpec
+from taskd.core.tasks.task import Task
+
+Rank = tuple[int, bytes]  # (-priority, entry): smaller goes first.
+
+GARBAGE_MIN = 64  # Heap entries of removed tasks: fewer are not worth clearing away.
+
+
+class Restriction(NamedTuple):
+    """What the tasks of a side line have in common, in addition to their shape: see leader/placement_rules.py."""
+
+    array: bytes  # for which workers are excluded; or empty
+    avoided: frozenset[int]  # the node ids of workers where they have failed
+    is_orphan: bool  # their parents do not run
+
+
+class Line:
+    """The ready tasks of one shape, in the order of their turn."""
+
+    __slots__ = (
+        "_coming",
+        "_heap",
+        "_limit",
+        "_on_disk",
+        "_spilled",
+        "_waiting",
+        "_window",
+        "had_worker",
+        "parked_by",
+        "restriction",
+        "shape",
+    )
+
+    def __init__(self, shape: Shape, window: int, restriction: Restriction | None = None) -> None:
+        self.shape = shape
+        self.restriction = restriction  # of a side line
+        self.parked_by: Cap | None = None
+        self.had_worker = False  # one that could run its tasks
+        self._window = window
+        self._heap: list[Rank] = []
+        self._waiting: dict[bytes, Task] = {}  # the head, by entry
+        self._limit: Rank | None = None  # of what is outside the head, nothing comes before this
+        self._coming: dict[bytes, int] = {}  # being read: -priority by entry
+        self._spilled: dict[bytes, Task] = {}  # by entry
+        self._on_disk: dict[int, PackedSet] = {}  # entries by -priority; none is empty
+
+    def __len__(self) -> int:
+        in_memory = len(self._waiting) + len(self._spilled)
+        return in_memory + len(self._coming) + sum(map(len, self._on_disk.values()))
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether a task can be taken now."""
+        return bool(self._waiting)
+
+    @property
+    def needs_refill(self) -> bool:
+        """Whether the head is short, and there is more."""
+        return self._limit is not None and not self._coming and len(self._waiting) <= self._window // 4
+
+    @property
+    def has_spilled(self) -> bool:
+        """Whether tasks in memory could be on the disk alone."""
+        return bool(self._spilled)
+
+    def head(self) -> Rank | None:
+        """The rank of the task that goes first, or None where none is ready."""
+        heap = self._heap
+        while heap and heap[0][1] not in self._waiting:
+            heappop(heap)  # Taken out in the meantime.
+        return heap[0] if heap else None
+
+    def first(self) -> Task | None:
+        """The task that goes first, or None where none is ready."""
+        heap = self._heap
+        while heap:  # As in `head`, without the call: every task passes here.
+            task = self._waiting.get(heap[0][1])
+            if task is not None:
+                return task
+            heappop(heap)
+        return None
+
+    def in_memory(self) -> list[Task]:
+        """The tasks of the head, in no order."""
+        return list(self._waiting.values())
+
+    def pop(self) -> Task:
+        """Remove and return the task that goes first. There must be one."""
+        while True:
+            task = self._waiting.pop(heappop(self._heap)[1], None)
+            if task is not None:  # Otherwise it was taken out in the meantime.
+                return task
+
+    def push(self, task: Task) -> None:
+        rank = rank_of(task)
+        if self._limit is not None and rank > self._limit:
+            self._spilled[rank[1]] = task
+            return
+        heappush(self._heap, rank)
+        self._waiting[rank[1]] = task
+        if len(self._waiting) > self._window:
+            self._spill()
+
+    def remove(self, task: Task) -> None:
+        """Take a task out that waits here, in memory."""
+        entry = rank_of(task)[1]
+        if self._spilled.pop(entry, None) is not None:
+            return
+        del self._waiting[entry]
+        # Its place in the heap stays until it comes up, or such places outnumber the others.
+        if len(self._heap) > GARBAGE_MIN + 2 * len(self._waiting):
+            self._heap = [rank for rank in self._heap if rank[1] in self._waiting]
+            heapify(self._heap)
+
+    # -- Outside the head ----------------------------------------------------------------------------------------------
+
+    def _spill(self) -> None:
+        """Keep half of the head."""
+        ranks = sorted({rank for rank in self._heap if rank[1] in self._waiting})
+        keep = max(1, self._window // 2)
+        self._heap = ranks[:keep]
+        for _, entry in ranks[keep:]:
+            self._spilled[entry] = self._waiting.pop(entry)
+        self._limit = ranks[keep]
+
+    def evict(self, is_durable: Callable[[bytes], bool]) -> list[Task]:
+        """Remove spilled tasks that are on disk from memory; return them."""
+        evicted = {entry: task for entry, task in self._spilled.items() if is_durable(task.id)}
+        for entry, task in evicted.items():
+            del self._spilled[entry]
+            self._on_disk_of(-task.spec.priority).add(entry)
+        return list(evicted.values())
+
+    def load(self, priority: int, entries: bytes) -> None:
+        """Have many tasks that are on the disk alone."""
+        packed = self._on_disk_of(-priority)
+        packed.extend(entries)
+        first = packed.first()
+        if first is not None and (self._limit is None or (-priority, first) < self._limit):
+            self._limit = (-priority, first)
+
+    def _on_disk_of(self, minus_priority: int) -> PackedSet:
+        packed = self._on_disk.get(minus_priority)
+        if packed is None:
+            packed = self._on_disk[minus_priority] = PackedSet(ENTRY_BYTES)
+        return packed
+
+    def load_back(self, spec: TaskSpec, task_id: bytes) -> bool:
+        """Forget that a task is only on disk. Returns whether it was."""
+        entry = entry_of(spec.submitted_s, task_id)
+        if self._coming.pop(entry, None) is not None:
+            if not self._coming:
+                self._come_back()
+            return True
+        packed = self._on_disk.get(-spec.priority)
+        if packed is None or not packed.discard(entry):
+            return False
+        if not len(packed):
+            del self._on_disk[-spec.priority]
+        return True
+
+    def next_page(self, count_max: int) -> list[bytes]:
+        """The entries of tasks to read next, for `arrived`. Empty if the next tasks are still in memory."""
+        bound = self._first_spilled() if self._spilled else None
+        self._coming = take_first(self._on_disk, min(max(1, self._window // 2), count_max), bound)
+        if not self._coming:
+            self._come_back()
+            return []
+        first, minus_priority = next(iter(self._coming.items()))
+        self._limit = (minus_priority, first)
+        return list(self._coming)
+
+    def arrived(self, page: list[bytes], tasks: list[Task]) -> list[Task]:
+        """Take in a page read from disk; return the tasks that are still needed."""
+        came = []
+        for task in tasks:
+            rank = rank_of(task)
+            if self._coming.pop(rank[1], None) is not None:
+                heappush(self._heap, rank)
+                self._waiting[rank[1]] = task
+                came.append(task)
+        for entry in page:
+            self._coming.pop(entry, None)
+        if not self._coming:
+            self._come_back()
+        return came
+
+    def _first_on_disk(self) -> Rank:
+        first = min(self._on_disk)
+        return first, self._on_disk[first].first() or b""
+
+    def _first_spilled(self) -> Rank:
+        return min(map(rank_of, self._spilled.values()))
+
+    def _come_back(self) -> None:
+        """Nothing is coming: spilled tasks whose turn it is join the head again."""
+        bound = self._first_on_disk() if self._on_disk else None
+        ranks = nsmallest(max(1, self._window // 2), map(rank_of, self._spilled.values())) if self._spilled else []
+        for rank in ranks:
+            if bound is not None and rank > bound:
+                break
+            self._waiting[rank[1]] = self._spilled.pop(rank[1])
+            heappush(self._heap, rank)
+        if self._spilled:
+            spilled = self._first_spilled()
+            bound = spilled if bound is None else min(bound, spilled)
+        self._limit = bound
+
+    # -- Asking --------------------------------------------------------------------------------------------------------
+
+    def count_before(self, rank: Rank) -> int:
+        """How many of those that wait go before this rank. Takes time in proportion to those in memory."""
+        waiting = self._waiting
+        count = sum(1 for other in {other for other in self._heap if other < rank} if other[1] in waiting)
+        count += sum(1 for task in self._spilled.values() if rank_of(task) < rank)
+        count += sum(1 for entry, first in self._coming.items() if (first, entry) < rank)
+        for first, packed in self._on_disk.items():
+            count += len(packed) if first < rank[0] else packed.count_below(rank[1]) if first == rank[0] else 0
+        return count
+
+    def oldest(self) -> bytes | None:
+        """The entry of the oldest task."""
+        entries = [packed.first() or b"" for packed in self._on_disk.values()]
+        return min(chain(self._waiting, self._spilled, entries), default=None)
+
+
+def rank_of(task: Task) -> Rank:
+    """What the queue orders by."""
+    return (-task.spec.priority, entry_of(task.spec.submitted_s, task.id))

@@ -1,0 +1,74 @@
+"""What decides whether a task may begin, and where. It is the same for all tasks of one shape, so placement asks once
+for all of them."""
+
+from __future__ import annotations
+
+from taskd.core.tasks.access import kinds_of
+from taskd.core.tasks.constraints import Constraint, parse
+from taskd.core.tasks.spec import TaskSpec
+
+Cap = tuple[str, str]  # ("queue", its name) or ("limit", its name): see leader/policy.py
+NO_WORKER: Cap = ("worker", "")  # Stops the shapes that no known worker could run.
+Limits = tuple[tuple[str, int], ...]
+Needs = tuple[tuple[str, int], ...]
+# Owner, limits, type, queue, constraints, resources, and what else it asks for.
+ShapeKey = tuple[str, Limits, str, str, tuple[str, ...], Needs, tuple[object, ...]]
+
+SHAPES_MAX = 4000  # Of all unfinished tasks, because placement may have to look at every shape in one turn.
+# A shape counts once more for so many constraints, resources and limits, and for so many characters of constraints.
+# Reading either takes about as long as making a plain shape.
+WEIGHT_TERMS = 6
+WEIGHT_CHARS = 256
+
+
+def shape_key(spec: TaskSpec) -> ShapeKey:
+    """A value that is equal for all tasks of one shape."""
+    runs_once = spec.on_lost == "fail"
+    if not (
+        spec.resources or spec.constraints or runs_once or spec.limits or spec.parent or spec.origin != "scheduler"
+    ):
+        return (spec.owner, (), spec.type, spec.queue, (), (), ())  # Most tasks ask for nothing special.
+    limits = tuple(sorted(spec.limits.items())) if spec.limits else ()
+    needs = tuple(spec.resources.items())
+    others = (spec.origin, runs_once, bool(spec.parent))
+    return (spec.owner, limits, spec.type, spec.queue, spec.constraints, needs, others)
+
+
+def weight_of(key: ShapeKey) -> int:
+    """How many times a shape counts towards SHAPES_MAX."""
+    _, limits, _, _, constraints, needs, _ = key
+    terms = len(limits) + len(constraints) + len(needs)
+    return 1 + terms // WEIGHT_TERMS + sum(map(len, constraints)) // WEIGHT_CHARS
+
+
+def limits_of(key: ShapeKey) -> Limits:
+    return key[1]
+
+
+class Shape:
+    """The type of a task, amounts of resources, constraints on the worker's labels; and its queue, owner and limits."""
+
+    __slots__ = (
+        "caps", "constraints", "has_parent", "kinds", "limits", "mean_s", "needs", "needs_gpus", "owner", "queue",
+        "runs_once", "takes_share", "type",
+    )  # fmt: skip
+
+    def __init__(self, spec: TaskSpec) -> None:
+        """Raises ValueError for a damaged constraint."""
+        self.type = spec.type
+        self.queue = spec.queue
+        self.owner = spec.owner
+        self.limits = tuple(sorted(spec.limits.items()))
+        self.caps: tuple[Cap, ...] = (("queue", spec.queue), *(("limit", name) for name, _ in self.limits))
+        self.needs = tuple((name, amount) for name, amount in sorted(spec.resources.items()) if amount > 0)
+        self.needs_gpus = spec.resources.get("gpus", 0) > 0
+        self.takes_share = all(name != "cpus" for name, _ in self.needs)  # of cpus: it asks for none
+        self.kinds = kinds_of(spec.type, spec.owner, spec.origin)  # that some workers keep away
+        self.constraints: tuple[Constraint, ...] = tuple(parse(text) for text in spec.constraints)
+        self.runs_once = spec.on_lost == "fail"
+        self.has_parent = bool(spec.parent)
+        self.mean_s: float | None = None  # how long its tasks ran lately; None while unknown
+
+    def ran(self, duration_s: float) -> None:
+        """Learn how long its tasks run: a moving mean, quick to follow at first."""
+        self.mean_s = duration_s if self.mean_s is None else self.mean_s + (duration_s - self.mean_s) * 0.1

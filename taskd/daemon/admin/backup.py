@@ -1,0 +1,99 @@
+"""Makes backups while the scheduler serves: a process writes the copy next to the database, then it is sent and
+removed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import subprocess
+import time
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import msgspec
+
+from taskd import subprograms
+from taskd.backup_file import FORMAT, READ_BYTES, Manifest, head, tail
+from taskd.daemon.logs import log
+from taskd.errors import Conflict, DiskFull, StoreError
+from taskd.protocol.messages import NodeInfo
+from taskd.store.sqlite.snapshot import Snapshot
+from taskd.store.sqlite.store import SQLiteStore
+from taskd.values import format_instant
+
+_NAME = "backup.tmp"
+
+
+class Backups:
+    """Makes backups of one database, one at a time."""
+
+    def __init__(self, store: SQLiteStore, node: NodeInfo, cluster: str, free_min_bytes: int) -> None:
+        """`free_min_bytes`: free space that a copy must leave on the disk."""
+        self._database = store.path
+        self._target = store.path.with_name(_NAME)
+        self._store = store
+        self._node = node
+        self._cluster = cluster
+        self._free_min_bytes = free_min_bytes
+        self._is_busy = False
+        _remove(self._target)  # Left by a killed process.
+
+    async def parts(self) -> AsyncIterator[bytes]:
+        """The parts of the backup file. Raises Conflict, DiskFull, StoreError, all before the first part."""
+        if self._is_busy:
+            raise Conflict("another backup is still running: wait until it has finished")
+        needed_bytes = self._store.size_bytes() + self._free_min_bytes
+        if self._store.free_bytes() < needed_bytes:
+            raise DiskFull(
+                f"a backup is written next to the database, and {self._database.parent} has not enough space: "
+                f"{needed_bytes >> 20} MiB must be free"
+            )
+        self._is_busy = True
+        begun_s = time.time()
+        try:
+            made = await self._snapshot()
+            with self._target.open("rb") as file:
+                _remove(self._target)
+                node = self._node
+                manifest = Manifest(
+                    format=FORMAT, made=format_instant(begun_s), version=node.version, cluster=self._cluster,
+                    node_id=node.node_id, node_name=node.name, store_id=made.store_id, schema=made.schema,
+                    bytes=made.bytes, sha256=made.sha256,
+                )  # fmt: skip
+                yield head(manifest, begun_s)
+                while chunk := await asyncio.to_thread(file.read, READ_BYTES):
+                    yield chunk
+                yield tail(manifest)
+            log("info", "backup sent", size_bytes=made.bytes, took_s=round(time.time() - begun_s, 3))
+        finally:
+            _remove(self._target)
+            self._is_busy = False
+
+    async def _snapshot(self) -> Snapshot:
+        """Let a process make the copy. Cancelling also ends the process."""
+        try:
+            process = subprocess.Popen(  # noqa: ASYNC220  # takes no time
+                subprograms.command("snapshot", self._database, self._target, os.getpid()),
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                env=subprograms.environment(os.environ),
+                process_group=0,
+                umask=0o077,
+            )
+        except OSError as error:
+            raise StoreError(f"the process that makes a backup cannot be started: {error}") from error
+        with process:
+            try:
+                answer, _ = await asyncio.to_thread(process.communicate)
+            finally:
+                process.kill()
+        if process.returncode:
+            raise StoreError(f"the backup could not be made: {answer.decode(errors='replace').strip()}")
+        return msgspec.json.decode(answer, type=Snapshot)
+
+
+def _remove(path: Path) -> None:
+    for name in (path, path.with_name(path.name + "-journal")):
+        name.unlink(missing_ok=True)

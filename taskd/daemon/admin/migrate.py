@@ -1,0 +1,75 @@
+"""`taskd store`: looks at a shared database, and moves the tasks of a stopped scheduler. Needs asyncpg."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from pathlib import Path
+
+from taskd.daemon.admin.restore import DATABASE, make_durable, move_aside
+from taskd.daemon.state_dir import StateDirectory
+from taskd.errors import AlreadyRunning, ConfigError
+from taskd.store.postgres import move as copies
+from taskd.store.postgres.schema import MovedBack
+from taskd.store.postgres.store import PostgresStore
+from taskd.store.sqlite import queries
+from taskd.store.sqlite.schema import open_reader
+
+
+async def check(url: str) -> str:
+    """What an administrator wants to know. Creates the tables if there are none. Raises StoreAway, StoreError."""
+    store = PostgresStore(url, bytes(16))
+    with contextlib.closing(store):
+        version = await store.open()
+        begun_s = time.perf_counter()
+        for _ in range(20):
+            sign = await store.look(None)
+        trip_ms = (time.perf_counter() - begun_s) / 20 * 1000
+    leads = f"node {sign.term.node_id} has led last" if sign.term.epoch else "no tasks yet"
+    kept = "replicated: commits wait for a second server" if sign.is_copied else "local: commits wait for no copy"
+    return f"ok: PostgreSQL {version}, {leads}\nround trip: {trip_ms:.1f} ms\n{kept}"
+
+
+def move(state_dir: Path, url: str) -> tuple[int | None, bool]:
+    """Move the tasks of the scheduler with this state directory into a shared database. Returns how many; None if
+    another scheduler has moved them already. And whether the scheduler runs: then they were only copied, and the next
+    call is quick. Raises Conflict, ConfigError, StoreError, StoreAway."""
+    database = state_dir / "scheduler" / DATABASE
+    with contextlib.suppress(PermissionError):  # StateDirectory explains that.
+        if not database.exists():  # Before the lock, which would create an empty state directory.
+            raise ConfigError(f"{database} does not exist: name the directory of the scheduler with --state-dir")
+    try:
+        state = StateDirectory(state_dir, ["scheduler"])
+    except AlreadyRunning:
+        return asyncio.run(copies.move(database, url, is_running=True)), True
+    with contextlib.closing(state):
+        count = asyncio.run(copies.move(database, url, is_running=False))
+        make_durable(state.main, state_dir)
+    return count, False
+
+
+def move_back(state_dir: Path, url: str) -> int | None:
+    """Move the tasks into the scheduler's own database again. Returns how many; None if another scheduler has them, and
+    this one will copy from there. Raises AlreadyRunning, ConfigError, StoreError, StoreAway."""
+    with contextlib.closing(StateDirectory(state_dir, ["scheduler"])) as state:
+        database = state.main / DATABASE
+        copy = database.with_name("moving-back.db")
+        copy.unlink(missing_ok=True)  # It was interrupted.
+
+        def replace() -> None:
+            if database.exists():
+                move_aside(database)
+            copy.rename(database)
+            make_durable(state.main, state_dir)
+
+        try:
+            return asyncio.run(copies.move_back(copy, url, replace))
+        except MovedBack:
+            if database.exists():
+                with contextlib.closing(open_reader(database)) as old:
+                    is_old = queries.moved_to(old) is not None
+                if is_old:
+                    move_aside(database)
+                    return None
+            raise

@@ -1,0 +1,134 @@
+"""Restores a backup: puts a checked copy of the database into a state directory that no daemon uses."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import secrets
+import time
+from pathlib import Path
+
+from msgspec import Struct
+
+from taskd.api.server.https import CERTIFICATE_NAME
+from taskd.backup_file import BackupFile, Manifest
+from taskd.config.settings import Config, key_path, tokens_path
+from taskd.daemon.state_dir import Identity, StateDirectory, known_identity, write_identity
+from taskd.errors import Conflict, StoreError
+from taskd.net.keyring import load_keys
+from taskd.net.tls import SchedulerKey
+from taskd.store.sqlite.snapshot import adopt, settle
+
+DATABASE = "taskd.db"
+_PARTS = ("", "-wal", "-shm", "-journal")  # The files of one SQLite database.
+
+
+class Restored(Struct, frozen=True):
+    """The result. `moved_to`: where the previous database is now."""
+
+    manifest: Manifest
+    directory: Path
+    node_id: int  # 0: a new one is made at the next start
+    moved_to: Path | None
+
+
+def restore(backup: Path, state_dir: Path, *, is_forced: bool, is_new_node: bool) -> Restored:
+    """Put the database of a backup into a scheduler's state directory, which is created if necessary. Everything is
+    checked first. The previous database is moved, never deleted.
+
+    `is_new_node`: the node gets a new id at its next start, because the node of the backup is still in use. Raises
+    AlreadyRunning, Conflict if there is a database and `force` is not set, StoreError, ConfigError.
+    """
+    with BackupFile(backup) as source, contextlib.closing(StateDirectory(state_dir, ["scheduler"])) as state:
+        directory, manifest = state.main, source.manifest
+        database = directory / DATABASE
+        is_there = database.exists()
+        identity = known_identity(state, time.time())
+        if is_there and not is_forced:
+            raise Conflict(
+                f"{directory} holds a scheduler's state: with --force it is moved aside and replaced by the backup"
+            )
+        if identity is not None and not is_new_node and identity.node_id != manifest.node_id and not is_forced:
+            raise Conflict(
+                f"{directory} belongs to node {identity.node_id}, and the backup to node {manifest.node_id}: "
+                "restore it into another directory, or with --new-node, or replace the node with --force"
+            )
+        copy = _copy(source, directory)
+        try:
+            moved_to = move_aside(database) if is_there else None
+            copy.replace(database)
+        except OSError as error:
+            copy.unlink(missing_ok=True)
+            raise StoreError(f"{error.filename or copy} cannot be put in place: {error.strerror}") from None
+        node_id = 0 if is_new_node else manifest.node_id
+        write_identity(state, None if is_new_node else Identity(node_id, manifest.made))
+        make_durable(directory, state_dir)
+    return Restored(manifest, directory, node_id, moved_to)
+
+
+def require_key(path: Path) -> None:
+    """Raises Conflict unless the scheduler key is there. Otherwise the scheduler would make a new one."""
+    keys = load_keys(path)
+    if keys is None or not isinstance(keys.current, SchedulerKey):
+        raise Conflict(
+            f"there is no scheduler key in {path}, and a backup contains none. Without it no worker could join. "
+            "First type `taskd key import` and paste it. If it is lost, start and stop the scheduler once: "
+            "it makes a new key, which all other machines have to import"
+        )
+
+
+def not_restored(directory: Path, config: Config) -> list[str]:
+    """What a backup does not contain and this scheduler lacks, as sentences."""
+    missing = []
+    if not any(directory.glob("files/*")):
+        missing.append("files of tasks are not in a backup: add schedules with --send again, and repeat such tasks")
+    if config.api.listen and not tokens_path(config).exists():
+        missing.append(f"{tokens_path(config)} is missing: copy it back, or make new tokens with `taskd token create`")
+    if config.api.listen and not config.api.certificate and not key_path(config).with_name(CERTIFICATE_NAME).exists():
+        missing.append("the HTTPS certificate will be new: other machines need new access files")
+    return missing
+
+
+def _copy(source: BackupFile, directory: Path) -> Path:
+    """The database of a backup as a file next to its final place, checked and durable."""
+    copy = directory / f"restoring-{secrets.token_hex(4)}"
+    try:
+        with open(copy, "xb", opener=lambda path, flags: os.open(path, flags, 0o600)) as file:
+            source.check(file)
+            file.flush()
+            os.fsync(file.fileno())
+        adopt(copy)
+    except BaseException as error:
+        copy.unlink(missing_ok=True)
+        if isinstance(error, OSError):
+            raise StoreError(f"{copy} cannot be written: {error.strerror}") from None
+        raise
+    return copy
+
+
+def move_aside(database: Path) -> Path:
+    """Rename a database, so that nobody opens it by mistake. Its write-ahead log belongs to it and is renamed too."""
+    settle(database)
+    number = 1
+    while (aside := database.with_name(f"{database.name}.before-restore-{number}")).exists():
+        number += 1
+    for part in _PARTS[1:]:
+        with contextlib.suppress(FileNotFoundError):
+            os.rename(f"{database}{part}", f"{aside}{part}")
+    os.rename(database, aside)
+    return aside
+
+
+def make_durable(directory: Path, state_dir: Path) -> None:
+    """Make the names of files durable. If root has made them, give them to the daemon's own user."""
+    # Through the open directory, not by path: that user owns it and could replace a path by a link meanwhile.
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
+    try:
+        if os.geteuid() == 0:
+            owner = state_dir.stat()
+            os.fchown(descriptor, owner.st_uid, owner.st_gid)
+            for name in os.listdir(descriptor):
+                os.chown(name, owner.st_uid, owner.st_gid, dir_fd=descriptor, follow_symlinks=False)
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)

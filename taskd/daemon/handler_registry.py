@@ -1,0 +1,43 @@
+"""What connected workers say about their handlers, for tasks that are submitted: defaults, and which params fit."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import lru_cache
+
+from taskd.api.service import HandlerDefaults, ParamsCheck
+from taskd.core.leader.worker_registry import KnownWorker
+from taskd.errors import InvalidRequest
+from taskd.param_schema import SCHEMA_BYTES_MAX, Checker
+
+SCHEMAS_MAX = 8  # Of one type. Preparing the check for 64 KiB of them takes up to 30 ms.
+CHECKERS_MAX = 1000
+
+_checker = lru_cache(CHECKERS_MAX)(Checker)
+
+
+def find_handler(type: str, roster: Iterable[KnownWorker]) -> tuple[HandlerDefaults, ParamsCheck | None]:
+    """What connected workers say about a type of handler: see Service.handler."""
+    found = [
+        handler
+        for worker in roster
+        if worker.is_here and type in worker.types
+        for handler in worker.offer.handlers
+        if handler.type == type
+    ]
+    if not found:
+        return HandlerDefaults(), None
+    times_s = [handler.timeout_s for handler in found]
+    defaults = HandlerDefaults(max(handler.retries for handler in found), max(times_s) if all(times_s) else 0.0)
+    schemas = {handler.schema for handler in found}
+    if len(schemas) > SCHEMAS_MAX or sum(map(len, schemas)) > SCHEMA_BYTES_MAX:
+        return defaults, None  # The worker checks them.
+    checkers = [_checker(schema) for schema in schemas]
+
+    def check(params: bytes) -> None:
+        for checker in checkers:
+            if (wrong := checker.check(params)) is None:
+                return
+        raise InvalidRequest(f"the params do not fit the handler {type!r}: {wrong}", field="params")
+
+    return defaults, check

@@ -1,0 +1,1 @@
+"""What a daemon reports about itself and the cluster."""

@@ -1,0 +1,193 @@
+"""Finds the problems that belong to the whole cluster, or that only another node can see."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+
+from taskd.api.schema.problems import NO_LEADER
+from taskd.core.leader.leader import Leader
+from taskd.core.leader.schedules import StuckSchedule
+from taskd.core.leader.stalls import excluded_workers, find_deadlock, stalled_tasks
+from taskd.core.scheduler import Scheduler
+from taskd.daemon.shell import Shell, monotonic
+from taskd.daemon.status.cluster_view import Views
+from taskd.net.mesh import PeerView
+from taskd.protocol.messages import Problem, id_text
+from taskd.values import format_duration
+
+CLOCK_OFFSET_S_MAX = 1.0  # From here on, times from different nodes are confusing.
+RECONNECT_S = 10.0  # A node gets this time to restart, or to find a new leader, before it counts as lost.
+DEADLOCK_S = 15.0  # A parent that submits a task and goes on computing often ends sooner.
+NAMED_MAX = 5
+STAGES = {"catching_up": "catching up"}
+ONE_DISK = "no standby is in sync, so accepted tasks are on one disk only"
+
+Found = tuple[int | None, Problem]  # with the id of the node that has the problem; None for the cluster
+
+
+class ClusterProblems:
+    """What this node finds out about others. Most of it is only known to the leader."""
+
+    def __init__(
+        self, shell: Shell, views: Views, peers: Callable[[], Sequence[PeerView]], files_problem: Callable[[], str]
+    ) -> None:
+        self._shell = shell
+        self._views = views
+        self._peers = peers
+        self._files_problem = files_problem
+        self._leads_since: float | None = None  # monotonic
+        self._of_tasks: list[Found] = []  # These take too long to find for each request.
+
+    def refresh(self) -> None:
+        """Look at tasks and schedules again. To be called every few seconds."""
+        scheduler = self._shell.node.scheduler
+        if scheduler is None or scheduler.leader is None or not self._shell.leads:
+            self._leads_since = None
+            self._of_tasks = []
+            return
+        if self._leads_since is None:
+            self._leads_since = monotonic()
+        leader = scheduler.leader
+        now_s = self._shell.utc()
+        self._of_tasks = [
+            *_deadlock(leader, now_s),
+            *_stalled_tasks(leader, now_s),
+            *_failing_workers(leader),
+            *_stuck_schedules(leader, now_s),
+        ]
+
+    def find(self) -> Iterator[Found]:
+        """The most urgent ones first."""
+        scheduler = self._shell.node.scheduler
+        if self._shell.leader is None:
+            yield None, _no_leader(self._views.why_nobody_leads())
+        elif scheduler is not None and self._shell.leads:
+            if (refusal := self._views.refusal()) is not None:
+                yield None, refusal
+            yield from self._workers(scheduler)
+            yield from self._copies(scheduler)
+            yield from self._lost_nodes(scheduler)
+            yield from self._versions()
+            yield from self._of_tasks
+        yield from self._clocks()
+
+    def _workers(self, scheduler: Scheduler) -> Iterator[Found]:
+        workers = [worker for worker in scheduler.roster if worker.is_here]
+        if not workers:
+            yield None, Problem("no_worker", "no worker is connected", "start one: taskd start --role worker")
+        elif all(worker.drain_reason is not None for worker in workers):
+            text = f"every connected worker is drained ({_listed([it.name for it in workers])}): no task can start"
+            yield None, Problem("no_worker", text, f"taskd node resume {workers[0].name}")
+
+    def _copies(self, scheduler: Scheduler) -> Iterator[Found]:
+        others = [view for view in self._views.schedulers() if view.replication != "leading"]
+        if others and scheduler.durability == "local" and not scheduler.outbox.is_shared:
+            stages = ", ".join(f"{it.name} is {STAGES.get(it.replication or '', 'away')}" for it in others)
+            # A refused task is on no disk.
+            what = ONE_DISK if self._views.refusal() is None else "no standby is in sync"
+            yield None, Problem("one_copy", f"{what} ({stages})", "taskd cluster status")
+        if text := self._files_problem():
+            yield None, Problem("file_copies", text, "run `taskd doctor` on each scheduler")
+
+    def _lost_nodes(self, scheduler: Scheduler) -> Iterator[Found]:
+        """Workers that have left without a goodbye, and schedulers that are away. A drained worker may be in repair."""
+        if self._leads_since is None or monotonic() < self._leads_since + RECONNECT_S:
+            return
+        seen_s_by_id = {
+            worker.node_id: worker.seen_s
+            for worker in scheduler.roster
+            if not (worker.is_here or worker.has_stopped or worker.drain_reason is not None)
+        }
+        for view in self._views.schedulers():
+            if view.replication == "away":
+                seen_s_by_id[view.node_id] = view.seen or 0.0
+        for peer in self._peers():
+            seen_s_by_id.pop(peer.node.node_id, None)
+        advice = "check that machine. If it is gone for good: taskd node forget NAME"
+        for node_id, seen_s in seen_s_by_id.items():
+            if abs(self._shell.utc() - seen_s) >= RECONNECT_S:
+                yield node_id, Problem("node_lost", "not connected", advice, since_s=seen_s)
+
+    def _versions(self) -> Iterator[Found]:
+        own = self._shell.node.info.version
+        for peer in self._peers():
+            if peer.node.version != own:
+                text = f"taskd has version {peer.node.version}, and version {own} on the leader"
+                advice = "install the same version of taskd on all machines, and restart it"
+                yield peer.node.node_id, Problem("other_version", text, advice)
+
+    def _clocks(self) -> Iterator[Found]:
+        own = self._shell.node.info.name  # The reader may have asked another node.
+        for peer in self._peers():
+            offset_s = peer.clock_offset_s or 0.0
+            if abs(offset_s) > CLOCK_OFFSET_S_MAX:
+                side = "ahead of" if offset_s > 0 else "behind"
+                text = f"the clock is {format_duration(abs(offset_s))} {side} that of {own}"
+                advice = "on both machines: sudo timedatectl set-ntp true"
+                yield peer.node.node_id, Problem("clock_offset", text, advice)
+
+
+def _deadlock(leader: Leader, now_s: float) -> Iterator[Found]:
+    deadlock = find_deadlock(leader)
+    if deadlock is not None and now_s >= deadlock.since_s + DEADLOCK_S:
+        text = (
+            f"tasks of {deadlock.owner} cannot start, because the tasks that submitted them hold all slots on "
+            f"{_listed(deadlock.workers)}. If those tasks wait for them, this is a deadlock"
+        )
+        advice = f"add slots, or cancel one of those tasks: taskd cancel {id_text(deadlock.parents[0])}"
+        yield None, Problem("deadlock", text, advice, since_s=deadlock.since_s)
+
+
+def _stalled_tasks(leader: Leader, now_s: float) -> Iterator[Found]:
+    for stalled in stalled_tasks(leader, now_s):
+        text = f"a task of {stalled.owner} does not start, although this worker has a free slot"
+        advice = f"see the log of the worker, and: taskd explain {id_text(stalled.task)}"
+        yield stalled.node_id, Problem("stalled_task", text, advice, since_s=stalled.since_s)
+
+
+def _failing_workers(leader: Leader) -> Iterator[Found]:
+    """One problem for each worker and owner. The error may contain output of a task, so it is private."""
+    for excluded in excluded_workers(leader):
+        problem = Problem(
+            "failing_worker",
+            f"entries of an array of {excluded.owner} fail here, and succeed on other workers",
+            f"repair that machine; it gets a trial entry now and then. See: taskd show {id_text(excluded.array)}",
+            subject=excluded.owner,
+            detail=excluded.last_error,
+            owner=excluded.owner,
+        )
+        yield excluded.node_id, problem
+
+
+def _stuck_schedules(leader: Leader, now_s: float) -> Iterator[Found]:
+    """One problem for each owner, so that one user cannot fill the list. Names of schedules are private."""
+    by_owner: dict[str, list[StuckSchedule]] = defaultdict(list)
+    for stuck in leader.schedules.stuck(now_s):
+        by_owner[stuck.owner].append(stuck)
+    for owner, schedules in sorted(by_owner.items()):
+        count = "a schedule" if len(schedules) == 1 else f"{len(schedules):,} schedules"
+        problem = Problem(
+            "schedule",
+            f"{count} of {owner} cannot run",
+            f"as {owner} or an administrator: taskd schedule list",
+            subject=owner,
+            detail="; ".join(f"{stuck.name}: {stuck.reason}" for stuck in schedules[:NAMED_MAX]),
+            owner=owner,
+        )
+        yield None, problem
+
+
+def _no_leader(why: str) -> Problem:
+    if "cluster key" in why:
+        advice = "if that is your scheduler: `taskd key show --role worker` there, and `taskd key import --force` here"
+    elif "does not answer" in why:
+        advice = "start the scheduler there, or open its port in the firewall"
+    else:
+        advice = "start a scheduler, or see its log"
+    return Problem(NO_LEADER, why, advice)
+
+
+def _listed(names: Sequence[str]) -> str:
+    more = ", …" if len(names) > NAMED_MAX else ""
+    return ", ".join(names[:NAMED_MAX]) + more

@@ -1,0 +1,359 @@
+"""Makes the user's view of the cluster from the state of a node: nodes, queues, leader, copies."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from functools import lru_cache
+
+import msgspec
+
+from taskd.api.schema.cluster import (
+    ClusterView,
+    HandlerView,
+    LimitView,
+    NodeView,
+    QueueView,
+    Ready,
+    Replication,
+    SchedulerView,
+    SupervisorView,
+)
+from taskd.core.disk.nodes import AWAY_MAX_S
+from taskd.core.leader.policy import NORMAL
+from taskd.core.leader.worker_registry import KnownWorker
+from taskd.core.replication.standby_tracker import StandbyView
+from taskd.core.tasks.spec import TaskState
+from taskd.daemon.shell import Shell, monotonic
+from taskd.daemon.status.machine_view import node_tasks, usage_view
+from taskd.net.mesh import PeerView
+from taskd.protocol.messages import NodeInfo, Problem
+from taskd.runner.supervisor_client import SupervisorClient
+from taskd.values import format_size
+from taskd.version import VERSION
+
+NO_STANDBY = "new tasks are refused: no standby keeps a copy, and min_replicas asks for one"
+NO_COPY = "new tasks are refused: min_replicas asks for a copy, and the database has no synchronous_standby_names"
+SCHEMAS_REMEMBERED = 1000  # Schemas that were checked for validity; up to 64 KiB each.
+NO_ROOM = "the scheduler's disk is full: free some space"
+NO_DATABASE = "the schedulers' database does not answer: see `taskd store check URL`"
+
+
+class Views:
+    """The cluster as one node sees it."""
+
+    def __init__(
+        self,
+        shell: Shell,
+        cluster: str,
+        peers: Callable[[], Sequence[PeerView]],
+        state_dir: str,
+        supervisor: SupervisorClient | None,
+    ) -> None:
+        self.disk_full = ""  # which disk is nearly full, and how much space is free and needed
+        self._shell = shell
+        self._node = shell.node
+        self._cluster = cluster
+        self._peers = peers
+        self._state_dir, self._supervisor = state_dir, supervisor
+        # Schedulers by id: their names, and when they were last connected, UTC.
+        self._noticed: dict[int, tuple[str, float]] = {}
+
+    def node_name(self, node_id: int) -> str:
+        """The name of a node, or its id as text."""
+        if node_id == self._node.info.node_id:
+            return self._node.info.name
+        scheduler = self._node.scheduler
+        if scheduler is not None:
+            worker = scheduler.roster.get(node_id)
+            if worker is not None:
+                return worker.name
+            if node_id in scheduler.nodes:
+                return scheduler.nodes[node_id].name
+        return next((peer.node.name for peer in self._peers() if peer.node.node_id == node_id), str(node_id))
+
+    def handlers(self) -> list[HandlerView]:
+        """All types of handlers, by type and version. Handlers with an invalid schema are left out."""
+        scheduler = self._node.scheduler
+        assert scheduler is not None
+        found: dict[tuple[str, str, bytes, int, float], HandlerView] = {}
+        for worker in scheduler.roster:
+            if not worker.is_here:
+                continue
+            for handler in worker.offer.handlers:
+                if not _is_json_object(handler.schema):
+                    continue  # From a malicious worker: it would break this answer for everybody.
+                key = (handler.type, handler.version, handler.schema, handler.retries, handler.timeout_s)
+                view = found.get(key)
+                if view is None:
+                    schema = msgspec.Raw(handler.schema)
+                    view = found[key] = HandlerView(
+                        handler.type, handler.summary, handler.version, schema, [], handler.retries, handler.timeout_s
+                    )  # fmt: skip
+                view.nodes.append(worker.node_id)
+        return [found[key] for key in sorted(found)]
+
+    # -- Schedulers ----------------------------------------------------------------------------------------------------
+
+    def schedulers(self) -> list[SchedulerView]:
+        """All known schedulers that were not forgotten: the leader first, then by id, which is the order in which they
+        would lead."""
+        here = {peer.node.node_id: peer.node.name for peer in self._peers() if "scheduler" in peer.node.roles}
+        scheduler, own = self._node.scheduler, self._node.info
+        standbys: dict[int, StandbyView] = {}
+        if scheduler is not None:
+            here[own.node_id] = own.name
+            standbys = {view.node_id: view for view in scheduler.standbys(monotonic())}
+        self._notice(here)
+        views = [
+            self._scheduler_view(node_id, name, node_id in here, seen_s, standbys.get(node_id))
+            for node_id, (name, seen_s) in self._noticed.items()
+        ]
+        return sorted(views, key=lambda view: (view.replication != "leading", view.node_id))
+
+    def _notice(self, here: dict[int, str]) -> None:
+        """Remember which schedulers are connected, and which ones the cluster remembers. The cluster writes this down
+        only now and then, so what this node has noticed may be newer."""
+        now_s = self._shell.utc()
+        noticed = self._noticed
+        noticed.update((node_id, (name, now_s)) for node_id, name in here.items())
+        if self._node.scheduler is not None:
+            for row in self._node.scheduler.nodes.values():
+                if not row.roles and noticed.get(row.node_id, ("", row.seen_s))[1] < row.seen_s:
+                    del noticed[row.node_id]  # It was forgotten since.
+                elif "scheduler" in row.roles and row.seen_s > noticed.get(row.node_id, ("", -1.0))[1]:
+                    noticed[row.node_id] = (row.name, row.seen_s)
+        self._noticed = {
+            node_id: (name, seen_s) for node_id, (name, seen_s) in noticed.items() if seen_s > now_s - AWAY_MAX_S
+        }
+
+    def _scheduler_view(
+        self, node_id: int, name: str, is_here: bool, seen_s: float, standby: StandbyView | None
+    ) -> SchedulerView:
+        stage = self._replication(node_id, is_here, standby)
+        lag: tuple[int | None, float | None] = (0, 0.0) if stage == "leading" else (None, None)
+        if stage != "leading" and standby is not None and standby.stage in ("in_sync", "stalled"):
+            lag = standby.lag_commits, standby.lag_s
+        away_seen_s = seen_s if stage == "away" else None
+        copied = standby.given if standby is not None and standby.stage == "catching_up" else None
+        return SchedulerView(node_id, name, stage, *lag, self._may_lead(node_id), away_seen_s, copied)
+
+    def _replication(self, node_id: int, is_here: bool, standby: StandbyView | None) -> Replication | None:
+        scheduler, is_self = self._node.scheduler, node_id == self._node.info.node_id
+        if node_id == self._shell.leader:
+            return "leading"
+        if standby is not None and standby.stage == "in_sync":
+            return "in_sync"
+        if is_self:
+            assert scheduler is not None
+            if self._shell.leader is None:
+                return None  # There is nobody to be in sync with.
+            return "in_sync" if scheduler.is_in_sync else "catching_up"
+        if not is_here:
+            return "away"
+        return "catching_up" if self._shell.leads else None
+
+    def _may_lead(self, node_id: int) -> bool:
+        scheduler = self._node.scheduler
+        if scheduler is None:
+            return node_id == self._shell.leader
+        if node_id == self._node.info.node_id:
+            return not self._shell.is_stopping and scheduler.election.is_ready(monotonic())
+        return scheduler.election.may_lead(node_id)
+
+    # -- Nodes ---------------------------------------------------------------------------------------------------------
+
+    def nodes(self) -> list[NodeView]:
+        """All known nodes, schedulers first."""
+        scheduler = self._node.scheduler
+        assert scheduler is not None
+        peers = {peer.node.node_id: peer for peer in self._peers()}
+        workers = {worker.node_id: worker for worker in scheduler.roster}
+        replicas = {view.node_id: view for view in self.schedulers()}
+        infos = {info.node_id: info for info in (self._node.info, *(peer.node for peer in peers.values()))}
+        views = [
+            self._node_view(
+                node_id, infos.get(node_id), workers.get(node_id), peers.get(node_id), replicas.get(node_id)
+            )
+            for node_id in {**infos, **workers, **replicas}
+        ]
+        return sorted(views, key=lambda view: (not view.is_leader, "scheduler" not in view.roles, view.node_id))
+
+    def _node_view(
+        self,
+        node_id: int,
+        info: NodeInfo | None,
+        worker: KnownWorker | None,
+        peer: PeerView | None,
+        replica: SchedulerView | None,
+    ) -> NodeView:
+        scheduler = self._node.scheduler
+        row = scheduler.nodes.get(node_id) if scheduler is not None else None
+        is_self = node_id == self._node.info.node_id
+        is_here = is_self or peer is not None
+        has_stopped = worker is not None and worker.has_stopped
+        state = "up" if is_here else "stopped" if has_stopped else "lost"
+        running = 0
+        if worker is not None and is_here and worker.drain_reason is not None:
+            state = "draining" if worker.assigned else "drained"
+        if worker is not None:
+            running = sum(1 for task in worker.assigned.values() if task.state is not TaskState.ASSIGNED)
+        offer = worker.offer if worker is not None else None
+        seen_s = max(worker.seen_s if worker is not None else 0.0, (replica and replica.seen) or 0.0)
+        return NodeView(
+            node_id=node_id,
+            name=info.name if info is not None else self.node_name(node_id),
+            roles=list(info.roles if info is not None else (row and row.roles) or ("worker",)),
+            state=state,
+            is_leader=node_id == self._shell.leader,
+            version=info.version if info is not None else "",
+            address="local" if is_self else peer.address if peer is not None else "",
+            slots=offer.slots if offer is not None else 0,
+            running=running,
+            waiting=len(worker.assigned) - running if worker is not None else 0,
+            capacity=_amounts(offer.full_capacity) if offer is not None else {},
+            reserved=_amounts(worker.used) if worker is not None else {},
+            usage=usage_view(worker.usage) if worker is not None else None,
+            tasks=node_tasks(worker) if worker is not None else [],
+            labels=offer.labels if offer is not None else {},
+            types=sorted(worker.types) if worker is not None else [],
+            clock_offset_s=0.0 if is_self else peer.clock_offset_s if peer is not None else None,
+            round_trip_s=0.0 if is_self else peer.round_trip_s if peer is not None else None,
+            drain_reason=(worker.drain_reason or "") if worker is not None else "",
+            seen=self._shell.utc() if is_here else seen_s,
+            replication=replica.replication if replica is not None else None,
+            lag_commits=replica.lag_commits if replica is not None else None,
+            lag_s=replica.lag_s if replica is not None else None,
+            may_lead=replica is not None and replica.may_lead,
+            fingerprint=peer.fingerprint if peer is not None else "",
+            closed=offer.closed if offer is not None and is_here else "",
+            files_port=peer.files_port if peer else scheduler.leadership.files_port if is_self and scheduler else 0,
+        )
+
+    # -- Queues and limits ---------------------------------------------------------------------------------------------
+
+    def queues(self) -> list[QueueView]:
+        """All queues that have settings or unfinished tasks, by name."""
+        assert self._node.scheduler is not None
+        order, unfinished = self._node.scheduler.roster.order, Counter[str]()
+        for (_, queue), count in self._node.scheduler.counts().items():
+            unfinished[queue] += count
+        views = []
+        for name in sorted(unfinished.keys() | order.queues.keys()):
+            it, running = order.queues.get(name, NORMAL), order.in_use["queue", name]
+            views.append(QueueView(name, it.at_once, it.paused, it.priority, running, unfinished[name] - running))
+        return views
+
+    def limits(self) -> list[LimitView]:
+        """All limits in use, by name."""
+        assert self._node.scheduler is not None
+        leader, holders = self._node.scheduler.leader, self._node.scheduler.roster.holders()
+        names = sorted(leader.limits_in_use()) if leader is not None else ()
+        return [LimitView(name, holders[name].total(), dict(holders[name])) for name in names]
+
+    # -- The whole cluster ---------------------------------------------------------------------------------------------
+
+    def cluster(self) -> ClusterView:
+        """The cluster as this node knows it, without problems."""
+        info, leader, term = self._node.info, self._shell.leader, self._shell.term
+        scheduler = self._node.scheduler
+        tasks: dict[str, int] = {}
+        here: list[KnownWorker] = []
+        if self._shell.leads and scheduler is not None:
+            for (state, _queue), count in scheduler.counts().items():
+                tasks[state] = tasks.get(state, 0) + count
+            here = [worker for worker in scheduler.roster if worker.is_here]
+        drained = [worker for worker in here if worker.drain_reason is not None]
+        replicas = self.schedulers()
+        refusal = self.refusal()
+        has_copy = scheduler is not None and (
+            scheduler.durability == "replicated"
+            if self._shell.leads or scheduler.outbox.is_shared
+            else scheduler.is_in_sync
+        )
+        it = self._supervisor
+        return ClusterView(
+            cluster=self._cluster, node_id=info.node_id, name=info.name, roles=list(info.roles), leader=leader,
+            leader_name=self.node_name(leader) if leader is not None else None,
+            term=term.epoch if term is not None else None, health="ok", why="",
+            durability="replicated" if has_copy else "local",
+            schedulers=sum(1 for view in replicas if view.replication != "away"), workers=len(here),
+            slots=sum(worker.offer.slots for worker in here), running=tasks.get("running", 0), tasks=tasks,
+            version=VERSION, replicas=replicas, by_leader=self._shell.leads, refuses=refusal.text if refusal else "",
+            workers_drained=len(drained), slots_drained=sum(worker.offer.slots for worker in drained),
+            state_dir=self._state_dir,
+            supervisor=_supervisor_view(it) if it is not None else None,
+            shares_database=scheduler is not None and scheduler.outbox.is_shared,
+        )  # fmt: skip
+
+    def refusal(self) -> Problem | None:
+        """Why this node, if it leads, accepts no new tasks."""
+        scheduler = self._node.scheduler
+        if not self._shell.leads or scheduler is None:
+            return None
+        if scheduler.lacks_copies and scheduler.outbox.is_shared:
+            return Problem("no_standby", NO_COPY, "set it in postgresql.conf, or set min_replicas = 0")
+        if scheduler.lacks_copies:
+            return Problem("no_standby", NO_STANDBY, "start another scheduler, or set min_replicas = 0")
+        if self._shell.lacks_room:
+            return Problem("disk", NO_ROOM, self._disk_advice)
+        if self._shell.is_store_away:
+            return Problem("database", NO_DATABASE, "start PostgreSQL, or see its log")
+        if self.disk_full:
+            return Problem("disk", f"new tasks are refused: {self.disk_full}", self._disk_advice)
+        return None
+
+    def problems(self) -> list[Problem]:
+        """The full disk of a standby. That of the leader is a `refusal`."""
+        if self._shell.leads or not self.disk_full:
+            return []
+        return [Problem("disk", self.disk_full, self._disk_advice, subject="database")]
+
+    @property
+    def _disk_advice(self) -> str:
+        return f"free some space on {self._node.info.name}: df -h {self._state_dir}"
+
+    def look_at_disk(self, free_bytes: int, least_bytes: int) -> None:
+        """Remember whether the scheduler's disk has enough space for new tasks."""
+        is_full = self._shell.lacks_room or free_bytes < least_bytes
+        where = f"the disk of {self._state_dir} on {self._node.info.name}"
+        sizes = f"{format_size(free_bytes)} free, {format_size(least_bytes)} needed"
+        self.disk_full = f"{where} is nearly full: {sizes}" if is_full else ""
+
+    def why_nobody_leads(self) -> str:
+        """Only for a node without a leader."""
+        scheduler = self._node.scheduler
+        if scheduler is None:
+            names = sorted(peer.node.name for peer in self._peers() if "scheduler" in peer.node.roles)
+            if names:
+                return f"no scheduler leads yet, of those that are connected: {', '.join(names)}"
+            obstacles = "; ".join(self._shell.mesh.obstacles.sentences(monotonic()))
+            return f"no scheduler is connected: {obstacles or 'none is running, or the network blocks the way'}"
+        if scheduler.is_loading:
+            return "this scheduler is becoming the leader and still reads its tasks"
+        return scheduler.election.why_not(monotonic())
+
+    def ready(self) -> Ready:
+        """Whether this node has a leader, which can be itself."""
+        if self._shell.is_stopping or self._shell.exited.done():
+            return Ready(False, "this daemon is stopping")
+        if self._shell.leader is None:
+            return Ready(False, self.why_nobody_leads())
+        return Ready(True, "")
+
+
+def _amounts(units: dict[str, int]) -> dict[str, float]:
+    return {name: amount / 1000 for name, amount in units.items()}
+
+
+@lru_cache(SCHEMAS_REMEMBERED)
+def _is_json_object(text: bytes) -> bool:
+    """Whether bytes from another node can be passed on as a JSON object."""
+    try:
+        return isinstance(msgspec.json.decode(text), dict)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        return False
+
+
+def _supervisor_view(supervisor: SupervisorClient) -> SupervisorView:
+    return SupervisorView(supervisor.version, supervisor.no_groups_because, supervisor.shared_user)

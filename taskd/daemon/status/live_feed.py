@@ -1,0 +1,132 @@
+"""The digest of `GET /v1/live`, made twice a second for all who look; what it says is in summary.py.
+
+While nobody looks, only the curves of the last minutes are kept.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
+
+from msgspec.structs import replace
+
+from taskd.api.bodies import encode
+from taskd.api.schema.cluster import ClusterView
+from taskd.api.schema.live import Live, LiveCurves, LiveWait
+from taskd.api.schema.problems import ProblemView, visible_problems
+from taskd.api.service import Caller
+from taskd.core.scheduler import Scheduler
+from taskd.core.tasks.spec import Outcome
+from taskd.daemon.shell import Shell
+from taskd.daemon.status.summary import digest, why_tasks_wait
+
+PERIOD_S = 0.5  # What a user submits is on the page within a second.
+RATES_S = 2.0  # Tasks a second are counted over at least this time.
+SAME_S = 5.0  # A digest that has not changed is sent again after this time: readers see that it is still true.
+STEP_S, STEPS = 15, 60  # The curves are of the last 15 minutes.
+RARELY = 100  # The reasons why tasks wait are looked for so rarely that it takes at most a hundredth of a core.
+
+
+class LiveFeed:
+    """Makes the digest and hands it to readers."""
+
+    def __init__(self, shell: Shell, cluster: Callable[[], ClusterView], *, reads_own: bool) -> None:
+        self._shell, self._cluster, self._reads_own = shell, cluster, reads_own
+        self._wanted = asyncio.Event()  # by a new reader, at once
+        self._made = asyncio.Event()  # replaced by a new one with each digest
+        self._readers = 0
+        self._latest: Live | None = None
+        self._encoded: dict[tuple[ProblemView, ...], bytes] = {}  # the latest, by what a reader sees of the problems
+        self._looked_s = self._sent_s = self._step_s = self._waits_due_s = 0.0
+        self._before: tuple[Live, int] | None = None
+        self._ended = (0.0, 0, 0)  # when this was counted; how many tasks had ended and failed
+        self._rates = (0.0, 0.0)
+        self._waits: list[LiveWait] = []
+        self._curves = LiveCurves(STEP_S, [], [], [], [])
+
+    @property
+    def _leading(self) -> Scheduler | None:
+        """Our scheduler, if it leads."""
+        scheduler = self._shell.node.scheduler
+        return scheduler if scheduler is not None and scheduler.leads else None
+
+    async def run(self) -> None:
+        """Keep the curves, and make digests while there are readers."""
+        while True:
+            self._wanted.clear()
+            scheduler = self._leading
+            if scheduler is not None:
+                self._look(scheduler, time.monotonic())
+            else:
+                self._curves = LiveCurves(STEP_S, [], [], [], [])
+                self._wake()  # Readers ask the next leader.
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._wanted.wait(), PERIOD_S if self._readers else STEP_S)
+
+    async def read(self, caller: Caller, /) -> AsyncIterator[bytes]:
+        """Digests as JSON from now on, as long as this node leads. A slow reader misses some."""
+        self._readers += 1
+        try:
+            if time.monotonic() > self._looked_s + PERIOD_S:
+                self._latest = None  # Nobody has looked for some time.
+                self._wanted.set()
+            while self._leading is not None:
+                made = self._made
+                if self._latest is not None:
+                    yield self._encoded_for(caller, self._latest)
+                await made.wait()
+        finally:
+            self._readers -= 1
+
+    def _encoded_for(self, caller: Caller, live: Live) -> bytes:
+        problems = visible_problems(live.problems, caller.user, is_admin=caller.is_admin)
+        if problems not in self._encoded:
+            self._encoded[problems] = encode(replace(live, problems=problems))
+        return self._encoded[problems]
+
+    def _look(self, scheduler: Scheduler, now_s: float) -> None:
+        self._looked_s = now_s
+        cluster = self._cluster()
+        if now_s >= self._waits_due_s:
+            self._waits = why_tasks_wait(scheduler, cluster.tasks, hides_types=self._reads_own)
+            self._waits_due_s = now_s + RARELY * (time.monotonic() - now_s)
+        self._count_ended(scheduler, now_s)
+        live = digest(scheduler, cluster, self._shell.utc(), self._rates, self._waits, self._curves)
+        if now_s >= self._step_s:
+            self._step_s = now_s + STEP_S - PERIOD_S / 2
+            self._draw_on(live.slots[0], sum(wait.count for wait in live.waits))
+        # A short task may change no figure, but pages ask for their lists when a digest comes.
+        same = (replace(live, at=0.0), sum(scheduler.stats.finished.values()))
+        if self._latest is None or same != self._before or now_s > self._sent_s + SAME_S:
+            self._before = same
+            self._sent_s = now_s
+            self._latest = live
+            self._encoded = {}
+            self._wake()
+
+    def _draw_on(self, running: int, waiting: int) -> None:
+        curves = self._curves
+        curves.running.append(running)
+        curves.waiting.append(waiting)
+        curves.ended.append(self._rates[0])
+        curves.failed.append(self._rates[1])
+        for curve in (curves.running, curves.waiting, curves.ended, curves.failed):
+            del curve[:-STEPS]
+
+    def _count_ended(self, scheduler: Scheduler, now_s: float) -> None:
+        """Learn how many tasks end and fail a second."""
+        before_s, ended_before, failed_before = self._ended
+        if now_s < before_s + RATES_S:
+            return
+        finished = scheduler.stats.finished.items()
+        ended = sum(count for _, count in finished)
+        failed = sum(count for (*_, outcome), count in finished if outcome not in (Outcome.OK, Outcome.PREEMPTED))
+        self._ended = (now_s, ended, failed)
+        took_s = now_s - before_s
+        self._rates = (round((ended - ended_before) / took_s, 1), round((failed - failed_before) / took_s, 1))
+
+    def _wake(self) -> None:
+        made, self._made = self._made, asyncio.Event()
+        made.set()

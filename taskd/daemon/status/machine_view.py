@@ -1,0 +1,86 @@
+"""Makes the user's view of a worker's machine: what is really used of it, and which tasks run there."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from itertools import islice
+
+from taskd.api.schema.cluster import GpuView, NodeTask, UsageView
+from taskd.api.task_views import command_text
+from taskd.core.leader.worker_registry import KnownWorker
+from taskd.core.tasks.spec import ASSIGNED
+from taskd.core.tasks.task import Task
+from taskd.protocol.messages import Usage, id_text
+
+TASKS_MAX = 10  # Listed for one node, so that a list of a thousand nodes stays quick.
+OWNERS_MAX = 5  # For one node.
+
+
+def usage_view(usage: Usage | None) -> UsageView | None:
+    """A worker's report in the form of the API."""
+    if usage is None:
+        return None
+    gpus = [
+        GpuView(gpu.name, gpu.model, gpu.memory_bytes, gpu.memory_used_bytes, gpu.load, gpu.is_used_outside)
+        for gpu in usage.gpus
+    ]
+    return UsageView(
+        cpus=usage.cpus,
+        cpu_load=usage.cpu_load,
+        memory=usage.memory_bytes,
+        memory_available=min(usage.memory_available_bytes, usage.memory_bytes),
+        disk_free=usage.disk_free_bytes,
+        gpus=gpus,
+    )
+
+
+def used_amounts(usage: Usage | None) -> dict[str, tuple[float, float]]:
+    """What is used of a machine, and what it has: CPUs, bytes of memory, and GPUs. A GPU with half load counts as 0.5.
+    What the worker could not measure is left out."""
+    if usage is None:
+        return {}
+    loads = [gpu.load for gpu in usage.gpus if gpu.load is not None]
+    amounts = {
+        "cpus": (usage.cpu_load * usage.cpus, float(usage.cpus)),
+        "memory": (float(max(0, usage.memory_bytes - usage.memory_available_bytes)), float(usage.memory_bytes)),
+        "gpus": (sum(loads), float(len(loads))),
+    }
+    return {name: (used, whole) for name, (used, whole) in amounts.items() if whole}
+
+
+def used_totals(workers: Iterable[KnownWorker]) -> dict[str, tuple[float, float]]:
+    """`used_amounts` of these machines together."""
+    totals: dict[str, tuple[float, float]] = {}
+    for worker in workers:
+        for name, (used, whole) in used_amounts(worker.usage).items():
+            used_before, whole_before = totals.get(name, (0.0, 0.0))
+            totals[name] = (used_before + used, whole_before + whole)
+    return totals
+
+
+def gpus_outside(usage: Usage | None) -> list[str]:
+    """The names of the GPUs that are in use outside taskd."""
+    return [gpu.name for gpu in usage.gpus if gpu.is_used_outside] if usage is not None else []
+
+
+def node_tasks(worker: KnownWorker) -> list[NodeTask]:
+    """The tasks that have run longest on a worker."""
+    return [
+        NodeTask(id_text(task.id), task.spec.owner, task.spec.name, command_text(task.spec))
+        for task in islice(_running(worker), TASKS_MAX)
+    ]
+
+
+def node_owners(worker: KnownWorker) -> dict[str, int]:
+    """How many slots of a worker each owner has, for the owners that have most."""
+    return dict(Counter(task.spec.owner for task in _in_slots(worker)).most_common(OWNERS_MAX))
+
+
+def _running(worker: KnownWorker) -> Iterator[Task]:
+    return (task for task in _in_slots(worker) if task.state is not ASSIGNED)
+
+
+def _in_slots(worker: KnownWorker) -> Iterator[Task]:
+    """Without the tasks that wait there, which can be thousands. A closed worker has no slots, and no waiting tasks."""
+    return islice(worker.assigned.values(), worker.offer.slots or None)

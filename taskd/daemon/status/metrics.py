@@ -1,0 +1,168 @@
+"""Metrics for Prometheus. They are read when somebody asks, so they cost nothing otherwise."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import accumulate
+from typing import TypeVar
+
+from prometheus_client import generate_latest
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, InfoMetricFamily
+from prometheus_client.metrics_core import Metric
+from prometheus_client.registry import Collector
+
+from taskd.api.schema.problems import ProblemView
+from taskd.core.scheduler import Scheduler
+from taskd.core.stats import Histogram
+from taskd.daemon.shell import Shell, monotonic
+from taskd.daemon.status.machine_view import gpus_outside, used_amounts
+from taskd.net.mesh import PeerView
+from taskd.version import VERSION
+
+_Family = TypeVar("_Family", GaugeMetricFamily, CounterMetricFamily)
+
+
+class NodeCollector(Collector):
+    """Converts the state of one daemon into metrics."""
+
+    def __init__(
+        self,
+        shell: Shell,
+        reconnects: Callable[[], int],
+        peers: Callable[[], Iterable[PeerView]],
+        problems: Callable[[], Iterable[ProblemView]],
+        hides_types: bool,
+    ) -> None:
+        self._shell = shell
+        self._reconnects = reconnects
+        self._peers = peers
+        self._problems = problems
+        self._hides_types = hides_types
+
+    def text(self) -> bytes:
+        """The answer to `GET /metrics`."""
+        return generate_latest(self)
+
+    def collect(self) -> Iterator[Metric]:
+        shell = self._shell
+        info = shell.node.info
+        build = InfoMetricFamily("taskd_build", "The running program.")
+        build.add_metric([], {"version": VERSION, "roles": ",".join(info.roles), "node": str(info.node_id)})
+        yield build
+        is_leader = shell.leads
+        yield GaugeMetricFamily("taskd_is_leader", "Whether this node leads.", value=is_leader)
+        epoch = shell.term.epoch if shell.term is not None else 0
+        yield GaugeMetricFamily("taskd_leader_epoch", "Epoch of the leader that this node follows.", value=epoch)
+        yield CounterMetricFamily("taskd_peer_reconnects", "Connections made anew.", value=self._reconnects())
+        yield _histogram("taskd_event_loop_lag_seconds", "How late the event loop wakes.", shell.loop_lag)
+        yield _each(
+            GaugeMetricFamily("taskd_clock_offset_seconds", "Clocks of peers against ours.", labels=["node"]),
+            (((it.node_name,), it.clock_offset_s) for it in self._peers() if it.clock_offset_s is not None),
+        )
+        text = "Current problems: all of them on the leader, otherwise those of this node."
+        problems = Counter((problem.kind, problem.node) for problem in self._problems())
+        yield _each(GaugeMetricFamily("taskd_problems", text, labels=["kind", "node"]), problems.items())
+        if (worker := shell.node.worker) is not None:
+            states = {
+                ("running",): worker.running_count,
+                ("waiting",): worker.waiting_count,
+                ("unacknowledged",): worker.unacknowledged_count,
+            }
+            held = GaugeMetricFamily("taskd_worker_attempts", "Attempts at this worker.", labels=["state"])
+            yield _each(held, states.items())
+        if shell.node.scheduler is not None:
+            yield from self._scheduler(shell.node.scheduler, is_leader)
+
+    def _scheduler(self, scheduler: Scheduler, is_leader: bool) -> Iterator[Metric]:
+        stats, shell = scheduler.stats, self._shell
+        submitted = CounterMetricFamily("taskd_tasks_submitted", "Tasks accepted.", labels=["type", "queue"])
+        yield self._by_type(submitted, stats.submitted.items())
+        finished = CounterMetricFamily("taskd_tasks_finished", "Tasks ended.", labels=["type", "queue", "outcome"])
+        yield self._by_type(finished, (((*names, end.word), count) for (*names, end), count in stats.finished.items()))
+        lost = CounterMetricFamily("taskd_attempts_lost", "Attempts lost with their worker.", labels=["cause"])
+        yield _each(lost, (((cause,), count) for cause, count in stats.lost.items()))
+        yield CounterMetricFamily("taskd_retries", "Attempts made again.", value=stats.retries)
+        yield CounterMetricFamily(
+            "taskd_stale_results_rejected", "Results of attempts that were over.", value=stats.late_results
+        )
+        yield CounterMetricFamily("taskd_leader_changes", "Times this node took over.", value=stats.leader_changes)
+        yield _histogram("taskd_task_wait_seconds", "From submission to the first dispatch.", stats.wait)
+        yield _histogram("taskd_task_duration_seconds", "How long attempts ran.", stats.duration)
+        yield _histogram("taskd_commit_seconds", "How long commits took.", shell.commit_seconds)
+        if shell.store is not None and not shell.store.is_shared:
+            yield GaugeMetricFamily("taskd_store_bytes", "Size of the database.", value=shell.store.size_bytes())
+        text = "Whether this scheduler holds everything that the leader does."
+        yield GaugeMetricFamily("taskd_in_sync", text, value=scheduler.is_in_sync)
+        if is_leader:
+            yield from self._live(scheduler)
+            yield from self._machines(scheduler)
+            yield from self._copies(scheduler)
+
+    def _by_type(self, family: CounterMetricFamily, counts: Iterable[tuple[Sequence[str], int]]) -> Metric:
+        sums = Counter[tuple[str, ...]]()
+        for (type, *others), count in counts:
+            sums["" if self._hides_types else type, *others] += count
+        return _each(family, sums.items())
+
+    def _machines(self, scheduler: Scheduler) -> Iterator[Metric]:
+        text = "The measured load of a worker's whole machine, from 0 to 1."
+        load = GaugeMetricFamily("taskd_node_used_ratio", text, labels=["node", "resource"])
+        disk = GaugeMetricFamily("taskd_node_disk_free_bytes", "Free space where tasks run.", labels=["node"])
+        outside = GaugeMetricFamily("taskd_node_gpus_outside", "GPUs in use outside taskd.", labels=["node"])
+        for worker in scheduler.roster:
+            if worker.usage is None:
+                continue
+            for name, (used, whole) in used_amounts(worker.usage).items():
+                load.add_metric([worker.name, name], used / whole)
+            if worker.usage.disk_free_bytes is not None:
+                disk.add_metric([worker.name], worker.usage.disk_free_bytes)
+            if worker.usage.gpus:
+                outside.add_metric([worker.name], len(gpus_outside(worker.usage)))
+        yield from (load, disk, outside)
+
+    def _copies(self, scheduler: Scheduler) -> Iterator[Metric]:
+        is_replicated = scheduler.durability == "replicated"
+        yield GaugeMetricFamily("taskd_durability", "Whether what is accepted is on two disks.", value=is_replicated)
+        standbys = scheduler.standbys(monotonic())
+        count = sum(1 for standby in standbys if standby.stage == "in_sync")
+        yield GaugeMetricFamily("taskd_standbys_in_sync", "Standbys that hold everything.", value=count)
+        rows = {standby.node_id: scheduler.nodes.get(standby.node_id) for standby in standbys}
+        names = {node_id: (row.name if row is not None else str(node_id),) for node_id, row in rows.items()}
+        commits = GaugeMetricFamily("taskd_replication_lag_commits", "How far a standby is behind.", labels=["node"])
+        yield _each(commits, ((names[standby.node_id], standby.lag_commits) for standby in standbys))
+        seconds = GaugeMetricFamily("taskd_replication_lag_seconds", "For how long it is behind.", labels=["node"])
+        yield _each(seconds, ((names[standby.node_id], standby.lag_s) for standby in standbys))
+
+    def _live(self, scheduler: Scheduler) -> Iterator[Metric]:
+        tasks = GaugeMetricFamily("taskd_tasks", "Unfinished tasks.", labels=["state", "queue"])
+        yield _each(tasks, scheduler.counts().items())
+        age = GaugeMetricFamily("taskd_queue_oldest_age_seconds", "Age of the oldest ready task.", labels=["queue"])
+        now_s, oldest = self._shell.utc(), scheduler.holdings.queue.oldest_s()
+        yield _each(age, (((queue,), max(0.0, now_s - submitted_s)) for queue, submitted_s in oldest.items()))
+        states = Counter(
+            ("worker", "lost" if not it.is_here else "up" if it.drain_reason is None else "drained")
+            for it in scheduler.roster
+        )
+        yield _each(GaugeMetricFamily("taskd_nodes", "Known workers.", labels=["role", "state"]), states.items())
+        amounts = [(it, name, amount) for it in scheduler.roster for name, amount in it.offer.capacity.items()]
+        labels = ["node", "resource"]
+        text = "What a worker offers; memory in bytes."
+        capacity = GaugeMetricFamily("taskd_node_resource_capacity", text, labels=labels)
+        yield _each(capacity, (((it.name, name), amount / 1000) for it, name, amount in amounts))
+        text = "What its tasks have asked for; memory in bytes."
+        reserved = GaugeMetricFamily("taskd_node_resource_reserved", text, labels=labels)
+        yield _each(reserved, (((it.name, name), it.used.get(name, 0) / 1000) for it, name, _ in amounts))
+
+
+def _each(family: _Family, values: Iterable[tuple[Sequence[str], float]]) -> _Family:
+    """A family with a value for each combination of labels."""
+    for labels, value in values:
+        family.add_metric(labels, value)
+    return family
+
+
+def _histogram(name: str, text: str, histogram: Histogram) -> HistogramMetricFamily:
+    bounds = [*map(str, histogram.bounds), "+Inf"]
+    buckets = list(zip(bounds, accumulate(histogram.counts), strict=True))
+    return HistogramMetricFamily(name, text, buckets=buckets, sum_value=histogram.sum)

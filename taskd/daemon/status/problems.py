@@ -1,0 +1,124 @@
+"""The one list of problems. `status`, `doctor`, `explain`, the dashboard, events and metrics all show it.
+
+Each node checks itself, and sends what it finds to all schedulers. The leader adds the problems of the whole cluster
+(cluster_problems.py). Nothing is stored: a problem is in the list for as long as a check finds it, as with the node
+conditions of Kubernetes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Iterator, Sequence
+
+from msgspec.structs import replace
+
+from taskd.api.schema.problems import ProblemView
+from taskd.core.effects import AnnounceNode
+from taskd.daemon.logs import log
+from taskd.daemon.shell import Shell
+from taskd.daemon.status.cluster_problems import ClusterProblems
+from taskd.net.mesh import PeerView
+from taskd.protocol.messages import NODE_PROBLEMS_MAX, Problem
+
+CHECK_S = 2.0
+LISTED_MAX = 500  # A worker key is enough to connect thousands of nodes.
+
+Check = Callable[[], Iterable[Problem]]
+"""Finds the current problems of one part of this node. It is called several times a second, and must not block."""
+
+_Key = tuple[int | None, str, str]  # node id, kind, subject
+
+
+class ProblemList:
+    """The problems that this node knows: all of them if it leads, otherwise its own."""
+
+    def __init__(
+        self,
+        shell: Shell,
+        peers: Callable[[], Sequence[PeerView]],
+        node_name: Callable[[int], str],
+        cluster_problems: ClusterProblems,
+    ) -> None:
+        self._shell = shell
+        self._peers = peers
+        self._node_name = node_name
+        self._cluster_problems = cluster_problems
+        self._checks: list[Check] = []
+        self._first_seen_s: dict[_Key, float] = {}
+        self._announced: dict[_Key, ProblemView] = {}
+
+    def watch(self, *checks: Check) -> None:
+        """Run these checks of this node from now on."""
+        self._checks += checks
+
+    def current(self) -> list[ProblemView]:
+        """The problems now: those of the cluster, then those of this node, then those of other nodes."""
+        return list(self._by_key().values())
+
+    async def run(self, report: Callable[[tuple[Problem, ...]], None]) -> None:
+        """Pass this node's problems to `report`, and announce changes of the list. Runs until cancelled."""
+        while True:
+            await asyncio.sleep(CHECK_S)
+            self._cluster_problems.refresh()
+            report(self._own())
+            found = self._by_key()
+            self._first_seen_s = {key: since_s for key, since_s in self._first_seen_s.items() if key in found}
+            if self._shell.leads:
+                self._announce(found)
+            else:
+                self._announced = {}
+
+    def _by_key(self) -> dict[_Key, ProblemView]:
+        found: dict[_Key, ProblemView] = {}
+        for node_id, problem in self._find():
+            if len(found) == LISTED_MAX:
+                break
+            found[node_id, problem.kind, problem.subject] = self._view(node_id, problem)
+        return found
+
+    def _find(self) -> Iterator[tuple[int | None, Problem]]:
+        for node_id, problem in self._cluster_problems.find():
+            yield node_id, self._dated(node_id, problem)
+        for problem in self._own():
+            yield self._shell.node.info.node_id, problem
+        if self._shell.leads:
+            for peer in self._peers():
+                for problem in peer.problems:
+                    yield peer.node.node_id, problem
+
+    def _own(self) -> tuple[Problem, ...]:
+        own_id = self._shell.node.info.node_id
+        found = [problem for check in self._checks for problem in check()]
+        return tuple(self._dated(own_id, problem) for problem in found[:NODE_PROBLEMS_MAX])
+
+    def _dated(self, node_id: int | None, problem: Problem) -> Problem:
+        """The problem with the time when it was first found, unless its check knows better, and fit to be sent."""
+        first_seen_s = self._first_seen_s.setdefault((node_id, problem.kind, problem.subject), self._shell.utc())
+        return replace(problem, since_s=problem.since_s or first_seen_s).bounded()
+
+    def _view(self, node_id: int | None, problem: Problem) -> ProblemView:
+        return ProblemView(
+            kind=problem.kind,
+            node_id=node_id,
+            node="" if node_id is None else self._node_name(node_id),
+            since=problem.since_s,
+            text=problem.text,
+            advice=problem.advice,
+            detail=problem.detail,
+            owner=problem.owner,
+        )
+
+    def _announce(self, found: dict[_Key, ProblemView]) -> None:
+        for key, view in self._announced.items():
+            if key not in found:
+                self._publish("problem.ended", view)
+        for key, view in found.items():
+            if key not in self._announced:
+                self._publish("problem.began", view)
+        self._announced = found
+
+    def _publish(self, kind: str, view: ProblemView) -> None:
+        """Events have no history, so the leader's log keeps it."""
+        node_id = self._shell.node.info.node_id if view.node_id is None else view.node_id
+        self._shell.hub.announce_node(AnnounceNode(kind, node_id, f"{view.kind}: {view.text}"), self._shell.utc())
+        log("info", kind.replace(".", " "), kind=view.kind, text=view.line)

@@ -1,0 +1,159 @@
+"""The cluster at a glance, from what the leader counts anyway: it costs the same for ten tasks and for ten million."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
+from taskd.api.schema.cluster import ClusterView
+from taskd.api.schema.live import Live, LiveCurves, LiveNode, LiveOwner, LiveWait
+from taskd.core.leader.explain import explain_ready
+from taskd.core.leader.worker_registry import KnownWorker
+from taskd.core.scheduler import Scheduler
+from taskd.daemon.status.machine_view import gpus_outside, node_owners, used_amounts, used_totals
+from taskd.protocol.messages import id_text
+
+SHAPES_MAX = 50  # For so many kinds of tasks the reason why they wait is looked for.
+OWNERS_MAX = 100
+AWAY_S = 86_400.0  # Machines that are away are shown for a day.
+UNIT = 1000  # See spec.units.
+# Reasons that pass as other tasks end.
+PASSING = frozenset({"Resources", "Share", "Starting", "Reservation", "WorkerReserved", "WorkerExcluded"})
+UNFIT = "no worker can run it now: `taskd explain` shows its owner why"  # Without types and constraints.
+NOT_READY = {
+    "waiting": ("Dependency", "they wait for other tasks"),
+    "scheduled": ("BeginTime", "their start time has not come yet"),
+    "retrying": ("Backoff", "they failed and will be tried again"),
+    "to_come": ("Entries", "their array runs only some of its tasks at once"),
+}
+
+
+def digest(
+    scheduler: Scheduler, cluster: ClusterView, utc: float, rates: tuple[float, float], waits: list[LiveWait],
+    curves: LiveCurves,
+) -> Live:  # fmt: skip
+    """The digest of a leader. `rates`: how many tasks end and fail a second."""
+    roster, taken = scheduler.roster, Counter[str]()
+    here = {worker.name for worker in roster if worker.is_here}
+
+    def is_shown(worker: KnownWorker) -> bool:
+        # A machine that was given another role has a new id, and its old one has stopped.
+        is_old = worker.has_stopped and worker.name in here
+        return worker.is_here or bool(worker.assigned) or (utc - worker.seen_s < AWAY_S and not is_old)
+
+    workers = list(filter(is_shown, roster))
+    for worker in workers:
+        capacity = worker.offer.capacity if worker.is_here else {}
+        # It may have been given more than fits, so that the next tasks are there when these end.
+        taken.update({name: min(amount, capacity.get(name, 0)) for name, amount in worker.used.items()})
+    nodes = sorted(map(_node, workers), key=lambda it: (it.name, it.node_id))
+    roster.count_totals()
+    capacities = Counter(roster.order.totals)
+    capacities["gpus"] += sum(worker.offer.withheld_gpus for worker in workers if worker.is_here)
+    totals = {name: total for name, total in capacities.items() if total and name != "slots"}
+    running = sum(it.running for it in nodes if it.state not in ("lost", "stopped"))
+    free = sum(it.slots - it.running for it in nodes if it.state == "up")
+    return Live(
+        at=round(utc, 3), cluster=cluster.cluster, health=cluster.health, problems=cluster.problems,
+        leader=cluster.leader_name or "",
+        disks=1 + sum(1 for replica in cluster.replicas if replica.replication == "in_sync"), tasks=cluster.tasks,
+        ended=rates[0], failed=rates[1], slots=(running, running + free),
+        reserved={name: (taken[name] / UNIT, total / UNIT) for name, total in totals.items()},
+        used=used_totals(workers),
+        nodes=nodes, owners=_owners(scheduler, running), waits=waits, curves=curves,
+    )  # fmt: skip
+
+
+def _node(worker: KnownWorker) -> LiveNode:
+    note = worker.drain_reason or worker.offer.closed
+    if not worker.is_here:
+        state, note = "stopped" if worker.has_stopped else "lost", ""
+    elif worker.drain_reason is not None:
+        state = "draining" if worker.assigned else "drained"
+    else:
+        state = "up"
+    slots = worker.offer.slots
+    return LiveNode(
+        node_id=worker.node_id,
+        name=worker.name,
+        state=state,
+        slots=slots,
+        running=min(len(worker.assigned), slots),
+        note=note,
+        used={name: round(used / whole, 2) for name, (used, whole) in used_amounts(worker.usage).items()},
+        owners=node_owners(worker),
+        gpus_outside=gpus_outside(worker.usage),
+    )
+
+
+def _owners(scheduler: Scheduler, running: int) -> list[LiveOwner]:
+    order, waiting = scheduler.roster.order, Counter[str]()
+    for shape, count in scheduler.holdings.queue.waiting().items():
+        waiting[shape.owner] += count
+    for _, array in scheduler.holdings.families.with_array():
+        progress = scheduler.progress(array.id)
+        if progress is not None and progress.to_come:
+            waiting[array.spec.owner] += progress.to_come
+    # Short tasks are given to workers before there is a free slot. Of these each owner has the same part.
+    begun = min(1.0, running / max(1, sum(used["slots"] for used in order.by_owner.values())))
+    found = []
+    for name in order.by_owner.keys() | waiting.keys():
+        used = order.by_owner.get(name, Counter[str]())
+        gpus, share = begun * used["gpus"] / UNIT, round(begun * order.share(name), 3)
+        found.append(LiveOwner(name, round(begun * used["slots"]), share, gpus, waiting[name]))
+    return sorted(found, key=lambda it: (-it.share, -it.waiting, it.owner))[:OWNERS_MAX]
+
+
+def _to_come(scheduler: Scheduler) -> Counter[tuple[str, str, str]]:
+    """How many tasks of arrays have no row yet, by type, queue and owner."""
+    found = Counter[tuple[str, str, str]]()
+    for _, array in scheduler.holdings.families.with_array():
+        progress, spec = scheduler.progress(array.id), array.spec
+        # Where an array runs only some of its tasks at once, the others do not wait for the reason that these have.
+        if progress is not None and progress.to_come and spec.array is not None and not spec.array.at_once:
+            found[spec.type, spec.queue, spec.owner] += progress.to_come
+    return found
+
+
+def why_tasks_wait(scheduler: Scheduler, tasks: dict[str, int], *, hides_types: bool) -> list[LiveWait]:
+    """The reasons, those of most tasks first. `tasks`: how many are unfinished, by state."""
+    waiting, to_come = scheduler.holdings.queue.waiting(), _to_come(scheduler)
+    shapes = sorted(waiting, key=lambda shape: -waiting[shape])[:SHAPES_MAX]
+    unready = {state: tasks.get(state, 0) for state in NOT_READY}
+    for shape in shapes:
+        more = to_come.pop((shape.type, shape.queue, shape.owner), 0)
+        waiting[shape] += more
+        unready["to_come"] -= more
+    work = {shape: waiting[shape] * (shape.mean_s or 0.0) for shape in shapes}
+    found = []
+    for shape in shapes:
+        why = explain_ready(scheduler, shape)
+        never = bool(why.fits) and all(fit.ever is False for fit in why.fits)
+        slots = sum(worker.offer.slots for worker in scheduler.roster if worker.may_take and worker.could_run(shape))
+        left_s = None
+        if why.reason in PASSING and slots and work[shape]:
+            # Tasks of different users and kinds take turns: each waits for as much work of others as it has itself.
+            left_s = round(sum(min(other, work[shape]) for other in work.values()) / slots, 1)
+        text = UNFIT if hides_types and why.reason in ("NoHandler", "NoMatchingNode") else why.text
+        type = "" if hides_types else shape.type
+        first = b"" if hides_types else scheduler.holdings.queue.first(shape)
+        id = id_text(first) if first else ""
+        found.append(LiveWait(type, shape.queue, waiting[shape], why.reason, text, never, left_s, id))
+    found += [LiveWait("", "", count, *NOT_READY[state], False, None) for state, count in unready.items() if count]
+    if rest := sum(waiting.values()) - sum(waiting[shape] for shape in shapes):
+        found.append(LiveWait("", "", rest, "Others", "for reasons that `taskd explain` names", False, None))
+    return sorted(_joined(found), key=lambda wait: (not wait.never, -wait.count))
+
+
+def _joined(waits: Iterable[LiveWait]) -> Iterable[LiveWait]:
+    """One for all that differ in their number and time only."""
+    found: dict[tuple[str, ...], LiveWait] = {}
+    for wait in waits:
+        key = (wait.type, wait.queue, wait.reason, wait.text)
+        one = found.setdefault(key, wait)
+        if one is not wait:
+            left_s = max(filter(None, (one.left_s, wait.left_s)), default=None)
+            found[key] = replace(one, count=one.count + wait.count, never=one.never and wait.never, left_s=left_s)
+    return found.values()

@@ -1,0 +1,105 @@
+"""Whether this worker takes new tasks now: the hours in its settings, `taskd pause`, and its health."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+from datetime import datetime, timedelta
+from pathlib import Path
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+from taskd.api.schema.cluster import OwnWorker, PauseRequest
+from taskd.config.hours import minutes_closed
+from taskd.core import events as ev
+from taskd.daemon.logs import log
+from taskd.daemon.shell import Shell
+from taskd.errors import ConfigError, Conflict
+from taskd.private_files import read_private, save_private
+from taskd.protocol.messages import Offer
+
+CHECK_S = 1.0  # Checked by the clock, not by a timer, because clocks are set and computers sleep.
+
+SetPause = Callable[[str, PauseRequest | None], Awaitable[OwnWorker]]
+
+
+class _Pause(Struct, frozen=True):
+    """The content of the file, which is `null` without a pause."""
+
+    user: str
+    until_s: float  # UTC
+
+
+_decode = msgspec.json.Decoder(_Pause | None).decode
+
+
+class Closing:
+    """Closes the offer of a worker, and opens it again. The file `path` keeps a pause over a restart."""
+
+    def __init__(self, path: Path) -> None:
+        self.out_of_order = ""  # the reason, while the worker cannot run tasks (health.py)
+        self._path = path
+        self._saving = asyncio.Lock()
+        self._hours: tuple[str, ...] = ()
+        self._told = ""  # the reason in the last offer
+        self._pause: _Pause | None = None
+        try:
+            self._pause = _decode(read_private(path) or "null")
+        except (ConfigError, msgspec.DecodeError) as error:
+            log("warning", "the file of the last pause cannot be read", path=path, reason=str(error))
+
+    def applied(self, offer: Offer, hours: tuple[str, ...]) -> Offer:
+        """The offer as it is now. It has no slots while this worker is closed."""
+        self._hours = hours
+        self._told = self._why_closed()
+        return replace(offer, slots=0, closed=self._told) if self._told else offer
+
+    def _why_closed(self) -> str:
+        now = datetime.now()  # what a clock on the wall shows
+        if self._pause is not None and time.time() < self._pause.until_s:
+            until = datetime.fromtimestamp(self._pause.until_s)
+            return f"paused by {self._pause.user} until {_clock(until, now)}"
+        if self.out_of_order:
+            return self.out_of_order
+        minutes = minutes_closed(self._hours, now) if self._hours else 0
+        return f"closed until {_clock(now + timedelta(minutes=minutes), now)} by its hours" if minutes else ""
+
+    async def watch(self, shell: Shell, offer: Callable[[], Offer]) -> None:
+        """Tell the node when this worker opens or closes, until cancelled. To be started before clients are served."""
+        self._shell, self._offer = shell, offer
+        while True:
+            await asyncio.sleep(CHECK_S)
+            if self._why_closed() != self._told:
+                shell.tell(ev.OfferChanged(offer()))
+
+    async def set_pause(self, user: str, wanted: PauseRequest | None) -> OwnWorker:
+        """Take no new tasks for a while, or take them again (None)."""
+        self._pause = _Pause(user, time.time() + wanted.duration) if wanted is not None else None
+        node = self._shell.node
+        assert node.worker is not None
+        self._shell.tell(ev.OfferChanged(self._offer(), ends_running=wanted is not None and wanted.stop))
+        answer = OwnWorker(node.info.name, self._told, node.worker.running_count)
+        async with self._saving:
+            try:
+                await asyncio.to_thread(self._save)
+            except ConfigError as error:
+                log("warning", "a restart will undo the last pause or resume", reason=error.message)
+        return answer
+
+    def _save(self) -> None:
+        save_private(self._path, msgspec.json.encode(self._pause).decode(), force=True)
+
+
+async def no_worker(user: str, wanted: PauseRequest | None) -> OwnWorker:
+    """In place of `set_pause` on a node that is only a scheduler."""
+    raise Conflict(
+        "this daemon runs no tasks, so there is nothing to pause. Type `taskd pause` on the machine of a worker, or "
+        "`taskd node drain NAME` here"
+    )
+
+
+def _clock(then: datetime, now: datetime) -> str:
+    return f"{then:%H:%M}" if then - now < timedelta(days=1) else f"{then:%d %b %H:%M}"

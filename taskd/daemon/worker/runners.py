@@ -1,0 +1,261 @@
+"""The runners of a worker: opens them in order, and makes the worker's offer."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import pwd
+import time
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from taskd import paths, user_pool
+from taskd.config.settings import WorkerSection
+from taskd.core.events import JournalLoaded
+from taskd.core.tasks.access import SUBMITTERS_LABEL, guards
+from taskd.core.tasks.constraints import FILES_LABEL, PYTHON_LABEL
+from taskd.daemon.files import Files
+from taskd.daemon.logs import log
+from taskd.daemon.worker.availability import Closing
+from taskd.daemon.worker.capacity import offer
+from taskd.daemon.worker.devices import Devices
+from taskd.daemon.worker.gpus import GpuMonitor
+from taskd.daemon.worker.health import WorkerHealth
+from taskd.daemon.worker.inputs import Inputs
+from taskd.daemon.worker.software import Software
+from taskd.daemon.worker.thread_counts import with_thread_counts
+from taskd.daemon.worker.usage import UsageMeter
+from taskd.errors import ConfigError
+from taskd.protocol.messages import AttemptEnded, AttemptStarted, Offer, Problem
+from taskd.runner.base import OnProgress, Workplace, base_environment
+from taskd.runner.commands import CommandKind
+from taskd.runner.handlers.pool import HandlerPool
+from taskd.runner.http import DirectCalls, HttpKind
+from taskd.runner.http_processes import CallsAsTaskUser
+from taskd.runner.output.output import Output
+from taskd.runner.python import PythonKind
+from taskd.runner.runner import Runner
+from taskd.runner.secrets import Secrets
+from taskd.runner.supervisor_client import SupervisorClient
+from taskd.store.journal.journal import Journal
+from taskd.supervisor.cgroups import delegated
+from taskd.supervisor.main import SUBMITTER, SupervisorSettings
+from taskd.supervisor.messages import Configure, Connect
+from taskd.supervisor.task_files import INPUTS_VARIABLE
+from taskd.version import VERSION
+
+SELF = "self"  # A value of task_user: all tasks run as the daemon's own user.
+USUAL_TASK_USER = "taskd-task"
+SWEEP_S = 600.0  # Output is deleted after days, so minutes do not matter.
+
+
+class Work:
+    """The runners of one worker, the stored output, and the offer."""
+
+    def __init__(
+        self, directory: Path, store_id: bytes, socket: str, settings: WorkerSection, journal: Journal,
+        files: Files, *, name: str, holds_scheduler_key: bool,
+    ) -> None:  # fmt: skip
+        self._name = name
+        self.journal = journal
+        self.files = files
+        self.on_progress: OnProgress | None = None  # set before the first attempt is started
+        self.on_gpus_changed: Callable[[], None] = lambda: None  # The offer has other GPUs or labels now.
+        self.closing = Closing(directory / "pause.json")
+        self.offered = settings  # the part of the offer that a reload can change
+        self.holds_scheduler_key = holds_scheduler_key
+        settings = self._settings = replace(settings, task_user=task_user(settings))
+        is_for_submitters = settings.task_user == SUBMITTER
+        place = Workplace(directory, socket, store_id.hex(), is_for_submitters)
+        self.supervisor = _supervisor_client(place, settings)
+        self._devices, self._software = Devices(settings), Software(settings)
+        self.gpus = GpuMonitor(self._devices, self.supervisor.query_gpus, self._check_gpus)
+        self._offered_gpus: tuple[int, dict[str, str]] = (0, {})  # in the last offer: the withheld amount, and labels
+        tasks_directory = Path(user_pool.DIRECTORY).parent if self.supervisor.is_service else directory
+        self.usage = UsageMeter(tasks_directory, self.gpus.usage)
+        self._is_open = settings.task_user != "" or self.supervisor.is_service  # to tasks of all users
+        self.output = Output(directory)
+        slots = offer(settings, ()).slots
+        self.pool = HandlerPool(
+            place,
+            self._progressed,
+            self.supervisor,
+            processes=settings.handler_processes or slots,
+            modules=settings.handlers,
+            path=settings.handler_path,
+            calls_max=settings.handler_calls_max,
+            memory_max=settings.handler_memory_max,
+        )
+        path = base_environment(settings.environment)["PATH"]
+        self.python = PythonKind(place, self._progressed, self.supervisor, (files.socket, files.secret), slots, path)
+        # The user of tasks cannot reach the state directory of a service, but its cache.
+        directory = Path(os.environ.get("CACHE_DIRECTORY", directory))
+        self.inputs = Inputs(directory / f"inputs-{place.worker}", self._progressed, files)
+        calls = CallsAsTaskUser(place, self.supervisor) if self.supervisor.is_for_others else DirectCalls()
+        self.runner = Runner(
+            self.output,
+            self.supervisor,
+            CommandKind(place, self._progressed, self.output, self.supervisor, (files.socket, files.secret)),
+            HttpKind(self._progressed, calls),
+            self.python,
+            self.pool,
+            self.inputs,
+            on_progress=self._progressed,
+            secrets=Secrets(Path(settings.secrets_dir or paths.secrets_directory())),
+            steps=(with_thread_counts, self._software.into, self._devices.into),
+        )
+        self.inputs.start_now = self.runner.start_with_inputs
+        written = (place.directory, place.directory / "running", directory)
+        self.health = WorkerHealth(written, self.supervisor, lambda ended: self._report([], ended))
+
+    def _progressed(self, started: list[AttemptStarted], ended: list[AttemptEnded]) -> None:
+        self._report(started, self.health.hold_back(ended))
+
+    def _report(self, started: list[AttemptStarted], ended: list[AttemptEnded]) -> None:
+        assert self.on_progress is not None
+        for attempt in ended if self.inputs.lent else ():
+            self.inputs.lent.pop(attempt.key, None)
+        if ended and self._devices.held:
+            for attempt in ended:
+                self._devices.release(attempt.key)
+            if self._devices.withheld_amount:
+                self._check_gpus()  # Before the node can start another attempt in their place.
+        self.on_progress(started, ended)
+
+    def _check_gpus(self) -> None:
+        """A new offer gives back the attempts that wait here, so it is made only if its GPUs or labels differ."""
+        if (self._devices.withheld_amount, self.gpus.labels()) != self._offered_gpus:
+            self.on_gpus_changed()
+
+    def load_journal(self) -> JournalLoaded:
+        """What the last daemon of this worker left, on the disk and running."""
+        held = self.runner.resume()
+        if held:
+            log("info", "tasks continue", tasks=len(held))
+        for attempt in held:
+            self._devices.hold(attempt.key, attempt.spec)
+        self.inputs.keep_only({path for it in held if (path := it.spec.env.get(INPUTS_VARIABLE))})
+        return replace(self.journal.load(), held=held)
+
+    def change(self, settings: WorkerSection) -> None:
+        """The settings were read again."""
+        self.offered = settings
+        self._devices.change(settings)
+        self._software.change(settings)
+
+    def stop_starting(self) -> None:
+        """Give back the attempts that wait for their files or for a handler process. Running ones continue."""
+        self.inputs.give_back()
+        self.pool.stop_starting()
+        self.health.stop_holding()
+
+    async def watch_health(self, on_offer_changed: Callable[[], object]) -> None:
+        """Close this worker while it cannot run tasks, and give back what has not started. Runs until cancelled."""
+
+        def on_change() -> None:
+            reason = self.closing.out_of_order = self.health.why_closed
+            on_offer_changed()
+            if reason:
+                self.inputs.give_back()
+                self.pool.give_back()
+                self.supervisor.withdraw_starts(f"the worker is {reason}")
+            else:
+                self.pool.try_again()
+
+        await self.health.watch(on_change)
+
+    def offer(self) -> Offer:
+        """What this worker can run, with labels for tasks that it refuses."""
+        found = self.closing.applied(offer(self.offered, self.pool.handlers), self.offered.hours)
+        pythons = {PYTHON_LABEL + version: "yes" for version in self.python.pythons}
+        found = replace(found, labels={"node": self._name} | found.labels | pythons | self._software.labels)
+        found = self._devices.applied(replace(found, labels=self.gpus.labels() | found.labels))
+        self._offered_gpus = (self._devices.withheld_amount, self.gpus.labels())
+        if self.files.is_reachable:
+            found = replace(found, labels={**found.labels, FILES_LABEL: "yes"})
+        if self._settings.task_user == SUBMITTER:
+            found = replace(found, labels={**found.labels, SUBMITTERS_LABEL: "yes"})
+        if self._is_open:
+            return found
+        own = guards(holds_scheduler_key=self.holds_scheduler_key, is_root=os.geteuid() == 0)
+        return replace(found, labels=found.labels | own)
+
+    def problems(self) -> list[Problem]:
+        """Why this worker cannot run some tasks, or any."""
+        return [
+            *self.health.problems(),
+            *map(_handler_problem, self.pool.problems),
+            *self._software.problems,
+            *self.gpus.problems(),
+        ]
+
+    def read_output(
+        self, task_id: bytes, attempt: int, stream: str, offset: int, follow: bool
+    ) -> AsyncIterator[tuple[int, bytes]]:
+        """The output of an attempt: see Output.stream."""
+        return self.output.stream(task_id, attempt, "stderr" if stream == "stderr" else "stdout", offset, follow)
+
+    async def keep_tidy(self) -> None:
+        """Delete old output from time to time, until cancelled."""
+        while True:
+            settings = self._settings
+            try:
+                await asyncio.to_thread(
+                    self.output.archive.sweep, time.time(), settings.output_age_max, settings.output_bytes_max
+                )
+            except OSError as error:
+                log("error", "old output cannot be deleted", reason=str(error))
+            await asyncio.sleep(SWEEP_S)
+
+
+def task_user(settings: WorkerSection) -> str:
+    """The user that runs tasks. A daemon of root without this setting uses the packages' user, if it exists."""
+    if settings.task_user or os.geteuid() != 0:
+        return settings.task_user
+    try:
+        pwd.getpwnam(USUAL_TASK_USER)
+    except KeyError:
+        return ""
+    log("info", "tasks do not run as root; [worker] task_user sets their user", user=USUAL_TASK_USER)
+    return USUAL_TASK_USER
+
+
+def _handler_problem(text: str) -> Problem:
+    """The error of a module may contain anything, even a password, so it is a private detail."""
+    step, _, error = text.partition(": ")
+    advice = "correct it, then restart the worker: systemctl restart taskd@worker"
+    return Problem("handlers", f"problem with handlers: {step}", advice, subject=step, detail=error)
+
+
+def _supervisor_client(place: Workplace, settings: WorkerSection) -> SupervisorClient:
+    """The connection to the supervisor, and how to start one if no service does. Raises ConfigError."""
+    user = "" if settings.task_user == SELF else settings.task_user
+    connect = Connect(VERSION, place.worker, base_environment(settings.environment), user)
+    configure = Configure(
+        cpus_are_shared=settings.cpu_limit == "share",
+        processes_max=settings.task_processes_max,
+        nice=settings.nice,
+        output_bytes_max=settings.output_stream_bytes_max,
+    )
+    own = SupervisorSettings(str(place.directory.absolute()), user, processes_max=settings.task_processes_max)
+    supervisor = SupervisorClient(place.directory, connect, configure, own)
+    if supervisor.is_service:
+        return supervisor
+    if user == SUBMITTER:
+        raise ConfigError(
+            "only the installed service can run tasks as those who submitted them: see docs/several-people.md",
+            field="worker.task_user",
+        )
+    if user and os.geteuid() != 0:
+        raise ConfigError(
+            f"tasks are to run as {user!r}, which only root can start: install taskd as a service with the package, or "
+            "run the worker as root",
+            field="worker.task_user",
+        )
+    delegated()  # The supervisor starts in the control group that we move to, and makes groups next to it.
+    if user:
+        for above in (place.directory, place.directory.parent):
+            above.chmod(above.stat().st_mode | 0o111)  # The user of tasks can pass through, but not read.
+    return supervisor

@@ -1,0 +1,1 @@
+"""The process that stores the files of tasks, and moves them between nodes."""

@@ -1,0 +1,338 @@
+"""The file process: moves archives between this machine, the leader and the standbys, so that gigabytes never pass
+through the event loop that sends heartbeats. The daemon starts it at the first connection (daemon/files.py).
+
+It answers `HEAD`, `GET`, `PUT` and `DELETE /v1/files/NAME` on files.sock and, on schedulers, on the file port with TLS.
+A node that does not lead passes on what it gets to the leader. Schedulers can also ask each other for the list of their
+archives, `GET /v1/files/`. The daemon of the leader gets from that path what each owner has, and asks with
+`POST /v1/files/NAME` how many copies an archive has.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+import socket
+import ssl
+from collections import Counter
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote, unquote
+from weakref import WeakValueDictionary
+
+import msgspec
+from aiohttp import web
+from msgspec import Struct
+
+from taskd.api.server import unix_auth
+from taskd.api.server.https import TlsListener, plain_host
+from taskd.api.server.request_reader import accept_body
+from taskd.api.service import Caller
+from taskd.config.settings import Config
+from taskd.errors import (
+    Forbidden,
+    InvalidRequest,
+    NoLeader,
+    NotFound,
+    Refused,
+    TaskdError,
+    Unavailable,
+)
+from taskd.files.keys import TaskRights, rights_of
+from taskd.fileserver import replication
+from taskd.fileserver.blob_store import NAME, ArchiveStore, Sender, parse_sender
+from taskd.fileserver.schedulers import PART_BYTES, Cluster, OtherSchedulers
+from taskd.net.handshake_limits import source_of
+from taskd.net.keyring import Ring, parse_keys
+from taskd.protocol.messages import NodeInfo
+
+NICE = 10
+IDLE_S = 75.0  # For the head of a request.
+LINGER_S = 600.0  # For a body that we refuse. Simple clients read the answer only when they have sent everything.
+CONNECTIONS_MAX = 250  # Of one machine, or of one local user. Another file process opens at most CALLS_MAX.
+UPLOADS_MAX = 8  # Of one user at a time, to the leader. Slow ones must not use up the connections of all.
+FROM_WORKERS = "tasks that were submitted on workers"  # They count as one machine with a worker key.
+COUNT_COPIES_S = 5.0  # A submission waits this long for copies of its files.
+USER_CHARS_MAX = 256  # A worker key can invent names, and they are stored.
+MESSAGE_BYTES_MAX = 1 << 18
+
+# Headers from the daemon and from other file processes.
+USER_HEADER = "X-Taskd-User"  # The user who is charged for the archive, percent-encoded.
+_ADMIN_HEADER = "X-Taskd-Admin"  # That user is an administrator.
+_WORKER_HEADER = "X-Taskd-Worker-Origin"  # A worker key may have invented that user.
+_RESULT_HEADER = "X-Taskd-Result"  # A task sends this archive.
+
+
+class Setup(Struct, frozen=True):
+    """What the daemon tells the process first."""
+
+    node: NodeInfo
+    keys: str  # the content of the key file
+    directory: str
+    config: Config
+    secret: str  # with which the keys of tasks are signed
+
+
+class FilesConnection(web.RequestHandler):
+    """One connection, and who is at the other end."""
+
+    def __init__(self, home: FileProcess, http: web.Server) -> None:
+        options: dict[str, Any] = {"access_log": None}
+        super().__init__(
+            http, loop=asyncio.get_running_loop(), keepalive_timeout=IDLE_S, lingering_time=LINGER_S,
+            read_bufsize=PART_BYTES, auto_decompress=False, **options,
+        )  # fmt: skip
+        self.source = ""  # a user of this machine, or the address of another one
+        self.node_id = 0  # 0: a process of this machine
+        self.is_scheduler = False
+        self.has_worker_key = False  # and no other
+        self.caller: Caller | None = None  # a user of this machine who may use the API
+        self._home = home
+        self._tls: ssl.SSLObject | None = None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Find out who it is. Connections above the limit are closed."""
+        super().connection_made(transport)
+        assert isinstance(transport, asyncio.Transport)
+        try:
+            self._identify(transport.get_extra_info("socket"), transport.get_extra_info("ssl_object"))
+        except Forbidden:
+            pass  # It may have the key of a task.
+        except (Refused, OSError):
+            transport.abort()
+        self._home.connections[self.source] += 1
+        if self._home.connections[self.source] > CONNECTIONS_MAX:
+            transport.abort()
+
+    def _identify(self, peer: socket.socket, tls: ssl.SSLObject | None) -> None:
+        if tls is None:
+            self.source = unix_auth.source_of(peer).partition("uid")[2]
+            self.caller = self._home.door.admit(peer)
+        else:
+            self._tls = tls
+            self.source = source_of(plain_host(peer.getpeername()[0]))
+            self.node_id, roles, key_role = self._home.ring.of(tls.context).identify(tls.getpeercert(True))
+            self.is_scheduler, self.has_worker_key = "scheduler" in roles, key_role == "worker"
+            # For a reader that stops.
+            peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, round(replication.SILENCE_S * 1000))
+
+    def check_key(self) -> None:
+        """Raises Forbidden if the grace period of the peer's cluster key has ended since it has connected."""
+        try:
+            if self._tls is not None:
+                self._home.ring.of(self._tls.context)
+        except Refused:
+            raise Forbidden("this cluster key is no longer accepted") from None
+
+    def connection_lost(self, exc: BaseException | None) -> None:
+        """It is closed."""
+        super().connection_lost(exc)
+        self._home.connections -= Counter((self.source,))
+
+
+class FileProcess:
+    """The whole process."""
+
+    def __init__(self, setup: Setup) -> None:
+        self.ring = Ring(parse_keys(setup.keys), setup.node)
+        self.door = unix_auth.Door(setup.config.api.socket_group, setup.config.api.socket_mode)
+        self.connections: Counter[str] = Counter()  # by source
+        self._secret = setup.secret
+        self._uploads: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()  # by user
+        self._is_cache = "scheduler" not in setup.node.roles
+        self._store = ArchiveStore(Path(setup.directory), setup.config, is_cache=self._is_cache)
+        self._others = OtherSchedulers(setup.node.node_id, self.ring)
+        self._copies = replication.Copies(self._store, self._others)
+
+    async def serve(self, control: socket.socket, local: socket.socket, remote: socket.socket | None) -> None:
+        """Serve until the daemon closes the control socket."""
+
+        def report(comparison: replication.Comparison) -> None:
+            with contextlib.suppress(OSError):
+                control.send(msgspec.msgpack.encode(comparison))
+
+        loop = asyncio.get_running_loop()
+        self._store.open()
+        http = web.Server(self._handle, handler_cancellation=True)
+        serving: list[object] = [  # Kept until the end.
+            await loop.create_unix_server(lambda: FilesConnection(self, http), sock=local),
+        ]
+        if remote is not None and (tls := self.ring.current.server) is not None:
+            serving.append(TlsListener(remote, tls, lambda: FilesConnection(self, http)))
+            serving.append(loop.create_task(self._copies.keep_complete(report)))
+        while message := await loop.sock_recv(control, MESSAGE_BYTES_MAX):
+            await self._others.change(msgspec.msgpack.decode(message, type=Cluster))
+            self._copies.compare_now.set()
+
+    async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
+        try:
+            return await self._answer(request)
+        except TaskdError as error:
+            body = {"error": {"code": error.code, "message": error.message, "field": None}}
+            return web.json_response(body, status=error.status)
+
+    async def _answer(self, request: web.BaseRequest) -> web.StreamResponse:
+        """Raises TaskdError."""
+        client = request.protocol
+        assert isinstance(client, FilesConnection)
+        client.check_key()
+        name = request.path.removeprefix("/v1/files/")
+        task = None
+        if not client.node_id:
+            task = rights_of(self._secret, request.headers.get("Authorization", "").removeprefix("Bearer "))
+        if not (client.node_id or client.caller):
+            if task is None:
+                raise Forbidden("this user may not use this socket")
+            if request.method != "PUT":
+                raise Forbidden("a task may only store its results")
+        if client.is_scheduler and not name and request.method == "GET":
+            if client.node_id == self._others.cluster.leader:  # It asks often if we lack something.
+                self._copies.compare_now.set()
+            return web.Response(body=await self._copies.listing())
+        # The daemon is an administrator, except when it speaks for a user.
+        is_local_admin = client.caller is not None and client.caller.is_admin and USER_HEADER not in request.headers
+        if is_local_admin and not name and request.method == "GET":
+            return web.Response(body=msgspec.json.encode(self._store.usage()), content_type="application/json")
+        if not NAME.fullmatch(name):
+            raise NotFound
+        used = request.headers.get(replication.USED_HEADER) if client.is_scheduler else None
+        used_s = None if used is None else float(used)
+        match request.method:
+            case "GET" | "HEAD":
+                return await self._get(request, client, name, used_s)
+            case "PUT" if used_s is not None:
+                return await self._put_copy(request, name, used_s)
+            case "PUT":
+                is_result = task is not None or (client.node_id != 0 and _RESULT_HEADER in request.headers)
+                return await self._put(request, name, _sender(request, client, task), is_result)
+            case "DELETE":
+                return await self._delete(client, name)
+            case "POST" if is_local_admin:
+                return await self._count_copies(name)
+        raise NotFound
+
+    async def _get(
+        self, request: web.BaseRequest, client: FilesConnection, name: str, used_s: float | None
+    ) -> web.StreamResponse:
+        if request.method == "GET" and not client.is_scheduler:  # A scheduler asks each of us itself.
+            await self._copies.fetch(name)
+        if used_s is not None:
+            self._store.renew(name, used_s)
+        elif self._is_cache:
+            self._store.renew(name)
+        headers = {}
+        if client.is_scheduler:
+            # Look first. An archive that arrives while we answer would otherwise be sent without its sender.
+            if not self._store.path(name).exists():
+                raise NotFound
+            headers[replication.SENDER_HEADER] = self._store.sender(name).text
+        return web.FileResponse(self._store.path(name), PART_BYTES, headers=headers)
+
+    async def _put(self, request: web.BaseRequest, name: str, sender: Sender, is_result: bool) -> web.StreamResponse:
+        if not self._others.is_led_from_here:
+            async with self._uploads.setdefault(sender.user, asyncio.Semaphore(UPLOADS_MAX)):
+                return await self._pass_on(request, name, sender, is_result)
+        if is_result:
+            self._store.renew(name)  # The same bytes may have come before, and be about to go.
+        size = _size_of(request)
+        if not self._store.path(name).exists():
+            arrival = self._store.receive(name, size, sender=sender, is_result=is_result)
+            accept_body(request)
+            await self._copies.fill(arrival, request.content)
+        return web.json_response({"copies": await self._copies.copy(name)})
+
+    async def _put_copy(self, request: web.BaseRequest, name: str, used_s: float) -> web.Response:
+        if not self._store.path(name).exists():
+            sender = parse_sender(request.headers.get(replication.SENDER_HEADER, ""))
+            arrival = self._store.receive_copy(name, _size_of(request), sender, used_s)
+            accept_body(request)
+            await self._copies.fill(arrival, request.content)
+        return web.Response()
+
+    async def _pass_on(self, request: web.BaseRequest, name: str, sender: Sender, is_result: bool) -> web.Response:
+        client = request.protocol
+        assert isinstance(client, FilesConnection)
+        if client.node_id:
+            raise NoLeader
+        headers = {"Content-Length": str(_size_of(request)), **sender_headers(sender)}
+        if is_result:
+            headers[_RESULT_HEADER] = "1"
+        accept_body(request)
+        async with self._others.ask(
+            self._others.leader(), "PUT", name, data=request.content, headers=headers, expect100=True
+        ) as response:
+            if (response.content_length or MESSAGE_BYTES_MAX) >= MESSAGE_BYTES_MAX:
+                raise Unavailable("the leader's answer is too long")
+            body = await response.read()
+            return web.Response(status=response.status, body=body, content_type="application/json")
+
+    async def _delete(self, client: FilesConnection, name: str) -> web.Response:
+        """Only tasks that have not ended need this archive."""
+        if self._others.is_led_from_here:
+            await self._copies.release(name)
+            return web.Response()
+        self._store.release(name)
+        if not client.node_id:
+            async with self._others.ask(self._others.leader(), "DELETE", name):
+                pass
+        return web.Response()
+
+    async def _count_copies(self, name: str) -> web.Response:
+        """A new task needs this archive."""
+        await self._copies.fetch(name)
+        self._store.renew(name)
+        count = 1
+        with contextlib.suppress(TimeoutError):
+            count = await asyncio.wait_for(self._copies.copy(name), COUNT_COPIES_S)
+        return web.json_response({"copies": count})
+
+
+def sender_of(caller: Caller) -> Sender:
+    """The sender that is charged for the uploads of an API caller."""
+    return Sender(caller.user, caller.is_admin, FROM_WORKERS if caller.origin == "worker" else "")
+
+
+def sender_headers(sender: Sender) -> dict[str, str]:
+    """The headers of a request that is made for somebody else."""
+    headers = {USER_HEADER: quote(sender.user)}
+    if sender.is_admin:
+        headers[_ADMIN_HEADER] = "1"
+    if sender.machine:
+        headers[_WORKER_HEADER] = "1"
+    return headers
+
+
+def _sender(request: web.BaseRequest, client: FilesConnection, task: TaskRights | None) -> Sender:
+    """Administrators and other nodes are believed if they speak for a user. A worker key makes no administrator."""
+    if task is not None:
+        return Sender(task.owner, machine=FROM_WORKERS if task.origin == "worker" else "")
+    caller = client.caller
+    if caller is not None and not (caller.is_admin and USER_HEADER in request.headers):
+        return sender_of(caller)
+    quoted = request.headers.get(USER_HEADER, "").encode("ascii", errors="replace").decode()
+    user = unquote(quoted)[:USER_CHARS_MAX] or "?"
+    if client.has_worker_key:
+        return Sender(user, machine=client.source)
+    return Sender(user, _ADMIN_HEADER in request.headers, FROM_WORKERS if _WORKER_HEADER in request.headers else "")
+
+
+def _size_of(request: web.BaseRequest) -> int:
+    if request.content_length is None:
+        raise InvalidRequest("the request needs a Content-Length")
+    return request.content_length
+
+
+async def _serve(control: socket.socket, local: socket.socket, remote: socket.socket | None = None) -> None:
+    setup = msgspec.msgpack.decode(control.recv(MESSAGE_BYTES_MAX), type=Setup)
+    control.setblocking(False)
+    await FileProcess(setup).serve(control, local, remote)
+    os._exit(0)  # At once, because the next daemon needs the socket and the port. What is half written is removed then.
+
+
+def main(arguments: list[str]) -> None:
+    """The descriptors of the control socket, of files.sock and, on a scheduler, of the file port."""
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, signal.SIG_IGN)  # For the daemon, which closes the control socket when it is done.
+    os.nice(NICE)
+    asyncio.run(_serve(*(socket.socket(fileno=int(fd)) for fd in arguments)))

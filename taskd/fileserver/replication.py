@@ -1,0 +1,221 @@
+"""Keeps each archive on all schedulers.
+
+The leader sends a new archive to all standbys before it answers. Apart from that, each scheduler compares its list of
+archives with those of the others, and fetches what it lacks. That repairs a copy that failed, and a replaced disk.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Coroutine
+from http import HTTPStatus
+from typing import Any, TypeVar
+
+import aiohttp
+from msgspec import Struct
+
+from taskd.errors import Conflict, NoLeader, NotFound, TaskdError, TooSlow, Unavailable
+from taskd.fileserver.blob_store import NAME, RELEASED_S, ArchiveStore, Arrival, parse_sender
+from taskd.fileserver.schedulers import CONNECT_S, Cluster, FilesPort, OtherSchedulers
+
+SILENCE_S = 60.0  # Then a transfer without any progress is given up.
+COPY_BYTES_PER_S_MIN = 1 << 20  # A slower standby has to fetch the archive later.
+RELEASE_S = 5.0  # A slower standby learns from the next comparison that an archive was released.
+COMPARE_S = 60.0
+COMPARE_AGAIN_S = 2.0  # While copies are missing.
+USED_HEADER = "X-Taskd-Used"  # To a standby: the time of last use at the leader.
+SENDER_HEADER = "X-Taskd-Sender"  # To another scheduler: who is charged, so that shares hold under the next leader.
+
+_Result = TypeVar("_Result")
+
+
+class Comparison(Struct, frozen=True):
+    """What the file process reports to its daemon. `problem` is empty if all these schedulers have all archives."""
+
+    cluster: Cluster
+    problem: str
+
+
+class Copies:
+    """The archives of this node, and their copies on other schedulers."""
+
+    def __init__(self, store: ArchiveStore, others: OtherSchedulers) -> None:
+        self.compare_now = asyncio.Event()
+        self._store = store
+        self._others = others
+        self._downloads: dict[str, asyncio.Task[None]] = {}
+        self._copying: dict[str, asyncio.Task[int]] = {}
+
+    async def fill(self, arrival: Arrival, content: aiohttp.StreamReader) -> None:
+        """Receive an archive. Raises TaskdError, OSError, aiohttp.ClientError."""
+        try:
+            while True:
+                async with asyncio.timeout(SILENCE_S):
+                    part = await content.readany()
+                if not part:
+                    break
+                await asyncio.to_thread(arrival.write, part)
+            await asyncio.to_thread(arrival.keep)
+        except TimeoutError:
+            raise TooSlow from None
+        finally:
+            await asyncio.shield(self._end(arrival))  # Otherwise a client that leaves now would not be charged.
+
+    async def _end(self, arrival: Arrival) -> None:
+        await asyncio.to_thread(arrival.drop)
+        self._store.end(arrival)
+
+    # -- One archive ---------------------------------------------------------------------------------------------------
+
+    async def fetch(self, name: str, used_s: float | None = None) -> None:
+        """Have this archive here, from any scheduler. Raises TaskdError."""
+        if not self._store.path(name).exists():
+            await _shared(self._downloads, name, lambda: self._download(name, used_s))
+
+    async def copy(self, name: str) -> int:
+        """Have this archive on all connected schedulers, as far as that works. Returns the number of its copies."""
+        return await _shared(self._copying, name, lambda: self._copy(name))
+
+    async def release(self, name: str) -> None:
+        """Release an archive here and on all connected schedulers, as far as that works.
+
+        Otherwise this scheduler could delete it before the others have compared their lists, and would fetch it again.
+        """
+        self._store.release(name)
+        await asyncio.gather(*(self._release_at(port, name) for port in self._others.cluster.schedulers))
+
+    async def _release_at(self, port: FilesPort, name: str) -> None:
+        headers = {USED_HEADER: str(RELEASED_S)}
+        with contextlib.suppress(Unavailable):
+            async with self._others.ask(port, "HEAD", name, headers=headers, timeout=aiohttp.ClientTimeout(RELEASE_S)):
+                pass
+
+    async def _download(self, name: str, used_s: float | None) -> None:
+        cluster = self._others.cluster
+        problem: TaskdError = NotFound(f"no scheduler that answers has the files {name}: submit the task again")
+        if not self._others.is_led_from_here and all(port.node_id != cluster.leader for port in cluster.schedulers):
+            problem = NoLeader()
+        for port in sorted(cluster.schedulers, key=lambda port: port.node_id != cluster.leader):
+            try:
+                async with self._others.ask(port, "GET", name, timeout=_until_silent()) as response:
+                    if response.status == HTTPStatus.OK:
+                        size = response.content_length or 0
+                        sender = parse_sender(response.headers.get(SENDER_HEADER, ""))
+                        arrival = self._store.receive_copy(name, size, sender, used_s)
+                        return await self.fill(arrival, response.content)
+                    if response.status != HTTPStatus.NOT_FOUND:
+                        problem = Unavailable(f"{port.name} does not send the files {name}: {response.status}")
+            except (Unavailable, Conflict) as error:  # Conflict: its copy is damaged.
+                problem = error
+            except TooSlow:
+                problem = Unavailable(f"{port.name} has stopped sending the files {name}")
+        raise problem
+
+    async def _copy(self, name: str) -> int:
+        are_there = await asyncio.gather(*(self._send(port, name) for port in self._others.cluster.schedulers))
+        if not all(are_there):
+            self.compare_now.set()
+        return 1 + sum(are_there)
+
+    async def _send(self, port: FilesPort, name: str) -> bool:
+        """Whether this standby has the archive now."""
+        path = self._store.path(name)
+        with contextlib.suppress(TaskdError, OSError):
+            status = path.stat()
+            headers = {USED_HEADER: str(status.st_mtime), SENDER_HEADER: self._store.sender(name).text}
+            async with self._others.ask(port, "HEAD", name, headers=headers, timeout=_until_silent()) as response:
+                if response.ok:
+                    return True
+            timeout = aiohttp.ClientTimeout(SILENCE_S + status.st_size / COPY_BYTES_PER_S_MIN, sock_connect=CONNECT_S)
+            with path.open("rb") as file:
+                async with self._others.ask(
+                    port, "PUT", name, headers=headers, data=file, expect100=True, timeout=timeout
+                ) as response:
+                    return response.ok
+        return False
+
+    # -- All archives --------------------------------------------------------------------------------------------------
+
+    async def listing(self) -> bytes:
+        """A line with the name and the time of last use for each archive."""
+        archives = await asyncio.to_thread(self._store.all)
+        return "".join(f"{name} {used_s}\n" for name, used_s, _ in archives).encode()
+
+    async def keep_complete(self, report: Callable[[Comparison], object]) -> None:
+        """Compare with the other schedulers, and fetch what is missing here. Runs until cancelled."""
+        while True:
+            self.compare_now.clear()
+            cluster = self._others.cluster
+            lacking: dict[str, float] = {}
+            try:
+                problems = [await self._compare(port, lacking) for port in cluster.schedulers]
+            except OSError as error:
+                problems = [f"the leader cannot use its files: {error}"]
+            problem = "; ".join(filter(None, problems))
+            report(Comparison(cluster, problem))
+            fetched = 0
+            for name in sorted(lacking, key=lacking.__getitem__, reverse=True):
+                with contextlib.suppress(TaskdError, OSError):  # The next comparison reports it again.
+                    await self.fetch(name, lacking[name])
+                    fetched += 1
+            if not fetched:
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(self.compare_now.wait(), COMPARE_AGAIN_S if problem else COMPARE_S)
+
+    async def _compare(self, port: FilesPort, lacking: dict[str, float]) -> str:
+        """Add to `lacking` what only that scheduler has, with its time of last use. Returns the difference in words."""
+        # Ours first. Otherwise an archive that arrives in between would seem to be missing there.
+        ours = {name: used_s for name, used_s, _ in await asyncio.to_thread(self._store.all)}
+        on_their_way = set(self._copying)
+        try:
+            theirs = await self._listing_of(port)
+        except Unavailable as error:
+            return error.message
+        if port.node_id == self._others.cluster.leader:
+            for name in ours.keys() & theirs.keys():
+                if ours[name] != theirs[name]:
+                    self._store.renew(name, theirs[name])
+        only_theirs = [name for name in self._wanted(theirs) - ours.keys() if not self._store.path(name).exists()]
+        only_ours = self._wanted(ours) - theirs.keys() - on_their_way - self._copying.keys()
+        lacking.update((name, theirs[name]) for name in only_theirs)
+        if only_ours:
+            return f"{port.name} lacks {_archives(len(only_ours))}: if that stays so, make room for them there"
+        return f"the leader still has to fetch {_archives(len(only_theirs))} from {port.name}" if only_theirs else ""
+
+    def _wanted(self, used_by_name: dict[str, float]) -> set[str]:
+        """Without those that are about to be deleted."""
+        return {name for name, used_s in used_by_name.items() if not self._store.is_expired(used_s)}
+
+    async def _listing_of(self, port: FilesPort) -> dict[str, float]:
+        """Raises Unavailable."""
+        listing: dict[str, float] = {}
+        async with self._others.ask(port, "GET", "", timeout=aiohttp.ClientTimeout(SILENCE_S)) as response:
+            response.raise_for_status()
+            try:
+                async for line in response.content:
+                    name, used_s = line.decode().split()
+                    if not NAME.fullmatch(name) or len(listing) > self._store.count_max:
+                        raise ValueError(name)
+                    listing[name] = float(used_s)
+            except ValueError:
+                raise Unavailable(f"the list of files on {port.name} is damaged, or too long for files_max") from None
+        return listing
+
+
+def _until_silent() -> aiohttp.ClientTimeout:
+    return aiohttp.ClientTimeout(sock_connect=CONNECT_S, sock_read=SILENCE_S)
+
+
+def _archives(count: int) -> str:
+    return f"{count:,} archive{'s' if count > 1 else ''} with files of tasks"
+
+
+async def _shared(
+    running: dict[str, asyncio.Task[_Result]], name: str, work: Callable[[], Coroutine[Any, Any, _Result]]
+) -> _Result:
+    """Do the work once for all who ask at the same time. It continues if they leave."""
+    if name not in running:
+        running[name] = asyncio.create_task(work())
+        running[name].add_done_callback(lambda _: running.pop(name))
+    return await asyncio.shield(running[name])

@@ -1,0 +1,122 @@
+"""Starts processes of taskd itself: with Python, or with the self-contained executable if this is one.
+
+The executable (packaging/binary) contains no separate interpreter: `sys.executable` is taskd. `taskd --internal-process
+PROGRAM ARGUMENT...` starts one of its internal programs.
+
+The loader of the executable sets environment variables with the paths of its libraries and of its unpacked files. Our
+own processes need them, so that they do not unpack everything again. Tasks must not have them, because /bin/ls would
+load our libraries. So they are removed from the environment at once.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import signal
+import sys
+from collections.abc import Mapping, MutableMapping, Sequence
+from pathlib import Path
+
+INTERNAL_OPTION = "--internal-process"
+
+# The internal programs. Each of these modules has `main(arguments)`.
+PROGRAMS = {
+    "store": "taskd.store.sqlite.process",
+    "snapshot": "taskd.store.sqlite.snapshot",
+    "handlers": "taskd.runner.handlers.process",
+    "http": "taskd.runner.http_program",
+    "files": "taskd.fileserver.main",
+    "supervisor": "taskd.supervisor.main",
+    "slurm": "taskd.slurm.main",
+    "slurm-job": "taskd.slurm.job",
+}
+
+_LOADER_PREFIX = "_PYI_"
+_LIBRARIES = "LD_LIBRARY_PATH"
+_LIBRARIES_BEFORE = "LD_LIBRARY_PATH_ORIG"  # The value before the loader has set it.
+
+_PR_SET_PDEATHSIG = 1
+
+# Not with -m, because processes that `multiprocessing` starts for a handler would then load this program again. The
+# directory is added at the end of the path, so that files next to the package do not hide Python's own modules.
+_START = (
+    "import sys; sys.path.append(sys.argv.pop(1)); "
+    "from importlib import import_module; import_module(sys.argv.pop(1)).main(sys.argv[1:])"
+)
+
+_loader_variables: dict[str, str] = {}
+
+
+def is_self_contained() -> bool:
+    """Whether this is the executable that needs no installed Python."""
+    return bool(getattr(sys, "frozen", False))
+
+
+def command(program: str, *arguments: object) -> list[str]:
+    """The command that starts one of PROGRAMS."""
+    rest = [str(argument) for argument in arguments]
+    if is_self_contained():
+        return [sys.executable, INTERNAL_OPTION, program, *rest]
+    # -P: do not import from the working directory. Some programs have the environment of a task or of a user, so -I
+    # ignores variables such as PYTHONPATH, and -S saves a third of their start: they need no installed packages.
+    options = ["-I", "-S"] if program in ("slurm", "slurm-job") else ["-P"]
+    return [sys.executable, *options, "-c", _START, str(Path(__file__).parents[1]), PROGRAMS[program], *rest]
+
+
+def environment(base: Mapping[str, str]) -> dict[str, str]:
+    """`base` for such a process, with the variables that the loader of the executable needs."""
+    return {**base, **_loader_variables}
+
+
+def take_loader_variables(environ: MutableMapping[str, str]) -> None:
+    """Remove the variables of the loader from the environment, and keep them for `environment`."""
+    for name in [name for name in environ if name.startswith(_LOADER_PREFIX)]:
+        _loader_variables[name] = environ.pop(name)
+    if _LIBRARIES in environ:
+        _loader_variables[_LIBRARIES] = environ.pop(_LIBRARIES)
+    if _LIBRARIES_BEFORE in environ:
+        environ[_LIBRARIES] = environ.pop(_LIBRARIES_BEFORE)
+
+
+def stand_in_for_loader(environ: MutableMapping[str, str]) -> None:
+    """In the one-file form, the loader stays as our parent and removes the unpacked files at the end. It passes signals
+    on. But if it were killed, this process would continue without it, and the service manager expects signs of life
+    from the loader, not from us."""
+    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGTERM, 0, 0, 0)
+    if environ.get("WATCHDOG_PID") == str(os.getppid()):
+        environ["WATCHDOG_PID"] = str(os.getpid())
+
+
+def main() -> None:
+    """The entry point of the executable: an internal program, or the command line."""
+    take_loader_variables(os.environ)
+    is_internal = sys.argv[1:2] == [INTERNAL_OPTION]
+    if not is_internal and os.path.dirname(sys.executable) != os.path.dirname(_unpacked()):
+        stand_in_for_loader(os.environ)
+    from importlib import import_module  # noqa: PLC0415  # imported after the environment is in order
+    from multiprocessing import freeze_support, util  # noqa: PLC0415
+
+    util.spawnv_passfds = _spawn  # type: ignore[assignment]  # the same, for keywords that nobody uses
+    # As after `python -c`. Otherwise such processes would look for a file with this name, which does not exist.
+    vars(sys.modules["__main__"]).pop("__file__", None)
+    freeze_support()  # Processes that handlers start with `multiprocessing` end here.
+    if is_internal:
+        module = PROGRAMS.get("".join(sys.argv[2:3]))
+        if module is None:
+            sys.exit(f"taskd: {INTERNAL_OPTION} is for taskd itself")
+        import_module(module).main(sys.argv[3:])
+    else:
+        import_module("taskd.cli.main").main()
+
+
+def _spawn(path: bytes, args: list[bytes | str], passfds: Sequence[int]) -> int:
+    """Set how `multiprocessing` starts processes, so that they find the unpacked modules."""
+    # A duplicate in the same place is inherited. Everything else is closed as usual.
+    inherited = [(os.POSIX_SPAWN_DUP2, fd, fd) for fd in passfds]
+    return os.posix_spawn(path, args, environment(os.environ), file_actions=inherited)
+
+
+def _unpacked() -> str:
+    """The directory with the files of the loader: next to the executable, or a temporary directory for the one-file
+    form."""
+    return str(getattr(sys, "_MEIPASS", ""))

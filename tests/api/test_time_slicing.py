@@ -1,0 +1,109 @@
+"""Long work in steps, and shares of what there is only so much of."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import AsyncExitStack
+from itertools import pairwise
+
+import pytest
+
+from taskd.api import time_slicing as turns_module
+from taskd.api.time_slicing import FEW, FairShare, Turns
+
+
+async def test_others_have_their_turn_after_each_step(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(turns_module, "STEP_S", 0.0)
+    turns, done = Turns(), list[int]()
+
+    def work(number: int) -> int:
+        done.append(number)
+        return -number
+
+    lists = [asyncio.create_task(turns.each(work, range(start, start + 100))) for start in (0, 1000)]
+    seen = []
+    while not all(each.done() for each in lists):
+        seen.append(len(done))
+        await asyncio.sleep(0)
+    assert max(later - earlier for earlier, later in pairwise(seen)) == 1, "one step in each turn"
+    assert done[:4] == [0, 1000, 1, 1001], "in turns"
+    assert await lists[1] == [-number for number in range(1000, 1100)]
+
+
+async def test_a_few_items_wait_for_nobody() -> None:
+    turns = Turns()
+    async with turns._turn:
+        assert await turns.each(abs, range(-FEW, 0)) == list(range(FEW, 0, -1))
+
+
+async def _turns_of_the_loop() -> None:
+    for _ in range(20):
+        await asyncio.sleep(0)
+
+
+async def test_whoever_has_his_share_waits_and_holds_up_nobody_else() -> None:
+    room, order = FairShare(size=10, share=4), list[str]()
+
+    async def use(name: str, amount: int, end: asyncio.Event) -> None:
+        async with room.hold(name[0], amount):
+            order.append(name)
+            await end.wait()
+
+    first, last = asyncio.Event(), asyncio.Event()
+    async with asyncio.TaskGroup() as group:
+        for name, amount, end in (
+            ("a1", 9, first),  # Larger than a share: alone.
+            ("a2", 1, last),
+            ("b1", 2, first),  # More than is left.
+            ("c1", 1, last),  # Not before b, who came first.
+        ):
+            group.create_task(use(name, amount, end))
+        await _turns_of_the_loop()
+        assert order == ["a1"]
+        first.set()
+        await _turns_of_the_loop()
+        last.set()
+    assert order == ["a1", "a2", "b1", "c1"]
+    assert not room._held
+
+
+@pytest.mark.parametrize("is_granted", [False, True])
+async def test_whoever_waits_no_more_leaves_the_room_to_others(is_granted: bool) -> None:
+    room = FairShare(size=1, share=1)
+    async with AsyncExitStack() as stack:
+        await stack.enter_async_context(room.hold("a", 1))
+        waiting = asyncio.create_task(room.take("b", 1))
+        await asyncio.sleep(0)
+        if is_granted:
+            await stack.aclose()
+        waiting.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await waiting
+    async with room.hold("c", 1):
+        assert dict(room._held) == {"c": 1}
+
+
+async def test_nobody_waits_behind_someone_who_has_given_up() -> None:
+    room = FairShare(size=10, share=10)
+    async with room.hold("a", 6):
+        large = asyncio.create_task(room.take("b", 5))
+        await asyncio.sleep(0)
+        small = asyncio.create_task(room.take("c", 4))
+        await asyncio.sleep(0)
+        large.cancel()
+        await _turns_of_the_loop()
+        assert small.done()
+
+
+async def test_requests_at_one_time_share_an_answer():
+    turns, made = Turns(), []
+
+    async def make() -> int:
+        made.append(None)
+        await asyncio.sleep(0)
+        return len(made)
+
+    assert await asyncio.gather(*(turns.shared("a", 60.0, make) for _ in range(5))) == [1] * 5
+    assert await turns.shared("b", 0.0, make) == 2
+    assert await turns.shared("b", 0.0, make) == 3
+    assert await turns.shared("a", 60.0, make) == 1

@@ -1,0 +1,141 @@
+"""The ready queue: its order against sorted(), its shapes, and what it forgets."""
+
+from __future__ import annotations
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from taskd.core.tasks.backlog import due_of, entry_of
+from taskd.core.tasks.class_queue import GARBAGE_MIN, Line, rank_of
+from taskd.core.tasks.ready_queue import SHAPES_KEPT, ReadyQueue
+from taskd.core.tasks.scheduling_class import Shape
+from taskd.core.tasks.spec import Record, TaskSpec, TaskState
+from taskd.core.tasks.task import Task
+
+
+def task(number: int, **options: object) -> Task:
+    spec = TaskSpec("command", **options)  # type: ignore[arg-type]
+    return Task(number.to_bytes(16, "big"), spec, b"", TaskState.QUEUED, Record([]))
+
+
+def first(queue: ReadyQueue) -> Line:
+    """The line whose first task goes first of all."""
+    return min([*queue.fresh, *queue.stuck], key=lambda line: line.head() or ())
+
+
+TASKS = st.lists(
+    st.builds(
+        dict,
+        priority=st.integers(-2, 2),
+        submitted_s=st.integers(0, 3).map(float),
+        resources=st.sampled_from(({}, {"cpus": 1000}, {"gpus": 1000})),
+    ),
+    max_size=60,
+)
+
+
+@given(TASKS, st.data())
+def test_the_order_is_by_priority_then_age_then_id_whatever_is_taken_out(
+    options: list[dict[str, object]], data: st.DataObject
+) -> None:
+    queue = ReadyQueue(10_000)
+    tasks = [task(number, **option) for number, option in enumerate(options)]
+    for it in tasks:
+        queue.push(it)
+    gone = data.draw(st.sets(st.sampled_from(tasks))) if tasks else set()
+    for it in sorted(gone, key=rank_of):
+        queue.remove(it)
+    expected = sorted((it for it in tasks if it not in gone), key=rank_of)
+    assert [queue.position(it, lambda shape: 0) for it in expected] == list(range(len(expected)))
+    again = data.draw(st.integers(0, 3))
+    popped = []
+    while queue.waiting():
+        it = queue.pop(first(queue))
+        if again:  # A task that comes back keeps its place.
+            again -= 1
+            queue.push(it)
+        else:
+            popped.append(it)
+    assert popped == expected
+    assert [*queue.fresh, *queue.stuck] == []
+
+
+def test_tasks_with_equal_needs_have_one_shape() -> None:
+    queue = ReadyQueue(10_000)
+    one, same, other = task(1, resources={"gpus": 1}), task(2, resources={"gpus": 1}), task(3, constraints=("zone=a",))
+    for it in (one, same, other):
+        queue.push(it)
+    assert one.shape is same.shape is not other.shape
+    assert [len(line) for line in [*queue.fresh, *queue.stuck]] == [2, 1]
+
+
+def test_needs_of_nothing_are_no_needs() -> None:
+    assert Shape(TaskSpec("command", resources={"gpus": 0})).needs == ()
+
+
+def test_shapes_are_forgotten_when_nothing_waits_and_there_are_many() -> None:
+    queue = ReadyQueue(10_000)
+    for number in range(3 * SHAPES_KEPT):
+        it = task(number, resources={"cpus": number + 1})
+        queue.push(it)
+        queue.pop(first(queue))
+    assert len(queue._shapes) == len(queue._lines) <= SHAPES_KEPT
+
+
+def test_shapes_with_waiting_tasks_are_kept_however_many() -> None:
+    queue = ReadyQueue(10_000)
+    tasks = [task(number, resources={"cpus": number + 1}) for number in range(3 * SHAPES_KEPT)]
+    for it in tasks:
+        queue.push(it)
+    assert len([*queue.fresh, *queue.stuck]) == len(tasks)
+    assert all(queue.shape_of(it.spec) is it.shape for it in tasks)
+
+
+def test_a_task_that_comes_back_after_its_shape_was_forgotten_is_found() -> None:
+    queue = ReadyQueue(10_000)
+    back = task(1, resources={"gpus": 7})
+    queue.push(back)
+    queue.pop(first(queue))
+    for number in range(2 * SHAPES_KEPT):
+        queue.shape_of(TaskSpec("command", resources={"cpus": number + 1}))
+    queue.push(back)
+    assert queue.pop(first(queue)) is back
+
+
+def test_tasks_on_disk_can_have_any_number_of_shapes() -> None:
+    queue = ReadyQueue(10_000)
+    for number in range(2 * SHAPES_KEPT):
+        spec = TaskSpec("command", resources={"cpus": number + 1}, submitted_s=1e9)
+        queue.load(spec, entry_of(1e9, number.to_bytes(16, "big")))
+    assert sum(queue.waiting().values()) == 2 * SHAPES_KEPT
+
+
+def test_what_is_cancelled_leaves_nothing_behind() -> None:
+    queue = ReadyQueue(10_000)
+    tasks = [task(number) for number in range(10_000)]
+    for it in tasks:
+        queue.push(it)
+    for it in tasks:
+        queue.remove(it)
+    assert not queue.waiting()
+    (line,) = queue._lines.values()
+    assert len(line._heap) <= GARBAGE_MIN
+
+
+def test_the_mean_duration_follows_at_once_and_then_slowly() -> None:
+    shape = Shape(TaskSpec("command"))
+    assert shape.mean_s is None
+    shape.ran(10.0)
+    assert shape.mean_s == 10.0
+    shape.ran(0.0)
+    assert shape.mean_s == 9.0
+
+
+def test_a_page_goes_over_priorities_in_their_order() -> None:
+    queue = ReadyQueue(window=12)
+    for place, priority in enumerate((1, 3, 2)):
+        entries = b"".join(entry_of(1e9 + place + 10 * age, bytes([place, age]) * 8) for age in range(3))
+        queue.load(TaskSpec("command", priority=priority, submitted_s=1e9), entries)
+    ((line, page),) = queue.next_pages(1024)
+    assert [due_of(entry)[0] - 1e9 for entry in page] == [1, 11, 21, 2, 12, 22]
+    assert len(line) == 9

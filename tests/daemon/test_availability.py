@@ -1,0 +1,48 @@
+"""A pause of a worker: it ends by itself, and a damaged file does not keep a worker from starting."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from taskd.daemon.worker import availability as closing_module
+from taskd.daemon.worker.availability import Closing
+from taskd.protocol.messages import Offer
+
+OFFER = Offer(4, {"cpus": 4000}, {}, ("command",))
+
+
+def paused(path: Path, for_s: float) -> Closing:
+    path.write_text(f'{{"user": "alice", "until_s": {time.time() + for_s}}}')
+    path.chmod(0o600)
+    return Closing(path)
+
+
+async def test_a_pause_ends_by_itself(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(closing_module, "CHECK_S", 0.01)
+    closing = paused(tmp_path / "pause.json", 0.2)
+    first = closing.applied(OFFER, ())
+    assert (first.slots, first.capacity) == (0, OFFER.capacity)
+    assert first.closed.startswith("paused by alice until ")
+    told: asyncio.Queue[Any] = asyncio.Queue()
+    shell: Any = SimpleNamespace(tell=told.put_nowait)
+    watching = asyncio.create_task(closing.watch(shell, lambda: closing.applied(OFFER, ())))
+    assert (await told.get()).offer == OFFER
+    watching.cancel()
+
+
+async def test_a_damaged_file_is_no_pause(tmp_path: Path) -> None:
+    (tmp_path / "pause.json").write_text("{")
+    (tmp_path / "pause.json").chmod(0o600)
+    assert Closing(tmp_path / "pause.json").applied(OFFER, ()) == OFFER
+
+
+async def test_hours_apply_when_a_pause_is_over(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(closing_module, "minutes_closed", lambda hours, local: 3 * 24 * 60)
+    assert "paused by alice until " in paused(tmp_path / "pause.json", 3600).applied(OFFER, ("Sat",)).closed
+    assert paused(tmp_path / "pause.json", -1).applied(OFFER, ("Sat",)).closed.endswith(" by its hours")

@@ -1,0 +1,43 @@
+"""What a person at a terminal reads while taskd runs."""
+
+from __future__ import annotations
+
+import logging
+from typing import Any
+
+import pytest
+
+from taskd.daemon.console_log import Greeting
+
+GREETING = Greeting("lab1", "default")
+
+
+def shown(level: int, event: str, **fields: Any) -> str | None:
+    record = logging.makeLogRecord({"levelno": level, "levelname": logging.getLevelName(level), "msg": event})
+    record.fields = fields
+    return GREETING.format(record) if GREETING.filter(record) else None
+
+
+@pytest.mark.parametrize(
+    ("event", "fields", "words"),
+    [
+        ("leading", {"term": 3}, ['lab1 leads cluster "default"', "taskd run -- hostname", "taskd key import"]),
+        ("joined", {"leader": "lab2"}, ["joined lab2"]),
+        ("another cluster runs on this network", {"address": "10.0.0.7"}, ["10.0.0.7", "taskd key import --force"]),
+        ("another cluster runs on this machine", {"address": "10.0.0.5"}, ["docs/several-people.md"]),
+        ("looking for other schedulers", {"seconds": 10}, ["looking for other schedulers", "10 s"]),
+        ("waiting for the cluster key", {"path": "/k"}, ["taskd key show --role worker", "taskd key import"]),
+    ],
+)
+def test_what_matters_is_a_sentence(event: str, fields: dict[str, Any], words: list[str]) -> None:
+    text = shown(logging.INFO, event, **fields)
+    assert text is not None
+    assert all(word in text for word in words)
+    assert all(len(line) <= 80 for line in text.splitlines())
+
+
+def test_the_rest_is_left_out_unless_something_is_wrong() -> None:
+    assert shown(logging.INFO, "peer connected", node=7) is None
+    assert shown(logging.WARNING, "peer refused", reason="has another\x1b key", before=0) == (
+        "warning: peer refused (reason has another\\x1b key)"
+    )

@@ -1,0 +1,36 @@
+"""What the parts of a daemon are given."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from taskd.config.settings import Config
+from taskd.core.settings import SchedulerSettings
+from taskd.daemon.main import check_host_name
+from taskd.daemon.startup import scheduler_settings
+from taskd.errors import ConfigError
+
+# Settings of [scheduler] that a leader does not need, and the other way round.
+NOT_THE_LEADERS = {"free_disk_min_bytes"}  # looked at before a request reaches it
+NOT_SET = {"is_shared", "window"}  # for tests
+OTHER_NAMES = {"finished_age_max": "finished_age_max_s"}
+
+
+def test_every_setting_reaches_the_leader() -> None:
+    config = Config()
+    usual = config.scheduler
+    changed: dict[str, Any] = {name: getattr(usual, name) + 1 for name in usual.__struct_fields__}
+    given = scheduler_settings(replace(config, scheduler=replace(usual, **changed)))
+    expected = {OTHER_NAMES.get(name, name): value for name, value in changed.items() if name not in NOT_THE_LEADERS}
+    assert {name: getattr(given, name) for name in expected} == expected
+    assert set(SchedulerSettings.__struct_fields__) == set(expected) | NOT_SET
+
+
+@pytest.mark.parametrize("name", ["lab\x1b[2J", "lab\udcff"], ids=["a control character", "not UTF-8"])
+def test_a_host_name_that_other_nodes_would_reject_is_an_error(name: str) -> None:
+    check_host_name("büro-1.example.org")
+    with pytest.raises(ConfigError, match="hostnamectl"):
+        check_host_name(name)

@@ -1,0 +1,149 @@
+"""The digest: machines, users, and why tasks wait, as `taskd explain` says it of each task."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+from msgspec.structs import replace
+
+from taskd.api.schema.cluster import ClusterView
+from taskd.api.schema.live import Live, LiveCurves, LiveWait
+from taskd.core import events as ev
+from taskd.core.leader.explain import explain
+from taskd.core.tasks.spec import ArraySpec, units
+from taskd.daemon.status.live_feed import LiveFeed
+from taskd.daemon.status.summary import digest, why_tasks_wait
+from taskd.protocol.messages import GpuUsage, Usage, id_text
+from tests.core.world import World, offer
+
+
+def counted(world: World) -> dict[str, int]:
+    tasks: dict[str, int] = {}
+    for (state, _), count in world.scheduler.counts().items():
+        tasks[state] = tasks.get(state, 0) + count
+    return tasks
+
+
+def waits(world: World, *, hides_types: bool = False) -> list[LiveWait]:
+    return why_tasks_wait(world.scheduler, counted(world), hides_types=hides_types)
+
+
+def view(world: World) -> ClusterView:
+    return ClusterView(
+        "lab", 1, "node1", ["scheduler"], 1, "node1", 1, "ok", "", "local", 1, 1, 2, 0, counted(world), "1", []
+    )
+
+
+def seen(world: World) -> Live:
+    return digest(world.scheduler, view(world), world.utc, (3.0, 1.0), waits(world), LiveCurves(15, [], [], [], []))
+
+
+def test_a_task_that_began_and_ended_between_two_looks_is_news() -> None:
+    world = World().cluster()
+    feed = LiveFeed(SimpleNamespace(utc=lambda: world.utc), lambda: view(world), reads_own=False)
+
+    def wakes_readers(now_s: float) -> bool:
+        made = feed._made
+        feed._look(world.scheduler, now_s)
+        return made.is_set()
+
+    assert [wakes_readers(100.0), wakes_readers(100.5)] == [True, False]
+    world.end(*world.submit())
+    assert [wakes_readers(101.0), wakes_readers(101.5)] == [True, False]
+
+
+def test_it_says_of_all_tasks_what_explain_says_of_one() -> None:
+    world = World().cluster(offer=offer(1))
+    first, *_ = world.submit(5)
+    world.end(first, took_s=10.0)
+    (huge,) = world.submit(resources={"memory": units(512)})
+    world.submit(3, not_before_s=world.utc + 50)
+    found = waits(world)
+    assert [(it.count, it.reason, it.never) for it in found] == [
+        (1, "NoMatchingNode", True), (3, "Resources", False), (3, "BeginTime", False)
+    ]  # fmt: skip
+    assert (found[0].text, found[0].first) == (
+        explain(world.scheduler, world.scheduler.holdings.tasks[huge]).text, id_text(huge)
+    )  # fmt: skip
+    assert (found[0].left_s, found[1].left_s) == (None, 30.0)
+
+
+def test_users_who_take_turns_wait_for_each_other() -> None:
+    world = World().cluster(offer=offer(1))
+    (first,) = world.submit(owner="ann")
+    world.end(first, took_s=10.0)
+    (first,) = world.submit(owner="bob")
+    world.end(first, took_s=10.0)
+    world.submit(11, owner="ann")
+    world.submit(2, owner="bob")
+    assert {it.count: it.left_s for it in waits(world)} == {10: 120.0, 2: 40.0}
+    ann, bob = seen(world).owners
+    assert (ann.owner, ann.running, ann.share, ann.waiting) == ("ann", 1, 1.0, 10)
+    assert (bob.owner, bob.running, bob.share, bob.waiting) == ("bob", 0, 0.0, 2)
+
+
+def test_tasks_of_an_array_wait_before_they_are_written() -> None:
+    world = World().cluster(offer=offer(2))
+    world.submit(array=ArraySpec(((1, 5000),)))
+    assert [(it.count, it.reason) for it in waits(world)] == [(4998, "Resources")]
+    world = World().cluster(offer=offer(2))
+    world.submit(array=ArraySpec(((1, 5000),), at_once=1))
+    assert [(it.count, it.reason) for it in waits(world)] == [(4999, "Entries")]
+    assert seen(world).owners[0].waiting == 4999
+
+
+def test_where_users_see_only_their_own_no_type_is_named() -> None:
+    world = World().cluster()
+    world.submit(type="secret-project", queue="gpu")
+    (wait,) = waits(world, hides_types=True)
+    assert (wait.type, wait.queue, wait.reason, wait.first) == ("", "gpu", "NoHandler", "")
+    assert "secret" not in wait.text
+
+
+def test_machines_say_what_they_run_and_why_they_do_not() -> None:
+    world = World().cluster(2, offer=replace(offer(2), labels={}))
+    world.submit(3)
+    world.ask(lambda call: ev.DrainWanted(call, 12, "disk"))
+    live = seen(world)
+    assert [(node.name, node.state, node.slots, node.note) for node in live.nodes] == [
+        ("node11", "up", 2, ""), ("node12", "draining", 2, "disk")
+    ]  # fmt: skip
+    assert sum(node.running for node in live.nodes) == live.slots[0] == 3
+    assert (live.slots[1], live.reserved["cpus"], live.ended, live.failed) == (3, (3.0, 4.0), 3.0, 1.0)
+    world.kill(11)
+    world.run(1.0)
+    assert seen(world).nodes[0].state == "lost"
+
+
+def test_slots_of_a_drained_machine_are_not_free() -> None:
+    world = World().cluster(2, offer=offer(2))
+    world.ask(lambda call: ev.DrainWanted(call, 12, "disk"))
+    assert seen(world).slots == (0, 2)
+
+
+def test_a_machine_with_a_new_role_is_there_once() -> None:
+    world = World().cluster(2)
+    world.cut(1, 12, is_orderly=True)
+    world.run(0.1)
+    assert [node.state for node in seen(world).nodes] == ["up", "stopped"]
+    before = world.scheduler.roster.get(12)
+    assert before is not None
+    before.name = "node11"  # Its id is another one, because the role is a part of it.
+    assert [node.state for node in seen(world).nodes] == ["up"]
+
+
+def test_usage_is_shown_apart_from_reservations_and_is_sent_again_after_a_reconnect() -> None:
+    world = World().cluster(offer=offer(2))
+    world.submit(2, owner="ann")
+    gpu = GpuUsage("0", "T4", None, None, None, is_used_outside=True)
+    world.hears(11, ev.UsageMeasured(Usage(8, 0.25, 1000, 900, None, (gpu,))))
+    world.run(0.1)
+    live = seen(world)
+    assert (live.reserved["cpus"], live.used) == ((2.0, 2.0), {"cpus": (2.0, 8.0), "memory": (100.0, 1000.0)})
+    assert (live.nodes[0].owners, live.nodes[0].gpus_outside) == ({"ann": 2}, ["0"])
+    world.cut(1, 11)
+    world.run(0.1)
+    assert seen(world).used == {}
+    world.connect(1, 11)
+    world.run(0.1)
+    assert seen(world).used == live.used

@@ -1,0 +1,178 @@
+"""What a store of archives keeps, refuses and deletes."""
+
+from __future__ import annotations
+
+import errno
+import os
+import time
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from taskd.api.schema.cluster import FileStore, OwnerFiles
+from taskd.config.settings import Config, NodeSection, SchedulerSection
+from taskd.errors import Conflict, DiskFull, TooLarge
+from taskd.fileserver.blob_store import (
+    FILE_BYTES,
+    SENDER_SUFFIX,
+    UNNAMED_S,
+    ArchiveStore,
+    Arrival,
+    Sender,
+    parse_sender,
+)
+from tests.files.nodes import named
+
+MIB = 1 << 20
+DAY_S = 86_400.0
+
+
+def opened(directory: Path, *, is_cache: bool = False, free_min_bytes: int = 0) -> ArchiveStore:
+    """A store for 20 MiB."""
+    scheduler = SchedulerSection(finished_age_max=DAY_S, free_disk_min_bytes=free_min_bytes)
+    store = ArchiveStore(
+        directory / "files", Config(NodeSection(files_max=20 * MIB), scheduler=scheduler), is_cache=is_cache
+    )
+    store.open()
+    return store
+
+
+def add(store: ArchiveStore, content: bytes, *, source: str = "", is_result: bool = False) -> str:
+    arrival = store.receive(named(content), len(content), sender=Sender(machine=source), is_result=is_result)
+    try:
+        arrival.write(content)
+        arrival.keep()
+    finally:
+        arrival.drop()
+        store.end(arrival)
+    return named(content)
+
+
+def content(number: int, mib: int = 1) -> bytes:
+    return bytes([number]) * (mib * MIB - FILE_BYTES)
+
+
+def test_bytes_that_do_not_match_the_name_are_not_kept(tmp_path: Path) -> None:
+    store = opened(tmp_path)
+    arrival = store.receive(named(b"good"), 4)
+    arrival.write(b"evil")
+    with pytest.raises(Conflict):
+        arrival.keep()
+    arrival.drop()
+    assert list((tmp_path / "files").iterdir()) == []
+
+
+def test_a_second_arrival_does_not_change_the_sender_file_under_a_reader(tmp_path: Path) -> None:
+    store = opened(tmp_path)
+    name = add(store, b"twice", source="lab1")
+    with store.path(name).with_suffix(SENDER_SUFFIX).open() as reader:
+        add(store, b"twice", source="lab2")
+        assert parse_sender(reader.read()) == Sender(machine="lab1")
+
+
+def test_submissions_leave_room_for_results(tmp_path: Path) -> None:
+    store = opened(tmp_path)
+    for number in range(18):
+        add(store, content(number))
+    with pytest.raises(DiskFull, match="files_max"):
+        add(store, content(18))
+    for number in range(18, 20):
+        add(store, content(number), is_result=True)
+    with pytest.raises(DiskFull):
+        add(store, content(20), is_result=True)
+    os.unlink(tmp_path / "files" / named(content(0)))  # As the daemon does.
+    store._counted_at = 0.0
+    add(store, content(20), is_result=True)
+
+
+def test_a_machine_with_a_worker_key_fills_a_quarter_at_most(tmp_path: Path) -> None:
+    store = opened(tmp_path)
+    for number in range(5):
+        add(store, content(number), source="10.0.0.7", is_result=True)
+    with pytest.raises(DiskFull, match=r"a quarter of it, the most for 10\.0\.0\.7"):
+        add(store, content(5), source="10.0.0.7", is_result=True)
+    add(store, content(5), source="10.0.0.8")
+
+
+def test_a_cache_removes_the_oldest_first(tmp_path: Path) -> None:
+    store = opened(tmp_path, is_cache=True)
+    names = [add(store, content(number, 5)) for number in range(4)]
+    for age_s, name in enumerate(names):
+        os.utime(store.path(name), (0, 1000 - age_s))
+    store.renew(names[3])
+    add(store, content(4, 5))
+    with pytest.raises(DiskFull):
+        add(store, content(5, 21))
+    assert [store.path(name).exists() for name in names] == [True, True, False, True]
+
+
+def test_a_full_disk_leaves_nothing_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with pytest.raises(DiskFull, match="nearly full"):
+        add(opened(tmp_path, free_min_bytes=1 << 49), b"")
+    store = opened(tmp_path)
+
+    def full(file: int) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "fsync", full)
+        with pytest.raises(DiskFull, match="make room"):
+            add(store, content(1))
+    assert list((tmp_path / "files").iterdir()) == []
+    add(store, content(1, 18))  # All the room is free again.
+
+
+def test_what_a_dead_process_has_begun_is_removed(tmp_path: Path) -> None:
+    (tmp_path / "files").mkdir()
+    arrival = Arrival(opened(tmp_path).path(named(b"x")), 0.0)
+    arrival.write(b"x")
+    opened(tmp_path)
+    assert list((tmp_path / "files").iterdir()) == []
+    arrival.drop()
+
+
+def test_archives_that_no_task_names_go_after_an_hour(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    store, now = opened(tmp_path), time.time()
+    sent, used = add(store, b"sent"), add(store, b"used")
+    result = add(store, b"result", is_result=True)
+    assert store.renew(used)
+    assert not store.renew(named(b"something else"))
+    assert not store.expired()
+    monkeypatch.setattr(time, "time", lambda: now + UNNAMED_S + 10)
+    assert list(store.expired()) == [sent]
+    monkeypatch.setattr(time, "time", lambda: now + DAY_S + 10)
+    assert set(store.expired()) == {sent, used, result}
+    store.renew(used)
+    for name in (sent, used, result):
+        store.purge(name)  # It may have been renewed a moment ago.
+    assert [name for name, _, _ in store.all()] == [used]
+
+
+def test_what_could_never_fit_is_not_told_to_wait(tmp_path: Path) -> None:
+    store = opened(tmp_path)
+    with pytest.raises(TooLarge, match="allows 20 MiB"):
+        store.receive("0" * 64, 21 * MIB, is_result=True)
+    with pytest.raises(TooLarge, match="allows 5 MiB"):
+        store.receive("0" * 64, 6 * MIB, is_result=True, sender=Sender(machine="lab2"))
+
+
+def test_the_limit_that_is_shown_is_the_one_that_refuses(tmp_path: Path) -> None:
+    store = opened(tmp_path)
+    with ExitStack() as stack:
+        for number, (user, mib) in enumerate((("ana", 4), ("bob", 10))):
+            stack.callback(store.receive(f"{number:064}", mib * MIB - FILE_BYTES, sender=Sender(user)).drop)
+        owners = [OwnerFiles("bob", 10 * MIB, 12 * MIB), OwnerFiles("ana", 4 * MIB, 7 * MIB)]
+        assert store.usage() == FileStore(14 * MIB, 20 * MIB, owners)
+        with pytest.raises(DiskFull, match=r"the share of bob is full.*taskd cluster files --free"):
+            store.receive("2" * 64, 2 * MIB - FILE_BYTES + 1, sender=Sender("bob"))
+        stack.callback(store.receive("2" * 64, 2 * MIB - FILE_BYTES, sender=Sender("bob")).drop)
+
+
+def test_one_user_cannot_take_the_whole_part_of_a_machine(tmp_path: Path) -> None:
+    store = opened(tmp_path)
+    with ExitStack() as stack:
+        stack.callback(store.receive("0" * 64, 3 * MIB, sender=Sender("bob", machine="lab2")).drop)
+        with pytest.raises(DiskFull, match="the share of bob"):
+            store.receive("1" * 64, MIB, sender=Sender("bob", machine="lab2"))
+        stack.callback(store.receive("2" * 64, MIB, sender=Sender("ana", machine="lab2"), is_result=True).drop)

@@ -1,0 +1,328 @@
+"""Archives on their way between machines."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import socket
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, suppress
+from http.client import HTTPConnection
+from pathlib import Path
+from typing import Any
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from taskd.api.server.https import HANDSHAKES_MAX
+from taskd.api.server.unix_auth import Door
+from taskd.errors import Forbidden
+from taskd.files.keys import task_key
+from taskd.fileserver import main, replication, schedulers
+from taskd.fileserver.blob_store import Sender
+from taskd.net.keyring import Keys
+from taskd.protocol.messages import Role
+from tests.files.nodes import KEY, SECRET, TASK, Node, named
+from tests.integration.cluster import eventually
+
+Make = Callable[..., Node]
+CONTENT = b"0123456789" * 300_000
+NAME = named(CONTENT)
+DAY_S = 86_400.0
+
+
+@pytest.fixture
+def make(tmp_path: Path) -> Iterator[Make]:
+    with ExitStack() as stack:
+
+        def make_node(node_id: int, *roles: Role, **options: Any) -> Node:
+            node = Node(tmp_path, node_id, *roles, **options)
+            stack.callback(node.stop)
+            return node
+
+        yield make_node
+
+
+def cluster(make: Make, scheduler_count: int, workers: int, **options: Any) -> list[Node]:
+    """Schedulers, of which the first leads, and workers with a worker key."""
+    heads = [make(number, "scheduler", **options) for number in range(1, scheduler_count + 1)]
+    hands = [make(number, "worker", key=KEY.worker_key, **options) for number in range(11, workers + 11)]
+    for node in (*heads, *hands):
+        node.tell(heads[0], *heads)
+    return [*heads, *hands]
+
+
+def test_an_archive_travels_from_one_worker_to_another(make: Make) -> None:
+    head, one, other = cluster(make, 1, 2)
+    assert one.ask("GET", NAME, **TASK)[0] == 404
+    assert one.ask("PUT", NAME, CONTENT) == (200, b'{"copies": 1}')
+    assert head.has(CONTENT)
+    assert other.ask("GET", NAME, **TASK) == (200, CONTENT)
+    assert other.has(CONTENT)
+
+
+def test_an_upload_is_answered_when_a_standby_has_it_too(make: Make) -> None:
+    head, standby, hand = cluster(make, 2, 1)
+    assert hand.ask("PUT", NAME, CONTENT) == (200, b'{"copies": 2}')
+    assert head.has(CONTENT)
+    assert standby.has(CONTENT)
+
+
+def test_a_standby_gets_what_it_lacks_and_gives_it_back(make: Make) -> None:
+    head = make(1, "scheduler")
+    head.tell(head)
+    assert head.ask("PUT", NAME, CONTENT, **TASK) == (200, b'{"copies": 1}')
+    standby = make(2, "scheduler", files_max=len(CONTENT) + 10_000)  # Above the limit for submissions.
+    for node in (head, standby):
+        node.tell(head, head, standby)
+    eventually(lambda: standby.has(CONTENT))
+    assert (standby.files / NAME).stat().st_mtime == (head.files / NAME).stat().st_mtime
+    (head.files / NAME).unlink()
+    assert head.ask("GET", NAME) == (200, CONTENT)
+
+
+def test_a_leader_with_a_new_disk_fetches_everything_and_reports_it_until_then(make: Make) -> None:
+    head, standby = make(1, "scheduler"), make(2, "scheduler")
+    (standby.files / NAME).write_bytes(CONTENT)
+    head.tell(head, standby)
+    head.wait_for_report("the leader still has to fetch 1 archive with files of tasks from n2")
+    head.wait_for_report("")
+    assert head.has(CONTENT)
+
+
+def test_a_copy_that_fails_is_counted_and_reported(make: Make) -> None:
+    head, standby = make(1, "scheduler"), make(2, "scheduler", files_max=1000)
+    for node in (head, standby):
+        node.tell(head, head, standby)
+    assert head.ask("PUT", NAME, CONTENT) == head.ask("POST", NAME) == (200, b'{"copies": 1}')
+    head.wait_for_report("n2 lacks 1 archive")
+
+
+def test_a_worker_fetches_from_a_standby_while_nobody_leads(make: Make) -> None:
+    standby, hand = make(2, "scheduler"), make(11, "worker", key=KEY.worker_key)
+    (standby.files / NAME).write_bytes(CONTENT)
+    hand.tell(None, standby)
+    assert hand.ask("GET", NAME) == (200, CONTENT)
+    assert hand.ask("GET", "0" * 64)[0] == 503, "the next leader may have it"
+
+
+def test_a_download_fails_when_its_scheduler_is_gone_and_not_after_a_minute_of_silence(make: Make) -> None:
+    head, hand = cluster(make, 1, 1)
+    with (head.files / NAME).open("wb") as file:
+        file.truncate(1_000_000_000)
+    with ThreadPoolExecutor(1) as pool:
+        download = pool.submit(hand.ask, "GET", NAME)
+        (arriving,) = eventually(lambda: list(hand.files.glob("*.new")))
+        head.freeze()
+        sizes = [-1]
+
+        def has_stalled() -> bool:
+            sizes.append(arriving.stat().st_size)
+            return sizes[-1] == sizes[-2]
+
+        eventually(has_stalled)
+        hand.tell(None)
+        status, answer = download.result()
+    assert (status, b"no files can be sent to or from n1" in answer) == (503, True), answer
+
+
+def begin_upload(node: Node, number: int, size: int, user: str) -> socket.socket:
+    """A client that announces an archive, and sends nothing."""
+    client = socket.socket(socket.AF_UNIX)
+    client.connect(node.socket)
+    headers = f"Content-Length: {size}\r\nExpect: 100-continue\r\n{main.USER_HEADER}: {user}"
+    client.sendall(f"PUT /v1/files/{number:064} HTTP/1.1\r\nHost: x\r\n{headers}\r\n\r\n".encode())
+    return client
+
+
+def test_one_user_cannot_take_the_whole_store(make: Make) -> None:
+    head, _ = cluster(make, 1, 1, files_max=5 * len(CONTENT))
+    with ExitStack() as stack:
+        uploads = (stack.enter_context(begin_upload(head, number, len(CONTENT), "bob")) for number in range(5))
+        assert [int(upload.recv(100).split()[1]) for upload in uploads] == [100, 100, 100, 507, 507]
+        assert head.ask("PUT", NAME, CONTENT, **main.sender_headers(Sender("ana")))[0] == 200
+
+
+@pytest.mark.parametrize("successor", ["restarted", "standby", "late standby"])
+def test_a_share_stays_full_in_the_next_process_and_under_the_next_leader(make: Make, successor: str) -> None:
+    bob = main.sender_headers(Sender("bob"))
+    first, second = bytes([1]) * 500_000, bytes([2]) * 300_000
+    head, *standbys = cluster(make, 2 if successor == "standby" else 1, 0, files_max=1_000_000)
+    assert head.ask("PUT", named(first), first, **bob)[0] == 200
+    if successor == "late standby":
+        standbys.append(make(2, "scheduler", files_max=1_000_000))
+        standbys[0].tell(head, head)
+        eventually(lambda: standbys[0].has(first))
+    head.stop()
+    leader = standbys[0] if standbys else make(1, "scheduler", files_max=1_000_000)
+    leader.tell(leader)
+    eventually(lambda: leader.ask("PUT", named(first), first, **bob)[0] == 200)
+    status, answer = leader.ask("PUT", named(second), second, **bob)
+    assert (status, b"the share of bob" in answer) == (507, True)
+    assert leader.ask("PUT", named(second), second, **main.sender_headers(Sender("ana")))[0] == 200
+
+
+def test_slow_uploads_of_one_user_leave_connections_for_others(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(schedulers, "CALLS_MAX", main.UPLOADS_MAX + 1)
+    _, hand = cluster(make, 1, 1)
+    with ExitStack() as stack:
+        uploads = [stack.enter_context(begin_upload(hand, number, 1000, "bob")) for number in range(20)]
+        assert all(b" 100 " in upload.recv(100) for upload in uploads[: main.UPLOADS_MAX])
+        assert hand.ask("PUT", NAME, CONTENT, **TASK)[0] == 200
+
+
+def test_results_of_invented_owners_fill_only_a_quarter(make: Make) -> None:
+    (head,) = cluster(make, 1, 0, files_max=4_000_000)
+    statuses = []
+    for number in range(4):
+        content = bytes([number]) * 400_000
+        key = task_key(SECRET, f"invented{number}", "worker")
+        statuses.append(head.ask("PUT", named(content), content, Authorization=f"Bearer {key}")[0])
+    assert statuses == [200, 200, 507, 507]
+
+
+async def test_an_archive_is_counted_although_its_client_leaves_at_the_last_moment() -> None:
+    store, arrival, content = Mock(), Mock(), Mock(readany=AsyncMock(return_value=b""))
+    ended = asyncio.Event()
+    store.end.side_effect = lambda _: ended.set()
+    loop = asyncio.get_running_loop()
+    filling = asyncio.create_task(replication.Copies(store, Mock()).fill(arrival, content))
+    arrival.drop.side_effect = lambda: loop.call_soon_threadsafe(filling.cancel)
+    await asyncio.wait_for(ended.wait(), 20)
+
+
+def test_reading_an_archive_does_not_make_it_last(make: Make) -> None:
+    (head,) = cluster(make, 1, 0)
+    head.ask("PUT", NAME, CONTENT)
+    before_s = (head.files / NAME).stat().st_mtime
+    assert head.ask("GET", NAME)[0] == 200
+    assert (head.files / NAME).stat().st_mtime == before_s
+
+
+def test_the_key_of_a_task_only_stores_results(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Door, "admit", Mock(side_effect=Forbidden()))
+    (head,) = cluster(make, 1, 0)
+    own = task_key(SECRET, "ana", "scheduler")
+    forged = own.replace(b"ana".hex(), b"ben".hex())
+    for method, name, key, status in (
+        ("PUT", NAME, own, 200),
+        ("GET", NAME, own, 403),
+        ("DELETE", NAME, own, 403),
+        ("PUT", NAME, forged, 403),
+        ("PUT", NAME, task_key("guessed", "ana", "scheduler"), 403),
+    ):
+        body = CONTENT if method == "PUT" else None
+        assert head.ask(method, name, body, Authorization=f"Bearer {key}")[0] == status, (method, key)
+
+
+def test_a_result_stays_though_the_same_bytes_were_sent_before(make: Make) -> None:
+    head, hand = cluster(make, 1, 1)
+    hand.ask("PUT", NAME, CONTENT)
+    sent_s = (head.files / NAME).stat().st_mtime
+    assert hand.ask("PUT", NAME, CONTENT, **TASK)[0] == 200
+    assert (head.files / NAME).stat().st_mtime - sent_s > DAY_S
+
+
+def test_what_its_client_has_read_can_go(make: Make) -> None:
+    head, standby, hand = cluster(make, 2, 1)
+    hand.ask("PUT", NAME, CONTENT, **TASK)
+    assert hand.ask("DELETE", NAME)[0] == 200
+    assert (head.files / NAME).stat().st_mtime == 0, "the next purge removes it, unless an unfinished task names it"
+    assert (standby.files / NAME).stat().st_mtime == 0, "otherwise the leader would fetch it again"
+
+
+def test_a_refused_upload_says_why(make: Make) -> None:
+    head, hand = cluster(make, 1, 1, files_max=8_000_000)
+    for node in (head, hand):
+        status, answer = node.ask("PUT", "0" * 64, b"other bytes")
+        assert (status, json.loads(answer)["error"]["code"]) == (409, "conflict")
+    status, answer = hand.ask("PUT", NAME, CONTENT)
+    assert (status, json.loads(answer)["error"]["code"]) == (413, "too_large")
+    assert "allows 1 MiB" in json.loads(answer)["error"]["message"]
+    assert list(head.files.iterdir()) == []
+
+
+def test_requests_for_one_archive_share_one_download(make: Make) -> None:
+    head, hand = cluster(make, 1, 1, files_max=len(CONTENT) * 3 // 2)  # Two downloads at the same time have no room.
+    head.ask("PUT", NAME, CONTENT, **TASK)
+    with ThreadPoolExecutor(5) as pool:
+        assert list(pool.map(lambda _: hand.ask("GET", NAME, **TASK), range(5))) == [(200, CONTENT)] * 5
+
+
+# -- Attacks -----------------------------------------------------------------------------------------------------------
+
+
+def test_a_worker_key_reads_only_what_it_can_name(make: Make) -> None:
+    head, hand = cluster(make, 1, 1)
+    head.ask("PUT", NAME, CONTENT)
+    for method, name, status in (
+        ("GET", NAME, 200),
+        ("GET", "0" * 64, 404),
+        ("GET", "", 404),
+        ("DELETE", "0" * 64, 200),
+    ):
+        assert hand.ask(method, name, at=head)[0] == status, (method, name)
+
+
+def test_an_open_connection_is_refused_when_its_key_has_ended(
+    make: Make, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setattr(Keys, "valid", lambda keys, now_s: () if (tmp_path / "ended").exists() else (keys.current,))
+    head, hand = cluster(make, 1, 1)
+    with closing(HTTPConnection("files")) as connection:
+        connection.sock = hand.connect(head)
+        for status in (404, 403):
+            connection.request("GET", f"/v1/files/{NAME}")
+            with connection.getresponse() as answer:
+                assert answer.status == status
+                answer.read()
+            (tmp_path / "ended").touch()
+
+
+def test_a_damaged_copy_is_not_accepted(make: Make) -> None:
+    head, hand = cluster(make, 1, 1)
+    (head.files / NAME).write_bytes(CONTENT[:-1] + b"!")
+    assert hand.ask("GET", NAME, **TASK)[0] == 409
+    assert list(hand.files.iterdir()) == []
+
+
+def test_silent_connections_keep_nobody_out(make: Make) -> None:
+    head, hand = cluster(make, 1, 1)
+    with ExitStack() as silent:
+        for _ in range(HANDSHAKES_MAX + 10):
+            silent.enter_context(socket.create_connection(("127.0.0.1", head.port)))
+        assert hand.ask("PUT", NAME, CONTENT)[0] == 200
+
+
+def test_one_machine_has_a_limited_number_of_connections(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(main, "CONNECTIONS_MAX", 1)
+    head, hand = cluster(make, 1, 1)
+    with hand.connect(head) as silent:
+        with pytest.raises(ConnectionError):
+            hand.ask("HEAD", NAME, at=head)
+        silent.close()
+        eventually(lambda: is_served(hand, head))
+
+
+def is_served(node: Node, head: Node) -> bool:
+    with suppress(ConnectionError):
+        return node.ask("HEAD", "0" * 64, at=head)[0] == 404
+    return False
+
+
+def test_transfers_that_stop_are_given_up(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(replication, "SILENCE_S", 0.05)
+    monkeypatch.setattr(main, "CONNECTIONS_MAX", 1)
+    head, hand = cluster(make, 1, 1)
+    with hand.connect(head) as sender:
+        sender.sendall(f"PUT /v1/files/{NAME} HTTP/1.1\r\nHost: x\r\nContent-Length: 1000\r\n\r\nbegin".encode())
+        assert b" 408 " in sender.recv(1000)
+    assert list(head.files.iterdir()) == []
+    large = bytes(50_000_000)
+    (head.files / named(large)).write_bytes(large)
+    eventually(lambda: is_served(hand, head))
+    with hand.connect(head) as reader:
+        reader.sendall(f"GET /v1/files/{named(large)} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
+        assert b" 200 " in reader.recv(15)
+        eventually(lambda: is_served(hand, head))

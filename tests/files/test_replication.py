@@ -1,0 +1,114 @@
+"""The invariants of copies, with real file processes and random histories. The simulator does not have files.
+
+1. An answer never counts more copies than there are disks with the archive.
+2. When all schedulers are connected again, each gets every archive that is still on any disk, and knows its sender.
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from taskd.fileserver import replication
+from taskd.fileserver.blob_store import SENDER_SUFFIX, Sender, parse_sender
+from taskd.fileserver.main import sender_headers
+from tests.files.nodes import Node, named
+from tests.integration.cluster import eventually
+
+NODE_IDS = (1, 2, 3)
+STEPS = 25
+
+
+class History:
+    """Three schedulers, the faults that happen to them, and the archives that were sent."""
+
+    def __init__(self, home: Path, random: Random) -> None:
+        self._home = home
+        self._random = random
+        self._nodes = {node_id: Node(home, node_id, "scheduler") for node_id in NODE_IDS}
+        self._senders: dict[bytes, Sender] = {}  # by content
+        self._connect(list(NODE_IDS))
+
+    def close(self) -> None:
+        for node in self._nodes.values():
+            node.stop()
+
+    def step(self) -> None:
+        steps = (self._upload, self._upload, self._submit, self._submit, self._divide, self._restart, self._lose_disk)
+        self._random.choice(steps)()
+
+    def heal(self) -> None:
+        """Connect all schedulers, and check the second invariant."""
+        surviving = [content for content in self._senders if self._disks_with(content)]
+        self._connect(list(NODE_IDS))
+        for content in surviving:
+            eventually(lambda content=content: self._disks_with(content) == len(NODE_IDS))
+            for node in self._nodes.values():
+                text = (node.files / f"{named(content)}{SENDER_SUFFIX}").read_text()
+                assert parse_sender(text) == self._senders[content]
+
+    def _upload(self) -> None:
+        content = self._random.randbytes(100)
+        sender = self._senders[content] = Sender(self._random.choice(("ana", "bob")))
+        node = self._nodes[self._random.choice(self._connected)]
+        self._check(content, *node.ask("PUT", named(content), content, **sender_headers(sender)))
+
+    def _submit(self) -> None:
+        """The leader asks how many copies an old archive has, to decide whether a new task is `replicated`."""
+        if self._senders:
+            content = self._random.choice(list(self._senders))
+            self._check(content, *self._nodes[self._connected[0]].ask("POST", named(content)))
+
+    def _check(self, content: bytes, status: int, answer: bytes) -> None:
+        assert status in (200, 404, 503), answer
+        if status == 200:
+            assert 1 <= json.loads(answer)["copies"] <= self._disks_with(content)
+
+    def _divide(self) -> None:
+        self._connect(self._random.sample(NODE_IDS, self._random.randint(1, len(NODE_IDS))))
+
+    def _restart(self, *, loses_disk: bool = False) -> None:
+        """The others do not notice this: they keep the old port until the next division."""
+        node_id = self._random.choice(NODE_IDS)
+        self._nodes[node_id].stop()
+        if loses_disk:
+            shutil.rmtree(self._nodes[node_id].files)
+        self._nodes[node_id] = Node(self._home, node_id, "scheduler")
+        self._tell(node_id)
+
+    def _lose_disk(self) -> None:
+        self._restart(loses_disk=True)
+
+    def _connect(self, node_ids: list[int]) -> None:
+        """The first of these schedulers leads. Each of the others is alone."""
+        self._connected = node_ids
+        for node_id in NODE_IDS:
+            self._tell(node_id)
+
+    def _tell(self, node_id: int) -> None:
+        group = self._connected if node_id in self._connected else [node_id]
+        nodes = [self._nodes[each] for each in group]
+        self._nodes[node_id].tell(nodes[0], *nodes)
+
+    def _disks_with(self, content: bytes) -> int:
+        return sum(node.has(content) for node in self._nodes.values())
+
+
+@pytest.fixture(params=range(3))
+def history(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[History]:
+    monkeypatch.setattr(replication, "COMPARE_S", 0.2)
+    monkeypatch.setattr(replication, "COMPARE_AGAIN_S", 0.2)
+    with closing(History(tmp_path, Random(request.param))) as made:
+        yield made
+
+
+def test_copies_are_counted_truthfully_and_repaired(history: History) -> None:
+    for _ in range(STEPS):
+        history.step()
+    history.heal()

@@ -1,0 +1,184 @@
+"""What must hold when everything has been healed: one leader, all work ended, all stores equal, nothing left over."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from taskd.core.tasks.arrays import entry_id, family_of, is_array, is_entry, number_of, numbers_from
+from taskd.core.tasks.spec import TaskState
+from taskd.protocol.messages import TaskRow
+from tests.sim.rows import is_final, rank, spec_of
+from tests.sim.sweep_rules import array_of, was_cancelled
+from tests.sim.trace_format import short
+from tests.sim.violation import Violation
+
+if TYPE_CHECKING:
+    from tests.sim.host import Host
+    from tests.sim.world import World
+
+
+def unfinished(world: World) -> str:
+    """What is still to come, in words with the number of the invariant before them; empty where all is done."""
+    for check in (_processes, _leadership, _clients, _work, _leftovers, _stores):
+        if problem := check(world):
+            return problem
+    return ""
+
+
+def _processes(world: World) -> str:
+    for host in world.members:
+        if not host.is_up:
+            return f"9 {host.name} does not run"
+    return ""
+
+
+def _leadership(world: World) -> str:
+    lowest = min(world.schedulers, key=lambda host: host.node_id)
+    leaders = world.leaders()
+    if leaders != [lowest]:
+        names = ", ".join(host.name for host in leaders) or "nobody"
+        return f"9 {names} leads, and not {lowest.name}"
+    for host in world.members:
+        if (host.leader, host.term) != (lowest.leader, lowest.term):
+            return f"9 {host.name} follows {host.leader} under {host.term}, and {lowest.name} leads under {lowest.term}"
+    return ""
+
+
+def _clients(world: World) -> str:
+    return f"9 {world.clients.open_count} clients wait" if world.clients.open_count else ""
+
+
+def _work(world: World) -> str:
+    for host in world.schedulers:
+        if open_rows := [row for row in host.database.rows.values() if not is_final(row)]:
+            return _standing_still(host, open_rows)
+    for host in world.members:
+        if host.processes.running:
+            return f"2 {len(host.processes.running)} attempts run at {host.name}"
+        if host.processes.ended:
+            return f"6 {len(host.processes.ended)} ends wait for their worker at {host.name}"
+    return ""
+
+
+def _standing_still(host: Host, open_rows: list[TaskRow]) -> str:
+    """Of unfinished tasks the first that waits for no other one: a promise of its own where nothing is left to do."""
+    row = min(open_rows, key=lambda row: (row.state == TaskState.WAITING, is_array(row.id)))
+    invariant = "13" if row.state == TaskState.WAITING else "14" if is_array(row.id) else "2"
+    return f"{invariant} {short(row.id)} is {TaskState(row.state).name} at {host.name}"
+
+
+def _leftovers(world: World) -> str:
+    for host in world.members:
+        if count := host.relay.unanswered_count:
+            return f"9 {host.name} never answers {count} calls"
+        scheduler, worker = host.node.scheduler, host.node.worker
+        if scheduler is not None and not scheduler.outbox.is_idle:
+            return f"11 the outbox of {host.name} is not empty"
+        if worker is not None and (worker.unacknowledged_count or worker.waiting_count or worker.running_count):
+            return (
+                f"6 {host.name} has {worker.unacknowledged_count} outcomes to report, {worker.waiting_count} attempts "
+                f"waiting, {worker.running_count} running"
+            )
+        if host.commit is not None:
+            return f"11 {host.name} still writes"
+    return ""
+
+
+def _stores(world: World) -> str:
+    first, *others = world.schedulers
+    for other in others:
+        if text := _difference(first, other):
+            return "2 " + text
+    return ""
+
+
+def _difference(one: Host, other: Host) -> str:
+    ours, theirs = one.database.rows, other.database.rows
+    for task_id in sorted(ours.keys() | theirs.keys()):
+        mine, its = ours.get(task_id), theirs.get(task_id)
+        if mine != its:
+            what = " and ".join(
+                f"{host.name} has {row and TaskState(row.state).name}" for host, row in ((one, mine), (other, its))
+            )
+            return f"of {short(task_id)} {what}"
+    return ""
+
+
+def check_end(world: World) -> None:
+    """All is quiet: judge what has become of everything that was promised."""
+    referee = world.referee
+    rows = world.schedulers[0].database.rows
+    for task_id, durability in referee.accepted.items():
+        if task_id not in rows and task_id not in referee.purged and task_id not in referee.excused:
+            raise Violation("1", f"{short(task_id)} was accepted ({durability}) and is lost")
+    _check_nothing_is_merged(world)
+    may_be_purged = world.schedulers[0].settings.may_be_purged
+    for row in rows.values():
+        repeated = rows.get(spec_of(row.spec).retry_of)
+        if repeated is not None and may_be_purged(repeated.finished_s, world.utc_s):
+            repeated = None  # It is still here only because a task waits for it.
+        if row.id in referee.accepted and repeated is not None and repeated.retried_as < row.id:
+            raise Violation("1", f"{short(repeated.id)} does not know that {short(row.id)} repeats it")
+        if is_array(row.id):
+            _check_entries(world, row)
+    for task_id, (told, _) in referee.told.items():
+        kept = rows.get(task_id)
+        if kept is not None and rank(kept.state) < rank(told) and task_id not in referee.excused:
+            raise Violation(
+                "5", f"{short(task_id)} was {TaskState(told).name}, and ends as {TaskState(kept.state).name}"
+            )
+    for host in world.schedulers:
+        due = referee.sight(host).to_announce
+        if due and host.leader == host.node_id:
+            raise Violation("5", f"{host.name} has changed decisions that were told, and tells nobody: {list(due)}")
+    world.neighbours.check_end()
+    _check_memory(world)
+
+
+def _check_nothing_is_merged(world: World) -> None:
+    """The row of each accepted task is what its client submitted, and not another task with the same id."""
+    rows = world.schedulers[0].database.rows
+    for wish in world.clients.wishes:
+        for task in wish.tasks:
+            row = rows.get(task.id)
+            if row is not None and replace(spec_of(row.spec), job_number=0) != task.spec:
+                raise Violation("23", f"{short(task.id)} was merged with another task")
+
+
+def _check_entries(world: World, array: TaskRow) -> None:
+    """Each number has one row, unless the array was cancelled; and if the array succeeded, all its entries did."""
+    rows, referee = world.schedulers[0].database.rows, world.referee
+    spec = array_of(array)
+    numbers = set(numbers_from(spec, 0))
+    entries = {row.id: row for row in rows.values() if is_entry(row.id) and family_of(row.id) == family_of(array.id)}
+    if strange := [short(task_id) for task_id in entries if number_of(task_id) not in numbers]:
+        raise Violation("14", f"{', '.join(strange)} are entries that their array does not have")
+    if was_cancelled(array):
+        return
+    for number in numbers:
+        task_id = entry_id(array.id, number)
+        entry = entries.get(task_id)
+        if entry is None and task_id not in referee.purged and task_id not in referee.excused:
+            raise Violation("14", f"{short(task_id)} never came, and its array is {TaskState(array.state).name}")
+        if entry is not None and array.state == TaskState.SUCCEEDED != entry.state:
+            raise Violation("15", f"{short(array.id)} has succeeded, and {short(task_id)} has not")
+
+
+def _check_memory(world: World) -> None:
+    """Nothing is kept of work that has ended."""
+    for host in world.members:
+        scheduler, worker = host.node.scheduler, host.node.worker
+        if scheduler is not None:
+            leader = getattr(scheduler, "leader", scheduler)
+            if leader is not None:
+                if leader.holdings.tasks or leader.holdings.queue.waiting():
+                    raise Violation("11", f"{host.name} keeps tasks in memory")
+                for known in leader.roster:
+                    if known.assigned or any(known.used.values()):
+                        raise Violation("11", f"{host.name} thinks that {known.node_id} has work")
+        if worker is not None:
+            lists = (worker._room, worker._running, worker._unacknowledged, worker._unreported)
+            if any(lists) or any(worker._room._used.values()) or len(worker._limits):
+                raise Violation("11", f"worker {host.name} keeps attempts in memory")

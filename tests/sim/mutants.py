@@ -1,0 +1,1227 @@
+"""Planted bugs: each breaks one rule of the protocol, and the simulator has to notice within a few thousand seeds.
+
+A plant is a function that patches the core. Its docstring says which rule it breaks, as in the table of the documents.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from types import SimpleNamespace
+from typing import Any
+
+from msgspec.structs import replace
+
+from taskd.core import effects as fx
+from taskd.core import events as ev
+from taskd.core import scheduler as scheduler_module
+from taskd.core.context import Reign
+from taskd.core.deadlines import Deadlines
+from taskd.core.disk import metadata as named_module
+from taskd.core.disk.nodes import KnownNodes
+from taskd.core.disk.outbox import Continue, Outbox
+from taskd.core.disk.recent_changes import Recent
+from taskd.core.election import leadership as leadership_module
+from taskd.core.election.candidate import Takeover
+from taskd.core.election.election import Election
+from taskd.core.election.leadership import Leadership
+from taskd.core.election.quiesce import Pause
+from taskd.core.leader import dependencies as dependencies_module
+from taskd.core.leader import leader as leader_module
+from taskd.core.leader import placement_rules as rules_module
+from taskd.core.leader import worker_registry as roster_module
+from taskd.core.leader.array_counts import Families, Family
+from taskd.core.leader.arrays import Arrays
+from taskd.core.leader.at_most_once import Caution
+from taskd.core.leader.dependencies import Dependencies
+from taskd.core.leader.exclusion import Exclusions
+from taskd.core.leader.late_results import LateResults
+from taskd.core.leader.leader import Leader
+from taskd.core.leader.lifecycle import Ledger
+from taskd.core.leader.placement_rules import PlacementRules
+from taskd.core.leader.policy import Order
+from taskd.core.leader.reconcile import Adoption
+from taskd.core.leader.reservation import Reservation
+from taskd.core.leader.schedules import Schedules
+from taskd.core.replication import merge_rules as join_module
+from taskd.core.replication import merger as merger_module
+from taskd.core.replication import standby_tracker as standbys_module
+from taskd.core.replication.merger import Merger
+from taskd.core.replication.page_sender import _Stream
+from taskd.core.replication.standby import Stage, Standby
+from taskd.core.replication.standby_tracker import Standbys
+from taskd.core.scheduler import Scheduler
+from taskd.core.settings import SchedulerSettings
+from taskd.core.signing import Seal
+from taskd.core.tasks import scheduling_class as shape_module
+from taskd.core.tasks.access import refused_by
+from taskd.core.tasks.arrays import family_of, number_of
+from taskd.core.tasks.backlog import Backlog
+from taskd.core.tasks.class_queue import Line
+from taskd.core.tasks.ready_queue import ReadyQueue
+from taskd.core.tasks.schedule import ScheduledRun
+from taskd.core.tasks.scheduling_class import Shape
+from taskd.core.tasks.spec import Attempt, Outcome, TaskState, decode_record, encode
+from taskd.core.tasks.task import Task
+from taskd.core.worker import worker as worker_module
+from taskd.core.worker.run_queue import Place, Room
+from taskd.core.worker.worker import Worker
+from taskd.protocol import messages as msg
+from tests.sim import disk as disk_module
+from tests.sim.host import Host
+from tests.sim.schedules import Timetable
+from tests.sim.shared import SharedDatabase
+from tests.sim.work import Supervisor
+from tests.sim.world import World
+
+# Which function takes which event or message: a function that is replaced has to be replaced here as well.
+TABLES: tuple[dict[Any, Any], ...] = (
+    scheduler_module.ON_EVENT, scheduler_module.ON_MESSAGE, leadership_module.ON_EVENT, leadership_module.ON_MESSAGE,
+    leader_module.ON_CLIENT, leader_module.ON_WORKER, worker_module.ON_EVENT, worker_module.ON_MESSAGE,
+)  # fmt: skip
+
+
+class Patch:
+    """Changes that can be taken back."""
+
+    def __init__(self) -> None:
+        self._undo: list[tuple[Any, str, Any]] = []
+        self._tables = [dict(table) for table in TABLES]
+
+    def set(self, owner: Any, name: str, value: Any) -> None:
+        """Put something in the place of an attribute."""
+        before = vars(owner)[name]
+        self._undo.append((owner, name, before))
+        setattr(owner, name, value)
+        for table in TABLES:
+            table.update((kind, value) for kind, function in list(table.items()) if function is before)
+
+    def undo(self) -> None:
+        """All as it was."""
+        for owner, name, value in reversed(self._undo):
+            setattr(owner, name, value)
+        for table, before in zip(TABLES, self._tables, strict=True):
+            table.update(before)
+
+
+Plant = Callable[[Patch], None]
+PLANTS: dict[str, Plant] = {}
+
+
+def plant(function: Plant) -> Plant:
+    """Enter a bug."""
+    PLANTS[function.__name__] = function
+    return function
+
+
+@contextlib.contextmanager
+def planted(name: str) -> Iterator[None]:
+    """The core with one bug in it."""
+    patch = Patch()
+    try:
+        PLANTS[name](patch)
+        yield
+    finally:
+        patch.undo()
+
+
+def _nothing(*_arguments: Any, **_options: Any) -> None:
+    """Does not do what it should."""
+
+
+def _early(patch: Patch, is_early: Callable[[fx.Effect], bool]) -> None:
+    """Let some effects leave before the rows that they promise."""
+    release = Outbox.release
+
+    def eager(outbox: Outbox) -> list[fx.Effect]:
+        early = [effect for effect in outbox._open.effects if is_early(effect)]
+        outbox._open.effects = [effect for effect in outbox._open.effects if not is_early(effect)]
+        return [*outbox._answered(early, is_copied=False), *release(outbox)]
+
+    patch.set(Outbox, "release", eager)
+
+
+# -- Persist, then acknowledge -----------------------------------------------------------------------------------------
+
+
+@plant
+def accepts_before_the_commit(patch: Patch) -> None:
+    """A client is answered before its tasks are durable."""
+    _early(patch, lambda effect: isinstance(effect, fx.Reply))
+
+
+@plant
+def trusts_an_old_look(patch: Patch) -> None:
+    """A task that was accepted, ran and ended while the store was asked for it is accepted again."""
+    accept = Ledger.accept
+
+    def careless(ledger: Ledger, new: ev.NewTask, now_s: float) -> bool:
+        blind = Patch()
+        blind.set(Recent, "is_outdated", lambda recent, task_id, row: False)
+        try:
+            return accept(ledger, new, now_s)
+        finally:
+            blind.undo()
+
+    patch.set(Ledger, "accept", careless)
+
+
+@plant
+def forgets_changes_during_a_read(patch: Patch) -> None:
+    """The same, because so many others have changed since the store was asked."""
+    patch.set(Recent, "begin_read", lambda recent: 0)
+    patch.set(Recent, "end_read", _nothing)
+
+
+@plant
+def deposes_leaders_that_it_cannot_hear(patch: Patch) -> None:
+    """A scheduler takes the lead of a shared database although that shows that the leader lives."""
+    patch.set(Election, "show_sign", _nothing)
+
+
+@plant
+def writes_without_a_fence(patch: Patch) -> None:
+    """A shared database takes commits of a leader after another one has taken the lead."""
+    patch.set(SharedDatabase, "fence", _nothing)
+
+
+@plant
+def forgets_what_a_shared_database_may_lose(patch: Patch) -> None:
+    """A shared database goes back to an earlier state, and its leader does not write its last commits again."""
+    patch.set(SharedDatabase, "resend", _nothing)
+
+
+@plant
+def forgets_the_rest_of_a_list(patch: Patch) -> None:
+    """Of a list that comes in parts the first is taken, and all are answered."""
+    take = Leader.on_submitted
+
+    def hasty(leader: Leader, event: ev.Submitted, now: float) -> None:
+        is_later_part = ("list", event.list_id) in leader.admission.promised
+        take(leader, ev.Submitted(event.call, [], event.rest, None, event.list_id) if is_later_part else event, now)
+
+    patch.set(Leader, "on_submitted", hasty)
+
+
+@plant
+def acknowledges_results_before_the_commit(patch: Patch) -> None:
+    """A worker is told to forget an outcome before it is durable."""
+    _early(patch, lambda effect: isinstance(effect, fx.Send) and isinstance(effect.message, msg.Acknowledged))
+
+
+@plant
+def hands_out_before_the_commit(patch: Patch) -> None:
+    """An attempt leaves for its worker before its token is durable."""
+    _early(patch, lambda effect: isinstance(effect, fx.Send) and isinstance(effect.message, msg.Run))
+
+
+@plant
+def announces_before_the_commit(patch: Patch) -> None:
+    """Waiters hear of a result before it is durable."""
+    next_commit = Outbox._next_commit
+
+    def eager(outbox: Outbox) -> fx.Commit:
+        commit = next_commit(outbox)
+        batch = outbox._in_flight
+        assert batch is not None
+        early = [effect for effect in batch.effects if isinstance(effect, fx.Announce)]
+        batch.effects = [effect for effect in batch.effects if not isinstance(effect, fx.Announce)]
+        outbox._open.effects += early
+        return commit
+
+    patch.set(Outbox, "_next_commit", eager)
+    _early(patch, lambda effect: isinstance(effect, fx.Announce))
+    release = Outbox.release
+
+    def at_once(outbox: Outbox) -> list[fx.Effect]:
+        released = release(outbox)
+        early = [effect for effect in outbox._open.effects if isinstance(effect, fx.Announce)]
+        outbox._open.effects = [effect for effect in outbox._open.effects if not isinstance(effect, fx.Announce)]
+        return released + early
+
+    patch.set(Outbox, "release", at_once)
+
+
+@plant
+def waits_for_no_standby(patch: Patch) -> None:
+    """Promises leave when the leader alone has what they promise, although a standby is in sync."""
+    patch.set(Standbys, "_check_copies", _nothing)
+
+
+@plant
+def waits_long_for_a_dead_standby(patch: Patch) -> None:
+    """The last standby's process dies, and everything waits for it as if it were only silent."""
+    patch.set(SchedulerSettings, "lost_standby_wait_s", SchedulerSettings.copy_wait_s)
+
+
+@plant
+def says_replicated_without_a_copy(patch: Patch) -> None:
+    """Every accepted task is called replicated."""
+    answered = Outbox._answered
+    patch.set(Outbox, "_answered", lambda outbox, effects, is_copied: answered(outbox, effects, is_copied=True))
+
+
+@plant
+def accepts_alone_against_the_settings(patch: Patch) -> None:
+    """min_replicas asks for a copy, and tasks are accepted without one."""
+    patch.set(Scheduler, "lacks_copies", False)
+    answered = Outbox._answered
+
+    def careless(outbox: Outbox, effects: list[fx.Effect], is_copied: bool) -> list[fx.Effect]:
+        outbox.refuses_local = False
+        return answered(outbox, effects, is_copied=is_copied)
+
+    patch.set(Outbox, "_answered", careless)
+
+
+@plant
+def goes_on_after_a_failed_commit(patch: Patch) -> None:
+    """A commit fails, and its effects happen as if it had not."""
+
+    def forgiving(scheduler: Scheduler, event: ev.CommitFailed, now: float) -> None:
+        scheduler.on_committed(ev.Committed(event.seq), now)
+
+    patch.set(Scheduler, "on_commit_failed", forgiving)
+
+
+@plant
+def standby_answers_before_its_commit(patch: Patch) -> None:
+    """A standby says that it has a copy which is not on its disk yet."""
+
+    def at_once(standby: Standby, message: msg.PageTaken | msg.Replicated) -> None:
+        standby._outbox.at_once(fx.Send(message.term.node_id, message))
+
+    patch.set(Standby, "_answer", at_once)
+
+
+@plant
+def standby_answers_while_it_catches_up(patch: Patch) -> None:
+    """A standby acknowledges commits although it lacks earlier ones."""
+    replicate = Standby.replicate
+
+    def eager(standby: Standby, sender: int, message: msg.Replicate, now: float) -> None:
+        replicate(standby, sender, message, now)
+        if standby.stage is Stage.CATCHING_UP and message.is_last and standby._is_of_leader(sender, message.term):
+            standby._answer(msg.Replicated(message.term, message.lsn))
+
+    patch.set(Standby, "replicate", eager)
+
+
+# -- What has been seen ------------------------------------------------------------------------------------------------
+
+
+@plant
+def sees_with_the_first_page(patch: Patch) -> None:
+    """A standby counts everything as seen when the first page has come: a gap."""
+    take_page = Standby.page
+
+    def hasty(standby: Standby, sender: int, page: msg.Page, now: float) -> None:
+        if standby._is_of_leader(sender, page.term):
+            standby._outbox.see(page.seen)
+        take_page(standby, sender, page, now)
+
+    patch.set(Standby, "page", hasty)
+
+
+@plant
+def leaves_out_the_last_row_of_a_page(patch: Patch) -> None:
+    """A page is a row short."""
+    take_rows = _Stream.take_rows
+
+    def short(stream: _Stream) -> tuple[msg.TaskRow, ...]:
+        rows = take_rows(stream)
+        return rows[:-1] if len(rows) > 1 else rows
+
+    patch.set(_Stream, "take_rows", short)
+
+
+@plant
+def remembers_nothing_recent(patch: Patch) -> None:
+    """Whoever lacks a little is told that it lacks nothing."""
+    beyond = Recent.beyond
+    patch.set(Recent, "beyond", lambda recent, theirs, ours: [] if beyond(recent, theirs, ours) is not None else None)
+
+
+@plant
+def streams_half_of_a_commit(patch: Patch) -> None:
+    """Standbys get one row less than a commit has."""
+    parts = standbys_module._parts
+
+    def half(term: msg.Term, commit: fx.Commit, lsn: int) -> list[msg.Replicate]:
+        updated = commit.updated[:-1] if len(commit.updated) > 1 else commit.updated
+        return parts(term, fx.Commit(commit.seq, commit.term, commit.inserted, updated, commit.nodes), lsn)
+
+    patch.set(standbys_module, "_parts", half)
+
+
+@plant
+def streams_no_purges(patch: Patch) -> None:
+    """Standbys are not told what was purged."""
+    parts = standbys_module._parts
+
+    def keeping(term: msg.Term, commit: fx.Commit, lsn: int) -> list[msg.Replicate]:
+        return [
+            msg.Replicate(part.term, part.lsn, part.rows, part.nodes, (), part.seen, part.is_last)
+            for part in parts(term, commit, lsn)
+        ]
+
+    patch.set(standbys_module, "_parts", keeping)
+
+
+@plant
+def standby_purges_by_itself(patch: Patch) -> None:
+    """A standby removes finished tasks without the leader's word."""
+    replicate = Standby.replicate
+
+    def tidy(standby: Standby, sender: int, message: msg.Replicate, now: float) -> None:
+        replicate(standby, sender, message, now)
+        standby._outbox.purge([row.id for row in message.rows if row.finished_s])
+
+    patch.set(Standby, "replicate", tidy)
+
+
+@plant
+def purges_at_once(patch: Patch) -> None:
+    """Finished tasks are removed before their time."""
+    ask = Leader._purge
+
+    def hasty(leader: Leader, now: float) -> None:
+        reign, utc = leader.reign, leader.reign.utc
+        reign.utc = lambda now: utc(now) + reign.settings.finished_age_max_s
+        ask(leader, now)
+        reign.utc = utc
+
+    patch.set(Leader, "_purge", hasty)
+
+
+@plant
+def takes_purged_rows_back(patch: Patch) -> None:
+    """A task that was purged comes back from a scheduler that missed it."""
+    merge = Merger._merge
+
+    def generous(merger: Merger, row: msg.TaskRow, mine: msg.TaskRow | None, *rest: Any) -> None:
+        if mine is None:
+            merger._write(row, None, rest[-1])
+        else:
+            merge(merger, row, mine, *rest)
+
+    patch.set(Merger, "_merge", generous)
+
+
+@plant
+def passes_on_no_purge_that_it_had_nothing_of(patch: Patch) -> None:
+    """A leader that is told of a purge of tasks which it never had does not have its standbys follow that."""
+    patch.set(Outbox, "remember_purge", _nothing)
+
+
+@plant
+def keeps_purged_tasks_that_became_ready(patch: Patch) -> None:
+    """A task that was purged elsewhere stays, and runs again, if it has become ready here since."""
+    patch.set(merger_module, "_was_purged", lambda row, theirs: theirs.covers(row.dot))
+
+
+# -- Joining -----------------------------------------------------------------------------------------------------------
+
+
+@plant
+def the_newer_row_wins(patch: Patch) -> None:
+    """Histories are overwritten instead of joined."""
+
+    def overwrite(merger: Merger, row: msg.TaskRow, mine: msg.TaskRow | None, theirs: Any, now: float) -> None:
+        if mine is None or row.dot.rank() > mine.dot.rank():
+            merger._write(row, mine, now)
+
+    patch.set(Merger, "_merge", overwrite)
+
+
+@plant
+def the_lesser_decision_wins(patch: Patch) -> None:
+    """The join takes the weaker of two decisions."""
+    ranks = join_module._RANK
+    patch.set(join_module, "_RANK", {state: -rank for state, rank in ranks.items()})
+
+
+@plant
+def a_lost_attempt_beats_its_result(patch: Patch) -> None:
+    """The join believes the leader that gave an attempt up, and not the worker that ended it."""
+    progress = join_module._progress
+
+    def backwards(attempt: Attempt) -> tuple[object, ...]:
+        stage, *rest = progress(attempt)
+        return (3 if attempt.outcome is Outcome.LOST else stage, *rest)
+
+    patch.set(join_module, "_progress", backwards)
+
+
+@plant
+def forgets_the_wish_to_cancel(patch: Patch) -> None:
+    """The join drops it."""
+    join = join_module.join
+
+    def forgetful(mine: msg.TaskRow, theirs: msg.TaskRow, dot: msg.Dot) -> msg.TaskRow:
+        joined = join(mine, theirs, dot)
+        return replace(joined, record=encode(replace(decode_record(joined.record), cancel_wanted=False)))
+
+    patch.set(merger_module, "join", forgetful)
+
+
+@plant
+def forgets_retries(patch: Patch) -> None:
+    """The join takes one side's word for whether a task was retried."""
+    join = join_module.join
+
+    def forgetful(mine: msg.TaskRow, theirs: msg.TaskRow, dot: msg.Dot) -> msg.TaskRow:
+        return replace(join(mine, theirs, dot), retried_as=min(mine.retried_as, theirs.retried_as))
+
+    patch.set(merger_module, "join", forgetful)
+
+
+@plant
+def keeps_the_old_dot_after_a_join(patch: Patch) -> None:
+    """A joined row is not stamped anew, so that others take it for the row they have."""
+    join, adopt = join_module.join, Adoption.adopt
+    patch.set(merger_module, "join", lambda mine, theirs, dot: join(mine, theirs, mine.dot))
+
+    def quiet(adoption: Adoption, row: msg.TaskRow, mine: msg.TaskRow | None, now: float) -> None:
+        adopt(adoption, row, mine, now)
+        adoption._outbox._open.updated.pop(row.id, None)
+
+    patch.set(Adoption, "adopt", quiet)
+
+
+@plant
+def supersedes_without_a_word(patch: Patch) -> None:
+    """A result that was told is replaced, and nobody is told of that."""
+    then = Outbox.then
+    replaced: set[bytes] = set()
+
+    def quiet(outbox: Outbox, effect: fx.Effect) -> None:
+        if isinstance(effect, fx.Superseded):
+            replaced.add(effect.id)
+        else:
+            then(outbox, effect)
+
+    patch.set(Outbox, "then", quiet)
+    next_commit = Outbox._next_commit
+
+    def silent(outbox: Outbox) -> fx.Commit:
+        commit = next_commit(outbox)
+        batch = outbox._in_flight
+        assert batch is not None
+        for effect in batch.effects:
+            if isinstance(effect, fx.Announce):
+                effect.changes[:] = [change for change in effect.changes if change.id not in replaced]
+        return commit
+
+    patch.set(Outbox, "_next_commit", silent)
+
+
+# -- Leadership --------------------------------------------------------------------------------------------------------
+
+
+@plant
+def claims_a_used_epoch(patch: Patch) -> None:
+    """A new term has the epoch of the last one."""
+
+    def again(election: Election) -> msg.Term:
+        epoch = election.greatest.epoch if election.greatest is not None else 1
+        election.greatest = msg.Term(epoch, election.node.node_id, election.node.boot)
+        return election.greatest
+
+    patch.set(Election, "next_term", again)
+
+
+@plant
+def learns_no_epoch_of_others(patch: Patch) -> None:
+    """What others lead under is not remembered: two leaders under one epoch."""
+    patch.set(Election, "learn", _nothing)
+
+
+@plant
+def claims_while_a_peer_hears_a_leader(patch: Patch) -> None:
+    """A scheduler that lost its leader claims although others still follow it."""
+    patch.set(
+        Election, "_is_in_the_way",
+        lambda election, peer, now: peer.is_scheduler and peer.may_lead and peer.info.node_id < election.node.node_id,
+    )  # fmt: skip
+
+
+@plant
+def claims_over_a_lower_id(patch: Patch) -> None:
+    """Whoever is first leads."""
+    patch.set(
+        Election, "_is_in_the_way",
+        lambda election, peer, now: (not peer.has_spoken and now < peer.speaks_until)
+        or (peer.says is not None and peer.says.node_id != election.node.node_id),
+    )  # fmt: skip
+
+
+@plant
+def takes_over_without_asking(patch: Patch) -> None:
+    """A claimer does not ask the live schedulers for what it lacks."""
+    patch.set(Takeover, "ask", _nothing)
+
+
+@plant
+def claims_before_the_term_is_durable(patch: Patch) -> None:
+    """Others are asked under a term that a crash would forget."""
+    _early(patch, lambda effect: isinstance(effect, fx.Send) and isinstance(effect.message, msg.Claim))
+
+
+@plant
+def answers_a_claim_before_the_term_is_durable(patch: Patch) -> None:
+    """A scheduler gives its rows to a claimer under a term that a crash would forget."""
+    patch.set(Outbox, "is_durable", property(lambda outbox: True))
+
+
+@plant
+def does_not_step_down(patch: Patch) -> None:
+    """A leader that hears a greater term goes on."""
+    patch.set(Leadership, "_step_down", _nothing)
+
+
+@plant
+def never_hands_over(patch: Patch) -> None:
+    """The lowest id never leads again."""
+    patch.set(Standbys, "hand_over_to", lambda standbys, now: None)
+
+
+@plant
+def drops_what_came_during_a_hand_over(patch: Patch) -> None:
+    """What waits while a leader may not decide is forgotten."""
+    patch.set(Pause, "defer", _nothing)
+
+
+@plant
+def hands_over_before_all_is_copied(patch: Patch) -> None:
+    """The heir is told to lead while it lacks the last commits."""
+    patch.set(Standbys, "is_level", lambda standbys, node_id: True)
+    patch.set(Outbox, "is_idle", property(lambda outbox: True))
+
+
+# -- Work --------------------------------------------------------------------------------------------------------------
+
+
+@plant
+def mints_a_token_twice(patch: Patch) -> None:
+    """All attempts of a reign have the same number of commit."""
+    begin = Ledger.begin
+
+    def again(ledger: Ledger, task: Any, worker: int, now_s: float) -> msg.AttemptKey:
+        lsn, ledger._outbox.lsn = ledger._outbox.lsn, 1
+        key = begin(ledger, task, worker, now_s)
+        ledger._outbox.lsn = lsn
+        return key
+
+    patch.set(Ledger, "begin", again)
+
+
+@plant
+def believes_attempts_without_a_seal(patch: Patch) -> None:
+    """Whoever names an attempt is taken for the worker that it was given to."""
+
+    def current(ledger: Ledger, key: msg.AttemptKey) -> Task | None:
+        task = ledger.tasks.get(key.task_id)
+        return task if task is not None and task.key is not None and task.key.unsealed == key.unsealed else None
+
+    patch.set(Ledger, "current", current)
+    patch.set(Seal, "holds_attempt", lambda seal, key: True)
+
+
+@plant
+def does_not_reconcile(patch: Patch) -> None:
+    """Attempts that a worker does not hold any more stay open."""
+    on_register = Leader.on_register
+
+    def trusting(leader: Leader, sender: int, message: msg.Register, now: float) -> None:
+        worker = leader.roster.get(sender)
+        held = tuple(task.key for task in worker.assigned.values() if task.key) if worker is not None else ()
+        message = msg.Register(message.offer, held, message.unacknowledged, message.term)
+        on_register(leader, sender, message, now)
+
+    patch.set(Leader, "on_register", trusting)
+    patch.set(Leader, "on_inventory", _nothing)
+
+
+@plant
+def forgets_the_worker_outbox(patch: Patch) -> None:
+    """A worker that starts again does not report what its last process had to say."""
+    on_journal_loaded = Worker.on_journal_loaded
+
+    def forgetful(worker: Worker, event: ev.JournalLoaded, now: float) -> None:
+        on_journal_loaded(worker, ev.JournalLoaded(event.term, event.interrupted, []), now)
+
+    patch.set(Worker, "on_journal_loaded", forgetful)
+
+
+@plant
+def reports_only_once(patch: Patch) -> None:
+    """A worker does not send an outcome again that no leader acknowledged."""
+    patch.set(Worker, "_send_again", _nothing)
+    on_registered = Worker.on_registered
+
+    def quiet(worker: Worker, sender: int, message: msg.Registered, now: float) -> None:
+        kept, worker._unacknowledged = worker._unacknowledged, {}
+        on_registered(worker, sender, message, now)
+        worker._unacknowledged = kept
+
+    patch.set(Worker, "on_registered", quiet)
+
+
+@plant
+def obeys_a_lower_term(patch: Patch) -> None:
+    """A worker follows whoever spoke last."""
+    on_leading = Worker.on_leading
+
+    def obedient(worker: Worker, sender: int, message: msg.Leading, now: float) -> None:
+        if message.term is not None and message.term != worker.term:
+            worker.term = None
+        on_leading(worker, sender, message, now)
+
+    patch.set(Worker, "on_leading", obedient)
+
+
+@plant
+def throws_late_successes_away(patch: Patch) -> None:
+    """The success of an attempt that was given up is acknowledged and forgotten."""
+
+    def careless(late: LateResults, sender: int, ended: list[msg.AttemptEnded], *_rest: Any) -> None:
+        late._acknowledged[sender] += [it.key for it in ended]
+
+    patch.set(LateResults, "take", careless)
+
+
+@plant
+def cancels_while_it_runs(patch: Patch) -> None:
+    """A task is called cancelled with an attempt still open."""
+
+    def hasty(ledger: Ledger, task: Any, now_s: float) -> None:
+        if not task.record.cancel_wanted:
+            task.record.cancel_wanted = True
+            if task.key is not None:
+                ledger.holdings.move(task, TaskState.CANCELLING, now_s)
+            ledger.finish(task, TaskState.CANCELLED, now_s)
+
+    patch.set(Ledger, "cancel", hasty)
+
+
+@plant
+def runs_again_what_must_not(patch: Patch) -> None:
+    """A lost task is queued again although on_lost is fail."""
+    lose = Ledger.lose
+
+    def generous(ledger: Ledger, task: Any, reason: str, cause: str, now_s: float) -> None:
+        if task.spec.on_lost != "fail" or task.record.cancel_wanted:
+            return lose(ledger, task, reason, cause, now_s)
+        task.record.attempts[-1].ended_s = now_s
+        ledger._close(task, task.record.attempts[-1], Outcome.LOST)
+        return ledger._requeue(task, now_s)
+
+    patch.set(Ledger, "lose", generous)
+
+
+@plant
+def runs_what_another_may_have_run(patch: Patch) -> None:
+    """A scheduler that was down leads, and at once runs tasks again that must not run twice."""
+    patch.set(Caution, "_keep_back", _nothing)
+
+
+@plant
+def begins_before_its_time(patch: Patch) -> None:
+    """not_before is not looked at."""
+    accept = Ledger.accept
+
+    def hasty(ledger: Ledger, new: ev.NewTask, now_s: float) -> bool:
+        return accept(ledger, new, max(now_s, new.spec.not_before_s))
+
+    patch.set(Ledger, "accept", hasty)
+
+
+@plant
+def wakes_nobody_when_a_read_is_done(patch: Patch) -> None:
+    """What should go on inside the core after a commit does not."""
+    committed = Outbox.committed
+    count = [0]
+
+    def lossy(outbox: Outbox, seq: int) -> list[fx.Effect]:
+        effects = committed(outbox, seq)
+        count[0] += 1
+        return [it for it in effects if not isinstance(it, Continue)] if count[0] % 7 == 0 else effects
+
+    patch.set(Outbox, "committed", lossy)
+
+
+# -- Tasks outlive their worker ----------------------------------------------------------------------------------------
+
+
+@plant
+def registers_before_it_knows_what_is_held(patch: Patch) -> None:
+    """A worker registers before its supervisor has told it what still runs."""
+    on_journal_loaded = Worker.on_journal_loaded
+
+    def hasty(worker: Worker, event: ev.JournalLoaded, now: float) -> None:
+        on_journal_loaded(worker, replace(event, interrupted=[], held=[]), now)
+
+    patch.set(Worker, "on_journal_loaded", hasty)
+
+
+@plant
+def leaves_the_time_limit_of_a_call_to_a_shim(patch: Patch) -> None:
+    """The worker keeps no time limit, although only commands have a shim that does."""
+    on_progressed = Worker.on_progressed
+
+    def forgetful(worker: Worker, event: ev.Progressed, now: float) -> None:
+        on_progressed(worker, event, now)
+        for started in event.started:
+            worker._limits.clear(("timeout", started.key))
+
+    patch.set(Worker, "on_progressed", forgetful)
+
+
+@plant
+def counts_held_tasks_as_free_room(patch: Patch) -> None:
+    """What runs since before the worker's start takes no room."""
+    patch.set(Room, "resume", lambda room, spec: Place({}, 0))
+
+
+@plant
+def takes_stop_for_restart(patch: Patch) -> None:
+    """A worker is stopped, and its tasks run on."""
+    on_stop_wanted = Worker.on_stop_wanted
+
+    def careless(worker: Worker, event: ev.StopWanted, now: float) -> None:
+        on_stop_wanted(worker, replace(event, keeps_tasks=True), now)
+
+    patch.set(Worker, "on_stop_wanted", careless)
+
+
+@plant
+def takes_restart_for_stop(patch: Patch) -> None:
+    """A worker is restarted, and ends its tasks."""
+    on_stop_wanted = Worker.on_stop_wanted
+
+    def careless(worker: Worker, event: ev.StopWanted, now: float) -> None:
+        on_stop_wanted(worker, replace(event, keeps_tasks=False), now)
+
+    patch.set(Worker, "on_stop_wanted", careless)
+
+
+@plant
+def ends_tasks_when_no_leader_was_found(patch: Patch) -> None:
+    """The service manager gives a start up that finds no leader, and the worker ends its tasks."""
+    patch.set(Host, "_keeps_tasks_at_term", lambda host: False)
+
+
+@plant
+def says_goodbye_at_a_restart(patch: Patch) -> None:
+    """A worker that is about to come back with its tasks says goodbye."""
+    patch.set(Host, "_may_say_goodbye", lambda host: True)
+
+
+@plant
+def forgets_an_end_when_it_is_sent(patch: Patch) -> None:
+    """A supervisor forgets how a task ended before the worker has written it down."""
+    progressed = Supervisor._progressed
+
+    def forgetful(supervisor: Supervisor, started: list[msg.AttemptStarted], ended: list[msg.AttemptEnded]) -> None:
+        progressed(supervisor, started, ended)
+        supervisor.take(it.key for it in ended)
+
+    patch.set(Supervisor, "_progressed", forgetful)
+
+
+@plant
+def adopts_attempts_of_another_worker(patch: Patch) -> None:
+    """A supervisor gives a worker what another one has left there."""
+    patch.set(Supervisor, "connect", lambda supervisor, host: setattr(supervisor, "_host", host))
+
+
+@plant
+def waits_5_s_for_a_long_task_after_a_change_of_leaders(patch: Patch) -> None:
+    """A new leader has no more patience with attempts that have run for long."""
+    begin = Leader.begin
+
+    def hasty(leader: Leader, others: list[msg.NodeInfo], now: float, *, is_behind: bool) -> None:
+        begin(leader, others, now, is_behind=is_behind)
+        leader._patience = Deadlines()
+
+    patch.set(Leader, "begin", hasty)
+
+
+# -- Arrays and chains -------------------------------------------------------------------------------------------------
+
+
+@plant
+def ends_without_counting(patch: Patch) -> None:
+    """An array ends when its last entries have ended, though other numbers may never have got a row."""
+
+    def hasty(arrays: Arrays, family: Family, array: Task, _event: ev.EntriesRead, now: float) -> None:
+        if not family.open:
+            arrays._finish(family, array, now)
+
+    patch.set(Arrays, "_count", hasty)
+
+
+@plant
+def begins_again_at_one(patch: Patch) -> None:
+    """A new leader writes the entries of an array again, from the first one on."""
+    found_last = Arrays._found_last
+
+    def forgetful(arrays: Arrays, family: Family, array: Task, event: ev.EntriesRead, now: float) -> None:
+        found_last(arrays, family, array, ev.EntriesRead(event.call, event.counts, None), now)
+
+    patch.set(Arrays, "_found_last", forgetful)
+
+
+@plant
+def drops_results_of_entries_to_come(patch: Patch) -> None:
+    """The result of an entry that only another leader has written counts as that of a purged task."""
+    patch.set(Arrays, "write_absent", _nothing)
+
+
+@plant
+def purges_entries_of_open_arrays(patch: Patch) -> None:
+    """Entries are purged by their own age, though their array goes on."""
+
+    def by_age(rows: Mapping[bytes, msg.TaskRow], before_s: float, after: bytes) -> list[bytes]:
+        return sorted(row.id for row in rows.values() if row.id > after and 0 < row.finished_s < before_s)
+
+    patch.set(disk_module, "old_ids", by_age)
+
+
+@plant
+def misses_ends_that_come_by_merge(patch: Patch) -> None:
+    """An entry that ended at another leader counts as open, and its array stands still."""
+    leave = Families.leave
+
+    def forgetful(families: Families, task_id: bytes, state: TaskState) -> None:
+        leave(families, task_id, state)
+        families.stir(family_of(task_id)).open.add(number_of(task_id))
+
+    patch.set(Families, "leave", forgetful)
+
+
+@plant
+def fills_the_window_after_cancel(patch: Patch) -> None:
+    """An array that was cancelled gets more entries."""
+    end_early = Arrays._end_early
+
+    def busy(arrays: Arrays, family: Family, array: Task, now: float) -> None:
+        end_early(arrays, family, array, now)
+        if family.array is not None and family.numbers is not None and (number := family.next()) is not None:
+            family.take(number)
+            arrays._write(family, array, number, now)
+
+    patch.set(Arrays, "_end_early", busy)
+
+
+@plant
+def releases_after_a_failure(patch: Patch) -> None:
+    """A task that needs the success of another one runs when that has failed."""
+    patch.set(dependencies_module, "_ENDINGS", {})
+
+
+@plant
+def forgets_conditions_at_take_over(patch: Patch) -> None:
+    """A new leader does not know what tasks wait for."""
+    load = Leader.load
+
+    def forgetful(leader: Leader, backlog: Backlog, now: float) -> None:
+        load(leader, replace(backlog, dependents=[]), now)
+
+    patch.set(Leader, "load", forgetful)
+
+
+@plant
+def judges_upstreams_while_merging(patch: Patch) -> None:
+    """A task that is not here yet counts as gone, and whatever waits for it is cancelled."""
+    found = Dependencies._found
+    standbys: Any = SimpleNamespace(is_all_here=lambda now: True)
+
+    def hasty(dependencies: Dependencies, ids: list[bytes], event: ev.StatesRead, now: float) -> None:
+        dependencies._standbys = standbys
+        found(dependencies, ids, event, now)
+
+    patch.set(Dependencies, "_found", hasty)
+
+
+@plant
+def queues_waiting_tasks_in_a_join(patch: Patch) -> None:
+    """The join takes a task that waits for others for one that waits for a worker."""
+    open_state = join_module._open_state
+
+    def eager(*arguments: Any) -> TaskState:
+        state = open_state(*arguments)
+        return TaskState.QUEUED if state is TaskState.WAITING else state
+
+    patch.set(join_module, "_open_state", eager)
+
+
+# -- Bugs that there once were -----------------------------------------------------------------------------------------
+
+
+@plant
+def forgets_rows_that_came_alone(patch: Patch) -> None:
+    """Rows that came without what belongs to them are not remembered as such, and never reach another scheduler."""
+    patch.set(Outbox, "expect_strays", _nothing)
+
+
+@plant
+def loses_the_page_after_a_late_one(patch: Patch) -> None:
+    """A page of waiting tasks that comes late takes the next one, which is still being read, for its own."""
+
+    arrived = Line.arrived
+
+    def careless(line: Line, page: list[bytes], tasks: list[Any]) -> list[Any]:
+        came = arrived(line, page, tasks)
+        line._coming.clear()
+        return came
+
+    patch.set(Line, "arrived", careless)
+
+
+@plant
+def takes_a_drained_scheduler_for_a_worker(patch: Patch) -> None:
+    """Of a node of both roles that is away, draining the worker forgets that it is a scheduler."""
+
+    def careless(nodes: KnownNodes, row: msg.NodeRow, *, is_here: bool) -> None:
+        nodes.write(row)
+
+    patch.set(KnownNodes, "write_worker", careless)
+
+
+@plant
+def brings_forgotten_nodes_back(patch: Patch) -> None:
+    """What another scheduler remembers of a node counts, however old it is."""
+
+    def careless(nodes: KnownNodes, row: msg.NodeRow) -> bool:
+        nodes.write(row)
+        return True
+
+    patch.set(KnownNodes, "learn", careless)
+
+
+@plant
+def keeps_the_claim_of_a_process_that_stood_still(patch: Patch) -> None:
+    """A claimer that stood still goes on with its claim, though those that it asked have come anew since."""
+    on_stalled = Leadership.on_stalled
+
+    def careless(leadership: Leadership, event: ev.Stalled, now: float) -> None:
+        claim, leadership.claim = leadership.claim, None
+        on_stalled(leadership, event, now)
+        leadership.claim = claim
+
+    patch.set(Leadership, "on_stalled", careless)
+
+
+@plant
+def takes_pages_of_who_is_gone(patch: Patch) -> None:
+    """A claimer goes on without one that died, and takes its last page beside the tasks that it has loaded since."""
+    patch.set(Merger, "_is_given_up", lambda merger, source: False)
+
+
+@plant
+def looks_around_no_more_when_it_hands_over(patch: Patch) -> None:
+    """A leader that stood still while it handed over takes the next term at once, though its heir may lead by now."""
+    on_stalled = Leadership.on_stalled
+
+    def careless(leadership: Leadership, event: ev.Stalled, now: float) -> None:
+        if not leadership.pause:
+            on_stalled(leadership, event, now)
+
+    patch.set(Leadership, "on_stalled", careless)
+
+
+@plant
+def passes_over_tasks_that_left_the_memory_again(patch: Patch) -> None:
+    """Tasks are read from the disk. Others that were in memory, and have left it by then, are forgotten."""
+    have = Leader.have
+
+    def careless(leader: Leader, ids: list[bytes], then: Any, now: float) -> None:
+        have(leader, [task_id for task_id in ids if task_id not in leader.ledger.tasks], then, now)
+
+    patch.set(Leader, "have", careless)
+
+
+@plant
+def answers_no_call_about_tasks_that_were_being_read(patch: Patch) -> None:
+    """A leader steps down while it reads tasks that a client wants cancelled, and the client is never answered."""
+    close = Leader.close
+
+    def silent(leader: Leader) -> None:
+        leader._looking.clear()
+        close(leader)
+
+    patch.set(Leader, "close", silent)
+
+
+@plant
+def compares_with_what_it_did_not_read(patch: Patch) -> None:
+    """A row is given while its task is in memory, and compared when it is on the disk alone: taken for purged."""
+    read_rows = Reign.read_rows
+
+    def careless(reign: Reign, ids: Iterable[bytes], then: Any, now: float, but: Container[bytes] = ()) -> None:
+        read_rows(reign, [task_id for task_id in ids if task_id not in but], then, now, but)
+
+    patch.set(Reign, "read_rows", careless)
+
+
+@plant
+def forgets_where_tasks_came_in(patch: Patch) -> None:
+    """Placement gives a task from a node with only the worker key to a worker that holds the scheduler key."""
+    patch.set(shape_module, "kinds_of", lambda *_: 0)
+
+
+@plant
+def believes_a_worker_key_about_users(patch: Patch) -> None:
+    """A worker that runs tasks as their submitters gets one whose submitter is only the word of another worker."""
+    patch.set(roster_module, "refused_by", lambda labels, **_: refused_by(labels, trusts_workers=True))
+
+
+# -- Who goes next -----------------------------------------------------------------------------------------------------
+
+
+@plant
+def counts_from_zero(patch: Patch) -> None:
+    """A new leader does not count what runs already when it compares with limits."""
+    load = Leader.load
+
+    def careless(leader: Leader, backlog: Backlog, now: float) -> None:
+        load(leader, backlog, now)
+        leader.order.in_use.clear()
+
+    count = Order.count
+
+    def forgiving(order: Order, shape: Shape, sign: int) -> None:
+        count(order, shape, sign)
+        order._in_use = Counter({cap: number for cap, number in order.in_use.items() if number > 0})
+
+    patch.set(Leader, "load", careless)
+    patch.set(Order, "count", forgiving)
+
+
+@plant
+def prefetches_limited_tasks(patch: Patch) -> None:
+    """Tasks that count for a limit wait at workers."""
+    patch.set(Order, "is_capped", lambda order, shape: order.stopped_by(shape) is not None)
+
+
+@plant
+def forgets_parked_shapes(patch: Patch) -> None:
+    """Tasks that waited for a limit do not begin when it is free."""
+    patch.set(ReadyQueue, "unpark", _nothing)
+
+
+@plant
+def hands_out_while_paused(patch: Patch) -> None:
+    """A queue is paused, and its tasks begin."""
+    load = Order.load
+
+    def careless(order: Order, rows: Iterable[msg.NamedRow]) -> None:
+        load(order, rows)
+        order.queues = {name: replace(settings, paused=False) for name, settings in order.queues.items()}
+
+    patch.set(Order, "load", careless)
+
+
+@plant
+def older_setting_wins(patch: Patch) -> None:
+    """Of two settings of a queue the one of the older commit is kept."""
+    wins = named_module._wins
+
+    def backwards(row: msg.NamedRow, other: msg.NamedRow) -> bool:
+        return wins(row, other) if row.kind == "mark" else row.dot.rank() < other.dot.rank()
+
+    patch.set(named_module, "_wins", backwards)
+
+
+@plant
+def smaller_mark_wins(patch: Patch) -> None:
+    """Of two marks of a schedule the one that is behind is kept."""
+    wins = named_module._wins
+
+    def backwards(row: msg.NamedRow, other: msg.NamedRow) -> bool:
+        return row.number < other.number if row.kind == "mark" else wins(row, other)
+
+    patch.set(named_module, "_wins", backwards)
+
+
+@plant
+def moves_the_mark_later(patch: Patch) -> None:
+    """The mark of a schedule is written after the tasks of its run, in a commit of its own."""
+    started = Schedules.started
+
+    def late(schedules: Schedules, run: ScheduledRun, now: float) -> None:
+        schedules._reign.after_commit(lambda now: started(schedules, run, now))
+
+    patch.set(Schedules, "started", late)
+
+
+@plant
+def names_runs_at_random(patch: Patch) -> None:
+    """The ids of a run do not follow from its moment, so two leaders that start it make two tasks."""
+    patch.set(Timetable, "task_id", lambda timetable, name, at_s: timetable.world.new_id())
+
+
+@plant
+def makes_ids_from_the_time_alone(patch: Patch) -> None:
+    """The id of a job is only the time of its submission, so jobs on both sides of a cut become one task."""
+    patch.set(World, "new_id", lambda world: int(world.utc_s * 50).to_bytes(6) + b"\x70" + bytes(9))
+
+
+@plant
+def takes_up_an_attempt_that_was_given_up(patch: Patch) -> None:
+    """A worker comes with an attempt that a join has closed, and has it recorded a second time."""
+    sort_out = Adoption.sort_out
+
+    def careless(adoption: Adoption, *arguments: Any) -> list[msg.AttemptKey]:
+        blind = Patch()
+        blind.set(Task, "attempt", _nothing)
+        try:
+            return sort_out(adoption, *arguments)
+        finally:
+            blind.undo()
+
+    patch.set(Adoption, "sort_out", careless)
+
+
+# -- Placement ---------------------------------------------------------------------------------------------------------
+
+
+@plant
+def reserves_no_worker(patch: Patch) -> None:
+    """Small tasks take each slot that becomes free, while a large task waits."""
+    patch.set(Reservation, "on_no_room", _nothing)
+
+
+@plant
+def forgets_a_worker_that_was_reserved(patch: Patch) -> None:
+    """A reservation ends, and the tasks that it kept away are not placed again."""
+    patch.set(PlacementRules, "_offer_again", lambda rules: rules.kept_free.clear())
+    patch.set(ReadyQueue, "ask_all_again", _nothing)
+
+
+@plant
+def excludes_no_worker(patch: Patch) -> None:
+    """A worker gets entries of an array however many have failed there."""
+    patch.set(Exclusions, "_exclude", _nothing)
+
+
+@plant
+def excludes_the_last_worker(patch: Patch) -> None:
+    """A worker is excluded for an array that no other worker could run."""
+    patch.set(Exclusions, "_fails_everywhere", _nothing)
+    patch.set(PlacementRules, "_has_other_worker", lambda *_: True)
+
+
+@plant
+def prefetches_before_the_first_success(patch: Patch) -> None:
+    """Entries wait at a worker on which none has succeeded, so a broken worker fails them all at once."""
+    patch.set(Exclusions, "may_prefetch", lambda *_: True)
+
+
+@plant
+def retries_where_it_has_failed(patch: Patch) -> None:
+    """A retry goes to the worker where its task has just failed, because that worker is free."""
+    patch.set(rules_module, "avoided_by", lambda *_: frozenset())

@@ -1,0 +1,142 @@
+"""Several users with queues and limits in a simulated world: what they want, and what is promised to them. They have a
+chance of their own, so that worlds without them stay as they are."""
+
+from __future__ import annotations
+
+from collections import Counter
+from random import Random
+from typing import TYPE_CHECKING
+
+import msgspec
+from msgspec.structs import replace
+
+from taskd.core import effects as fx
+from taskd.core.leader.policy import NORMAL, QueueSettings
+from taskd.core.tasks.spec import TaskSpec
+from taskd.protocol.messages import Dot, TaskRow
+from tests.sim.rows import record_of, spec_of, token_of
+from tests.sim.trace_format import short
+from tests.sim.violation import Violation
+
+if TYPE_CHECKING:
+    from tests.sim.clients import Wish
+    from tests.sim.host import Host
+    from tests.sim.world import World
+
+Cap = tuple[str, str]  # of a queue or a limit
+QUEUES = ("default", "ci", "gpu")
+SETTINGS = (b'{"paused":true}', b'{"paused":true}', b'{"at_once":1}', b'{"at_once":2,"priority":1}', b"")
+
+
+class Neighbours:
+    """Those of one world."""
+
+    def __init__(self, world: World) -> None:
+        self.world = world
+        self.random = Random(world.seed ^ 0x0DDE2)
+        self.is_here = False
+        self.lost_a_disk = False  # Then settings may be gone.
+        self._promised: dict[str, Dot] = {}  # by queue: which commit has the newest settings that were acknowledged
+
+    # -- People --------------------------------------------------------------------------------------------------------
+
+    def draw(self, length_s: float) -> None:
+        """Let them be in this world."""
+        self.is_here = True
+        for _ in range(self.random.choice((0, 1, 4, 8))):
+            queue, settings = self.random.choice(QUEUES), self.random.choice(SETTINGS)
+            self.world.engine.at(self.random.uniform(0.5, length_s), self.world.clients.set_queue, queue, settings)
+
+    def end(self) -> None:
+        """Let tasks of all queues begin. An older wish may still be on its way."""
+        for queue in QUEUES if self.is_here else ():
+            for delay_s in (0.0, 12.0, 25.0):
+                self.world.engine.after(delay_s, self.world.clients.set_queue, queue, b"")
+
+    def dress(self, spec: TaskSpec) -> TaskSpec:
+        """A task of one of them."""
+        if not self.is_here:
+            return spec
+        random = self.random
+        limits = {"x": random.choice((1, 2, 3))} if random.random() < 0.5 else {}
+        return replace(spec, owner=random.choice(("ann", "bob")), queue=random.choice(QUEUES), limits=limits)
+
+    # -- The judge -----------------------------------------------------------------------------------------------------
+
+    def on_reply(self, host: Host, wish: Wish) -> None:
+        """The settings of a queue are acknowledged."""
+        row = host.database.named.get(("queue", "", wish.queue))
+        if row is None:
+            raise Violation("22", f"{host.name} acknowledges settings of {wish.queue} that are not on its disk")
+        last = self._promised.get(wish.queue)
+        if last is None or last.rank() < row.dot.rank():
+            self._promised[wish.queue] = row.dot
+
+    def judge(self, host: Host, commit: fx.Commit, dot: Dot) -> None:
+        """A leader hands tasks out."""
+        if not self.is_here:
+            return
+        written = {row.id: row for row in (*commit.inserted, *commit.updated)}
+        begun = [row for row in written.values() if _is_begun_by(row, dot)]
+        if not any(spec_of(row.spec).limits or spec_of(row.spec).queue != "default" for row in begun):
+            return
+        # All that was open before and still is, and what begins: each limit may have been reached by the last of those.
+        counts, waiting = Counter[Cap](), Counter[int]()
+        for row in host.database.rows.values():
+            if row.id in commit.purged:  # A merge has shown that it ended long ago.
+                continue
+            attempt, now = record_of(row.record).open_attempt, written.get(row.id, row)
+            open_now = record_of(now.record).open_attempt
+            if attempt is not None and open_now is not None and token_of(attempt) == token_of(open_now):
+                counts.update(_caps(row))
+                waiting[attempt.worker] += 1
+        changed = {row.name for row in commit.named if row.kind == "queue"}
+        for row in begun:
+            spec = spec_of(row.spec)
+            self._check_queue(host, row, spec, counts, begun, changed)
+            for name, most in spec.limits.items():
+                others = sum(1 for other in begun if spec_of(other.spec).limits.get(name, most + 1) <= most)
+                if counts["limit", name] + others > most:
+                    raise Violation("20", f"{host.name} begins {short(row.id)} beyond its limit {name}:{most}")
+                self._check_place(host, row, waiting)
+
+    def _check_queue(
+        self, host: Host, row: TaskRow, spec: TaskSpec, counts: Counter[Cap], begun: list[TaskRow], changed: set[str]
+    ) -> None:
+        known = host.database.named.get(("queue", "", spec.queue))
+        settings = msgspec.json.decode(known.value, type=QueueSettings) if known is not None and known.value else NORMAL
+        if spec.queue in changed:
+            return  # Before or after that, and nobody can say which.
+        if settings.paused:
+            raise Violation("21", f"{host.name} begins {short(row.id)} of {spec.queue}, which is paused")
+        others = sum(1 for other in begun if spec_of(other.spec).queue == spec.queue)
+        if settings.at_once is not None and counts["queue", spec.queue] + others > settings.at_once:
+            raise Violation("20", f"{host.name} begins {short(row.id)} beyond what {spec.queue} may run at once")
+
+    def _check_place(self, host: Host, row: TaskRow, waiting: Counter[int]) -> None:
+        """What is counted has to run, and not to wait at its worker."""
+        worker = record_of(row.record).attempts[-1].worker
+        # A copied disk is a second host with this id, and may have fewer slots.
+        slots = max(other.offer.slots for other in self.world.hosts if other.node_id == worker)
+        if waiting[worker] >= slots and "changed_offer" not in self.world.faults:
+            raise Violation("20", f"{host.name} has {short(row.id)} wait at {worker}, and it counts")
+
+    def check_end(self) -> None:
+        """All stores have the same settings, and none that was acknowledged is lost."""
+        first, *others = self.world.schedulers
+        for other in others:
+            if first.database.named != other.database.named:
+                raise Violation("22", f"{first.name} and {other.name} have different settings")
+        for queue, dot in self._promised.items() if not self.lost_a_disk else ():
+            if first.database.named[("queue", "", queue)].dot.rank() < dot.rank():
+                raise Violation("22", f"older settings of {queue} have replaced those of {dot}")
+
+
+def _is_begun_by(row: TaskRow, dot: Dot) -> bool:
+    attempt = record_of(row.record).open_attempt
+    return attempt is not None and (attempt.term, attempt.lsn) == (dot.term, dot.lsn)
+
+
+def _caps(row: TaskRow) -> list[Cap]:
+    spec = spec_of(row.spec)
+    return [("queue", spec.queue), *(("limit", name) for name in spec.limits)]
