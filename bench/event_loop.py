@@ -17,7 +17,7 @@ from bench.slow_turns import UNIT_S, slow_turns, unit
 from taskd.core import events as ev
 from taskd.core.disk.metadata import SCHEDULE_BYTES, TOTAL_BYTES_MAX
 from taskd.core.shares import share
-from taskd.core.tasks.scheduling_class import SHAPES_MAX
+from taskd.core.tasks.scheduling_class import CLASSES_MAX
 from taskd.core.tasks.spec import Outcome, TaskSpec
 from taskd.core.tasks.spec import encode as encode_value
 from taskd.errors import ProtocolError
@@ -44,9 +44,9 @@ def test_large_requests_hold_up_no_event_loop(tmp_path: Path, monkeypatch: pytes
         assert len(standby.ok("POST", "/v1/tasks/wait", {"ids": ids, "timeout": 0})["results"]) == TASKS
         assert leader.ok("GET", "/v1/cluster")["term"] == 1
         for node in made.schedulers:
-            turns = slow_turns(node.log)
-            assert not [turn for turn in turns if turn[0] > TURN_MS_MAX], (node.home.name, turns[:5])
-            print(node.home.name, turns[:5])
+            time_slicer = slow_turns(node.log)
+            assert not [turn for turn in time_slicer if turn[0] > TURN_MS_MAX], (node.home.name, time_slicer[:5])
+            print(node.home.name, time_slicer[:5])
 
 
 # -- Messages between nodes --------------------------------------------------------------------------------------------
@@ -150,7 +150,7 @@ def test_many_schedules_and_shapes_hold_up_no_event_loop(tmp_path: Path, monkeyp
         assert len(leader.ok("GET", "/v1/schedules")["schedules"]) == count
         unmet = [{"argv": ["true"], "constraints": [f"rack={number}"]} for number in range(30_000)]
         assert leader.ask("POST", "/v1/tasks", unmet)[0] == 429
-        leader.submit(*unmet[: SHAPES_MAX - 1])  # One is left for the next tasks.
+        leader.submit(*unmet[: CLASSES_MAX - 1])  # One is left for the next tasks.
         for _ in range(20):
             leader.wait(leader.submit({"argv": ["true"]}))
         assert leader.ok("GET", "/v1/cluster")["term"] == 1
@@ -158,6 +158,6 @@ def test_many_schedules_and_shapes_hold_up_no_event_loop(tmp_path: Path, monkeyp
         made.wait_leader(2)
         assert len(standby.ok("GET", "/v1/schedules")["schedules"]) == count
         standby.wait(standby.submit({"argv": ["true"]}))
-        turns = {node.home.name: slow_turns(node.log)[:5] for node in made.schedulers}
-        print(count, "schedules", turns)
-        assert not [turn for slowest in turns.values() for turn in slowest if turn[0] > TURN_MS_MAX]
+        time_slicer = {node.home.name: slow_turns(node.log)[:5] for node in made.schedulers}
+        print(count, "schedules", time_slicer)
+        assert not [turn for slowest in time_slicer.values() for turn in slowest if turn[0] > TURN_MS_MAX]

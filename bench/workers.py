@@ -149,14 +149,14 @@ async def enter(worker: Worker, key: Keys, join: str) -> None:
 async def run(arguments: argparse.Namespace) -> None:
     key = load_keys(arguments.key)
     assert key is not None
-    gate = asyncio.Semaphore(DIALS_AT_ONCE)
+    handshake_limiter = asyncio.Semaphore(DIALS_AT_ONCE)
     workers = [
         Worker(number, arguments.slots, arguments.task_s)
         for number in range(arguments.first, arguments.first + arguments.count)
     ]
 
     async def enter_in_turn(worker: Worker) -> None:
-        async with gate:
+        async with handshake_limiter:
             await enter(worker, key, arguments.join)
 
     async with asyncio.TaskGroup() as group:

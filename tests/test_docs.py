@@ -156,10 +156,10 @@ def test_variables_of_settings_exist(path):
 def test_every_variable_of_a_command_is_documented():
     from taskd.core.tasks.spec import Entry
     from taskd.protocol.messages import AttemptKey, Term
-    from taskd.runner.base import Workplace
+    from taskd.runner.base import WorkerContext
     from taskd.supervisor.task_files import AttemptDirectory
 
-    place = Workplace(Path("/worker"), "/taskd.sock", "00" * 16)
+    place = WorkerContext(Path("/worker"), "/taskd.sock", "00" * 16)
     own = place.environment(AttemptKey(bytes(16), 1, Term(1, 2, 3), 4), Entry(bytes(16), 1))
     variables = {*own, *AttemptDirectory("/private").variables(), "TASKD_WORKER"}
     documented = re.findall(r"^\| `(TASKD_\w+)` \|", (ROOT / "docs/commands.md").read_text(), re.MULTILINE)

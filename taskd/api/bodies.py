@@ -120,12 +120,12 @@ def _invalid(text: str) -> InvalidRequest:
     found = _PLACE.fullmatch(text)
     assert found is not None, text
     message, path = found["message"], (found["path"] or "").removeprefix(".")
-    named = NAMED_FIELD.fullmatch(message)
+    metadata = NAMED_FIELD.fullmatch(message)
     message = in_words(message)
     if found["key"]:
         message += " (of its keys)"
-    if named is not None:
-        path = f"{path}.{named['name']}" if path else named["name"]
+    if metadata is not None:
+        path = f"{path}.{metadata['name']}" if path else metadata["name"]
     return InvalidRequest(message, field=path or None)
 
 

@@ -66,11 +66,11 @@ ROUTES: tuple[Route, ...] = (
     ),
     Route(
         "POST", "/v1/tasks/cancel", tasks.cancel_selected, "Cancel the unfinished tasks of a selection",
-        {JSON: (t.Acted,)}, body=t.Selection, errors=(404, 409, 413), changes=True,
+        {JSON: (t.AffectedTasks,)}, body=t.Selection, errors=(404, 409, 413), changes=True,
     ),
     Route(
         "POST", "/v1/tasks/retry", retry.retry_selected, "Run the finished tasks of a selection again, as new tasks",
-        {JSON: (t.Acted,)}, body=t.Selection, errors=(404, *_SUBMIT_ERRORS), makes_tasks=True, changes=True,
+        {JSON: (t.AffectedTasks,)}, body=t.Selection, errors=(404, *_SUBMIT_ERRORS), makes_tasks=True, changes=True,
     ),
     Route(
         "GET", "/v1/tasks/{id}", tasks.show, "Show a task in full", {JSON: (t.TaskDetail,)}, errors=_TASK_ERRORS,
@@ -103,12 +103,12 @@ ROUTES: tuple[Route, ...] = (
         {JSON: (lt.ArrayMap,)}, (live.FIRST,), errors=_TASK_ERRORS,
     ),
     Route(
-        "POST", "/v1/tasks/{id}/cancel", tasks.cancel, "Cancel a task", {JSON: (t.Acted,)}, errors=_TASK_ERRORS,
+        "POST", "/v1/tasks/{id}/cancel", tasks.cancel, "Cancel a task", {JSON: (t.AffectedTasks,)}, errors=_TASK_ERRORS,
         changes=True,
     ),
     Route(
-        "POST", "/v1/tasks/{id}/retry", retry.retry, "Run a finished task again, as a new task", {JSON: (t.Acted,)},
-        errors=(404, *_SUBMIT_ERRORS), makes_tasks=True, changes=True,
+        "POST", "/v1/tasks/{id}/retry", retry.retry, "Run a finished task again, as a new task",
+        {JSON: (t.AffectedTasks,)}, errors=(404, *_SUBMIT_ERRORS), makes_tasks=True, changes=True,
     ),
     Route(
         "GET", "/v1/tasks/{id}/files", files.returned_files, "The files that a task has returned, as a tar file",
@@ -219,7 +219,7 @@ ROUTES: tuple[Route, ...] = (
     ),
     Route("GET", "/metrics", cluster.metrics, "Figures for Prometheus", {TEXT: ()}, by_leader=False),
     Route("GET", "/openapi.json", openapi, "This description", {JSON: (dict[str, Any],)}, by_leader=False),
-    Route("GET", "/", cluster.root, "Where to look", {JSON: (ct.Pointer,)}, by_leader=False),
+    Route("GET", "/", cluster.root, "Where to look", {JSON: (ct.ApiIndex,)}, by_leader=False),
 )  # fmt: skip
 
 

@@ -77,9 +77,9 @@ def check_owner(row: TaskRow, request: ApiRequest) -> None:
 
 async def _find_each(text: str, request: ApiRequest, service: Service, field: str) -> list[bytes]:
     """The ids for a text: of a task, of an entry of an array (`ID.17`), or of several (`ID.1-20`)."""
-    text, dot, numbers = text.partition(".")
-    task_id = await _find_task(text, request, service, field, only_arrays=bool(dot))
-    if not dot:
+    text, commit_id, numbers = text.partition(".")
+    task_id = await _find_task(text, request, service, field, only_arrays=bool(commit_id))
+    if not commit_id:
         return [task_id]
     first, last = read_range(numbers, field)
     if last - first >= ENTRIES_NAMED_MAX:
@@ -130,7 +130,7 @@ async def find_ids(texts: Sequence[str], request: ApiRequest, service: Service) 
     """The ids for these texts, without duplicates, in order. Raises the same as find_row, TooLarge."""
     if len(texts) > IDS_MAX:
         raise TooLarge(f"one request takes at most {IDS_MAX} ids", field="ids")
-    ids = await service.turns.each(lambda text: parse_id(text.lower()), texts)
+    ids = await service.time_slicer.each(lambda text: parse_id(text.lower()), texts)
     endings = [place for place, task_id in enumerate(ids) if task_id is None] if None in ids else []
     if len(endings) > ENDINGS_MAX:
         field = f"ids[{endings[ENDINGS_MAX]}]"
@@ -147,10 +147,10 @@ def find_states(words: Iterable[str], field: str) -> tuple[int, ...]:
     """The states with these names. Raises InvalidRequest."""
     states: set[int] = set()
     for word in words:
-        named = _STATE_WORDS.get(word)
-        if named is None:
+        metadata = _STATE_WORDS.get(word)
+        if metadata is None:
             raise InvalidRequest(f"{word!r} is not a state: {', '.join(_STATE_WORDS)} are", field=field)
-        states.update(named)
+        states.update(metadata)
     return tuple(sorted(states))
 
 

@@ -23,11 +23,11 @@ from taskd.api.schema.cluster import (
     Ready,
 )
 from taskd.api.schema.tasks import Explanation, ProgressView
-from taskd.api.time_slicing import Turns
+from taskd.api.time_slicing import TimeSlicer
 from taskd.core.effects import Change
 from taskd.core.events import NewTask
 from taskd.core.tasks.schedule import Access, ScheduledRun
-from taskd.protocol.messages import NamedKind, NamedRow, Role, TaskRow
+from taskd.protocol.messages import MetadataKind, MetadataRow, Role, TaskRow
 from taskd.store.base import Query
 
 
@@ -107,7 +107,7 @@ class OwnReads(Enum):
 class Service(Protocol):
     """The daemon, as the API sees it."""
 
-    turns: Turns
+    time_slicer: TimeSlicer
     reads_own: bool  # Users only see what is theirs ([api] read).
 
     @property
@@ -138,11 +138,11 @@ class Service(Protocol):
         example because no such handler is known."""
 
     @property
-    def named(self) -> NamedRows:
+    def metadata(self) -> MetadataRows:
         """Settings of queues, and schedules and how far they are."""
 
-    async def set_named(
-        self, kind: NamedKind, owner: str, name: str, value: bytes, *, may_use_reserve: bool = False
+    async def set_metadata(
+        self, kind: MetadataKind, owner: str, name: str, value: bytes, *, may_use_reserve: bool = False
     ) -> None:
         """Replace one of these durably. Without a value it is deleted. Raises DiskFull, NoLeader."""
 
@@ -284,16 +284,16 @@ class Service(Protocol):
         """One page of tasks, newest first."""
 
 
-class NamedRows(Protocol):
+class MetadataRows(Protocol):
     """What users have named, as core/disk/metadata.py has it in memory."""
 
-    def of(self, kind: NamedKind) -> Iterator[NamedRow]:
+    def of(self, kind: MetadataKind) -> Iterator[MetadataRow]:
         """Those of one kind."""
 
-    def get(self, kind: NamedKind, owner: str, name: str) -> NamedRow | None:
+    def get(self, kind: MetadataKind, owner: str, name: str) -> MetadataRow | None:
         """One of them."""
 
-    def marked(self, owner: str, name: str) -> float:
+    def watermark(self, owner: str, name: str) -> float:
         """The number of a mark; 0 without one."""
 
 

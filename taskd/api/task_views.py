@@ -292,7 +292,7 @@ async def results_of(changes: list[Change], service: Service, caller: Caller) ->
     """The results of tasks that have just ended, up to 1,000."""
     in_rows = [change.id for change in changes if is_entry(change.id) or _FILES in change.report]
     rows = {row.id: row for row in await service.rows(in_rows)} if in_rows else {}
-    return await service.turns.each(lambda change: _result(change, rows.get(change.id), service, caller), changes)
+    return await service.time_slicer.each(lambda change: _result(change, rows.get(change.id), service, caller), changes)
 
 
 def _result(change: Change, row: TaskRow | None, service: Service, caller: Caller) -> TaskResult:

@@ -24,7 +24,7 @@ Item = TypeVar("Item")
 Result = TypeVar("Result")
 
 
-class Turns:
+class TimeSlicer:
     """Work on one event loop. However many requests have long work, each turn of the loop does one step."""
 
     def __init__(self) -> None:

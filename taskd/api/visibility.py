@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from taskd.api.schema.cluster import EventFilter, EventView, NodeTask, NodeView
 from taskd.api.schema.tasks import Explanation, ProgressView
-from taskd.api.service import Caller, NamedRows, Service, Watch
+from taskd.api.service import Caller, MetadataRows, Service, Watch
 from taskd.core.effects import Change
 from taskd.core.tasks.schedule import Access
 from taskd.core.tasks.spec import ArraySpec, TaskSpec, decode_record, decode_spec, encode
@@ -70,11 +70,11 @@ class _OwnView:
 
     def __init__(self, service: Service, user: str) -> None:
         self._service, self._user = service, user
-        self.turns, self.reads_own = service.turns, True
+        self.time_slicer, self.reads_own = service.time_slicer, True
         # Requests, which the other node answers for this user.
         self.relay, self.own_reads, self.audit = service.relay, service.own_reads, service.audit
         # Changes. Handlers look at the owner first.
-        self.submit, self.cancel, self.set_named = service.submit, service.cancel, service.set_named
+        self.submit, self.cancel, self.set_metadata = service.submit, service.cancel, service.set_metadata
         self.drain, self.forget, self.set_pause = service.drain, service.forget, service.set_pause
         self.need_files, self.archive, self.backup = service.need_files, service.archive, service.backup
         self.file_store, self.free_files = service.file_store, service.free_files  # Only for administrators.
@@ -100,9 +100,9 @@ class _OwnView:
         return self._service.leads
 
     @property
-    def named(self) -> NamedRows:
+    def metadata(self) -> MetadataRows:
         """See Service. Handlers look at the owner first."""
-        return self._service.named
+        return self._service.metadata
 
     async def has_ended(self, access: Access, /) -> bool:
         return await self._service.has_ended(access)

@@ -18,7 +18,7 @@ from taskd.client import endpoints
 
 if TYPE_CHECKING:
     from taskd.cli.session import Session
-    from taskd.client.files import Returned
+    from taskd.client.files import FetchedFiles
 
 LARGE_BYTES = 16 << 20
 IN_MEMORY_BYTES = 1 << 20
@@ -84,7 +84,7 @@ def _fill(file: Any, pipe: BinaryIO) -> BinaryIO:
     return file  # type: ignore[no-any-return]
 
 
-def warn_of_missing(returned: Returned) -> None:
+def warn_of_missing(returned: FetchedFiles) -> None:
     """Say which files were not written, and how many tasks have none."""
     for sentence in returned.sentences():
         warn(clean(sentence))

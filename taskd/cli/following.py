@@ -19,7 +19,7 @@ from taskd.cli.output import clean, short, warn
 from taskd.cli.session import Session
 from taskd.client import endpoints
 from taskd.client.errors import ApiError, ConnectionLost
-from taskd.client.request import IDLE_MAX, Call, Patience, is_worth_repeating
+from taskd.client.request import IDLE_MAX, HttpRequest, RetryBudget, is_worth_repeating
 from taskd.streams import TerminalFilter, discard
 
 BOTH = ("stdout", "stderr")
@@ -39,7 +39,7 @@ def follow(
     ApiError, NoDaemon.
     """
     call = _request(task_id, streams, attempt, follow=True)
-    patience, waiting = Patience(session.transport.patience_s), _Waiting(session, task_id)
+    retry_budget, waiting = RetryBudget(session.transport.retry_timeout_s), _Waiting(session, task_id)
     printed = Counter[tuple[int, str]]()  # the offset in each stream of each attempt
     while True:
         read = Counter[tuple[int, str]]()  # the same, on this connection
@@ -55,13 +55,13 @@ def follow(
                 printer.write(part.stream, part.data[max(0, printed[key] - start) :])
                 read[key] = start + len(part.data)
                 printed[key] = max(printed[key], read[key])
-                patience.restore()
+                retry_budget.restore()
             printer.end()
             return
         except (ConnectionLost, ApiError) as error:
             delay_s = None
             if is_worth_repeating(error, is_repeatable=True, has_answered=True):
-                delay_s = patience.next_delay_s(time.monotonic())
+                delay_s = retry_budget.next_delay_s(time.monotonic())
             if delay_s is None:
                 raise
             time.sleep(delay_s)
@@ -74,7 +74,7 @@ class _OutputLine(NamedTuple):
     missing: int  # bytes before `data` that the worker has not kept
 
 
-def _request(task_id: str, streams: Collection[str], attempt: int | None, *, follow: bool = False) -> Call:
+def _request(task_id: str, streams: Collection[str], attempt: int | None, *, follow: bool = False) -> HttpRequest:
     stream = "both" if len(streams) > 1 else next(iter(streams))
     return endpoints.output(task_id, stream, follow=follow, attempt=attempt, as_lines=True)
 

@@ -16,14 +16,14 @@ from taskd.client import endpoints
 from taskd.client.arrays import spread
 from taskd.client.errors import ApiError
 from taskd.client.lines import LineSplitter
-from taskd.client.request import ENDLESS, Call, Deadline
+from taskd.client.request import ENDLESS, Deadline, HttpRequest
 from taskd.client.transport import Transport
 from taskd.errors import TaskdError
 from taskd.paths import ROLE_SOCKET_NAMES
 
 if TYPE_CHECKING:
     from taskd.client.async_transport import AsyncTransport
-    from taskd.client.files import Returned
+    from taskd.client.files import FetchedFiles
 
 PATIENCE_S = 30.0  # Of commands that wait, because a scheduler may restart meanwhile. Other commands fail at once.
 
@@ -38,7 +38,7 @@ class Session:
             raise click.UsageError("--socket names a daemon on this machine and --access one on another: give one")
         self._access = access
         self.transport = Transport(socket, access=access, on_trouble=self._on_trouble)
-        self.returned: Returned | None = None  # writes the files of the tasks that are submitted
+        self.returned: FetchedFiles | None = None  # writes the files of the tasks that are submitted
         self._is_troubled = False
         self.before_warning: Callable[[], None] = lambda: None
 
@@ -49,17 +49,17 @@ class Session:
         is_remote = self.transport.is_remote
         return AsyncTransport(None if is_remote else self.transport.path, access=self._access)
 
-    def be_patient(self, patience_s: float = PATIENCE_S) -> None:
+    def retry_for(self, retry_timeout_s: float = PATIENCE_S) -> None:
         """Repeat requests while the daemon restarts or the leader changes, with `math.inf` for ever. Reports the next
         trouble again."""
-        self.transport.patience_s = patience_s
+        self.transport.retry_timeout_s = retry_timeout_s
         self._is_troubled = False
 
-    def ask(self, call: Call, deadline: Deadline = ENDLESS) -> Any:
+    def ask(self, call: HttpRequest, deadline: Deadline = ENDLESS) -> Any:
         """Send a request and return the JSON of the answer. Raises ApiError, NoDaemon, TimeoutError."""
         return json.loads(self.transport.request(call, deadline))
 
-    def find(self, call: Call) -> Any:
+    def find(self, call: HttpRequest) -> Any:
         """The same, but None for what does not exist."""
         try:
             return self.ask(call)
@@ -68,7 +68,7 @@ class Session:
                 raise
             return None
 
-    def submit(self, call: Call) -> Any:
+    def submit(self, call: HttpRequest) -> Any:
         """Like `ask`, for a submission. Sends the files that the leader lacks for it."""
         return self.ask(call) if self.returned is None else json.loads(self.returned.files.submit(call))
 
@@ -89,7 +89,7 @@ class Session:
             if limit is not None:
                 limit -= len(page["tasks"])
 
-    def lines(self, call: Call, quiet_s: float) -> Iterator[bytes | None]:
+    def lines(self, call: HttpRequest, quiet_s: float) -> Iterator[bytes | None]:
         """The lines of a stream as they arrive, and None after each time of `quiet_s` without any."""
         lines = LineSplitter()
         with self.transport.open(call) as stream:
@@ -113,8 +113,8 @@ class Session:
         if not self._is_troubled:
             self._is_troubled = True
             self.before_warning()
-            patience_s = self.transport.patience_s
-            how_long = "until it works" if patience_s == inf else f"for {patience_s:g} s"
+            retry_timeout_s = self.transport.retry_timeout_s
+            how_long = "until it works" if retry_timeout_s == inf else f"for {retry_timeout_s:g} s"
             what = error.message.partition(";")[0].rstrip(
                 "."
             )  # Without the advice: this command tries again by itself.
@@ -142,7 +142,7 @@ def completion(find: Callable[[Session], Iterable[tuple[str, str]]]) -> Callable
     return complete
 
 
-def talks(function: Callable[..., Any]) -> Callable[..., Any]:
+def pass_session(function: Callable[..., Any]) -> Callable[..., Any]:
     """Add --socket and --access to a command. Its first argument is a Session."""
 
     @click.option("--socket", metavar="PATH", help="The daemon's socket. Default: $TASKD_SOCKET, or the usual places.")

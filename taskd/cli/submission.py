@@ -135,10 +135,12 @@ def with_files(session: Session, task: Json, directory: str = "") -> Json:
     if not lists:
         return task
     from taskd.cli.files import show_bytes
-    from taskd.client.files import Returned, TaskFiles
+    from taskd.client.files import FetchedFiles, TaskFiles
 
-    others = session.returned or Returned(TaskFiles(session.transport, show_bytes), (), "")
-    session.returned = Returned(others.files, [*others.patterns, *map(str, lists.get("fetch", ()))], directory or ".")
+    others = session.returned or FetchedFiles(TaskFiles(session.transport, show_bytes), (), "")
+    session.returned = FetchedFiles(
+        others.files, [*others.patterns, *map(str, lists.get("fetch", ()))], directory or "."
+    )
     return {**task, **others.files.named(lists, directory, is_array="array" in task)}
 
 

@@ -23,7 +23,7 @@ from taskd.client import endpoints
 from taskd.client.arrays import entry_ids, is_array
 from taskd.client.request import ENDLESS, Deadline
 from taskd.client.results import MapWindow
-from taskd.client.streams import ResultFlow
+from taskd.client.streams import ResultMultiplexer
 from taskd.client.submission import groups_of
 
 FAILURES_SHOWN_MAX = 10
@@ -37,7 +37,7 @@ class Waiting:
 
     def __init__(self, session: Session, ids: list[str], *, is_quiet: bool = False, run: str = "") -> None:
         """`run`: the label of tasks that belong together. Then each is reported when it ends."""
-        session.be_patient()
+        session.retry_for()
         self._session, self._ids, self._run = session, ids, run
         self._is_quiet = is_quiet
         self._is_timed_out = False
@@ -53,7 +53,7 @@ class Waiting:
         entries = chain.from_iterable(map(entry_ids, map(self._session.ask, arrays)))  # Their files come as they end.
         window = MapWindow(groups_of(chain(self._ids, entries), self._progress.on_news), is_ordered=False)
         try:
-            with closing(ResultFlow(self._session.transport, window, deadline).results()) as results:
+            with closing(ResultMultiplexer(self._session.transport, window, deadline).results()) as results:
                 for result in results:
                     self._warnings.update(result.warnings)
                     if self._returned and (result.files or (result.is_success and not is_array(result.id))):

@@ -9,7 +9,7 @@ from contextlib import aclosing, asynccontextmanager, suppress
 from typing import Any, Unpack
 
 from taskd.client import endpoints, models, submission
-from taskd.client.async_streams import AsyncResultFlow
+from taskd.client.async_streams import AsyncResultMultiplexer
 from taskd.client.async_transport import AsyncTransport
 from taskd.client.client import AnyClient
 from taskd.client.endpoints import Filters
@@ -27,7 +27,7 @@ from taskd.client.models import (
     decode_schedule,
 )
 from taskd.client.outputs import Written, decode_written
-from taskd.client.request import ANSWER_S, Call, Deadline
+from taskd.client.request import ANSWER_S, Deadline, HttpRequest
 from taskd.client.results import DoneAndPending, MapWindow, TaskReference
 from taskd.client.schedules import Scheduled, Times
 from taskd.client.submission import ArrayOptions, HttpOptions, Options, groups_of
@@ -177,7 +177,7 @@ class AsyncClient(AnyClient[AsyncTransport]):
     def schedule(self, name: str, **times: Unpack[Times]) -> Scheduled[Awaitable[Schedule]]:
         """Run a task again and again: await client.schedule("nightly", cron="30 2 * * *").submit("backup")"""
 
-        async def submit(call: Call) -> Schedule:
+        async def submit(call: HttpRequest) -> Schedule:
             return decode_schedule(await asyncio.to_thread(self.files.submit, call))
 
         return Scheduled(name, times, self._options, self.files, submit)
@@ -224,7 +224,7 @@ class AsyncClient(AnyClient[AsyncTransport]):
         first tasks are submitted when the iteration starts."""
         head = submission.map_head(task, self._options, chunk)
         window = MapWindow(submission.chunks(head, params, chunk), ordered)
-        async with aclosing(AsyncResultFlow(self.transport, window, Deadline(timeout)).results()) as results:
+        async with aclosing(AsyncResultMultiplexer(self.transport, window, Deadline(timeout)).results()) as results:
             async for result in results:
                 yield result.exception() or result.result if return_exceptions else result.value()
 
@@ -271,7 +271,7 @@ class AsyncClient(AnyClient[AsyncTransport]):
             else:
                 by_id.setdefault(handle.id, []).append(handle)
         window = MapWindow(groups_of(by_id), is_ordered=False)
-        async with aclosing(AsyncResultFlow(self.transport, window, Deadline(timeout)).results()) as results:
+        async with aclosing(AsyncResultMultiplexer(self.transport, window, Deadline(timeout)).results()) as results:
             async for result in results:
                 for handle in by_id[result.id]:
                     handle.known_result = result

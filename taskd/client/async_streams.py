@@ -10,11 +10,11 @@ from taskd.client import endpoints
 from taskd.client.async_transport import AsyncStream, AsyncTransport
 from taskd.client.errors import ApiError, ConnectionLost
 from taskd.client.models import Result
-from taskd.client.request import DELAY_FIRST_S, FULL_DELAY_S, Deadline, Patience
+from taskd.client.request import DELAY_FIRST_S, FULL_DELAY_S, Deadline, RetryBudget
 from taskd.client.results import MapWindow, ResultReader
 
 
-class AsyncResultFlow:
+class AsyncResultMultiplexer:
     """The results of all tasks of a window. Each of its chunks has a task here that reads them."""
 
     def __init__(self, transport: AsyncTransport, window: MapWindow, deadline: Deadline) -> None:
@@ -24,7 +24,7 @@ class AsyncResultFlow:
         self._readers: set[asyncio.Task[None]] = set()
         self._arrived: asyncio.Queue[list[Result] | asyncio.Task[None]] = asyncio.Queue()  # results, and ended readers
         self._refused = 0  # readers that wait because the daemon is full
-        self._full_patience = Patience(transport.patience_s)
+        self._full_retry_budget = RetryBudget(transport.retry_timeout_s)
 
     async def results(self) -> AsyncGenerator[Result, None]:
         """The results, in the order of the window. Raises TimeoutError."""
@@ -51,7 +51,7 @@ class AsyncResultFlow:
 
     async def _read(self, reader: ResultReader) -> None:
         """Read all results of a chunk, over one connection after the other."""
-        patience = Patience(self._transport.patience_s)
+        retry_budget = RetryBudget(self._transport.retry_timeout_s)
         while reader.open:
             stream = await self._open(reader)
             try:
@@ -60,11 +60,11 @@ class AsyncResultFlow:
                         data = await stream.read()
                     results = reader.feed(data)
                     if reader.is_fruitful:
-                        patience.restore()
+                        retry_budget.restore()
                     if not reader.open:
                         await stream.finish()
                     if results:
-                        self._full_patience.restore()
+                        self._full_retry_budget.restore()
                         self._arrived.put_nowait(results)
                     elif not data:
                         break
@@ -72,7 +72,7 @@ class AsyncResultFlow:
                 self._deadline.left_s()  # Raises, unless this was one step of a long wait.
                 continue
             except (ConnectionLost, ApiError) as error:
-                await asyncio.sleep(patience.pause_s(error, self._deadline))
+                await asyncio.sleep(retry_budget.pause_s(error, self._deadline))
                 continue
             finally:
                 stream.close()
@@ -91,7 +91,7 @@ class AsyncResultFlow:
                 try:
                     delay_s: float | None = FULL_DELAY_S
                     if self._refused == len(self._readers):
-                        delay_s = self._full_patience.next_delay_s(time.monotonic())
+                        delay_s = self._full_retry_budget.next_delay_s(time.monotonic())
                     if delay_s is None:
                         raise
                     await asyncio.sleep(self._deadline.pause_s(delay_s))

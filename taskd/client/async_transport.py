@@ -22,9 +22,9 @@ from taskd.client.request import (
     ERROR_BYTES_MAX,
     FINISH_S,
     TIMEOUT_S,
-    Call,
     Deadline,
-    Patience,
+    HttpRequest,
+    RetryBudget,
     error_from,
 )
 from taskd.client.transport import AnyTransport
@@ -99,17 +99,19 @@ class _Fingerprint(aiohttp.Fingerprint):
 class AsyncTransport(AnyTransport):
     """Sends calls to one daemon, from one event loop. See Transport for the arguments."""
 
-    def __init__(self, socket_path: str | None = None, *, access: str | None = None, patience_s: float = 0.0) -> None:
-        super().__init__(socket_path, access, patience_s)
+    def __init__(
+        self, socket_path: str | None = None, *, access: str | None = None, retry_timeout_s: float = 0.0
+    ) -> None:
+        super().__init__(socket_path, access, retry_timeout_s)
         self._sessions: dict[bool, aiohttp.ClientSession] = {}
         self._streams: weakref.WeakSet[AsyncStream] = weakref.WeakSet()
         self._turns = asyncio.Semaphore(CALLS_MAX)  # Not for streams: they may last, and would block calls.
 
-    async def request(self, call: Call, deadline: Deadline = ENDLESS) -> bytes:
+    async def request(self, call: HttpRequest, deadline: Deadline = ENDLESS) -> bytes:
         """The whole body of the answer. Raises ApiError, NoDaemon, ConnectionLost, ProtocolError, and TimeoutError if
         the deadline passes, which all attempts share."""
 
-        async def attempt(call: Call) -> bytes:
+        async def attempt(call: HttpRequest) -> bytes:
             async with asyncio.timeout(deadline.silence_s(ANSWER_S)):
                 await self._turns.acquire()
             try:
@@ -117,20 +119,20 @@ class AsyncTransport(AnyTransport):
             finally:
                 self._turns.release()
 
-        return await self._with_patience(call, deadline, attempt)
+        return await self._with_retries(call, deadline, attempt)
 
-    async def _read_all(self, call: Call) -> bytes:
+    async def _read_all(self, call: HttpRequest) -> bytes:
         stream = await self._open(call)
         try:
             return await stream.read_all(call.timeout_s)
         finally:
             stream.close()
 
-    async def open(self, call: Call, deadline: Deadline = ENDLESS) -> AsyncStream:
+    async def open(self, call: HttpRequest, deadline: Deadline = ENDLESS) -> AsyncStream:
         """The answer as a stream, as soon as its head has arrived. Raises the same errors as `request`."""
-        return await self._with_patience(call, deadline, self._open)
+        return await self._with_retries(call, deadline, self._open)
 
-    async def lines(self, call: Call) -> AsyncIterator[bytes]:
+    async def lines(self, call: HttpRequest) -> AsyncIterator[bytes]:
         """The lines of an answer as they arrive. Raises the same errors as `open`."""
         lines = LineSplitter()
         stream = await self.open(call)
@@ -155,20 +157,20 @@ class AsyncTransport(AnyTransport):
             if session.connector is not None:
                 session.connector.close().__await__()  # It closes at once; only its warning asks for an await.
 
-    async def _with_patience(
-        self, call: Call, deadline: Deadline, attempt: Callable[[Call], Awaitable[Answer]]
+    async def _with_retries(
+        self, call: HttpRequest, deadline: Deadline, attempt: Callable[[HttpRequest], Awaitable[Answer]]
     ) -> Answer:
-        patience = Patience(self.patience_s)
+        retry_budget = RetryBudget(self.retry_timeout_s)
         while True:
             try:
                 return await attempt(deadline.bounded(call))
             except TimeoutError:
                 raise self._silent(call, deadline) from None
             except (ApiError, NoDaemon) as error:
-                pause_s = patience.pause_s(error, deadline, call.is_repeatable, self._has_answered)
+                pause_s = retry_budget.pause_s(error, deadline, call.is_repeatable, self._has_answered)
             await asyncio.sleep(pause_s)
 
-    async def _open(self, call: Call) -> AsyncStream:
+    async def _open(self, call: HttpRequest) -> AsyncStream:
         if call.is_repeatable:
             try:
                 return await self._exchange(call, may_reuse=True)
@@ -176,7 +178,7 @@ class AsyncTransport(AnyTransport):
                 pass  # Perhaps a kept connection that had ended unnoticed. A new one shows whether the daemon is there.
         return await self._exchange(call, may_reuse=False)
 
-    async def _exchange(self, call: Call, *, may_reuse: bool) -> AsyncStream:
+    async def _exchange(self, call: HttpRequest, *, may_reuse: bool) -> AsyncStream:
         """Send a call and read the head of its answer."""
         body = call.body if len(call.body) <= WHOLE_BODY_BYTES_MAX else io.BytesIO(call.body)
         async with asyncio.timeout(call.timeout_s):

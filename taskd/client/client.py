@@ -25,10 +25,10 @@ from taskd.client.models import (
     decode_schedule,
 )
 from taskd.client.outputs import Written, decode_written
-from taskd.client.request import ANSWER_S, PATIENCE_S, Call, Deadline
+from taskd.client.request import ANSWER_S, RETRY_TIMEOUT_S, Deadline, HttpRequest
 from taskd.client.results import DoneAndPending, MapWindow, TaskReference
 from taskd.client.schedules import Scheduled, Times
-from taskd.client.streams import ResultFlow
+from taskd.client.streams import ResultMultiplexer
 from taskd.client.submission import ArrayOptions, HttpOptions, Options, groups_of
 from taskd.client.transport import Transport
 
@@ -148,14 +148,14 @@ class AnyClient(Generic[_Transport]):
         socket: str | os.PathLike[str] | None = None,
         *,
         access: str | os.PathLike[str] | None = None,
-        patience: float = PATIENCE_S,
+        patience: float = RETRY_TIMEOUT_S,
         **options: Unpack[Options],
     ) -> None:
         self._options = submission.checked(options)
         self._batch = submission.Batch()
         path, access = (None if told is None else os.fspath(told) for told in (socket, access))
-        self.transport = own = self._transport_class(path, access=access, patience_s=patience)
-        blocking = own if isinstance(own, Transport) else Transport(path, access=access, patience_s=patience)
+        self.transport = own = self._transport_class(path, access=access, retry_timeout_s=patience)
+        blocking = own if isinstance(own, Transport) else Transport(path, access=access, retry_timeout_s=patience)
         self.files = TaskFiles(blocking)
 
     def with_options(self, **options: Unpack[Options]) -> Self:
@@ -235,7 +235,7 @@ class Client(AnyClient[Transport]):
     def schedule(self, name: str, **times: Unpack[Times]) -> Scheduled[Schedule]:
         """Run a task again and again: client.schedule("nightly", cron="30 2 * * *").submit("backup")"""
 
-        def submit(call: Call) -> Schedule:
+        def submit(call: HttpRequest) -> Schedule:
             return decode_schedule(self.files.submit(call))
 
         return Scheduled(name, times, self._options, self.files, submit)
@@ -293,7 +293,7 @@ class Client(AnyClient[Transport]):
         """
         head = submission.map_head(task, self._options, chunk)
         window = MapWindow(submission.chunks(head, params, chunk), ordered)
-        flow = ResultFlow(self.transport, window, Deadline(timeout))
+        flow = ResultMultiplexer(self.transport, window, Deadline(timeout))
         flow.fill()
         return _values(flow, return_exceptions)
 
@@ -327,7 +327,7 @@ class Client(AnyClient[Transport]):
             else:
                 by_id.setdefault(handle.id, []).append(handle)
         window = MapWindow(groups_of(by_id), is_ordered=False)
-        flow = ResultFlow(self.transport, window, Deadline(timeout))
+        flow = ResultMultiplexer(self.transport, window, Deadline(timeout))
         return _completed(ended, by_id, flow)
 
     # -- Looking -------------------------------------------------------------------------------------------------------
@@ -377,13 +377,13 @@ class Client(AnyClient[Transport]):
         return models.decode_handlers(self.transport.request(endpoints.handlers())).handlers
 
 
-def _values(flow: ResultFlow, return_exceptions: bool) -> Iterator[Any]:
+def _values(flow: ResultMultiplexer, return_exceptions: bool) -> Iterator[Any]:
     with closing(flow):
         for result in flow.results():
             yield result.exception() or result.result if return_exceptions else result.value()
 
 
-def _completed(ended: list[Handle], by_id: dict[str, list[Handle]], flow: ResultFlow) -> Iterator[Handle]:
+def _completed(ended: list[Handle], by_id: dict[str, list[Handle]], flow: ResultMultiplexer) -> Iterator[Handle]:
     yield from ended
     with closing(flow):
         for result in flow.results():

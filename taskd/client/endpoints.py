@@ -9,7 +9,7 @@ from functools import partial
 from typing import TypedDict, Unpack, cast
 
 from taskd.client.http1 import query, quote
-from taskd.client.request import TIMEOUT_S, Call
+from taskd.client.request import TIMEOUT_S, HttpRequest
 
 BODY_BYTES_MAX = 16 << 20  # Of a request; the daemon rejects larger ones.
 # Of one request for many tasks: large enough for group commits, small enough that results of the first come early.
@@ -37,20 +37,20 @@ _LINK = re.compile(rb'"after": ?\[[^]]*"(?:any:)?@')  # The task names an earlie
 Selection = Mapping[str, Sequence[str] | Mapping[str, str]]  # ids, states, queues, types, labels
 
 # Requests without arguments: `endpoints.nodes()`.
-cluster = partial(Call, "GET", "/v1/cluster")  # the state of the cluster
-nodes = partial(Call, "GET", "/v1/nodes")  # all nodes that the leader knows
-queues = partial(Call, "GET", "/v1/queues")  # all that have settings or unfinished tasks
-limits = partial(Call, "GET", "/v1/limits")  # those that unfinished tasks name
-file_store = partial(Call, "GET", "/v1/files")  # what each owner has in it
-handlers = partial(Call, "GET", "/v1/handlers")  # all types of tasks that have a handler
-schedules = partial(Call, "GET", "/v1/schedules")  # those of this user; for administrators, all
-failures = partial(Call, "GET", "/v1/failures")  # the newest ones that were not retried, by cause
+cluster = partial(HttpRequest, "GET", "/v1/cluster")  # the state of the cluster
+nodes = partial(HttpRequest, "GET", "/v1/nodes")  # all nodes that the leader knows
+queues = partial(HttpRequest, "GET", "/v1/queues")  # all that have settings or unfinished tasks
+limits = partial(HttpRequest, "GET", "/v1/limits")  # those that unfinished tasks name
+file_store = partial(HttpRequest, "GET", "/v1/files")  # what each owner has in it
+handlers = partial(HttpRequest, "GET", "/v1/handlers")  # all types of tasks that have a handler
+schedules = partial(HttpRequest, "GET", "/v1/schedules")  # those of this user; for administrators, all
+failures = partial(HttpRequest, "GET", "/v1/failures")  # the newest ones that were not retried, by cause
 live = partial(
-    Call, "GET", "/v1/live"
+    HttpRequest, "GET", "/v1/live"
 )  # server-sent events: a digest about once a second, as long as something changes
 # This scheduler's state, as a stream. It takes a second for some hundred MiB.
-backup = partial(Call, "GET", "/v1/backup", is_repeatable=False, timeout_s=None)
-end_pause = partial(Call, "POST", "/v1/node/resume", b"{}")  # start new tasks on the worker that is asked again
+backup = partial(HttpRequest, "GET", "/v1/backup", is_repeatable=False, timeout_s=None)
+end_pause = partial(HttpRequest, "POST", "/v1/node/resume", b"{}")  # start new tasks on the worker that is asked again
 
 
 def encode(document: object) -> bytes:
@@ -58,9 +58,9 @@ def encode(document: object) -> bytes:
     return json.dumps(document, separators=(",", ":")).encode()
 
 
-def end_executor(executor_id: str) -> Call:
+def end_executor(executor_id: str) -> HttpRequest:
     """End the processes that workers keep for an Executor."""
-    return Call("DELETE", f"/v1/executors/{executor_id}")
+    return HttpRequest("DELETE", f"/v1/executors/{executor_id}")
 
 
 def lists_of(tasks: Iterable[bytes], is_linked: bool = False) -> Iterator[tuple[int, bytes]]:
@@ -86,7 +86,7 @@ def lists_of(tasks: Iterable[bytes], is_linked: bool = False) -> Iterator[tuple[
         yield len(part), b"[%b]" % b",".join(part)
 
 
-def submit(body: bytes, *, wait_s: float | None = None, is_stream: bool = False, key: str | None = None) -> Call:
+def submit(body: bytes, *, wait_s: float | None = None, is_stream: bool = False, key: str | None = None) -> HttpRequest:
     """Submit one task or a list. The request is repeatable, because the client chose the ids of the tasks, or `key`
     identifies them.
 
@@ -94,29 +94,29 @@ def submit(body: bytes, *, wait_s: float | None = None, is_stream: bool = False,
     each task as it ends.
     """
     if is_stream:
-        return Call("POST", "/v1/tasks?stream=1", body)
+        return HttpRequest("POST", "/v1/tasks?stream=1", body)
     if wait_s is not None:
-        return Call("POST", f"/v1/tasks?wait={wait_s:.3f}", body, timeout_s=wait_s + TIMEOUT_S)
-    return Call("POST", "/v1/tasks" + query(idempotency_key=key), body)
+        return HttpRequest("POST", f"/v1/tasks?wait={wait_s:.3f}", body, timeout_s=wait_s + TIMEOUT_S)
+    return HttpRequest("POST", "/v1/tasks" + query(idempotency_key=key), body)
 
 
-def wait(ids: Sequence[str], timeout_s: float | None = None) -> Call:
+def wait(ids: Sequence[str], timeout_s: float | None = None) -> HttpRequest:
     """A line with the result of each task as it ends, until all have ended or the time is up."""
     limit_s = WAIT_S_MAX if timeout_s is None else min(max(timeout_s, 0.0), WAIT_S_MAX)
     body = encode({"ids": list(ids), "timeout": limit_s, "stream": True})
-    return Call("POST", "/v1/tasks/wait", body, timeout_s=limit_s + TIMEOUT_S)
+    return HttpRequest("POST", "/v1/tasks/wait", body, timeout_s=limit_s + TIMEOUT_S)
 
 
-def plan(body: bytes) -> Call:
+def plan(body: bytes) -> HttpRequest:
     """How the daemon understands a submission; nothing is submitted."""
-    return Call("POST", "/v1/tasks/plan", body)
+    return HttpRequest("POST", "/v1/tasks/plan", body)
 
 
-def tasks(*, cursor: str = "", limit: int = PAGE_TASKS_MAX, **filters: Unpack[Filters]) -> Call:
+def tasks(*, cursor: str = "", limit: int = PAGE_TASKS_MAX, **filters: Unpack[Filters]) -> HttpRequest:
     """One page of tasks, newest first."""
     names = {"states": "state", "queues": "queue", "types": "type", "labels": "label", "array": "in"}
     fields = {names.get(name, name): _words(value) for name, value in filters.items()}
-    return Call("GET", "/v1/tasks" + query(**fields, cursor=cursor, limit=limit))
+    return HttpRequest("GET", "/v1/tasks" + query(**fields, cursor=cursor, limit=limit))
 
 
 def _words(value: object) -> str:
@@ -125,25 +125,25 @@ def _words(value: object) -> str:
     return value if isinstance(value, str) else ",".join(cast(Iterable[str], value or ()))
 
 
-def task(task_id: str) -> Call:
+def task(task_id: str) -> HttpRequest:
     """One task in full. Wherever a task is named, the end of an id is enough if it is unambiguous, and so is `last`."""
-    return Call("GET", f"/v1/tasks/{quote(task_id)}")
+    return HttpRequest("GET", f"/v1/tasks/{quote(task_id)}")
 
 
-def result(task_id: str, wait_s: float) -> Call:
+def result(task_id: str, wait_s: float) -> HttpRequest:
     """How a task ended, or its state after `wait_s`."""
     target = f"/v1/tasks/{quote(task_id)}/result" + query(wait=f"{wait_s:.3f}")
-    return Call("GET", target, timeout_s=wait_s + TIMEOUT_S)
+    return HttpRequest("GET", target, timeout_s=wait_s + TIMEOUT_S)
 
 
-def results(task_id: str) -> Call:
+def results(task_id: str) -> HttpRequest:
     """A line for each entry of an array, in the order of their numbers: its result, or its state so far."""
-    return Call("GET", f"/v1/tasks/{quote(task_id)}/results")
+    return HttpRequest("GET", f"/v1/tasks/{quote(task_id)}/results")
 
 
-def explain(task_id: str) -> Call:
+def explain(task_id: str) -> HttpRequest:
     """Why a task is waiting."""
-    return Call("GET", f"/v1/tasks/{quote(task_id)}/explain")
+    return HttpRequest("GET", f"/v1/tasks/{quote(task_id)}/explain")
 
 
 def output(
@@ -154,7 +154,7 @@ def output(
     offset: int = 0,
     attempt: int | None = None,
     as_lines: bool = False,
-) -> Call:
+) -> HttpRequest:
     """The output of a task: the raw bytes of `stdout` or `stderr`, or JSON lines for `both` and with `as_lines`."""
     target = f"/v1/tasks/{quote(task_id)}/output"
     fields = query(
@@ -164,75 +164,75 @@ def output(
         attempt=attempt,
         lines=1 if as_lines else None,
     )
-    return Call("GET", target + fields, timeout_s=None if follow else TIMEOUT_S)
+    return HttpRequest("GET", target + fields, timeout_s=None if follow else TIMEOUT_S)
 
 
-def cancel(selection: Selection) -> Call:
+def cancel(selection: Selection) -> HttpRequest:
     """Cancel all tasks of a selection."""
-    return Call("POST", "/v1/tasks/cancel", encode(selection))
+    return HttpRequest("POST", "/v1/tasks/cancel", encode(selection))
 
 
-def retry(selection: Selection) -> Call:
+def retry(selection: Selection) -> HttpRequest:
     """Run tasks that did not succeed again, as new tasks. Must not be sent twice."""
-    return Call("POST", "/v1/tasks/retry", encode(selection), is_repeatable=False)
+    return HttpRequest("POST", "/v1/tasks/retry", encode(selection), is_repeatable=False)
 
 
-def schedule(method: str, name: str, owner: str = "", body: bytes = b"") -> Call:
+def schedule(method: str, name: str, owner: str = "", body: bytes = b"") -> HttpRequest:
     """GET, PUT or DELETE a schedule. Only administrators name another owner."""
-    return Call(method, f"/v1/schedules/{quote(name)}" + query(owner=owner), body)
+    return HttpRequest(method, f"/v1/schedules/{quote(name)}" + query(owner=owner), body)
 
 
-def run_schedule(name: str, owner: str = "") -> Call:
+def run_schedule(name: str, owner: str = "") -> HttpRequest:
     """Start a run now. Must not be sent twice."""
-    return Call("POST", f"/v1/schedules/{quote(name)}/run" + query(owner=owner), is_repeatable=False)
+    return HttpRequest("POST", f"/v1/schedules/{quote(name)}/run" + query(owner=owner), is_repeatable=False)
 
 
-def node(node: str) -> Call:
+def node(node: str) -> HttpRequest:
     """One node, by its id or name."""
-    return Call("GET", f"/v1/nodes/{quote(node)}")
+    return HttpRequest("GET", f"/v1/nodes/{quote(node)}")
 
 
-def drain(node: str, reason: str) -> Call:
+def drain(node: str, reason: str) -> HttpRequest:
     """Give a node no new tasks."""
-    return Call("POST", f"/v1/nodes/{quote(node)}/drain", encode({"reason": reason}))
+    return HttpRequest("POST", f"/v1/nodes/{quote(node)}/drain", encode({"reason": reason}))
 
 
-def resume(node: str) -> Call:
+def resume(node: str) -> HttpRequest:
     """Use a node again."""
-    return Call("POST", f"/v1/nodes/{quote(node)}/resume", b"{}")
+    return HttpRequest("POST", f"/v1/nodes/{quote(node)}/resume", b"{}")
 
 
-def forget(node: str) -> Call:
+def forget(node: str) -> HttpRequest:
     """Forget a node that is away."""
-    return Call("POST", f"/v1/nodes/{quote(node)}/forget", b"{}")
+    return HttpRequest("POST", f"/v1/nodes/{quote(node)}/forget", b"{}")
 
 
-def free_files(owner: str, *, finished: bool) -> Call:
+def free_files(owner: str, *, finished: bool) -> HttpRequest:
     """Delete files of one owner. The leader reads all tasks for this, which can take minutes."""
-    return Call("POST", "/v1/files/free", encode({"owner": owner, "finished": finished}), timeout_s=None)
+    return HttpRequest("POST", "/v1/files/free", encode({"owner": owner, "finished": finished}), timeout_s=None)
 
 
-def queue(name: str) -> Call:
+def queue(name: str) -> HttpRequest:
     """One queue."""
-    return Call("GET", f"/v1/queues/{quote(name)}")
+    return HttpRequest("GET", f"/v1/queues/{quote(name)}")
 
 
-def set_queue(name: str, settings: Mapping[str, object]) -> Call:
+def set_queue(name: str, settings: Mapping[str, object]) -> HttpRequest:
     """Give a queue these settings; what is missing gets its default."""
-    return Call("PUT", f"/v1/queues/{quote(name)}", encode(settings))
+    return HttpRequest("PUT", f"/v1/queues/{quote(name)}", encode(settings))
 
 
-def remove_queue(name: str) -> Call:
+def remove_queue(name: str) -> HttpRequest:
     """Forget the settings of a queue."""
-    return Call("DELETE", f"/v1/queues/{quote(name)}")
+    return HttpRequest("DELETE", f"/v1/queues/{quote(name)}")
 
 
-def pause(duration_s: float, is_stop: bool) -> Call:
+def pause(duration_s: float, is_stop: bool) -> HttpRequest:
     """Start no new tasks on the worker that is asked; `is_stop`: end those that run there, too."""
-    return Call("POST", "/v1/node/pause", encode({"duration": duration_s, "stop": is_stop}))
+    return HttpRequest("POST", "/v1/node/pause", encode({"duration": duration_s, "stop": is_stop}))
 
 
-def events(*, kinds: Sequence[str] = (), tasks: Sequence[str] = ()) -> Call:
+def events(*, kinds: Sequence[str] = (), tasks: Sequence[str] = ()) -> HttpRequest:
     """Changes from now on as server-sent events. A reader that is too slow is disconnected; the last event is then a
     `gap`."""
-    return Call("GET", "/v1/events" + query(kind=",".join(kinds), task=",".join(tasks)), timeout_s=None)
+    return HttpRequest("GET", "/v1/events" + query(kind=",".join(kinds), task=",".join(tasks)), timeout_s=None)

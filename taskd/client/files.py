@@ -25,10 +25,10 @@ from taskd.client.arrays import short_id
 from taskd.client.errors import ApiError
 from taskd.client.http1 import quote
 from taskd.client.models import UNFINISHED, Result, TaskDetail, decode_detail, decode_result
-from taskd.client.request import Call
+from taskd.client.request import HttpRequest
 from taskd.client.transport import Transport
 from taskd.errors import Conflict, Forbidden, InvalidRequest, ProtocolError
-from taskd.files.archive import Sink, Tally, decompress, unpack, write
+from taskd.files.archive import HashingWriter, Sink, decompress, unpack, write
 from taskd.files.patterns import for_any_entry, matches
 from taskd.paths import files_socket
 
@@ -90,13 +90,13 @@ class TaskFiles:
         return [self._name(" ".join(group), partial(write, group)) for group in groups]
 
     def _name(self, what: str, pack: Packer) -> str:
-        pack(tally := Tally())
+        pack(tally := HashingWriter())
         self._archives[tally.name] = what, pack, tally.bytes
         if len(self._archives) > REMEMBERED_MAX:
             del self._archives[next(iter(self._archives))]
         return tally.name
 
-    def submit(self, call: Call, tries_left: int = SENDINGS_MAX) -> bytes:
+    def submit(self, call: HttpRequest, tries_left: int = SENDINGS_MAX) -> bytes:
         """Submit tasks, and send the files that the leader lacks. Raises ApiError, NoDaemon, InvalidRequest."""
         try:
             answer = self.api.request(call)
@@ -140,13 +140,15 @@ class TaskFiles:
                 raise InvalidRequest(f"{what} changed while it was sent: try again")
 
         with self._transport() as transport:
-            transport.request(Call("PUT", f"/v1/files/{name}", timeout_s=None, send=send, size=size))
+            transport.request(HttpRequest("PUT", f"/v1/files/{name}", timeout_s=None, send=send, size=size))
 
     def store(self, data: bytes) -> str:
         """Store bytes for tasks that name them. Returns the name. The daemon does not read what it has already."""
         name = hashlib.sha256(data).hexdigest()
         with self._transport() as transport:
-            call = Call("PUT", f"/v1/files/{name}", timeout_s=None, send=lambda to: to.write(data), size=len(data))
+            call = HttpRequest(
+                "PUT", f"/v1/files/{name}", timeout_s=None, send=lambda to: to.write(data), size=len(data)
+            )
             transport.request(call)
         return name
 
@@ -154,7 +156,7 @@ class TaskFiles:
         if self.api.is_remote:
             return nullcontext(self.api)
         path = files_socket(self.api.path)
-        return Transport(path, patience_s=self.api.patience_s, on_trouble=self.api.on_trouble)
+        return Transport(path, retry_timeout_s=self.api.retry_timeout_s, on_trouble=self.api.on_trouble)
 
     def fetch(
         self, task: str, to: str | os.PathLike[str], patterns: Sequence[str] = (), *, force: bool = False
@@ -167,7 +169,7 @@ class TaskFiles:
 
     def collect(
         self, task: str, to: str | os.PathLike[str], patterns: Sequence[str] = (), *, force: bool = False
-    ) -> Returned:
+    ) -> FetchedFiles:
         """Write the files of a task, or of all entries of an array that have ended; the newest of what was retried.
 
         `task` is an id, ID.17, or ID.1-20. Without `patterns`, those of the task apply. If this user has not typed them
@@ -182,7 +184,7 @@ class TaskFiles:
             detail = decode_detail(self.api.request(endpoints.task(detail.retried_as)))
         if not detail.type:
             raise Forbidden(NOT_OWN)  # The setting [api] read hides whether it has any.
-        returned = Returned(self, typed or detail.fetch, to, is_trusted=force or bool(typed))
+        returned = FetchedFiles(self, typed or detail.fetch, to, is_trusted=force or bool(typed))
         for result in map(decode_result, self.api.lines(endpoints.results(detail.array or detail.id))):
             if wanted is None or result.index in wanted:
                 if result.is_success or result.files:  # Otherwise its failure explains what is missing.
@@ -207,11 +209,11 @@ class TaskFiles:
         """Say that an archive is needed by nobody but tasks that have not ended. Raises ApiError, NoDaemon."""
         if not self.api.is_remote:
             with self._transport() as transport:
-                transport.request(Call("DELETE", f"/v1/files/{name}"))
+                transport.request(HttpRequest("DELETE", f"/v1/files/{name}"))
 
     def get(self, name: str, size: int, file: BinaryIO) -> None:
         """Write an archive to a file. Raises ApiError, NoDaemon, ProtocolError."""
-        meter, call = _Meter(file, size, self._on_bytes), Call("GET", f"/v1/files/{quote(name)}", timeout_s=None)
+        meter, call = _Meter(file, size, self._on_bytes), HttpRequest("GET", f"/v1/files/{quote(name)}", timeout_s=None)
         with self._transport() as transport, transport.open(call) as stream:
             while part := stream.read():
                 meter.write(part)
@@ -227,7 +229,7 @@ def _remember_patterns(body: bytes, answer: bytes) -> None:
         typed_patterns.remember(patterns_by_id)
 
 
-class Returned:
+class FetchedFiles:
     """Writes files that match the patterns to one directory, or to one for each entry (`{#}` in `to`).
 
     `is_trusted`: the user has typed the patterns. Otherwise somebody else may have chosen them, so no file is
@@ -327,7 +329,7 @@ class Returned:
                 yield file
 
 
-class _Meter(Tally):
+class _Meter(HashingWriter):
     """Tells how many bytes it has passed on."""
 
     def __init__(self, file: Sink, size: int, on_bytes: OnBytes) -> None:

@@ -21,7 +21,7 @@ class View(Struct, frozen=True):
     """An answer, or a part of one."""
 
 
-class Fault(View, frozen=True):
+class ErrorDetail(View, frozen=True):
     """Why an attempt failed: the type, message and traceback of the exception."""
 
     type: str = ""
@@ -37,7 +37,7 @@ class Result(View, frozen=True):
     result: Any = None
     exit_code: int | None = None
     signal: int | None = None
-    error: Fault | None = None
+    error: ErrorDetail | None = None
     reason: str = ""
     attempts: int = 0
     provisional: bool = False  # a scheduler was away when it ended, and may bring another result
@@ -67,7 +67,7 @@ class Result(View, frozen=True):
         return [
             replace(self, state="succeeded", result=value, error=None)
             if is_ok
-            else replace(self, state="failed", result=None, error=msgspec.convert(value, Fault))
+            else replace(self, state="failed", result=None, error=msgspec.convert(value, ErrorDetail))
             for is_ok, value in self.result["calls"]
         ]
 
@@ -83,7 +83,7 @@ class Result(View, frozen=True):
             return TaskTimedOut(f"{who} ran longer than its timeout{because}", self.id, self.reason)
         if self.state == "expired":
             return TaskExpired(f"{who} had not begun by its deadline{because}", self.id, self.reason)
-        fault = self.error or Fault()
+        fault = self.error or ErrorDetail()
         if fault.type:
             because = f": {fault.type}: {fault.message}" if fault.message else f": {fault.type}"
         elif self.signal is not None:
@@ -109,7 +109,7 @@ class Attempt(View, frozen=True):
     fence: str = ""
     exit_code: int | None = None
     signal: int | None = None
-    error: Fault | None = None
+    error: ErrorDetail | None = None
     reason: str = ""
     stdout_tail: str = ""
     stderr_tail: str = ""
@@ -187,7 +187,7 @@ class TaskDetail(Task, frozen=True):
     retry_of: str | None = None
     due: float | None = None
     signal: int | None = None
-    error: Fault | None = None
+    error: ErrorDetail | None = None
     result: Any = None
     attempts: list[Attempt] = []
     after: list[str] = []  # ids of the tasks that must have succeeded before, or ended (`any:ID`)
@@ -418,7 +418,7 @@ class Page(View, frozen=True):
     cursor: str | None = None
 
 
-class Acted(View, frozen=True):
+class AffectedTasks(View, frozen=True):
     """The tasks that a call changed; for `retry` the new tasks. `cursor` is where the next call continues, if any."""
 
     ids: list[str]
@@ -437,7 +437,7 @@ class Handlers(View, frozen=True):
     handlers: list[Handler]
 
 
-decode_acted = msgspec.json.Decoder(Acted).decode
+decode_acted = msgspec.json.Decoder(AffectedTasks).decode
 decode_cluster = msgspec.json.Decoder(Cluster).decode
 decode_detail = msgspec.json.Decoder(TaskDetail).decode
 decode_explanation = msgspec.json.Decoder(Explanation).decode

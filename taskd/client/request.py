@@ -12,7 +12,7 @@ from typing import BinaryIO, NamedTuple
 from taskd.client.errors import ApiError, ConnectionLost, NoDaemon, TaskdError
 
 TIMEOUT_S = 30.0  # A daemon that should answer at once and is silent for so long is not alive.
-PATIENCE_S = 10.0  # Of the Python clients: longer than a restart of a scheduler or the election of a new leader.
+RETRY_TIMEOUT_S = 10.0  # Of the Python clients: longer than a restart of a scheduler or the election of a new leader.
 IDLE_MAX = 8  # Connections that Client keeps for later calls.
 CALLS_MAX = 32  # Of one AsyncClient at once, each on its own connection. More would not be faster.
 FINISH_S = 0.1  # An answer usually ends right after its last line. If not, a new connection is cheaper.
@@ -33,7 +33,7 @@ _PASSING = frozenset({"no_leader", "unavailable"})
 _TOO_MANY = "rate_limited"
 
 
-class Call(NamedTuple):
+class HttpRequest(NamedTuple):
     """A request. `is_repeatable`: sending it twice has the same effect as sending it once. `timeout_s` limits how
     long the daemon is silent before its answer and, if that is read as a whole, within it; None: no limit. Only for the
     blocking client: `send` writes the body, of `size` bytes."""
@@ -76,7 +76,7 @@ class Deadline:
         left_s = self.left_s()
         return wanted_s if left_s is None else min(wanted_s, left_s)
 
-    def bounded(self, call: Call) -> Call:
+    def bounded(self, call: HttpRequest) -> HttpRequest:
         """The call with its timeout reduced to the time left, but not below ANSWER_S."""
         silence_s = self.silence_s(ANSWER_S)
         if silence_s is None or (call.timeout_s is not None and call.timeout_s <= silence_s):
@@ -87,7 +87,7 @@ class Deadline:
 ENDLESS = Deadline(None)
 
 
-class Patience:
+class RetryBudget:
     """The delays between attempts to reach a daemon again, within a budget that starts with the first failure."""
 
     def __init__(self, budget_s: float) -> None:

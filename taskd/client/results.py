@@ -11,7 +11,7 @@ import msgspec
 from taskd.client import endpoints
 from taskd.client.lines import LineSplitter
 from taskd.client.models import Result, decode_result
-from taskd.client.request import ANSWER_S, RECEIVED_S, Call, Deadline
+from taskd.client.request import ANSWER_S, RECEIVED_S, Deadline, HttpRequest
 from taskd.client.submission import Chunk
 
 _Client = TypeVar("_Client")
@@ -35,7 +35,7 @@ class ResultReader:
         self._has_asked = False
         self._is_timed = False  # whether the daemon ends its answer at the deadline
 
-    def next_call(self, deadline: Deadline) -> Call:
+    def next_call(self, deadline: Deadline) -> HttpRequest:
         """The next request: first the submission, then waits for the missing results. Raises TimeoutError if the time
         is up. The first wait is always sent, because the tasks may have ended already."""
         is_poll = self._submission is None and not self._has_asked

@@ -9,7 +9,7 @@ import msgspec
 
 from taskd.client import endpoints, submission
 from taskd.client.files import TaskFiles
-from taskd.client.request import Call
+from taskd.client.request import HttpRequest
 from taskd.client.submission import Options
 from taskd.client.zone import default_zone
 from taskd.json_form import to_json
@@ -31,7 +31,7 @@ class Scheduled(Generic[Sent]):
     """Where a task is submitted that runs again and again. It replaces the schedule of this name."""
 
     def __init__(
-        self, name: str, times: Times, options: Mapping[str, Any], files: TaskFiles, send: Callable[[Call], Sent]
+        self, name: str, times: Times, options: Mapping[str, Any], files: TaskFiles, send: Callable[[HttpRequest], Sent]
     ) -> None:
         self._name, self._times, self._files, self._send = name, times, files, send
         self._options = {"name": name, **options}

@@ -10,7 +10,7 @@ from socket import socket
 from taskd.client import endpoints
 from taskd.client.errors import ApiError, ConnectionLost
 from taskd.client.models import Result
-from taskd.client.request import DELAY_FIRST_S, FULL_DELAY_S, Deadline, Patience
+from taskd.client.request import DELAY_FIRST_S, FULL_DELAY_S, Deadline, RetryBudget
 from taskd.client.results import MapWindow, ResultReader
 from taskd.client.submission import Chunk
 from taskd.client.transport import Stream, Transport
@@ -24,7 +24,7 @@ class ResultStream:
         self._reader = ResultReader(chunk)
         self._deadline = deadline
         self._stream: Stream | None = None
-        self._patience = Patience(transport.patience_s)
+        self._retry_budget = RetryBudget(transport.retry_timeout_s)
 
     @property
     def is_done(self) -> bool:
@@ -73,13 +73,13 @@ class ResultStream:
             return []
         except (ConnectionLost, ApiError) as error:
             self.close()
-            pause_s = self._patience.pause_s(error, self._deadline)
+            pause_s = self._retry_budget.pause_s(error, self._deadline)
             if self._transport.on_trouble is not None:
                 self._transport.on_trouble(error)
             time.sleep(pause_s)
             return []
         if self._reader.is_fruitful:
-            self._patience.restore()
+            self._retry_budget.restore()
         if self.is_done:
             self._stream.finish()
             self._stream = None
@@ -103,7 +103,7 @@ class ResultStream:
             time.sleep(self._deadline.pause_s(DELAY_FIRST_S))
 
 
-class ResultFlow:
+class ResultMultiplexer:
     """The results of all tasks of a window, over as many streams as needed."""
 
     def __init__(self, transport: Transport, window: MapWindow, deadline: Deadline) -> None:
@@ -112,7 +112,7 @@ class ResultFlow:
         self._deadline = deadline
         self._streams: list[ResultStream] = []
         self._full_until_s = 0.0
-        self._full_patience = Patience(transport.patience_s)
+        self._full_retry_budget = RetryBudget(transport.retry_timeout_s)
 
     def fill(self) -> None:
         """Submit tasks until the window is full."""
@@ -154,14 +154,14 @@ class ResultFlow:
             except ApiError as error:
                 self._on_refusal(error, may_wait)
             else:
-                self._full_patience.restore()
+                self._full_retry_budget.restore()
 
     def _on_refusal(self, error: ApiError, may_wait: bool) -> None:
         """The daemon is full. Wait until tasks end, either ours or those of others."""
         if error.code != "overloaded":
             raise error
         if not may_wait:
-            delay_s = self._full_patience.next_delay_s(time.monotonic())
+            delay_s = self._full_retry_budget.next_delay_s(time.monotonic())
             if delay_s is None:
                 raise error
             time.sleep(self._deadline.pause_s(delay_s))

@@ -23,9 +23,9 @@ from taskd.client.request import (
     FINISH_S,
     IDLE_MAX,
     TIMEOUT_S,
-    Call,
     Deadline,
-    Patience,
+    HttpRequest,
+    RetryBudget,
     error_from,
     trouble_connecting,
 )
@@ -138,12 +138,12 @@ class Stream:
 class AnyTransport:
     """What both transports know of their daemon."""
 
-    def __init__(self, socket_path: str | None, access: str | None, patience_s: float) -> None:
+    def __init__(self, socket_path: str | None, access: str | None, retry_timeout_s: float) -> None:
         self._told_path = socket_path
         self._access = access
         self._path: str | None = None
         self._remote: Remote | None = None
-        self.patience_s = patience_s
+        self.retry_timeout_s = retry_timeout_s
         self._has_answered = False
         self._is_closed = False
 
@@ -160,7 +160,7 @@ class AnyTransport:
                 self._path = self._remote.url
         return self._path
 
-    def _silent(self, call: Call, deadline: Deadline) -> NoDaemon:
+    def _silent(self, call: HttpRequest, deadline: Deadline) -> NoDaemon:
         deadline.left_s()  # Raises if the time of the caller is up, not only that of the daemon.
         return NoDaemon(f"the daemon at {self.path} has not answered within {call.timeout_s or TIMEOUT_S:g} s")
 
@@ -174,7 +174,7 @@ class Transport(AnyTransport):
     """Sends calls to one daemon. Any number of threads can use it at once.
 
     `socket_path`: the socket of the daemon; None: search for it. `access`: an access file for a daemon on another
-    machine, instead of a socket. `patience_s`: how long to repeat calls while the daemon restarts or no scheduler
+    machine, instead of a socket. `retry_timeout_s`: how long to repeat calls while the daemon restarts or no scheduler
     leads. `on_trouble` is called before each of these delays.
     """
 
@@ -183,10 +183,10 @@ class Transport(AnyTransport):
         socket_path: str | None = None,
         *,
         access: str | None = None,
-        patience_s: float = 0.0,
+        retry_timeout_s: float = 0.0,
         on_trouble: Callable[[TaskdError], None] | None = None,
     ) -> None:
-        super().__init__(socket_path, access, patience_s)
+        super().__init__(socket_path, access, retry_timeout_s)
         self.on_trouble = on_trouble
         self._lock = threading.RLock()  # Reentrant, because a signal handler may cancel a task.
         self._idle: list[socket.socket] = []
@@ -198,16 +198,16 @@ class Transport(AnyTransport):
         """Whether an access file leads to a daemon on another machine."""
         return find_access(self._access, self._told_path) is not None
 
-    def request(self, call: Call, deadline: Deadline = ENDLESS) -> bytes:
+    def request(self, call: HttpRequest, deadline: Deadline = ENDLESS) -> bytes:
         """The whole body of the answer. Raises ApiError, NoDaemon, ConnectionLost, ProtocolError, and TimeoutError if
         the deadline passes, which all attempts share."""
-        return self._with_patience(call, deadline, lambda call: self._open(call).read_all(call.timeout_s))
+        return self._with_retries(call, deadline, lambda call: self._open(call).read_all(call.timeout_s))
 
-    def open(self, call: Call, deadline: Deadline = ENDLESS) -> Stream:
+    def open(self, call: HttpRequest, deadline: Deadline = ENDLESS) -> Stream:
         """The answer as a stream, as soon as its head has arrived. Raises the same errors as `request`."""
-        return self._with_patience(call, deadline, self._open)
+        return self._with_retries(call, deadline, self._open)
 
-    def lines(self, call: Call) -> Iterator[bytes]:
+    def lines(self, call: HttpRequest) -> Iterator[bytes]:
         """The lines of an answer as they arrive. Raises the same errors as `open`."""
         lines = LineSplitter()
         with self.open(call) as stream:
@@ -232,20 +232,20 @@ class Transport(AnyTransport):
     def __exit__(self, *error: object) -> None:
         self.close()
 
-    def _with_patience(self, call: Call, deadline: Deadline, attempt: Callable[[Call], Answer]) -> Answer:
-        patience = Patience(self.patience_s)
+    def _with_retries(self, call: HttpRequest, deadline: Deadline, attempt: Callable[[HttpRequest], Answer]) -> Answer:
+        retry_budget = RetryBudget(self.retry_timeout_s)
         while True:
             try:
                 return attempt(deadline.bounded(call))
             except TimeoutError:
                 raise self._silent(call, deadline) from None
             except (ApiError, NoDaemon) as error:
-                pause_s = patience.pause_s(error, deadline, call.is_repeatable, self._has_answered)
+                pause_s = retry_budget.pause_s(error, deadline, call.is_repeatable, self._has_answered)
                 if self.on_trouble is not None:
                     self.on_trouble(error)
                 time.sleep(pause_s)
 
-    def _open(self, call: Call) -> Stream:
+    def _open(self, call: HttpRequest) -> Stream:
         if self._is_closed:
             raise ValueError(CLOSED)
         if call.is_repeatable:
@@ -257,7 +257,7 @@ class Transport(AnyTransport):
                     continue
         return self._exchange(self._connect(min(call.timeout_s or TIMEOUT_S, TIMEOUT_S)), call)
 
-    def _exchange(self, connection: socket.socket, call: Call) -> Stream:
+    def _exchange(self, connection: socket.socket, call: HttpRequest) -> Stream:
         """Send a call and read the head of its answer."""
         try:
             connection.settimeout(call.timeout_s)

@@ -6,7 +6,7 @@ from collections.abc import Callable, Container, Iterable
 from random import Random
 from typing import Any
 
-from taskd.core.disk.metadata import Named
+from taskd.core.disk.metadata import MetadataTable
 from taskd.core.disk.nodes import KnownNodes
 from taskd.core.disk.outbox import Continue, Outbox
 from taskd.core.disk.reads import ReadEffect, Reads
@@ -15,13 +15,13 @@ from taskd.core.events import RowsRead
 from taskd.core.replication.flaps import Flaps
 from taskd.core.replication.page_sender import PageSender
 from taskd.core.settings import SchedulerSettings
-from taskd.core.signing import Seal
+from taskd.core.signing import Signer
 from taskd.core.stats import Stats
 from taskd.core.tasks.schedule import NextAfter
 from taskd.protocol.messages import NodeInfo, TaskRow, Term
 
 
-class Common:
+class SchedulerContext:
     """What all parts of a scheduler use, whoever leads."""
 
     def __init__(
@@ -38,22 +38,22 @@ class Common:
         self.outbox = Outbox(is_shared=settings.is_shared)
         self.reads = Reads(self.outbox)
         self.nodes = KnownNodes(self.outbox)
-        self.named = Named(self.outbox)
-        self.sender = PageSender(self.outbox, self.reads, self.nodes, self.named)
+        self.metadata = MetadataTable(self.outbox)
+        self.sender = PageSender(self.outbox, self.reads, self.nodes, self.metadata)
         self.flaps = Flaps()
-        self.seal = Seal(b"")  # of schedulers that have a secret: with that
+        self.seal = Signer(b"")  # of schedulers that have a secret: with that
         self.stats = Stats()
 
 
 Have = Callable[[list[bytes], Callable[[dict[bytes, TaskRow], float], None], float], None]  # See Leader.have.
 
 
-class Reign:
+class LeaderContext:
     """Begins with a claim. It is over when the claim fails or another scheduler leads.
 
     Callbacks go through `after_commit` and `read`, which drop them once the reign is over."""
 
-    def __init__(self, term: Term, common: Common) -> None:
+    def __init__(self, term: Term, common: SchedulerContext) -> None:
         self.term = term
         self.common = common
         self.outbox = common.outbox
@@ -71,7 +71,7 @@ class Reign:
             if not self.is_over:
                 go_on(now)
 
-        self.outbox.then(Continue(durable))
+        self.outbox.after_durable(Continue(durable))
 
     def read(self, make: ReadEffect, then: Callable[[Any, float], None]) -> None:
         """Have something read; what is durable now is in the answer."""

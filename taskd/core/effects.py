@@ -6,7 +6,7 @@ from msgspec import Struct
 
 from taskd.core.tasks.schedule import ScheduledRun
 from taskd.core.tasks.spec import TaskSpec, TaskState
-from taskd.protocol.messages import AttemptEnded, AttemptKey, Dot, Message, NamedRow, NodeRow, TaskRow, Term
+from taskd.protocol.messages import AttemptEnded, AttemptKey, CommitId, Message, MetadataRow, NodeRow, TaskRow, Term
 
 
 class Effect(Struct, frozen=True):
@@ -29,12 +29,12 @@ class Disconnect(Effect, frozen=True):
 
 class Purge(Struct, frozen=True):
     """Remove what another scheduler does not have any more: tasks above `after`, up to `until` (empty: no bound), not
-    among `present`, whose last change is covered by `seen`."""
+    among `present`, whose last change is covered by `version_vector`."""
 
     after: bytes
     until: bytes
     present: tuple[bytes, ...]
-    seen: tuple[Dot, ...]
+    version_vector: tuple[CommitId, ...]
 
 
 class Commit(Effect, frozen=True):
@@ -49,13 +49,13 @@ class Commit(Effect, frozen=True):
     taken: list[TaskRow] = []
     purged: list[bytes] = []
     purges: list[Purge] = []
-    seen: list[Dot] = []  # of each term that has advanced, the greatest lsn; never lower than before
-    last_purge: Dot | None = None  # where it changed
-    has_strays: bool | None = None  # where it changed: whether rows are held that `seen` does not cover
-    named: list[NamedRow] = []
+    version_vector: list[CommitId] = []  # of each term that has advanced, the greatest lsn; never lower than before
+    last_purge: CommitId | None = None  # where it changed
+    has_strays: bool | None = None  # where it changed: whether rows are held that `version_vector` does not cover
+    metadata: list[MetadataRow] = []
     # What names this commit; None: it has no decisions of ours. In a shared store the first one of a term takes the
     # lead, later ones are written while that term leads, and those without a dot are not written.
-    dot: Dot | None = None
+    commit_id: CommitId | None = None
 
 
 class Read(Effect, frozen=True):
@@ -75,10 +75,10 @@ class ReadBacklog(Read, frozen=True):
 
 
 class ReadLacking(Read, frozen=True):
-    """Read tasks by id, above `after`, whose last change `seen` does not cover; answer RowsRead: at most about 500
-    rows or 1 MiB, none where a part of the table had none."""
+    """Read tasks by id, above `after`, whose last change `version_vector` does not cover; answer RowsRead: at most
+    about 500 rows or 1 MiB, none where a part of the table had none."""
 
-    seen: tuple[Dot, ...]
+    version_vector: tuple[CommitId, ...]
     after: bytes
 
 

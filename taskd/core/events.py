@@ -23,19 +23,19 @@ class Event(Struct, frozen=True):
 
 
 class Loaded(Event, frozen=True):
-    """A scheduler's database was opened at start. `term`: the greatest seen. `seen`: how much of each term's commits it
-    holds, the greatest lsn of each. `purged`: its last commit that purged tasks. `is_empty`: it never
-    held all that a leader held, or was restored from a backup and has known no leader since. `has_strays`: it may hold
-    rows that `seen` does not cover. `newest_id`: the greatest id of a task, which says nothing of entries (see
+    """A scheduler's database was opened at start. `term`: the greatest seen. `version_vector`: how much of each term's
+    commits it holds, the greatest lsn of each. `purged`: its last commit that purged tasks. `is_empty`: it never held
+    all that a leader held, or was restored from a backup and has known no leader since. `has_strays`: it may hold rows
+    that `version_vector` does not cover. `newest_id`: the greatest id of a task, which says nothing of entries (see
     tasks/arrays.py)."""
 
     term: msg.Term | None
-    seen: list[msg.Dot]
+    version_vector: list[msg.CommitId]
     nodes: list[msg.NodeRow]
-    purged: msg.Dot | None = None
+    purged: msg.CommitId | None = None
     is_empty: bool = False
     has_strays: bool = False
-    named: list[msg.NamedRow] = []
+    metadata: list[msg.MetadataRow] = []
     newest_id: bytes = bytes(16)
 
 
@@ -99,7 +99,7 @@ class SpaceChanged(Event, frozen=True):
     is_low: bool
 
 
-class Held(Struct, frozen=True):
+class RunningAttempt(Struct, frozen=True):
     """An attempt that a supervisor has kept while its worker was away. `started_s`: UTC, 0 where it is about to start.
     Of the spec, there is what the worker needs: type, resources and times."""
 
@@ -120,7 +120,7 @@ class JournalLoaded(Event, frozen=True):
     unacknowledged: list[msg.AttemptEnded]
     proof: bytes = b""
     newest: msg.AttemptKey | None = None
-    held: list[Held] = []
+    held: list[RunningAttempt] = []
 
 
 class Committed(Event, frozen=True):
@@ -143,7 +143,7 @@ class Fenced(Event, frozen=True):
     term: msg.Term
 
 
-class Reigns(Event, frozen=True):
+class LeaderSeen(Event, frozen=True):
     """The shared database has a new sign of life of the scheduler that leads under this term. None: the database does
     not answer. `is_copied`: what is written there is on two disks."""
 
@@ -244,25 +244,25 @@ class RunLeftOut(Event, frozen=True):
     reason: str
 
 
-class CancelWanted(Event, frozen=True):
+class CancelRequested(Event, frozen=True):
     """A client wants these tasks cancelled. Unknown or finished ids are passed over."""
 
     call: int
     ids: list[bytes]
 
 
-class NamedWanted(Event, frozen=True):
+class MetadataChangeRequested(Event, frozen=True):
     """A queue or a schedule is to have this value, which is JSON. Empty: it is to be deleted."""
 
     call: int
-    kind: msg.NamedKind
+    kind: msg.MetadataKind
     owner: str
     name: str
     value: bytes
     may_use_reserve: bool = False  # see shares.py
 
 
-class DrainWanted(Event, frozen=True):
+class DrainRequested(Event, frozen=True):
     """A node is to finish what it runs and get nothing new (`reason`), or to be used again (None)."""
 
     call: int
@@ -270,7 +270,7 @@ class DrainWanted(Event, frozen=True):
     reason: str | None
 
 
-class ForgetWanted(Event, frozen=True):
+class ForgetRequested(Event, frozen=True):
     """A node that is away is not to be remembered any more."""
 
     call: int
@@ -323,7 +323,7 @@ class Ticked(Event, frozen=True):
     """A deadline may have come."""
 
 
-class StopWanted(Event, frozen=True):
+class StopRequested(Event, frozen=True):
     """Stop in good order: give back what has not begun. Commands get TERM, and KILL after `grace_s`. All other tasks
     may finish within `grace_s`, and are interrupted then. `keeps_tasks`: the node starts again at once, and commands
     run on meanwhile."""
@@ -333,4 +333,4 @@ class StopWanted(Event, frozen=True):
 
 
 class StopHurried(Event, frozen=True):
-    """After StopWanted: the user does not want to wait for the grace period."""
+    """After StopRequested: the user does not want to wait for the grace period."""

@@ -13,7 +13,7 @@ from typing import Any
 
 from taskd.core import events as ev
 from taskd.core import scheduler
-from taskd.core.context import Common
+from taskd.core.context import SchedulerContext
 from taskd.core.deadlines import earliest
 from taskd.core.disk.outbox import Continue
 from taskd.core.effects import Effect, Exit, Send
@@ -50,7 +50,7 @@ class Node:
         self.worker: Worker | None = None
         self._parts: list[tuple[Any, Table, Table]] = []  # with what each does with events, and with messages
         if scheduler_settings is not None:
-            common = Common(info, scheduler_settings, random, self.utc, next_after)
+            common = SchedulerContext(info, scheduler_settings, random, self.utc, next_after)
             self.scheduler = Scheduler(common, is_founder=is_founder)
             self._parts = [
                 (self.scheduler.leadership, leadership.ON_EVENT, leadership.ON_MESSAGE),
@@ -74,7 +74,7 @@ class Node:
             return
         if isinstance(event, ev.ClockRead):
             self._utc_offset_s = event.utc_offset_s
-        elif isinstance(event, ev.StopWanted):
+        elif isinstance(event, ev.StopRequested):
             self._is_stopping = True
         for part, on_event, _ in self._parts:
             if (do := on_event.get(type(event))) is not None:
@@ -89,9 +89,9 @@ class Node:
         """What is to be done now, in order. Call it at the end of each turn that had events."""
         done: list[Effect] = []
         for _ in range(ROUNDS_MAX):
-            effects = self.worker.settle(now) if self.worker is not None else []
+            effects = self.worker.end_turn(now) if self.worker is not None else []
             if self.scheduler is not None:
-                effects += self.scheduler.settle(now)
+                effects += self.scheduler.end_turn(now)
             is_settled = True
             for effect in effects:
                 if type(effect) is Send and effect.node_id == self.info.node_id:

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Any
 
 from taskd.core import events as ev
-from taskd.core.context import Common, Reign
+from taskd.core.context import LeaderContext, SchedulerContext
 from taskd.core.deadlines import earliest
 from taskd.core.disk.nodes import is_doubtful
 from taskd.core.disk.outbox import NO_TERM
@@ -19,8 +19,8 @@ from taskd.core.election.election import JOIN_S, SIGN_S
 from taskd.core.election.leadership import Leadership
 from taskd.core.leader.arrays import Progress
 from taskd.core.leader.leader import ON_CLIENT, ON_WORKER, Leader
-from taskd.core.leader.task_cache import Holdings
-from taskd.core.leader.worker_registry import Roster
+from taskd.core.leader.task_cache import TaskCache
+from taskd.core.leader.worker_registry import WorkerRegistry
 from taskd.core.replication.row_checks import misfit
 from taskd.core.replication.standby import Stage, Standby
 from taskd.core.replication.standby_tracker import StandbyView
@@ -30,25 +30,25 @@ from taskd.core.tasks.task import Task
 from taskd.errors import NoLeader, Stopping, Unavailable
 from taskd.protocol import messages as msg
 
-Wish = ev.Submitted | ev.CancelWanted | ev.DrainWanted | ev.ForgetWanted | ev.NamedWanted
+Wish = ev.Submitted | ev.CancelRequested | ev.DrainRequested | ev.ForgetRequested | ev.MetadataChangeRequested
 
 
 class Scheduler:
-    def __init__(self, common: Common, *, is_founder: bool = False) -> None:
+    def __init__(self, common: SchedulerContext, *, is_founder: bool = False) -> None:
         self.node = common.node
         self.utc = common.utc
         self.outbox = common.outbox
         self.nodes = common.nodes
-        self.named = common.named
+        self.metadata = common.metadata
         self.seal = common.seal
         self.stats = common.stats
         self._common = common
         self._is_founder = is_founder
-        self._standby = Standby(self.outbox, common.sender, self.nodes, common.named)
+        self._standby = Standby(self.outbox, common.sender, self.nodes, common.metadata)
         self.leadership = Leadership(common, self._standby)
         self.election = self.leadership.election
-        self._no_holdings = Holdings(Reign(NO_TERM, common))
-        self._no_roster = Roster()
+        self._no_task_cache = TaskCache(LeaderContext(NO_TERM, common))
+        self._no_registry = WorkerRegistry()
 
     # -- Views ---------------------------------------------------------------------------------------------------------
 
@@ -76,14 +76,14 @@ class Scheduler:
         return self.leads or (self._standby.stage is Stage.IN_SYNC and self.election.followed is not None)
 
     @property
-    def holdings(self) -> Holdings:
+    def task_cache(self) -> TaskCache:
         """The unfinished tasks; none if we do not lead."""
-        return self.leader.holdings if self.leader is not None else self._no_holdings
+        return self.leader.task_cache if self.leader is not None else self._no_task_cache
 
     @property
-    def roster(self) -> Roster:
+    def registry(self) -> WorkerRegistry:
         """The workers; none if we do not lead."""
-        return self.leader.roster if self.leader is not None else self._no_roster
+        return self.leader.registry if self.leader is not None else self._no_registry
 
     def gives_up_s(self, task: Task) -> float | None:
         """When the open attempt of a task counts as lost whose worker is away, UTC."""
@@ -111,8 +111,8 @@ class Scheduler:
 
     def counts(self) -> dict[tuple[str, str], int]:
         """How many tasks are unfinished, by state and queue. Tasks of arrays without a row are `to_come`."""
-        found = self.holdings.counts.as_dict()
-        for _, array in self.holdings.families.with_array():
+        found = self.task_cache.counts.as_dict()
+        for _, array in self.task_cache.array_counts.with_array():
             progress, key = self.progress(array.id), ("to_come", array.spec.queue)
             if progress is not None and progress.to_come:
                 found[key] = found.get(key, 0) + progress.to_come
@@ -130,9 +130,9 @@ class Scheduler:
 
     def on_loaded(self, event: ev.Loaded, now: float) -> None:
         self.election.greatest = event.term
-        self.outbox.load(event.seen, event.purged, has_strays=event.has_strays)
+        self.outbox.load(event.version_vector, event.purged, has_strays=event.has_strays)
         self.nodes.load(event.nodes)
-        self.named.load(event.named)
+        self.metadata.load(event.metadata)
         waits = event.is_empty and not self._is_founder
         if self._common.is_shared:
             self.election.join(now, SIGN_S)
@@ -154,12 +154,12 @@ class Scheduler:
 
     def on_client(self, event: Wish, now: float) -> None:
         leadership = self.leadership
-        if leadership.pause:
+        if leadership.quiesce:
             if isinstance(event, ev.Submitted):
                 # Which of the tasks are new may have changed by then: the caller finds that out again.
-                leadership.pause.defer(lambda now: self.outbox.at_once(Reply(event.call, NoLeader())))
+                leadership.quiesce.defer(lambda now: self.outbox.at_once(Reply(event.call, NoLeader())))
             else:
-                leadership.pause.defer(lambda now: self.on_client(event, now))
+                leadership.quiesce.defer(lambda now: self.on_client(event, now))
         elif leadership.leader is None:
             self.outbox.at_once(Reply(event.call, NoLeader()))
         elif isinstance(event, ev.Submitted) and (refusal := self._refusal()) is not None:
@@ -257,12 +257,12 @@ class Scheduler:
 
     def on_fenced(self, event: ev.Fenced, now: float) -> None:
         """Another scheduler has taken the lead of a shared database, so our last commit was not written."""
-        assert event.commit.dot is not None
+        assert event.commit.commit_id is not None
         self.leadership.obey(event.term, now)
-        self.leadership.give_up(event.commit.dot.term, now)
+        self.leadership.give_up(event.commit.commit_id.term, now)
         self.outbox.fenced(event.commit.seq)
 
-    def on_reigns(self, event: ev.Reigns, now: float) -> None:
+    def on_leader_seen(self, event: ev.LeaderSeen, now: float) -> None:
         """A shared database shows who leads, also if we cannot hear that scheduler."""
         self.outbox.is_store_copied = event.is_copied
         self.election.show_sign(event.term, now)
@@ -271,20 +271,20 @@ class Scheduler:
 
     # -- Turns ---------------------------------------------------------------------------------------------------------
 
-    def settle(self, now: float) -> list[Effect]:
+    def end_turn(self, now: float) -> list[Effect]:
         """At the end of a turn: what is to be done."""
         leadership = self.leadership
         leadership.consider(now)
         leader = leadership.leader
-        if leader is not None and not leadership.pause:
-            leader.settle(now)
+        if leader is not None and not leadership.quiesce:
+            leader.end_turn(now)
         lsn = self.outbox.lsn
         released = self.outbox.release()
         if leader is not None:
             for effect in released:
                 if type(effect) is Commit:
                     leader.standbys.stream(effect, lsn, now)
-        leadership.settle(now)
+        leadership.end_turn(now)
         return self.outbox.take_at_once() + released
 
     def next_deadline(self, now: float, utc_offset_s: float) -> float | None:
@@ -292,20 +292,20 @@ class Scheduler:
         due = [self.leadership.next_deadline(now)]
         if self.leader is not None:
             due.append(self.leader.standbys.next_deadline(now))
-            if not self.leadership.pause:
+            if not self.leadership.quiesce:
                 due.append(self.leader.next_deadline(now, utc_offset_s))
         return earliest(*due)
 
     def on_ticked(self, event: ev.Ticked, now: float) -> None:
         if self.leader is not None:
             self.leader.standbys.tick(now)
-            if not self.leadership.pause:
+            if not self.leadership.quiesce:
                 self.leader.tick(now)
 
     @property
     def has_stopped(self) -> bool:
         """Whether nothing is left to do after a wish to stop."""
-        return self.outbox.is_durable if self.leader is None else self.outbox.is_idle and not self.leadership.pause
+        return self.outbox.is_durable if self.leader is None else self.outbox.is_idle and not self.leadership.quiesce
 
 
 ON_EVENT: dict[type[ev.Event], Callable[[Scheduler, Any, float], None]] = {
@@ -321,7 +321,7 @@ ON_EVENT: dict[type[ev.Event], Callable[[Scheduler, Any, float], None]] = {
     ev.Committed: Scheduler.on_committed,
     ev.CommitFailed: Scheduler.on_commit_failed,
     ev.Fenced: Scheduler.on_fenced,
-    ev.Reigns: Scheduler.on_reigns,
+    ev.LeaderSeen: Scheduler.on_leader_seen,
     ev.Ticked: Scheduler.on_ticked,
 }
 ON_MESSAGE: dict[type[msg.Message], Callable[[Scheduler, int, Any, float], None]] = {

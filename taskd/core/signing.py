@@ -16,7 +16,7 @@ from struct import Struct
 
 from taskd.protocol.messages import AttemptKey, Term
 
-SEAL_BYTES = 16
+SIGNATURE_BYTES = 16
 # In one message: to see that an attempt is made up takes several microseconds, and a message has room for 600,000.
 FORGED_MAX = 500
 NAMED_WITH = 2  # Ids are looked up by the current key and the one before it: an Idempotency-Key counts for a day.
@@ -24,7 +24,7 @@ _pack_term = Struct(">QQQ").pack
 _pack = Struct("32s16sQQ").pack  # One block of BLAKE2s, which makes the seal of an attempt as cheap as it can be.
 
 
-class Seal:
+class Signer:
     """Makes proofs with the first of its secrets, that of the current cluster key. `secrets` belong to the keys that
     are accepted, `replaced` to those before them, the latest first. A term counts only while its key is accepted, an
     attempt with any of them: tasks run for weeks."""
@@ -51,12 +51,14 @@ class Seal:
         """The proof that a leader has handed out this attempt."""
         if term is not self._term:
             self._term, self._term_key = term, _term_key(term, self._secrets[0])
-        return blake2s(_pack(self._term_key, task_id, number, lsn)).digest()[:SEAL_BYTES]
+        return blake2s(_pack(self._term_key, task_id, number, lsn)).digest()[:SIGNATURE_BYTES]
 
     def holds_attempt(self, key: AttemptKey) -> bool:
         """Whether a leader has handed out the attempt that a worker names."""
         for secret in self._all:
-            made = blake2s(_pack(_term_key(key.term, secret), key.task_id, key.number, key.lsn)).digest()[:SEAL_BYTES]
+            made = blake2s(_pack(_term_key(key.term, secret), key.task_id, key.number, key.lsn)).digest()[
+                :SIGNATURE_BYTES
+            ]
             if hmac.compare_digest(made, key.seal):
                 return True
         return False
@@ -77,7 +79,7 @@ class Seal:
         """Numbers that follow from a text and that only schedulers can compute: by the current cluster key, and by the
         one before it."""
         return [
-            blake2b(text.encode(), digest_size=SEAL_BYTES, key=secret, person=b"taskd ids").digest()
+            blake2b(text.encode(), digest_size=SIGNATURE_BYTES, key=secret, person=b"taskd ids").digest()
             for secret in self._all[:NAMED_WITH]
         ]
 
@@ -87,7 +89,7 @@ class Seal:
 
 
 def _sealed(term: Term, secret: bytes) -> bytes:
-    return blake2b(_words(term), digest_size=SEAL_BYTES, key=secret, person=b"taskd term").digest()
+    return blake2b(_words(term), digest_size=SIGNATURE_BYTES, key=secret, person=b"taskd term").digest()
 
 
 def _term_key(term: Term, secret: bytes) -> bytes:

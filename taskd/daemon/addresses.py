@@ -48,9 +48,11 @@ class Addresses:
             log("warning", "the file of known addresses cannot be read", path=self._path, reason=str(error))
             return
         now, now_s = monotonic(), time.time()
-        self._mesh.gate.remember({host: max(0.0, now_s - seen_s) for host, seen_s in kept.hosts.items()}, now)
+        self._mesh.handshake_limiter.remember(
+            {host: max(0.0, now_s - seen_s) for host, seen_s in kept.hosts.items()}, now
+        )
         for node_id, address in kept.schedulers.items():
-            self._mesh.hints.met(node_id, "", address, now)
+            self._mesh.address_book.met(node_id, "", address, now)
 
     async def keep(self) -> None:
         """Save the addresses from time to time, until cancelled, and then once more."""
@@ -67,11 +69,11 @@ class Addresses:
         mesh = self._mesh
         if mesh.port:  # Nobody connects to a worker.
             for host in mesh.peer_hosts:
-                mesh.gate.saw(host, now)
+                mesh.handshake_limiter.saw(host, now)
         for peer in mesh.peers():
-            mesh.hints.seen(peer.node.node_id, now)
-        hosts = {host: float(round(now_s - ago_s)) for host, ago_s in mesh.gate.known(now).items()}
-        return msgspec.json.encode(_Kept(hosts, mesh.hints.where_met(now)))
+            mesh.address_book.seen(peer.node.node_id, now)
+        hosts = {host: float(round(now_s - ago_s)) for host, ago_s in mesh.handshake_limiter.known(now).items()}
+        return msgspec.json.encode(_Kept(hosts, mesh.address_book.where_met(now)))
 
     def _save(self, text: bytes) -> None:
         if text == self._saved:

@@ -20,7 +20,7 @@ from msgspec import Struct
 from taskd.api.service import ApiRequest, ApiResponse
 from taskd.core.effects import Forged
 from taskd.daemon.logs import log
-from taskd.net.refusal_log import Refusals
+from taskd.net.refusal_log import RefusalLog
 
 TEXT_CHARS_MAX = 1000  # Of a path or a query.
 _SUBMISSION = "/v1/tasks"
@@ -52,8 +52,8 @@ class AuditLog:
         self._bytes_max = bytes_max
         self._fd = -1
         self._size_bytes = 0
-        self._troubles = Refusals(log)
-        self._forgeries = Refusals(self._note_forged)
+        self._troubles = RefusalLog(log)
+        self._forgeries = RefusalLog(self._note_forged)
         if bytes_max:
             self._open()
 

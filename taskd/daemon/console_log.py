@@ -31,7 +31,7 @@ NO_KEY = """This machine has no cluster key yet. Continue as soon as it has one:
 CALLS = "running calls ({calls}) have {seconds} s to finish. Press Ctrl-C again to interrupt them; they will run again"
 
 
-class Greeting(logging.Formatter):
+class ConsoleFormatter(logging.Formatter):
     """Turns events into sentences. Information without a sentence is left out. Warnings and errors are always shown."""
 
     def __init__(self, name: str, cluster: str) -> None:
@@ -71,6 +71,6 @@ class Greeting(logging.Formatter):
 def greet(handler: logging.StreamHandler[IO[str]], level: str, format: str, name: str, cluster: str) -> None:
     """Use this form of the log if it goes to a terminal and the whole log was not requested."""
     if format == "auto" and level != "debug" and handler.stream.isatty():
-        greeting = Greeting(name, cluster)
+        greeting = ConsoleFormatter(name, cluster)
         handler.setFormatter(greeting)
         handler.addFilter(greeting.filter)

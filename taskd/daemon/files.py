@@ -27,7 +27,7 @@ from taskd.api.schema.cluster import FileStore, FreeRequest
 from taskd.api.server.unix_socket import open_socket
 from taskd.api.service import ApiResponse, Caller
 from taskd.config.settings import Config
-from taskd.core.disk.metadata import Named
+from taskd.core.disk.metadata import MetadataTable
 from taskd.core.events import NewTask
 from taskd.core.tasks.spec import FINAL, TaskState
 from taskd.daemon.logs import log
@@ -236,7 +236,7 @@ class Files:
                 if is_reachable != self.is_reachable:
                     self.is_reachable = is_reachable
                     self.on_reachable()
-            await shell.hub.wait_for_leader(TELL_S)
+            await shell.subscriptions.wait_for_leader(TELL_S)
 
     def reload(self) -> None:
         """End the process. The next one has the current keys and settings."""
@@ -312,21 +312,21 @@ class Files:
 
     # -- Old archives --------------------------------------------------------------------------------------------------
 
-    async def keep_tidy(self, store: Store, named: Named) -> None:
+    async def keep_pruning(self, store: Store, metadata: MetadataTable) -> None:
         """Delete old archives from time to time, until cancelled."""
         while True:
             await asyncio.sleep(PURGE_S)
             try:
-                await self.purge(store, named)
+                await self.purge(store, metadata)
             except (OSError, StoreError, Overloaded) as error:
                 log("error", "old files of tasks cannot be deleted", reason=str(error))
 
-    async def purge(self, store: Store, named: Named) -> None:
+    async def purge(self, store: Store, metadata: MetadataTable) -> None:
         """Delete archives that were not used for a long time, unless a task that is still listed or a schedule names
         them. One that its client has released is only kept for unfinished tasks. Raises OSError, StoreError,
         Overloaded."""
         archives = ArchiveStore(self._directory, self.config)
-        for name in await _names_of_schedules(named):
+        for name in await _names_of_schedules(metadata):
             archives.renew(name)
         expired = await asyncio.to_thread(archives.expired)
         released = {name for name, used_s in expired.items() if used_s == RELEASED_S}
@@ -359,13 +359,13 @@ class Files:
                 unknown.discard(name)
         return names - unknown
 
-    async def free(self, wanted: FreeRequest, store: Store, named: Named) -> None:
+    async def free(self, wanted: FreeRequest, store: Store, metadata: MetadataTable) -> None:
         """Delete archives of one owner now. Standbys delete theirs at their next purge. Raises OSError, Unavailable,
         StoreError, Overloaded."""
         archives = ArchiveStore(self._directory, self.config)
         started = monotonic()
         names = await asyncio.to_thread(archives.sent_by, wanted.owner)
-        names -= await _names_of_schedules(named)
+        names -= await _names_of_schedules(metadata)
         async for name, row in _tasks_that_name(names, store, Query()):
             is_given_up = wanted.finished and row.owner == wanted.owner and row.state not in _UNFINISHED
             if not is_given_up:
@@ -383,9 +383,9 @@ class Files:
             raise error_of(response)
 
 
-async def _names_of_schedules(named: Named) -> set[str]:
+async def _names_of_schedules(metadata: MetadataTable) -> set[str]:
     """The archives that schedules name."""
-    values = [schedule.value for schedule in named.of("schedule")]
+    values = [schedule.value for schedule in metadata.of("schedule")]
     return await asyncio.to_thread(lambda: {name for value in values for name in _names_in(value)})
 
 

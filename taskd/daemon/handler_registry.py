@@ -16,12 +16,12 @@ CHECKERS_MAX = 1000
 _checker = lru_cache(CHECKERS_MAX)(Checker)
 
 
-def find_handler(type: str, roster: Iterable[KnownWorker]) -> tuple[HandlerDefaults, ParamsCheck | None]:
+def find_handler(type: str, registry: Iterable[KnownWorker]) -> tuple[HandlerDefaults, ParamsCheck | None]:
     """What connected workers say about a type of handler: see Service.handler."""
     found = [
         handler
-        for worker in roster
-        if worker.is_here and type in worker.types
+        for worker in registry
+        if worker.is_connected and type in worker.types
         for handler in worker.offer.handlers
         if handler.type == type
     ]

@@ -13,15 +13,15 @@ from pathlib import Path
 
 from taskd.api.server.app import ApiServer
 from taskd.api.server.https import TlsListener, fingerprint_of, own_certificate, server_context
-from taskd.api.server.rate_limits import Budgets
-from taskd.api.server.token_auth import Bearers
+from taskd.api.server.rate_limits import UserLimits
+from taskd.api.server.token_auth import TokenAuthenticator
 from taskd.api.service import Service
 from taskd.config.settings import Config, key_path, tokens_path
 from taskd.daemon.logs import log
 from taskd.errors import AlreadyRunning, ConfigError, TaskdError
 from taskd.net.acceptor import listener
 from taskd.net.dialing import split_address
-from taskd.net.refusal_log import Refusals
+from taskd.net.refusal_log import RefusalLog
 from taskd.protocol.messages import Problem
 
 RETRY_S = 2.0
@@ -30,13 +30,13 @@ RETRY_S = 2.0
 class Https:
     """The HTTPS server of one daemon."""
 
-    def __init__(self, service: Service, config: Config, budgets: Budgets) -> None:
+    def __init__(self, service: Service, config: Config, user_limits: UserLimits) -> None:
         """Raises ConfigError if the certificate cannot be used."""
         self._service = service
         self._api = config.api
-        self._budgets = budgets
-        complaints = Refusals(log)
-        self._bearers = Bearers(
+        self._user_limits = user_limits
+        complaints = RefusalLog(log)
+        self._authenticator = TokenAuthenticator(
             tokens_path(config), lambda what: complaints.say(what, time.monotonic(), "warning", what)
         )
         if self._api.certificate:
@@ -58,7 +58,7 @@ class Https:
         except AlreadyRunning as error:
             self._say("warning", "HTTPS is off until the port is free", error)
             return False
-        self._server = ApiServer(self._service, self._bearers, self._api.body_bytes_max, self._budgets)
+        self._server = ApiServer(self._service, self._authenticator, self._api.body_bytes_max, self._user_limits)
         listeners = [TlsListener(made, context, self._server.http) for made in sockets]
         self._server.listeners += listeners
         log("info", "the API listens", address=",".join(it.address for it in listeners), fingerprint=fingerprint)

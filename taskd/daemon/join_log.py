@@ -25,7 +25,7 @@ async def report_leader(shell: Shell, name_of: Callable[[int], str]) -> None:
         if leader not in (None, known, shell.node.info.node_id):
             log("info", "joined", leader=name_of(leader))
         known = leader if leader is not None else known
-        await shell.hub.wait_for_leader(REPEAT_S_MAX)
+        await shell.subscriptions.wait_for_leader(REPEAT_S_MAX)
 
 
 async def report_search(shell: Shell, mesh: Mesh, tried: Sequence[str]) -> None:
@@ -36,7 +36,7 @@ async def report_search(shell: Shell, mesh: Mesh, tried: Sequence[str]) -> None:
         if shell.leader is not None or mesh.peers() or monotonic() - shell.leaderless_since < LONELY_S:
             wait_s = LONELY_S
             continue
-        places = dict.fromkeys([*tried, *mesh.hints.where_met(monotonic()).values()])
+        places = dict.fromkeys([*tried, *mesh.address_book.where_met(monotonic()).values()])
         log(
             "warning", "no scheduler reached: start one, or name one with --join HOST if multicast is blocked",
             tried=", ".join(list(places)[:TRIED_MAX]) or "nothing: mDNS is off",

@@ -28,7 +28,7 @@ from taskd.daemon.files import Files
 from taskd.daemon.join_log import report_leader
 from taskd.daemon.logs import log
 from taskd.daemon.relay.calls import Calls
-from taskd.daemon.sd_notify import Manager, Notifier, Startup, Vitals
+from taskd.daemon.sd_notify import HealthCheck, Notifier, Startup, SystemdReporter
 from taskd.daemon.shell import Shell
 from taskd.daemon.startup import (
     Background,
@@ -40,7 +40,7 @@ from taskd.daemon.startup import (
     start_worker,
 )
 from taskd.daemon.state_dir import StateDirectory, choose_socket, identify
-from taskd.daemon.worker.runners import Work
+from taskd.daemon.worker.runners import WorkerRunners
 from taskd.errors import ConfigError, TaskdError
 from taskd.net.keyring import Keys, load_keys
 from taskd.net.mesh import Mesh
@@ -200,7 +200,7 @@ class Daemon:
         info = NodeInfo(identity.node_id, name, roles, store_id, secrets.randbits(63), VERSION)
         files = Files(state.main / "files", place.path, config, info)
         stack.callback(files.close)
-        work: Work | None = None
+        work: WorkerRunners | None = None
         if "worker" in roles:
             work = await start_worker(stack, state, store_id, place.path, config, keys, files, name)
         shell = open_shell(stack, info, config, opened, work, is_founder=self._is_founder)
@@ -217,16 +217,16 @@ class Daemon:
         background.start(files.run(shell, mesh))
         if store is not None:
             assert shell.node.scheduler is not None
-            background.start(files.keep_tidy(store, shell.node.scheduler.named))
+            background.start(files.keep_pruning(store, shell.node.scheduler.metadata))
         if work is not None:
-            files.on_reachable = lambda: shell.tell(ev.OfferChanged(work.offer()))
+            files.on_reachable = lambda: shell.post_event(ev.OfferChanged(work.offer()))
             background.start(work.gpus.run())
-            background.start(work.usage.run(lambda usage: shell.tell(ev.UsageMeasured(usage))))
-            background.start(work.keep_tidy())
-            background.start(work.watch_health(lambda: shell.tell(ev.OfferChanged(work.offer()))))
-            background.start(work.closing.watch(shell, work.offer))
+            background.start(work.usage.run(lambda usage: shell.post_event(ev.UsageMeasured(usage))))
+            background.start(work.keep_pruning())
+            background.start(work.watch_health(lambda: shell.post_event(ev.OfferChanged(work.offer()))))
+            background.start(work.availability.watch(shell, work.offer))
             # Not earlier: a module may hang, and the service manager would give up on this daemon.
-            background.start(work.pool.load(lambda: shell.tell(ev.OfferChanged(work.offer()))))
+            background.start(work.pool.load(lambda: shell.post_event(ev.OfferChanged(work.offer()))))
         service = await serve_api(
             stack, background, state, config, place.path, shell, store, work, mesh, calls, audit, files
         )
@@ -235,8 +235,8 @@ class Daemon:
         log("info", "started", node=info.node_id, name=name, roles=",".join(roles), socket=place.path, version=VERSION)
         # A new process would not bring a database server back.
         commit_age_s = shell.commit_age_s if not config.store.url else lambda: 0.0
-        vitals = Vitals(place.path, commit_age_s, mesh.silence_s, config.network.peer_timeout_s)
-        manager = Manager(self._notifier, service, vitals, shell.node.worker)
+        health_check = HealthCheck(place.path, commit_age_s, mesh.silence_s, config.network.peer_timeout_s)
+        manager = SystemdReporter(self._notifier, service, health_check, shell.node.worker)
         self._startup.end()
         background.start(manager.run())
         background.start(self._reload_when_wanted(shell, work, files, mesh, manager, audit))
@@ -245,7 +245,9 @@ class Daemon:
 
     # -- While it runs -------------------------------------------------------------------------------------------------
 
-    async def _until_stopped(self, shell: Shell, manager: Manager, work: Work | None, mesh: Mesh) -> int:
+    async def _until_stopped(
+        self, shell: Shell, manager: SystemdReporter, work: WorkerRunners | None, mesh: Mesh
+    ) -> int:
         """Wait until the node ends or somebody stops the daemon, then stop in good order. Returns the exit code."""
         shell.exited.add_done_callback(lambda _: self._stop_wanted.set())
         await self._stop_wanted.wait()
@@ -267,7 +269,7 @@ class Daemon:
             except TimeoutError:
                 log("error", "some tasks did not end in time")
                 return 1
-        shell.hub.close()  # Clients that wait for tasks get an answer before the socket closes.
+        shell.subscriptions.close()  # Clients that wait for tasks get an answer before the socket closes.
         status, reason = shell.exited.result()
         log("error" if status else "info", "stopped", reason=reason)
         return status
@@ -275,10 +277,16 @@ class Daemon:
     async def _hurry_when_wanted(self, shell: Shell) -> None:
         """At a second Ctrl-C or TERM, stop waiting for running tasks."""
         await self._hurry_wanted.wait()
-        shell.tell(ev.StopHurried())
+        shell.post_event(ev.StopHurried())
 
     async def _reload_when_wanted(
-        self, shell: Shell, work: Work | None, files: Files, mesh: Mesh, manager: Manager, audit: AuditLog
+        self,
+        shell: Shell,
+        work: WorkerRunners | None,
+        files: Files,
+        mesh: Mesh,
+        manager: SystemdReporter,
+        audit: AuditLog,
     ) -> None:
         """At SIGHUP, apply the settings that can change while running, and log those that need a restart. Runs until
         cancelled."""
@@ -300,11 +308,11 @@ class Daemon:
                 logs.set_level(config.node.log_level)
                 files.config = config
                 if shell.node.scheduler is not None:
-                    shell.tell(ev.SettingsChanged(scheduler_settings(config)))
+                    shell.post_event(ev.SettingsChanged(scheduler_settings(config)))
                 if work is not None:
                     work.change(config.worker)
                     work.holds_scheduler_key = isinstance(mesh.ring.keys.current, SchedulerKey)
-                    shell.tell(ev.OfferChanged(work.offer()))
+                    shell.post_event(ev.OfferChanged(work.offer()))
                 log("info", "configuration reloaded", changed=",".join(reloaded), needs_restart=",".join(waiting))
             files.reload()
             manager.reloaded()

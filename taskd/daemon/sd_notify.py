@@ -58,13 +58,15 @@ class Startup:
             self._timer = asyncio.get_running_loop().call_later(self._notifier.watchdog_s, self._show_life)
 
 
-class Manager:
+class SystemdReporter:
     """Reports one daemon to the service manager."""
 
-    def __init__(self, notifier: Notifier, service: DaemonService, vitals: Vitals, worker: Worker | None) -> None:
+    def __init__(
+        self, notifier: Notifier, service: DaemonService, health_check: HealthCheck, worker: Worker | None
+    ) -> None:
         self._notifier = notifier
         self._service = service
-        self._vitals = vitals
+        self._health_check = health_check
         self._worker = worker
         self._told = ""
         self._trouble = ""
@@ -86,7 +88,7 @@ class Manager:
 
     async def _show_life(self, every_s: float) -> None:
         while True:
-            trouble = await self._vitals.why_not()
+            trouble = await self._health_check.why_not()
             if not trouble:
                 self._notifier.watchdog()
             if trouble != self._trouble:
@@ -152,7 +154,7 @@ def _count(count: int, what: str = "task") -> str:
 # -- Signs of life -----------------------------------------------------------------------------------------------------
 
 
-class Vitals:
+class HealthCheck:
     """Checks whether one daemon works. `commit_age_s`: age of the commit in progress, 0 without one. `silence_s`: for
     how long the most silent peer has sent nothing."""
 

@@ -19,9 +19,9 @@ from taskd.api.service import ApiRequest, ApiResponse, OwnReads, Receipt, Watch
 from taskd.api.streams import close_stream
 from taskd.api.submit.dependencies import WHOLE_TASKS
 from taskd.api.task_views import change_of
-from taskd.api.time_slicing import FEW, FairShare, Turns
+from taskd.api.time_slicing import FEW, FairShare, TimeSlicer
 from taskd.core import events as ev
-from taskd.core.disk.metadata import Named
+from taskd.core.disk.metadata import MetadataTable
 from taskd.core.disk.nodes import is_doubtful
 from taskd.core.leader.arrays import progress_of
 from taskd.core.leader.explain import explain
@@ -29,7 +29,7 @@ from taskd.core.scheduler import Scheduler
 from taskd.core.tasks.arrays import is_entry
 from taskd.core.tasks.demand import Demand, demand_of
 from taskd.core.tasks.schedule import Access, ScheduledRun
-from taskd.core.tasks.scheduling_class import SHAPES_MAX, ShapeKey
+from taskd.core.tasks.scheduling_class import CLASSES_MAX, SchedulingClassKey
 from taskd.core.tasks.spec import TaskState, decode_spec
 from taskd.daemon.admin.backup import Backups
 from taskd.daemon.audit import AuditLog
@@ -42,14 +42,14 @@ from taskd.daemon.relay.outputs import ReadOutput, output_request, read_answer
 from taskd.daemon.relay.relay import Relay
 from taskd.daemon.shell import Shell, monotonic
 from taskd.daemon.status.cluster_problems import ClusterProblems
-from taskd.daemon.status.cluster_view import NO_DATABASE, Views
+from taskd.daemon.status.cluster_view import NO_DATABASE, ClusterViews
 from taskd.daemon.status.live_feed import LiveFeed
 from taskd.daemon.status.problems import ProblemList
 from taskd.daemon.subscriptions import TaskWatch
 from taskd.daemon.worker.availability import SetPause
 from taskd.errors import Conflict, DiskFull, NoLeader, Overloaded, Stopping, StoreError, Unavailable
 from taskd.net.mesh import PeerView
-from taskd.protocol.messages import NamedKind, NodeRow, TaskRow, id_text
+from taskd.protocol.messages import MetadataKind, NodeRow, TaskRow, id_text
 from taskd.runner.supervisor_client import SupervisorClient
 from taskd.store.base import Store
 
@@ -78,7 +78,7 @@ class DaemonService:
         self._executor_ends = executor_ends
         self._files = files
         self._peers = peers
-        self._views = Views(shell, cluster, peers, state_dir, supervisor)
+        self._views = ClusterViews(shell, cluster, peers, state_dir, supervisor)
         cluster_problems = ClusterProblems(shell, self._views, peers, files.copies_problem)
         self.problems = ProblemList(shell, peers, self._views.node_name, cluster_problems)
         self.problems.watch(self._views.problems)
@@ -89,18 +89,23 @@ class DaemonService:
         self._ids = IdSource()
         self._writing = FairShare(WRITTEN_TASKS, PART_TASKS)
         self._list_ids = itertools.count(1)
-        self.turns = Turns()
+        self.time_slicer = TimeSlicer()
         self.reads_own = reads_own
         self.feed = LiveFeed(shell, self.cluster, reads_own=reads_own)
         # What others do as it is asked for.
         self.relay = Relay(shell, calls, lambda request: dispatch(request, self, is_relayed=True)).ask
-        self.now_s, self.events, self.live, self.metrics = shell.utc, shell.hub.stream, self.feed.read, metrics
+        self.now_s, self.events, self.live, self.metrics = (
+            shell.utc,
+            shell.subscriptions.stream,
+            self.feed.read,
+            metrics,
+        )
         self.archive = files.ask_for
         self.need_files = files.need
         self.set_pause = set_pause
         self.nodes, self.node_name, self.ready = self._views.nodes, self._views.node_name, self._views.ready
         self.handlers, self.queues, self.limits = self._views.handlers, self._views.queues, self._views.limits
-        self.handler = lambda type: find_handler(type, self._scheduler.roster)
+        self.handler = lambda type: find_handler(type, self._scheduler.registry)
         if (store := shell.store) is not None:
             self.rows, self.states, self.scan, self.list = store.rows, store.states, store.scan, store.list
             self.ending_in = store.ending_in
@@ -119,7 +124,7 @@ class DaemonService:
         if shell.leader is None:
             left_s = shell.leaderless_since + READ_WAIT_S - monotonic()
             if left_s > 0:
-                await shell.hub.wait_for_leader(left_s)
+                await shell.subscriptions.wait_for_leader(left_s)
         if shell.leader is None or self.leads:
             return OwnReads.ALL
         # If a scheduler is missing, only the leader knows which results may be replaced.
@@ -147,13 +152,13 @@ class DaemonService:
     # -- Tasks ---------------------------------------------------------------------------------------------------------
 
     @property
-    def named(self) -> Named:
-        return self._scheduler.named
+    def metadata(self) -> MetadataTable:
+        return self._scheduler.metadata
 
-    async def set_named(
-        self, kind: NamedKind, owner: str, name: str, value: bytes, *, may_use_reserve: bool = False
+    async def set_metadata(
+        self, kind: MetadataKind, owner: str, name: str, value: bytes, *, may_use_reserve: bool = False
     ) -> None:
-        await self._shell.ask(lambda call: ev.NamedWanted(call, kind, owner, name, value, may_use_reserve))
+        await self._shell.ask(lambda call: ev.MetadataChangeRequested(call, kind, owner, name, value, may_use_reserve))
 
     @property
     def node_id(self) -> int:
@@ -206,24 +211,28 @@ class DaemonService:
                 raise
             raise type(error)(f"only the first {accepted:,} tasks of the list are accepted: {error.message}") from None
         finally:
-            self._shell.tell(ev.ListEnded(list_id))
+            self._shell.post_event(ev.ListEnded(list_id))
         return Receipt(known, receipt.durability)  # If the last part is copied, so are all parts before it.
 
     async def _demands(self, owner: str, parts: list[list[ev.NewTask]]) -> tuple[list[Demand], int]:
         """What each part needs, and how many tasks at the beginning of the list are already accepted. If a list is sent
         again, its known tasks need no room."""
         demands = []
-        shapes: set[ShapeKey] = set()
+        scheduling_classes: set[SchedulingClassKey] = set()
         accepted = 0
         for number, part in enumerate(parts):
             found = await self._known(part)
             if accepted == number * PART_TASKS:
                 accepted += next((place for place, task in enumerate(part) if task.id not in found), len(part))
             demand = demand_of(owner, [task.spec for task in part if task.id not in found])
-            # Each shape is named once. Beyond SHAPES_MAX the list is refused in any case.
-            new_shapes = demand.shapes - shapes if len(shapes) <= SHAPES_MAX else frozenset()
-            shapes |= new_shapes
-            demands.append(replace(demand, shapes=new_shapes))
+            # Each shape is named once. Beyond CLASSES_MAX the list is refused in any case.
+            new_classes = (
+                demand.scheduling_classes - scheduling_classes
+                if len(scheduling_classes) <= CLASSES_MAX
+                else frozenset()
+            )
+            scheduling_classes |= new_classes
+            demands.append(replace(demand, scheduling_classes=new_classes))
             await asyncio.sleep(0)
         return demands, accepted
 
@@ -240,7 +249,9 @@ class DaemonService:
         """Accept all tasks that are not known, or none. The last three arguments are for parts of a long list: see
         ev.Submitted."""
         shell, term = self._shell, self._shell.term
-        with self._scheduler.outbox.recent.reading():  # A task may be accepted and end while the store is asked for it.
+        with (
+            self._scheduler.outbox.recent_changes.reading()
+        ):  # A task may be accepted and end while the store is asked for it.
             known = await self._known(tasks)
             if shell.term != term:
                 raise NoLeader()  # What another leader has accepted since is not in `known`.
@@ -267,7 +278,7 @@ class DaemonService:
         return await self._files.usage()
 
     async def free_files(self, wanted: FreeRequest, /) -> None:
-        await self._files.free(wanted, self._store, self.named)
+        await self._files.free(wanted, self._store, self.metadata)
 
     async def watch_disk(self) -> None:
         """Look every second whether the disk has enough space for new tasks, until cancelled."""
@@ -281,10 +292,10 @@ class DaemonService:
         with suppress(StoreError):  # Commits will fail too, and say why.
             self._views.look_at_disk(self._store.free_bytes(), self._free_disk_min_bytes)
         if bool(self._views.disk_full) != was_full:
-            self._shell.tell(ev.SpaceChanged(not was_full))
+            self._shell.post_event(ev.SpaceChanged(not was_full))
 
     async def cancel(self, ids: list[bytes]) -> list[bytes]:
-        found: list[bytes] = (await self._shell.ask(lambda call: ev.CancelWanted(call, ids))).value
+        found: list[bytes] = (await self._shell.ask(lambda call: ev.CancelRequested(call, ids))).value
         return found
 
     def progress(self, array: bytes) -> dict[str, int] | None:
@@ -292,7 +303,7 @@ class DaemonService:
         return None if progress is None else asdict(progress)
 
     def reported(self, id: bytes, user: str = "") -> ProgressView | None:
-        task = self._scheduler.holdings.tasks.get(id)
+        task = self._scheduler.task_cache.tasks.get(id)
         if task is None or task.progress is None or user not in ("", task.spec.owner):
             return None
         return ProgressView(*astuple(task.progress))
@@ -309,10 +320,12 @@ class DaemonService:
         return await self._store.newest(owner, KEY_WINDOW_MS, self.now_s(), only_arrays=only_arrays)
 
     async def watch(self, ids: list[bytes]) -> Watch:
-        watch = TaskWatch(self._shell.hub)
+        watch = TaskWatch(self._shell.subscriptions)
         try:
             parts = [ids[start : start + FEW] for start in range(0, len(ids), FEW)]
-            left = [it for part in await self.turns.each(lambda part: self._listen(watch, part), parts) for it in part]
+            left = [
+                it for part in await self.time_slicer.each(lambda part: self._listen(watch, part), parts) for it in part
+            ]
             for start in range(0, len(left), ROWS_AT_ONCE):
                 await self._look(watch, left[start : start + ROWS_AT_ONCE])
                 await asyncio.sleep(0)
@@ -324,12 +337,12 @@ class DaemonService:
     def _listen(self, watch: TaskWatch, ids: list[bytes]) -> list[bytes]:
         """Watch these tasks. Returns those that may have ended already, or not exist."""
         watch.add_open(ids)
-        holdings, outbox = self._scheduler.holdings, self._scheduler.outbox
-        return [task_id for task_id in ids if not (task_id in holdings.tasks or task_id in outbox)]
+        task_cache, outbox = self._scheduler.task_cache, self._scheduler.outbox
+        return [task_id for task_id in ids if not (task_id in task_cache.tasks or task_id in outbox)]
 
     async def _look(self, watch: TaskWatch, ids: list[bytes]) -> None:
         """Report those that have ended. If one ends while it is read, the watch is told by the hub."""
-        with self._scheduler.outbox.recent.reading():
+        with self._scheduler.outbox.recent_changes.reading():
             rows = await self._store.rows(ids)
         for row in rows:
             if TaskState(row.state).is_final:
@@ -349,14 +362,14 @@ class DaemonService:
         return is_doubtful(ended_s, decided_by, self._away)
 
     async def explain(self, id: bytes) -> Explanation | None:
-        task = self._scheduler.holdings.tasks.get(id)
+        task = self._scheduler.task_cache.tasks.get(id)
         if task is None:
             unfinished = [row for row in await self._store.rows([id]) if row.state < TaskState.SUCCEEDED]
             if not unfinished or not self.leads:
                 return None
-            task = self._scheduler.holdings.looked_up(unfinished[0])
+            task = self._scheduler.task_cache.looked_up(unfinished[0])
         why = explain(self._scheduler, task)
-        nodes = [NodeFit(fit.node_id, fit.name, fit.fits, fit.ever, fit.why, fit.is_here) for fit in why.fits]
+        nodes = [NodeFit(fit.node_id, fit.name, fit.fits, fit.ever, fit.why, fit.is_connected) for fit in why.fits]
         return Explanation(id_text(id), task.state.word, why.reason, why.text, why.position, why.until_s, nodes)
 
     async def output(
@@ -379,10 +392,10 @@ class DaemonService:
     # -- Nodes ---------------------------------------------------------------------------------------------------------
 
     async def drain(self, node_id: int, reason: str | None) -> None:
-        await self._shell.ask(lambda call: ev.DrainWanted(call, node_id, reason))
+        await self._shell.ask(lambda call: ev.DrainRequested(call, node_id, reason))
 
     async def forget(self, node_id: int) -> None:
-        await self._shell.ask(lambda call: ev.ForgetWanted(call, node_id))
+        await self._shell.ask(lambda call: ev.ForgetRequested(call, node_id))
 
     # -- Requests for any node -----------------------------------------------------------------------------------------
 

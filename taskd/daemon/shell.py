@@ -24,14 +24,14 @@ from taskd.core.stats import Histogram
 from taskd.daemon.ids import NO_ID
 from taskd.daemon.logs import log, log_bug
 from taskd.daemon.status.clock_jumps import ClockJumps
-from taskd.daemon.store_reader import Readings
-from taskd.daemon.subscriptions import Hub
+from taskd.daemon.store_reader import StoreReader
+from taskd.daemon.subscriptions import Subscriptions
 from taskd.errors import NoRoom, Overloaded, Stopping, StoreError, TaskdError
 from taskd.net.connection import monotonic as monotonic  # noqa: PLC0414  # The clock of the whole daemon.
 from taskd.net.mesh import Mesh
 from taskd.protocol.messages import AttemptEnded, AttemptStarted, Problem, TaskRow, Term
 from taskd.runner.runner import Runner
-from taskd.store.base import Deposed, Store, StoreAway
+from taskd.store.base import Deposed, Store, StoreUnavailable
 from taskd.store.journal.journal import Journal
 
 CLOCK_CHECK_S = 0.5
@@ -58,13 +58,13 @@ class Shell:
     answer."""
 
     def __init__(
-        self, node: Node, hub: Hub, store: Store | None, journal: Journal | None,
+        self, node: Node, subscriptions: Subscriptions, store: Store | None, journal: Journal | None,
         stall_s: float = STALL_S,
     ) -> None:  # fmt: skip
         """`stall_s`: after a longer pause of this process, the node first looks around before it decides anything. This
         is half of the time after which peers give up on a silent node."""
         self.node = node
-        self.hub = hub
+        self.subscriptions = subscriptions
         self.store = store
         self.journal = journal
         self.mesh: Mesh  # These two are set before the first effect that needs them.
@@ -85,7 +85,7 @@ class Shell:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = float("inf")
         self._commits: asyncio.Queue[fx.Commit] = asyncio.Queue(1)
-        self._readings = Readings(store, self._hear_read, node) if store is not None else None
+        self._store_reader = StoreReader(store, self._hear_read, node) if store is not None else None
         self._calls: dict[int, asyncio.Future[Answered]] = {}
         self._last_call = 0
         self._commit_begun: float | None = None  # of the commit in progress
@@ -99,10 +99,10 @@ class Shell:
             fx.Disconnect: lambda effect: self.mesh.disconnect(effect.node_id, effect.reason),
             fx.Commit: self._commit,
             fx.Reply: self._reply,
-            fx.Announce: lambda effect: hub.announce(effect.changes),
-            fx.AnnounceRows: lambda effect: hub.announce_rows(effect.rows),
-            fx.AnnounceNode: lambda effect: hub.announce_node(effect, self.utc()),
-            fx.Superseded: lambda effect: hub.announce_superseded(effect, self.utc()),
+            fx.Announce: lambda effect: subscriptions.announce(effect.changes),
+            fx.AnnounceRows: lambda effect: subscriptions.announce_rows(effect.rows),
+            fx.AnnounceNode: lambda effect: subscriptions.announce_node(effect, self.utc()),
+            fx.Superseded: lambda effect: subscriptions.announce_superseded(effect, self.utc()),
             fx.Start: lambda effect: self.runner.start(effect.attempts),
             fx.Terminate: lambda effect: self.runner.terminate(effect.key),
             fx.Kill: lambda effect: self.runner.kill(effect.key),
@@ -113,14 +113,14 @@ class Shell:
             fx.Follow: self._follow,
             fx.Exit: lambda effect: self._exit(effect.status, effect.reason),
         }
-        if self._readings is not None:
-            self.do.update(dict.fromkeys(fx.Read.__subclasses__(), self._readings.want))
+        if self._store_reader is not None:
+            self.do.update(dict.fromkeys(fx.Read.__subclasses__(), self._store_reader.want))
         self._read_clock()
         self._clock_jumps = ClockJumps(self._utc_offset_s)
 
     # -- In ------------------------------------------------------------------------------------------------------------
 
-    def tell(self, event: ev.Event) -> None:
+    def post_event(self, event: ev.Event) -> None:
         """Tell the node what happened. Its effects are carried out before the loop waits again."""
         if self._is_broken:
             return
@@ -141,7 +141,7 @@ class Shell:
 
     def progressed(self, started: list[AttemptStarted], ended: list[AttemptEnded]) -> None:
         """The runners report what has started and ended."""
-        self.tell(ev.Progressed(started, ended))
+        self.post_event(ev.Progressed(started, ended))
 
     def store_lost(self, reason: str) -> None:
         """The store can no longer write, so nothing can be promised."""
@@ -150,7 +150,7 @@ class Shell:
     def stop(self, grace_s: float, *, keeps_tasks: bool) -> None:
         """Stop in good order. `exited` is set when that is done. `keeps_tasks`: this daemon starts again at once."""
         self.is_stopping = True
-        self.tell(ev.StopWanted(grace_s, keeps_tasks))
+        self.post_event(ev.StopRequested(grace_s, keeps_tasks))
 
     async def ask(self, make: Callable[[int], ev.Event]) -> Answered:
         """Tell the node what a client wants, and wait for the Reply. Raises the TaskdError in the reply, Stopping."""
@@ -161,7 +161,7 @@ class Shell:
         future: asyncio.Future[Answered] = self._loop.create_future()
         self._calls[call] = future
         try:
-            self.tell(make(call))
+            self.post_event(make(call))
             return await future
         finally:
             self._calls.pop(call, None)
@@ -182,7 +182,7 @@ class Shell:
     def _hear_read(self, event: ev.Event) -> None:
         if type(event) is ev.Reloaded:  # Others have written to the shared database.
             self.newest_id = max(self.newest_id, event.loaded.newest_id)
-        self.tell(event)
+        self.post_event(event)
 
     def commit_age_s(self) -> float:
         """The age of the commit in progress: 0 without one."""
@@ -228,7 +228,7 @@ class Shell:
 
     def _on_timer(self) -> None:
         self._timer, self._timer_at = None, float("inf")
-        self.tell(ev.Ticked())
+        self.post_event(ev.Ticked())
 
     def _send(self, effect: fx.Send) -> None:
         self.mesh.send(effect.node_id, effect.message)
@@ -284,9 +284,9 @@ class Shell:
         if effect.leader is None and self.leader is not None:
             self.leaderless_since = monotonic()
         self.leader, self.term = effect.leader, effect.term
-        self.hub.leader_changed()
+        self.subscriptions.leader_changed()
         if has_led:
-            self.hub.end_streams()  # The next leader sends the events from now on.
+            self.subscriptions.end_streams()  # The next leader sends the events from now on.
 
     def _exit(self, status: int, reason: str) -> None:
         if not self.exited.done():
@@ -299,9 +299,9 @@ class Shell:
         self._alive_at = monotonic()
         async with asyncio.TaskGroup() as group:
             if self.store is not None:
-                assert self._readings is not None
+                assert self._store_reader is not None
                 group.create_task(self._write_commits(self.store))
-                group.create_task(self._readings.run())
+                group.create_task(self._store_reader.run())
             if self.journal is not None:
                 group.create_task(self._keep_journal_safe(self.journal))
             group.create_task(self._watch_clock())
@@ -315,13 +315,13 @@ class Shell:
             try:
                 await self._write(store, commit)
             except Deposed as error:
-                self.tell(ev.Fenced(commit, error.term))
+                self.post_event(ev.Fenced(commit, error.term))
             except (StoreError, Overloaded) as error:
-                self.tell(ev.CommitFailed(commit.seq, error.message))
+                self.post_event(ev.CommitFailed(commit.seq, error.message))
             else:
                 failpoints.hit("commit.after")
                 self.commit_seconds.observe(time.perf_counter() - begun)
-                self.tell(ev.Committed(commit.seq))
+                self.post_event(ev.Committed(commit.seq))
             self._commit_begun = None
 
     async def _write(self, store: Store, commit: fx.Commit) -> None:
@@ -336,7 +336,7 @@ class Shell:
                     log("error", "the disk is full; writing continues when there is free space", reason=error.message)
                 self.lacks_room = True
                 self._commit_begun = monotonic()  # It is not stuck.
-            except StoreAway as error:
+            except StoreUnavailable as error:
                 if not is_away:
                     log("error", "the database is away; tasks that run continue", reason=error.message)
                 is_away = True
@@ -353,7 +353,7 @@ class Shell:
             await asyncio.sleep(CLOCK_CHECK_S)
             self.loop_lag.observe(max(0.0, self._loop.time() - due))
             if monotonic() - self._alive_at > self._stall_s:
-                self.tell(ev.Ticked())  # This makes the node notice the pause.
+                self.post_event(ev.Ticked())  # This makes the node notice the pause.
             self._alive_at = monotonic()
             self._read_clock()
 
@@ -361,7 +361,7 @@ class Shell:
         offset_s = time.time() - monotonic()
         if abs(offset_s - self._utc_offset_s) > CLOCK_STEP_S:
             self._utc_offset_s = offset_s
-            self.tell(ev.ClockRead(offset_s))
+            self.post_event(ev.ClockRead(offset_s))
 
     async def _keep_journal_safe(self, journal: Journal) -> None:
         worker = self.node.worker

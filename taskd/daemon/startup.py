@@ -20,8 +20,8 @@ from msgspec.structs import asdict
 from taskd.api.dispatch import dispatch, error_response
 from taskd.api.endpoints.schedules import start_run
 from taskd.api.server.app import serve
-from taskd.api.server.rate_limits import Budgets
-from taskd.api.server.unix_auth import Door
+from taskd.api.server.rate_limits import UserLimits
+from taskd.api.server.unix_auth import UnixAuthenticator
 from taskd.api.service import ApiRequest, ApiResponse
 from taskd.config.settings import Config, tokens_path
 from taskd.core import effects as fx
@@ -46,17 +46,17 @@ from taskd.daemon.service import DaemonService
 from taskd.daemon.shell import Shell
 from taskd.daemon.state_dir import Identity, StateDirectory
 from taskd.daemon.status.metrics import NodeCollector
-from taskd.daemon.store_reader import watch_reign
-from taskd.daemon.subscriptions import Hub
+from taskd.daemon.store_reader import watch_leader
+from taskd.daemon.subscriptions import Subscriptions
 from taskd.daemon.worker.availability import no_worker
-from taskd.daemon.worker.runners import Work
+from taskd.daemon.worker.runners import WorkerRunners
 from taskd.errors import NoRoom, StoreError, TaskdError
 from taskd.net.discovery import Discovery
 from taskd.net.keyring import Keys
 from taskd.net.mesh import Mesh
 from taskd.net.tls import SchedulerKey
 from taskd.protocol.messages import NodeInfo
-from taskd.store.base import Store, StoreAway
+from taskd.store.base import Store, StoreUnavailable
 from taskd.store.journal.journal import Journal
 from taskd.store.sqlite.store import SQLiteStore
 
@@ -110,7 +110,7 @@ async def open_store(
                 loaded = await store.load()
                 stack.push_async_exit(opened.pop_all())
                 return store, loaded
-        except (NoRoom, StoreAway) as error:
+        except (NoRoom, StoreUnavailable) as error:
             if not is_told:
                 what = "free space on the disk of the database" if isinstance(error, NoRoom) else "the database"
                 log("error", f"waiting for {what}", reason=error.message)
@@ -122,7 +122,7 @@ async def open_store(
 
 
 async def _open_shared(stack: AsyncExitStack, url: str, identity: Identity) -> Store:
-    """The PostgreSQL database of all schedulers. Raises StoreAway, StoreError."""
+    """The PostgreSQL database of all schedulers. Raises StoreUnavailable, StoreError."""
     try:
         from taskd.store.postgres.store import PostgresStore  # noqa: PLC0415  # asyncpg is optional
     except ModuleNotFoundError as error:
@@ -141,14 +141,14 @@ async def _open_shared(stack: AsyncExitStack, url: str, identity: Identity) -> S
 async def start_worker(
     stack: AsyncExitStack, state: StateDirectory, store_id: bytes, socket: str, config: Config, keys: Keys,
     files: Files, name: str,
-) -> Work:  # fmt: skip
+) -> WorkerRunners:  # fmt: skip
     """Open the journal and the runners."""
     directory = state.of("worker")
     journal = Journal.open(directory / "journal")
     stack.callback(journal.close)
     if (damage := journal.damage) is not None:
         log("error", "the journal is damaged", moved_to=damage.moved_to, size_bytes=damage.size_bytes)
-    work = Work(
+    work = WorkerRunners(
         directory, store_id, socket, config.worker, journal, files, name=name,
         holds_scheduler_key=isinstance(keys.current, SchedulerKey),
     )  # fmt: skip
@@ -162,33 +162,33 @@ async def start_worker(
 
 
 def open_shell(
-    stack: AsyncExitStack, info: NodeInfo, config: Config, opened: tuple[Store, ev.Loaded] | None, work: Work | None,
+    stack: AsyncExitStack, info: NodeInfo, config: Config, opened: tuple[Store, ev.Loaded] | None, work: WorkerRunners | None,
     *, is_founder: bool,
 ) -> Shell:  # fmt: skip
     """Make a node and tell it what its disks hold. `opened`: see open_store. `is_founder`: this process made the
     cluster key, so there is no other scheduler to look for."""
-    hub = Hub()
-    stack.callback(hub.close)
+    subscriptions = Subscriptions()
+    stack.callback(subscriptions.close)
     store, loaded = opened or (None, None)
     settings = scheduler_settings(config) if store is not None else None
     offer = work.offer() if work is not None else None
     random = Random()  # noqa: S311  # jitter, no secret
     node = Node(info, random, settings, offer, is_founder=is_founder, next_after=next_after)
     journal = work.journal if work is not None else None
-    shell = Shell(node, hub, store, journal, stall_s=config.network.peer_timeout_s / 2)
+    shell = Shell(node, subscriptions, store, journal, stall_s=config.network.peer_timeout_s / 2)
     stack.callback(shell.close)
     if store is not None and loaded is not None:
         if isinstance(store, SQLiteStore):
             store.on_lost = shell.store_lost  # At once, without waiting for a commit that would fail.
         shell.newest_id = loaded.newest_id
-        shell.tell(loaded)
+        shell.post_event(loaded)
         if loaded.is_empty and not (is_founder or store.is_shared):
             log("info", "looking for other schedulers", seconds=round(config.scheduler.empty_wait_s))
     if work is not None:
         shell.runner = work.runner
         work.on_progress = shell.progressed
-        work.on_gpus_changed = lambda: shell.tell(ev.OfferChanged(work.offer()))
-        shell.tell(work.load_journal())
+        work.on_gpus_changed = lambda: shell.post_event(ev.OfferChanged(work.offer()))
+        shell.post_event(work.load_journal())
     return shell
 
 
@@ -213,7 +213,7 @@ async def open_mesh(
     def on_event(event: ev.PeerUp | ev.PeerDown | ev.Received | ev.Collided) -> None:
         if isinstance(event, ev.PeerDown):
             calls.peer_down(event.node_id)
-        shell.tell(event)
+        shell.post_event(event)
 
     mesh = Mesh(
         node=info,
@@ -232,7 +232,7 @@ async def open_mesh(
     shell.mesh = calls.mesh = mesh
     if (scheduler := shell.node.scheduler) is not None:
         scheduler.seal.change(*mesh.ring.seal_secrets)
-        mesh.rotation.on_keys = lambda secrets, replaced: shell.tell(ev.KeysChanged(secrets, replaced))
+        mesh.rotation.on_keys = lambda secrets, replaced: shell.post_event(ev.KeysChanged(secrets, replaced))
     addresses = Addresses(state.main / "addresses.json", mesh)
     addresses.load()
     await mesh.start()
@@ -253,7 +253,7 @@ async def open_mesh(
 
 async def serve_api(
     stack: AsyncExitStack, background: Background, state: StateDirectory, config: Config, socket: str, shell: Shell,
-    store: Store | None, work: Work | None, mesh: Mesh, calls: Calls, audit: AuditLog, files: Files,
+    store: Store | None, work: WorkerRunners | None, mesh: Mesh, calls: Calls, audit: AuditLog, files: Files,
 ) -> DaemonService:  # fmt: skip
     """Answer clients on the socket and over HTTPS, and requests that other nodes relay. Raises ConfigError."""
     cluster, free_min_bytes = config.node.cluster, config.scheduler.free_disk_min_bytes
@@ -269,7 +269,7 @@ async def serve_api(
     executor_ends = executors.ExecutorEnds(calls, work.python.end_executor if work is not None else None)
     service: DaemonService = DaemonService(
         shell, calls, cluster, mesh.peers, files, read_output, metrics, free_min_bytes, backups, audit,
-        str(state.path.absolute()), work.closing.set_pause if work is not None else no_worker,
+        str(state.path.absolute()), work.availability.set_pause if work is not None else no_worker,
         work.supervisor if work is not None else None, executor_ends, reads_own=config.api.read == "own",
     )  # fmt: skip
     service.problems.watch(shell.problems, mesh.problems, files.problems)
@@ -280,7 +280,9 @@ async def serve_api(
         background.start(service.feed.run())
         background.start(service.watch_disk())
     api = config.api
-    access = AccessCheck(shell, calls, tokens_path(config), Door(api.socket_group, api.socket_mode).may_connect)
+    access = AccessCheck(
+        shell, calls, tokens_path(config), UnixAuthenticator(api.socket_group, api.socket_mode).may_connect
+    )
     service.has_ended = access.has_ended
 
     async def answer(request: ApiRequest) -> ApiResponse:
@@ -299,27 +301,27 @@ async def serve_api(
     async def start(run: ScheduledRun) -> None:
         left_out = await start_run(run, service)
         if left_out is not None:
-            shell.tell(left_out)
+            shell.post_event(left_out)
 
     calls.answer = answer
     shell.do[fx.StartRun] = lambda effect: background.start(start(effect.run))
     if store is not None and store.is_shared:
-        background.start(watch_reign(store, shell.tell, shell.node))
+        background.start(watch_leader(store, shell.post_event, shell.node))
     if work is not None:
         work.inputs.ask.set_result(lambda request: dispatch(request, service))
-    budgets = Budgets(api.requests_per_s_max)
+    user_limits = UserLimits(api.requests_per_s_max)
     local = await serve(
         service,
         Path(socket),
         api.socket_mode,
         api.socket_group,
         body_bytes_max=api.body_bytes_max,
-        budgets=budgets,
+        user_limits=user_limits,
         pause_group=config.worker.pause_group,
     )
     stack.push_async_callback(local.close)
     if api.listen:
-        https = await asyncio.to_thread(Https, service, config, budgets)  # It may wait for a lock.
+        https = await asyncio.to_thread(Https, service, config, user_limits)  # It may wait for a lock.
         stack.push_async_callback(https.close)
         service.problems.watch(https.problems)
         if not https.open():

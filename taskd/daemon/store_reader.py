@@ -10,14 +10,14 @@ from taskd.core import events as ev
 from taskd.core.node import Node
 from taskd.errors import Overloaded, StoreError
 from taskd.protocol.messages import Term
-from taskd.store.base import Sign, Store, StoreAway
+from taskd.store.base import LeaderHeartbeat, Store, StoreUnavailable
 
 LOOK_S = 0.5
 AGAIN_S = 0.2
 AT_ONCE_MAX = 4  # The store has one process for them, so more of them would only use more memory.
 
 
-class Readings:
+class StoreReader:
     """Carries out the effects that read, and tells the node the results."""
 
     def __init__(self, store: Store, tell: Callable[[ev.Event], None], node: Node) -> None:
@@ -42,8 +42,8 @@ class Readings:
             try:
                 event = await self._made(read)
                 if self._store.is_shared and (leads := (await self._store.look(None)).term) != term_of(self._node):
-                    self._tell(ev.Reigns(leads))  # What it has written must not be taken for ours.
-            except StoreAway:
+                    self._tell(ev.LeaderSeen(leads))  # What it has written must not be taken for ours.
+            except StoreUnavailable:
                 await asyncio.sleep(AGAIN_S)
                 self.want(read)
                 continue
@@ -58,8 +58,8 @@ class Readings:
                 return ev.Reloaded(call, await store.load())
             case fx.ReadBacklog(call, after):
                 return ev.BacklogRead(call, *await store.backlog(after))
-            case fx.ReadLacking(call, seen, after):
-                return ev.RowsRead(call, *await store.lacking(seen, after))
+            case fx.ReadLacking(call, version_vector, after):
+                return ev.RowsRead(call, *await store.lacking(version_vector, after))
             case fx.ReadRows(call, ids):
                 return ev.RowsRead(call, await store.rows(ids))
             case fx.ReadIds(call, after):
@@ -73,17 +73,17 @@ class Readings:
         raise TypeError(read)
 
 
-async def watch_reign(store: Store, tell: Callable[[ev.Event], None], node: Node) -> None:
+async def watch_leader(store: Store, tell: Callable[[ev.Event], None], node: Node) -> None:
     """Tell the node who leads according to a shared database, and show there that this node lives, until cancelled."""
-    before: Sign | None = None
+    before: LeaderHeartbeat | None = None
     while True:
         try:
             sign = await store.look(term_of(node))
-        except (StoreAway, StoreError):
-            tell(ev.Reigns(None))
+        except (StoreUnavailable, StoreError):
+            tell(ev.LeaderSeen(None))
         else:
             if sign != before and sign.term.epoch:
-                tell(ev.Reigns(sign.term, sign.is_copied))
+                tell(ev.LeaderSeen(sign.term, sign.is_copied))
             before = sign
         await asyncio.sleep(LOOK_S)
 

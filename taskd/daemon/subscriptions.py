@@ -32,10 +32,10 @@ _KINDS = {state: f"task.{state.word}" for state in TaskState}
 class TaskWatch:
     """Waits for a set of tasks to end."""
 
-    def __init__(self, hub: Hub) -> None:
+    def __init__(self, subscriptions: Subscriptions) -> None:
         # Shared by all tasks that only this watch waits for: there may be 100,000.
         self.alone: tuple[TaskWatch, ...] = (self,)
-        self._hub = hub
+        self._subscriptions = subscriptions
         self._open: set[bytes] = set()
         self._ended: list[Change] = []
         self._waiter: asyncio.Future[None] | None = None
@@ -50,7 +50,7 @@ class TaskWatch:
         for task_id in task_ids:
             if task_id not in self._open:
                 self._open.add(task_id)
-                self._hub.subscribe(task_id, self)
+                self._subscriptions.subscribe(task_id, self)
 
     def add_ended(self, change: Change) -> None:
         """Report a task that had already ended, unless the hub has told us meanwhile."""
@@ -62,7 +62,7 @@ class TaskWatch:
         """Do not wait for these tasks."""
         self._open.difference_update(task_ids)
         for task_id in task_ids:
-            self._hub.unsubscribe(task_id, self)
+            self._subscriptions.unsubscribe(task_id, self)
 
     def on_ended(self, change: Change) -> None:
         """Called by the hub."""
@@ -86,7 +86,7 @@ class TaskWatch:
     def close(self) -> None:
         """Stop waiting."""
         left, self._open = self._open, set()
-        self._hub.release(left, self)
+        self._subscriptions.release(left, self)
 
 
 def _resolve(future: asyncio.Future[None]) -> None:
@@ -143,7 +143,7 @@ class _EventStream:
         ]
 
 
-class Hub:
+class Subscriptions:
     """All watches and event streams of one daemon."""
 
     def __init__(self) -> None:

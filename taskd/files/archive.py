@@ -51,7 +51,7 @@ class Sink(Protocol):
     def write(self, data: bytes, /) -> object: ...
 
 
-class Tally:
+class HashingWriter:
     """Passes bytes on to a file, if there is one. Knows the name and the size of the archive that they are."""
 
     def __init__(self, file: Sink | None = None) -> None:

@@ -18,7 +18,7 @@ from msgspec import Struct
 
 from taskd.core.tasks.spec import ReturnedFiles
 from taskd.errors import InvalidRequest, TaskdError
-from taskd.files.archive import GZIP, INLINE_BYTES_MAX, Sink, State, Tally, pack_results, state_of, unpack
+from taskd.files.archive import GZIP, INLINE_BYTES_MAX, HashingWriter, Sink, State, pack_results, state_of, unpack
 
 BUSY = (429, 503, 507)  # The same request can succeed later.
 COMPRESSED_BYTES_MAX = 4096  # Of an archive in a report: no more than its file would take on a disk.
@@ -94,7 +94,7 @@ class Staging:
             self._wait("the disk of this worker is nearly full")
         return open(descriptor, "rb", closefd=False)
 
-    def _store(self, archive: Tally) -> None:
+    def _store(self, archive: HashingWriter) -> None:
         """Waits while the daemon, a scheduler or space is missing."""
         while True:
             status, text = 503, b""
@@ -107,7 +107,7 @@ class Staging:
                 raise TaskdError(problem)
             self._wait(problem)
 
-    def _put(self, archive: Tally) -> tuple[int, bytes]:
+    def _put(self, archive: HashingWriter) -> tuple[int, bytes]:
         """The status and the body of the answer."""
         head = (
             f"PUT /v1/files/{archive.name} HTTP/1.0\r\n"
@@ -120,7 +120,7 @@ class Staging:
             # If the daemon stops reading, its answer has the reason.
             with contextlib.suppress(ConnectionError), connection.makefile("wb") as request:
                 request.write(head.encode())
-                self._pack(sent := Tally(request))
+                self._pack(sent := HashingWriter(request))
                 if sent.name != archive.name:
                     raise TaskdError("a file changed while it was sent: copy it into the task's directory first")
             _, _, status = answer.readline().partition(b" ")
@@ -129,7 +129,7 @@ class Staging:
             return int(status[:3] or 503), b"" if status.startswith(b"200") else answer.read()
 
 
-class _SmallCopy(Tally):
+class _SmallCopy(HashingWriter):
     """Keeps the content of an archive, unless that is too large for a report."""
 
     content = b""

@@ -27,7 +27,7 @@ import msgspec
 from taskd.api.schema.cluster import FileStore, OwnerFiles
 from taskd.config.settings import Config
 from taskd.errors import Conflict, DiskFull, TooLarge
-from taskd.files.archive import Tally
+from taskd.files.archive import HashingWriter
 from taskd.private_files import sync_directory
 
 NAME = re.compile(r"[0-9a-f]{64}")
@@ -188,7 +188,7 @@ class ArchiveStore:
 
     # -- Arrival -------------------------------------------------------------------------------------------------------
 
-    def receive(self, name: str, size: int, *, sender: Sender = NO_SENDER, is_result: bool = False) -> Arrival:
+    def receive(self, name: str, size: int, *, sender: Sender = NO_SENDER, is_result: bool = False) -> Upload:
         """Begin to take in a new archive. `is_result`: a task returns it.
 
         Raises DiskFull, OSError, and TooLarge if it would not even fit into an empty store.
@@ -197,7 +197,7 @@ class ArchiveStore:
         used_s = time.time() if is_result or self._is_cache else self._hour_left_s()
         return self._begin(name, size + FILE_BYTES, sender, used_s)
 
-    def receive_copy(self, name: str, size: int, sender: Sender, used_s: float | None) -> Arrival:
+    def receive_copy(self, name: str, size: int, sender: Sender, used_s: float | None) -> Upload:
         """The same for an archive from another scheduler, which has already checked the sender's share."""
         self._make_room(size + FILE_BYTES, NO_SENDER, is_result=True)
         return self._begin(name, size + FILE_BYTES, sender, time.time() if used_s is None else used_s)
@@ -210,10 +210,10 @@ class ArchiveStore:
         else:
             self._check_room(size, free, sender, is_result)
 
-    def _begin(self, name: str, size: int, sender: Sender, used_s: float) -> Arrival:
+    def _begin(self, name: str, size: int, sender: Sender, used_s: float) -> Upload:
         self._directory.mkdir(mode=0o700, exist_ok=True)
         with _explained():
-            arrival = Arrival(self.path(name), used_s, sender)
+            arrival = Upload(self.path(name), used_s, sender)
         self._note(arrival.temporary.name, size, sender)
         return arrival
 
@@ -285,7 +285,7 @@ class ArchiveStore:
     def _nearly_full(self) -> DiskFull:
         return DiskFull(f"the disk of {self._directory} on {os.uname().nodename} is nearly full: make room there")
 
-    def end(self, arrival: Arrival) -> None:
+    def end(self, arrival: Upload) -> None:
         """It is here, or was given up."""
         size, sender = self._forget(arrival.temporary.name)
         if arrival.is_kept:
@@ -308,7 +308,7 @@ class ArchiveStore:
                 del self._taken[key]
 
 
-class Arrival:
+class Upload:
     """An archive that is arriving. It gets its name when it is complete and on disk. For threads."""
 
     def __init__(self, path: Path, used_s: float, sender: Sender = NO_SENDER) -> None:
@@ -319,7 +319,7 @@ class Arrival:
         self._sender = sender
         # Private, whatever the umask is: a task could open its descriptor again through /proc, for writing.
         self._file = open(os.open(self.temporary, _NEW_FILE, 0o600), "wb")  # noqa: SIM115  # `drop` closes it
-        self._tally = Tally(self._file)
+        self._tally = HashingWriter(self._file)
         self._lock = threading.Lock()  # A request that is cancelled drops it while a thread still writes.
 
     def write(self, part: bytes) -> None:

@@ -44,7 +44,7 @@ from taskd.fileserver import replication
 from taskd.fileserver.blob_store import NAME, ArchiveStore, Sender, parse_sender
 from taskd.fileserver.schedulers import PART_BYTES, Cluster, OtherSchedulers
 from taskd.net.handshake_limits import source_of
-from taskd.net.keyring import Ring, parse_keys
+from taskd.net.keyring import KeyRing, parse_keys
 from taskd.protocol.messages import NodeInfo
 
 NICE = 10
@@ -108,7 +108,7 @@ class FilesConnection(web.RequestHandler):
     def _identify(self, peer: socket.socket, tls: ssl.SSLObject | None) -> None:
         if tls is None:
             self.source = unix_auth.source_of(peer).partition("uid")[2]
-            self.caller = self._home.door.admit(peer)
+            self.caller = self._home.authenticator.admit(peer)
         else:
             self._tls = tls
             self.source = source_of(plain_host(peer.getpeername()[0]))
@@ -135,8 +135,8 @@ class FileProcess:
     """The whole process."""
 
     def __init__(self, setup: Setup) -> None:
-        self.ring = Ring(parse_keys(setup.keys), setup.node)
-        self.door = unix_auth.Door(setup.config.api.socket_group, setup.config.api.socket_mode)
+        self.ring = KeyRing(parse_keys(setup.keys), setup.node)
+        self.authenticator = unix_auth.UnixAuthenticator(setup.config.api.socket_group, setup.config.api.socket_mode)
         self.connections: Counter[str] = Counter()  # by source
         self._secret = setup.secret
         self._uploads: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()  # by user

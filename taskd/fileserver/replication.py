@@ -16,7 +16,7 @@ import aiohttp
 from msgspec import Struct
 
 from taskd.errors import Conflict, NoLeader, NotFound, TaskdError, TooSlow, Unavailable
-from taskd.fileserver.blob_store import NAME, RELEASED_S, ArchiveStore, Arrival, parse_sender
+from taskd.fileserver.blob_store import NAME, RELEASED_S, ArchiveStore, Upload, parse_sender
 from taskd.fileserver.schedulers import CONNECT_S, Cluster, FilesPort, OtherSchedulers
 
 SILENCE_S = 60.0  # Then a transfer without any progress is given up.
@@ -47,7 +47,7 @@ class Copies:
         self._downloads: dict[str, asyncio.Task[None]] = {}
         self._copying: dict[str, asyncio.Task[int]] = {}
 
-    async def fill(self, arrival: Arrival, content: aiohttp.StreamReader) -> None:
+    async def fill(self, arrival: Upload, content: aiohttp.StreamReader) -> None:
         """Receive an archive. Raises TaskdError, OSError, aiohttp.ClientError."""
         try:
             while True:
@@ -62,7 +62,7 @@ class Copies:
         finally:
             await asyncio.shield(self._end(arrival))  # Otherwise a client that leaves now would not be charged.
 
-    async def _end(self, arrival: Arrival) -> None:
+    async def _end(self, arrival: Upload) -> None:
         await asyncio.to_thread(arrival.drop)
         self._store.end(arrival)
 

@@ -11,7 +11,7 @@ from msgspec import Struct
 from yarl import URL
 
 from taskd.errors import NoLeader, Refused, Unavailable
-from taskd.net.keyring import Ring, server_name
+from taskd.net.keyring import KeyRing, server_name
 
 CONNECT_S = 10.0  # The file process there may have to start first.
 CALLS_MAX = 200  # Connections to one scheduler.
@@ -38,7 +38,7 @@ class Cluster(Struct, frozen=True):
 class OtherSchedulers:
     """Keeps one HTTP session for each."""
 
-    def __init__(self, own_id: int, ring: Ring) -> None:
+    def __init__(self, own_id: int, ring: KeyRing) -> None:
         self.cluster = Cluster(None, ())
         self._own_id = own_id
         self._ring = ring

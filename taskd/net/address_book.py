@@ -29,7 +29,7 @@ class _Hint(Struct):
     met_where: str = ""
 
 
-class Hints:
+class AddressBook:
     """Hints by node id."""
 
     def __init__(self) -> None:

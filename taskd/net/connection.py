@@ -11,9 +11,9 @@ from collections.abc import Sequence
 from typing import Protocol, cast
 
 from taskd.errors import ProtocolError, Refused
-from taskd.net.dial_errors import Obstacles
+from taskd.net.dial_errors import DialErrors
 from taskd.net.handshake_limits import source_of
-from taskd.net.keyring import Ring, server_name
+from taskd.net.keyring import KeyRing, server_name
 from taskd.protocol.frames import encode
 from taskd.protocol.messages import Goodbye, Message, NodeInfo, Problem, Role
 from taskd.protocol.session import Mismatch, PeerSession, State
@@ -31,7 +31,7 @@ BUFFERED_BYTES_HIGH = 1 << 20  # From here on, bodies of relayed calls wait.
 _UNKNOWN_KEY_NAME = "CALLBACK_FAILED"  # OpenSSL's reason if a client asks for a key that the keyring lacks.
 
 
-class Home(Protocol):
+class MeshContext(Protocol):
     """The mesh, as its parts see it: settings that all connections share, and what it is told."""
 
     node: NodeInfo
@@ -39,10 +39,10 @@ class Home(Protocol):
     port: int
     heartbeat_s: float
     peer_timeout_s: float
-    obstacles: Obstacles
+    dial_errors: DialErrors
 
     @property
-    def ring(self) -> Ring: ...
+    def ring(self) -> KeyRing: ...
 
     def connection_open(self, connection: Connection) -> None: ...
     def connection_received(self, connection: Connection, messages: list[Message]) -> None: ...
@@ -62,7 +62,7 @@ def monotonic() -> float:
 class Connection(asyncio.Protocol):
     """One connection, opened by us or by the peer."""
 
-    def __init__(self, home: Home, is_dialled: bool) -> None:
+    def __init__(self, mesh: MeshContext, is_dialled: bool) -> None:
         self.is_dialled = is_dialled
         self.address = ""
         self.host = ""  # IP address of the peer
@@ -74,7 +74,7 @@ class Connection(asyncio.Protocol):
         self.heard_at = 0.0
         self.greeted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._home = home
+        self._mesh = mesh
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
         self._early = bytearray()  # received before the session could read it
@@ -147,7 +147,7 @@ class Connection(asyncio.Protocol):
                 raise Refused("broke off the handshake: perhaps it has another cluster key")
             self._transport = transport
             transport.set_write_buffer_limits(high=BUFFERED_BYTES_HIGH)
-            credentials = self._home.ring.of(tls.context)
+            credentials = self._mesh.ring.of(tls.context)
             node_id, roles, self.key_role = credentials.identify(tls.getpeercert(True))
             self.fingerprint = credentials.fingerprint
         except TimeoutError:
@@ -160,10 +160,10 @@ class Connection(asyncio.Protocol):
         except OSError:
             self.close("broke off the handshake: perhaps it has another cluster key", is_refusal=True)
         else:
-            home = self._home
+            mesh = self._mesh
             self.session = PeerSession(
-                home.node, home.cluster, node_id, roles, now=monotonic(), utc=time.time, heartbeat_s=home.heartbeat_s,
-                timeout_s=home.peer_timeout_s,
+                mesh.node, mesh.cluster, node_id, roles, now=monotonic(), utc=time.time, heartbeat_s=mesh.heartbeat_s,
+                timeout_s=mesh.peer_timeout_s,
             )  # fmt: skip
             early, self._early = bytes(self._early), bytearray()
             self._receive(early)
@@ -171,7 +171,7 @@ class Connection(asyncio.Protocol):
     async def _greet_plainly(self, transport: asyncio.Transport) -> tuple[ssl.SSLContext, str | None]:
         """Send or read which keys are accepted. Returns the TLS context and the server name that a client asks for.
         Raises Refused."""
-        ring = self._home.ring
+        ring = self._mesh.ring
         if self.is_dialled:
             offered = await self._banner
             try:
@@ -237,9 +237,9 @@ class Connection(asyncio.Protocol):
             self.heard_at = monotonic()
             if not self.greeted.done():
                 self.greeted.set_result(None)
-            self._home.connection_open(self)
+            self._mesh.connection_open(self)
         if messages and self._reason is None:
-            self._home.connection_received(self, messages)
+            self._mesh.connection_received(self, messages)
             if monotonic() - self.heard_at > STEP_S:  # uvloop would read up to 8 MB in this turn.
                 self._rest(0.0)
         if session.goodbye is not None:
@@ -369,7 +369,7 @@ class Connection(asyncio.Protocol):
                 self._transport.close()
                 # If the peer does not read, what is not sent soon will never be sent.
                 self._loop.call_later(CLOSE_S, self._transport.abort)
-        self._home.connection_lost(self, reason, is_refusal)
+        self._mesh.connection_lost(self, reason, is_refusal)
         if not self.ended.done():
             self.ended.set_result(None)
 

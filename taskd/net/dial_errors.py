@@ -6,7 +6,7 @@ REMEMBERED_S = 120.0
 REMEMBERED_MAX = 5  # Anybody on the network can cause an entry.
 
 
-class Obstacles:
+class DialErrors:
     """The last problem with each address. Times are monotonic."""
 
     def __init__(self) -> None:

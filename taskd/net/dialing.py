@@ -11,8 +11,8 @@ import contextlib
 from collections.abc import Sequence
 from random import Random
 
-from taskd.net.address_book import Hints
-from taskd.net.connection import Connection, Home, monotonic
+from taskd.net.address_book import AddressBook
+from taskd.net.connection import Connection, MeshContext, monotonic
 from taskd.net.dial_errors import REMEMBERED_S
 from taskd.net.handshake_limits import Bucket
 
@@ -29,9 +29,9 @@ UNMET_PER_S, UNMET_BURST = 10.0, 100.0  # Limit for connections to nodes that we
 class Dialer:
     """All attempts of one node to connect."""
 
-    def __init__(self, home: Home, hints: Hints, redial_max_s: float, random: Random) -> None:
-        self._home = home
-        self._hints = hints
+    def __init__(self, mesh: MeshContext, address_book: AddressBook, redial_max_s: float, random: Random) -> None:
+        self._mesh = mesh
+        self._address_book = address_book
         self._redial_max_s = redial_max_s
         self._random = random
         self._unmet = Bucket(UNMET_PER_S, UNMET_BURST, monotonic())
@@ -49,7 +49,7 @@ class Dialer:
     def start(self, target: int | str) -> None:
         """Connect to this target from now on; at once, if it was waiting for its next attempt."""
         if target in self._tasks:
-            if self._home.open_to(target) is None:
+            if self._mesh.open_to(target) is None:
                 self._wake[target].set()
             return
         self._wake[target] = asyncio.Event()
@@ -78,17 +78,19 @@ class Dialer:
                         await wake.wait()
             wake.clear()
             now = monotonic()
-            addresses = (target,) if isinstance(target, str) else self._hints.addresses(target, now)
+            addresses = (target,) if isinstance(target, str) else self._address_book.addresses(target, now)
             if not addresses:
                 return
-            connection = self._home.open_to(target)
-            if connection is None and (isinstance(target, str) or self._hints.is_met(target) or self._unmet.take(now)):
+            connection = self._mesh.open_to(target)
+            if connection is None and (
+                isinstance(target, str) or self._address_book.is_met(target) or self._unmet.take(now)
+            ):
                 connection = await self.dial_any(addresses, target if isinstance(target, int) else None)
             if connection is not None:
                 await connection.ended
                 wait_s, missed_since = REDIAL_MIN_S, monotonic()
                 if isinstance(target, int):
-                    self._hints.seen(target, missed_since)
+                    self._address_book.seen(target, missed_since)
             elif target in self._itself:
                 self._itself.discard(target)
                 wait_s = ITSELF_REDIAL_S
@@ -98,7 +100,7 @@ class Dialer:
     def _wait_max_s(self, target: int | str, missed_s: float) -> float:
         if missed_s < REDIAL_OFTEN_S:
             return min(REDIAL_OFTEN_MAX_S, self._redial_max_s)
-        if isinstance(target, int) and not self._hints.is_met(target):
+        if isinstance(target, int) and not self._address_book.is_met(target):
             return max(UNMET_REDIAL_MAX_S, self._redial_max_s)
         return self._redial_max_s
 
@@ -123,16 +125,16 @@ class Dialer:
             await asyncio.gather(*attempts, return_exceptions=True)
 
     async def _dial(self, address: str, wanted: int | None) -> Connection | None:
-        connection = self._home.new_connection()
+        connection = self._mesh.new_connection()
         try:
             host, port = split_address(address)
             async with asyncio.timeout(DIAL_TIMEOUT_S):
                 await asyncio.get_running_loop().create_connection(lambda: connection, host, port)
         except (OSError, ValueError, OverflowError):  # Down, silent, or without an address.
-            self._home.obstacles.note(address, "does not answer", monotonic() + REMEMBERED_S)
+            self._mesh.dial_errors.note(address, "does not answer", monotonic() + REMEMBERED_S)
             return None
         connection.address = address
-        self._home.begun(connection)
+        self._mesh.begun(connection)
         try:
             await connection.secure()
             await asyncio.wait({connection.ended, connection.greeted}, return_when=asyncio.FIRST_COMPLETED)

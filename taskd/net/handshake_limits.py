@@ -50,7 +50,7 @@ class Bucket:
         self._left = min(self._burst, self._left + 1.0)
 
 
-class Gate:
+class HandshakeLimiter:
     """All budgets of one listening node."""
 
     def __init__(self, now: float) -> None:

@@ -170,7 +170,7 @@ def load_keys(path: Path) -> Keys | None:
         raise ConfigError(f"{path}: {error.message}") from None
 
 
-class Ring:
+class KeyRing:
     """The TLS contexts of one node, one for each of its keys."""
 
     def __init__(self, keys: Keys, node: NodeInfo, utc: Callable[[], float] = time.time) -> None:

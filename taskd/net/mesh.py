@@ -22,14 +22,14 @@ from taskd.core.events import Collided, PeerDown, PeerUp, Received
 from taskd.errors import ConfigError
 from taskd.net import handshake_limits
 from taskd.net.acceptor import Acceptor, listener, reset
-from taskd.net.address_book import Hints
+from taskd.net.address_book import AddressBook
 from taskd.net.connection import Connection, address_text, monotonic
-from taskd.net.dial_errors import REMEMBERED_S, Obstacles
+from taskd.net.dial_errors import REMEMBERED_S, DialErrors
 from taskd.net.dialing import Dialer, split_address
-from taskd.net.handshake_limits import Gate, source_of
-from taskd.net.keyring import Keys, Ring
-from taskd.net.peer_exchange import Neighbours
-from taskd.net.refusal_log import Refusals
+from taskd.net.handshake_limits import HandshakeLimiter, source_of
+from taskd.net.keyring import KeyRing, Keys
+from taskd.net.peer_exchange import PeerExchange
+from taskd.net.refusal_log import RefusalLog
 from taskd.net.refused_nodes import RefusedNodes
 from taskd.net.rotation import Rotation
 from taskd.protocol import messages as msg
@@ -96,14 +96,14 @@ class Mesh:
         self._on_event = on_event
         self._on_call = on_call
         self._log = log
-        self.gate = Gate(monotonic())
-        self.refusals = Refusals(log)
-        self.hints = Hints()
-        self.obstacles = Obstacles()
+        self.handshake_limiter = HandshakeLimiter(monotonic())
+        self.refusals = RefusalLog(log)
+        self.address_book = AddressBook()
+        self.dial_errors = DialErrors()
         self._refused_nodes = RefusedNodes()
         self._reported: tuple[msg.Problem, ...] = ()
-        self._dialer = Dialer(self, self.hints, redial_max_s, random)
-        self._neighbours = Neighbours(self)
+        self._dialer = Dialer(self, self.address_book, redial_max_s, random)
+        self._peer_exchange = PeerExchange(self)
         self._acceptors: list[Acceptor] = []
         self._half_open: dict[Connection, None] = {}  # oldest first
         self._open: dict[int, Connection] = {}
@@ -122,11 +122,11 @@ class Mesh:
         """Listen if this node is a scheduler, and connect to the addresses from the settings. Raises ConfigError."""
         if "scheduler" in self.node.roles:
             self._start_listening()
-            self._keep(self._neighbours.keep_telling())
+            self._keep(self._peer_exchange.keep_telling())
         self.rotation.start()
         for address in self._join:
             self._dialer.start(address)
-        for node_id, address in self.hints.where_met(monotonic()).items():
+        for node_id, address in self.address_book.where_met(monotonic()).items():
             if address not in self._join:  # From an earlier process.
                 self._dialer.start(node_id)
 
@@ -166,7 +166,7 @@ class Mesh:
         await asyncio.sleep(0)  # Let the transports write.
 
     @property
-    def ring(self) -> Ring:
+    def ring(self) -> KeyRing:
         """The accepted keys and their TLS contexts."""
         return self.rotation.ring
 
@@ -242,18 +242,18 @@ class Mesh:
             return
         if "scheduler" in self.node.roles and node_id > self.node.node_id:
             return  # That node connects to us.
-        dropped = self.hints.add(node_id, name, addresses, until)
+        dropped = self.address_book.add(node_id, name, addresses, until)
         if dropped is not None:
             self._dialer.drop(dropped)
         self._dialer.start(node_id)
 
     def remove_hint(self, node_id: int, name: str = "") -> None:
         """An announcement was withdrawn."""
-        self.hints.remove(node_id, name)
+        self.address_book.remove(node_id, name)
 
     def add_stranger(self, address: str) -> None:
         """A scheduler with another cluster key has announced itself. It is reported again as long as it answers."""
-        self.obstacles.note(address, "runs a scheduler with another cluster key", monotonic() + REMEMBERED_S)
+        self.dial_errors.note(address, "runs a scheduler with another cluster key", monotonic() + REMEMBERED_S)
 
     def add_twin(self, addresses: Sequence[str]) -> None:
         """Another store or process announces itself with our node id. Connect to it, so that both sides notice."""
@@ -297,7 +297,7 @@ class Mesh:
 
     def _admit(self, host: str, port: str) -> bool:
         now = monotonic()
-        reason = self.gate.admit(host, now)
+        reason = self.handshake_limiter.admit(host, now)
         if reason:
             self.refusals.note(source_of(host), f"{host}:{port}", reason, now)
         return not reason
@@ -347,7 +347,7 @@ class Mesh:
         node, now = connection.peer, monotonic()
         assert node is not None
         if not connection.is_dialled:
-            self.gate.greeted(connection.host, now)
+            self.handshake_limiter.greeted(connection.host, now)
         if not self._may_replace(connection, node, now):
             return
         if len(self._open) >= PEERS_MAX or self.peer_hosts[connection.host] >= PEERS_PER_HOST_MAX:
@@ -360,10 +360,10 @@ class Mesh:
         if len(self._known_boots) > BOOTS_KEPT:
             del self._known_boots[next(iter(self._known_boots))]
         if connection.is_dialled:
-            self.hints.met(node.node_id, node.store_id.hex(), connection.address, now)
+            self.address_book.met(node.node_id, node.store_id.hex(), connection.address, now)
         self._open[node.node_id] = connection
         self.peer_hosts[connection.host] += 1
-        self._neighbours.up(connection)
+        self._peer_exchange.up(connection)
         self._refused_nodes.connected(connection.host)
         if self._reported:
             self._send_problems(connection)
@@ -422,7 +422,7 @@ class Mesh:
             if isinstance(message, _CALLS):
                 self._on_call(node_id, message, connection.key_role)
             elif isinstance(message, msg.Schedulers):
-                self._neighbours.heard(connection, message)
+                self._peer_exchange.heard(connection, message)
             elif isinstance(message, msg.Problems):
                 connection.problems = message.problems
             else:
@@ -440,12 +440,12 @@ class Mesh:
             if connection.mismatch is not None:
                 self._refused_nodes.note(connection.mismatch, connection.host, reason, monotonic())
             if connection.is_dialled:
-                self.obstacles.note(connection.address, f"answers, but: {reason}", monotonic() + REMEMBERED_S)
+                self.dial_errors.note(connection.address, f"answers, but: {reason}", monotonic() + REMEMBERED_S)
         node = connection.peer
         if node is not None and self._open.get(node.node_id) is connection:
             del self._open[node.node_id]
             self._probes.pop(node.node_id, None)
-            self._neighbours.down(node.node_id)
+            self._peer_exchange.down(node.node_id)
             self.peer_hosts[connection.host] -= 1
             if not self.peer_hosts[connection.host]:
                 del self.peer_hosts[connection.host]

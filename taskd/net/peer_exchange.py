@@ -10,7 +10,7 @@ import asyncio
 import ipaddress
 from collections.abc import Iterable
 
-from taskd.net.connection import Connection, Home, address_text, monotonic
+from taskd.net.connection import Connection, MeshContext, address_text, monotonic
 from taskd.net.dialing import split_address
 from taskd.protocol.messages import SCHEDULERS_TOLD_MAX, SchedulerPlace, Schedulers
 
@@ -19,11 +19,11 @@ TOLD_S = 600.0  # A hint expires after this time unless it is repeated: many sch
 TOLD = "told by a scheduler"  # The name of these hints. Hints from mDNS have the name of their record.
 
 
-class Neighbours:
+class PeerExchange:
     """The schedulers that this node is connected to, and where each of them listens."""
 
-    def __init__(self, home: Home) -> None:
-        self._home = home
+    def __init__(self, mesh: MeshContext) -> None:
+        self._mesh = mesh
         self._connections: dict[int, Connection] = {}
         self._places: dict[int, str] = {}
 
@@ -53,13 +53,13 @@ class Neighbours:
             self._tell(self._connections.values())
         for other in message.others:
             if _may_dial(other.address, connection.host):
-                self._home.add_hint(other.node_id, [other.address], TOLD, monotonic() + TOLD_S)
+                self._mesh.add_hint(other.node_id, [other.address], TOLD, monotonic() + TOLD_S)
 
     def _tell(self, connections: Iterable[Connection]) -> None:
-        if "scheduler" not in self._home.node.roles:
+        if "scheduler" not in self._mesh.node.roles:
             return
         places = [SchedulerPlace(node_id, place) for node_id, place in self._places.items()][-SCHEDULERS_TOLD_MAX:]
-        message = Schedulers(self._home.port, tuple(places))
+        message = Schedulers(self._mesh.port, tuple(places))
         for connection in connections:
             connection.send(message)
 

@@ -11,7 +11,7 @@ LINES_MAX = 60  # Lines per minute for all sources, because an attacker can have
 KEY_ADVICE = "run `taskd key show` on one machine, and `taskd key import --force` on the other"
 
 
-class Refusals:
+class RefusalLog:
     """Counts refused connections and logs them now and then."""
 
     def __init__(self, log: Callable[..., None]) -> None:

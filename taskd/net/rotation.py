@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 
 from taskd.errors import ConfigError
 from taskd.net.connection import Connection
-from taskd.net.keyring import Keys, Ring
+from taskd.net.keyring import KeyRing, Keys
 from taskd.protocol.messages import NodeInfo
 
 GRACE_CHECK_S = 60.0  # The clock may be changed while we wait.
@@ -23,7 +23,7 @@ class Rotation:
     def __init__(
         self, keys: Keys, node: NodeInfo, connections: Callable[[], Iterable[Connection]], log: Callable[..., None]
     ) -> None:
-        self.ring = Ring(keys, node)
+        self.ring = KeyRing(keys, node)
         self.on_keys: Callable[[tuple[bytes, ...], tuple[bytes, ...]], None] = lambda secrets, replaced: None
         self._node = node
         self._connections = connections
@@ -52,7 +52,7 @@ class Rotation:
         if not set(self.ring.fingerprints) & set(keys.lineage):
             raise ConfigError("the key file has the key of another cluster: restart taskd to join it")
         had = self.ring.keys.fingerprints  # Including those of a key that has just expired and was not removed so far.
-        ring = self.ring = Ring(keys, self._node)
+        ring = self.ring = KeyRing(keys, self._node)
         self.on_keys(*ring.seal_secrets)
         if set(had) - set(ring.fingerprints):
             self._end(CLOSE_WITHIN_S)

@@ -23,7 +23,7 @@ Epoch = Annotated[int, Meta(ge=0, le=(1 << 48) - 1)]
 Moment = Annotated[float, Meta(ge=0, le=1e11)]
 Fraction = Annotated[float, Meta(ge=0, le=1)]
 Proof = Annotated[bytes, Meta(max_length=64)]
-Seal = Annotated[bytes, Meta(max_length=16)]
+Signature = Annotated[bytes, Meta(max_length=16)]
 Name = Annotated[str, Meta(max_length=255)]
 # No control characters, line breaks, or marks that change the direction of text. This is not str.isprintable, which
 # depends on the version of Python: all nodes must agree.
@@ -43,7 +43,7 @@ NODE_PROBLEMS_MAX = 20
 PROBLEM_CHARS_MAX = 1000
 FORGOTTEN_S = 7 * 86_400.0
 FORGOTTEN_MAX = 1000
-NAMED_BYTES_MAX = 256 << 10
+METADATA_BYTES_MAX = 256 << 10
 ANSWER_BYTES_AHEAD_MAX = 4 << 20  # Of a relayed answer that its reader has not read yet.
 
 
@@ -92,7 +92,7 @@ class AttemptKey(Part, frozen=True):
     number: Unsigned  # 1 is the first attempt.
     term: Term
     lsn: Unsigned
-    seal: Seal = b""
+    seal: Signature = b""
 
     @property
     def unsealed(self) -> AttemptKey:
@@ -100,9 +100,9 @@ class AttemptKey(Part, frozen=True):
         return AttemptKey(self.task_id, self.number, self.term, self.lsn)
 
     @property
-    def dot(self) -> Dot:
+    def commit_id(self) -> CommitId:
         """The commit that made this attempt."""
-        return Dot(self.term, self.lsn)
+        return CommitId(self.term, self.lsn)
 
     @property
     def task_text(self) -> str:
@@ -117,7 +117,7 @@ class AttemptKey(Part, frozen=True):
         return f"{term.epoch}.{term.node_id}.{term.boot}.{self.lsn}.{self.number}.{self.task_id.hex()}"
 
 
-class Dot(Part, frozen=True):
+class CommitId(Part, frozen=True):
     """Identifies one commit of one leader: number `lsn` of its term. A row has the dot of its last change."""
 
     term: Term
@@ -152,14 +152,14 @@ class TaskRow(Part, frozen=True):
     job_number: Annotated[int, Meta(ge=0, lt=1 << 31)] = 0  # of a Slurm job
 
     @property
-    def dot(self) -> Dot:
+    def commit_id(self) -> CommitId:
         """The commit of the last change."""
-        return Dot(Term(self.epoch, self.node_id, self.boot), self.lsn)
+        return CommitId(Term(self.epoch, self.node_id, self.boot), self.lsn)
 
-    def at(self, dot: Dot) -> TaskRow:
+    def at(self, commit_id: CommitId) -> TaskRow:
         """The same row, changed by another commit."""
-        term = dot.term
-        return structs.replace(self, epoch=term.epoch, node_id=term.node_id, boot=term.boot, lsn=dot.lsn)
+        term = commit_id.term
+        return structs.replace(self, epoch=term.epoch, node_id=term.node_id, boot=term.boot, lsn=commit_id.lsn)
 
 
 class NodeRow(Part, frozen=True):
@@ -174,21 +174,21 @@ class NodeRow(Part, frozen=True):
     has_stopped: bool = False  # it is away because somebody stopped it
 
 
-NamedKind = Literal["queue", "schedule", "mark"]
+MetadataKind = Literal["queue", "schedule", "mark"]
 
 
-class NamedRow(Part, frozen=True):
+class MetadataRow(Part, frozen=True):
     """Something small that users have named: a queue or a schedule, where the row with the greater dot wins; or a mark,
     where the greater number wins. A row without a value means that it was deleted at `changed_s`. Every scheduler
     removes such rows after FORGOTTEN_S."""
 
-    kind: NamedKind
+    kind: MetadataKind
     owner: Name  # empty: the cluster
     name: Name
-    value: Annotated[bytes, Meta(max_length=NAMED_BYTES_MAX)]  # JSON; of a mark: text
+    value: Annotated[bytes, Meta(max_length=METADATA_BYTES_MAX)]  # JSON; of a mark: text
     number: float
     changed_s: float
-    dot: Dot
+    commit_id: CommitId
 
     @property
     def key(self) -> tuple[str, str, str]:
@@ -464,11 +464,11 @@ class Schedulers(Message, frozen=True):
 
 
 class Claim(Message, frozen=True):
-    """The sender wants to lead under `term`, which it has already stored, and has the commits `seen`. The answer is
-    Pages with the rows that it lacks, or Denied."""
+    """The sender wants to lead under `term`, which it has already stored, and has the commits `version_vector`. The
+    answer is Pages with the rows that it lacks, or Denied."""
 
     term: Term
-    seen: tuple[Dot, ...]
+    version_vector: tuple[CommitId, ...]
 
 
 class Denied(Message, frozen=True):
@@ -481,38 +481,38 @@ class Denied(Message, frozen=True):
 
 
 class Attach(Message, frozen=True):
-    """A standby follows the leader of `term` from now on, and has the commits `seen`. `has_strays`: it also has rows
-    that the leader may not know. The answer is Wanted if the leader lacks something, then Pages, and then Replicate
-    with every commit."""
+    """A standby follows the leader of `term` from now on, and has the commits `version_vector`. `has_strays`: it also
+    has rows that the leader may not know. The answer is Wanted if the leader lacks something, then Pages, and then
+    Replicate with every commit."""
 
     term: Term
-    seen: tuple[Dot, ...]
+    version_vector: tuple[CommitId, ...]
     has_strays: bool = False
 
 
 class Wanted(Message, frozen=True):
-    """The leader lacks what its standby has beyond `seen`. The answer is Pages."""
+    """The leader lacks what its standby has beyond `version_vector`. The answer is Pages."""
 
     term: Term
-    seen: tuple[Dot, ...]
+    version_vector: tuple[CommitId, ...]
 
 
 class Page(Message, frozen=True):
-    """Rows that the receiver lacks, in answer to Claim, Attach or Wanted of `term`. `seen` is what the sender had when
-    it began to answer. Each page is answered by PageTaken before the next one is sent. `present`, unless None, lists
-    all task ids that the sender has above `after` and up to `until` (empty: no limit). Other tasks that the receiver
-    has in this range were purged, unless the sender's `seen` does not cover them."""
+    """Rows that the receiver lacks, in answer to Claim, Attach or Wanted of `term`. `version_vector` is what the sender
+    had when it began to answer. Each page is answered by PageTaken before the next one is sent. `present`, unless None,
+    lists all task ids that the sender has above `after` and up to `until` (empty: no limit). Other tasks that the
+    receiver has in this range were purged, unless the sender's `version_vector` does not cover them."""
 
     term: Term
     number: Unsigned
     rows: tuple[TaskRow, ...]
     nodes: tuple[NodeRow, ...]
-    seen: tuple[Dot, ...]
+    version_vector: tuple[CommitId, ...]
     is_last: bool
     present: tuple[TaskId, ...] | None = None
     after: Annotated[bytes, Meta(max_length=16)] = b""
     until: Annotated[bytes, Meta(max_length=16)] = b""
-    named: tuple[NamedRow, ...] = ()  # all of them, in the last pages
+    metadata: tuple[MetadataRow, ...] = ()  # all of them, in the last pages
 
 
 class PageTaken(Message, frozen=True):
@@ -524,16 +524,16 @@ class PageTaken(Message, frozen=True):
 
 class Replicate(Message, frozen=True):
     """The commit `lsn` of `term`, or one part of it; the last part completes it. From then on the leader's data also
-    cover the commits `seen` of other terms."""
+    cover the commits `version_vector` of other terms."""
 
     term: Term
     lsn: Unsigned
     rows: tuple[TaskRow, ...]
     nodes: tuple[NodeRow, ...]
     purged: tuple[TaskId, ...]
-    seen: tuple[Dot, ...]
+    version_vector: tuple[CommitId, ...]
     is_last: bool
-    named: tuple[NamedRow, ...] = ()
+    metadata: tuple[MetadataRow, ...] = ()
 
 
 class Replicated(Message, frozen=True):

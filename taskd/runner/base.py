@@ -42,7 +42,7 @@ NEVER_INHERITED = (
 PATH_DEFAULT = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 
-class Kind(Protocol):
+class TaskRunner(Protocol):
     """Runs attempts of one kind of task. Used on one event loop, not from threads.
 
     Made with an `on_progress`, which it calls on the event loop, never from inside `start`, `terminate` or `kill`.
@@ -67,7 +67,7 @@ class Kind(Protocol):
         """End by force what still runs, tell of its end, and let go of everything."""
 
 
-class Workplace(Struct, frozen=True):
+class WorkerContext(Struct, frozen=True):
     """Where a worker's tasks run: the same for all of them."""
 
     directory: Path  # <state>/worker

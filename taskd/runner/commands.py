@@ -16,14 +16,14 @@ import msgspec
 from msgspec import Struct, structs
 
 from taskd.core.effects import Begin
-from taskd.core.events import Held
+from taskd.core.events import RunningAttempt
 from taskd.core.tasks.spec import REPORTS_KEPT, ErrorInfo, Outcome, Report, TaskSpec, decode_report, error_info
 from taskd.files.keys import task_key
 from taskd.files.staging import FileTransfer
 from taskd.ipc.frames import close_all
 from taskd.programs import SHELL
 from taskd.protocol.messages import AttemptEnded, AttemptKey, AttemptProgress, AttemptStarted
-from taskd.runner.base import EndBuffer, OnProgress, Workplace, ended
+from taskd.runner.base import EndBuffer, OnProgress, WorkerContext, ended
 from taskd.runner.output.capture import Capture
 from taskd.runner.output.output import Output
 from taskd.runner.supervisor_client import SupervisorClient
@@ -55,12 +55,12 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode_note = msgspec.msgpack.Decoder(Note).decode
 
 
-class CommandKind:
+class CommandRunner:
     """Runs commands; see `Kind` in base.py. `output` and `supervisor` are opened before it and closed after it."""
 
     def __init__(
         self,
-        place: Workplace,
+        place: WorkerContext,
         on_progress: OnProgress,
         output: Output,
         supervisor: SupervisorClient,
@@ -165,13 +165,13 @@ class CommandKind:
 
     # -- Of an earlier worker ------------------------------------------------------------------------------------------
 
-    def resume(self) -> list[Held]:
+    def resume(self) -> list[RunningAttempt]:
         """Look after the attempts that still run, or ended meanwhile, since an earlier worker."""
         found = []
         for name, (kept, started_s) in held_notes(self._supervisor).items():
             self._running[name] = self._output.resumed(kept.key)
             self._supervisor.resume(name, self)
-            found.append(Held(kept.key, kept.spec, started_s))
+            found.append(RunningAttempt(kept.key, kept.spec, started_s))
         return found
 
     # -- What the supervisor reports -----------------------------------------------------------------------------------
@@ -200,7 +200,7 @@ class CommandKind:
             self._idle.set_result(None)
 
 
-def submit_dir(spec: TaskSpec, place: Workplace, supervisor: SupervisorClient) -> tuple[str, int] | None:
+def submit_dir(spec: TaskSpec, place: WorkerContext, supervisor: SupervisorClient) -> tuple[str, int] | None:
     """Where a process is to start. Another user could perhaps not write there."""
     is_same_user = place.runs_as_submitter or spec.owner == supervisor.user
     return spec.submit_dir if spec.submit_dir is None or is_same_user else NOWHERE

@@ -102,7 +102,7 @@ class DirectCalls:
             await self._session.close()
 
 
-class HttpKind:
+class HttpRunner:
     """Runs HTTP calls; see `Kind` in base.py. How many at once is bounded by the worker's slots."""
 
     def __init__(self, on_progress: OnProgress, calls: HttpCalls) -> None:

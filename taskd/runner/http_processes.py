@@ -20,7 +20,7 @@ from taskd.ipc.asyncio_loop import AsyncioWatcher
 from taskd.ipc.frames import FrameStream
 from taskd.ipc.loop import FrameChannel
 from taskd.protocol.messages import AttemptKey
-from taskd.runner.base import Workplace
+from taskd.runner.base import WorkerContext
 from taskd.runner.handlers.spawn import own
 from taskd.runner.http import CallFailed, CallNotMade
 from taskd.runner.http_program import WORKER_DESCRIPTOR, CallEnded, CancelCall, StartCall
@@ -42,7 +42,7 @@ _decode = msgspec.msgpack.Decoder(CallEnded).decode
 class CallsAsTaskUser:
     """The processes of one worker; see `HttpCalls` in http.py."""
 
-    def __init__(self, place: Workplace, supervisor: SupervisorClient) -> None:
+    def __init__(self, place: WorkerContext, supervisor: SupervisorClient) -> None:
         self._place = place
         self._supervisor = supervisor
         self._processes: list[HttpProcess] = []  # oldest first

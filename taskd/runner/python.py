@@ -30,11 +30,11 @@ from taskd.ipc.asyncio_loop import AsyncioWatcher
 from taskd.ipc.frames import FrameStream, close_all
 from taskd.ipc.loop import FrameChannel
 from taskd.protocol.messages import AttemptKey, AttemptStarted
-from taskd.runner.base import STARTED_AFTER_S, EndBuffer, OnProgress, Workplace, ended, not_started
+from taskd.runner.base import STARTED_AFTER_S, EndBuffer, OnProgress, WorkerContext, ended, not_started
 from taskd.runner.commands import limits, submit_dir, umask
 from taskd.runner.handlers.process_manager import status_words
 from taskd.runner.handlers.spawn import own
-from taskd.runner.output.memory_capture import Printed, make_file
+from taskd.runner.output.memory_capture import MemoryCapture, make_file
 from taskd.runner.supervisor_client import SupervisorClient
 from taskd.supervisor.machine_check import error_type
 from taskd.supervisor.messages import CommandLine, ProcessBegan, ProcessEnded, StartProcess
@@ -82,11 +82,11 @@ _decode_params = msgspec.json.Decoder(Params).decode
 _decode_answer = msgspec.json.Decoder(Answer).decode
 
 
-class PythonKind:
+class PythonRunner:
     """The processes of one worker; see `Kind` in base.py."""
 
     def __init__(
-        self, place: Workplace, on_progress: OnProgress, supervisor: SupervisorClient, files: tuple[str, str],
+        self, place: WorkerContext, on_progress: OnProgress, supervisor: SupervisorClient, files: tuple[str, str],
         processes_max: int, path: str,
     ) -> None:  # fmt: skip
         """`files` are the socket for files and the secret for keys of tasks, `path` is the PATH of tasks."""
@@ -176,7 +176,7 @@ class PythonKind:
 class PythonProcess:
     """One process, and the attempt whose calls it makes."""
 
-    def __init__(self, owner: PythonKind, name: str, kind: ProcessKind) -> None:
+    def __init__(self, owner: PythonRunner, name: str, kind: ProcessKind) -> None:
         """Raises OSError."""
         self.kind = kind
         self.begin: Begin | None = None
@@ -195,7 +195,7 @@ class PythonProcess:
             given.append(own(theirs, os.open(PROGRAM, os.O_RDONLY | os.O_CLOEXEC)))
             theirs.pop_all()  # The supervisor gets them.
             self._files = ours.pop_all()
-        self._printed = Printed(*streams)
+        self._printed = MemoryCapture(*streams)
         self._channel = FrameChannel(AsyncioWatcher(), FrameStream(stream), self._on_frames, self._on_end)
         start = StartProcess(
             name,

@@ -6,13 +6,13 @@ from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
 
 from taskd.core.effects import Begin
-from taskd.core.events import Held
+from taskd.core.events import RunningAttempt
 from taskd.core.tasks.spec import ErrorInfo
 from taskd.protocol.messages import AttemptEnded, AttemptKey
-from taskd.runner.base import EndBuffer, Kind, OnProgress, not_started
-from taskd.runner.commands import CommandKind, held_notes
+from taskd.runner.base import EndBuffer, OnProgress, TaskRunner, not_started
+from taskd.runner.commands import CommandRunner, held_notes
 from taskd.runner.output.output import Output
-from taskd.runner.python import PythonKind
+from taskd.runner.python import PythonRunner
 from taskd.runner.secrets import Secrets
 from taskd.runner.supervisor_client import SupervisorClient
 
@@ -28,11 +28,11 @@ class Runner:
         self,
         output: Output,
         supervisor: SupervisorClient,
-        command: CommandKind,
-        http: Kind,
-        python: PythonKind,
-        handlers: Kind,
-        inputs: Kind,
+        command: CommandRunner,
+        http: TaskRunner,
+        python: PythonRunner,
+        handlers: TaskRunner,
+        inputs: TaskRunner,
         *,
         on_progress: OnProgress,
         secrets: Secrets,
@@ -47,10 +47,10 @@ class Runner:
         command.keeps_tasks = True  # An error must not end them.
         self._commands = command
         self._python = python
-        self._by_type: dict[str, Kind] = {"command": command, "http": http, "python": python}
+        self._by_type: dict[str, TaskRunner] = {"command": command, "http": http, "python": python}
         self._handlers = handlers
         self._inputs = inputs
-        self._kinds: tuple[Kind, ...] = (command, http, python, handlers, inputs)
+        self._kinds: tuple[TaskRunner, ...] = (command, http, python, handlers, inputs)
         self._opened = AsyncExitStack()
 
     async def open(self) -> None:
@@ -65,7 +65,7 @@ class Runner:
                 opened.push_async_callback(kind.close)
             self._opened = opened.pop_all()
 
-    def resume(self) -> list[Held]:
+    def resume(self) -> list[RunningAttempt]:
         """The attempts that still run since an earlier daemon. Their ends are reported from now on."""
         return self._commands.resume()
 
@@ -99,7 +99,7 @@ class Runner:
                 self._start_prepared([ready])
 
     def _start_prepared(self, begins: list[Begin]) -> None:
-        by_kind: dict[Kind, list[Begin]] = {}
+        by_kind: dict[TaskRunner, list[Begin]] = {}
         for begin in begins:
             by_kind.setdefault(self._by_type.get(begin.spec.type, self._handlers), []).append(begin)
         for kind, its_begins in by_kind.items():

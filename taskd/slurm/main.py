@@ -16,7 +16,7 @@ from taskd.client import endpoints
 from taskd.client.arrays import is_array, short_id
 from taskd.client.endpoints import Filters
 from taskd.client.errors import ApiError
-from taskd.client.request import Call
+from taskd.client.request import HttpRequest
 from taskd.client.transport import Transport
 from taskd.errors import InvalidRequest, TaskdError
 from taskd.slurm import syntax
@@ -72,9 +72,9 @@ class Jobs:
     """Asks the daemon for jobs, as tasks."""
 
     def __init__(self) -> None:
-        self._transport = Transport(patience_s=PATIENCE_S)
+        self._transport = Transport(retry_timeout_s=PATIENCE_S)
 
-    def ask(self, call: Call) -> Any:
+    def ask(self, call: HttpRequest) -> Any:
         """The JSON of an answer."""
         return json.loads(self._transport.request(call))
 

@@ -18,7 +18,7 @@ from typing import Any
 from taskd.client import endpoints
 from taskd.client.directory import current_directory, current_umask
 from taskd.client.ids import new_id
-from taskd.client.request import Call
+from taskd.client.request import HttpRequest
 from taskd.client.transport import Transport
 from taskd.errors import InvalidRequest, TaskdError
 from taskd.running_task import parent_field
@@ -45,7 +45,7 @@ def sbatch(args: Sequence[str]) -> int:
             script = file.read()
     options = syntax.SlurmOptions({"job-name": name} | given_by(script) | options)
     task, job = task_of(options), job_of(options, script, words[1:], os.environ)
-    with Transport(patience_s=PATIENCE_S) as transport:
+    with Transport(retry_timeout_s=PATIENCE_S) as transport:
         task_id = submit(transport, task, zlib.compress(json.dumps(job).encode()))
         if not options["quiet"]:
             number = json.loads(transport.request(endpoints.task(task_id)))["job_number"]
@@ -64,7 +64,7 @@ def sbatch(args: Sequence[str]) -> int:
 
 def submit(transport: Transport, task: Json, job: bytes) -> str:
     """Submit the task with this input. Returns its id."""
-    send: Callable[[Call], bytes] = transport.request
+    send: Callable[[HttpRequest], bytes] = transport.request
     if len(job) <= INLINE_BYTES_MAX:
         task["input"] = b2a_base64(job, newline=False).decode()
     else:

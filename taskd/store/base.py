@@ -15,7 +15,7 @@ from taskd.core.effects import Commit
 from taskd.core.events import Loaded
 from taskd.core.tasks.backlog import Backlog
 from taskd.errors import StoreError, Unavailable
-from taskd.protocol.messages import Dot, NamedRow, NodeRow, TaskRow, Term
+from taskd.protocol.messages import CommitId, MetadataRow, NodeRow, TaskRow, Term
 
 # The ids of the test tasks of `taskd doctor` begin with this time in 1970, so they are at the end of lists. They are
 # never `last`, and not among the failures of `taskd status`.
@@ -41,7 +41,7 @@ class Query(Struct, frozen=True):
     ended_after_s: float = 0.0  # leave out tasks that ended before this time
 
 
-class StoreAway(Unavailable):
+class StoreUnavailable(Unavailable):
     """The database does not answer at the moment. It may have done what it was asked."""
 
 
@@ -53,7 +53,7 @@ class Deposed(StoreError):
         self.term = term
 
 
-class Sign(Struct, frozen=True):
+class LeaderHeartbeat(Struct, frozen=True):
     """What a shared database shows of its leader. It changes twice a second while the leader lives."""
 
     term: Term
@@ -66,7 +66,7 @@ class Store(Protocol):
     """The database of a scheduler."""
 
     store_id: bytes  # 16 random bytes, made with the database
-    is_shared: bool  # All schedulers have this database. Then commits raise Deposed, and everything StoreAway.
+    is_shared: bool  # All schedulers have this database. Then commits raise Deposed, and everything StoreUnavailable.
 
     async def load(self) -> Loaded:
         """What a scheduler needs at start, except tasks. Raises StoreError."""
@@ -74,9 +74,9 @@ class Store(Protocol):
     async def backlog(self, after: bytes) -> tuple[Backlog, bytes | None]:
         """Unfinished tasks by id, above `after`, some thousands; and where to continue, None at the end."""
 
-    async def lacking(self, seen: Sequence[Dot], after: bytes) -> tuple[list[TaskRow], bytes | None]:
-        """Tasks by id, above `after`, whose last change is not covered by `seen` (term, greatest lsn): at most some
-        hundred, or about 1 MiB; and where to continue, None at the end."""
+    async def lacking(self, version_vector: Sequence[CommitId], after: bytes) -> tuple[list[TaskRow], bytes | None]:
+        """Tasks by id, above `after`, whose last change is not covered by `version_vector` (term, greatest lsn): at
+        most some hundred, or about 1 MiB; and where to continue, None at the end."""
 
     async def rows(self, ids: Sequence[bytes]) -> list[TaskRow]:
         """The rows of those ids that exist, in the order of `ids`, for any number of ids."""
@@ -98,9 +98,9 @@ class Store(Protocol):
 
     async def commit(self, commit: Commit) -> None:
         """Make all rows durable, or none. Raises NoRoom if nothing was written, and StoreError if that is unknown. The
-        same commit can be tried again after NoRoom and StoreAway."""
+        same commit can be tried again after NoRoom and StoreUnavailable."""
 
-    async def look(self, ours: Term | None) -> Sign:
+    async def look(self, ours: Term | None) -> LeaderHeartbeat:
         """Who leads. For the leader itself (`ours`: its term), this also leaves a sign of life. Only if shared."""
 
     async def ending_in(self, suffix: str, limit: int = 2) -> list[bytes]:
@@ -137,6 +137,6 @@ def node_values(row: NodeRow) -> tuple[Any, ...]:
     return row.node_id, row.name, ",".join(row.roles), reason, row.seen_s, row.has_stopped
 
 
-def named_values(row: NamedRow) -> tuple[Any, ...]:
+def metadata_values(row: MetadataRow) -> tuple[Any, ...]:
     """The columns of something that users have named."""
-    return *row.key, row.value, row.number, row.changed_s, *astuple(row.dot.term), row.dot.lsn
+    return *row.key, row.value, row.number, row.changed_s, *astuple(row.commit_id.term), row.commit_id.lsn

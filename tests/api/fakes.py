@@ -38,15 +38,15 @@ from taskd.api.service import (
     Receipt,
     Service,
 )
-from taskd.api.time_slicing import Turns
+from taskd.api.time_slicing import TimeSlicer
 from taskd.core.effects import Change
 from taskd.core.events import NewTask
-from taskd.core.signing import Seal
-from taskd.core.tasks.arrays import Entries, entry_id, family_of, is_array, is_entry
-from taskd.core.tasks.schedule import Access, ScheduledRun, mark_name
+from taskd.core.signing import Signer
+from taskd.core.tasks.arrays import Entries, array_prefix_of, entry_id, is_array, is_entry
+from taskd.core.tasks.schedule import Access, ScheduledRun, watermark_name
 from taskd.core.tasks.spec import Attempt, Outcome, Record, Report, TaskState, decode_record, decode_spec, encode
 from taskd.errors import Conflict, InvalidRequest, NoLeader, NotFound, Stopping, TaskdError
-from taskd.protocol.messages import Dot, NamedKind, NamedRow, TaskRow, Term, id_text
+from taskd.protocol.messages import CommitId, MetadataKind, MetadataRow, TaskRow, Term, id_text
 from taskd.store.base import Query
 
 NOW_S = 1_800_000_000.0
@@ -121,8 +121,8 @@ class FakeService:
     """Implements taskd.api.service.Service."""
 
     def __init__(self, leads: bool = True) -> None:
-        self.turns = Turns()
-        self.seal = Seal(b"secret")
+        self.time_slicer = TimeSlicer()
+        self.seal = Signer(b"secret")
         self.is_leader = leads
         self.is_stopping = self.reads_own = False
         self.leader: FakeService | None = None  # whom relay() reaches
@@ -153,7 +153,7 @@ class FakeService:
         self.refuses = ""  # new tasks, for this reason
         self.archives: dict[str, bytes] = {}
         self.pause: PauseRequest | None = None
-        self.named_rows: dict[tuple[str, str, str], NamedRow] = {}
+        self.named_rows: dict[tuple[str, str, str], MetadataRow] = {}
         self.marks: dict[tuple[str, str], float] = {}
         self.node_id = 7
         self.without_access: set[str] = set()  # users, and ids of tokens
@@ -247,7 +247,7 @@ class FakeService:
         record = decode_record(row.record)
         state = change(record)
         finished_s = self.now if state.is_final else 0.0
-        record.decided = Dot(TERM, 6) if state.is_final else None
+        record.decided = CommitId(TERM, 6) if state.is_final else None
         changes = {"state": int(state), "changed_s": self.now, "finished_s": finished_s, "record": encode(record)}
         row = self.tasks[row.id] = msgspec.structs.replace(row, **changes)
         if state.is_final:
@@ -291,25 +291,25 @@ class FakeService:
         return self.defaults.get(type, HandlerDefaults()), check if type in self.wrong_params else None
 
     @property
-    def named(self) -> FakeService:
+    def metadata(self) -> FakeService:
         return self
 
-    def of(self, kind: NamedKind) -> Iterator[NamedRow]:
+    def of(self, kind: MetadataKind) -> Iterator[MetadataRow]:
         return (row for row in self.named_rows.values() if row.kind == kind)
 
-    def get(self, kind: NamedKind, owner: str, name: str) -> NamedRow | None:
+    def get(self, kind: MetadataKind, owner: str, name: str) -> MetadataRow | None:
         return self.named_rows.get((kind, owner, name))
 
-    def marked(self, owner: str, name: str) -> float:
+    def watermark(self, owner: str, name: str) -> float:
         return self.marks.get((owner, name), 0.0)
 
-    async def set_named(
-        self, kind: NamedKind, owner: str, name: str, value: bytes, *, may_use_reserve: bool = False
+    async def set_metadata(
+        self, kind: MetadataKind, owner: str, name: str, value: bytes, *, may_use_reserve: bool = False
     ) -> None:
         self._last += 1
         self.named_rows.pop((kind, owner, name), None)
         if value:
-            row = NamedRow(kind, owner, name, value, 0.0, self.now, Dot(TERM, self._last))
+            row = MetadataRow(kind, owner, name, value, 0.0, self.now, CommitId(TERM, self._last))
             self.named_rows[row.key] = row
 
     def key_ids(self) -> list[str]:
@@ -325,7 +325,7 @@ class FakeService:
         self, tasks: list[NewTask], run: ScheduledRun | None = None, *, may_use_reserve: bool = False
     ) -> Receipt:
         if run is not None:
-            self.marks[run.owner, mark_name("ran", run)] = run.at_s
+            self.marks[run.owner, watermark_name("ran", run)] = run.at_s
         if self.submit_error is not None:
             raise self.submit_error
         self.submissions.append(list(tasks))
@@ -516,7 +516,7 @@ def _matches(row: TaskRow, query: Query) -> bool:
         and all(labels.get(name) == value for name, value in query.labels)
         and (not query.before or row.id < query.before)
         and (
-            is_entry(row.id) and family_of(row.id) == family_of(query.array)
+            is_entry(row.id) and array_prefix_of(row.id) == array_prefix_of(query.array)
             if query.array
             else query.with_entries or not is_entry(row.id)
         )

@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from taskd.api.server.https import own_certificate, server_context
-from taskd.api.server.rate_limits import Strangers
+from taskd.api.server.rate_limits import AnonymousConnections
 
 
 def test_the_loudest_address_loses_the_one_that_waits_longest() -> None:
-    strangers: Strangers[str] = Strangers(4)
+    strangers: AnonymousConnections[str] = AnonymousConnections(4)
     for guest in ("b1", "a1", "a2", "a3"):
         assert not strangers.is_full
         strangers.add(guest, guest[0])

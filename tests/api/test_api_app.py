@@ -16,7 +16,7 @@ import pytest
 from taskd.api.schema.cluster import EventView
 from taskd.api.server import app, request_reader
 from taskd.api.server.app import ApiServer, serve
-from taskd.api.server.rate_limits import Budgets
+from taskd.api.server.rate_limits import UserLimits
 from taskd.api.time_slicing import FairShare
 from taskd.core.tasks.spec import Report
 from taskd.errors import ConfigError, Unavailable
@@ -268,7 +268,7 @@ async def test_one_user_does_not_keep_all_others_out(
 ) -> None:
     monkeypatch.setattr(app, "USER_CONNECTIONS_MAX", 1)
     callers = iter([BOB, BOB, ALICE, ROOT, ROOT, BOB])
-    monkeypatch.setattr(app.Door, "admit", lambda door, peer: next(callers))
+    monkeypatch.setattr(app.UnixAuthenticator, "admit", lambda authenticator, peer: next(callers))
     async with connected(service, path) as bob:
         assert (await bob.ask("GET", "/healthz"))[0] == 200
         again = await Http.open(path)
@@ -405,13 +405,13 @@ async def test_http_1_0_gets_streams_to_the_end_of_the_connection(service: FakeS
 async def test_large_bodies_of_one_user_wait_for_each_other(
     service: FakeService, path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    budgets = Budgets(0)
-    budgets.bodies = FairShare(4 << 20, 1_000_000)
+    user_limits = UserLimits(0)
+    user_limits.bodies = FairShare(4 << 20, 1_000_000)
     body = msgspec.json.encode({"type": "resize", "params": {"text": "x" * 900_000}})
-    async with serving(service, path, budgets=budgets):
+    async with serving(service, path, user_limits=user_limits):
         slow, other = await Http.open(path), await Http.open(path)
         slow.send("POST", "/v1/tasks", body[:-1], Content_Length=str(len(body)))
-        while not budgets.bodies._held:  # noqa: ASYNC110 - nothing tells of it
+        while not user_limits.bodies._held:  # noqa: ASYNC110 - nothing tells of it
             await asyncio.sleep(0.001)
         assert (await other.ask("POST", "/v1/tasks", {"argv": ["true"]}))[0] == 200, "small ones do not wait"
         monkeypatch.setattr(request_reader, "BODY_TIMEOUT_S", 0.05)
@@ -428,10 +428,10 @@ async def test_whoever_waits_for_results_holds_no_room_for_large_bodies(
 ) -> None:
     """A task may run for hours."""
     monkeypatch.setattr(request_reader, "BODY_TIMEOUT_S", 1.0)
-    budgets = Budgets(0)
-    budgets.bodies = FairShare(1_000_000, 1_000_000)
+    user_limits = UserLimits(0)
+    user_limits.bodies = FairShare(1_000_000, 1_000_000)
     body = msgspec.json.encode({"type": "resize", "params": {"text": "x" * 900_000}})
-    async with serving(service, path, budgets=budgets):
+    async with serving(service, path, user_limits=user_limits):
         waiting, other = await Http.open(path), await Http.open(path)
         waiting.send("POST", "/v1/tasks?stream=1", body)
         assert (await waiting.head())[0] == 200
@@ -507,7 +507,7 @@ async def test_who_may_not_come_in_is_told_so(
     def refuse(self: object, peer: object) -> None:
         raise app.Forbidden("the user eve may not use this socket")
 
-    monkeypatch.setattr(app.Door, "admit", refuse)
+    monkeypatch.setattr(app.UnixAuthenticator, "admit", refuse)
     async with serving(service, path):
         for target in ("/healthz", "/v1/tasks"):
             http = await Http.open(path)

@@ -200,11 +200,11 @@ async def test_kinds_of_events_that_there_are_not_are_refused(service: FakeServi
 
 def test_kinds_of_events_are_those_of_the_document() -> None:
     document = (Path(__file__).parents[2] / "docs" / "http-api.md").read_text()
-    named = set(
+    metadata = set(
         re.findall(r"`((?:task|node|leader|standby|schedule|setting|durability|problem)\.[a-z_]+|gap)`", document)
     )
-    assert named <= {*EVENT_KINDS}
-    assert {kind for kind in EVENT_KINDS if not kind.startswith("task.")} <= named
+    assert metadata <= {*EVENT_KINDS}
+    assert {kind for kind in EVENT_KINDS if not kind.startswith("task.")} <= metadata
 
 
 async def test_a_stream_of_events_listens_before_it_answers(service: FakeService) -> None:

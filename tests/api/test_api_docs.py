@@ -11,6 +11,6 @@ PAGE = Path(__file__).parent.parent.parent / "docs" / "http-api.md"
 
 
 def test_the_page_names_routes_that_exist() -> None:
-    named = set(re.findall(r"`(GET|POST|PUT|DELETE) (/[^`?]*)`", PAGE.read_text()))
-    assert len(named) > 10
-    assert named <= {(route.method, route.path) for route in ROUTES}
+    metadata = set(re.findall(r"`(GET|POST|PUT|DELETE) (/[^`?]*)`", PAGE.read_text()))
+    assert len(metadata) > 10
+    assert metadata <= {(route.method, route.path) for route in ROUTES}

@@ -13,10 +13,10 @@ from taskd.api.dispatch import dispatch
 from taskd.api.endpoints.schedules import start_run
 from taskd.api.service import ApiRequest, Caller
 from taskd.core.events import RunLeftOut
-from taskd.core.tasks.schedule import ScheduledRun, mark_name
+from taskd.core.tasks.schedule import ScheduledRun, watermark_name
 from taskd.core.tasks.spec import decode_spec
 from taskd.errors import FilesMissing, Overloaded
-from taskd.protocol.messages import NamedRow, Role
+from taskd.protocol.messages import MetadataRow, Role
 from tests.api.fakes import ALICE, BOB, NOW_S, ROOT, FakeService
 
 TASK = {"argv": ["true"]}
@@ -27,7 +27,7 @@ PATH = "/v1/schedules/nightly"
 def due(service: FakeService, at_s: float, last_s: float = 0.0) -> ScheduledRun:
     row = service.get("schedule", "alice", "nightly")
     assert row is not None
-    return ScheduledRun("alice", "nightly", row.dot, at_s, last_s)
+    return ScheduledRun("alice", "nightly", row.commit_id, at_s, last_s)
 
 
 async def test_users_have_their_own_and_administrators_all(service: FakeService) -> None:
@@ -87,10 +87,10 @@ async def test_a_run_is_named_by_its_moment_and_waits_for_the_last_one(service: 
 async def test_a_run_that_was_left_out_is_shown_until_the_next_one(service: FakeService) -> None:
     await service.ask("PUT", PATH, NIGHTLY)
     run = due(service, NOW_S)
-    mark = NamedRow("mark", "alice", mark_name("dealt", run), b"too late", NOW_S, NOW_S, run.dot)
+    mark = MetadataRow("mark", "alice", watermark_name("dealt", run), b"too late", NOW_S, NOW_S, run.commit_id)
     service.named_rows[mark.key] = mark
     for last_s, shown in ((NOW_S - 1, [NOW_S, "too late"]), (NOW_S + 1, [None, ""])):
-        service.marks["alice", mark_name("ran", run)] = last_s
+        service.marks["alice", watermark_name("ran", run)] = last_s
         view = (await service.ask("GET", PATH))[1]
         assert [view["skipped"], view["skipped_because"]] == shown
 

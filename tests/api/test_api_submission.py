@@ -13,7 +13,7 @@ from taskd.api.bodies import TASKS_MAX, refuse_duplicates, split_list
 from taskd.api.ids import KEY_WINDOW_MS, KEY_WINDOWS
 from taskd.api.service import HandlerDefaults
 from taskd.api.submit.validate import ARGUMENT_BYTES_MAX, ARGUMENTS_BYTES_MAX
-from taskd.core.signing import Seal
+from taskd.core.signing import Signer
 from taskd.core.tasks.spec import PARAMS_BYTES_MAX, Backoff, HttpCall, TaskSpec, decode_spec
 from taskd.errors import InvalidRequest, Overloaded, TooLarge
 from taskd.protocol.messages import id_text
@@ -252,7 +252,7 @@ async def test_a_key_names_the_same_tasks_after_a_change_of_the_cluster_key(serv
 async def test_only_schedulers_can_compute_what_a_key_stands_for(service: FakeService) -> None:
     """Otherwise a user could submit a task with the id that another user's next key stands for."""
     other = FakeService()
-    other.seal = Seal(b"of another cluster")
+    other.seal = Signer(b"of another cluster")
     target = "/v1/tasks?idempotency_key=nightly"
     (_, one), (_, two) = [await it.ask("POST", target, {"argv": ["true"]}) for it in (service, other)]
     assert one["ids"] != two["ids"]

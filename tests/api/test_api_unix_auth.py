@@ -17,7 +17,7 @@ import pytest
 from taskd import paths
 from taskd.api.server import unix_auth, unix_socket
 from taskd.api.server.app import serve
-from taskd.api.server.unix_auth import Door
+from taskd.api.server.unix_auth import UnixAuthenticator
 from taskd.api.server.unix_socket import open_socket
 from taskd.api.service import Caller
 from taskd.errors import ConfigError, Forbidden
@@ -52,31 +52,31 @@ def groups(monkeypatch: pytest.MonkeyPatch) -> dict[str, int]:
     return found
 
 
-def door(mode: int = 0o660) -> Door:
-    return Door("taskd", mode)
+def authenticator(mode: int = 0o660) -> UnixAuthenticator:
+    return UnixAuthenticator("taskd", mode)
 
 
 # -- Who may come in ---------------------------------------------------------------------------------------------------
 
 
 def test_root_and_the_daemons_own_user_may_do_everything(groups: dict[str, int]) -> None:
-    assert door().admit(FakePeer(0)) == Caller("root", True)
+    assert authenticator().admit(FakePeer(0)) == Caller("root", True)
     own = pwd.getpwuid(os.geteuid()).pw_name
-    assert door().admit(FakePeer(os.geteuid())) == Caller(own, True)
+    assert authenticator().admit(FakePeer(os.geteuid())) == Caller(own, True)
 
 
 def test_root_is_root_also_where_no_list_of_users_says_so(
     groups: dict[str, int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(pwd, "getpwuid", {}.__getitem__)
-    assert door().admit(FakePeer(0)) == Caller("root", True)
+    assert authenticator().admit(FakePeer(0)) == Caller("root", True)
 
 
 def test_of_a_daemon_without_privileges_root_still_is_an_admin(
     groups: dict[str, int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: STRANGER)
-    entrance = door()
+    entrance = authenticator()
     assert entrance.admit(FakePeer(0)) == Caller("root", True)
     assert entrance.admit(FakePeer(STRANGER)) == Caller(str(STRANGER), True)
     with pytest.raises(Forbidden):
@@ -93,28 +93,28 @@ def test_of_a_daemon_without_privileges_root_still_is_an_admin(
     ],
 )
 def test_members_of_the_groups(groups: dict[str, int], peer: FakePeer, is_admin: bool) -> None:
-    assert door().admit(peer) == Caller(str(STRANGER), is_admin)
+    assert authenticator().admit(peer) == Caller(str(STRANGER), is_admin)
 
 
 def test_nobody_else(groups: dict[str, int]) -> None:
     with pytest.raises(Forbidden, match=r"the user 54321 may not use this socket; .* to the group taskd"):
-        door().admit(FakePeer(STRANGER, groups=(1, 2)))
+        authenticator().admit(FakePeer(STRANGER, groups=(1, 2)))
 
 
 def test_everybody_where_the_mode_says_so(groups: dict[str, int]) -> None:
-    assert door(0o666).admit(FakePeer(STRANGER)) == Caller(str(STRANGER), False)
-    assert door(0o666).admit(FakePeer(STRANGER, groups=(ADMINS,))) == Caller(str(STRANGER), True)
+    assert authenticator(0o666).admit(FakePeer(STRANGER)) == Caller(str(STRANGER), False)
+    assert authenticator(0o666).admit(FakePeer(STRANGER, groups=(ADMINS,))) == Caller(str(STRANGER), True)
 
 
 def test_groups_that_do_not_exist_let_nobody_in(groups: dict[str, int]) -> None:
     groups.clear()
     with pytest.raises(Forbidden):
-        door().admit(FakePeer(STRANGER, groups=(MEMBERS, ADMINS)))
+        authenticator().admit(FakePeer(STRANGER, groups=(MEMBERS, ADMINS)))
 
 
 def test_groups_that_are_made_later_count_soon(groups: dict[str, int], monkeypatch: pytest.MonkeyPatch) -> None:
     groups.clear()
-    entrance, peer = door(), FakePeer(STRANGER, groups=(MEMBERS,))
+    entrance, peer = authenticator(), FakePeer(STRANGER, groups=(MEMBERS,))
     now = 1000.0
     monkeypatch.setattr(unix_auth.time, "monotonic", lambda: now)
     with pytest.raises(Forbidden):
@@ -135,14 +135,14 @@ def test_without_the_kernels_word_on_groups_those_of_the_user_count(
 
     monkeypatch.setattr(os, "getgrouplist", getgrouplist)
     peer = FakePeer(STRANGER, groups=OSError(errno.ENOPROTOOPT, "no such option"))
-    assert door().admit(peer) == Caller(str(STRANGER), False)
+    assert authenticator().admit(peer) == Caller(str(STRANGER), False)
     assert asked == [(str(STRANGER), STRANGER)]
 
 
 def test_a_real_socket() -> None:
     one, other = socket.socketpair()
     with one, other:
-        caller = door().admit(one)
+        caller = authenticator().admit(one)
     assert caller == Caller(pwd.getpwuid(os.geteuid()).pw_name, True)
 
 
@@ -273,13 +273,13 @@ def test_access_ends_with_the_account_or_the_group(groups: dict[str, int], monke
     accounts = {name: pwd.struct_passwd((name, "", STRANGER, gid, "", "/", "")) for name, gid in gids.items()}
     monkeypatch.setattr(pwd, "getpwnam", accounts.__getitem__)
     users = (*accounts, "deleted", "root", "1234")
-    assert [user for user in users if not door().may_connect(user)] == ["former", "deleted"]
-    assert [user for user in users if not door(0o666).may_connect(user)] == ["deleted"]
+    assert [user for user in users if not authenticator().may_connect(user)] == ["former", "deleted"]
+    assert [user for user in users if not authenticator(0o666).may_connect(user)] == ["deleted"]
 
 
 def test_only_members_of_the_pause_group_may_pause(groups: dict[str, int]) -> None:
     groups["desk"] = 5002
     member, other = FakePeer(STRANGER, groups=(MEMBERS, 5002)), FakePeer(STRANGER, groups=(MEMBERS,))
-    entrance = Door("taskd", 0o660, "desk")
+    entrance = UnixAuthenticator("taskd", 0o660, "desk")
     assert [entrance.admit(peer).may_pause for peer in (member, other)] == [True, False]
-    assert not door().admit(member).may_pause
+    assert not authenticator().admit(member).may_pause

@@ -9,18 +9,18 @@ from itertools import pairwise
 import pytest
 
 from taskd.api import time_slicing as turns_module
-from taskd.api.time_slicing import FEW, FairShare, Turns
+from taskd.api.time_slicing import FEW, FairShare, TimeSlicer
 
 
 async def test_others_have_their_turn_after_each_step(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(turns_module, "STEP_S", 0.0)
-    turns, done = Turns(), list[int]()
+    time_slicer, done = TimeSlicer(), list[int]()
 
     def work(number: int) -> int:
         done.append(number)
         return -number
 
-    lists = [asyncio.create_task(turns.each(work, range(start, start + 100))) for start in (0, 1000)]
+    lists = [asyncio.create_task(time_slicer.each(work, range(start, start + 100))) for start in (0, 1000)]
     seen = []
     while not all(each.done() for each in lists):
         seen.append(len(done))
@@ -31,9 +31,9 @@ async def test_others_have_their_turn_after_each_step(monkeypatch: pytest.Monkey
 
 
 async def test_a_few_items_wait_for_nobody() -> None:
-    turns = Turns()
-    async with turns._turn:
-        assert await turns.each(abs, range(-FEW, 0)) == list(range(FEW, 0, -1))
+    time_slicer = TimeSlicer()
+    async with time_slicer._turn:
+        assert await time_slicer.each(abs, range(-FEW, 0)) == list(range(FEW, 0, -1))
 
 
 async def _turns_of_the_loop() -> None:
@@ -96,14 +96,14 @@ async def test_nobody_waits_behind_someone_who_has_given_up() -> None:
 
 
 async def test_requests_at_one_time_share_an_answer():
-    turns, made = Turns(), []
+    time_slicer, made = TimeSlicer(), []
 
     async def make() -> int:
         made.append(None)
         await asyncio.sleep(0)
         return len(made)
 
-    assert await asyncio.gather(*(turns.shared("a", 60.0, make) for _ in range(5))) == [1] * 5
-    assert await turns.shared("b", 0.0, make) == 2
-    assert await turns.shared("b", 0.0, make) == 3
-    assert await turns.shared("a", 60.0, make) == 1
+    assert await asyncio.gather(*(time_slicer.shared("a", 60.0, make) for _ in range(5))) == [1] * 5
+    assert await time_slicer.shared("b", 0.0, make) == 2
+    assert await time_slicer.shared("b", 0.0, make) == 3
+    assert await time_slicer.shared("a", 60.0, make) == 1

@@ -428,7 +428,7 @@ def as_scheduler(*things: msg.Message | bytes) -> Any:
 
 ABSURD = msg.Term((1 << 48) - 1, BIG - 1, 7)
 ROW = next(it for it in ONE_OF_EACH if isinstance(it, msg.Page)).rows[0]
-DOT = msg.Dot(TERM, BIG)
+DOT = msg.CommitId(TERM, BIG)
 NEVER = msg.NodeRow(1, "", (), None, float("nan"))
 WITH_SCHEDULER_KEY: dict[str, tuple[Any, str]] = {
     f"sends {type(message).__name__}": (as_scheduler(message), f"a scheduler may not send {type(message).__name__}")

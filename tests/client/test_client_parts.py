@@ -15,7 +15,7 @@ from taskd.client.errors import ApiError, ConnectionLost, NoDaemon, ProtocolErro
 from taskd.client.ids import new_id
 from taskd.client.lines import LINE_BYTES_MAX, LineSplitter
 from taskd.client.models import Result
-from taskd.client.request import ANSWER_S, ENDLESS, Call, Deadline, Patience, error_from, is_worth_repeating
+from taskd.client.request import ANSWER_S, ENDLESS, Deadline, HttpRequest, RetryBudget, error_from, is_worth_repeating
 from taskd.client.results import MapWindow, ResultReader
 from taskd.client.submission import Chunk, chunks, groups_of
 
@@ -105,7 +105,7 @@ def test_a_window_does_not_hold_results_without_bound() -> None:
 
 
 def test_patience_ends_and_starts_anew() -> None:
-    patience = Patience(0.3)
+    patience = RetryBudget(0.3)
     delays = []
     now = 100.0
     while (delay := patience.next_delay_s(now)) is not None:
@@ -114,7 +114,7 @@ def test_patience_ends_and_starts_anew() -> None:
     assert delays == pytest.approx([0.05, 0.1, 0.15])
     patience.restore()
     assert patience.next_delay_s(now) == pytest.approx(0.05)
-    assert Patience(0).next_delay_s(0) is None
+    assert RetryBudget(0).next_delay_s(0) is None
 
 
 def test_only_what_passes_by_itself_is_tried_again() -> None:
@@ -137,7 +137,7 @@ def test_deadlines() -> None:
 
 
 def test_a_deadline_bounds_the_silence_of_a_call() -> None:
-    call = Call("GET", "/", timeout_s=30.0)
+    call = HttpRequest("GET", "/", timeout_s=30.0)
     assert ENDLESS.bounded(call) is call
     assert Deadline(60).bounded(call) is call
     assert Deadline(-1).bounded(call).timeout_s == ANSWER_S

@@ -11,7 +11,7 @@ from typing import Any, BinaryIO
 
 import pytest
 
-from taskd.client.files import Returned, TaskFiles
+from taskd.client.files import FetchedFiles, TaskFiles
 from taskd.client.models import Result
 from taskd.client.transport import Transport
 from taskd.errors import Forbidden, InvalidRequest
@@ -38,7 +38,7 @@ def result(index: int, name: str = "") -> Result:
 
 def test_only_names_that_the_user_asked_for_are_written(tmp_path: Path) -> None:
     files: Any = Archives("out/a.csv", "out/.b.csv", ".bashrc", "out.csv")
-    returned = Returned(files, ["out/*.csv"], tmp_path)
+    returned = FetchedFiles(files, ["out/*.csv"], tmp_path)
     assert returned.take(result(1, "one")) == [f"{tmp_path}/out/a.csv"]
     assert [path.name for path in tmp_path.rglob("*") if path.is_file()] == ["a.csv"]
     with pytest.raises(Forbidden):
@@ -48,18 +48,18 @@ def test_only_names_that_the_user_asked_for_are_written(tmp_path: Path) -> None:
 def test_the_second_task_does_not_replace_the_files_of_the_first(tmp_path: Path) -> None:
     files: Any = Archives("out")
     (tmp_path / "out").write_text("old")
-    returned = Returned(files, ["*"], tmp_path)
+    returned = FetchedFiles(files, ["*"], tmp_path)
     assert (returned.take(result(1, "one")), returned.take(result(2, "two"))) == ([f"{tmp_path}/out"], [])
     assert (tmp_path / "out").read_text() == "one"
     assert "came from several tasks. To get all: taskd fetch task2 --to 'runs/{#}'" in returned.sentences()[0]
-    each = Returned(files, ["*"], tmp_path / "{#}")
+    each = FetchedFiles(files, ["*"], tmp_path / "{#}")
     assert each.take(result(0, "one")) + each.take(result(2, "two")) == [f"{tmp_path}/0/out", f"{tmp_path}/2/out"]
 
 
 def test_what_is_missing_is_said(tmp_path: Path) -> None:
     files: Any = Archives("1.csv", "2.csv")
     (tmp_path / "1.csv").mkdir()
-    returned = Returned(files, ["*.csv"], tmp_path)
+    returned = FetchedFiles(files, ["*.csv"], tmp_path)
     assert returned.take(result(1, "one")) == [f"{tmp_path}/2.csv"]
     for state in ("succeeded", "succeeded", "failed", "running", "queued"):
         assert returned.take(Result("task", state, array="sweep")) == []

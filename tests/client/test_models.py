@@ -14,9 +14,9 @@ from taskd.api.schema import cluster, tasks
 from taskd.client import models, outputs
 
 PAIRS = (
-    (tasks.Acted, models.Acted),
+    (tasks.AffectedTasks, models.AffectedTasks),
     (tasks.AttemptView, models.Attempt),
-    (tasks.ErrorView, models.Fault),
+    (tasks.ErrorView, models.ErrorDetail),
     (tasks.Explanation, models.Explanation),
     (tasks.NodeFit, models.NodeFit),
     (tasks.OutputPart, outputs.Written),

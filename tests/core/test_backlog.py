@@ -29,11 +29,11 @@ def world() -> World:
 
 
 def in_memory(world: World) -> int:
-    return len(world.scheduler.holdings.tasks)
+    return len(world.scheduler.task_cache.tasks)
 
 
 def ready(world: World) -> int:
-    return sum(world.scheduler.holdings.queue.waiting().values())
+    return sum(world.scheduler.task_cache.queue.waiting().values())
 
 
 def hire(world: World, slots: int = 2, node_id: int = 11, labels: dict[str, str] | None = None) -> list[bytes]:
@@ -53,21 +53,21 @@ def hire(world: World, slots: int = 2, node_id: int = 11, labels: dict[str, str]
 def test_a_long_queue_takes_no_more_memory_than_its_head(world: World) -> None:
     ids = world.submit(200)
     assert in_memory(world) <= WINDOW
-    assert (len(world.scheduler.holdings), ready(world)) == (200, 200)
+    assert (len(world.scheduler.task_cache), ready(world)) == (200, 200)
     assert hire(world) == ids
-    assert (len(world.scheduler.holdings), ready(world), in_memory(world)) == (0, 0, 0)
+    assert (len(world.scheduler.task_cache), ready(world), in_memory(world)) == (0, 0, 0)
 
 
 def test_tasks_from_workers_are_sorted_out_without_being_read(monkeypatch: pytest.MonkeyPatch) -> None:
     """Most tasks of a cluster come in there. To read each made a restart with a million of them two seconds longer."""
-    monkeypatch.setattr(backlog, "_decode_shape", None)
-    record = encode(Record([], accepted=msg.Dot(msg.Term(1, 1, 1), 1)))
-    sorter = backlog.Sorter()
+    monkeypatch.setattr(backlog, "_decode_class", None)
+    record = encode(Record([], accepted=msg.CommitId(msg.Term(1, 1, 1), 1)))
+    backlog_loader = backlog.BacklogLoader()
     for number, origin in enumerate(("worker", "scheduler", "worker", "scheduler")):
         spec = encode(TaskSpec("command", argv=("true",), submitted_s=1.0, origin=origin))
         parts = number.to_bytes(16), int(TaskState.QUEUED), 0, "default", "command", "alice", 1.0, spec, record
-        assert not list(sorter.sift([parts]))
-    ready = sorter.backlog([]).ready
+        assert not list(backlog_loader.sift([parts]))
+    ready = backlog_loader.backlog([]).ready
     assert [decode_spec(group.spec).origin for group in ready] == ["worker", "scheduler"]
     assert [len(group.entries) // backlog.ENTRY_BYTES for group in ready] == [2, 2]
 
@@ -78,7 +78,7 @@ def test_queued_tasks_still_name_their_upstreams(origin: msg.Role, is_any: bool)
     after = (Condition(bytes(16)), Condition(b"\x01" * 16, is_any))
     spec = TaskSpec("command", argv=("true",), submitted_s=1.0, after=after, origin=origin)
     task = Task(b"\x02" * 16, spec, encode(spec), TaskState.QUEUED, Record([]))
-    found = sort_out([task.row(msg.Dot(msg.Term(1, 1, 1), 1))])
+    found = sort_out([task.row(msg.CommitId(msg.Term(1, 1, 1), 1))])
     assert found.dependents == [backlog.Dependent(task.id, TaskState.QUEUED, after)]
 
 
@@ -107,7 +107,7 @@ def test_everything_that_a_task_needs_counts_after_a_restart() -> None:
             Task(bytes([number] * 16), spec, encode(spec), TaskState.QUEUED, Record([]))
             for number, spec in enumerate(specs)
         ]
-        found = sort_out(task.row(msg.Dot(msg.Term(1, 1, 1), 1)) for task in tasks)
+        found = sort_out(task.row(msg.CommitId(msg.Term(1, 1, 1), 1)) for task in tasks)
         assert len(found.ready) == 2 or found.deadlines, f"{name} is ignored"
 
 
@@ -183,11 +183,11 @@ def test_after_a_restart_everything_is_where_it_was(world: World) -> None:
     ids = world.submit(100)
     (late,) = world.submit(1, deadline_s=world.utc + 20)
     early = world.submit(50, not_before_s=world.utc + 30)
-    counts = world.scheduler.holdings.counts.as_dict()
+    counts = world.scheduler.task_cache.counts.as_dict()
     world.crash(1)
     world.restart(1)
     world.run(1)
-    assert world.scheduler.holdings.counts.as_dict() == counts
+    assert world.scheduler.task_cache.counts.as_dict() == counts
     world.run(25)
     assert world.state(late) is TaskState.EXPIRED
     assert in_memory(world) <= 2 * WINDOW
@@ -200,7 +200,7 @@ def test_tasks_that_wait_for_their_time_take_no_more_memory_than_the_next(world:
     soon = [world.submit(1, not_before_s=begin_s + 100 - number)[0] for number in range(40)]
     assert in_memory(world) <= WINDOW
     world.run(99)
-    assert world.scheduler.holdings.counts.as_dict() == {
+    assert world.scheduler.task_cache.counts.as_dict() == {
         ("queued", "default"): 39,
         ("scheduled", "default"): 41,
     }
@@ -214,10 +214,10 @@ def test_deadlines_are_kept_on_the_disk_too(world: World) -> None:
     delayed = world.submit(60, deadline_s=world.utc + 50, not_before_s=world.utc + 1000)
     assert in_memory(world) <= 2 * WINDOW
     world.run(49)
-    assert len(world.scheduler.holdings) == 120
+    assert len(world.scheduler.task_cache) == 120
     world.run(2)
     assert {world.state(task) for task in ids + delayed} == {TaskState.EXPIRED}
-    assert (len(world.scheduler.holdings), in_memory(world)) == (0, 0)
+    assert (len(world.scheduler.task_cache), in_memory(world)) == (0, 0)
 
 
 def test_what_is_on_the_disk_alone_can_be_cancelled(world: World) -> None:
@@ -226,16 +226,16 @@ def test_what_is_on_the_disk_alone_can_be_cancelled(world: World) -> None:
     gone = [*ids[50:60], *ids[:2], ids[-1], delayed[0], delayed[-1], delayed[50]]
     assert sorted(world.cancel(*gone, bytes(16))) == sorted(gone)
     assert {world.state(task) for task in gone} == {TaskState.CANCELLED}
-    assert len(world.scheduler.holdings) == 200 - len(gone)
+    assert len(world.scheduler.task_cache) == 200 - len(gone)
     assert hire(world) == [task for task in ids if task not in gone]
 
 
 def test_however_many_cancels_come_at_once_only_so_many_readings_are_made(world: World) -> None:
     ids = world.submit(300)
-    gone = [task_id for task_id in ids if task_id not in world.scheduler.holdings.tasks]
+    gone = [task_id for task_id in ids if task_id not in world.scheduler.task_cache.tasks]
     world.holds_reads = True
     for call, task_id in enumerate(gone, start=1000):
-        world.post(1, ev.CancelWanted(call, [task_id]))
+        world.post(1, ev.CancelRequested(call, [task_id]))
     world.settle()
     while world.held_reads:
         assert len(world.held_reads) <= reads.AT_ONCE_MAX
@@ -248,7 +248,7 @@ def test_however_many_cancels_come_at_once_only_so_many_readings_are_made(world:
 def held_answer(world: World, task_id: bytes) -> ev.Event:
     """What is read, as of now, for a cancel of a task that waits on the disk: on its way still."""
     world.holds_reads = True
-    world.post(1, ev.CancelWanted(1000, [task_id]))
+    world.post(1, ev.CancelRequested(1000, [task_id]))
     world.settle()
     ((_, effect),) = world.held_reads
     world.held_reads.clear()
@@ -261,7 +261,7 @@ def test_what_became_due_and_left_the_memory_again_while_it_was_read_is_cancelle
     answer = held_answer(world, late)
     world.run(20)
     assert world.state(late) is TaskState.QUEUED
-    assert late not in world.scheduler.holdings.tasks
+    assert late not in world.scheduler.task_cache.tasks
     world.post(1, answer)
     world.settle()
     assert world.replies[1000] == [late]
@@ -279,7 +279,7 @@ def test_what_has_ended_while_it_was_read_is_read_once_more(world: World) -> Non
 
 def test_all_that_wait_can_be_explained(world: World) -> None:
     ids = world.submit(100)
-    cache = world.scheduler.holdings
+    cache = world.scheduler.task_cache
     for position, task_id in enumerate(ids):
         task = cache.tasks.get(task_id) or cache.looked_up(world.hosts[1].rows[task_id])
         assert explain(world.scheduler, task).position == position
@@ -338,8 +338,8 @@ def test_a_standby_takes_over_a_long_queue() -> None:
     world.run(2)
     leader = world.hosts[2].node.scheduler
     assert leader is not None
-    assert (leader.leads, len(leader.holdings)) == (True, 100)
-    assert len(leader.holdings.tasks) <= WINDOW
+    assert (leader.leads, len(leader.task_cache)) == (True, 100)
+    assert len(leader.task_cache.tasks) <= WINDOW
     assert hire(world) == ids
 
 
@@ -353,11 +353,11 @@ def test_another_leader_has_ended_what_is_here_on_the_disk_alone() -> None:
     world.cut(1, 2)
     world.run(2)
     cancelled = ids[30:40]
-    world.ask(lambda call: ev.CancelWanted(call, list(cancelled)), 2)
+    world.ask(lambda call: ev.CancelRequested(call, list(cancelled)), 2)
     world.run(1)
     world.connect(1, 2)
     world.run(30)
-    assert len(world.scheduler.holdings) == ready(world) == 50
+    assert len(world.scheduler.task_cache) == ready(world) == 50
     assert world.hosts[1].rows == world.hosts[2].rows
     assert {Task.from_row(world.hosts[1].rows[task]).state for task in cancelled} == {TaskState.CANCELLED}
     assert hire(world) == [task for task in ids if task not in cancelled]

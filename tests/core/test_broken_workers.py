@@ -9,7 +9,7 @@ import pytest
 from taskd.core import events as ev
 from taskd.core.leader.avoidance import AVOID_S
 from taskd.core.leader.exclusion import FIRST_TRIAL_S
-from taskd.core.leader.explain import Why, explain
+from taskd.core.leader.explain import WaitReason, explain
 from taskd.core.leader.leader import Leader
 from taskd.core.leader.stalls import ExcludedWorker, excluded_workers, stalled_tasks
 from taskd.core.settings import SchedulerSettings
@@ -55,8 +55,8 @@ class Lab(World):
     def starts_on(self, node_id: int) -> int:
         return sum(where == node_id for where, _ in self.started)
 
-    def why(self, task_id: bytes) -> Why:
-        return explain(self.scheduler, self.scheduler.holdings.tasks[task_id])
+    def why(self, task_id: bytes) -> WaitReason:
+        return explain(self.scheduler, self.scheduler.task_cache.tasks[task_id])
 
 
 # -- Retries -----------------------------------------------------------------------------------------------------------
@@ -107,7 +107,7 @@ def test_a_retry_goes_back_after_a_minute(prefetch_max: int) -> None:
 
 def test_a_retry_goes_back_when_no_other_worker_is_left() -> None:
     lab, task, _ = retry_that_waits()
-    lab.ask(lambda call: ev.DrainWanted(call, 11, "upkeep"))
+    lab.ask(lambda call: ev.DrainRequested(call, 11, "upkeep"))
     lab.run(1.0)
     assert lab.where(task) == [12, 12]
 
@@ -125,7 +125,7 @@ def test_a_retry_that_waits_can_be_cancelled() -> None:
     lab, task, _ = retry_that_waits()
     lab.cancel(task)
     assert lab.state(task) is TaskState.CANCELLED
-    assert lab.scheduler.holdings.queue.waiting() == {}
+    assert lab.scheduler.task_cache.queue.waiting() == {}
 
 
 # -- Arrays ------------------------------------------------------------------------------------------------------------
@@ -135,7 +135,7 @@ def test_a_retry_that_waits_can_be_cancelled() -> None:
 @pytest.mark.parametrize(("retries", "failed_max"), [(0, 4), (1, 0)])
 def test_a_broken_worker_fails_few_entries(retries: int, failed_max: int, took_s: float) -> None:
     lab = Lab(5, 14)
-    lab.scheduler.holdings.queue.shape_of(TaskSpec("command")).ran(took_s)
+    lab.scheduler.task_cache.queue.class_of(TaskSpec("command")).ran(took_s)
     array = submit(lab, 100, retries=retries, backoff=SOON)
     lab.finish(array, took_s)
     failed = Counter(entries(lab).values())[TaskState.FAILED]
@@ -229,7 +229,7 @@ def test_an_excluded_worker_is_used_when_it_is_the_last_one() -> None:
     lab = Lab(2, 12, slots=1)
     submit(lab, 20)
     lab.end_round()
-    lab.ask(lambda call: ev.DrainWanted(call, 11, "upkeep"))
+    lab.ask(lambda call: ev.DrainRequested(call, 11, "upkeep"))
     lab.run(1.0)
     assert lab.starts_on(12) == 18
 
@@ -239,7 +239,7 @@ def test_entries_that_wait_at_healthy_workers_are_not_recalled_for_an_excluded_o
     submit(lab, 6)
     lab.end_round(took_s=0.1)
     lab.run(5.0)
-    assert lab.outcomes(lab.leader.roster.known(11).not_begun[0].id) == [None]
+    assert lab.outcomes(lab.leader.registry.known(11).not_begun[0].id) == [None]
 
 
 def test_cancelled_entries_are_not_failures() -> None:
@@ -264,4 +264,4 @@ def test_a_worker_gives_back_the_entries_that_wait_there() -> None:
         lab.end(*lab.running(12), Outcome.EXIT_NONZERO, 0.005)
         lab.run(0.2)
     assert [it.array for it in excluded_workers(lab.leader)] == [array]
-    assert lab.leader.roster.known(12).not_begun == []
+    assert lab.leader.registry.known(12).not_begun == []

@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from collections import Counter
 
-from taskd.core.tasks.scheduling_class import shape_key
+from taskd.core.tasks.scheduling_class import class_key
 from taskd.core.tasks.spec import Backoff, Outcome, TaskState, decode_spec
 from tests.core.world import World, offer
 
 
 def check(world: World) -> dict[str, int]:
     """The counts by state, once they are known to be right."""
-    holdings = world.scheduler.holdings
+    task_cache = world.scheduler.task_cache
     unfinished = [row for row in world.hosts[1].rows.values() if not TaskState(row.state).is_final]
     found = Counter((TaskState(row.state).word, row.queue) for row in unfinished)
-    assert len(holdings) == len(unfinished)
-    assert holdings.counts.as_dict() == dict(found), "nothing forgotten, nothing twice, no zeros"
-    assert holdings.counts.shapes == Counter(shape_key(decode_spec(row.spec)) for row in unfinished)
+    assert len(task_cache) == len(unfinished)
+    assert task_cache.counts.as_dict() == dict(found), "nothing forgotten, nothing twice, no zeros"
+    assert task_cache.counts.scheduling_classes == Counter(class_key(decode_spec(row.spec)) for row in unfinished)
     by_state: Counter[str] = Counter()
     for (state, _queue), count in found.items():
         by_state[state] += count

@@ -28,7 +28,7 @@ def test_a_task_begins_when_all_that_it_waits_for_have_succeeded(world: World) -
     assert world.state(last) is TaskState.WAITING
     assert (
         f"it waits for the end of {second.hex()[-8:]}"
-        in explain(world.scheduler, world.scheduler.holdings.tasks[last]).text
+        in explain(world.scheduler, world.scheduler.task_cache.tasks[last]).text
     )
     world.end(second)
     assert world.state(last) is TaskState.RUNNING
@@ -117,8 +117,8 @@ def test_most_of_many_tasks_that_wait_are_on_the_disk_alone() -> None:
     world = World().cluster(settings=SchedulerSettings(window=10), offer=offer(50))
     (first,) = world.submit()
     ids = world.submit(40, after=after(first))
-    holdings = world.scheduler.holdings
-    assert (len(holdings), len(holdings.tasks) <= 11) == (41, True)
+    task_cache = world.scheduler.task_cache
+    assert (len(task_cache), len(task_cache.tasks) <= 11) == (41, True)
     world.end(first)
     assert {world.state(task_id) for task_id in ids} == {TaskState.RUNNING}
 

@@ -25,7 +25,7 @@ def row() -> TaskRow:
     spec = TaskSpec("command", argv=("true",), submitted_s=5.0)
     return TaskRow(
         bytes(16), int(TaskState.QUEUED), 0, "default", "command", "", "", 5.0, 5.0, 0.0, 1, 2, 3, 4, encode(spec),
-        encode(Record([], accepted=msg.Dot(TERM, 4))),
+        encode(Record([], accepted=msg.CommitId(TERM, 4))),
     )  # fmt: skip
 
 
@@ -84,7 +84,7 @@ def test_a_standby_takes_nothing_from_a_leader_whose_rows_cannot_be(row: TaskRow
     assert term is not None
     before = dict(world.hosts[2].rows)
     bad = BAD[name][0](row)
-    message = msg.Replicate(term, world.hosts[2].seen[term] + 1, (row, bad), (), (), (), is_last=True)
+    message = msg.Replicate(term, world.hosts[2].version_vector[term] + 1, (row, bad), (), (), (), is_last=True)
     ended = watch(world)
     world.post(2, ev.Received(1, [message]))
     world.settle()
@@ -99,8 +99,8 @@ def test_a_leader_takes_nothing_from_a_standby_whose_rows_cannot_be(row: TaskRow
     assert term is not None
     ended = watch(world)
     for message in (
-        msg.Attach(term, (msg.Dot(TERM, 9),), has_strays=False),
-        msg.Page(term, 1, (structs.replace(row, state=99),), (), (msg.Dot(TERM, 9),), is_last=True),
+        msg.Attach(term, (msg.CommitId(TERM, 9),), has_strays=False),
+        msg.Page(term, 1, (structs.replace(row, state=99),), (), (msg.CommitId(TERM, 9),), is_last=True),
     ):
         world.post(1, ev.Received(2, [message]))
     world.settle()

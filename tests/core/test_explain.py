@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from taskd.core import events as ev
-from taskd.core.leader.explain import Fit, Why, explain
+from taskd.core.leader.explain import WaitReason, WorkerFit, explain
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.access import SUBMITTERS_LABEL, guards
 from taskd.core.tasks.spec import Backoff, Outcome, TaskState
@@ -19,11 +19,11 @@ def world() -> World:
     return World()
 
 
-def why(world: World, task: bytes) -> Why:
-    return explain(world.scheduler, world.scheduler.holdings.tasks[task])
+def why(world: World, task: bytes) -> WaitReason:
+    return explain(world.scheduler, world.scheduler.task_cache.tasks[task])
 
 
-def fit(world: World, task: bytes, node_id: int = 11) -> Fit:
+def fit(world: World, task: bytes, node_id: int = 11) -> WorkerFit:
     (found,) = (fit for fit in why(world, task).fits if fit.node_id == node_id)
     return found
 
@@ -82,10 +82,10 @@ def test_on_its_way(world: World) -> None:
     world.submit()
     world.work = lambda begin: None
     running, waiting = world.submit(2)
-    assert why(world, running) == Why("Running", "it runs on node11")
+    assert why(world, running) == WaitReason("Running", "it runs on node11")
     assert why(world, waiting).reason == "Assigned"
     world.cancel(running)
-    assert why(world, running) == Why("Cancelling", "it is being stopped on node11")
+    assert why(world, running) == WaitReason("Cancelling", "it is being stopped on node11")
 
 
 def test_a_worker_that_is_away_and_until_when_it_is_waited_for(world: World) -> None:
@@ -102,7 +102,7 @@ def test_a_worker_that_is_away_and_until_when_it_is_waited_for(world: World) -> 
 def test_nobody_there(world: World) -> None:
     world.cluster(0)
     (task,) = world.submit()
-    assert why(world, task) == Why("NoMatchingNode", "no worker is connected", position=0)
+    assert why(world, task) == WaitReason("NoMatchingNode", "no worker is connected", position=0)
 
 
 def test_a_type_that_nobody_runs(world: World) -> None:
@@ -110,7 +110,7 @@ def test_a_type_that_nobody_runs(world: World) -> None:
     (task,) = world.submit(type="resize")
     assert why(world, task).reason == "NoHandler"
     assert why(world, task).text == "no connected worker has a handler for 'resize'"
-    assert fit(world, task) == Fit(11, "node11", False, False, "does not run type 'resize'")
+    assert fit(world, task) == WorkerFit(11, "node11", False, False, "does not run type 'resize'")
 
 
 def test_a_type_with_a_typing_error_suggests_the_right_one(world: World) -> None:
@@ -142,7 +142,7 @@ def test_all_slots_busy(world: World) -> None:
     assert why(world, first).position == 0
     assert why(world, second).position == 1
     assert "1 task comes first" in why(world, second).text
-    assert fit(world, second) == Fit(11, "node11", False, True, "its only slot is busy")
+    assert fit(world, second) == WorkerFit(11, "node11", False, True, "its only slot is busy")
 
 
 def test_tasks_that_can_never_run_come_before_nobody(world: World) -> None:
@@ -168,7 +168,7 @@ def test_a_resource_in_use_is_not_room_because_tasks_are_short(world: World) -> 
     world.submit(resources={"gpus": 1000})
     world.work = lambda begin: None
     world.submit(5000, resources={"gpus": 1000})
-    last = next(reversed(world.scheduler.holdings.tasks))
+    last = next(reversed(world.scheduler.task_cache.tasks))
     assert why(world, last).reason == "Resources"
 
 
@@ -182,17 +182,17 @@ def test_a_share_of_cpus_that_is_in_use(world: World) -> None:
 
 def test_drained_and_gone(world: World) -> None:
     world.cluster(2)
-    world.ask(lambda call: ev.DrainWanted(call, 11, "new disk"))
-    world.ask(lambda call: ev.DrainWanted(call, 12, ""))
+    world.ask(lambda call: ev.DrainRequested(call, 11, "new disk"))
+    world.ask(lambda call: ev.DrainRequested(call, 12, ""))
     (task,) = world.submit()
     assert (why(world, task).reason, why(world, task).text) == (
         "NoMatchingNode",
         "every worker that could run it is drained",
     )
-    assert fit(world, task, 11) == Fit(11, "node11", False, True, "is drained: new disk")
+    assert fit(world, task, 11) == WorkerFit(11, "node11", False, True, "is drained: new disk")
     assert fit(world, task, 12).why == "is drained"
     world.cut(1, 12)
-    assert fit(world, task, 12) == Fit(12, "node12", False, True, "is not connected", is_here=False)
+    assert fit(world, task, 12) == WorkerFit(12, "node12", False, True, "is not connected", is_connected=False)
 
 
 def test_who_is_away_could_run_it_when_back(world: World) -> None:
@@ -204,8 +204,8 @@ def test_who_is_away_could_run_it_when_back(world: World) -> None:
     assert why(world, task).text == "no worker is connected; node11, node12 could run it"
     (greedy,) = world.submit(resources={"gpus": 1000})
     assert why(world, greedy).text == "no worker is connected"
-    assert fit(world, greedy) == Fit(
-        11, "node11", False, False, "is not connected, and has 0 of gpus, 1 asked", is_here=False
+    assert fit(world, greedy) == WorkerFit(
+        11, "node11", False, False, "is not connected, and has 0 of gpus, 1 asked", is_connected=False
     )
     world.crash(1)
     world.restart(1)
@@ -219,12 +219,12 @@ def test_about_to_be_handed_out(world: World) -> None:
     node = world.hosts[1].node
     world.submit()
     (key,) = world.hosts[11].running
-    spec = world.scheduler.holdings.tasks[key.task_id].spec
+    spec = world.scheduler.task_cache.tasks[key.task_id].spec
     tasks = [ev.NewTask(bytes([number] * 16), spec, b"") for number in (1, 2)]
     node.handle(ev.Submitted(99, tasks), world.now)
     assert why(world, tasks[0].id).reason == "Starting"
     assert why(world, tasks[1].id).reason == "Priority"
-    assert fit(world, tasks[0].id) == Fit(11, "node11", True, True, "has room")
+    assert fit(world, tasks[0].id) == WorkerFit(11, "node11", True, True, "has room")
 
 
 def test_asking_changes_nothing(world: World) -> None:
@@ -235,9 +235,9 @@ def test_asking_changes_nothing(world: World) -> None:
     del world.hosts[11]
     world.restart(1)
     world.run(1)
-    before = len(world.scheduler.roster)
+    before = len(world.scheduler.registry)
     assert why(world, task).reason == "WorkerAway"
-    assert len(world.scheduler.roster) == before
+    assert len(world.scheduler.registry) == before
     assert world.state(task) is TaskState.RUNNING
 
 
@@ -246,7 +246,7 @@ def test_a_closed_worker_says_why_and_until_when(world: World) -> None:
     (task,) = world.submit()
     assert why(world, task).reason == "WorkerClosed"
     assert why(world, task).text == "node11 is paused by alice until 17:30"
-    assert fit(world, task) == Fit(11, "node11", False, True, "is paused by alice until 17:30")
+    assert fit(world, task) == WorkerFit(11, "node11", False, True, "is paused by alice until 17:30")
     (task,) = world.submit(resources={"gpus": 1000})
     assert why(world, task).reason == "NoMatchingNode", "opening it would not help"
 
@@ -300,6 +300,6 @@ def test_a_gpu_that_is_in_use_outside_taskd_is_waited_for(world: World) -> None:
     (task,) = world.submit(resources={"gpus": 1000})
     assert why(world, task).reason == "Resources"
     assert why(world, task).text == "it waits while GPUs are in use outside taskd on node11"
-    assert fit(world, task) == Fit(11, "node11", False, True, "has 1 of its GPUs in use outside taskd")
+    assert fit(world, task) == WorkerFit(11, "node11", False, True, "has 1 of its GPUs in use outside taskd")
     (too_large,) = world.submit(resources={"gpus": 2000})
-    assert fit(world, too_large) == Fit(11, "node11", False, False, "has 1 of gpus, 2 asked")
+    assert fit(world, too_large) == WorkerFit(11, "node11", False, False, "has 1 of gpus, 2 asked")

@@ -36,8 +36,8 @@ def test_only_the_attempt_that_has_run_for_long_waits_for_its_worker(world: Worl
     long, short = long_and_short(world)
     lost_at = world.utc
     world.cut(1, 11)
-    assert explain(world.scheduler, world.scheduler.holdings.tasks[long]).until_s == lost_at + LONG_S
-    assert explain(world.scheduler, world.scheduler.holdings.tasks[short]).until_s == lost_at + 5
+    assert explain(world.scheduler, world.scheduler.task_cache.tasks[long]).until_s == lost_at + LONG_S
+    assert explain(world.scheduler, world.scheduler.task_cache.tasks[short]).until_s == lost_at + 5
     world.run(6)
     assert world.outcomes(short) == [Outcome.LOST]
     world.run(LONG_S - 7)
@@ -69,7 +69,7 @@ def test_a_restart_keeps_a_command_and_moves_what_waits(world: World) -> None:
     world.work = lambda begin: None
     runs, waits = world.submit(2, on_lost="fail")
     assert world.hosts[11].node.worker.waiting_count == 1  # type: ignore[union-attr]
-    world.post(11, ev.StopWanted(30.0, keeps_tasks=True))
+    world.post(11, ev.StopRequested(30.0, keeps_tasks=True))
     world.settle()
     assert world.hosts[11].exited == fx.Exit(0, "stopped")
     assert (world.outcomes(runs), world.outcomes(waits)) == ([None], [Outcome.PREEMPTED])
@@ -127,10 +127,10 @@ def test_who_forgets_the_worker_or_cancels_the_task_does_not_wait(world: World) 
     world.cancel(cancelled)
     world.run(1)
     assert world.state(cancelled) is TaskState.CANCELLED
-    assert world.ask(lambda call: ev.ForgetWanted(call, first)) is None
+    assert world.ask(lambda call: ev.ForgetRequested(call, first)) is None
     assert world.state(moved) is TaskState.QUEUED
     world.run(LONG_S)
-    assert world.scheduler.roster.get(first) is None
+    assert world.scheduler.registry.get(first) is None
 
 
 def test_a_worker_that_answers_an_earlier_term_of_its_leader_has_lost_nothing(world: World) -> None:

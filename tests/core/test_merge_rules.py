@@ -10,7 +10,7 @@ from taskd.core import events as ev
 from taskd.core.replication.merge_rules import join
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.spec import RAN_TWICE, Attempt, Outcome, Record, TaskState, decode_record, encode
-from taskd.protocol.messages import AttemptEnded, Dot, TaskRow, Term
+from taskd.protocol.messages import AttemptEnded, CommitId, TaskRow, Term
 from tests.core.world import World
 
 SEEDS = range(40)
@@ -19,7 +19,7 @@ LEFT, RIGHT = Term(3, 1, 1), Term(4, 2, 2)
 
 def joined(mine: TaskRow, theirs: TaskRow) -> TaskRow:
     """The join, with a dot that does not matter to further ones."""
-    return join(mine, theirs, Dot(Term(9, 9, 9), 9))
+    return join(mine, theirs, CommitId(Term(9, 9, 9), 9))
 
 
 def record_of(mine: TaskRow, theirs: TaskRow) -> Record:
@@ -66,7 +66,7 @@ def divided(seed: int) -> list[dict[bytes, TaskRow]]:
                     world.post(host.node.info.node_id, ev.Progressed([], [ended]))
         if random.random() < 0.3:
             node_id = random.choice((1, 2, 3))
-            world.ask(lambda call: ev.CancelWanted(call, [random.choice(ids)]), node_id)
+            world.ask(lambda call: ev.CancelRequested(call, [random.choice(ids)]), node_id)
     return [world.hosts[node_id].rows for node_id in (1, 2, 3)]
 
 
@@ -110,22 +110,22 @@ def test_what_a_worker_said_counts_above_what_a_leader_assumed() -> None:
 
 
 def test_a_success_wins_over_a_cancellation_and_speaks_for_the_task() -> None:
-    dot = Dot(LEFT, 7)
-    success = make(TaskState.SUCCEEDED, attempt(1, LEFT, Outcome.OK), decided=dot)
+    commit_id = CommitId(LEFT, 7)
+    success = make(TaskState.SUCCEEDED, attempt(1, LEFT, Outcome.OK), decided=commit_id)
     cancelled = make(
         TaskState.CANCELLED, attempt(1, LEFT, Outcome.LOST), attempt(2, RIGHT, Outcome.SIGNAL),
-        cancel_wanted=True, decided=Dot(RIGHT, 9),
+        cancel_wanted=True, decided=CommitId(RIGHT, 9),
     )  # fmt: skip
     record = record_of(success, cancelled)
     assert joined(success, cancelled).state == TaskState.SUCCEEDED
-    assert (record.decided, record.cancel_wanted) == (dot, True)
+    assert (record.decided, record.cancel_wanted) == (commit_id, True)
     assert record.attempts[-1].outcome is Outcome.OK
 
 
 def test_of_two_successes_the_later_leaders_counts() -> None:
-    one = make(TaskState.SUCCEEDED, attempt(1, LEFT, Outcome.OK), decided=Dot(LEFT, 7))
-    other = make(TaskState.SUCCEEDED, attempt(1, RIGHT, Outcome.OK), decided=Dot(RIGHT, 2))
-    assert record_of(one, other).decided == Dot(RIGHT, 2)
+    one = make(TaskState.SUCCEEDED, attempt(1, LEFT, Outcome.OK), decided=CommitId(LEFT, 7))
+    other = make(TaskState.SUCCEEDED, attempt(1, RIGHT, Outcome.OK), decided=CommitId(RIGHT, 2))
+    assert record_of(one, other).decided == CommitId(RIGHT, 2)
     assert record_of(one, other).attempts[-1].term == RIGHT
 
 
@@ -143,6 +143,6 @@ def test_what_one_leader_has_not_seen_become_ready_waits(attempts: tuple[Attempt
 
 
 def test_who_took_a_task_first_is_remembered() -> None:
-    row = make(TaskState.QUEUED, accepted=Dot(LEFT, 1))
-    assert record_of(row, make(TaskState.QUEUED, accepted=Dot(RIGHT, 1))).accepted == Dot(LEFT, 1)
+    row = make(TaskState.QUEUED, accepted=CommitId(LEFT, 1))
+    assert record_of(row, make(TaskState.QUEUED, accepted=CommitId(RIGHT, 1))).accepted == CommitId(LEFT, 1)
     assert decode_record(row.record).accepted == record_of(row, make(TaskState.QUEUED)).accepted

@@ -10,7 +10,7 @@ from taskd.core.disk.outbox import Outbox
 from taskd.core.tasks.spec import Attempt, Outcome, Record, TaskSpec, TaskState
 from taskd.core.tasks.task import Task
 from taskd.errors import Unavailable
-from taskd.protocol.messages import Dot, NodeRow, Term
+from taskd.protocol.messages import CommitId, NodeRow, Term
 
 TERM = Term(4, 1, 9)
 
@@ -43,7 +43,7 @@ def only_commit(effects: list[fx.Effect]) -> fx.Commit:
 
 def test_without_rows_nothing_waits() -> None:
     outbox = Outbox()
-    outbox.then(reply(1))
+    outbox.after_durable(reply(1))
     assert answers(outbox.release()) == [(1, "local")]
     assert outbox.release() == []
     assert outbox.is_idle
@@ -81,7 +81,7 @@ def test_an_effect_leaves_in_order_and_when_all_earlier_rows_are_durable(operati
             rows.add(number)
             outbox.node(node(number))
         elif operation == "effect":
-            outbox.then(reply(len(asked)))
+            outbox.after_durable(reply(len(asked)))
             asked.append((number, set(rows)))
         elif operation == "release":
             carry_out(outbox.release())
@@ -148,21 +148,21 @@ def test_a_term_that_was_only_heard_of_is_written_without_a_new_count() -> None:
     assert not outbox.is_idle
     commit = only_commit(outbox.release())
     assert commit.term == TERM
-    assert not commit.seen
+    assert not commit.version_vector
     assert outbox.lsn == 0
 
 
 def test_what_is_dropped_is_returned_and_nothing_follows() -> None:
     outbox = leading()
     outbox.insert(task())
-    outbox.then(reply(1))
+    outbox.after_durable(reply(1))
     outbox.release()
     outbox.insert(task(2))
-    outbox.then(reply(2))
+    outbox.after_durable(reply(2))
     dropped = outbox.drop()
     assert [effect for effect in dropped if isinstance(effect, fx.Reply)] == [reply(1), reply(2)]
     outbox.insert(task(3))
-    outbox.then(reply(3))
+    outbox.after_durable(reply(3))
     assert outbox.release() == []
 
 
@@ -190,7 +190,7 @@ def answers(effects: list[fx.Effect]) -> list[tuple[int, str]]:
 
 def promise(outbox: Outbox, number: int) -> None:
     outbox.insert(task(number))
-    outbox.then(reply(number))
+    outbox.after_durable(reply(number))
 
 
 def test_while_a_standby_is_in_sync_answers_wait_for_its_copy_and_commits_do_not() -> None:
@@ -211,7 +211,7 @@ def test_an_effect_without_rows_stays_behind_those_that_wait_for_a_copy() -> Non
     outbox.needs_copy = True
     promise(outbox, 1)
     outbox.committed(only_commit(outbox.release()).seq)
-    outbox.then(reply(2))
+    outbox.after_durable(reply(2))
     assert outbox.release() == []
     assert [call for call, _ in answers(outbox.copied(2))] == [1, 2]
 
@@ -221,7 +221,7 @@ def test_an_answer_without_rows_says_how_durable_is_what_left_before() -> None:
     outbox = leading()
     promise(outbox, 1)
     commit = only_commit(outbox.release())
-    outbox.then(reply(2))
+    outbox.after_durable(reply(2))
     assert answers(outbox.committed(commit.seq)) == [(1, "local")]
     assert answers(outbox.release()) == [(2, "local")]
     outbox.needs_copy = True
@@ -229,7 +229,7 @@ def test_an_answer_without_rows_says_how_durable_is_what_left_before() -> None:
     commit = only_commit(outbox.release())
     assert outbox.committed(commit.seq) == []
     assert answers(outbox.copied(outbox.lsn - 1)) == [(3, "replicated")]
-    outbox.then(reply(4))
+    outbox.after_durable(reply(4))
     assert answers(outbox.release()) == [(4, "replicated")]
 
 
@@ -257,18 +257,18 @@ def test_who_resigns_answers_nobody_and_finishes_the_commit_in_flight() -> None:
     assert not outbox.is_durable
     assert answers(outbox.committed(in_flight.seq)) == []
     assert outbox.is_idle
-    assert outbox.seen.lsn_of(TERM) == 3
+    assert outbox.version_vector.lsn_of(TERM) == 3
 
 
 def test_a_page_that_was_overtaken_does_not_take_back_what_was_seen() -> None:
     outbox = Outbox()
     other = Term(3, 7, 7)
-    outbox.see([Dot(other, 5)])
+    outbox.see([CommitId(other, 5)])
     first = only_commit(outbox.release())
-    outbox.see([Dot(other, 4)])
+    outbox.see([CommitId(other, 4)])
     outbox.note(other)
     outbox.committed(first.seq)
-    assert only_commit(outbox.release()).seen == []
+    assert only_commit(outbox.release()).version_vector == []
 
 
 def test_strays_stay_expected_where_what_was_to_make_up_for_them_is_dropped() -> None:

@@ -6,10 +6,10 @@ from typing import Any
 
 from taskd.core import effects as fx
 from taskd.core import events as ev
-from taskd.core.disk.metadata import Named
+from taskd.core.disk.metadata import MetadataTable
 from taskd.core.disk.outbox import Outbox
 from taskd.core.disk.reads import Reads
-from taskd.core.disk.version_vector import Seen
+from taskd.core.disk.version_vector import VersionVector
 from taskd.core.replication.page_sender import PAGE_BYTES, PAGE_ROWS, PageSender
 from taskd.core.tasks.spec import TaskState
 from taskd.protocol import messages as msg
@@ -31,11 +31,11 @@ class Stage:
         self.rows = {row.id: row for row in rows}
         self.said: list[Any] = []
         outbox: Any = Outbox()
-        outbox.recent.beyond, outbox.at_once = lambda theirs, ours: list(self.rows), self.said.append
+        outbox.recent_changes.beyond, outbox.at_once = lambda theirs, ours: list(self.rows), self.said.append
         self.reads = Reads(outbox)
-        self.sender = PageSender(outbox, self.reads, {}, Named(outbox))
+        self.sender = PageSender(outbox, self.reads, {}, MetadataTable(outbox))
 
-    def readings(self) -> list[fx.ReadRows]:
+    def store_reader(self) -> list[fx.ReadRows]:
         return [effect for effect in self.said if isinstance(effect, fx.ReadRows)]
 
     def answer(self, reading: fx.ReadRows) -> None:
@@ -53,15 +53,15 @@ def test_a_page_that_is_told_twice_as_taken_loses_nothing() -> None:
     """The second may be of an earlier connection, whose pages had the same numbers."""
     rows = [row(number, 2 * PAGE_BYTES // PAGE_ROWS) for number in range(1, 3 * PAGE_ROWS + 1)]
     stage = Stage(rows)
-    stage.sender.start(2, TERM, Seen())
+    stage.sender.start(2, TERM, VersionVector())
     taken = 0
     while not (pages := stage.pages()) or not pages[-1].is_last:
-        for reading in stage.readings():
+        for reading in stage.store_reader():
             stage.answer(reading)
         for page in stage.pages()[taken:]:
             taken = page.number
             stage.take(taken)
             stage.take(taken)
-            assert len(stage.readings()) <= 1
+            assert len(stage.store_reader()) <= 1
     assert [given.id for page in stage.pages() for given in page.rows] == [given.id for given in rows]
     assert [page.number for page in stage.pages()] == list(range(1, len(stage.pages()) + 1))

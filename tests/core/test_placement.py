@@ -9,15 +9,15 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from taskd.core.context import Common, Reign
+from taskd.core.context import LeaderContext, SchedulerContext
 from taskd.core.leader.placement import RECALL_TASK_S_MIN, RECALL_WAITED_S, misplaced, place
 from taskd.core.leader.placement_rules import PlacementRules
-from taskd.core.leader.task_cache import Holdings
-from taskd.core.leader.worker_registry import PREFETCH_TASK_S_MAX, KnownWorker, Roster
+from taskd.core.leader.task_cache import TaskCache
+from taskd.core.leader.worker_registry import PREFETCH_TASK_S_MAX, KnownWorker, WorkerRegistry
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.class_queue import rank_of
 from taskd.core.tasks.constraints import matches
-from taskd.core.tasks.scheduling_class import NO_WORKER, Shape
+from taskd.core.tasks.scheduling_class import NO_WORKER, SchedulingClass
 from taskd.core.tasks.spec import Attempt, Record, TaskSpec, TaskState
 from taskd.core.tasks.task import Task
 from taskd.cron import next_after
@@ -40,9 +40,9 @@ def test_tasks_without_gpus_leave_them_free_while_they_begin_at_once_elsewhere()
         floor.arrive(node_id, Offer(2, capacity, {}, ("command",)))
     placed = []
     for resources in ({}, {}, {"gpus": 1000}, {}):
-        shape = floor.push(resources=resources).shape
-        assert shape is not None
-        shape.ran(0.1)  # So short that some may wait at a worker.
+        scheduling_class = floor.push(resources=resources).scheduling_class
+        assert scheduling_class is not None
+        scheduling_class.ran(0.1)  # So short that some may wait at a worker.
         ((_, worker),) = floor.place(prefetch_s=1.0, prefetch_max=5)
         placed.append(worker.node_id)
     assert placed == [2, 2, 1, 1]
@@ -53,15 +53,15 @@ class Floor:
 
     def __init__(self) -> None:
         node = NodeInfo(1, "head", ("scheduler",), bytes(16), 1, "test")
-        common = Common(node, SchedulerSettings(window=10_000), Random(0), float, next_after)
-        holdings = Holdings(Reign(Term(1, 1, 1), common))
-        self.queue = holdings.queue
-        self.roster = Roster()
-        self.rules = PlacementRules(holdings, self.roster)
+        common = SchedulerContext(node, SchedulerSettings(window=10_000), Random(0), float, next_after)
+        task_cache = TaskCache(LeaderContext(Term(1, 1, 1), common))
+        self.queue = task_cache.queue
+        self.registry = WorkerRegistry()
+        self.rules = PlacementRules(task_cache, self.registry)
         self._ids = 0
 
     def arrive(self, node_id: int, offer: Offer) -> KnownWorker:
-        worker = self.roster.known(node_id)
+        worker = self.registry.known(node_id)
         info = NodeInfo(node_id, f"node{node_id}", ("worker",), bytes(16), 1, "test")
         worker.arrives(info, offer, 0.0)
         return worker
@@ -76,8 +76,8 @@ class Floor:
     def place(self, prefetch_s: float = 0.0, prefetch_max: int = 0) -> list[tuple[Task, KnownWorker]]:
         placed: list[tuple[Task, KnownWorker]] = []
         self.rules.review(NOW_S)
-        while self.roster.grown or self.queue.fresh:
-            placed += place(self.queue, self.roster, self.rules, prefetch_s, prefetch_max)
+        while self.registry.grown or self.queue.fresh:
+            placed += place(self.queue, self.registry, self.rules, prefetch_s, prefetch_max)
             self.rules.review(NOW_S)
         for task, _ in placed:
             task.state = TaskState.ASSIGNED
@@ -85,7 +85,7 @@ class Floor:
 
     def check(self) -> None:
         """What holds after every placement."""
-        for worker in self.roster:
+        for worker in self.registry:
             share = worker.offer.capacity.get("cpus", 0) // max(worker.offer.slots, 1)
             for name, amount in worker.used.items():
                 without = share if name == "cpus" else 0
@@ -94,8 +94,8 @@ class Floor:
         for line in (*self.queue.fresh, *self.queue.stuck, *self.queue.parked.get(NO_WORKER, ())):
             task = line.first()
             assert task is not None
-            for worker in self.roster:
-                if worker.may_take and worker.could_start(line.shape):
+            for worker in self.registry:
+                if worker.may_take and worker.could_start(line.scheduling_class):
                     assert self.rules.reservation.blocks(task, worker)
 
 
@@ -144,9 +144,9 @@ def test_nothing_is_overcommitted_and_nothing_waits_for_which_there_is_room(step
             case ("arrive", int(node_id), Offer() as offer):
                 floor.arrive(node_id, offer)
             case ("leave", int(node_id)):
-                floor.roster.known(node_id).leaves(0.0, has_stopped=False)
+                floor.registry.known(node_id).leaves(0.0, has_stopped=False)
             case ("drain", int(node_id), reason):
-                floor.roster.known(node_id).drain(reason)  # type: ignore[arg-type]
+                floor.registry.known(node_id).drain(reason)  # type: ignore[arg-type]
             case ("release", int(number)) if placed:
                 task, worker = placed.pop(number % len(placed))
                 worker.release(task)
@@ -158,17 +158,19 @@ def test_nothing_is_overcommitted_and_nothing_waits_for_which_there_is_room(step
             placed.append((task, worker))
             assert worker.may_take
             assert task.spec.type in worker.types
-            assert task.shape is not None
-            assert all(matches(constraint, worker.offer.labels) for constraint in task.shape.constraints)
+            assert task.scheduling_class is not None
+            assert all(matches(constraint, worker.offer.labels) for constraint in task.scheduling_class.constraints)
             assert len(worker.assigned) <= worker.offer.slots
-            assert all(worker.used[name] <= worker.offer.capacity[name] for name, _ in task.shape.needs)
+            assert all(worker.used[name] <= worker.offer.capacity[name] for name, _ in task.scheduling_class.needs)
         floor.check()
         # Among equals the first goes first.
         for task in before - set(waiting):
-            assert all(rank_of(task) < rank_of(other) for other in waiting if other.shape is task.shape)
+            assert all(
+                rank_of(task) < rank_of(other) for other in waiting if other.scheduling_class is task.scheduling_class
+            )
     for task, worker in placed:
         worker.release(task)
-    assert not any(amount for worker in floor.roster for amount in worker.used.values())
+    assert not any(amount for worker in floor.registry for amount in worker.used.values())
 
 
 def test_tasks_spread_evenly_and_to_the_lower_node_id_where_all_is_equal() -> None:
@@ -199,7 +201,9 @@ def test_a_long_queue_in_front_of_busy_workers_asks_only_who_got_room() -> None:
     assert len(placed) == 5
     asked: list[int] = []
     for worker in workers:
-        worker.load_with = lambda shape, it=worker: asked.append(it.node_id) or KnownWorker.load_with(it, shape)  # type: ignore
+        worker.load_with = lambda scheduling_class, it=worker: (
+            asked.append(it.node_id) or KnownWorker.load_with(it, scheduling_class)
+        )  # type: ignore
     workers[3].release(placed[3][0])
     assert [worker.node_id for _, worker in floor.place()] == [3]
     assert set(asked) == {3}
@@ -247,8 +251,8 @@ def test_how_many_tasks_wait_at_a_worker(
 ) -> None:
     floor = Floor()
     floor.arrive(1, Offer(2, {"cpus": 2000}, {}, ("command",)))
-    shape = floor.queue.shape_of(TaskSpec("command"))
-    shape.mean_s = mean_s
+    scheduling_class = floor.queue.class_of(TaskSpec("command"))
+    scheduling_class.mean_s = mean_s
     for _ in range(2000):
         floor.push()
     assert len(floor.place(prefetch_s, prefetch_max)) == 2 + 2 * per_slot
@@ -257,7 +261,7 @@ def test_how_many_tasks_wait_at_a_worker(
 def test_tasks_wait_by_what_is_scarce_and_not_by_slots() -> None:
     floor = Floor()
     floor.arrive(1, Offer(64, {"cpus": 64000, "gpus": 1000}, {}, ("command",)))
-    floor.push(resources={"gpus": 1000}).shape.mean_s = 0.01  # type: ignore[union-attr]
+    floor.push(resources={"gpus": 1000}).scheduling_class.mean_s = 0.01  # type: ignore[union-attr]
     for _ in range(100):
         floor.push(resources={"gpus": 1000})
     assert len(floor.place(prefetch_s=0.05, prefetch_max=512)) == 1 + 5
@@ -266,7 +270,7 @@ def test_tasks_wait_by_what_is_scarce_and_not_by_slots() -> None:
 def test_no_worker_is_given_more_than_it_can_name_in_one_message() -> None:
     floor = Floor()
     worker = floor.arrive(1, Offer(1000, {}, {}, ("command",)))
-    floor.queue.shape_of(TaskSpec("command")).mean_s = 0.0
+    floor.queue.class_of(TaskSpec("command")).mean_s = 0.0
     task = floor.push()
     floor.queue.pop(next(iter(floor.queue.fresh)))
     worker.assigned = {number.to_bytes(16, "big"): task for number in range(ATTEMPTS_MAX)}
@@ -277,12 +281,12 @@ def test_no_worker_is_given_more_than_it_can_name_in_one_message() -> None:
 def test_of_a_thousand_shapes_only_those_are_looked_at_for_which_there_may_be_room(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    asked: list[Shape] = []
+    asked: list[SchedulingClass] = []
     could_run = KnownWorker.could_run
 
-    def counted(worker: KnownWorker, shape: Shape) -> bool:
-        asked.append(shape)
-        return could_run(worker, shape)
+    def counted(worker: KnownWorker, scheduling_class: SchedulingClass) -> bool:
+        asked.append(scheduling_class)
+        return could_run(worker, scheduling_class)
 
     floor = Floor()
     floor.arrive(1, Offer(1, {"cpus": 4000, "memory": 10_000_000}, {}, ("command",)))
@@ -295,7 +299,7 @@ def test_of_a_thousand_shapes_only_those_are_looked_at_for_which_there_may_be_ro
     for number in range(1, 11):
         first[1].release(tasks[number - 1])
         assert floor.place(prefetch_s=0.05, prefetch_max=512) == [(tasks[number], first[1])]
-    assert asked == [task.shape for task in tasks[1:11]]
+    assert asked == [task.scheduling_class for task in tasks[1:11]]
     floor.check()
 
 
@@ -318,35 +322,35 @@ def test_a_worker_without_cpus_to_count_still_has_its_slots() -> None:
 def test_waiting_work_goes_to_idle_slots_and_no_more_than_there_are() -> None:
     floor = Floor()
     crowded = floor.arrive(1, Offer(1, {"cpus": 1000}, {}, ("command",)))
-    shape = floor.queue.shape_of(TaskSpec("command"))
-    shape.mean_s = RECALL_TASK_S_MIN
+    scheduling_class = floor.queue.class_of(TaskSpec("command"))
+    scheduling_class.mean_s = RECALL_TASK_S_MIN
     tasks = [floor.push() for _ in range(5)]
     assert len(floor.place(prefetch_s=1.0, prefetch_max=10)) == 5
     for task in tasks:
         task.record.attempts.append(Attempt(1, Term(1, 1, 1), 1, 1, NOW_S))
     tasks[0].state = TaskState.RUNNING
-    assert list(misplaced(floor.roster, floor.rules, NOW_S)) == []
+    assert list(misplaced(floor.registry, floor.rules, NOW_S)) == []
     floor.arrive(2, Offer(2, {"cpus": 2000}, {}, ("command",)))
-    assert list(misplaced(floor.roster, floor.rules, NOW_S)) == [(crowded, tasks[-2:])]
+    assert list(misplaced(floor.registry, floor.rules, NOW_S)) == [(crowded, tasks[-2:])]
     tasks[-1].is_recalled = True
-    assert list(misplaced(floor.roster, floor.rules, NOW_S)) == [(crowded, tasks[2:4])]
-    assert list(misplaced(floor.roster, floor.rules, NOW_S, inf)) == []
-    shape.mean_s = RECALL_TASK_S_MIN / 2
-    assert list(misplaced(floor.roster, floor.rules, NOW_S)) == []
-    assert list(misplaced(floor.roster, floor.rules, NOW_S + RECALL_WAITED_S)) == [(crowded, tasks[2:4])], (
+    assert list(misplaced(floor.registry, floor.rules, NOW_S)) == [(crowded, tasks[2:4])]
+    assert list(misplaced(floor.registry, floor.rules, NOW_S, inf)) == []
+    scheduling_class.mean_s = RECALL_TASK_S_MIN / 2
+    assert list(misplaced(floor.registry, floor.rules, NOW_S)) == []
+    assert list(misplaced(floor.registry, floor.rules, NOW_S + RECALL_WAITED_S)) == [(crowded, tasks[2:4])], (
         "behind a long one"
     )
-    shape.mean_s = 1.0
-    floor.roster.known(2).drain("upkeep")
-    assert list(misplaced(floor.roster, floor.rules, NOW_S)) == []
+    scheduling_class.mean_s = 1.0
+    floor.registry.known(2).drain("upkeep")
+    assert list(misplaced(floor.registry, floor.rules, NOW_S)) == []
 
 
 def test_what_is_known_of_a_worker_survives_a_restart() -> None:
-    roster = Roster()
-    roster.load_row(NodeRow(7, "seven", ("worker",), "upkeep", 5.0))
-    worker = roster.get(7)
+    registry = WorkerRegistry()
+    registry.load_row(NodeRow(7, "seven", ("worker",), "upkeep", 5.0))
+    worker = registry.get(7)
     assert worker is not None
-    assert (worker.name, worker.drain_reason, worker.seen_s, worker.is_here) == ("seven", "upkeep", 5.0, False)
-    assert len(roster) == 1
-    assert list(roster) == [worker]
+    assert (worker.name, worker.drain_reason, worker.seen_s, worker.is_connected) == ("seven", "upkeep", 5.0, False)
+    assert len(registry) == 1
+    assert list(registry) == [worker]
     assert not worker.may_take

@@ -6,9 +6,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from taskd.core.tasks.backlog import due_of, entry_of
-from taskd.core.tasks.class_queue import GARBAGE_MIN, Line, rank_of
-from taskd.core.tasks.ready_queue import SHAPES_KEPT, ReadyQueue
-from taskd.core.tasks.scheduling_class import Shape
+from taskd.core.tasks.class_queue import GARBAGE_MIN, ClassQueue, rank_of
+from taskd.core.tasks.ready_queue import CLASSES_KEPT, ReadyQueue
+from taskd.core.tasks.scheduling_class import SchedulingClass
 from taskd.core.tasks.spec import Record, TaskSpec, TaskState
 from taskd.core.tasks.task import Task
 
@@ -18,9 +18,9 @@ def task(number: int, **options: object) -> Task:
     return Task(number.to_bytes(16, "big"), spec, b"", TaskState.QUEUED, Record([]))
 
 
-def first(queue: ReadyQueue) -> Line:
+def first(queue: ReadyQueue) -> ClassQueue:
     """The line whose first task goes first of all."""
-    return min([*queue.fresh, *queue.stuck], key=lambda line: line.head() or ())
+    return min([*queue.fresh, *queue.stuck], key=lambda class_queue: class_queue.head() or ())
 
 
 TASKS = st.lists(
@@ -46,7 +46,7 @@ def test_the_order_is_by_priority_then_age_then_id_whatever_is_taken_out(
     for it in sorted(gone, key=rank_of):
         queue.remove(it)
     expected = sorted((it for it in tasks if it not in gone), key=rank_of)
-    assert [queue.position(it, lambda shape: 0) for it in expected] == list(range(len(expected)))
+    assert [queue.position(it, lambda scheduling_class: 0) for it in expected] == list(range(len(expected)))
     again = data.draw(st.integers(0, 3))
     popped = []
     while queue.waiting():
@@ -65,30 +65,30 @@ def test_tasks_with_equal_needs_have_one_shape() -> None:
     one, same, other = task(1, resources={"gpus": 1}), task(2, resources={"gpus": 1}), task(3, constraints=("zone=a",))
     for it in (one, same, other):
         queue.push(it)
-    assert one.shape is same.shape is not other.shape
-    assert [len(line) for line in [*queue.fresh, *queue.stuck]] == [2, 1]
+    assert one.scheduling_class is same.scheduling_class is not other.scheduling_class
+    assert [len(class_queue) for class_queue in [*queue.fresh, *queue.stuck]] == [2, 1]
 
 
 def test_needs_of_nothing_are_no_needs() -> None:
-    assert Shape(TaskSpec("command", resources={"gpus": 0})).needs == ()
+    assert SchedulingClass(TaskSpec("command", resources={"gpus": 0})).needs == ()
 
 
 def test_shapes_are_forgotten_when_nothing_waits_and_there_are_many() -> None:
     queue = ReadyQueue(10_000)
-    for number in range(3 * SHAPES_KEPT):
+    for number in range(3 * CLASSES_KEPT):
         it = task(number, resources={"cpus": number + 1})
         queue.push(it)
         queue.pop(first(queue))
-    assert len(queue._shapes) == len(queue._lines) <= SHAPES_KEPT
+    assert len(queue._scheduling_classes) == len(queue._class_queues) <= CLASSES_KEPT
 
 
 def test_shapes_with_waiting_tasks_are_kept_however_many() -> None:
     queue = ReadyQueue(10_000)
-    tasks = [task(number, resources={"cpus": number + 1}) for number in range(3 * SHAPES_KEPT)]
+    tasks = [task(number, resources={"cpus": number + 1}) for number in range(3 * CLASSES_KEPT)]
     for it in tasks:
         queue.push(it)
     assert len([*queue.fresh, *queue.stuck]) == len(tasks)
-    assert all(queue.shape_of(it.spec) is it.shape for it in tasks)
+    assert all(queue.class_of(it.spec) is it.scheduling_class for it in tasks)
 
 
 def test_a_task_that_comes_back_after_its_shape_was_forgotten_is_found() -> None:
@@ -96,18 +96,18 @@ def test_a_task_that_comes_back_after_its_shape_was_forgotten_is_found() -> None
     back = task(1, resources={"gpus": 7})
     queue.push(back)
     queue.pop(first(queue))
-    for number in range(2 * SHAPES_KEPT):
-        queue.shape_of(TaskSpec("command", resources={"cpus": number + 1}))
+    for number in range(2 * CLASSES_KEPT):
+        queue.class_of(TaskSpec("command", resources={"cpus": number + 1}))
     queue.push(back)
     assert queue.pop(first(queue)) is back
 
 
 def test_tasks_on_disk_can_have_any_number_of_shapes() -> None:
     queue = ReadyQueue(10_000)
-    for number in range(2 * SHAPES_KEPT):
+    for number in range(2 * CLASSES_KEPT):
         spec = TaskSpec("command", resources={"cpus": number + 1}, submitted_s=1e9)
         queue.load(spec, entry_of(1e9, number.to_bytes(16, "big")))
-    assert sum(queue.waiting().values()) == 2 * SHAPES_KEPT
+    assert sum(queue.waiting().values()) == 2 * CLASSES_KEPT
 
 
 def test_what_is_cancelled_leaves_nothing_behind() -> None:
@@ -118,17 +118,17 @@ def test_what_is_cancelled_leaves_nothing_behind() -> None:
     for it in tasks:
         queue.remove(it)
     assert not queue.waiting()
-    (line,) = queue._lines.values()
-    assert len(line._heap) <= GARBAGE_MIN
+    (class_queue,) = queue._class_queues.values()
+    assert len(class_queue._heap) <= GARBAGE_MIN
 
 
 def test_the_mean_duration_follows_at_once_and_then_slowly() -> None:
-    shape = Shape(TaskSpec("command"))
-    assert shape.mean_s is None
-    shape.ran(10.0)
-    assert shape.mean_s == 10.0
-    shape.ran(0.0)
-    assert shape.mean_s == 9.0
+    scheduling_class = SchedulingClass(TaskSpec("command"))
+    assert scheduling_class.mean_s is None
+    scheduling_class.ran(10.0)
+    assert scheduling_class.mean_s == 10.0
+    scheduling_class.ran(0.0)
+    assert scheduling_class.mean_s == 9.0
 
 
 def test_a_page_goes_over_priorities_in_their_order() -> None:
@@ -136,6 +136,6 @@ def test_a_page_goes_over_priorities_in_their_order() -> None:
     for place, priority in enumerate((1, 3, 2)):
         entries = b"".join(entry_of(1e9 + place + 10 * age, bytes([place, age]) * 8) for age in range(3))
         queue.load(TaskSpec("command", priority=priority, submitted_s=1e9), entries)
-    ((line, page),) = queue.next_pages(1024)
+    ((class_queue, page),) = queue.next_pages(1024)
     assert [due_of(entry)[0] - 1e9 for entry in page] == [1, 11, 21, 2, 12, 22]
-    assert len(line) == 9
+    assert len(class_queue) == 9

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from taskd.core.tasks.spec import TaskSpec
-from taskd.core.worker.run_queue import Room
+from taskd.core.worker.run_queue import RunQueue
 from taskd.protocol import messages as msg
 
 
@@ -12,7 +12,7 @@ def key(number: int) -> msg.AttemptKey:
 
 
 def test_of_short_calls_a_slot_has_about_ten_milliseconds_of_work() -> None:
-    room = Room(msg.Offer(1, {"cpus": 1000}, {}, (), (msg.HandlerInfo("echo", b"{}"),)))
+    room = RunQueue(msg.Offer(1, {"cpus": 1000}, {}, (), (msg.HandlerInfo("echo", b"{}"),)))
     for mean_s, count in ((0.00001, 256), (0.0001, 85), (0.001, 9), (0.0049, 2), (0.006, 1)):  # s, calls
         for _ in range(100):
             room.ran("echo", mean_s)

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from taskd.core import events as ev
-from taskd.core.disk.metadata import Named
+from taskd.core.disk.metadata import MetadataTable
 from taskd.core.disk.outbox import Outbox
 from taskd.core.effects import Commit
 from taskd.core.tasks.schedule import Schedule
@@ -27,11 +27,13 @@ def world() -> World:
 
 def schedule(world: World, node_id: int = 1, **options: object) -> None:
     value = Schedule(int(world.utc), msgspec.Raw(b'{"argv":["true"]}'), **options)  # type: ignore[arg-type]
-    world.ask(lambda call: ev.NamedWanted(call, "schedule", "ana", "job", msgspec.json.encode(value)), node_id)
+    world.ask(
+        lambda call: ev.MetadataChangeRequested(call, "schedule", "ana", "job", msgspec.json.encode(value)), node_id
+    )
 
 
 def remove(world: World) -> None:
-    world.ask(lambda call: ev.NamedWanted(call, "schedule", "ana", "job", b""))
+    world.ask(lambda call: ev.MetadataChangeRequested(call, "schedule", "ana", "job", b""))
 
 
 def moments(world: World, node_id: int = 1) -> list[float]:
@@ -41,10 +43,10 @@ def moments(world: World, node_id: int = 1) -> list[float]:
     return [int.from_bytes(task_id[:6], "big") / 1000 for task_id in runs]
 
 
-def named(world: World) -> Named:
+def metadata(world: World) -> MetadataTable:
     scheduler = world.hosts[1].node.scheduler
     assert scheduler is not None
-    return scheduler.named
+    return scheduler.metadata
 
 
 def left_out(world: World) -> list[tuple[str, str]]:
@@ -77,17 +79,17 @@ def test_a_leader_that_dies_before_the_commit_leaves_the_run_to_the_next_one(wor
 
 def test_a_leader_that_steps_down_takes_back_the_marks_of_runs_that_are_dropped() -> None:
     outbox = Outbox()
-    named = Named(outbox)
+    metadata = MetadataTable(outbox)
     outbox.begin(Term(1, 1, 1))
-    named.mark("ana", "job", 10.0, 0.0)
+    metadata.mark("ana", "job", 10.0, 0.0)
     assert len(outbox.release()) == 1  # On its way to the disk.
-    named.mark("ana", "job", 20.0, 0.0)
-    named.mark("ana", "other", 20.0, 0.0)
-    named.take_back()
+    metadata.mark("ana", "job", 20.0, 0.0)
+    metadata.mark("ana", "other", 20.0, 0.0)
+    metadata.take_back()
     outbox.resign()
-    assert (named.marked("ana", "job"), named.marked("ana", "other")) == (10.0, 0.0)
+    assert (metadata.watermark("ana", "job"), metadata.watermark("ana", "other")) == (10.0, 0.0)
     outbox.committed(1)
-    written = [row.number for commit in outbox.release() if isinstance(commit, Commit) for row in commit.named]
+    written = [row.number for commit in outbox.release() if isinstance(commit, Commit) for row in commit.metadata]
     assert written in ([], [10.0])
 
 
@@ -142,7 +144,7 @@ def test_a_full_cluster_is_asked_again_and_an_invalid_run_is_left_out(world: Wor
     world.refuses_runs = "there is no such handler"
     world.run(100.0)
     assert left_out(world) == [("schedule.failed", "job of ana: there is no such handler")]
-    assert [row.value for row in named(world).rows() if row.kind == "mark"].count(b"there is no such handler") == 1
+    assert [row.value for row in metadata(world).rows() if row.kind == "mark"].count(b"there is no such handler") == 1
     assert stuck(world) == ["its last run failed to start: there is no such handler"]
     world.refuses_runs = ""
     world.run(100.0)

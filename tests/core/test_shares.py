@@ -19,7 +19,7 @@ from taskd.core.tasks.backlog import Backlog
 from taskd.core.tasks.demand import demand_of
 from taskd.core.tasks.job_numbers import SLURM_JOB
 from taskd.core.tasks.schedule import Schedule
-from taskd.core.tasks.scheduling_class import Shape
+from taskd.core.tasks.scheduling_class import SchedulingClass
 from taskd.core.tasks.spec import ArraySpec, Condition, TaskSpec, encode
 from taskd.errors import DiskFull, Overloaded
 from taskd.protocol import messages as msg
@@ -53,7 +53,9 @@ def restart(world: World) -> None:
 def sets_schedule(world: World, owner: str, name: str, cron: str = "0 0 1 1 *") -> bool:
     """Whether the leader accepts a schedule. Without `cron` it is removed."""
     value = msgspec.json.encode(Schedule(int(world.utc), msgspec.Raw(b"{}"), cron)) if cron else b""
-    return not isinstance(world.ask(lambda call: ev.NamedWanted(call, "schedule", owner, name, value)), DiskFull)
+    return not isinstance(
+        world.ask(lambda call: ev.MetadataChangeRequested(call, "schedule", owner, name, value)), DiskFull
+    )
 
 
 # -- Tasks -------------------------------------------------------------------------------------------------------------
@@ -81,7 +83,7 @@ def test_the_entries_of_an_array_leave_room_for_other_owners() -> None:
     for owner in ("bob", "alice"):
         assert accepts(world, owner, array=ArraySpec(((1, 1000),)))
         world.run(1.0)
-    assert [world.scheduler.holdings.counts.of_owner(owner) for owner in ("bob", "alice")] == [18, 9]
+    assert [world.scheduler.task_cache.counts.of_owner(owner) for owner in ("bob", "alice")] == [18, 9]
 
 
 def test_arrays_count_before_they_open(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -95,7 +97,7 @@ def test_arrays_count_before_they_open(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("state", ["queued", "delayed", "waiting"])
 def test_an_owner_has_a_share_of_the_shapes(state: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(admission, "SHAPES_MAX", 20)
+    monkeypatch.setattr(admission, "CLASSES_MAX", 20)
     world = cluster(World(), 1, 0)
     (first,) = world.submit(owner="bob")
     options: Any = {"queued": {}, "delayed": {"not_before_s": LATER_S}, "waiting": {"after": (Condition(first),)}}[
@@ -108,18 +110,18 @@ def test_an_owner_has_a_share_of_the_shapes(state: str, monkeypatch: pytest.Monk
     assert accepts(world, "bob", constraints=("rack=0",)), "more tasks of a known shape are fine"
     assert accepts(world, "alice", constraints=("rack=new",))
     world.cancel(*world.hosts[1].rows)
-    assert not world.scheduler.holdings.counts.shapes
+    assert not world.scheduler.task_cache.counts.scheduling_classes
 
 
 def test_a_shape_with_many_constraints_counts_several_times(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(admission, "SHAPES_MAX", 100)
+    monkeypatch.setattr(admission, "CLASSES_MAX", 100)
     world = cluster(World(), 1, 0)
     long = tuple(f"rack{number}={'x' * 200}" for number in range(20))
     assert sum(accepts(world, "bob", constraints=long, queue=f"q{number}") for number in range(5)) == 2
     restart(world)
     assert not accepts(world, "bob", constraints=long)
     world.cancel(*world.hosts[1].rows)
-    assert world.scheduler.holdings.counts.weight == 0
+    assert world.scheduler.task_cache.counts.weight == 0
 
 
 def test_a_new_leader_takes_in_a_few_shapes_in_each_turn(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -137,7 +139,7 @@ def test_a_new_leader_takes_in_a_few_shapes_in_each_turn(monkeypatch: pytest.Mon
     monkeypatch.setattr(Leader, "load", counted)
     restart(world)
     assert max(loaded) == 2
-    assert len(world.scheduler.holdings.counts.shapes) == 7
+    assert len(world.scheduler.task_cache.counts.scheduling_classes) == 7
 
 
 def test_shapes_that_no_worker_could_run_cost_nothing_until_such_a_worker_comes(
@@ -148,9 +150,9 @@ def test_shapes_that_no_worker_could_run_cost_nothing_until_such_a_worker_comes(
     asked_for: set[str] = set()
     could_run = KnownWorker.could_run
 
-    def counted(worker: KnownWorker, shape: Shape) -> bool:
-        asked_for.add(shape.owner)
-        return could_run(worker, shape)
+    def counted(worker: KnownWorker, scheduling_class: SchedulingClass) -> bool:
+        asked_for.add(scheduling_class.owner)
+        return could_run(worker, scheduling_class)
 
     monkeypatch.setattr(KnownWorker, "could_run", counted)
     world.end(world.submit(owner="alice")[0])
@@ -158,7 +160,7 @@ def test_shapes_that_no_worker_could_run_cost_nothing_until_such_a_worker_comes(
     world.add(12, "worker", offer=msg.Offer(1, {}, {"rack": "7"}, ("command",)))
     assert world.where(unmet[7]) == [12]
     world.cancel(*unmet)
-    assert not any(world.scheduler.holdings.queue.parked.values())
+    assert not any(world.scheduler.task_cache.queue.parked.values())
 
 
 def test_an_owner_has_a_share_of_the_names_of_limits(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -190,7 +192,7 @@ TOO_MUCH = {
 def test_a_long_list_is_refused_at_its_first_part_and_takes_no_room(
     later: list[TaskSpec], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(admission, "SHAPES_MAX", 20)
+    monkeypatch.setattr(admission, "CLASSES_MAX", 20)
     monkeypatch.setattr(admission, "ARRAYS_MAX", 20)
     world = cluster(World(), 1, 0, queued_max=40)
     assert not sends_part(world, [PLAIN], later)
@@ -198,13 +200,13 @@ def test_a_long_list_is_refused_at_its_first_part_and_takes_no_room(
 
 
 def test_other_owners_cannot_take_the_room_of_later_parts(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(admission, "SHAPES_MAX", 20)
+    monkeypatch.setattr(admission, "CLASSES_MAX", 20)
     world = cluster(World(), 1, 0)
     later = TOO_MUCH["shapes"][:8]
     assert sends_part(world, [PLAIN], later)
     assert sum(accepts(world, f"invented{number}") for number in range(20)) == 9
     assert sends_part(world, later, [])
-    assert len(world.scheduler.holdings.counts.shapes) == 18
+    assert len(world.scheduler.task_cache.counts.scheduling_classes) == 18
 
 
 def test_a_list_that_ends_early_gives_its_room_back() -> None:
@@ -228,7 +230,7 @@ def test_retries_at_the_same_time_leave_the_reserve() -> None:
     while world.held_reads:
         world.read()
     world.settle()
-    assert world.scheduler.holdings.counts.total == 27
+    assert world.scheduler.task_cache.counts.total == 27
 
 
 # -- Job numbers -------------------------------------------------------------------------------------------------------
@@ -269,7 +271,10 @@ def test_schedules_of_one_owner_leave_room_and_invented_owners_leave_the_reserve
     while world.set_queue(world.fresh_id().hex(), b"{}") is None:
         pass
     pause = b'{"paused":true}'
-    assert world.ask(lambda call: ev.NamedWanted(call, "queue", "", "default", pause, may_use_reserve=True)) is None
+    assert (
+        world.ask(lambda call: ev.MetadataChangeRequested(call, "queue", "", "default", pause, may_use_reserve=True))
+        is None
+    )
     assert sets_schedule(world, "bob", "job0", ""), "removing always works"
 
 
@@ -284,7 +289,7 @@ def test_replaced_and_removed_schedules_count_until_they_are_forgotten(monkeypat
     world.utc_offset_s += msg.FORGOTTEN_S
     world.post(1, ev.ClockRead(world.utc_offset_s))
     assert sets_schedule(world, "bob", "other")
-    assert len(world.scheduler.named.rows()) == 2
+    assert len(world.scheduler.metadata.rows()) == 2
 
 
 def test_a_standby_gets_schedules_in_pages(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -294,8 +299,8 @@ def test_a_standby_gets_schedules_in_pages(monkeypatch: pytest.MonkeyPatch) -> N
         sets_schedule(world, "bob", f"job{number % 5}")
     world.add(2, "scheduler")
     world.run(2.0)
-    assert world.hosts[2].named == world.hosts[1].named
-    assert max(len(message.named) for *_, message in world.sent if isinstance(message, msg.Page)) == 4
+    assert world.hosts[2].metadata == world.hosts[1].metadata
+    assert max(len(message.metadata) for *_, message in world.sent if isinstance(message, msg.Page)) == 4
 
 
 def test_a_new_leader_finds_the_next_times_of_schedules_a_few_in_each_turn(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -304,14 +309,14 @@ def test_a_new_leader_finds_the_next_times_of_schedules_a_few_in_each_turn(monke
         sets_schedule(world, "bob", f"job{number}")
     found_in: list[int] = []
     turn = 0
-    settle = schedules.Schedules.settle
+    settle = schedules.Schedules.end_turn
 
     def counted(self: schedules.Schedules, now: float) -> None:
         nonlocal turn
         turn += 1
         settle(self, now)
 
-    monkeypatch.setattr(schedules.Schedules, "settle", counted)
+    monkeypatch.setattr(schedules.Schedules, "end_turn", counted)
     monkeypatch.setattr("tests.core.world.next_after", lambda *arguments: found_in.append(turn))
     restart(world)
     assert len(found_in) == 30

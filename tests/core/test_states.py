@@ -24,7 +24,7 @@ from taskd.core.tasks.spec import (
     units,
 )  # fmt: skip
 from taskd.core.tasks.task import IllegalTransition, Task
-from taskd.protocol.messages import AttemptEnded, AttemptKey, Dot, Finished, Term
+from taskd.protocol.messages import AttemptEnded, AttemptKey, CommitId, Finished, Term
 from tests.core.test_arrays import submit as submit_array
 from tests.core.world import World, elsewhere, offer
 
@@ -120,7 +120,7 @@ def assigned() -> None:
     world = prefetching()
     running, waiting, _, given_back = world.submit(4)
     world.cancel(waiting)  # -> CANCELLING -> CANCELLED
-    world.ask(lambda call: ev.DrainWanted(call, 11, "upkeep"))  # -> QUEUED
+    world.ask(lambda call: ev.DrainRequested(call, 11, "upkeep"))  # -> QUEUED
     assert world.state(given_back) is S.QUEUED
     world.cancel(running)
     world.end(running)  # CANCELLING -> SUCCEEDED: what came first wins.
@@ -220,22 +220,22 @@ def test_a_task_is_the_same_after_the_disk() -> None:
     task = Task(bytes(range(16)), spec, encode(spec), S.QUEUED, Record([]))
     task.move(S.ASSIGNED, 6.0)
     task.record.attempts.append(Attempt(1, term, 7, 11, 6.0))
-    row = task.row(Dot(Term(4, 1, 9), 8))
+    row = task.row(CommitId(Term(4, 1, 9), 8))
     assert (row.priority, row.queue, row.name, row.owner, row.epoch, row.lsn) == (4, "night", "x", "ann", 4, 8)
     again = Task.from_row(row)
     assert again.key == AttemptKey(task.id, 1, term, 7)
     assert (again.state, again.spec, again.changed_s, again.finished_s) == (S.ASSIGNED, spec, 6.0, 0.0)
-    assert again.row(Dot(Term(4, 1, 9), 8)) == row
+    assert again.row(CommitId(Term(4, 1, 9), 8)) == row
 
 
 def test_a_task_without_an_open_attempt_has_no_key_after_the_disk() -> None:
     task = new()
     task.spec_bytes = encode(task.spec)
     task.record.attempts.append(Attempt(1, Term(1, 1, 1), 1, 11, 6.0, outcome=Outcome.LOST))
-    again = Task.from_row(task.row(Dot(Term(1, 1, 1), 2)))
+    again = Task.from_row(task.row(CommitId(Term(1, 1, 1), 2)))
     assert again.key is None
     assert again.record.open_attempt is None
-    assert decode_record(task.row(Dot(Term(1, 1, 1), 2)).record).attempts == task.record.attempts
+    assert decode_record(task.row(CommitId(Term(1, 1, 1), 2)).record).attempts == task.record.attempts
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from taskd.core import effects as fx
 from taskd.core import events as ev
 from taskd.core.leader.explain import explain
 from taskd.core.settings import SchedulerSettings
-from taskd.core.signing import FORGED_MAX, Seal
+from taskd.core.signing import FORGED_MAX, Signer
 from taskd.core.tasks.demand import Demand
 from taskd.core.tasks.spec import Backoff, Outcome, TaskSpec, TaskState, encode
 from taskd.errors import NoLeader, Overloaded, Unavailable
@@ -30,7 +30,7 @@ def test_a_task_runs_and_its_success_is_recorded(world: World) -> None:
     assert world.state(task) is TaskState.SUCCEEDED
     assert world.outcomes(task) == [Outcome.OK]
     assert not world.hosts[11].node.worker.unacknowledged_count
-    assert not world.scheduler.holdings.tasks
+    assert not world.scheduler.task_cache.tasks
 
 
 def test_a_running_task_reports_progress(world: World) -> None:
@@ -45,7 +45,7 @@ def test_a_running_task_reports_progress(world: World) -> None:
         world.settle()
 
     def known() -> float | None:
-        found = world.scheduler.holdings.tasks[task].progress
+        found = world.scheduler.task_cache.tasks[task].progress
         return None if found is None else found.fraction
 
     stored = world.hosts[1].rows[task]
@@ -113,7 +113,7 @@ def test_after_a_failed_commit_nothing_is_written_or_sent_any_more(world: World)
     (task,) = world.submit()
     node, commit = world.hosts[1].node, world.hosts[1].held_commits.pop()
     node.handle(ev.CommitFailed(commit.seq, "disk on fire"), world.now)
-    node.handle(ev.CancelWanted(99, [task]), world.now)  # In the same turn: it stands on rows that may not be there.
+    node.handle(ev.CancelRequested(99, [task]), world.now)  # In the same turn: it stands on rows that may not be there.
     assert [type(effect) for effect in node.take_effects(world.now)] == [fx.Reply, fx.Exit]
     node.handle(ev.Submitted(100, []), world.now)
     assert node.take_effects(world.now) == []
@@ -140,7 +140,7 @@ def test_tasks_spread_evenly_over_idle_workers(world: World) -> None:
 def test_a_worker_is_given_no_more_than_its_slots_while_durations_are_unknown(world: World) -> None:
     world.cluster(offer=offer(2))
     world.submit(10)
-    assert len(world.scheduler.roster.get(11).assigned) == 2
+    assert len(world.scheduler.registry.get(11).assigned) == 2
 
 
 def test_short_tasks_are_prefetched_and_long_ones_are_not(world: World) -> None:
@@ -149,14 +149,14 @@ def test_short_tasks_are_prefetched_and_long_ones_are_not(world: World) -> None:
     world.submit(3)
     world.work = lambda begin: None
     world.submit(100)
-    assert len(world.scheduler.roster.get(11).assigned) > 20
+    assert len(world.scheduler.registry.get(11).assigned) > 20
     slow = World().cluster(offer=offer(1))
     (first, *_) = slow.submit(5)
     slow.run(60)
-    shape = slow.scheduler.holdings.tasks[first].shape
-    shape.mean_s = 60.0
+    scheduling_class = slow.scheduler.task_cache.tasks[first].scheduling_class
+    scheduling_class.mean_s = 60.0
     slow.end(first)
-    assert len(slow.scheduler.roster.get(11).assigned) == 1
+    assert len(slow.scheduler.registry.get(11).assigned) == 1
 
 
 def test_resources_are_never_overcommitted(world: World) -> None:
@@ -234,7 +234,7 @@ def test_a_task_that_cannot_begin_by_its_deadline_expires(world: World) -> None:
     world.run(6)
     assert world.state(task) is TaskState.EXPIRED
     assert world.state(begun) is TaskState.RUNNING
-    assert not world.scheduler.holdings.queue.waiting()
+    assert not world.scheduler.task_cache.queue.waiting()
 
 
 def test_a_task_submitted_after_its_deadline_expires_and_does_not_begin(world: World) -> None:
@@ -263,7 +263,7 @@ def test_a_task_given_back_unstarted_still_has_its_deadline(world: World) -> Non
     world.submit()
     (task,) = world.submit(deadline_s=world.utc + 5)
     assert world.state(task) is TaskState.ASSIGNED
-    world.ask(lambda call: ev.DrainWanted(call, 11, "upkeep"))
+    world.ask(lambda call: ev.DrainRequested(call, 11, "upkeep"))
     assert world.state(task) is TaskState.QUEUED
     world.run(6)
     assert world.state(task) is TaskState.EXPIRED
@@ -610,7 +610,7 @@ def test_an_orderly_stop_of_a_worker_moves_its_work_at_once_and_counts_as_no_fai
     world.cluster(2, offer=offer(1))
     (task,) = world.submit()
     (worker,) = world.where(task)
-    world.post(worker, ev.StopWanted(5.0))
+    world.post(worker, ev.StopRequested(5.0))
     world.settle()
     assert [type(effect) for effect in world.hosts[worker].signals] == [fx.Terminate]
     world.end(task, Outcome.SIGNAL)
@@ -626,7 +626,7 @@ def test_an_orderly_stop_gives_back_what_has_not_begun(world: World) -> None:
     world.work = lambda begin: None
     tasks = world.submit(10)
     assert world.hosts[11].node.worker.waiting_count == 9
-    world.post(11, ev.StopWanted(5.0))
+    world.post(11, ev.StopRequested(5.0))
     world.settle()
     world.end(tasks[0], Outcome.SIGNAL)
     assert world.hosts[11].exited is not None
@@ -640,7 +640,7 @@ def test_what_is_given_back_survives_a_connection_that_breaks(world: World) -> N
     world.work = lambda begin: None
     _, task = world.submit(2, on_lost="fail")
     worker = world.hosts[11].node.worker
-    world.post(11, ev.Received(1, [msg.Recall(worker.term, (world.scheduler.holdings.tasks[task].key,))]))
+    world.post(11, ev.Received(1, [msg.Recall(worker.term, (world.scheduler.task_cache.tasks[task].key,))]))
     world.cut(1, 11)
     world.connect(1, 11)
     world.settle()
@@ -656,7 +656,7 @@ def test_a_worker_that_stops_while_it_registers_is_not_given_work_for_ever(world
     world.holds_commits = True
     world.connect(1, 11)
     world.settle()
-    world.post(11, ev.StopWanted(5.0))
+    world.post(11, ev.StopRequested(5.0))
     world.settle()
     world.holds_commits = False
     while world.hosts[1].held_commits:
@@ -670,7 +670,7 @@ def test_a_worker_that_stops_while_it_registers_is_not_given_work_for_ever(world
 def test_a_stopping_worker_offers_nothing_whatever_its_configuration_says(world: World) -> None:
     world.cluster(offer=offer(2))
     world.submit()
-    world.post(11, ev.StopWanted(5.0))
+    world.post(11, ev.StopRequested(5.0))
     world.post(11, ev.OfferChanged(offer(4)))
     world.settle()
     (task,) = world.submit()
@@ -682,7 +682,7 @@ def test_a_stop_does_not_wait_longer_for_what_is_ending_already(world: World) ->
     world.cluster()
     (task,) = world.submit(grace_s=3600.0)
     world.cancel(task)
-    world.post(11, ev.StopWanted(5.0))
+    world.post(11, ev.StopRequested(5.0))
     world.run(5.1)
     assert [type(effect) for effect in world.hosts[11].signals] == [fx.Terminate, fx.Kill]
 
@@ -690,7 +690,7 @@ def test_a_stop_does_not_wait_longer_for_what_is_ending_already(world: World) ->
 def test_a_stopping_worker_waits_for_the_last_outcome_to_be_taken(world: World) -> None:
     world.cluster()
     (task,) = world.submit()
-    world.post(11, ev.StopWanted(60.0))
+    world.post(11, ev.StopRequested(60.0))
     world.run(30)
     world.holds_commits = True
     world.end(task)
@@ -721,7 +721,7 @@ def test_a_closed_worker_gets_nothing_new_and_what_it_runs_continues(world: Worl
     (waiting,) = world.submit()
     world.end(running)
     assert [world.state(task) for task in (running, waiting)] == [TaskState.SUCCEEDED, TaskState.QUEUED]
-    assert explain(world.scheduler, world.scheduler.holdings.tasks[waiting]).reason == "WorkerClosed"
+    assert explain(world.scheduler, world.scheduler.task_cache.tasks[waiting]).reason == "WorkerClosed"
     world.post(11, ev.OfferChanged(offer(1)))
     world.settle()
     assert world.state(waiting) is TaskState.RUNNING
@@ -746,7 +746,7 @@ def test_a_new_offer_is_heard_while_the_worker_registers(world: World) -> None:
     world.add(11, "worker", offer=offer(1))
     world.post(11, ev.OfferChanged(offer(7)))
     world.settle()
-    assert world.scheduler.roster.get(11).offer.slots == 7
+    assert world.scheduler.registry.get(11).offer.slots == 7
 
 
 def test_a_leader_on_a_new_disk_learns_the_term_its_workers_have_obeyed(world: World) -> None:
@@ -757,7 +757,7 @@ def test_a_leader_on_a_new_disk_learns_the_term_its_workers_have_obeyed(world: W
         world.run(1)
     world.crash(1)
     host = world.hosts[1]
-    host.rows, host.node_rows, host.term, host.seen = {}, {}, None, {}
+    host.rows, host.node_rows, host.term, host.version_vector = {}, {}, None, {}
     world.restart(1)
     world.run(1)
     assert world.scheduler.leads
@@ -768,14 +768,14 @@ def test_a_leader_on_a_new_disk_learns_the_term_its_workers_have_obeyed(world: W
 
 def test_drain_gives_nothing_new_and_takes_back_what_waits(world: World) -> None:
     world.cluster(2, offer=offer(1))
-    world.ask(lambda call: ev.DrainWanted(call, 11, "new disk"))
+    world.ask(lambda call: ev.DrainRequested(call, 11, "new disk"))
     tasks = world.submit(3)
     assert [world.where(task) for task in tasks] == [[12], [], []]
     world.crash(1)
     world.restart(1)
     world.run(1)
-    assert world.scheduler.roster.get(11).drain_reason == "new disk"
-    world.ask(lambda call: ev.DrainWanted(call, 11, None))
+    assert world.scheduler.registry.get(11).drain_reason == "new disk"
+    world.ask(lambda call: ev.DrainRequested(call, 11, None))
     assert world.where(tasks[1]) == [11]
 
 
@@ -783,11 +783,11 @@ def test_work_that_waits_at_one_worker_goes_to_another_that_idles(world: World) 
     world.cluster(offer=offer(1))
     world.work = lambda begin: Outcome.OK
     world.submit(1)
-    shape = next(iter(world.scheduler.holdings.queue._shapes.values()))
-    shape.mean_s = 0.04
+    scheduling_class = next(iter(world.scheduler.task_cache.queue._scheduling_classes.values()))
+    scheduling_class.mean_s = 0.04
     world.work = lambda begin: None
     tasks = world.submit(2)
-    assert len(world.scheduler.roster.get(11).assigned) == 2
+    assert len(world.scheduler.registry.get(11).assigned) == 2
     world.add(12, "worker", offer=offer(1))
     assert world.where(tasks[1]) == [12]
 
@@ -796,11 +796,11 @@ def test_waiting_work_is_not_taken_back_for_a_worker_that_cannot_run_it(world: W
     world.cluster(2, offer=offer(1))
     world.work = lambda begin: Outcome.OK
     world.submit()
-    next(iter(world.scheduler.holdings.queue._shapes.values())).mean_s = 0.04
+    next(iter(world.scheduler.task_cache.queue._scheduling_classes.values())).mean_s = 0.04
     world.work = lambda begin: None
     tasks = world.submit(4)
     world.add(13, "worker", offer=msg.Offer(2, {}, {}, ("http",)))
-    assert [len(world.scheduler.roster.get(node_id).assigned) for node_id in (11, 12, 13)] == [2, 2, 0]
+    assert [len(world.scheduler.registry.get(node_id).assigned) for node_id in (11, 12, 13)] == [2, 2, 0]
     assert all(len(world.record(task).attempts) == 1 for task in tasks)
 
 
@@ -823,7 +823,7 @@ def test_what_a_worker_uses_is_counted_anew_when_it_offers_something_else(world:
     first, *_ = world.submit(4)
     world.post(11, ev.OfferChanged(msg.Offer(4, {"cpus": 8000}, {}, ("command",))))
     world.settle()
-    worker = world.scheduler.roster.get(11)
+    worker = world.scheduler.registry.get(11)
     assert worker.used["cpus"] == 8000
     world.end(first)
     assert worker.used["cpus"] == 6000
@@ -844,7 +844,7 @@ def test_an_attempt_the_worker_never_heard_of_is_found_by_the_inventory(world: W
     (task,) = world.submit()
     key = next(iter(world.hosts[11].running))
     worker = world.hosts[11].node.worker
-    worker._room.release(worker._running.pop(key).place)
+    worker._run_queue.release(worker._running.pop(key).allocation)
     world.hosts[11].running.clear()
     world.run(11)
     assert world.outcomes(task)[0] is Outcome.LOST
@@ -857,7 +857,7 @@ def test_a_node_that_is_both_talks_to_itself(world: World) -> None:
     world.work = lambda begin: Outcome.OK
     (task,) = world.submit()
     assert world.state(task) is TaskState.SUCCEEDED
-    world.post(1, ev.StopWanted(5.0))
+    world.post(1, ev.StopRequested(5.0))
     world.settle()
     assert world.hosts[1].exited == fx.Exit(0, "stopped")
 
@@ -906,7 +906,7 @@ def test_a_worker_that_comes_back_under_another_node_id_is_believed(world: World
     world.settle()
     assert world.state(task) is TaskState.SUCCEEDED
     world.run(10)
-    assert not world.scheduler.roster.get(11).assigned
+    assert not world.scheduler.registry.get(11).assigned
 
 
 def test_an_outcome_that_a_newer_worker_has_a_name_for_is_a_failure(world: World) -> None:
@@ -926,7 +926,7 @@ def test_a_drained_worker_that_missed_the_recall_hears_it_when_it_comes_back(wor
     world.work = lambda begin: None
     running, waiting = world.submit(2)
     world.cut(1, 11)
-    world.ask(lambda call: ev.DrainWanted(call, 11, "upkeep"))
+    world.ask(lambda call: ev.DrainRequested(call, 11, "upkeep"))
     world.connect(1, 11)
     world.settle()
     assert world.state(running) is TaskState.RUNNING
@@ -937,7 +937,7 @@ def test_a_scheduler_that_stops_under_load_stops(world: World) -> None:
     world.cluster()
     world.holds_commits = True
     world.submit()
-    world.post(1, ev.StopWanted(5.0))
+    world.post(1, ev.StopRequested(5.0))
     world.submit()
     refused = world._calls
     world.commit(1)  # What was taken in is durable, and what could be handed out now is not.
@@ -964,7 +964,7 @@ def test_a_scheduler_that_does_not_lead_drains_nothing(world: World) -> None:
     world.cluster()
     world.add(2, "scheduler")
     world.run(1)
-    assert isinstance(world.ask(lambda call: ev.DrainWanted(call, 11, "upkeep"), 2), NoLeader)
+    assert isinstance(world.ask(lambda call: ev.DrainRequested(call, 11, "upkeep"), 2), NoLeader)
 
 
 def test_a_worker_with_an_impossible_epoch_is_not_believed(world: World) -> None:
@@ -995,7 +995,7 @@ def test_an_honest_worker_tells_a_stale_leader_by_the_seal_that_it_was_given(wor
     """The only one that has met the greater term: the scheduler's disk is of long ago, and no other is left."""
     world.cluster()
     world.crash(1)
-    seal = Seal(b"")
+    seal = Signer(b"")
     greater = msg.Term(40, 2, 5)
     world.hosts[11].node.worker.on_leading(2, msg.Leading(greater, True, seal.of(greater)), world.now)
     world.settle()
@@ -1017,8 +1017,8 @@ def test_a_worker_decides_no_task_that_another_one_runs(world: World) -> None:
     thief = 23 - worker
     key = next(iter(world.hosts[worker].running))
     for seal in (b"", b"x" * 16):
-        named = msg.AttemptKey(key.task_id, key.number, key.term, key.lsn, seal)
-        ended = msg.AttemptEnded(named, Outcome.OK, world.utc, world.utc, b"")
+        metadata = msg.AttemptKey(key.task_id, key.number, key.term, key.lsn, seal)
+        ended = msg.AttemptEnded(metadata, Outcome.OK, world.utc, world.utc, b"")
         world.post(1, ev.Received(thief, [msg.Finished((ended,))]), thief)
         world.settle()
     assert world.state(task) is TaskState.RUNNING
@@ -1045,8 +1045,8 @@ def test_a_worker_cannot_keep_the_leader_busy_with_made_up_attempts(
     """One message has room for 600,000 of them, and it takes 4 to 40 microseconds to see that one is made up."""
     world.cluster()
     checked = Counter[msg.AttemptKey]()
-    holds = Seal.holds_attempt
-    monkeypatch.setattr(Seal, "holds_attempt", lambda seal, key: checked.update([key]) or holds(seal, key))
+    holds = Signer.holds_attempt
+    monkeypatch.setattr(Signer, "holds_attempt", lambda seal, key: checked.update([key]) or holds(seal, key))
     term = msg.Term(1, 9, 9)
     keys = [msg.AttemptKey(number.to_bytes(16), 1, term, 5, b"x" * 16) for number in range(5000)]
     (queued,) = world.submit()

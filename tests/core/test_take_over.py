@@ -119,7 +119,7 @@ def test_the_old_leader_comes_back_as_a_standby_and_leads_again_when_it_is_well(
 def test_a_stopping_leader_hands_over_at_once(world: World) -> None:
     cluster(world)
     submit(world, 1, 3)
-    world.post(1, ev.StopWanted(5.0))
+    world.post(1, ev.StopRequested(5.0))
     world.run(0.5)
     assert world.hosts[1].exited == fx.Exit(0, "stopped")
     assert leaders(world) == [2]
@@ -131,7 +131,7 @@ def test_a_stopping_leader_waits_for_a_standby_that_is_about_to_be_in_sync(world
     (task,) = submit(world, 1)
     world.holds_reads = True
     world.add(2, "scheduler")
-    world.post(1, ev.StopWanted(5.0))
+    world.post(1, ev.StopRequested(5.0))
     world.run(1.0)
     assert world.hosts[1].exited is None
     if is_lost:
@@ -150,7 +150,7 @@ def test_a_stopping_leader_waits_for_a_standby_that_is_about_to_be_in_sync(world
 
 def test_who_takes_over_from_a_leader_that_stops_does_not_wait_for_its_copy(world: World) -> None:
     cluster(world)
-    world.post(1, ev.StopWanted(5.0))
+    world.post(1, ev.StopRequested(5.0))
     world.settle()
     world.cut(1, 2, is_orderly=True)
     assert leaders(world) == [2]
@@ -256,7 +256,7 @@ def leave_a_stray(world: World, node_id: int) -> bytes:
     world.run(0.1)
     world.crash(node_id)
     row = host.rows[task_id]
-    host.seen[row.dot.term] = row.lsn - 1
+    host.version_vector[row.commit_id.term] = row.lsn - 1
     host.has_strays = True
     return task_id
 
@@ -536,7 +536,7 @@ def test_a_scheduler_that_is_a_worker_too_is_remembered_as_both_whatever_is_done
     world.run(2.0)
     seen_s = world.hosts[2].node_rows[1].seen_s
     for _ in range(2):
-        world.ask(lambda call: ev.DrainWanted(call, 1, "upkeep"), 2)
+        world.ask(lambda call: ev.DrainRequested(call, 1, "upkeep"), 2)
         world.crash(2)
         world.restart(2)
         world.run(2.0)
@@ -629,7 +629,7 @@ def test_a_scheduler_that_was_down_waits_with_what_must_not_run_twice(world: Wor
     assert leaders(world) == [2]
     scheduler = world.hosts[2].node.scheduler
     assert scheduler is not None
-    why = explain(scheduler, scheduler.holdings.tasks[task])
+    why = explain(scheduler, scheduler.task_cache.tasks[task])
     assert why.reason == "MayHaveRun"
     assert why.until_s is not None
     assert 4.0 < why.until_s - world.utc < 10.0
@@ -671,7 +671,7 @@ def test_a_new_leader_knows_of_a_drained_worker_that_only_another_scheduler_hear
     cluster(world, schedulers=3, workers=1)
     world.crash(1)
     world.run(5.0)
-    world.ask(lambda call: ev.DrainWanted(call, 11, "new disk"), node_id=2)
+    world.ask(lambda call: ev.DrainRequested(call, 11, "new disk"), node_id=2)
     connect = world.connect
     with monkeypatch.context() as patch:  # It does not reach the leader, only the other standby.
         patch.setattr(world, "connect", lambda one, other: None if other == 2 else connect(one, other))
@@ -680,7 +680,7 @@ def test_a_new_leader_knows_of_a_drained_worker_that_only_another_scheduler_hear
     world.crash(2)
     world.run(5.0)
     assert leaders(world) == [1]
-    worker = world.scheduler.roster.get(11)
+    worker = world.scheduler.registry.get(11)
     assert worker is not None
     assert worker.drain_reason == "new disk"
 
@@ -696,4 +696,4 @@ def test_a_setting_that_changes_during_a_claim_counts(world: World) -> None:
         world.read()
         world.settle()
     assert world.scheduler.leader is not None
-    assert world.scheduler.leader.reign.settings.queued_max == 7
+    assert world.scheduler.leader.context.settings.queued_max == 7

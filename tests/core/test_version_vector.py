@@ -5,30 +5,34 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from taskd.core.disk.recent_changes import Recent
-from taskd.core.disk.version_vector import Seen
+from taskd.core.disk.recent_changes import RecentChanges
+from taskd.core.disk.version_vector import VersionVector
 from taskd.core.tasks.spec import Record, TaskSpec, TaskState
 from taskd.core.tasks.task import Task
-from taskd.protocol.messages import Dot, Term
+from taskd.protocol.messages import CommitId, Term
 
 TERMS = [Term(1, 1, 5), Term(2, 2, 6), Term(3, 1, 7)]
-dots = st.builds(Dot, st.sampled_from(TERMS), st.integers(1, 6))
+commit_ids = st.builds(CommitId, st.sampled_from(TERMS), st.integers(1, 6))
 
 
 def task_id(number: int) -> bytes:
     return number.to_bytes(16, "big")
 
 
-@given(st.lists(dots))
-def test_what_is_seen_only_grows_and_covers_what_came_before(some: list[Dot]) -> None:
-    seen = Seen()
-    for dot in some:
-        before = Seen(seen.dots())
-        seen.advance(dot)
-        assert seen.covers(dot)
-        assert all(map(seen.covers, before.dots()))
-    assert all(not seen.covers(Dot(term, seen.lsn_of(term) + 1)) for term in TERMS)
-    assert Seen(seen.dots()).dots() == seen.dots() == Seen(reversed(some)).dots()
+@given(st.lists(commit_ids))
+def test_what_is_seen_only_grows_and_covers_what_came_before(some: list[CommitId]) -> None:
+    version_vector = VersionVector()
+    for commit_id in some:
+        before = VersionVector(version_vector.commit_ids())
+        version_vector.advance(commit_id)
+        assert version_vector.covers(commit_id)
+        assert all(map(version_vector.covers, before.commit_ids()))
+    assert all(not version_vector.covers(CommitId(term, version_vector.lsn_of(term) + 1)) for term in TERMS)
+    assert (
+        VersionVector(version_vector.commit_ids()).commit_ids()
+        == version_vector.commit_ids()
+        == VersionVector(reversed(some)).commit_ids()
+    )
 
 
 @given(st.integers(1, 4), st.lists(st.tuples(st.integers(1, 9), st.integers(0, 5)), max_size=30), st.data())
@@ -36,49 +40,49 @@ def test_what_changed_beyond_somebodys_knowledge_is_remembered_or_admitted_to_be
     ids_max: int, changes: list[tuple[int, int]], data: st.DataObject
 ) -> None:
     """Each change is a task and how far the term advances with it."""
-    recent, ours, truth = Recent(Seen(), ids_max), Seen(), {}
+    recent_changes, ours, truth = RecentChanges(VersionVector(), ids_max), VersionVector(), {}
     term, lsn = TERMS[0], 0
     for number, step in changes:
         lsn += step
         if not lsn:
             continue
-        dot = Dot(term, lsn)
-        recent.note(dot, [task_id(number)])
-        ours.advance(dot)
-        truth[task_id(number)] = dot
-    theirs = Seen([Dot(term, data.draw(st.integers(0, lsn)))]) if lsn else Seen()
-    found = recent.beyond(theirs, ours)
-    lacking = {known for known, dot in truth.items() if not theirs.covers(dot)}
+        commit_id = CommitId(term, lsn)
+        recent_changes.note(commit_id, [task_id(number)])
+        ours.advance(commit_id)
+        truth[task_id(number)] = commit_id
+    theirs = VersionVector([CommitId(term, data.draw(st.integers(0, lsn)))]) if lsn else VersionVector()
+    found = recent_changes.beyond(theirs, ours)
+    lacking = {known for known, commit_id in truth.items() if not theirs.covers(commit_id)}
     assert found is None or set(found) == lacking
     assert found is not None or len(truth) > ids_max
 
 
 def test_what_was_seen_before_it_began_is_not_remembered() -> None:
-    seen = Seen([Dot(TERMS[0], 5)])
-    recent = Recent(seen)
-    assert recent.beyond(Seen(), seen) is None
-    assert recent.beyond(seen, seen) == []
-    recent.note(Dot(TERMS[0], 6), [])
-    assert recent.beyond(seen, Seen([Dot(TERMS[0], 6)])) == [], "a commit without tasks"
+    version_vector = VersionVector([CommitId(TERMS[0], 5)])
+    recent_changes = RecentChanges(version_vector)
+    assert recent_changes.beyond(VersionVector(), version_vector) is None
+    assert recent_changes.beyond(version_vector, version_vector) == []
+    recent_changes.note(CommitId(TERMS[0], 6), [])
+    assert recent_changes.beyond(version_vector, VersionVector([CommitId(TERMS[0], 6)])) == [], "a commit without tasks"
 
 
 def test_a_row_that_was_read_before_a_change_is_outdated() -> None:
     task = Task(task_id(1), TaskSpec("command"), b"", TaskState.QUEUED, Record([]))
-    old, new = task.row(Dot(TERMS[0], 1)), task.row(Dot(TERMS[0], 2))
-    recent = Recent(Seen())
-    assert not recent.is_outdated(task.id, None)
-    recent.note(new.dot, [task.id])
-    assert recent.is_outdated(task.id, old)
-    assert recent.is_outdated(task.id, None)
-    assert not recent.is_outdated(task.id, new)
-    recent.forget([task.id])
-    assert not recent.is_outdated(task.id, None), "it was purged"
+    old, new = task.row(CommitId(TERMS[0], 1)), task.row(CommitId(TERMS[0], 2))
+    recent_changes = RecentChanges(VersionVector())
+    assert not recent_changes.is_outdated(task.id, None)
+    recent_changes.note(new.commit_id, [task.id])
+    assert recent_changes.is_outdated(task.id, old)
+    assert recent_changes.is_outdated(task.id, None)
+    assert not recent_changes.is_outdated(task.id, new)
+    recent_changes.forget([task.id])
+    assert not recent_changes.is_outdated(task.id, None), "it was purged"
 
 
 def test_where_unknown_tasks_were_purged_everything_is_forgotten() -> None:
-    recent = Recent(Seen())
-    recent.note(Dot(TERMS[0], 2), [task_id(1)])
-    recent.forget_all()
-    assert not recent.is_outdated(task_id(1), None)
-    assert recent.beyond(Seen(), Seen([Dot(TERMS[0], 2)])) is None
-    assert recent.beyond(Seen([Dot(TERMS[0], 2)]), Seen([Dot(TERMS[0], 2)])) == []
+    recent_changes = RecentChanges(VersionVector())
+    recent_changes.note(CommitId(TERMS[0], 2), [task_id(1)])
+    recent_changes.forget_all()
+    assert not recent_changes.is_outdated(task_id(1), None)
+    assert recent_changes.beyond(VersionVector(), VersionVector([CommitId(TERMS[0], 2)])) is None
+    assert recent_changes.beyond(VersionVector([CommitId(TERMS[0], 2)]), VersionVector([CommitId(TERMS[0], 2)])) == []

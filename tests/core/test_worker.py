@@ -40,7 +40,7 @@ class Bench:
         return self.settle()
 
     def settle(self, now: float = NOW) -> list[fx.Effect]:
-        return self.worker.settle(now)
+        return self.worker.end_turn(now)
 
     def keys(self, count: int = 1) -> list[msg.AttemptKey]:
         made = []
@@ -277,7 +277,7 @@ def test_a_run_of_what_was_given_back_leaves_no_room_taken(bench: Bench) -> None
         bench.run(key)
         bench.worker.on_recall(1, msg.Recall(TERM, (key,)), NOW)
         assert finished(bench.settle()) == {key: Outcome.PREEMPTED}
-    assert len(bench.worker._room._waiting) <= SCANNED_MAX + 3
+    assert len(bench.worker._run_queue._waiting) <= SCANNED_MAX + 3
 
 
 def test_progress_of_an_unknown_attempt_is_passed_over(bench: Bench) -> None:
@@ -440,8 +440,8 @@ def test_after_a_crash_what_ran_is_lost_and_what_ended_is_owed() -> None:
     assert finished(bench.register()) == {ran: Outcome.LOST, ended: Outcome.OK}
 
 
-def held(key: msg.AttemptKey, started_s: float = NOW, **options: object) -> ev.Held:
-    return ev.Held(key, TaskSpec("command", **options), started_s)  # type: ignore[arg-type]
+def held(key: msg.AttemptKey, started_s: float = NOW, **options: object) -> ev.RunningAttempt:
+    return ev.RunningAttempt(key, TaskSpec("command", **options), started_s)  # type: ignore[arg-type]
 
 
 def test_what_the_supervisor_has_kept_runs_on_in_its_place() -> None:
@@ -481,7 +481,7 @@ def test_at_a_restart_commands_run_on_and_all_else_goes_back() -> None:
     bench.run(command)
     bench.run(call, type="http", grace_s=600.0)
     bench.run(waiting)
-    bench.worker.on_stop_wanted(ev.StopWanted(30.0, keeps_tasks=True), NOW)
+    bench.worker.on_stop_requested(ev.StopRequested(30.0, keeps_tasks=True), NOW)
     effects = bench.settle()
     assert of(fx.Terminate, effects) == []
     assert finished(effects) == {waiting: Outcome.PREEMPTED}
@@ -499,7 +499,7 @@ def test_at_a_restart_commands_run_on_and_all_else_goes_back() -> None:
 
 def test_a_restart_does_not_wait_for_a_call_that_does_not_end(bench: Bench) -> None:
     bench.run(*bench.keys(), type="http")
-    bench.worker.on_stop_wanted(ev.StopWanted(30.0, keeps_tasks=True), NOW)
+    bench.worker.on_stop_requested(ev.StopRequested(30.0, keeps_tasks=True), NOW)
     assert not bench.worker.has_stopped
     bench.worker.on_ticked(ev.Ticked(), NOW + 30.0 + RESTART_S)
     assert bench.worker.has_stopped
@@ -509,26 +509,26 @@ def test_a_stop_during_a_restart_is_a_stop(bench: Bench) -> None:
     command, call = bench.keys(2)
     bench.run(command)
     bench.run(call, type="http")
-    bench.worker.on_stop_wanted(ev.StopWanted(5.0, keeps_tasks=True), NOW)
+    bench.worker.on_stop_requested(ev.StopRequested(5.0, keeps_tasks=True), NOW)
     bench.settle()
-    bench.worker.on_stop_wanted(ev.StopWanted(5.0), NOW)
+    bench.worker.on_stop_requested(ev.StopRequested(5.0), NOW)
     assert fx.Terminate(command) in bench.settle()
-    bench.worker.on_stop_wanted(ev.StopWanted(5.0, keeps_tasks=True), NOW)
+    bench.worker.on_stop_requested(ev.StopRequested(5.0, keeps_tasks=True), NOW)
     assert not bench.worker.has_stopped
 
 
 def test_an_idle_worker_stops_at_once(bench: Bench) -> None:
-    bench.worker.on_stop_wanted(ev.StopWanted(5.0), NOW)
+    bench.worker.on_stop_requested(ev.StopRequested(5.0), NOW)
     assert bench.settle() == [fx.Send(1, msg.Offering(NOTHING_OFFERED))]
     assert bench.worker.has_stopped
-    bench.worker.on_stop_wanted(ev.StopWanted(5.0), NOW)
+    bench.worker.on_stop_requested(ev.StopRequested(5.0), NOW)
     assert bench.settle() == []
 
 
 def test_a_stop_ends_what_runs_and_gives_back_what_waits(bench: Bench) -> None:
     *running, waiting = bench.keys(3)
     bench.run(*running, waiting, grace_s=600.0)
-    bench.worker.on_stop_wanted(ev.StopWanted(5.0), NOW)
+    bench.worker.on_stop_requested(ev.StopRequested(5.0), NOW)
     effects = bench.settle()
     assert of(fx.Terminate, effects) == [fx.Terminate(key) for key in running]
     assert finished(effects) == {waiting: Outcome.PREEMPTED}
@@ -549,7 +549,7 @@ def test_a_stop_lets_calls_finish_within_the_grace_period(type: str, keeps_tasks
     bench = Bench(msg.Offer(3, {"cpus": units(3)}, {}, (type,)))
     good, bad, endless, waiting = bench.keys(4)
     bench.run(good, bad, endless, waiting, type=type, grace_s=600.0)
-    bench.worker.on_stop_wanted(ev.StopWanted(30.0, keeps_tasks), NOW)
+    bench.worker.on_stop_requested(ev.StopRequested(30.0, keeps_tasks), NOW)
     effects = bench.settle()
     assert (of(fx.Terminate, effects), finished(effects)) == ([], {waiting: Outcome.PREEMPTED})
     ended = {good: Outcome.OK, bad: Outcome.EXCEPTION}
@@ -570,7 +570,7 @@ def test_a_hurried_stop_skips_the_grace_period() -> None:
     command, call = bench.keys(2)
     bench.run(command)
     bench.run(call, type="http")
-    bench.worker.on_stop_wanted(ev.StopWanted(30.0), NOW)
+    bench.worker.on_stop_requested(ev.StopRequested(30.0), NOW)
     assert of(fx.Terminate, bench.settle()) == [fx.Terminate(command)]
     bench.worker.on_stop_hurried(ev.StopHurried(), NOW)
     assert of(fx.Terminate, bench.settle()) == [fx.Terminate(call)]
@@ -581,7 +581,7 @@ def test_a_hurried_stop_skips_the_grace_period() -> None:
 def test_a_stop_waits_for_a_leader_only_so_long(bench: Bench) -> None:
     (key,) = bench.keys()
     bench.run(key)
-    bench.worker.on_stop_wanted(ev.StopWanted(5.0), NOW)
+    bench.worker.on_stop_requested(ev.StopRequested(5.0), NOW)
     bench.progress(ended={key: Outcome.OK})
     assert not bench.worker.has_stopped
     end = NOW + 5.0 + STOP_ACKNOWLEDGED_S
@@ -589,7 +589,7 @@ def test_a_stop_waits_for_a_leader_only_so_long(bench: Bench) -> None:
     assert bench.worker.has_stopped
     alone = Bench()
     alone.run(key)
-    alone.worker.on_stop_wanted(ev.StopWanted(5.0), NOW)
+    alone.worker.on_stop_requested(ev.StopRequested(5.0), NOW)
     alone.worker.on_peer_down(ev.PeerDown(1, "cut"), NOW)
     assert not alone.worker.has_stopped
     alone.progress(ended={key: Outcome.OK})
@@ -616,7 +616,9 @@ def test_a_clock_that_was_set_back_ends_nothing() -> None:
 def test_what_a_closed_worker_still_runs_after_a_restart_leaves_room_when_it_opens() -> None:
     bench = Bench(replace(offer(2), slots=0, closed="paused"), is_registered=False)
     held, new = bench.keys(2)
-    bench.worker.on_journal_loaded(ev.JournalLoaded(TERM, [], [], held=[ev.Held(held, TaskSpec("command"), NOW)]), NOW)
+    bench.worker.on_journal_loaded(
+        ev.JournalLoaded(TERM, [], [], held=[ev.RunningAttempt(held, TaskSpec("command"), NOW)]), NOW
+    )
     bench.register()
     bench.worker.on_offer_changed(ev.OfferChanged(offer(2)), NOW)
     assert begun(bench.run(new)) == [new]

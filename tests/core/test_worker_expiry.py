@@ -8,7 +8,7 @@ from taskd.core import events as ev
 from taskd.core.disk.nodes import AWAY_MAX_S, KnownNodes
 from taskd.core.disk.outbox import Outbox
 from taskd.core.leader import worker_expiry as upkeep_module
-from taskd.core.leader.worker_expiry import TIDY_S
+from taskd.core.leader.worker_expiry import PRUNE_S
 from taskd.errors import Conflict, NotFound
 from taskd.protocol import messages as msg
 from taskd.protocol.messages import FORGOTTEN_MAX, FORGOTTEN_S, NodeRow
@@ -21,16 +21,16 @@ def world() -> World:
 
 
 def forget(world: World, node_id: int) -> object:
-    return world.ask(lambda call: ev.ForgetWanted(call, node_id))
+    return world.ask(lambda call: ev.ForgetRequested(call, node_id))
 
 
 def workers(world: World) -> list[int]:
-    return sorted(worker.node_id for worker in world.scheduler.roster)
+    return sorted(worker.node_id for worker in world.scheduler.registry)
 
 
 def pass_a_week(world: World) -> None:
     world.now += AWAY_MAX_S
-    world.run(TIDY_S + 1.0)
+    world.run(PRUNE_S + 1.0)
 
 
 def test_a_node_that_is_away_is_forgotten_at_once(world: World) -> None:
@@ -55,17 +55,17 @@ def test_a_node_that_is_away_is_forgotten_at_once(world: World) -> None:
 
 def test_workers_are_forgotten_after_a_week_unless_they_are_drained(world: World) -> None:
     world.cluster(workers=3)
-    world.ask(lambda call: ev.DrainWanted(call, 12, "new disk"))
+    world.ask(lambda call: ev.DrainRequested(call, 12, "new disk"))
     world.crash(11)
     world.crash(12)
-    world.run(TIDY_S + 1.0)
+    world.run(PRUNE_S + 1.0)
     assert workers(world) == [11, 12, 13]
     pass_a_week(world)
     assert workers(world) == [12, 13]
     world.crash(13)
     world.crash(1)
     world.restart(1)
-    world.run(TIDY_S + 1.0)
+    world.run(PRUNE_S + 1.0)
     assert workers(world) == [12, 13], "it was here all week, though it registered only once"
 
 
@@ -79,7 +79,7 @@ def test_a_crowd_of_ids_pushes_out_its_own_oldest(
     for node_id in range(100, 120):
         world.add(node_id, "worker")
         if are_drained:  # Whoever has a worker key can ask for that, too.
-            world.ask(lambda call, node_id=node_id: ev.DrainWanted(call, node_id, "upkeep"))  # type: ignore[misc]
+            world.ask(lambda call, node_id=node_id: ev.DrainRequested(call, node_id, "upkeep"))  # type: ignore[misc]
         world.run(0.1)
         world.crash(node_id)
         world.run(10.0)
@@ -95,7 +95,7 @@ def test_another_schedulers_older_row_does_not_bring_a_node_back() -> None:
     assert not nodes.learn(old)
     assert list(nodes.workers()) == []
     # The worker itself comes back, at a leader whose clock is behind.
-    nodes.write_worker(NodeRow(11, "arm", ("worker",), None, 150.0), is_here=True)
+    nodes.write_worker(NodeRow(11, "arm", ("worker",), None, 150.0), is_connected=True)
     assert nodes[11].roles == ("worker",)
     assert nodes[11].seen_s > 200.0
 
@@ -114,7 +114,7 @@ def test_what_was_forgotten_is_not_kept_for_ever() -> None:
 def test_a_worker_that_another_leader_forgot_while_it_was_here_stays(world: World) -> None:
     world.cluster(workers=1)
     scheduler = world.scheduler
-    scheduler.leader.upkeep.learn(msg.NodeRow(11, "node11", (), None, scheduler.utc(world.now) + 5.0))
+    scheduler.leader.worker_expiry.learn(msg.NodeRow(11, "node11", (), None, scheduler.utc(world.now) + 5.0))
     world.run(1.0)
     assert workers(world) == [11]
     assert world.hosts[1].node_rows[11].roles == ("worker",)

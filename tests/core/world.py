@@ -18,7 +18,7 @@ from taskd.core import events as ev
 from taskd.core.node import Node
 from taskd.core.scheduler import Scheduler
 from taskd.core.settings import SchedulerSettings
-from taskd.core.signing import Seal
+from taskd.core.signing import Signer
 from taskd.core.tasks.schedule import ScheduledRun
 from taskd.core.tasks.spec import Outcome, Record, TaskSpec, TaskState, decode_record, encode, units
 from taskd.cron import next_after
@@ -41,7 +41,7 @@ def offer(slots: int = 2, **capacity: float) -> msg.Offer:
 def elsewhere(task_id: bytes) -> msg.AttemptKey:
     """An attempt that was handed out by a leader of this cluster whose rows nobody has."""
     term = msg.Term(1, 9, 9)
-    return msg.AttemptKey(task_id, 1, term, 5, Seal(b"").of_attempt(task_id, 1, term, 5))
+    return msg.AttemptKey(task_id, 1, term, 5, Signer(b"").of_attempt(task_id, 1, term, 5))
 
 
 class Host:
@@ -59,10 +59,10 @@ class Host:
         self.signals: list[fx.Effect] = []
         self.exited: fx.Exit | None = None
         self.held_commits: list[fx.Commit] = []
-        self.seen: dict[msg.Term, int] = {}
-        self.last_purge: msg.Dot | None = None
+        self.version_vector: dict[msg.Term, int] = {}
+        self.last_purge: msg.CommitId | None = None
         self.has_strays = False
-        self.named: dict[tuple[str, str, str], msg.NamedRow] = {}
+        self.metadata: dict[tuple[str, str, str], msg.MetadataRow] = {}
 
     def write(self, commit: fx.Commit) -> None:
         """Put a commit on the disk."""
@@ -72,7 +72,7 @@ class Host:
         self.rows.update((row.id, row) for row in commit.inserted)
         for row in commit.taken:
             old = self.rows.get(row.id)
-            if old is None or old.dot.rank() < row.dot.rank():
+            if old is None or old.commit_id.rank() < row.commit_id.rank():
                 self.rows[row.id] = row
         for row in commit.updated:
             assert row.id in self.rows, "updated what does not exist"
@@ -81,30 +81,30 @@ class Host:
         for task_id in commit.purged:
             self.rows.pop(task_id, None)
         for purge in commit.purges:
-            covered = {dot.term: dot.lsn for dot in purge.seen}
+            covered = {commit_id.term: commit_id.lsn for commit_id in purge.version_vector}
             for task_id, row in list(self.rows.items()):
                 is_inside = purge.after < task_id and (not purge.until or task_id <= purge.until)
-                is_covered = row.lsn <= covered.get(row.dot.term, 0)
+                is_covered = row.lsn <= covered.get(row.commit_id.term, 0)
                 if is_inside and is_covered and task_id not in purge.present:
                     del self.rows[task_id]
-        for dot in commit.seen:
-            self.seen[dot.term] = max(dot.lsn, self.seen.get(dot.term, 0))
+        for commit_id in commit.version_vector:
+            self.version_vector[commit_id.term] = max(commit_id.lsn, self.version_vector.get(commit_id.term, 0))
         self.last_purge = commit.last_purge or self.last_purge
         if commit.has_strays is not None:
             self.has_strays = commit.has_strays
         self.node_rows.update((row.node_id, row) for row in commit.nodes)
-        self.named.update((row.key, row) for row in commit.named)
+        self.metadata.update((row.key, row) for row in commit.metadata)
 
     def loaded(self) -> ev.Loaded:
-        seen = [msg.Dot(term, lsn) for term, lsn in self.seen.items()]
+        version_vector = [msg.CommitId(term, lsn) for term, lsn in self.version_vector.items()]
         return ev.Loaded(
             self.term,
-            seen,
+            version_vector,
             list(self.node_rows.values()),
             self.last_purge,
-            is_empty=not seen,
+            is_empty=not version_vector,
             has_strays=self.has_strays,
-            named=list(self.named.values()),
+            metadata=list(self.metadata.values()),
         )
 
     def read(self, effect: fx.Effect) -> ev.Event:
@@ -114,10 +114,10 @@ class Host:
             case fx.ReadBacklog(call, after):
                 waiting = (row for row in rows if row.id > after and row.state < TaskState.SUCCEEDED)
                 return ev.BacklogRead(call, sort_out(waiting))
-            case fx.ReadLacking(call, seen, after):
-                covered = {dot.term: dot.lsn for dot in seen}
+            case fx.ReadLacking(call, version_vector, after):
+                covered = {commit_id.term: commit_id.lsn for commit_id in version_vector}
                 return ev.RowsRead(
-                    call, [row for row in rows if row.id > after and row.lsn > covered.get(row.dot.term, 0)]
+                    call, [row for row in rows if row.id > after and row.lsn > covered.get(row.commit_id.term, 0)]
                 )
             case fx.ReadRows(call, ids):
                 return ev.RowsRead(call, [self.rows[task_id] for task_id in ids if task_id in self.rows])
@@ -208,8 +208,8 @@ class World:
                 ended[outcome.key] = outcome
             for key in entry.acknowledged:
                 ended.pop(key, None)
-        held = [ev.Held(key, begin.spec, host.began_s[key]) for key, begin in host.running.items()]
-        held += [ev.Held(it.key, TaskSpec("command"), it.started_s) for it in host.untold]
+        held = [ev.RunningAttempt(key, begin.spec, host.began_s[key]) for key, begin in host.running.items()]
+        held += [ev.RunningAttempt(it.key, TaskSpec("command"), it.started_s) for it in host.untold]
         return ev.JournalLoaded(term, list(begun), list(ended.values()), proof, newest, held)
 
     def cluster(self, workers: int = 1, **options: object) -> World:
@@ -271,8 +271,8 @@ class World:
         def make(fresh: Node) -> Host:
             host = Host(fresh)
             host.rows, host.node_rows, host.term, host.journal = old.rows, old.node_rows, old.term, old.journal
-            host.seen, host.last_purge, host.has_strays = old.seen, old.last_purge, old.has_strays
-            host.named = old.named
+            host.version_vector, host.last_purge, host.has_strays = old.version_vector, old.last_purge, old.has_strays
+            host.metadata = old.metadata
             host.running, host.began_s, host.untold = old.running, old.began_s, old.untold
             return host
 
@@ -451,11 +451,11 @@ class World:
         return self.replies.get(self._calls)
 
     def cancel(self, *ids: bytes) -> object:
-        return self.ask(lambda call: ev.CancelWanted(call, list(ids)))
+        return self.ask(lambda call: ev.CancelRequested(call, list(ids)))
 
     def set_queue(self, name: str, value: bytes) -> object:
         """An administrator changes a queue."""
-        return self.ask(lambda call: ev.NamedWanted(call, "queue", "", name, value))
+        return self.ask(lambda call: ev.MetadataChangeRequested(call, "queue", "", name, value))
 
     def state(self, task_id: bytes) -> TaskState:
         """As the leader's disk has it."""

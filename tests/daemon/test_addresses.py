@@ -15,9 +15,9 @@ import pytest
 
 from taskd.daemon import addresses as addresses_module
 from taskd.daemon.addresses import Addresses
-from taskd.net.address_book import MET_KEPT_S, Hints
+from taskd.net.address_book import MET_KEPT_S, AddressBook
 from taskd.net.connection import monotonic
-from taskd.net.handshake_limits import KNOWN_S, SOURCES_MAX, STRANGERS_BURST, Gate
+from taskd.net.handshake_limits import KNOWN_S, SOURCES_MAX, STRANGERS_BURST, HandshakeLimiter
 
 
 class Net:
@@ -25,20 +25,20 @@ class Net:
 
     port = 7710
 
-    def __init__(self, *hosts: str, gate: Gate | None = None) -> None:
-        self.gate = gate or Gate(monotonic())
-        self.hints = Hints()
+    def __init__(self, *hosts: str, handshake_limiter: HandshakeLimiter | None = None) -> None:
+        self.handshake_limiter = handshake_limiter or HandshakeLimiter(monotonic())
+        self.address_book = AddressBook()
         self.peer_hosts = Counter(hosts)
 
     def peers(self) -> list[Any]:
         return []
 
 
-def loaded(path: Path) -> Gate:
+def loaded(path: Path) -> HandshakeLimiter:
     """The gate of the next process."""
     net = Net()
     Addresses(path, net).load()
-    return net.gate
+    return net.handshake_limiter
 
 
 async def stopped(addresses: Addresses) -> None:
@@ -52,19 +52,21 @@ async def stopped(addresses: Addresses) -> None:
 
 async def test_a_scheduler_that_restarts_in_a_flood_lets_its_workers_in(tmp_path: Path) -> None:
     path = tmp_path / "addresses.json"
-    gate = loaded(path)
-    gate.greeted("10.0.0.7", monotonic())
-    gate.greeted("10.0.0.8", monotonic() - KNOWN_S - 1.0)
-    gate.greeted("10.0.0.9", monotonic() - KNOWN_S - 1.0)
-    await stopped(Addresses(path, Net("10.0.0.9", gate=gate)))  # It came long ago, and has stayed since.
+    handshake_limiter = loaded(path)
+    handshake_limiter.greeted("10.0.0.7", monotonic())
+    handshake_limiter.greeted("10.0.0.8", monotonic() - KNOWN_S - 1.0)
+    handshake_limiter.greeted("10.0.0.9", monotonic() - KNOWN_S - 1.0)
+    await stopped(
+        Addresses(path, Net("10.0.0.9", handshake_limiter=handshake_limiter))
+    )  # It came long ago, and has stayed since.
     assert path.stat().st_mode & 0o777 == 0o600
 
     now = monotonic()
-    gate = loaded(path)
+    handshake_limiter = loaded(path)
     for number in range(2 * int(STRANGERS_BURST)):
-        gate.admit(f"10.1.{number >> 8}.{number & 255}", now)
-    assert gate.admit("10.0.0.7", now) == gate.admit("10.0.0.9", now) == ""
-    assert "strangers" in gate.admit("10.0.0.8", now)
+        handshake_limiter.admit(f"10.1.{number >> 8}.{number & 255}", now)
+    assert handshake_limiter.admit("10.0.0.7", now) == handshake_limiter.admit("10.0.0.9", now) == ""
+    assert "strangers" in handshake_limiter.admit("10.0.0.8", now)
 
 
 async def test_it_is_written_while_the_daemon_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -78,9 +80,11 @@ async def test_it_is_written_while_the_daemon_runs(tmp_path: Path, monkeypatch: 
         loop.call_soon_threadsafe(is_saved.set)
 
     monkeypatch.setattr(addresses_module, "save_private", save)
-    gate = Gate(monotonic())
-    gate.greeted("10.0.0.7", monotonic())
-    keeping = asyncio.create_task(Addresses(tmp_path / "addresses.json", Net(gate=gate)).keep())
+    handshake_limiter = HandshakeLimiter(monotonic())
+    handshake_limiter.greeted("10.0.0.7", monotonic())
+    keeping = asyncio.create_task(
+        Addresses(tmp_path / "addresses.json", Net(handshake_limiter=handshake_limiter)).keep()
+    )
     async with asyncio.timeout(20):
         await is_saved.wait()
     assert list(json.loads((tmp_path / "addresses.json").read_text())["hosts"]) == ["10.0.0.7"]
@@ -126,10 +130,10 @@ async def test_a_disk_that_takes_nothing_stops_nobody(tmp_path: Path, caplog: py
 async def test_a_worker_that_restarts_knows_where_the_schedulers_were(tmp_path: Path) -> None:
     path, now = tmp_path / "addresses.json", monotonic()
     net = Net()
-    net.hints.met(1, "a" * 32, "10.0.0.1:7710", now)
-    net.hints.met(2, "b" * 32, "10.0.0.2:7710", now - MET_KEPT_S)
+    net.address_book.met(1, "a" * 32, "10.0.0.1:7710", now)
+    net.address_book.met(2, "b" * 32, "10.0.0.2:7710", now - MET_KEPT_S)
     await stopped(Addresses(path, net))
     again = Net()
     Addresses(path, again).load()
-    assert again.hints.where_met(now) == {1: "10.0.0.1:7710"}
-    assert again.hints.is_met(1), "so that it is dialled often"
+    assert again.address_book.where_met(now) == {1: "10.0.0.1:7710"}
+    assert again.address_book.is_met(1), "so that it is dialled often"

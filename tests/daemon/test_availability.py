@@ -11,16 +11,16 @@ from typing import Any
 import pytest
 
 from taskd.daemon.worker import availability as closing_module
-from taskd.daemon.worker.availability import Closing
+from taskd.daemon.worker.availability import Availability
 from taskd.protocol.messages import Offer
 
 OFFER = Offer(4, {"cpus": 4000}, {}, ("command",))
 
 
-def paused(path: Path, for_s: float) -> Closing:
+def paused(path: Path, for_s: float) -> Availability:
     path.write_text(f'{{"user": "alice", "until_s": {time.time() + for_s}}}')
     path.chmod(0o600)
-    return Closing(path)
+    return Availability(path)
 
 
 async def test_a_pause_ends_by_itself(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -30,7 +30,7 @@ async def test_a_pause_ends_by_itself(tmp_path: Path, monkeypatch: pytest.Monkey
     assert (first.slots, first.capacity) == (0, OFFER.capacity)
     assert first.closed.startswith("paused by alice until ")
     told: asyncio.Queue[Any] = asyncio.Queue()
-    shell: Any = SimpleNamespace(tell=told.put_nowait)
+    shell: Any = SimpleNamespace(post_event=told.put_nowait)
     watching = asyncio.create_task(closing.watch(shell, lambda: closing.applied(OFFER, ())))
     assert (await told.get()).offer == OFFER
     watching.cancel()
@@ -39,7 +39,7 @@ async def test_a_pause_ends_by_itself(tmp_path: Path, monkeypatch: pytest.Monkey
 async def test_a_damaged_file_is_no_pause(tmp_path: Path) -> None:
     (tmp_path / "pause.json").write_text("{")
     (tmp_path / "pause.json").chmod(0o600)
-    assert Closing(tmp_path / "pause.json").applied(OFFER, ()) == OFFER
+    assert Availability(tmp_path / "pause.json").applied(OFFER, ()) == OFFER
 
 
 async def test_hours_apply_when_a_pause_is_over(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -16,7 +16,7 @@ from taskd.daemon.worker.capacity import default_labels, offer, resources, usabl
 from taskd.daemon.worker.runners import task_user
 from taskd.errors import ConfigError
 from taskd.protocol.messages import HandlerInfo
-from taskd.runner.base import Workplace
+from taskd.runner.base import WorkerContext
 
 MIB = 1 << 20
 AFFINITY = len(os.sched_getaffinity(0))
@@ -173,4 +173,4 @@ def test_root_runs_tasks_as_the_packages_do_where_their_user_exists(monkeypatch:
 
 def test_only_the_service_runs_tasks_as_their_submitters(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="only the installed service"):
-        runners._supervisor_client(Workplace(tmp_path, "", "00" * 16), WorkerSection(task_user="@submitter"))
+        runners._supervisor_client(WorkerContext(tmp_path, "", "00" * 16), WorkerSection(task_user="@submitter"))

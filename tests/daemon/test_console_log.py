@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from taskd.daemon.console_log import Greeting
+from taskd.daemon.console_log import ConsoleFormatter
 
-GREETING = Greeting("lab1", "default")
+GREETING = ConsoleFormatter("lab1", "default")
 
 
 def shown(level: int, event: str, **fields: Any) -> str | None:

@@ -16,19 +16,19 @@ from msgspec.structs import replace
 from taskd.api.schema.cluster import FreeRequest
 from taskd.api.service import Caller
 from taskd.config.settings import Config, NetworkSection
-from taskd.core.disk.metadata import Named
+from taskd.core.disk.metadata import MetadataTable
 from taskd.core.disk.outbox import Outbox
 from taskd.core.events import NewTask
 from taskd.core.tasks.spec import FilesSpec, Report, ReturnedFiles, TaskSpec, TaskState, encode
 from taskd.daemon import files as files_module
 from taskd.daemon.files import Files
 from taskd.daemon.shell import Shell
-from taskd.daemon.subscriptions import Hub
+from taskd.daemon.subscriptions import Subscriptions
 from taskd.errors import FilesMissing
 from taskd.fileserver.blob_store import SENDER_SUFFIX, Sender
 from taskd.net.keyring import Keys
 from taskd.net.mesh import Mesh, PeerView
-from taskd.protocol.messages import NamedRow, NodeInfo, TaskRow
+from taskd.protocol.messages import MetadataRow, NodeInfo, TaskRow
 from taskd.store.base import Query
 from taskd.store.sqlite.store import SQLiteStore
 from tests.files.nodes import KEY, named
@@ -78,10 +78,10 @@ async def test_old_archives_go_unless_a_listed_task_names_them(
     rows += [task_row(1, spec=spec(waiting)), task_row(2, TaskState.SUCCEEDED, finished_s=1.0, spec=spec(finished))]
     done = task_row(9, TaskState.SUCCEEDED, finished_s=1.0, spec=spec(released))
     rows.append(replace(done, record=encode(Report(files=ReturnedFiles(returned, 1, 1)))))
-    schedule = NamedRow(
-        "schedule", "ana", "job", b'{"tasks":{"send":["%b"]}}' % nightly.encode(), 0.0, 0.0, rows[0].dot
+    schedule = MetadataRow(
+        "schedule", "ana", "job", b'{"tasks":{"send":["%b"]}}' % nightly.encode(), 0.0, 0.0, rows[0].commit_id
     )
-    schedules = Named(Outbox())
+    schedules = MetadataTable(Outbox())
     schedules.load([schedule])
     store = SQLiteStore(tmp_path / "taskd.db")
     try:
@@ -118,10 +118,10 @@ async def test_tasks_are_not_read_again_for_an_archive_whose_task_is_still_liste
         await store.commit(commit([naming(1, name)]))
         for _ in range(3):
             put(tmp_path, b"old", MONTH_S)  # Its hour has passed.
-            await files.purge(store, Named(Outbox()))
+            await files.purge(store, MetadataTable(Outbox()))
         assert (store.scans, os.listdir(tmp_path / "files")) == (1, [name])
         os.utime(tmp_path / "files" / name, (0, 0))  # Released, so a finished task no longer keeps it.
-        await files.purge(store, Named(Outbox()))
+        await files.purge(store, MetadataTable(Outbox()))
     finally:
         store.close()
     assert os.listdir(tmp_path / "files") == []
@@ -141,9 +141,9 @@ async def test_freeing_deletes_only_files_of_that_owner_which_are_not_in_use(fil
     kept = {waiting, shared, nightly, sent(b"of ana", "ana"), sent(b"a result without a record yet", age_s=0.0)}
     rows = [naming(1, finished), naming(2, waiting, TaskState.QUEUED), naming(3, waiting)]
     rows += [naming(4, shared, owner="ana"), naming(5, shared)]
-    schedules = Named(Outbox())
-    schedules.load([NamedRow("schedule", "bob", "job", nightly.encode(), 0.0, 0.0, rows[0].dot)])
-    shell = SimpleNamespace(leader=1, hub=Hub())
+    schedules = MetadataTable(Outbox())
+    schedules.load([MetadataRow("schedule", "bob", "job", nightly.encode(), 0.0, 0.0, rows[0].commit_id)])
+    shell = SimpleNamespace(leader=1, subscriptions=Subscriptions())
     mesh = SimpleNamespace(peers=list, ring=SimpleNamespace(keys=Keys(KEY)))
     running = asyncio.create_task(files.run(cast("Shell", shell), cast("Mesh", mesh)))
     store = SQLiteStore(tmp_path / "taskd.db")
@@ -167,7 +167,7 @@ async def test_a_worker_knows_whether_it_can_fetch_files(files: Files, monkeypat
     leader = NodeInfo(2, "leader", ("scheduler",), b"s" * 16, 1, "1")
     peer = PeerView(leader, "127.0.0.1:7710", "", None, None, 0, files.port)  # It is our own port.
     peers = [peer]
-    shell, mesh = SimpleNamespace(leader=2, hub=Hub()), SimpleNamespace(peers=lambda: peers)
+    shell, mesh = SimpleNamespace(leader=2, subscriptions=Subscriptions()), SimpleNamespace(peers=lambda: peers)
     seen: asyncio.Queue[bool] = asyncio.Queue()
     files.on_reachable = lambda: seen.put_nowait(files.is_reachable)
     running = asyncio.create_task(files.run(cast("Shell", shell), cast("Mesh", mesh)))

@@ -10,7 +10,7 @@ from typing import Any, cast
 import pytest
 
 from taskd.api.server.https import CERTIFICATE_NAME
-from taskd.api.server.rate_limits import Budgets
+from taskd.api.server.rate_limits import UserLimits
 from taskd.api.service import Service
 from taskd.config.settings import load
 from taskd.daemon import https as https_module
@@ -35,7 +35,7 @@ async def test_a_broken_certificate_is_said_once_and_waited_for(
     address = f"127.0.0.1:{other.getsockname()[1]}"
     (tmp_path / "taskd.toml").write_text(f'[node]\nkey_file = "{tmp_path}/key"\n[api]\nlisten = ["{address}"]\n')
     config = load(tmp_path / "taskd.toml", {}, {})
-    https = Https(cast("Service", None), config, Budgets(config.api.requests_per_s_max))
+    https = Https(cast("Service", None), config, UserLimits(config.api.requests_per_s_max))
     assert not https.open()
     assert "until the port is free" in await lines.get()
 

@@ -14,7 +14,7 @@ from taskd.api.service import ApiRequest, ApiResponse, Caller
 from taskd.daemon.relay import relay as relay_module
 from taskd.daemon.relay.calls import BrokenOff, PeerLost
 from taskd.daemon.relay.relay import Relay
-from taskd.daemon.subscriptions import Hub
+from taskd.daemon.subscriptions import Subscriptions
 from taskd.errors import NoLeader, NotFound, Stopping, Unavailable
 from taskd.protocol.messages import NodeInfo, Term
 
@@ -34,7 +34,7 @@ class FakeShell:
     """Who leads, as one node knows it."""
 
     def __init__(self) -> None:
-        self.hub = Hub()
+        self.subscriptions = Subscriptions()
         self.leader: int | None = None
         self.term: Term | None = None
         self.exited: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
@@ -48,7 +48,7 @@ class FakeShell:
         epoch = self.term.epoch if self.term is not None else 0
         self.leader = leader
         self.term = Term(epoch + 1, leader, 1) if leader is not None else self.term
-        self.hub.leader_changed()
+        self.subscriptions.leader_changed()
 
 
 class Cluster:
@@ -160,7 +160,7 @@ async def test_patience_ends(cluster: Cluster, answer: Answer | None, monkeypatc
         cluster.answers[ONE] = [answer]
     with pytest.raises(NoLeader):
         await cluster.relay.ask(SUBMIT)
-    assert not cluster.shell.hub._leader_waiters
+    assert not cluster.shell.subscriptions._leader_waiters
 
 
 @pytest.mark.parametrize("error", [Unavailable("the worker does not answer"), NotFound()])
@@ -175,7 +175,7 @@ async def test_a_node_that_stops_waits_for_no_leader(cluster: Cluster) -> None:
     asking = asyncio.ensure_future(cluster.relay.ask(SUBMIT))
     await asyncio.sleep(0)
     cluster.shell.exited.set_result((0, "stopped"))
-    cluster.shell.hub.close()
+    cluster.shell.subscriptions.close()
     with pytest.raises(Stopping):
         await asking
 

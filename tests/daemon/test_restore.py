@@ -17,7 +17,7 @@ from taskd.errors import AlreadyRunning, Conflict, StoreError
 from taskd.store.sqlite import schema
 from taskd.store.sqlite.snapshot import snapshot
 from taskd.store.sqlite.store import SQLiteStore
-from tests.store.samples import commit, dot, task_id, task_row, unfinished
+from tests.store.samples import commit, commit_id, task_id, task_row, unfinished
 
 NODE = 42
 MADE_S = 1_770_000_000.0
@@ -28,7 +28,7 @@ async def store_with(path: Path, *numbers: int) -> SQLiteStore:
     path.parent.mkdir(parents=True, exist_ok=True)
     store = SQLiteStore(path)
     rows = [task_row(number, TaskState.QUEUED) for number in numbers]
-    await store.commit(commit(rows, term=dot(3, NODE, 7, 0).term, seen=[dot(3, NODE, 7, 5)]))
+    await store.commit(commit(rows, term=commit_id(3, NODE, 7, 0).term, version_vector=[commit_id(3, NODE, 7, 5)]))
     return store
 
 
@@ -67,9 +67,9 @@ async def test_it_holds_what_was_there_when_it_was_made(backup, tmp_path):
         assert [row.id for row in await unfinished(store)] == [task_id(1), task_id(2), task_id(3)]
         assert store.store_id.hex() != done.manifest.store_id, "the store that was copied may still live"
         loaded = await store.load()
-        assert (loaded.term, loaded.seen) == (dot(3, NODE, 7, 0).term, [dot(3, NODE, 7, 5)])
+        assert (loaded.term, loaded.seen) == (commit_id(3, NODE, 7, 0).term, [commit_id(3, NODE, 7, 5)])
         assert loaded.is_empty, "it looks for others first, as an empty disk does"
-        await store.commit(commit(term=dot(4, NODE, 8, 0).term))
+        await store.commit(commit(term=commit_id(4, NODE, 8, 0).term))
         assert not (await store.load()).is_empty, "it has known a leader since"
     with contextlib.closing(StateDirectory(tmp_path / "new", ["scheduler"])) as state:
         assert identify(state, 0, MADE_S).node_id == NODE

@@ -24,10 +24,10 @@ from taskd.daemon.relay.executors import ExecutorEnds
 from taskd.daemon.service import DaemonService
 from taskd.daemon.shell import Answered, monotonic
 from taskd.daemon.status import cluster_view as views_module
-from taskd.daemon.subscriptions import Hub
+from taskd.daemon.subscriptions import Subscriptions
 from taskd.daemon.worker.availability import no_worker
 from taskd.errors import DiskFull, NoLeader, Unavailable
-from taskd.net.dial_errors import Obstacles
+from taskd.net.dial_errors import DialErrors
 from taskd.protocol.messages import HandlerInfo, NodeInfo, NodeRow, TaskRow, Term
 
 OWN, OTHER, THIRD, WORKER = 5, 1, 8, 9
@@ -72,11 +72,11 @@ class FakeScheduler:
         counts = Counts()
         counts.add(TaskState.QUEUED, TaskSpec("command", queue="q"), 2)
         counts.add(TaskState.RUNNING, TaskSpec("command", queue="q"))
-        self.holdings = SimpleNamespace(tasks={})
+        self.task_cache = SimpleNamespace(tasks={})
         self.counts = counts.as_dict
         self.leadership = SimpleNamespace(files_port=0)
         self.outbox = Outbox()
-        self.roster = FakeRoster()
+        self.registry = FakeRoster()
         self.lacks_copies = False
 
     def standbys(self, now: float) -> list[StandbyView]:
@@ -130,10 +130,11 @@ class Stage:
         roles = ("scheduler",) if is_scheduler else ("worker",)
         self.shell = SimpleNamespace(
             node=SimpleNamespace(info=info(OWN, *roles), scheduler=self.scheduler if is_scheduler else None),
-            hub=Hub(), store=self.store if is_scheduler else None, leader=None, term=None, is_stopping=False,
+            subscriptions=Subscriptions(), store=self.store if is_scheduler else None,
+            leader=None, term=None, is_stopping=False,
             leaderless_since=monotonic(), newest_id=bytes(16), exited=asyncio.get_running_loop().create_future(),
-            utc=lambda: self.now_s, ask=self.ask, tell=self.told.append, lacks_room=False, is_store_away=False,
-            mesh=SimpleNamespace(obstacles=Obstacles()), leads=False,
+            utc=lambda: self.now_s, ask=self.ask, post_event=self.told.append, lacks_room=False, is_store_away=False,
+            mesh=SimpleNamespace(dial_errors=DialErrors()), leads=False,
         )  # fmt: skip
         shell: Any = self.shell
         calls: Any = None
@@ -155,7 +156,7 @@ class Stage:
         self.shell.leader = leader
         self.shell.leads = leader == OWN
         self.shell.term = Term(3, leader, 1) if leader is not None else None
-        self.shell.hub.leader_changed()
+        self.shell.subscriptions.leader_changed()
 
     def connect(self, node_id: int, *roles: Any, clock_offset_s: float = 0.0) -> None:
         self.peers.append(
@@ -175,11 +176,11 @@ class Stage:
 
     def hire(self) -> None:
         worker = SimpleNamespace(
-            node_id=WORKER, name="w", info=info(WORKER, "worker"), is_here=True, drain_reason=None, assigned={},
+            node_id=WORKER, name="w", info=info(WORKER, "worker"), is_connected=True, drain_reason=None, assigned={},
             offer=SimpleNamespace(slots=4, full_capacity={}, labels={}, closed=""), used={}, usage=None,
             types=frozenset(), seen_s=1.0, has_stopped=False,
         )  # fmt: skip
-        self.scheduler.roster.append(worker)
+        self.scheduler.registry.append(worker)
         self.connect(WORKER, "worker")
 
 
@@ -226,7 +227,7 @@ async def test_drained_workers_are_counted_apart_and_told_where_there_are_no_oth
     stage.lead()
     stage.hire()
     stage.hire()
-    first, second = stage.scheduler.roster
+    first, second = stage.scheduler.registry
     first.drain_reason = "new disk"
     view = stage.service.cluster()
     assert (view.workers, view.workers_drained, view.slots, view.slots_drained) == (2, 1, 8, 4)
@@ -362,7 +363,7 @@ async def test_a_watch_without_leading_hears_of_what_is_decided_elsewhere(stage:
     watch = await stage.service.watch([(1).to_bytes(16), (2).to_bytes(16), (3).to_bytes(16)])
     assert watch.open == 1
     assert [change.id for change in await watch.next(0)] == [(1).to_bytes(16)]
-    stage.shell.hub.announce_rows([row(2)])
+    stage.shell.subscriptions.announce_rows([row(2)])
     assert await watch.next(0) == [Change((2).to_bytes(16), TaskState.SUCCEEDED, 5.0, 0, 0, b"", "")]
 
 
@@ -372,7 +373,7 @@ async def test_a_task_that_ends_while_the_store_is_asked_for_it_is_told_once(sta
     stage.store.answers = asyncio.Event()
     watching = asyncio.ensure_future(stage.service.watch(ids))
     await stage.store.asked.wait()
-    stage.shell.hub.announce_rows([row(1), row(2)])
+    stage.shell.subscriptions.announce_rows([row(1), row(2)])
     stage.store.answers.set()
     watch = await watching
     assert [change.id for change in await watch.next(0)] == [ended, running]
@@ -509,7 +510,7 @@ async def test_a_full_disk_takes_no_long_list_that_begins_with_known_tasks(
 async def test_many_schemas_of_one_type_are_left_to_the_workers(stage: Stage, count: int, is_checked: bool) -> None:
     stage.lead()
     stage.hire()
-    (worker,) = stage.scheduler.roster
+    (worker,) = stage.scheduler.registry
     worker.types = {"resize"}
     worker.offer.handlers = [HandlerInfo("resize", b'{"title": "%d"}' % number) for number in range(count)]
     assert (stage.service.handler("resize")[1] is not None) is is_checked
@@ -525,7 +526,7 @@ async def test_many_schemas_of_one_type_are_left_to_the_workers(stage: Stage, co
 async def test_a_schema_that_is_none_breaks_nobodys_view_of_the_handlers(stage: Stage, schema: bytes) -> None:
     stage.lead()
     stage.hire()
-    (worker,) = stage.scheduler.roster
+    (worker,) = stage.scheduler.registry
     good = HandlerInfo("resize", b'{"type": "object"}')
     worker.offer.handlers = (HandlerInfo("hostile", schema), good)
     shown = msgspec.json.decode(msgspec.json.encode(Handlers(stage.service.handlers())))

@@ -25,7 +25,7 @@ from taskd.core.tasks.spec import TaskSpec, encode
 from taskd.daemon import shell as shell_module
 from taskd.daemon.shell import Answered, Shell
 from taskd.daemon.status.metrics import NodeCollector
-from taskd.daemon.subscriptions import Hub
+from taskd.daemon.subscriptions import Subscriptions
 from taskd.errors import NoRoom, StoreError, Unavailable
 from taskd.protocol import messages as msg
 
@@ -127,10 +127,10 @@ async def head(store: FakeStore, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
     monkeypatch.setattr(scheduler, "JOIN_S", 0.0)
     info = msg.NodeInfo(HEAD, "head", ("scheduler",), bytes(16), 1, "1.0")
     node = Node(info, Random(1), SchedulerSettings(), None, is_founder=True)
-    shell = Shell(node, Hub(), store, None)  # type: ignore[arg-type]
+    shell = Shell(node, Subscriptions(), store, None)  # type: ignore[arg-type]
     shell.mesh = FakeMesh()
     async with running(shell):
-        shell.tell(ev.Loaded(None, [], []))
+        shell.post_event(ev.Loaded(None, [], []))
         await until(lambda: shell.leader == HEAD)
         yield shell
 
@@ -140,13 +140,13 @@ async def worker() -> AsyncIterator[Shell]:
     """A worker that is registered with a leader."""
     offer = msg.Offer(4, {"cpus": 4000}, {}, ("command",))
     info = msg.NodeInfo(WORKER, "worker", ("worker",), b"w" * 16, 1, "1.0")
-    shell = Shell(Node(info, Random(1), None, offer), Hub(), None, FakeJournal())
+    shell = Shell(Node(info, Random(1), None, offer), Subscriptions(), None, FakeJournal())
     shell.mesh, shell.runner = FakeMesh(), FakeRunner()
     async with running(shell):
-        shell.tell(ev.JournalLoaded(None, [], []))
-        shell.tell(ev.PeerUp(msg.NodeInfo(HEAD, "head", ("scheduler",), bytes(16), 1, "1.0")))
-        shell.tell(ev.Received(HEAD, [msg.Leading(TERM)]))
-        shell.tell(ev.Received(HEAD, [msg.Registered(TERM)]))
+        shell.post_event(ev.JournalLoaded(None, [], []))
+        shell.post_event(ev.PeerUp(msg.NodeInfo(HEAD, "head", ("scheduler",), bytes(16), 1, "1.0")))
+        shell.post_event(ev.Received(HEAD, [msg.Leading(TERM)]))
+        shell.post_event(ev.Received(HEAD, [msg.Registered(TERM)]))
         await until(lambda: shell.leader == HEAD)
         yield shell
 
@@ -251,7 +251,7 @@ async def test_a_bug_in_the_node_ends_the_daemon_and_lets_nothing_out(
     head: Shell, store: FakeStore, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def half_done(event: ev.Event, now: float) -> None:
-        head.node.scheduler.outbox.then(fx.Send(WORKER, msg.Leading(TERM)))  # type: ignore[union-attr]
+        head.node.scheduler.outbox.after_durable(fx.Send(WORKER, msg.Leading(TERM)))  # type: ignore[union-attr]
         raise ZeroDivisionError
 
     assert isinstance(head.mesh, FakeMesh)
@@ -276,7 +276,7 @@ async def test_an_effect_that_cannot_be_done_ends_the_daemon(
         raise RuntimeError("no such runner")
 
     monkeypatch.setattr(worker.runner, "start", broken)
-    worker.tell(runs(1))
+    worker.post_event(runs(1))
     status, reason = await worker.exited
     assert status == 1
     assert "no such runner" in reason
@@ -336,8 +336,8 @@ async def test_standing_still_is_told_before_anything_else(
     real = shell_module.monotonic
     monkeypatch.setattr(shell_module, "monotonic", lambda: real() + stood_still_s)
     head._alive_at = real()
-    head.tell(ev.PeerDown(77, "silent"))
-    head.tell(ev.PeerDown(78, "silent"))
+    head.post_event(ev.PeerDown(77, "silent"))
+    head.post_event(ev.PeerDown(78, "silent"))
     kinds = [type(event).__name__ for event in told]
     assert kinds == ["Stalled"] * (stood_still_s > 1.25) + ["PeerDown", "PeerDown"]
     if isinstance(told[0], ev.Stalled):
@@ -355,11 +355,11 @@ async def test_standing_still_is_noticed_where_nothing_happens(head: Shell, monk
 
 async def test_what_takes_long_before_the_loop_runs_is_no_standing_still(monkeypatch: pytest.MonkeyPatch) -> None:
     info = msg.NodeInfo(HEAD, "head", ("scheduler",), bytes(16), 1, "1.0")
-    shell = Shell(Node(info, Random(1), SchedulerSettings(), None), Hub(), FakeStore(), None)  # type: ignore[arg-type]
+    shell = Shell(Node(info, Random(1), SchedulerSettings(), None), Subscriptions(), FakeStore(), None)  # type: ignore[arg-type]
     told = told_to(shell, monkeypatch)
     real = shell_module.monotonic
     monkeypatch.setattr(shell_module, "monotonic", lambda: real() + 60.0)
-    shell.tell(ev.Loaded(None, [], []))
+    shell.post_event(ev.Loaded(None, [], []))
     assert [type(event).__name__ for event in told] == ["Loaded"]
     shell.close()
 
@@ -389,7 +389,7 @@ async def test_the_newest_id_counts_what_other_schedulers_took(head: Shell, monk
 
 
 async def test_who_leads_no_more_ends_its_streams_of_events(head: Shell) -> None:
-    stream = head.hub.stream(EventFilter())
+    stream = head.subscriptions.stream(EventFilter())
     reading = asyncio.ensure_future(anext(stream, None))
     await asyncio.sleep(0)
     head._follow(fx.Follow(HEAD, TERM))
@@ -413,7 +413,7 @@ async def test_a_journal_that_fails_is_told_once_and_work_goes_on(
     worker.journal.failure = StoreError("no space left")
 
     async def run(number: int) -> None:
-        worker.tell(runs(number))
+        worker.post_event(runs(number))
         await until(lambda: len(runner.started) == number)
         worker.progressed([], [msg.AttemptEnded(runner.started[-1].key, 0, 1.0, 2.0, b"")])
         await asyncio.sleep(0)
@@ -434,7 +434,7 @@ async def test_outcomes_that_nobody_takes_are_made_safe(worker: Shell, monkeypat
     runner = worker.runner
     monkeypatch.setattr(shell_module, "CLOCK_CHECK_S", 0.001)
     monkeypatch.setattr(shell_module, "JOURNAL_SYNC_S", 0.0)
-    worker.tell(runs(1))
+    worker.post_event(runs(1))
     await until(lambda: runner.started)
     key = runner.started[0].key
     worker.progressed([], [msg.AttemptEnded(key, 0, 1.0, 2.0, b"")])
@@ -451,7 +451,7 @@ async def test_points_are_passed_in_order(monkeypatch: pytest.MonkeyPatch) -> No
     monkeypatch.setattr(failpoints, "hit", lambda name, **more: hits.append(name))
     store = FakeStore()
     info = msg.NodeInfo(HEAD, "head", ("scheduler",), bytes(16), 1, "1.0")
-    shell = Shell(Node(info, Random(1), SchedulerSettings(), None), Hub(), store, FakeJournal())  # type: ignore[arg-type]
+    shell = Shell(Node(info, Random(1), SchedulerSettings(), None), Subscriptions(), store, FakeJournal())  # type: ignore[arg-type]
     shell.mesh = FakeMesh()
     shell.do[fx.Send](fx.Send(WORKER, msg.Leading(TERM)))
     assert hits == ["send.before.Leading"]
@@ -460,7 +460,7 @@ async def test_points_are_passed_in_order(monkeypatch: pytest.MonkeyPatch) -> No
     assert hits[2:] == ["journal.before", "journal.after"]
     shell._commit(fx.Commit(1))
     writing = asyncio.ensure_future(shell._write_commits(store))  # type: ignore[arg-type]
-    monkeypatch.setattr(shell, "tell", lambda event: hits.append(type(event).__name__))
+    monkeypatch.setattr(shell, "post_event", lambda event: hits.append(type(event).__name__))
     await until(lambda: hits[-1] == "Committed")
     assert hits[4:] == ["commit.before", "commit.after", "Committed"]
     writing.cancel()

@@ -11,11 +11,11 @@ import pytest
 from taskd.core import effects as fx
 from taskd.core import events as ev
 from taskd.core.tasks.backlog import Backlog
-from taskd.daemon.store_reader import AT_ONCE_MAX, Readings
+from taskd.daemon.store_reader import AT_ONCE_MAX, StoreReader
 from taskd.errors import Overloaded, StoreError
-from taskd.protocol.messages import Dot, TaskRow, Term
+from taskd.protocol.messages import CommitId, TaskRow, Term
 
-SEEN = (Dot(Term(1, 2, 3), 4),)
+SEEN = (CommitId(Term(1, 2, 3), 4),)
 
 
 BACKLOG = Backlog([], [], [], b"x")
@@ -81,13 +81,13 @@ class Stage:
     def __init__(self) -> None:
         self.store = FakeStore()
         self.told: asyncio.Queue[ev.Event] = asyncio.Queue()
-        self.readings = Readings(self.store, self.told.put_nowait, None)  # type: ignore[arg-type]
+        self.store_reader = StoreReader(self.store, self.told.put_nowait, None)  # type: ignore[arg-type]
 
 
 @pytest.fixture
 async def stage() -> AsyncIterator[Stage]:
     stage = Stage()
-    work = asyncio.ensure_future(stage.readings.run())
+    work = asyncio.ensure_future(stage.store_reader.run())
     yield stage
     work.cancel()
     await asyncio.gather(work, return_exceptions=True)
@@ -106,7 +106,7 @@ async def stage() -> AsyncIterator[Stage]:
     ],
 )
 async def test_every_reading_is_made_and_told(stage: Stage, effect: Any, asked: Any, event: ev.Event) -> None:
-    stage.readings.want(effect)
+    stage.store_reader.want(effect)
     assert await stage.told.get() == event
     assert stage.store.asked == [asked]
 
@@ -114,17 +114,17 @@ async def test_every_reading_is_made_and_told(stage: Stage, effect: Any, asked: 
 @pytest.mark.parametrize("error", [StoreError("the disk is gone"), Overloaded("too much")])
 async def test_a_reading_that_fails_is_told_and_the_next_is_made(stage: Stage, error: Exception) -> None:
     stage.store.failure = error
-    stage.readings.want(fx.ReadIds(1, b""))
+    stage.store_reader.want(fx.ReadIds(1, b""))
     assert await stage.told.get() == ev.ReadFailed(1, str(error))
     stage.store.failure = None
-    stage.readings.want(fx.ReadIds(2, b""))
+    stage.store_reader.want(fx.ReadIds(2, b""))
     assert await stage.told.get() == ev.IdsRead(2, [b"id"], b"next")
 
 
 async def test_only_a_few_are_made_at_once(stage: Stage) -> None:
     stage.store.free.clear()
     for call in range(3 * AT_ONCE_MAX):
-        stage.readings.want(fx.ReadIds(call, b""))
+        stage.store_reader.want(fx.ReadIds(call, b""))
     for _ in range(20):
         await asyncio.sleep(0)
     assert stage.store.at_once == AT_ONCE_MAX

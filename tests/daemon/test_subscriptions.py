@@ -12,7 +12,7 @@ from taskd.api.schema.cluster import EventFilter, EventView
 from taskd.core.effects import AnnounceNode, Change, Superseded
 from taskd.core.tasks.spec import Attempt, Outcome, Record, TaskState, encode
 from taskd.daemon import subscriptions as hub_module
-from taskd.daemon.subscriptions import Hub, TaskWatch
+from taskd.daemon.subscriptions import Subscriptions, TaskWatch
 from taskd.protocol.messages import TaskRow, Term
 
 LONG_S = 60.0
@@ -26,8 +26,8 @@ def change(number: int, state: TaskState = TaskState.SUCCEEDED) -> Change:
     return Change(id_of(number), state, 1.0, 1, 7, b"", "")
 
 
-def watching(hub: Hub, *numbers: int) -> TaskWatch:
-    watch = TaskWatch(hub)
+def watching(subscriptions: Subscriptions, *numbers: int) -> TaskWatch:
+    watch = TaskWatch(subscriptions)
     for number in numbers:
         watch.add_open([id_of(number)])
     return watch
@@ -44,73 +44,73 @@ async def begun(watch: TaskWatch, timeout_s: float = LONG_S) -> asyncio.Task[lis
 
 
 async def test_a_watch_hears_of_ends_and_of_nothing_else() -> None:
-    hub = Hub()
-    watch = watching(hub, 1, 2)
+    subscriptions = Subscriptions()
+    watch = watching(subscriptions, 1, 2)
     waiting = await begun(watch)
-    hub.announce([change(1, TaskState.RUNNING), change(3), change(2, TaskState.RETRYING)])
+    subscriptions.announce([change(1, TaskState.RUNNING), change(3), change(2, TaskState.RETRYING)])
     await asyncio.sleep(0)
     assert not waiting.done()
-    hub.announce([change(1), change(2, TaskState.FAILED)])
+    subscriptions.announce([change(1), change(2, TaskState.FAILED)])
     assert [one.id for one in await waiting] == [id_of(1), id_of(2)]
     assert watch.open == 0
     assert await watch.next(LONG_S) == [], "nothing is open: no reason to wait"
-    assert not hub._watches
+    assert not subscriptions._watches
 
 
 async def test_ends_between_two_calls_are_kept() -> None:
-    hub = Hub()
-    watch = watching(hub, 1, 2)
-    hub.announce([change(1)])
+    subscriptions = Subscriptions()
+    watch = watching(subscriptions, 1, 2)
+    subscriptions.announce([change(1)])
     assert [one.id for one in await watch.next(LONG_S)] == [id_of(1)]
     waiting = await begun(watch)
-    hub.announce([change(2)])
+    subscriptions.announce([change(2)])
     assert [one.id for one in await waiting] == [id_of(2)]
 
 
 async def test_what_has_ended_already_is_told_at_once_and_only_once() -> None:
-    hub = Hub()
-    watch = watching(hub, 1, 2, 3)
-    hub.announce([change(3)])
+    subscriptions = Subscriptions()
+    watch = watching(subscriptions, 1, 2, 3)
+    subscriptions.announce([change(3)])
     watch.add_ended(change(2))
     watch.add_ended(change(3))
     watch.drop([id_of(1)])
     assert [one.id for one in await watch.next(LONG_S)] == [id_of(3), id_of(2)]
-    assert not hub._watches
+    assert not subscriptions._watches
     assert not watch.open
 
 
 async def test_a_task_named_twice_is_told_once() -> None:
-    hub = Hub()
-    watch = watching(hub, 1, 1)
-    hub.announce([change(1)])
+    subscriptions = Subscriptions()
+    watch = watching(subscriptions, 1, 1)
+    subscriptions.announce([change(1)])
     assert len(await watch.next(0)) == 1
-    assert not hub._watches
+    assert not subscriptions._watches
 
 
 async def test_all_who_watch_one_task_hear_of_it() -> None:
-    hub = Hub()
-    waiting = [await begun(watching(hub, 1)) for _ in range(3)]
-    hub.announce([change(1)])
+    subscriptions = Subscriptions()
+    waiting = [await begun(watching(subscriptions, 1)) for _ in range(3)]
+    subscriptions.announce([change(1)])
     assert [len(changes) for changes in await asyncio.gather(*waiting)] == [1, 1, 1]
 
 
 @pytest.mark.parametrize("timeout_s", [0.0, 0.001])
 async def test_time_runs_out(timeout_s: float) -> None:
-    assert await watching(Hub(), 1).next(timeout_s) == []
+    assert await watching(Subscriptions(), 1).next(timeout_s) == []
 
 
 async def test_nothing_is_left_of_a_closed_watch(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(hub_module, "CLOSED_AT_ONCE", 600)
-    hub = Hub()
-    watch, other = watching(hub, *range(1000)), watching(hub, 5)
+    subscriptions = Subscriptions()
+    watch, other = watching(subscriptions, *range(1000)), watching(subscriptions, 5)
     waiting = await begun(watch)
     waiting.cancel()
     with pytest.raises(asyncio.CancelledError):
         await waiting
     watch.close()
     await asyncio.sleep(0)
-    assert list(hub._watches) == [id_of(5)]
-    hub.announce([change(5)])
+    assert list(subscriptions._watches) == [id_of(5)]
+    subscriptions.announce([change(5)])
     assert watch.open == 0
     assert len(await other.next(0)) == 1
 
@@ -118,61 +118,61 @@ async def test_nothing_is_left_of_a_closed_watch(monkeypatch: pytest.MonkeyPatch
 # -- Streams -----------------------------------------------------------------------------------------------------------
 
 
-async def read(hub: Hub, got: list[EventView]) -> None:
-    async for events in hub.stream(EventFilter()):
+async def read(subscriptions: Subscriptions, got: list[EventView]) -> None:
+    async for events in subscriptions.stream(EventFilter()):
         got += events
 
 
 async def test_a_stream_gets_every_change_in_order_until_it_closes() -> None:
-    hub = Hub()
-    hub.announce([change(1)])  # Before anybody listens.
+    subscriptions = Subscriptions()
+    subscriptions.announce([change(1)])  # Before anybody listens.
     got: list[EventView] = []
-    reader = asyncio.ensure_future(read(hub, got))
+    reader = asyncio.ensure_future(read(subscriptions, got))
     await asyncio.sleep(0)
-    hub.announce([change(1, TaskState.RUNNING), change(1)])
-    hub.announce_node(AnnounceNode("node.lost", 9, "silent"), 5.0)
-    hub.close()
+    subscriptions.announce([change(1, TaskState.RUNNING), change(1)])
+    subscriptions.announce_node(AnnounceNode("node.lost", 9, "silent"), 5.0)
+    subscriptions.close()
     await reader
     assert [event.kind for event in got] == ["task.running", "task.succeeded", "node.lost"]
     assert (got[2].at, got[2].node_id, got[2].detail) == (5.0, 9, "silent")
-    assert not hub._streams
+    assert not subscriptions._streams
 
 
 async def test_a_reader_that_is_too_slow_is_cut_off_and_told_so(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(hub_module, "UNREAD_MAX", 3)
-    hub = Hub()
-    slow = hub.stream(EventFilter())
+    subscriptions = Subscriptions()
+    slow = subscriptions.stream(EventFilter())
     first = asyncio.ensure_future(anext(slow))
     await asyncio.sleep(0)
-    hub.announce([change(0)])
+    subscriptions.announce([change(0)])
     await first
-    hub.announce([change(number) for number in range(1, 9)])
-    (stream,) = hub._streams
+    subscriptions.announce([change(number) for number in range(1, 9)])
+    (stream,) = subscriptions._streams
     assert not stream.is_closed, "a reader that has read everything may get any number at once"
-    hub.announce([change(9)])
+    subscriptions.announce([change(9)])
     assert len(stream._pieces) == 1, "what nobody will read is not kept"
-    hub.announce([change(10)])
+    subscriptions.announce([change(10)])
     (events,) = [events async for events in slow]
     assert [(event.kind, event.at) for event in events] == [("gap", 1.0)]
-    assert not hub._streams
+    assert not subscriptions._streams
 
 
 async def test_a_stream_gets_what_it_asked_for_and_is_held_up_by_nothing_else(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(hub_module, "UNREAD_MAX", 3)
-    hub = Hub()
+    subscriptions = Subscriptions()
     nodes, failed, one = [
-        asyncio.ensure_future(anext(hub.stream(wanted)))
+        asyncio.ensure_future(anext(subscriptions.stream(wanted)))
         for wanted in (
             EventFilter(("node", "leader")), EventFilter(("task.failed",)), EventFilter(tasks=frozenset([id_of(7)])),
         )
     ]  # fmt: skip
     await asyncio.sleep(0)
     for _ in range(5):
-        hub.announce([change(number, TaskState.QUEUED) for number in range(100, 200)])
+        subscriptions.announce([change(number, TaskState.QUEUED) for number in range(100, 200)])
         await asyncio.sleep(0)
         await asyncio.sleep(0)
-    hub.announce([change(7), change(8, TaskState.FAILED)])
-    hub.announce_node(AnnounceNode("node.lost", 9, "silent"), 5.0)
+    subscriptions.announce([change(7), change(8, TaskState.FAILED)])
+    subscriptions.announce_node(AnnounceNode("node.lost", 9, "silent"), 5.0)
     found = await asyncio.gather(nodes, failed, one)
     assert [[(event.kind, event.id[-1:]) for event in events] for events in found] == [
         [("node.lost", "")], [("task.failed", "8")], [("task.succeeded", "7")]
@@ -180,11 +180,11 @@ async def test_a_stream_gets_what_it_asked_for_and_is_held_up_by_nothing_else(mo
 
 
 async def test_results_are_not_kept_for_streams() -> None:
-    hub = Hub()
-    reader = asyncio.ensure_future(anext(hub.stream(EventFilter())))
+    subscriptions = Subscriptions()
+    reader = asyncio.ensure_future(anext(subscriptions.stream(EventFilter())))
     await asyncio.sleep(0)
-    hub.announce([msgspec.structs.replace(change(1), report=b"large")])
-    (stream,) = hub._streams
+    subscriptions.announce([msgspec.structs.replace(change(1), report=b"large")])
+    (stream,) = subscriptions._streams
     (kept,) = stream._pieces[0]
     assert isinstance(kept, Change)
     assert not kept.report
@@ -192,32 +192,32 @@ async def test_results_are_not_kept_for_streams() -> None:
 
 
 async def test_a_large_submission_comes_to_a_stream_in_parts_and_others_have_their_turn() -> None:
-    hub = Hub()
+    subscriptions = Subscriptions()
     got: list[EventView] = []
-    reader = asyncio.ensure_future(read(hub, got))
+    reader = asyncio.ensure_future(read(subscriptions, got))
     await asyncio.sleep(0)
-    hub.announce([change(number, TaskState.QUEUED) for number in range(20_000)])
+    subscriptions.announce([change(number, TaskState.QUEUED) for number in range(20_000)])
     assert not got
-    turns = 0
+    time_slicer = 0
     while len(got) < 20_000:
         await asyncio.sleep(0)
-        turns += 1
-    assert turns >= 20_000 / hub_module.SLICE
-    hub.close()
+        time_slicer += 1
+    assert time_slicer >= 20_000 / hub_module.SLICE
+    subscriptions.close()
     await reader
     assert [event.id for event in got] == [str(UUID(int=number)) for number in range(20_000)]
 
 
 async def test_a_reader_that_leaves_is_forgotten() -> None:
-    hub = Hub()
-    stream = hub.stream(EventFilter())
+    subscriptions = Subscriptions()
+    stream = subscriptions.stream(EventFilter())
     reading = asyncio.ensure_future(anext(stream))
     await asyncio.sleep(0)
     reading.cancel()
     with pytest.raises(asyncio.CancelledError):
         await reading
     await stream.aclose()  # type: ignore[attr-defined]
-    assert not hub._streams
+    assert not subscriptions._streams
 
 
 # -- What other schedulers decide --------------------------------------------------------------------------------------
@@ -230,30 +230,30 @@ def row(number: int, state: TaskState = TaskState.SUCCEEDED) -> TaskRow:
 
 
 async def test_a_watch_hears_of_rows_that_a_standby_took() -> None:
-    hub = Hub()
-    watch = watching(hub, 1, 2)
-    hub.announce_rows([row(1), row(2, TaskState.RUNNING), row(3)])
+    subscriptions = Subscriptions()
+    watch = watching(subscriptions, 1, 2)
+    subscriptions.announce_rows([row(1), row(2, TaskState.RUNNING), row(3)])
     assert await watch.next(0) == [Change(id_of(1), TaskState.SUCCEEDED, 5.0, 1, 7, b"report", "so")]
     assert watch.open == 1
 
 
 async def test_rows_that_nobody_watches_are_not_looked_into() -> None:
-    hub = Hub()
+    subscriptions = Subscriptions()
     damaged = msgspec.structs.replace(row(1), record=b"\xc1")
-    hub.announce_rows([damaged])
-    watch = watching(hub, 2)
-    hub.announce_rows([damaged, row(2)])
+    subscriptions.announce_rows([damaged])
+    watch = watching(subscriptions, 2)
+    subscriptions.announce_rows([damaged, row(2)])
     assert len(await watch.next(0)) == 1
 
 
 async def test_streams_hear_of_rows_and_of_results_that_are_superseded() -> None:
-    hub = Hub()
+    subscriptions = Subscriptions()
     got: list[EventView] = []
-    reader = asyncio.ensure_future(read(hub, got))
+    reader = asyncio.ensure_future(read(subscriptions, got))
     await asyncio.sleep(0)
-    hub.announce_rows([row(1)])
-    hub.announce_superseded(Superseded(id_of(1), TaskState.TIMED_OUT, TaskState.SUCCEEDED), 9.0)
-    hub.end_streams()
+    subscriptions.announce_rows([row(1)])
+    subscriptions.announce_superseded(Superseded(id_of(1), TaskState.TIMED_OUT, TaskState.SUCCEEDED), 9.0)
+    subscriptions.end_streams()
     await reader
     assert [(event.kind, event.at, event.detail) for event in got] == [
         ("task.succeeded", 5.0, "so"), ("task.superseded", 9.0, "succeeded, not timed out as was told before")
@@ -265,34 +265,34 @@ async def test_streams_hear_of_rows_and_of_results_that_are_superseded() -> None
 
 
 async def test_who_waits_for_a_leader_is_woken_by_a_change() -> None:
-    hub = Hub()
-    waiting = asyncio.ensure_future(hub.wait_for_leader(LONG_S))
+    subscriptions = Subscriptions()
+    waiting = asyncio.ensure_future(subscriptions.wait_for_leader(LONG_S))
     await asyncio.sleep(0)
-    hub.leader_changed()
+    subscriptions.leader_changed()
     await waiting
-    assert not hub._leader_waiters
+    assert not subscriptions._leader_waiters
 
 
 async def test_waiting_for_a_leader_ends_and_leaves_nothing() -> None:
-    hub = Hub()
-    await hub.wait_for_leader(0.001)
-    waiting = asyncio.ensure_future(hub.wait_for_leader(LONG_S))
+    subscriptions = Subscriptions()
+    await subscriptions.wait_for_leader(0.001)
+    waiting = asyncio.ensure_future(subscriptions.wait_for_leader(LONG_S))
     await asyncio.sleep(0)
     waiting.cancel()
     with pytest.raises(asyncio.CancelledError):
         await waiting
-    assert not hub._leader_waiters
+    assert not subscriptions._leader_waiters
 
 
 async def test_closing_lets_everybody_go_with_what_they_have() -> None:
-    hub = Hub()
-    watches = [watching(hub, 1, 2), watching(hub, 2)]
-    hub.announce([change(1)])
+    subscriptions = Subscriptions()
+    watches = [watching(subscriptions, 1, 2), watching(subscriptions, 2)]
+    subscriptions.announce([change(1)])
     waiting = [await begun(watch) for watch in watches]
-    for_leader = asyncio.ensure_future(hub.wait_for_leader(LONG_S))
+    for_leader = asyncio.ensure_future(subscriptions.wait_for_leader(LONG_S))
     await asyncio.sleep(0)
-    hub.close()
+    subscriptions.close()
     assert [len(changes) for changes in await asyncio.gather(*waiting)] == [1, 0]
     await for_leader
-    assert not hub._watches
-    hub.close()
+    assert not subscriptions._watches
+    subscriptions.close()

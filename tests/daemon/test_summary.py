@@ -63,7 +63,7 @@ def test_it_says_of_all_tasks_what_explain_says_of_one() -> None:
         (1, "NoMatchingNode", True), (3, "Resources", False), (3, "BeginTime", False)
     ]  # fmt: skip
     assert (found[0].text, found[0].first) == (
-        explain(world.scheduler, world.scheduler.holdings.tasks[huge]).text, id_text(huge)
+        explain(world.scheduler, world.scheduler.task_cache.tasks[huge]).text, id_text(huge)
     )  # fmt: skip
     assert (found[0].left_s, found[1].left_s) == (None, 30.0)
 
@@ -103,7 +103,7 @@ def test_where_users_see_only_their_own_no_type_is_named() -> None:
 def test_machines_say_what_they_run_and_why_they_do_not() -> None:
     world = World().cluster(2, offer=replace(offer(2), labels={}))
     world.submit(3)
-    world.ask(lambda call: ev.DrainWanted(call, 12, "disk"))
+    world.ask(lambda call: ev.DrainRequested(call, 12, "disk"))
     live = seen(world)
     assert [(node.name, node.state, node.slots, node.note) for node in live.nodes] == [
         ("node11", "up", 2, ""), ("node12", "draining", 2, "disk")
@@ -117,7 +117,7 @@ def test_machines_say_what_they_run_and_why_they_do_not() -> None:
 
 def test_slots_of_a_drained_machine_are_not_free() -> None:
     world = World().cluster(2, offer=offer(2))
-    world.ask(lambda call: ev.DrainWanted(call, 12, "disk"))
+    world.ask(lambda call: ev.DrainRequested(call, 12, "disk"))
     assert seen(world).slots == (0, 2)
 
 
@@ -126,7 +126,7 @@ def test_a_machine_with_a_new_role_is_there_once() -> None:
     world.cut(1, 12, is_orderly=True)
     world.run(0.1)
     assert [node.state for node in seen(world).nodes] == ["up", "stopped"]
-    before = world.scheduler.roster.get(12)
+    before = world.scheduler.registry.get(12)
     assert before is not None
     before.name = "node11"  # Its id is another one, because the role is a part of it.
     assert [node.state for node in seen(world).nodes] == ["up"]

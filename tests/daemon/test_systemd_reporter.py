@@ -15,7 +15,7 @@ import pytest
 
 from taskd.api.schema.cluster import ClusterView, Ready, SchedulerView
 from taskd.daemon import sd_notify as manager_module
-from taskd.daemon.sd_notify import Manager, Notifier, Startup, Vitals, status_text
+from taskd.daemon.sd_notify import HealthCheck, Notifier, Startup, SystemdReporter, status_text
 
 WATCHDOG_US = 20_000
 
@@ -73,10 +73,10 @@ class Listener:
 @asynccontextmanager
 async def told(
     tmp_path: Path, looks: Looks, signs: Signs, worker: SimpleNamespace | None = None
-) -> AsyncIterator[tuple[Manager, Listener]]:
+) -> AsyncIterator[tuple[SystemdReporter, Listener]]:
     listener = Listener(tmp_path / "notify")
     environ = {"NOTIFY_SOCKET": str(tmp_path / "notify"), "WATCHDOG_USEC": str(WATCHDOG_US)}
-    manager = Manager(Notifier(environ), looks, signs, worker)
+    manager = SystemdReporter(Notifier(environ), looks, signs, worker)
     running = asyncio.create_task(manager.run())
     try:
         yield manager, listener
@@ -169,7 +169,7 @@ async def test_a_stop_asks_for_the_time_that_tasks_have(tmp_path: Path) -> None:
 
 
 async def test_without_a_manager_nothing_runs() -> None:
-    await asyncio.wait_for(Manager(Notifier({}), Looks(), Signs(), None).run(), 20)
+    await asyncio.wait_for(SystemdReporter(Notifier({}), Looks(), Signs(), None).run(), 20)
 
 
 def test_what_a_status_says_of_each_role() -> None:
@@ -205,7 +205,7 @@ async def answering(path: Path, answer: bytes) -> AsyncIterator[str]:
 @pytest.mark.parametrize("answer", [b"HTTP/1.1 200 OK\r\n\r\n", b"HTTP/1.1 429 Too Many Requests\r\n\r\n"])
 async def test_any_answer_of_the_socket_is_life(tmp_path: Path, answer: bytes) -> None:
     async with answering(tmp_path / "s", answer) as path:
-        assert await Vitals(path, lambda: 1.0, lambda: 1.0, 2.5).why_not() == ""
+        assert await HealthCheck(path, lambda: 1.0, lambda: 1.0, 2.5).why_not() == ""
 
 
 @pytest.mark.parametrize(
@@ -214,17 +214,17 @@ async def test_any_answer_of_the_socket_is_life(tmp_path: Path, answer: bytes) -
 )
 async def test_what_stands_still_is_named(tmp_path: Path, commit_age_s: float, silence_s: float, expected: str) -> None:
     async with answering(tmp_path / "s", b"HTTP/1.1 200 OK\r\n\r\n") as path:
-        assert await Vitals(path, lambda: commit_age_s, lambda: silence_s, 2.5).why_not() == expected
+        assert await HealthCheck(path, lambda: commit_age_s, lambda: silence_s, 2.5).why_not() == expected
 
 
 async def test_a_socket_that_is_gone_or_silent_is_no_life(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    vitals = Vitals(str(tmp_path / "s"), float, float, 2.5)
-    assert "does not answer" in await vitals.why_not()
+    health_check = HealthCheck(str(tmp_path / "s"), float, float, 2.5)
+    assert "does not answer" in await health_check.why_not()
     async with answering(tmp_path / "s", b""):
-        assert "does not answer" in await vitals.why_not()
+        assert "does not answer" in await health_check.why_not()
     (tmp_path / "s").unlink(missing_ok=True)
     monkeypatch.setattr(manager_module, "ANSWER_S_MAX", 0.05)
     with socket.socket(socket.AF_UNIX) as deaf:
         deaf.bind(str(tmp_path / "s"))
         deaf.listen()
-        assert "does not answer" in await vitals.why_not()
+        assert "does not answer" in await health_check.why_not()

@@ -17,7 +17,7 @@ from taskd.daemon.worker import health
 from taskd.daemon.worker.health import TRIES_MAX, WorkerHealth
 from taskd.protocol.messages import AttemptEnded
 from taskd.runner.base import not_started
-from taskd.runner.http import HttpKind
+from taskd.runner.http import HttpRunner
 from taskd.runner.http_processes import CallsAsTaskUser
 from taskd.supervisor.machine_check import MACHINE_ERROR
 from tests.runner.stage import Stage, new_key, until
@@ -84,7 +84,7 @@ async def test_only_a_start_that_the_supervisor_has_not_taken_is_withdrawn(tmp_p
 
 async def test_an_http_call_whose_process_is_withdrawn_has_not_started(tmp_path: Path) -> None:
     async with Stage(tmp_path) as stage:
-        calls = HttpKind(stage.on_progress, CallsAsTaskUser(stage.place, stage.supervisor))
+        calls = HttpRunner(stage.on_progress, CallsAsTaskUser(stage.place, stage.supervisor))
         key = new_key()
         os.kill(stage.supervisor.pid, signal.SIGSTOP)
         try:

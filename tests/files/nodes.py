@@ -17,7 +17,7 @@ from taskd.files.keys import task_key
 from taskd.fileserver.main import MESSAGE_BYTES_MAX, Setup, main
 from taskd.fileserver.replication import Comparison
 from taskd.fileserver.schedulers import Cluster, FilesPort
-from taskd.net.keyring import Keys, Ring, server_name
+from taskd.net.keyring import KeyRing, Keys, server_name
 from taskd.net.tls import Key, SchedulerKey
 from taskd.protocol.messages import NodeInfo, Role
 
@@ -51,7 +51,7 @@ class Node:
         info = NodeInfo(node_id, f"n{node_id}", roles, b"s" * 16, 1, "1")
         config = Config(NodeSection(files_max=files_max), scheduler=SchedulerSection(free_disk_min_bytes=0))
         self._control.send(msgspec.msgpack.encode(Setup(info, Keys(key).text, str(self.files), config, SECRET)))
-        self._ring = Ring(Keys(key), info)
+        self._ring = KeyRing(Keys(key), info)
         self._pid = os.fork()  # Not a new Python, which would take half a second.
         if self._pid == 0:
             try:

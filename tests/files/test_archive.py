@@ -13,7 +13,7 @@ import pytest
 
 from taskd.errors import InvalidRequest, ProtocolError
 from taskd.files import archive
-from taskd.files.archive import Tally, pack_results, state_of, unpack, write
+from taskd.files.archive import HashingWriter, pack_results, state_of, unpack, write
 from taskd.files.patterns import matches
 
 
@@ -24,7 +24,7 @@ def packed(*paths: object) -> io.BytesIO:
 
 
 def name_of(*paths: object) -> str:
-    write([str(path) for path in paths], tally := Tally())
+    write([str(path) for path in paths], tally := HashingWriter())
     return tally.name
 
 

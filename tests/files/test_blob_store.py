@@ -18,8 +18,8 @@ from taskd.fileserver.blob_store import (
     SENDER_SUFFIX,
     UNNAMED_S,
     ArchiveStore,
-    Arrival,
     Sender,
+    Upload,
     parse_sender,
 )
 from tests.files.nodes import named
@@ -125,7 +125,7 @@ def test_a_full_disk_leaves_nothing_behind(tmp_path: Path, monkeypatch: pytest.M
 
 def test_what_a_dead_process_has_begun_is_removed(tmp_path: Path) -> None:
     (tmp_path / "files").mkdir()
-    arrival = Arrival(opened(tmp_path).path(named(b"x")), 0.0)
+    arrival = Upload(opened(tmp_path).path(named(b"x")), 0.0)
     arrival.write(b"x")
     opened(tmp_path)
     assert list((tmp_path / "files").iterdir()) == []

@@ -16,7 +16,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from taskd.api.server.https import HANDSHAKES_MAX
-from taskd.api.server.unix_auth import Door
+from taskd.api.server.unix_auth import UnixAuthenticator
 from taskd.errors import Forbidden
 from taskd.files.keys import task_key
 from taskd.fileserver import main, replication, schedulers
@@ -201,7 +201,7 @@ def test_reading_an_archive_does_not_make_it_last(make: Make) -> None:
 
 
 def test_the_key_of_a_task_only_stores_results(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Door, "admit", Mock(side_effect=Forbidden()))
+    monkeypatch.setattr(UnixAuthenticator, "admit", Mock(side_effect=Forbidden()))
     (head,) = cluster(make, 1, 0)
     own = task_key(SECRET, "ana", "scheduler")
     forged = own.replace(b"ana".hex(), b"ben".hex())

@@ -121,8 +121,8 @@ class HostileWorld(World):
             case fx.Commit():
                 for row in (*effect.inserted, *effect.updated, *effect.taken):
                     assert max(row.epoch, row.node_id, row.boot, row.lsn) <= INTEGER_MAX
-                for dot in effect.seen:
-                    assert dot.lsn <= INTEGER_MAX
+                for commit_id in effect.version_vector:
+                    assert commit_id.lsn <= INTEGER_MAX
         super().does(node_id, host, effect)
 
     def _listen(self, message: msg.Message) -> None:

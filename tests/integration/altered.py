@@ -12,7 +12,7 @@ import time
 from pathlib import Path
 
 from taskd import version
-from taskd.core.worker.run_queue import Room
+from taskd.core.worker.run_queue import RunQueue
 from taskd.protocol import messages
 
 if __name__ == "__main__":
@@ -22,5 +22,5 @@ if __name__ == "__main__":
         real_time = time.time
         time.time = lambda: real_time() + float(Path(clock).read_text())
     if "ALTERED_RUN_QUEUE" in os.environ:
-        Room.take_fitting = lambda self, running: []  # type: ignore[method-assign]
+        RunQueue.take_fitting = lambda self, running: []  # type: ignore[method-assign]
     runpy.run_module("taskd", run_name="__main__")

@@ -128,9 +128,9 @@ class History:
         asked = time.monotonic()
         noted = [Submission(f"tag-{next(self._tags)}", node, asked) for _ in tasks]
         self.submissions += noted
-        named = [{**task, "name": one.tag} for task, one in zip(tasks, noted, strict=True)]
+        metadata = [{**task, "name": one.tag} for task, one in zip(tasks, noted, strict=True)]
         try:
-            connection.request("POST", path, json.dumps(named))
+            connection.request("POST", path, json.dumps(metadata))
             response = connection.getresponse()
             status, raw = response.status, response.read()
         except (OSError, http.client.HTTPException) as error:

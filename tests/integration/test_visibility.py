@@ -10,7 +10,7 @@ import pytest
 from taskd.api.routes import ROUTES
 from taskd.cli.session import Session
 from taskd.client.errors import ApiError
-from taskd.client.request import Call
+from taskd.client.request import HttpRequest
 from tests.cli.conftest import Taskd, taskd  # noqa: F401  # a fixture
 from tests.integration.cluster import LOOPBACK, Daemon, eventually, free_port
 
@@ -75,7 +75,7 @@ def test_nobody_else_sees_what_a_task_does(home: Path, taskd: Taskd) -> None:  #
             if route.method == "GET" and route.resumes != "events":
                 for task in (failed, waits, array):
                     try:
-                        answer = session.transport.request(Call("GET", route.path.replace("{id}", task)))
+                        answer = session.transport.request(HttpRequest("GET", route.path.replace("{id}", task)))
                     except ApiError as error:
                         answer = error.message.encode()
                     assert WORD.encode() not in answer, route.path

@@ -85,14 +85,14 @@ class Listener:
     def __init__(self, port: int = 7710, hosts: tuple[str, ...] = ("127.0.0.1",)) -> None:
         self.port = port
         self.hosts = hosts
-        self.hints: asyncio.Queue[tuple[int, list[str]]] = asyncio.Queue()
+        self.address_book: asyncio.Queue[tuple[int, list[str]]] = asyncio.Queue()
         self.removed: asyncio.Queue[int] = asyncio.Queue()
 
     def add_stranger(self, address: str) -> None:
         pass
 
     def add_hint(self, node_id: int, addresses: Sequence[str], name: str) -> None:
-        self.hints.put_nowait((node_id, list(addresses)))
+        self.address_book.put_nowait((node_id, list(addresses)))
 
     def remove_hint(self, node_id: int, name: str) -> None:
         self.removed.put_nowait(node_id)
@@ -124,17 +124,17 @@ async def test_a_worker_hears_of_a_scheduler_and_of_its_leaving() -> None:
     heard, unheard, log = Listener(), Listener(), Log()
     async with asyncio.timeout(WAIT_S), discovering(HAND, heard, fingerprint, log):
         async with discovering(HEAD, Listener(7711), fingerprint, log):
-            assert await heard.hints.get() == (1, ["127.0.0.1:7711"])
+            assert await heard.address_book.get() == (1, ["127.0.0.1:7711"])
             # One of another cluster hears the same record, and passes it over.
             async with (
                 discovering(HAND, unheard, "f" * 16, log),
                 discovering(HAND, again := Listener(), fingerprint, log),
             ):
-                assert await again.hints.get() == (1, ["127.0.0.1:7711"])
+                assert await again.address_book.get() == (1, ["127.0.0.1:7711"])
                 other = "another cluster runs on this machine"
                 assert await log.lines.get() == ("info", other, {"address": "127.0.0.1"})
         assert await heard.removed.get() == 1
-    assert unheard.hints.empty()
+    assert unheard.address_book.empty()
     assert log.lines.empty()
 
 
@@ -157,7 +157,7 @@ async def test_everybody_asks_again_and_again(monkeypatch: pytest.MonkeyPatch) -
         discovering(HAND, heard, fingerprint, log),
     ):
         for _ in range(5):
-            assert await heard.hints.get() == (1, ["127.0.0.1:7711"])
+            assert await heard.address_book.get() == (1, ["127.0.0.1:7711"])
 
 
 async def test_a_restart_on_another_port_is_told() -> None:
@@ -165,10 +165,10 @@ async def test_a_restart_on_another_port_is_told() -> None:
     heard, log = Listener(), Log()
     async with asyncio.timeout(WAIT_S), discovering(HAND, heard, fingerprint, log):
         async with discovering(HEAD, Listener(7711), fingerprint, log):
-            assert await heard.hints.get() == (1, ["127.0.0.1:7711"])
+            assert await heard.address_book.get() == (1, ["127.0.0.1:7711"])
         assert await heard.removed.get() == 1
         async with discovering(HEAD, Listener(7712), fingerprint, log):
-            assert await heard.hints.get() == (1, ["127.0.0.1:7712"])
+            assert await heard.address_book.get() == (1, ["127.0.0.1:7712"])
 
 
 async def test_no_failure_is_fatal_and_each_is_told_once(monkeypatch: pytest.MonkeyPatch) -> None:

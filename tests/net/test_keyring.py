@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from taskd.errors import ConfigError
-from taskd.net.keyring import Keys, Replaced, Ring, load_keys, parse_keys
+from taskd.net.keyring import KeyRing, Keys, Replaced, load_keys, parse_keys
 from taskd.net.tls import SchedulerKey
 from tests.net.peers import KEY, OTHER_KEY, WAIT_S, Node, Peers
 
@@ -187,7 +187,7 @@ async def test_after_the_grace_the_old_key_opens_nothing_even_for_who_does_not_a
 async def test_a_handshake_that_outlasts_the_grace_opens_nothing() -> None:
     now = [1000.0]
     head = Node(1, "scheduler", key=OLD)
-    ring = Ring(Keys(NEW, OLD, 1001.0), head.info, lambda: now[0])
+    ring = KeyRing(Keys(NEW, OLD, 1001.0), head.info, lambda: now[0])
     context = ring._all[1].server
     assert context is not None
     assert ring.of(context).fingerprint == OLD.fingerprint

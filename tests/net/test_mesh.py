@@ -333,7 +333,7 @@ async def test_two_copies_of_one_scheduler_recognise_each_other(peers: Peers) ->
 async def test_a_node_that_is_told_to_join_itself_says_nothing(peers: Peers) -> None:
     """One taskd.toml serves all machines, so it names this one too."""
     head = await peers.start(1, "scheduler")
-    dialer = Dialer(head.mesh, hints_module.Hints(), 1.0, Random(1))
+    dialer = Dialer(head.mesh, hints_module.AddressBook(), 1.0, Random(1))
     for _ in range(3):  # Whichever of the two ends hears the other first.
         assert await dialer.dial_any([head.address], None) is None
     hand = await peers.start(2, "worker", key=KEY.worker_key, join=[head])
@@ -498,8 +498,8 @@ async def test_a_scheduler_of_another_cluster_is_forgotten_when_it_is_no_longer_
     hand = await peers.start(2, "worker", key=KEY.worker_key)
     before = time.monotonic()
     hand.mesh.add_stranger("10.0.0.9")
-    assert hand.mesh.obstacles.sentences(before) == ["10.0.0.9 runs a scheduler with another cluster key"]
-    assert hand.mesh.obstacles.sentences(time.monotonic() + REMEMBERED_S) == []
+    assert hand.mesh.dial_errors.sentences(before) == ["10.0.0.9 runs a scheduler with another cluster key"]
+    assert hand.mesh.dial_errors.sentences(time.monotonic() + REMEMBERED_S) == []
 
 
 async def test_a_worker_that_claims_to_be_a_scheduler_is_not_taken_in(peers: Peers) -> None:

@@ -14,8 +14,8 @@ from msgspec.structs import replace
 from taskd.core.effects import Commit
 from taskd.core.tasks.spec import TaskState as S
 from taskd.errors import StoreError
-from taskd.protocol.messages import Dot, NodeRow, Term
-from taskd.store.base import Deposed, Query, StoreAway
+from taskd.protocol.messages import CommitId, NodeRow, Term
+from taskd.store.base import Deposed, Query, StoreUnavailable
 from taskd.store.postgres.schema import migrations
 from taskd.store.postgres.store import PostgresStore
 from taskd.store.searches import COLUMNS
@@ -45,10 +45,10 @@ class Leading(PostgresStore):
 
     async def commit(self, commit: Commit) -> None:
         if not hasattr(self, "dot"):
-            self.dot = Dot(Term(next(self.terms), 5, 1), 1)
-            await super().commit(Commit(0, dot=self.dot))
-        self.dot = Dot(self.dot.term, self.dot.lsn + 1)
-        await super().commit(replace(commit, dot=self.dot))
+            self.commit_id = CommitId(Term(next(self.terms), 5, 1), 1)
+            await super().commit(Commit(0, commit_id=self.commit_id))
+        self.commit_id = CommitId(self.commit_id.term, self.commit_id.lsn + 1)
+        await super().commit(replace(commit, commit_id=self.commit_id))
 
 
 @pytest.fixture
@@ -77,7 +77,7 @@ async def test_a_leader_that_was_deposed_writes_nothing(open_store: Callable[[],
     await second.commit(commit([task_row(2)]))
     with pytest.raises(Deposed) as error:
         await first.commit(commit([task_row(3)]))
-    assert error.value.term == (await first.look(None)).term == second.dot.term
+    assert error.value.term == (await first.look(None)).term == second.commit_id.term
     assert numbers(await first.list(Query())) == [2, 1]
 
 
@@ -95,24 +95,24 @@ async def test_a_leader_that_was_deposed_reads_after_a_restart_of_the_database(
 
 async def test_a_commit_is_written_once_however_often_it_is_sent(store: PostgresStore) -> None:
     await store.commit(commit([task_row(1)]))
-    again = commit([task_row(2)], dot=Dot(store.dot.term, store.dot.lsn + 1))
+    again = commit([task_row(2)], commit_id=CommitId(store.commit_id.term, store.commit_id.lsn + 1))
     for _ in range(3):
         await PostgresStore.commit(store, again)
-        assert (await store.look(None)).lsn == again.dot.lsn
+        assert (await store.look(None)).lsn == again.commit_id.lsn
     assert numbers(await store.list(Query())) == [2, 1]
 
 
 async def test_a_commit_that_a_deadlock_broke_can_be_sent_again(server: Server, store: PostgresStore) -> None:
     """An administrator has locked a task, and wants the row that the commit has locked."""
     await store.commit(commit([task_row(1)]))
-    changed = commit([], [task_row(1, S.RUNNING)], dot=Dot(store.dot.term, store.dot.lsn + 1))
+    changed = commit([], [task_row(1, S.RUNNING)], commit_id=CommitId(store.commit_id.term, store.commit_id.lsn + 1))
     admin = await server.connect(ADMIN)
     await admin.execute("SET deadlock_timeout = '1min'; BEGIN; SELECT FROM taskd.tasks FOR UPDATE")
     writing = asyncio.create_task(PostgresStore.commit(store, changed))
     waits = "SELECT EXISTS (SELECT FROM pg_locks WHERE NOT granted)"
     await asyncio.to_thread(eventually, lambda: server.psql(waits) == "t")
     await admin.execute("SELECT FROM taskd.reign FOR UPDATE; COMMIT")
-    with pytest.raises(StoreAway):
+    with pytest.raises(StoreUnavailable):
         await writing
     await PostgresStore.commit(store, changed)
     assert [row.state for row in await store.rows([task_id(1)])] == [S.RUNNING]
@@ -163,7 +163,7 @@ async def test_a_database_that_has_lost_too_much_gets_what_is_still_in_memory(
         with pytest.raises(Deposed):  # So the leader has to read again what there is.
             await store.commit(commit([task_row(number)]))
         assert numbers(await store.list(Query())) == [4, 3, 1]
-    del store.dot
+    del store.commit_id
     await store.commit(commit([task_row(7)]))
     assert numbers(await store.list(Query())) == [7, 4, 3, 1]
 
@@ -182,7 +182,7 @@ async def test_a_leader_begins_again_if_commits_of_the_one_before_are_lost(
     failover = f"""TRUNCATE taskd.reign, taskd.seen, taskd.tasks; INSERT INTO taskd.reign TABLE taskd.old;
         INSERT INTO taskd.tasks ({COLUMNS}) SELECT {COLUMNS} FROM taskd.old_tasks"""
     server.psql(failover)
-    assert ((await second.look(None)).term.rank() > second.dot.term.rank()) == is_older_task_lost
+    assert ((await second.look(None)).term.rank() > second.commit_id.term.rank()) == is_older_task_lost
     assert numbers(await second.list(Query())) == [2, 1]
 
 
@@ -234,9 +234,9 @@ async def test_a_role_that_is_locked_out_for_a_while_does_not_end_the_leader(
         await store.commit(commit([task_row(1)]))
         server.psql("ALTER ROLE late NOLOGIN")
         server.psql("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'late'")
-        again = commit([task_row(2)], dot=Dot(store.dot.term, store.dot.lsn + 1))
+        again = commit([task_row(2)], commit_id=CommitId(store.commit_id.term, store.commit_id.lsn + 1))
         for _ in range(2):  # The first one may only find that the connection broke.
-            with pytest.raises(StoreAway):
+            with pytest.raises(StoreUnavailable):
                 await PostgresStore.commit(store, again)
         server.psql("ALTER ROLE late LOGIN")
         await PostgresStore.commit(store, again)
@@ -268,13 +268,13 @@ async def test_a_commit_that_broke_while_it_was_copied_waits_for_the_copy(server
         await store.commit(commit([task_row(1)]))
         server.psql("SELECT pg_reload_conf()")
         for number in range(2, 1000):  # Until the server has read its configuration.
-            last = commit([task_row(number)], dot=Dot(store.dot.term, number + 1))
+            last = commit([task_row(number)], commit_id=CommitId(store.commit_id.term, number + 1))
             writing = asyncio.ensure_future(PostgresStore.commit(store, last))
             await asyncio.to_thread(eventually, lambda it=writing: it.done() or server.psql(waiting))
             if not writing.done():
                 break
         server.psql(f"SELECT pg_terminate_backend(pid) FROM ({waiting}) AS found")
-        with pytest.raises(StoreAway):
+        with pytest.raises(StoreUnavailable):
             await writing
         writing = asyncio.ensure_future(PostgresStore.commit(store, last))
         await asyncio.to_thread(eventually, lambda: writing.done() or server.psql(waiting))

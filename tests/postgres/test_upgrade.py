@@ -10,7 +10,7 @@ import pytest
 
 from taskd.core.effects import Commit
 from taskd.errors import StoreError
-from taskd.protocol.messages import Dot, Term
+from taskd.protocol.messages import CommitId, Term
 from taskd.store.base import Query
 from taskd.store.postgres.schema import migrations
 from taskd.store.postgres.store import PostgresStore
@@ -58,8 +58,8 @@ async def test_schedulers_that_start_at_once_upgrade_the_database(
     server.psql(OLD_TASK)
     await asyncio.gather(*(store.open() for store in stores))
     leader, term = stores[0], Term(2, 5, 1)
-    await leader.commit(Commit(0, dot=Dot(term, 1)))
-    await leader.commit(commit([task_row(2, job_number=10, labels={"a": "b"})], dot=Dot(term, 2)))
+    await leader.commit(Commit(0, commit_id=CommitId(term, 1)))
+    await leader.commit(commit([task_row(2, job_number=10, labels={"a": "b"})], commit_id=CommitId(term, 2)))
     assert [(row.id, row.job_number) for row in await leader.list(Query())] == [(task_id(2), 10), (task_id(1), 0)]
     assert await leader.jobs(10, 5) == [task_id(2)]
     assert server.psql("SELECT count(*) FROM taskd.tasks WHERE is_labelled") == "1"

@@ -32,8 +32,8 @@ progress = st.builds(msg.AttemptProgress, st.none() | st.floats(0, 1), names)
 started = st.builds(msg.AttemptStarted, keys, moments, st.none() | progress)
 ended = st.builds(msg.AttemptEnded, keys, st.integers(0, 255), moments, moments, bodies)
 
-dots = st.builds(msg.Dot, terms, unsigned)
-many_dots = st.lists(dots, max_size=4).map(tuple)
+commit_ids = st.builds(msg.CommitId, terms, unsigned)
+many_commit_ids = st.lists(commit_ids, max_size=4).map(tuple)
 ids = st.binary(min_size=16, max_size=16)
 many_ids = st.lists(ids, max_size=4).map(tuple)
 rows = st.builds(
@@ -67,16 +67,25 @@ BY_KIND: dict[type[msg.Message], st.SearchStrategy[msg.Message]] = {
         st.integers(0, 65_535),
         st.lists(st.builds(msg.SchedulerPlace, unsigned, names), max_size=4).map(tuple),
     ),
-    msg.Claim: st.builds(msg.Claim, terms, many_dots),
+    msg.Claim: st.builds(msg.Claim, terms, many_commit_ids),
     msg.Denied: st.builds(msg.Denied, terms, st.none() | terms, st.none() | terms),
-    msg.Attach: st.builds(msg.Attach, terms, many_dots),
-    msg.Wanted: st.builds(msg.Wanted, terms, many_dots),
+    msg.Attach: st.builds(msg.Attach, terms, many_commit_ids),
+    msg.Wanted: st.builds(msg.Wanted, terms, many_commit_ids),
     msg.Page: st.builds(
-        msg.Page, terms, unsigned, many_rows, many_node_rows, many_dots, st.booleans(), st.none() | many_ids, ids, ids
+        msg.Page,
+        terms,
+        unsigned,
+        many_rows,
+        many_node_rows,
+        many_commit_ids,
+        st.booleans(),
+        st.none() | many_ids,
+        ids,
+        ids,
     ),
     msg.PageTaken: st.builds(msg.PageTaken, terms, unsigned),
     msg.Replicate: st.builds(
-        msg.Replicate, terms, unsigned, many_rows, many_node_rows, many_ids, many_dots, st.booleans()
+        msg.Replicate, terms, unsigned, many_rows, many_node_rows, many_ids, many_commit_ids, st.booleans()
     ),
     msg.Replicated: st.builds(msg.Replicated, terms, unsigned),
     msg.HandOver: st.builds(msg.HandOver, terms, unsigned),
@@ -98,7 +107,7 @@ messages = st.one_of(list(BY_KIND.values()))
 
 _TERM = msg.Term(3, 17, 99)
 _KEYS = (msg.AttemptKey(bytes(16), 1, _TERM, 5),)
-_DOTS = (msg.Dot(_TERM, 5),)
+_DOTS = (msg.CommitId(_TERM, 5),)
 _ROW = msg.TaskRow(bytes(16), 3, 0, "default", "command", "", "root", 1.0, 1.0, 0.0, 3, 17, 99, 5, b"", b"")
 _NODE_ROW = msg.NodeRow(7, "seven", ("worker",), None, 1.0)
 _OFFER = msg.Offer(2, {"cpus": 2000}, {"os": "linux"}, ("command",))

@@ -18,7 +18,7 @@ import pytest
 from taskd.core.effects import Begin
 from taskd.core.tasks.spec import Outcome, TaskSpec
 from taskd.protocol.messages import AttemptKey
-from taskd.runner.base import Workplace
+from taskd.runner.base import WorkerContext
 from taskd.runner.handlers.child import Child
 from taskd.runner.handlers.pool import HandlerPool
 from tests.runner.stage import USER, Audience, End, is_there, new_key, open_directory, supervisor_client, until
@@ -40,7 +40,7 @@ class HandlerStage(Audience):
         **settings: Any,
     ) -> None:
         super().__init__()
-        self.place = Workplace(directory, str(directory / "taskd.sock"), uuid.uuid4().hex)
+        self.place = WorkerContext(directory, str(directory / "taskd.sock"), uuid.uuid4().hex)
         self.supervisor = supervisor_client(self.place, user)
         self.processes = processes
         self.pool = HandlerPool(
@@ -61,10 +61,10 @@ class HandlerStage(Audience):
 
     async def as_new(self) -> HandlerStage:
         """Itself, without what an earlier test has left."""
-        for child in self.pool._fleet.children:
+        for child in self.pool._process_manager.children:
             for begin in tuple(child.outstanding.values()):
                 self.pool.kill(begin.key)
-        await until(lambda: not any(child.outstanding for child in self.pool._fleet.children))
+        await until(lambda: not any(child.outstanding for child in self.pool._process_manager.children))
         await self.until_whole()
         self.forget()
         return self
@@ -94,7 +94,7 @@ class HandlerStage(Audience):
     @property
     def children(self) -> list[Child]:
         """The processes that can be given calls."""
-        return [child for child in self.pool._fleet.children if child.takes_calls]
+        return [child for child in self.pool._process_manager.children if child.takes_calls]
 
     @property
     def pids(self) -> set[int]:
@@ -103,7 +103,7 @@ class HandlerStage(Audience):
     async def until_whole(self) -> None:
         """Wait until there are as many processes as there should be, and no others."""
         if self.pool.handlers:
-            await until(lambda: len(self.children) == self.processes == len(self.pool._fleet.children))
+            await until(lambda: len(self.children) == self.processes == len(self.pool._process_manager.children))
 
 
 def result_of(end: End) -> Any:

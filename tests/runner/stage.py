@@ -19,11 +19,11 @@ from typing import Any, Self
 import pytest
 
 from taskd.core.effects import Begin
-from taskd.core.events import Held
+from taskd.core.events import RunningAttempt
 from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, TaskSpec, decode_report
 from taskd.protocol.messages import AttemptEnded, AttemptKey, AttemptStarted, Term
-from taskd.runner.base import Workplace, base_environment
-from taskd.runner.commands import CommandKind, held_notes
+from taskd.runner.base import WorkerContext, base_environment
+from taskd.runner.commands import CommandRunner, held_notes
 from taskd.runner.output.output import Output
 from taskd.runner.output.retention import Stream
 from taskd.runner.supervisor_client import SupervisorClient
@@ -123,12 +123,12 @@ class Stage(Audience):
     ) -> None:
         super().__init__()
         self.keeps_tasks = False  # They continue when this is closed.
-        self.held: list[Held] = []  # what an earlier stage with the same `worker` has left
+        self.held: list[RunningAttempt] = []  # what an earlier stage with the same `worker` has left
         self.user = user
-        self.place = Workplace(directory, "/run/taskd/taskd.sock", worker or uuid.uuid4().hex)
+        self.place = WorkerContext(directory, "/run/taskd/taskd.sock", worker or uuid.uuid4().hex)
         self.output = Output(directory)
         self.supervisor = supervisor_client(self.place, user, configure)
-        self.kind = CommandKind(self.place, self.on_progress, self.output, self.supervisor, files)
+        self.kind = CommandRunner(self.place, self.on_progress, self.output, self.supervisor, files)
 
     def on_progress(self, started: list[AttemptStarted], ended: list[AttemptEnded]) -> None:
         super().on_progress(started, ended)
@@ -170,7 +170,7 @@ class Stage(Audience):
         return Follower(self.output.stream(key.task_id, key.number, stream, offset, follow=True))
 
 
-def supervisor_client(place: Workplace, user: str = "", configure: Configure | None = None) -> SupervisorClient:
+def supervisor_client(place: WorkerContext, user: str = "", configure: Configure | None = None) -> SupervisorClient:
     """The connection of a new worker to a supervisor of its own."""
     connect = Connect(VERSION, place.worker, base_environment(), user)
     return SupervisorClient(

@@ -19,8 +19,8 @@ from aiohttp.test_utils import TestServer
 from taskd.core.effects import Begin
 from taskd.core.tasks.spec import RESULT_BYTES_MAX, HttpCall, Outcome, TaskSpec
 from taskd.protocol.messages import AttemptKey
-from taskd.runner.base import Workplace
-from taskd.runner.http import DirectCalls, HttpCalls, HttpKind
+from taskd.runner.base import WorkerContext
+from taskd.runner.http import DirectCalls, HttpCalls, HttpRunner
 from taskd.runner.http_processes import CallsAsTaskUser
 from taskd.web.socket_owner import user_of
 from tests.runner.handler_stage import python_for_everybody
@@ -124,7 +124,7 @@ class Calls(Audience):
 
     def __init__(self, calls: HttpCalls) -> None:
         super().__init__()
-        self.kind = HttpKind(self.on_progress, calls)
+        self.kind = HttpRunner(self.on_progress, calls)
         self.service = Service()
 
     def start(self, name: str, params: bytes = b"", **call: Any) -> AttemptKey:
@@ -285,7 +285,7 @@ async def test_breaking_off_before_the_first_step(calls: Calls) -> None:
 
 
 async def test_close_breaks_off_all(calls: Calls) -> None:
-    kind = HttpKind(calls.on_progress, DirectCalls())
+    kind = HttpRunner(calls.on_progress, DirectCalls())
     await kind.open()
     keys = [new_key() for _ in range(20)]
     call = HttpCall(str(calls.service.server.make_url("/hangs")))
@@ -304,7 +304,7 @@ def readable_python() -> Iterator[None]:
 @needs_root
 @pytest.mark.usefixtures("readable_python")
 async def test_a_worker_of_root_calls_as_the_task_user(directory: Path) -> None:
-    place = Workplace(directory, "/nowhere", "0" * 32)
+    place = WorkerContext(directory, "/nowhere", "0" * 32)
     supervisor = supervisor_client(place, USER)
     await supervisor.open()
     calls = Calls(CallsAsTaskUser(place, supervisor))

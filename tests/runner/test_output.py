@@ -18,7 +18,7 @@ from taskd.protocol.messages import AttemptKey
 from taskd.runner.output.capture import Capture
 from taskd.runner.output.memory_capture import WrittenOutput
 from taskd.runner.output.output import Output
-from taskd.runner.output.retention import Archive, Stream
+from taskd.runner.output.retention import OutputRetention, Stream
 from taskd.supervisor.messages import Configure
 from taskd.supervisor.output import OutputCopier, OutputLost
 from tests.runner.stage import WAIT_S, Stage, new_key
@@ -233,7 +233,7 @@ async def test_follower_gets_a_short_output_whose_file_is_removed(output: Output
     _end(output, again)
 
 
-def _keep(archive: Archive, tmp_path: Path, key: AttemptKey, age_s: float) -> None:
+def _keep(archive: OutputRetention, tmp_path: Path, key: AttemptKey, age_s: float) -> None:
     source = tmp_path / "new"
     source.write_bytes(b"x" * 40_960)
     archive.keep(str(source), key.task_id, 1, "stdout")
@@ -244,7 +244,7 @@ def _keep(archive: Archive, tmp_path: Path, key: AttemptKey, age_s: float) -> No
     ("age_max_s", "bytes_max", "kept"), [(9.5, 1 << 30, 10), (5.5, 1 << 30, 6), (9.5, 4 * 40_960, 4), (9.5, 0, 0)]
 )
 def test_output_that_is_old_or_too_much_is_removed(tmp_path: Path, age_max_s: float, bytes_max: int, kept: int) -> None:
-    archive = Archive(tmp_path / "output")
+    archive = OutputRetention(tmp_path / "output")
     archive.sweep(NOW_S, age_max_s, bytes_max)  # Before there is any.
     keys = [new_key() for _ in range(10)]
     for age_s, key in enumerate(keys):

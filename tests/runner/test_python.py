@@ -20,8 +20,8 @@ from taskd.core.effects import Begin
 from taskd.core.tasks.spec import Outcome, TaskSpec
 from taskd.protocol.messages import AttemptKey
 from taskd.runner import python
-from taskd.runner.base import Workplace
-from taskd.runner.python import PROGRAM, PythonKind
+from taskd.runner.base import WorkerContext
+from taskd.runner.python import PROGRAM, PythonRunner
 from tests.runner.stage import USER, Audience, End, is_there, needs_root, new_key, supervisor_client, until
 
 PYTHON = "/usr/bin/python3"  # Every user may run it.
@@ -46,9 +46,9 @@ class PythonStage(Audience):
 
     def __init__(self, directory: Path, user: str) -> None:
         super().__init__()
-        place = Workplace(directory, "/run/taskd/taskd.sock", uuid.uuid4().hex)
+        place = WorkerContext(directory, "/run/taskd/taskd.sock", uuid.uuid4().hex)
         self.supervisor = supervisor_client(place, user)
-        self.kind = PythonKind(place, self.on_progress, self.supervisor, ("/nowhere", "key"), 2, "/nowhere")
+        self.kind = PythonRunner(place, self.on_progress, self.supervisor, ("/nowhere", "key"), 2, "/nowhere")
 
     def start(
         self, *calls: str, params: dict[str, str] | None = None, initializer: str = "", **spec: Any

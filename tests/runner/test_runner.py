@@ -13,7 +13,7 @@ import pytest
 from taskd.core.effects import Begin
 from taskd.core.tasks.spec import ERROR_TEXT_CHARS_MAX, Condition, Outcome, Report, TaskSpec, error_info
 from taskd.protocol.messages import AttemptKey
-from taskd.runner.base import PATH_DEFAULT, EndBuffer, Workplace, base_environment, ended
+from taskd.runner.base import PATH_DEFAULT, EndBuffer, WorkerContext, base_environment, ended
 from taskd.runner.output.output import Output
 from taskd.runner.runner import Runner
 from taskd.runner.secrets import Secrets
@@ -51,7 +51,7 @@ def _runner(directory: Path, diary: list[str], fails: str = "") -> Runner:
     kinds: dict[str, Any] = {
         name: Witness(name, diary, name == fails) for name in ("command", "http", "python", "handlers", "inputs")
     }
-    supervisor = supervisor_client(Workplace(directory, "", uuid.uuid4().hex))
+    supervisor = supervisor_client(WorkerContext(directory, "", uuid.uuid4().hex))
     secrets = Secrets(directory / "secrets")
     return Runner(Output(directory), supervisor, **kinds, on_progress=lambda *_: None, secrets=secrets)
 

@@ -12,8 +12,8 @@ import pytest
 
 from taskd.core.effects import Begin
 from taskd.core.tasks.spec import HttpCall, Outcome, TaskSpec
-from taskd.runner.base import Kind
-from taskd.runner.http import DirectCalls, HttpKind
+from taskd.runner.base import TaskRunner
+from taskd.runner.http import DirectCalls, HttpRunner
 from taskd.runner.runner import Runner
 from taskd.runner.secrets import VALUE_BYTES_MAX, SecretRefused, Secrets
 from tests.runner.handler_stage import HandlerStage, result_of
@@ -229,7 +229,7 @@ class _Kinds:
 async def test_an_attempt_that_may_not_is_told_as_not_started(vault: Vault, tmp_path: Path) -> None:
     audience = Audience()
     stage = Stage(tmp_path)
-    kind: Kind = _Kinds()
+    kind: TaskRunner = _Kinds()
     runner = Runner(
         stage.output, stage.supervisor, stage.kind, kind, kind, kind, kind, on_progress=audience.on_progress,
         secrets=vault.secrets,
@@ -258,7 +258,7 @@ async def test_headers_have_it_where_they_refer_to_it(vault: Vault) -> None:
     headers = {"Authorization": "Bearer ${KEY}", "X-Other": "${OTHER} $KEY {KEY}"}
     call = HttpCall(f"http://127.0.0.1:{port}/x", headers=headers)
     audience = Audience()
-    kind = HttpKind(audience.on_progress, DirectCalls())
+    kind = HttpRunner(audience.on_progress, DirectCalls())
     await kind.open()
     known = vault.secrets.into(begin("http", http=call))
     assert isinstance(known, Begin)
@@ -274,7 +274,7 @@ async def test_headers_have_it_where_they_refer_to_it(vault: Vault) -> None:
 async def test_a_header_that_a_secret_would_break_is_not_sent(vault: Vault) -> None:
     vault.add("key", "one\r\nX-Injected: two", access='users = ["alice"]')
     audience = Audience()
-    kind = HttpKind(audience.on_progress, DirectCalls())
+    kind = HttpRunner(audience.on_progress, DirectCalls())
     await kind.open()
     known = vault.secrets.into(begin("http", http=HttpCall("http://127.0.0.1:9/", headers={"A": "${KEY}"})))
     assert isinstance(known, Begin)

@@ -18,7 +18,7 @@ import pytest
 
 from taskd.core.effects import Begin
 from taskd.core.tasks.spec import FilesSpec, Outcome, TaskSpec
-from taskd.files.archive import Tally, decompress, write
+from taskd.files.archive import HashingWriter, decompress, write
 from taskd.files.keys import rights_of
 from taskd.protocol.messages import AttemptKey
 from tests.runner.stage import End, Stage, new_key, until
@@ -42,7 +42,7 @@ class FakeFiles(socketserver.ThreadingUnixStreamServer):
     def keep(self, *paths: object) -> str:
         """Keep the archive of these files, and return its name."""
         file = io.BytesIO()
-        tally = Tally(file)
+        tally = HashingWriter(file)
         write([str(path) for path in paths], tally)
         self.archives[tally.name] = file.getvalue()
         return tally.name

@@ -17,9 +17,9 @@ import pytest
 from taskd.core.effects import Begin
 from taskd.core.tasks.spec import Outcome, TaskSpec
 from taskd.errors import ConfigError
-from taskd.runner.base import PATH_DEFAULT, Workplace, base_environment
-from taskd.runner.commands import CommandKind
-from taskd.runner.python import PythonKind
+from taskd.runner.base import PATH_DEFAULT, WorkerContext, base_environment
+from taskd.runner.commands import CommandRunner
+from taskd.runner.python import PythonRunner
 from taskd.runner.supervisor_client import SupervisorClient
 from taskd.supervisor.main import SUBMITTER, SupervisorSettings
 from taskd.supervisor.messages import Configure, Connect
@@ -36,11 +36,11 @@ class LabStage(Stage):
 
     def __init__(self, directory: Path, submitters: str = GROUP, processes_max: int = 16_384) -> None:
         super().__init__(directory)
-        self.place = Workplace(directory, "/run/taskd/taskd.sock", self.place.worker, runs_as_submitter=True)
+        self.place = WorkerContext(directory, "/run/taskd/taskd.sock", self.place.worker, runs_as_submitter=True)
         connect = Connect(VERSION, self.place.worker, base_environment(), SUBMITTER)
         settings = SupervisorSettings(str(directory), FIXED_USER, submitters=submitters)
         self.supervisor = SupervisorClient(directory, connect, Configure(processes_max=processes_max), settings)
-        self.kind = CommandKind(self.place, self.on_progress, self.output, self.supervisor, ("", ""))
+        self.kind = CommandRunner(self.place, self.on_progress, self.output, self.supervisor, ("", ""))
 
 
 @pytest.fixture
@@ -69,7 +69,7 @@ async def test_a_command_is_its_submitter_where_that_one_stood(lab: LabStage) ->
 
 @needs_root
 async def test_a_function_runs_as_its_submitter(lab: LabStage) -> None:
-    kind = PythonKind(lab.place, lab.on_progress, lab.supervisor, ("", ""), 2, PATH_DEFAULT)
+    kind = PythonRunner(lab.place, lab.on_progress, lab.supervisor, ("", ""), 2, PATH_DEFAULT)
     params = {"work": work("print(__import__('os').getuid())")}
     for owner, told in ((USER, str(pwd.getpwnam(USER).pw_uid)), ("root", "NoSuchUser")):
         begin = Begin(new_key(), TaskSpec("python", owner=owner, params=msgspec.json.encode(params)))

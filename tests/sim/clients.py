@@ -154,15 +154,15 @@ class Relay:
         call = self._last_call
         self._serving[call] = (wish, origin)
         if wish.kind == "cancel":
-            return self.host.tell(ev.CancelWanted(call, wish.ids))
+            return self.host.tell(ev.CancelRequested(call, wish.ids))
         if wish.kind == "schedule":
             return self.host.tell(self.world.timetable.event(call, wish, self.host))
         if wish.kind == "queue":
-            return self.host.tell(ev.NamedWanted(call, "queue", "", wish.queue, wish.settings))
+            return self.host.tell(ev.MetadataChangeRequested(call, "queue", "", wish.queue, wish.settings))
         if wish.kind == "drain":
-            return self.host.tell(ev.DrainWanted(call, wish.node_id, wish.reason))
+            return self.host.tell(ev.DrainRequested(call, wish.node_id, wish.reason))
         if wish.kind == "forget":
-            return self.host.tell(ev.ForgetWanted(call, wish.node_id))
+            return self.host.tell(ev.ForgetRequested(call, wish.node_id))
         repeated = [task.spec.retry_of for task in wish.tasks if task.spec.retry_of]
         rows = self.host.database.rows
         # The API looks first, as for every retry. Of an array, some entries may have ended.
@@ -176,16 +176,16 @@ class Relay:
         there already: sent again, they were accepted before. They may be accepted and end while it is asked."""
         host = self.host
         assert host.node.scheduler is not None
-        rows, recent = host.database.rows, host.node.scheduler.outbox.recent
+        rows, recent_changes = host.database.rows, host.node.scheduler.outbox.recent_changes
         new = [task for task in tasks[:PART_TASKS] if task.id not in rows]
         self._later_parts[call] = list_id, tasks[PART_TASKS:]
         later = [task.spec for task in tasks[PART_TASKS:]]
         rest = demand_of(later[0].owner, later) if later else None
-        read = recent.begin_read()
+        read = recent_changes.begin_read()
 
         def take() -> None:
             host.tell(ev.Submitted(call, new, rest, list_id=list_id))
-            recent.end_read(read)
+            recent_changes.end_read(read)
 
         if host.read_s:
             self.world.engine.after(host.read_s, host.hear_as, host.boot, take)

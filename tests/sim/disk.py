@@ -10,10 +10,10 @@ from msgspec.structs import replace
 
 from taskd.core import effects as fx
 from taskd.core import events as ev
-from taskd.core.tasks.arrays import family_of, is_array, is_entry, number_of
-from taskd.core.tasks.backlog import Backlog, Parts, Sorter
+from taskd.core.tasks.arrays import array_prefix_of, is_array, is_entry, number_of
+from taskd.core.tasks.backlog import Backlog, BacklogLoader, Parts
 from taskd.core.tasks.spec import TaskState
-from taskd.protocol.messages import AttemptEnded, AttemptKey, Dot, NamedRow, NodeRow, TaskRow, Term
+from taskd.protocol.messages import AttemptEnded, AttemptKey, CommitId, MetadataRow, NodeRow, TaskRow, Term
 
 T = TypeVar("T")
 
@@ -27,17 +27,17 @@ class Database:
         self.term: Term | None = None
         self.rows: dict[bytes, TaskRow] = {}
         self.nodes: dict[int, NodeRow] = {}
-        self.named: dict[tuple[str, str, str], NamedRow] = {}
-        self.seen: dict[Term, int] = {}
-        self.last_purge: Dot | None = None
+        self.metadata: dict[tuple[str, str, str], MetadataRow] = {}
+        self.version_vector: dict[Term, int] = {}
+        self.last_purge: CommitId | None = None
         self.has_strays = False
 
     def copy(self) -> Database:
         """As a backup has it: the same store, as it is now."""
         twin = Database(self.store_id, self.page)
         twin.term, twin.last_purge = self.term, self.last_purge
-        twin.has_strays, twin.named = self.has_strays, self.named.copy()
-        twin.rows, twin.nodes, twin.seen = self.rows.copy(), self.nodes.copy(), self.seen.copy()
+        twin.has_strays, twin.metadata = self.has_strays, self.metadata.copy()
+        twin.rows, twin.nodes, twin.version_vector = self.rows.copy(), self.nodes.copy(), self.version_vector.copy()
         return twin
 
     def write(self, commit: fx.Commit) -> None:
@@ -47,13 +47,13 @@ class Database:
             self.term = commit.term
         for row in commit.nodes:
             self.nodes[row.node_id] = row
-        self.named.update((named.key, named) for named in commit.named)
+        self.metadata.update((metadata.key, metadata) for metadata in commit.metadata)
         for new in commit.inserted:
             assert new.id not in rows, "a task is inserted twice"
             rows[new.id] = new
         for new in commit.taken:
             old = rows.get(new.id)
-            if old is None or new.dot.rank() > old.dot.rank():
+            if old is None or new.commit_id.rank() > old.commit_id.rank():
                 rows[new.id] = new
         for new in commit.updated:
             assert new.id in rows, "a task that does not exist is changed"
@@ -63,9 +63,9 @@ class Database:
             rows.pop(task_id, None)
         for purge in commit.purges:
             self._purge(purge)
-        for dot in commit.seen:
-            if dot.lsn > self.seen.get(dot.term, 0):
-                self.seen[dot.term] = dot.lsn
+        for commit_id in commit.version_vector:
+            if commit_id.lsn > self.version_vector.get(commit_id.term, 0):
+                self.version_vector[commit_id.term] = commit_id.lsn
         if commit.last_purge is not None:
             self.last_purge = commit.last_purge
         if commit.has_strays is not None:
@@ -73,19 +73,19 @@ class Database:
 
     def _purge(self, purge: fx.Purge) -> None:
         present = set(purge.present)
-        seen = {dot.term: dot.lsn for dot in purge.seen}
+        version_vector = {commit_id.term: commit_id.lsn for commit_id in purge.version_vector}
         for task_id in list(self.rows):
             if task_id <= purge.after or (purge.until and task_id > purge.until) or task_id in present:
                 continue
-            if covers(seen, self.rows[task_id].dot):
+            if covers(version_vector, self.rows[task_id].commit_id):
                 del self.rows[task_id]
 
     def loaded(self) -> ev.Loaded:
         """What the daemon reads at start."""
-        dots = [Dot(term, lsn) for term, lsn in self.seen.items()]
-        is_empty = not self.seen and (self.has_strays or not self.rows)
-        nodes, named = list(self.nodes.values()), list(self.named.values())
-        return ev.Loaded(self.term, dots, nodes, self.last_purge, is_empty, self.has_strays, named)
+        commit_ids = [CommitId(term, lsn) for term, lsn in self.version_vector.items()]
+        is_empty = not self.version_vector and (self.has_strays or not self.rows)
+        nodes, metadata = list(self.nodes.values()), list(self.metadata.values())
+        return ev.Loaded(self.term, commit_ids, nodes, self.last_purge, is_empty, self.has_strays, metadata)
 
     def read(self, effect: fx.Read) -> ev.ReadDone:
         """Answer a reading as of now."""
@@ -96,8 +96,8 @@ class Database:
                 unfinished = (row for row in self._above(after) if row.state < TaskState.SUCCEEDED)
                 rows, after_page = _paged(unfinished, self.page, lambda row: row.id)
                 return ev.BacklogRead(call, sort_out(rows), after_page)
-            case fx.ReadLacking(call, seen, after):
-                return self._read_lacking(call, seen, after)
+            case fx.ReadLacking(call, version_vector, after):
+                return self._read_lacking(call, version_vector, after)
             case fx.ReadRows(call, ids):
                 return ev.RowsRead(call, [self.rows[task_id] for task_id in ids if task_id in self.rows])
             case fx.ReadIds(call, after):
@@ -114,13 +114,13 @@ class Database:
     def _above(self, after: bytes) -> list[TaskRow]:
         return [self.rows[task_id] for task_id in sorted(self.rows) if task_id > after]
 
-    def _read_lacking(self, call: int, seen: Sequence[Dot], after: bytes) -> ev.RowsRead:
+    def _read_lacking(self, call: int, version_vector: Sequence[CommitId], after: bytes) -> ev.RowsRead:
         """A part of the table at a time, whether or not there is a row in it that lacks."""
-        covered = {dot.term: dot.lsn for dot in seen}
+        covered = {commit_id.term: commit_id.lsn for commit_id in version_vector}
         part = self._above(after)
         rest = part[2 * self.page :]
         part = part[: 2 * self.page]
-        lacking = [row for row in part if not covers(covered, row.dot)]
+        lacking = [row for row in part if not covers(covered, row.commit_id)]
         if len(lacking) > self.page:
             return ev.RowsRead(call, lacking[: self.page], lacking[self.page - 1].id)
         return ev.RowsRead(call, lacking, part[-1].id if rest else None)
@@ -143,30 +143,30 @@ def states_of(rows: Mapping[bytes, TaskRow], ids: Iterable[bytes]) -> dict[bytes
 
 def count_entries(rows: Mapping[bytes, TaskRow], array: bytes) -> tuple[dict[int, int], int | None]:
     """How many entries of an array have a row, by state; and the greatest number."""
-    entries = [row for row in rows.values() if is_entry(row.id) and family_of(row.id) == family_of(array)]
+    entries = [row for row in rows.values() if is_entry(row.id) and array_prefix_of(row.id) == array_prefix_of(array)]
     return Counter(row.state for row in entries), max((number_of(row.id) for row in entries), default=None)
 
 
 def old_ids(rows: Mapping[bytes, TaskRow], before_s: float, after: bytes) -> list[bytes]:
     """The ids of tasks that had ended by then and may be purged: an entry when its array is old too, and the array when
     no entry is left."""
-    arrays = {family_of(row.id): row for row in rows.values() if is_array(row.id)}
-    families = {family_of(task_id) for task_id in rows if is_entry(task_id)}
+    arrays = {array_prefix_of(row.id): row for row in rows.values() if is_array(row.id)}
+    array_counts = {array_prefix_of(task_id) for task_id in rows if is_entry(task_id)}
 
     def is_old(row: TaskRow) -> bool:
         return 0 < row.finished_s < before_s
 
     def may_go(task_id: bytes) -> bool:
         if is_array(task_id):
-            return family_of(task_id) not in families
-        return not is_entry(task_id) or is_old(arrays.get(family_of(task_id), rows[task_id]))
+            return array_prefix_of(task_id) not in array_counts
+        return not is_entry(task_id) or is_old(arrays.get(array_prefix_of(task_id), rows[task_id]))
 
     return sorted(row.id for row in rows.values() if row.id > after and is_old(row) and may_go(row.id))
 
 
-def covers(seen: Mapping[Term, int], dot: Dot) -> bool:
-    """Whether a history that has `seen` so much has this commit."""
-    return seen.get(dot.term, 0) >= dot.lsn
+def covers(version_vector: Mapping[Term, int], commit_id: CommitId) -> bool:
+    """Whether a history that has `version_vector` so much has this commit."""
+    return version_vector.get(commit_id.term, 0) >= commit_id.lsn
 
 
 class JournalFile:
@@ -213,10 +213,10 @@ class JournalFile:
 
 def sort_out(rows: Iterable[TaskRow]) -> Backlog:
     """Unfinished tasks as a Backlog. Raises msgspec.DecodeError where one is damaged."""
-    sorter = Sorter()
+    backlog_loader = BacklogLoader()
     rows = list(rows)
-    whole = {parts[0] for parts in sorter.sift(map(_parts, rows))}
-    return sorter.backlog([row for row in rows if row.id in whole])
+    whole = {parts[0] for parts in backlog_loader.sift(map(_parts, rows))}
+    return backlog_loader.backlog([row for row in rows if row.id in whole])
 
 
 def _parts(row: TaskRow) -> Parts:

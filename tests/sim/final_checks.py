@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from taskd.core.tasks.arrays import entry_id, family_of, is_array, is_entry, number_of, numbers_from
+from taskd.core.tasks.arrays import array_prefix_of, entry_id, is_array, is_entry, number_of, numbers_from
 from taskd.core.tasks.spec import TaskState
 from taskd.protocol.messages import TaskRow
 from tests.sim.rows import is_final, rank, spec_of
@@ -152,7 +152,11 @@ def _check_entries(world: World, array: TaskRow) -> None:
     rows, referee = world.schedulers[0].database.rows, world.referee
     spec = array_of(array)
     numbers = set(numbers_from(spec, 0))
-    entries = {row.id: row for row in rows.values() if is_entry(row.id) and family_of(row.id) == family_of(array.id)}
+    entries = {
+        row.id: row
+        for row in rows.values()
+        if is_entry(row.id) and array_prefix_of(row.id) == array_prefix_of(array.id)
+    }
     if strange := [short(task_id) for task_id in entries if number_of(task_id) not in numbers]:
         raise Violation("14", f"{', '.join(strange)} are entries that their array does not have")
     if was_cancelled(array):
@@ -173,12 +177,12 @@ def _check_memory(world: World) -> None:
         if scheduler is not None:
             leader = getattr(scheduler, "leader", scheduler)
             if leader is not None:
-                if leader.holdings.tasks or leader.holdings.queue.waiting():
+                if leader.task_cache.tasks or leader.task_cache.queue.waiting():
                     raise Violation("11", f"{host.name} keeps tasks in memory")
-                for known in leader.roster:
+                for known in leader.registry:
                     if known.assigned or any(known.used.values()):
                         raise Violation("11", f"{host.name} thinks that {known.node_id} has work")
         if worker is not None:
-            lists = (worker._room, worker._running, worker._unacknowledged, worker._unreported)
-            if any(lists) or any(worker._room._used.values()) or len(worker._limits):
+            lists = (worker._run_queue, worker._running, worker._unacknowledged, worker._unreported)
+            if any(lists) or any(worker._run_queue._used.values()) or len(worker._limits):
                 raise Violation("11", f"worker {host.name} keeps attempts in memory")

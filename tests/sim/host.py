@@ -182,7 +182,7 @@ class Host:
         self._read_clock()
         if self.node.scheduler is not None:
             self.tell(self.database.loaded())
-            self.node.scheduler.outbox.recent.ids_max = world.recent_max
+            self.node.scheduler.outbox.recent_changes.ids_max = world.recent_max
             if world.shared is not None:
                 self.hear(world.shared.look, self, None)
         if self.is_worker:
@@ -216,7 +216,7 @@ class Host:
         self.stopped_for_s = stopped_for_s
         self.is_to_end_tasks = self.is_ready
         self.world.note(self, "is stopped")
-        self.tell(ev.StopWanted(grace_s, keeps_tasks=self._keeps_tasks_at_term()))
+        self.tell(ev.StopRequested(grace_s, keeps_tasks=self._keeps_tasks_at_term()))
 
     def _keeps_tasks_at_term(self) -> bool:
         return not self.is_ready
@@ -226,7 +226,7 @@ class Host:
         if not self.is_to_end_tasks:
             self.stopped_for_s = None
         self.world.note(self, "is restarted")
-        self.tell(ev.StopWanted(grace_s, keeps_tasks=True))
+        self.tell(ev.StopRequested(grace_s, keeps_tasks=True))
 
     def kill(self) -> None:
         """kill -9: what is in memory is gone, the system closes the connections."""
@@ -470,16 +470,16 @@ class Host:
     def _write(self, commit: fx.Commit) -> Term | None:
         """Returns who leads instead, if another scheduler has taken the lead of a shared database."""
         if (shared := self.world.shared) is not None:
-            if commit.dot is None or shared.has(commit.dot):
+            if commit.commit_id is None or shared.has(commit.commit_id):
                 self.world.referee.on_nothing_written(self, self.asked_at)
                 return None
-            if commit.dot.lsn == 1:
-                self.written, self.follows = [], shared.seen.copy()
+            if commit.commit_id.lsn == 1:
+                self.written, self.follows = [], shared.version_vector.copy()
             shared.resend(self)
-            if leads := shared.fence(commit.dot):
+            if leads := shared.fence(commit.commit_id):
                 return leads
             self.written.append(commit)
-            for lost in shared.lost if commit.dot.lsn == 1 else ():
+            for lost in shared.lost if commit.commit_id.lsn == 1 else ():
                 self.world.referee.excuse(lost, [shared])
             shared.lost.clear()
             self.world.referee.on_commit_asked(self, commit, self.asked_at)
@@ -511,7 +511,7 @@ class Host:
         """A leader must not go by what another one has written since."""
         assert self.node.scheduler is not None
         if leads is not None and leads != self.node.scheduler.outbox.term:
-            self.tell(ev.Reigns(leads))
+            self.tell(ev.LeaderSeen(leads))
         self.tell(answer)
 
     # -- Everything else ---------------------------------------------------------------------------------------------

@@ -16,7 +16,7 @@ from taskd.core.tasks.arrays import is_array
 from taskd.core.tasks.spec import RAN_TWICE, Attempt, Outcome, TaskSpec, TaskState
 from taskd.errors import TaskdError
 from taskd.protocol import messages as msg
-from taskd.protocol.messages import NOTHING_OFFERED, AttemptEnded, AttemptKey, Dot, TaskRow, Term
+from taskd.protocol.messages import NOTHING_OFFERED, AttemptEnded, AttemptKey, CommitId, TaskRow, Term
 from tests.sim.disk import Database, covers
 from tests.sim.rows import incoherence, is_final, key_of, missing_in, rank, record_of, spec_of, token_of
 from tests.sim.sweep_rules import SweepRules
@@ -96,16 +96,18 @@ class Referee:
         self.world = world
         self.reigns: dict[Term, Reign] = {}
         self.sights: dict[int, Sight] = {}
-        self.dots: dict[int, Dot | None] = {}  # by host: of the commit that is on its way to the disk
+        self.commit_ids: dict[int, CommitId | None] = {}  # by host: of the commit that is on its way to the disk
         self.minted: dict[AttemptKey, int] = {}  # for which worker
-        self.closed: dict[AttemptKey, Dot] = {}  # by which commit an attempt first ended
+        self.closed: dict[AttemptKey, CommitId] = {}  # by which commit an attempt first ended
         self.let_in: dict[bytes, None] = {}  # tasks that some leader took for ready
         self.begun: dict[AttemptKey, int] = {}
         self.ended: dict[AttemptKey, Outcome] = {}
         self.reported: dict[AttemptKey, int] = {}  # outcomes as their workers wrote them down
         self.crashed: dict[AttemptKey, None] = {}  # attempts whose supervisor may know nothing of their end
         self.accepted: dict[bytes, str] = {}  # with which durability
-        self.told: dict[bytes, tuple[int, Dot]] = {}  # the weightiest decision that was announced, and what made it
+        self.told: dict[
+            bytes, tuple[int, CommitId]
+        ] = {}  # the weightiest decision that was announced, and what made it
         self.purged: dict[bytes, None] = {}
         self.gone: dict[Database, dict[bytes, dict[Term, int]]] = {}  # rows that were purged there, and what was seen
         self.reborn: dict[bytes, None] = {}  # tasks that a client submitted again after they had been purged
@@ -157,10 +159,10 @@ class Referee:
         sight.lost_since.setdefault(node_id, self.world.engine.now)
         # Who is lost on the way to a reign is left out, unless it comes back in time to be asked again.
         lost = [other.index for other in self.world.hosts if other.node_id == node_id]
-        for reign in self.reigns.values():
-            if reign.boot == host.boot and not reign.is_said:
+        for context in self.reigns.values():
+            if context.boot == host.boot and not context.is_said:
                 for index in lost:
-                    reign.asked.pop(index, None)
+                    context.asked.pop(index, None)
 
     def on_database_lost(self, host: Host, new: Database) -> None:
         """A disk is about to be replaced, by an empty one or an old copy. What was on it alone cannot be asked for."""
@@ -177,7 +179,9 @@ class Referee:
         for task_id, row in old.rows.items():
             rests = [(database.rows[task_id], database) for database in rest if task_id in database.rows]
             # What a standby took before it had caught up does not count as a copy.
-            if all(missing_in(rest, row) or not covers(database.seen, rest.dot) for rest, database in rests):
+            if all(
+                missing_in(rest, row) or not covers(database.version_vector, rest.commit_id) for rest, database in rests
+            ):
                 self.excused[task_id] = None
         self.gone.pop(old, None)
         self.world.neighbours.lost_a_disk = True
@@ -189,7 +193,7 @@ class Referee:
         term = commit.term
         sight, now = self.sight(host), self.world.engine.now if asked_at is None else asked_at
         # A claim that was dropped before it was written leaves its term, so that the number is not used again.
-        is_claim = any(dot.term == term for dot in commit.seen)
+        is_claim = any(commit_id.term == term for commit_id in commit.version_vector)
         if (
             is_claim
             and term is not None
@@ -200,29 +204,29 @@ class Referee:
             has_waited = now - sight.written_at < COMMITTED_S
             self._begin_reign(host, term, decided_after=sight.asked_at if has_waited else now)
         sight.asked_at = now
-        dot = self.dots[host.index] = self._own_dot(host, commit)
-        if dot is None:
+        commit_id = self.commit_ids[host.index] = self._own_dot(host, commit)
+        if commit_id is None:
             if commit.inserted or commit.updated:
                 raise Violation("3", f"{host.name} decides without a term of its own")
             for task_id in commit.purged:
                 if task_id not in self.purged:
                     raise Violation("8", f"{host.name} removes {short(task_id)}, and no leader purged it")
             return
-        reign = self.reigns[dot.term]
-        if dot.lsn != len(reign.commits) + 1:
-            raise Violation("8", f"{host.name} gives commit number {dot.lsn} after {len(reign.commits)}")
+        context = self.reigns[commit_id.term]
+        if commit_id.lsn != len(context.commits) + 1:
+            raise Violation("8", f"{host.name} gives commit number {commit_id.lsn} after {len(context.commits)}")
         rows = [*commit.inserted, *commit.updated]
-        reign.commits[dot.lsn] = (self.world.engine.now, rows, commit.purged)
+        context.commits[commit_id.lsn] = (self.world.engine.now, rows, commit.purged)
         for row in commit.inserted:
             accepted = record_of(row.record).accepted
             # Submitted again; or also to another leader, which no history tells that it was purged here.
-            if row.id in self.purged and accepted is not None and not covers(host.database.seen, accepted):
+            if row.id in self.purged and accepted is not None and not covers(host.database.version_vector, accepted):
                 self.reborn[row.id] = None
-        self.sweep_rules.judge(host, commit, dot)
-        self.world.timetable.judge(host, commit, dot)
-        self.world.neighbours.judge(host, commit, dot)
+        self.sweep_rules.judge(host, commit, commit_id)
+        self.world.timetable.judge(host, commit, commit_id)
+        self.world.neighbours.judge(host, commit, commit_id)
         for row in rows:
-            self._check_own_row(host, row, dot)
+            self._check_own_row(host, row, commit_id)
         for task_id in commit.purged:
             self._check_purge(host, task_id)
 
@@ -231,15 +235,15 @@ class Referee:
         sight = self.sight(host)
         sight.asked_at, sight.written_at = asked_at, self.world.engine.now
 
-    def _own_dot(self, host: Host, commit: fx.Commit) -> Dot | None:
+    def _own_dot(self, host: Host, commit: fx.Commit) -> CommitId | None:
         """What names a commit of a leader; that of a standby can only repeat one of its earlier reigns."""
-        for dot in commit.seen:
-            if dot.term.node_id == host.node_id and dot.term.boot == host.boot:
-                reign = self.reigns.get(dot.term)
-                if reign is None:
-                    raise Violation("4", f"{host.name} decides under {dot.term}, which it never made durable")
-                if dot.lsn > len(reign.commits):
-                    return dot
+        for commit_id in commit.version_vector:
+            if commit_id.term.node_id == host.node_id and commit_id.term.boot == host.boot:
+                context = self.reigns.get(commit_id.term)
+                if context is None:
+                    raise Violation("4", f"{host.name} decides under {commit_id.term}, which it never made durable")
+                if commit_id.lsn > len(context.commits):
+                    return commit_id
         return None
 
     def _begin_reign(self, host: Host, term: Term, decided_after: float) -> None:
@@ -264,10 +268,10 @@ class Referee:
             sight.lost_since.setdefault(other.node_id, self.world.engine.now)
         self.reigns[term] = Reign(term, host, decided_after)
 
-    def _check_own_row(self, host: Host, row: TaskRow, dot: Dot) -> None:
+    def _check_own_row(self, host: Host, row: TaskRow, commit_id: CommitId) -> None:
         """A row that a leader writes under its own term."""
-        if row.dot != dot:
-            raise Violation("8", f"{host.name} writes {short(row.id)} as of {row.dot} in commit {dot}")
+        if row.commit_id != commit_id:
+            raise Violation("8", f"{host.name} writes {short(row.id)} as of {row.commit_id} in commit {commit_id}")
         if text := incoherence(row):
             raise Violation("2", f"{host.name} writes {short(row.id)}: {text}")
         old = host.database.rows.get(row.id)
@@ -276,12 +280,12 @@ class Referee:
         for attempt in record.attempts:
             key = key_of(row, attempt)
             if attempt.outcome is not None and key not in self.closed:
-                self.closed[key] = dot
+                self.closed[key] = commit_id
                 if attempt.outcome is Outcome.LOST:
-                    self._check_patience(host, attempt, key, dot)
+                    self._check_patience(host, attempt, key, commit_id)
             if token_of(attempt) in known or key in self.minted:
                 continue
-            if (attempt.term, attempt.lsn) != (dot.term, dot.lsn):
+            if (attempt.term, attempt.lsn) != (commit_id.term, commit_id.lsn):
                 raise Violation("3", f"{host.name} brings up attempt {key}, which nobody minted")
             if old is not None and is_final(old):
                 raise Violation("10", f"{host.name} has {short(row.id)} begin again after it was decided")
@@ -297,7 +301,7 @@ class Referee:
             if spec.on_lost == "fail" and losses:
                 raise Violation("3", f"{host.name} has {short(row.id)} run again, and on_lost is fail")
             if spec.on_lost == "fail":
-                self._check_first_run(host, row, dot)
+                self._check_first_run(host, row, commit_id)
             self.minted[key] = attempt.worker
         is_taken_for_ready = (
             old is not None and old.state in HELD_BACK and row.state in (TaskState.QUEUED, TaskState.OPEN)
@@ -309,15 +313,15 @@ class Referee:
         if row.state == TaskState.SUCCEEDED and not is_array(row.id):
             self._check_success(row)
 
-    def _check_first_run(self, host: Host, row: TaskRow, dot: Dot) -> None:
+    def _check_first_run(self, host: Host, row: TaskRow, commit_id: CommitId) -> None:
         """What must not run twice is handed out. Where processes only died, a new leader has to wait for those that may
         know more than it does."""
-        seen = sum(key_of(row, attempt) in self.begun for attempt in record_of(row.record).attempts)
-        has_waited = self.world.engine.now >= self.reigns[dot.term].since + host.settings.restart_grace_s
-        if seen < self._begun_counts[row.id] and not has_waited and not self.world.faults.keys() - HARMLESS:
+        version_vector = sum(key_of(row, attempt) in self.begun for attempt in record_of(row.record).attempts)
+        has_waited = self.world.engine.now >= self.reigns[commit_id.term].since + host.settings.restart_grace_s
+        if version_vector < self._begun_counts[row.id] and not has_waited and not self.world.faults.keys() - HARMLESS:
             raise Violation("3", f"{host.name} has {short(row.id)} run again, which it must not: on_lost is fail")
 
-    def _check_patience(self, host: Host, attempt: Attempt, key: AttemptKey, dot: Dot) -> None:
+    def _check_patience(self, host: Host, attempt: Attempt, key: AttemptKey, commit_id: CommitId) -> None:
         """A leader gives up an attempt that may still run."""
         if not any(key in other.processes.running for other in self.world.hosts):
             return
@@ -326,7 +330,7 @@ class Referee:
         if attempt.reason != AWAY:
             return
         settings, now = host.settings, self.world.engine.now
-        since = self.sight(host).lost_since.get(attempt.worker, self.reigns[dot.term].since)
+        since = self.sight(host).lost_since.get(attempt.worker, self.reigns[commit_id.term].since)
         ran_s = host.utc() - attempt.started_s - self.world.clock_error_s
         is_long = attempt.started_s and ran_s > settings.long_task_grace_s + 0.1
         wait_s = min(settings.worker_grace_s, settings.restart_grace_s)
@@ -362,8 +366,8 @@ class Referee:
             changed[row.id] = rows.get(row.id)
         if commit.purges:
             changed.update(rows)
-        seen = host.database.seen
-        return host.database.term, changed, dict(seen)
+        version_vector = host.database.version_vector
+        return host.database.term, changed, dict(version_vector)
 
     def after_write(self, host: Host, commit: fx.Commit, before: Before) -> None:
         """A commit is durable."""
@@ -371,7 +375,7 @@ class Referee:
         self.sight(host).written_at = self.world.engine.now
         greatest, changed, greatest_seen = before
         self._check_term(host, commit, greatest)
-        own_dot = self.dots.get(host.index)
+        own_dot = self.commit_ids.get(host.index)
         gone = self.gone.setdefault(database, {})
         for task_id in commit.purged:
             gone[task_id] = greatest_seen
@@ -387,13 +391,13 @@ class Referee:
                 self._check_new(host, new, own_dot, greatest_seen)
             elif new is not old:
                 # What a standby took before it had caught up is not in its history yet: a newer row may overtake it.
-                is_in_history = covers(greatest_seen, old.dot)
+                is_in_history = covers(greatest_seen, old.commit_id)
                 if is_in_history and task_id not in self.purged and (text := missing_in(new, old)):
                     raise Violation("7", f"{host.name} writes over {short(task_id)} and loses {text}")
                 if own_dot is not None and is_final(old) and (old.state != new.state) and task_id in self.told:
                     self.sight(host).to_announce[task_id] = new.state
-        for dot in commit.seen:
-            self._check_seen(host, dot, greatest_seen.get(dot.term, 0), own_dot)
+        for commit_id in commit.version_vector:
+            self._check_seen(host, commit_id, greatest_seen.get(commit_id.term, 0), own_dot)
 
     def _check_term(self, host: Host, commit: fx.Commit, before: Term | None) -> None:
         greatest, term = host.database.term, commit.term
@@ -402,49 +406,49 @@ class Referee:
                 raise Violation("4", f"the greatest term at {host.name} goes back from {before} to {term}")
             if term.epoch > before.epoch + EPOCH_JUMP_MAX:
                 raise Violation("4", f"{host.name} takes an epoch far above its own")
-        dot = self.dots.get(host.index)
-        if dot is not None and greatest is not None and greatest.rank() > dot.term.rank():
-            raise Violation("4", f"{host.name} decides under {dot.term}, and has seen {greatest}")
+        commit_id = self.commit_ids.get(host.index)
+        if commit_id is not None and greatest is not None and greatest.rank() > commit_id.term.rank():
+            raise Violation("4", f"{host.name} decides under {commit_id.term}, and has seen {greatest}")
 
-    def _check_new(self, host: Host, row: TaskRow, own_dot: Dot | None, greatest_seen: Mapping[Term, int]) -> None:
+    def _check_new(self, host: Host, row: TaskRow, own_dot: CommitId | None, greatest_seen: Mapping[Term, int]) -> None:
         accepted = record_of(row.record).accepted
         if accepted is None:
             raise Violation("8", f"{short(row.id)} does not say which commit took it")
-        seen = self.gone.get(host.database, {}).get(row.id)
-        if accepted == own_dot or seen is None:
+        version_vector = self.gone.get(host.database, {}).get(row.id)
+        if accepted == own_dot or version_vector is None:
             return
         # What another leader has changed or accepted, without knowing of the purge, comes back to those that follow it;
         # and to a leader where that did not know of the acceptance by which it would tell that there was a purge.
         term = host.database.term
         is_leading = term is not None and term.node_id == host.node_id
-        if covers(seen, row.dot) or (is_leading and covers(greatest_seen, accepted)):
+        if covers(version_vector, row.commit_id) or (is_leading and covers(greatest_seen, accepted)):
             raise Violation("8", f"{short(row.id)} was purged at {host.name} and returns")
 
-    def _check_seen(self, host: Host, dot: Dot, before: int, own_dot: Dot | None) -> None:
+    def _check_seen(self, host: Host, commit_id: CommitId, before: int, own_dot: CommitId | None) -> None:
         """Whoever says that it has seen a commit has to have everything that was in it."""
-        if dot.lsn < before:
-            raise Violation("8", f"{host.name} has seen {before} commits of {dot.term} and now {dot.lsn}")
-        reign = self.reigns.get(dot.term)
-        if reign is None:
-            raise Violation("8", f"{host.name} has seen {dot}, which nobody wrote")
-        if dot == own_dot:
-            if dot.lsn != before + 1:
-                raise Violation("8", f"{host.name} leaves out commits of its own before {dot}")
+        if commit_id.lsn < before:
+            raise Violation("8", f"{host.name} has seen {before} commits of {commit_id.term} and now {commit_id.lsn}")
+        context = self.reigns.get(commit_id.term)
+        if context is None:
+            raise Violation("8", f"{host.name} has seen {commit_id}, which nobody wrote")
+        if commit_id == own_dot:
+            if commit_id.lsn != before + 1:
+                raise Violation("8", f"{host.name} leaves out commits of its own before {commit_id}")
             return
         rows = host.database.rows
-        for lsn in range(before + 1, dot.lsn + 1):
-            commit = reign.commits.get(lsn)
+        for lsn in range(before + 1, commit_id.lsn + 1):
+            commit = context.commits.get(lsn)
             if commit is None:
-                raise Violation("8", f"{host.name} has seen commit {lsn} of {dot.term}, which was never made")
+                raise Violation("8", f"{host.name} has seen commit {lsn} of {commit_id.term}, which was never made")
             for row in commit[1]:
                 if row.id in self.purged:
                     continue  # Whoever decides something about it beside the purge keeps what it has.
                 mine = rows.get(row.id)
                 if mine is None:
-                    raise Violation("8", f"{host.name} has seen {lsn} of {dot.term}, and lacks {short(row.id)}")
+                    raise Violation("8", f"{host.name} has seen {lsn} of {commit_id.term}, and lacks {short(row.id)}")
                 if text := missing_in(mine, row):
                     raise Violation(
-                        "8", f"{host.name} has seen {lsn} of {dot.term}, and of {short(row.id)} lacks {text}"
+                        "8", f"{host.name} has seen {lsn} of {commit_id.term}, and of {short(row.id)} lacks {text}"
                     )
 
     def on_commit_failed(self, host: Host) -> None:
@@ -467,7 +471,7 @@ class Referee:
             row = self._disk(host).rows.get(key.task_id)
             if row is None or not any(key_of(row, attempt) == key for attempt in record_of(row.record).attempts):
                 raise Violation("3", f"{host.name} hands out {key}, which is not on its disk")
-            self._check_copied(host, Dot(key.term, key.lsn), "hands out an attempt")
+            self._check_copied(host, CommitId(key.term, key.lsn), "hands out an attempt")
 
     def _check_leads(self, host: Host, term: Term, what: str) -> None:
         if self.world.shared is not None:
@@ -475,28 +479,28 @@ class Referee:
         if host.database.term != term or term not in self.reigns or self.reigns[term].boot != host.boot:
             raise Violation("4", f"{host.name} {what} under {term}, and its greatest is {host.database.term}")
 
-    def _check_copied(self, host: Host, dot: Dot, what: str) -> None:
+    def _check_copied(self, host: Host, commit_id: CommitId, what: str) -> None:
         """While a standby is in sync nothing leaves that only the leader has."""
-        reign = self.reigns.get(dot.term)
-        if reign is None or reign.boot != host.boot:
+        context = self.reigns.get(commit_id.term)
+        if context is None or context.boot != host.boot:
             return
-        asked_at = reign.commits[dot.lsn][0]
+        asked_at = context.commits[commit_id.lsn][0]
         for copy in self.sight(host).synced.values():
-            if copy.term != dot.term:
+            if copy.term != commit_id.term:
                 continue
-            self._look_behind(host, reign, copy)
-            if copy.since <= asked_at and not copy.is_behind and not self._has_copy(host, dot):
-                raise Violation("1", f"{host.name} {what} of commit {dot.lsn}, and no standby in sync has that")
+            self._look_behind(host, context, copy)
+            if copy.since <= asked_at and not copy.is_behind and not self._has_copy(host, commit_id):
+                raise Violation("1", f"{host.name} {what} of commit {commit_id.lsn}, and no standby in sync has that")
 
-    def _look_behind(self, host: Host, reign: Reign, copy: Copy) -> None:
+    def _look_behind(self, host: Host, context: Reign, copy: Copy) -> None:
         """A standby that acknowledges nothing for twice the grace counts as gone."""
-        commit = reign.commits.get(copy.lsn + 1)
+        commit = context.commits.get(copy.lsn + 1)
         if commit is not None and self.world.engine.now - commit[0] >= 2 * host.settings.copy_wait_s - 0.01:
             copy.is_behind = True
 
     def _on_replicated(self, host: Host, sender: int, message: msg.Replicated) -> None:
-        reign = self.reigns.get(message.term)
-        if reign is None or reign.boot != host.boot or host.database.term != message.term:
+        context = self.reigns.get(message.term)
+        if context is None or context.boot != host.boot or host.database.term != message.term:
             return
         sight = self.sight(host)
         if sight.attached.get(sender) != message.term:
@@ -505,14 +509,15 @@ class Referee:
         if sender not in synced or synced[sender].term != message.term:
             synced[sender] = Copy(message.term, self.world.engine.now, message.lsn)
         copy = synced[sender]
-        self._look_behind(host, reign, copy)
+        self._look_behind(host, context, copy)
         copy.lsn = max(copy.lsn, message.lsn)
-        if copy.is_behind and copy.lsn >= len(reign.commits):
+        if copy.is_behind and copy.lsn >= len(context.commits):
             copy.is_behind, copy.since = False, self.world.engine.now
 
-    def _has_copy(self, host: Host, dot: Dot) -> bool:
-        return dot.lsn <= self.reigns[dot.term].copied_lsn or any(
-            other.is_scheduler and other is not host and covers(other.database.seen, dot) for other in self.world.hosts
+    def _has_copy(self, host: Host, commit_id: CommitId) -> bool:
+        return commit_id.lsn <= self.reigns[commit_id.term].copied_lsn or any(
+            other.is_scheduler and other is not host and covers(other.database.version_vector, commit_id)
+            for other in self.world.hosts
         )
 
     def _sent_acknowledged(self, host: Host, to: int, message: msg.Acknowledged) -> None:
@@ -546,14 +551,16 @@ class Referee:
         database, term = host.database, message.term
         if database.term is None or database.term.rank() > term.rank():
             raise Violation("4", f"{host.name} serves {term}, and has seen {database.term}")
-        if database.seen.get(term, 0) < message.lsn:
-            raise Violation("8", f"{host.name} says that it has {message.lsn} of {term}, and has {database.seen}")
-        reign = self.reigns.get(term)
-        if reign is not None:
-            reign.copied_lsn = max(reign.copied_lsn, message.lsn)
-        before = reign.seen_before if reign is not None else None
+        if database.version_vector.get(term, 0) < message.lsn:
+            raise Violation(
+                "8", f"{host.name} says that it has {message.lsn} of {term}, and has {database.version_vector}"
+            )
+        context = self.reigns.get(term)
+        if context is not None:
+            context.copied_lsn = max(context.copied_lsn, message.lsn)
+        before = context.seen_before if context is not None else None
         for earlier, lsn in (before or {}).items():
-            if database.seen.get(earlier, 0) < lsn and earlier != term:
+            if database.version_vector.get(earlier, 0) < lsn and earlier != term:
                 raise Violation("8", f"{host.name} says that it is in sync with {term}, and lacks {earlier} {lsn}")
 
     def _sent_claim(self, host: Host, to: int, message: msg.Claim) -> None:
@@ -567,28 +574,30 @@ class Referee:
 
     def _sent_leading(self, host: Host, to: int, message: msg.Leading) -> None:
         term = message.term
-        reign = self.reigns.get(term) if term is not None else None
-        if reign is None or reign.boot != host.boot or reign.is_said:
+        context = self.reigns.get(term) if term is not None else None
+        if context is None or context.boot != host.boot or context.is_said:
             return
-        reign.is_said = True
+        context.is_said = True
         if self.world.shared is not None:
             return
         database = host.database
         if database.term != term:
             raise Violation("4", f"{host.name} says that it leads under {term}, and that is not its greatest")
-        reign.seen_before = dict(database.seen)
+        context.seen_before = dict(database.version_vector)
         sight = self.sight(host)
         for other in self.world.hosts:
             if other is host or not other.is_scheduler or other.node_id not in host.peers.open:
                 continue
-            had = reign.asked.get(other.index)
+            had = context.asked.get(other.index)
             if had is None:
-                is_old = sight.says_since.get(other.node_id, reign.since) < reign.since and other.node_id in sight.says
+                is_old = (
+                    sight.says_since.get(other.node_id, context.since) < context.since and other.node_id in sight.says
+                )
                 if is_old and not self.world.is_id_shared(other.node_id):
                     raise Violation("1", f"{host.name} leads, and has not asked {other.name} what it has")
             else:
                 for earlier, lsn in had.items():
-                    if database.seen.get(earlier, 0) < lsn:
+                    if database.version_vector.get(earlier, 0) < lsn:
                         raise Violation("1", f"{host.name} leads without what {other.name} had: {lsn} of {earlier}")
 
     def _sent_register(self, host: Host, to: int, message: msg.Register) -> None:
@@ -613,7 +622,7 @@ class Referee:
             self.world.shared is None
             and not has_said_so
             and not any(
-                other.node_id == to and covers(other.database.seen, Dot(message.term, message.lsn))
+                other.node_id == to and covers(other.database.version_vector, CommitId(message.term, message.lsn))
                 for other in self.world.hosts
             )
         ):
@@ -640,7 +649,7 @@ class Referee:
                 sight.handed = term
             case msg.Claim(term, _):
                 if term in self.reigns:
-                    self.reigns[term].asked[host.index] = dict(host.database.seen)
+                    self.reigns[term].asked[host.index] = dict(host.database.version_vector)
             case msg.Denied(term, _, _):
                 if term in self.reigns:
                     self.reigns[term].asked.clear()
@@ -658,10 +667,10 @@ class Referee:
         is_shared = self.world.shared is not None
         if effect.leader == host.node_id and effect.term != host.database.term and not is_shared:
             raise Violation("4", f"{host.name} follows itself under {effect.term}, which is not durable")
-        reign = self.reigns.get(effect.term) if effect.term is not None else None
-        if reign is not None and reign.boot == host.boot and not reign.is_begun:
-            reign.is_begun = True
-            if reign.since < self.sight(host).stood_still_at:
+        context = self.reigns.get(effect.term) if effect.term is not None else None
+        if context is not None and context.boot == host.boot and not context.is_begun:
+            context.is_begun = True
+            if context.since < self.sight(host).stood_still_at:
                 raise Violation("9", f"{host.name} leads by a claim that is older than its standing still")
 
     # -- Workers -------------------------------------------------------------------------------------------------------
@@ -726,8 +735,8 @@ class Referee:
         if not process.survives:
             self.crashed[key] = None  # Its end is lost with its worker.
         # A limit counts for what has begun, and while its worker is here.
-        is_here = host.is_up and host.paused_since is None
-        has_limit = spec.timeout_s and process.outcome is not Outcome.SPAWN_FAILED and is_here
+        is_connected = host.is_up and host.paused_since is None
+        has_limit = spec.timeout_s and process.outcome is not Outcome.SPAWN_FAILED and is_connected
         due = max(process.since + spec.timeout_s, host.awake_since) + spec.grace_s + self.world.clock_error_s
         if has_limit and self.world.engine.now > due + 0.5:
             raise Violation("17", f"{key} has run for {self.world.engine.now - process.since:.1f} s at {host.name}")
@@ -801,7 +810,12 @@ class Referee:
                 raise Violation("5", f"{host.name} announces {short(change.id)}, and its row has no decision")
             told = self.told.get(change.id)
             is_less = told is not None and rank(told[0]) > rank(change.state)
-            if told is not None and is_less and covers(host.database.seen, told[1]) and change.id not in self.purged:
+            if (
+                told is not None
+                and is_less
+                and covers(host.database.version_vector, told[1])
+                and change.id not in self.purged
+            ):
                 before = TaskState(told[0]).name
                 raise Violation("5", f"{short(change.id)} was {before}, and {host.name} makes it {change.state.name}")
             if row.state == change.state:

@@ -16,32 +16,32 @@ from msgspec.structs import replace
 from taskd.core import effects as fx
 from taskd.core import events as ev
 from taskd.core import scheduler as scheduler_module
-from taskd.core.context import Reign
+from taskd.core.context import LeaderContext
 from taskd.core.deadlines import Deadlines
-from taskd.core.disk import metadata as named_module
+from taskd.core.disk import metadata as metadata_module
 from taskd.core.disk.nodes import KnownNodes
 from taskd.core.disk.outbox import Continue, Outbox
-from taskd.core.disk.recent_changes import Recent
+from taskd.core.disk.recent_changes import RecentChanges
 from taskd.core.election import leadership as leadership_module
-from taskd.core.election.candidate import Takeover
+from taskd.core.election.candidate import Candidate
 from taskd.core.election.election import Election
 from taskd.core.election.leadership import Leadership
-from taskd.core.election.quiesce import Pause
+from taskd.core.election.quiesce import Quiesce
 from taskd.core.leader import dependencies as dependencies_module
 from taskd.core.leader import leader as leader_module
 from taskd.core.leader import placement_rules as rules_module
-from taskd.core.leader import worker_registry as roster_module
-from taskd.core.leader.array_counts import Families, Family
+from taskd.core.leader import worker_registry as registry_module
+from taskd.core.leader.array_counts import ArrayCount, ArrayCounts
 from taskd.core.leader.arrays import Arrays
-from taskd.core.leader.at_most_once import Caution
+from taskd.core.leader.at_most_once import AtMostOnceGuard
 from taskd.core.leader.dependencies import Dependencies
 from taskd.core.leader.exclusion import Exclusions
 from taskd.core.leader.late_results import LateResults
 from taskd.core.leader.leader import Leader
-from taskd.core.leader.lifecycle import Ledger
+from taskd.core.leader.lifecycle import TaskLifecycle
 from taskd.core.leader.placement_rules import PlacementRules
-from taskd.core.leader.policy import Order
-from taskd.core.leader.reconcile import Adoption
+from taskd.core.leader.policy import SchedulingPolicy
+from taskd.core.leader.reconcile import Reconciler
 from taskd.core.leader.reservation import Reservation
 from taskd.core.leader.schedules import Schedules
 from taskd.core.replication import merge_rules as join_module
@@ -50,22 +50,22 @@ from taskd.core.replication import standby_tracker as standbys_module
 from taskd.core.replication.merger import Merger
 from taskd.core.replication.page_sender import _Stream
 from taskd.core.replication.standby import Stage, Standby
-from taskd.core.replication.standby_tracker import Standbys
+from taskd.core.replication.standby_tracker import StandbyTracker
 from taskd.core.scheduler import Scheduler
 from taskd.core.settings import SchedulerSettings
-from taskd.core.signing import Seal
-from taskd.core.tasks import scheduling_class as shape_module
+from taskd.core.signing import Signer
+from taskd.core.tasks import scheduling_class as class_module
 from taskd.core.tasks.access import refused_by
-from taskd.core.tasks.arrays import family_of, number_of
+from taskd.core.tasks.arrays import array_prefix_of, number_of
 from taskd.core.tasks.backlog import Backlog
-from taskd.core.tasks.class_queue import Line
+from taskd.core.tasks.class_queue import ClassQueue
 from taskd.core.tasks.ready_queue import ReadyQueue
 from taskd.core.tasks.schedule import ScheduledRun
-from taskd.core.tasks.scheduling_class import Shape
+from taskd.core.tasks.scheduling_class import SchedulingClass
 from taskd.core.tasks.spec import Attempt, Outcome, TaskState, decode_record, encode
 from taskd.core.tasks.task import Task
 from taskd.core.worker import worker as worker_module
-from taskd.core.worker.run_queue import Place, Room
+from taskd.core.worker.run_queue import Allocation, RunQueue
 from taskd.core.worker.worker import Worker
 from taskd.protocol import messages as msg
 from tests.sim import disk as disk_module
@@ -154,24 +154,24 @@ def accepts_before_the_commit(patch: Patch) -> None:
 @plant
 def trusts_an_old_look(patch: Patch) -> None:
     """A task that was accepted, ran and ended while the store was asked for it is accepted again."""
-    accept = Ledger.accept
+    accept = TaskLifecycle.accept
 
-    def careless(ledger: Ledger, new: ev.NewTask, now_s: float) -> bool:
+    def careless(lifecycle: TaskLifecycle, new: ev.NewTask, now_s: float) -> bool:
         blind = Patch()
-        blind.set(Recent, "is_outdated", lambda recent, task_id, row: False)
+        blind.set(RecentChanges, "is_outdated", lambda recent_changes, task_id, row: False)
         try:
-            return accept(ledger, new, now_s)
+            return accept(lifecycle, new, now_s)
         finally:
             blind.undo()
 
-    patch.set(Ledger, "accept", careless)
+    patch.set(TaskLifecycle, "accept", careless)
 
 
 @plant
 def forgets_changes_during_a_read(patch: Patch) -> None:
     """The same, because so many others have changed since the store was asked."""
-    patch.set(Recent, "begin_read", lambda recent: 0)
-    patch.set(Recent, "end_read", _nothing)
+    patch.set(RecentChanges, "begin_read", lambda recent_changes: 0)
+    patch.set(RecentChanges, "end_read", _nothing)
 
 
 @plant
@@ -246,7 +246,7 @@ def announces_before_the_commit(patch: Patch) -> None:
 @plant
 def waits_for_no_standby(patch: Patch) -> None:
     """Promises leave when the leader alone has what they promise, although a standby is in sync."""
-    patch.set(Standbys, "_check_copies", _nothing)
+    patch.set(StandbyTracker, "_check_copies", _nothing)
 
 
 @plant
@@ -318,7 +318,7 @@ def sees_with_the_first_page(patch: Patch) -> None:
 
     def hasty(standby: Standby, sender: int, page: msg.Page, now: float) -> None:
         if standby._is_of_leader(sender, page.term):
-            standby._outbox.see(page.seen)
+            standby._outbox.see(page.version_vector)
         take_page(standby, sender, page, now)
 
     patch.set(Standby, "page", hasty)
@@ -339,8 +339,12 @@ def leaves_out_the_last_row_of_a_page(patch: Patch) -> None:
 @plant
 def remembers_nothing_recent(patch: Patch) -> None:
     """Whoever lacks a little is told that it lacks nothing."""
-    beyond = Recent.beyond
-    patch.set(Recent, "beyond", lambda recent, theirs, ours: [] if beyond(recent, theirs, ours) is not None else None)
+    beyond = RecentChanges.beyond
+    patch.set(
+        RecentChanges,
+        "beyond",
+        lambda recent_changes, theirs, ours: [] if beyond(recent_changes, theirs, ours) is not None else None,
+    )
 
 
 @plant
@@ -362,7 +366,7 @@ def streams_no_purges(patch: Patch) -> None:
 
     def keeping(term: msg.Term, commit: fx.Commit, lsn: int) -> list[msg.Replicate]:
         return [
-            msg.Replicate(part.term, part.lsn, part.rows, part.nodes, (), part.seen, part.is_last)
+            msg.Replicate(part.term, part.lsn, part.rows, part.nodes, (), part.version_vector, part.is_last)
             for part in parts(term, commit, lsn)
         ]
 
@@ -374,11 +378,11 @@ def standby_purges_by_itself(patch: Patch) -> None:
     """A standby removes finished tasks without the leader's word."""
     replicate = Standby.replicate
 
-    def tidy(standby: Standby, sender: int, message: msg.Replicate, now: float) -> None:
+    def prune(standby: Standby, sender: int, message: msg.Replicate, now: float) -> None:
         replicate(standby, sender, message, now)
         standby._outbox.purge([row.id for row in message.rows if row.finished_s])
 
-    patch.set(Standby, "replicate", tidy)
+    patch.set(Standby, "replicate", prune)
 
 
 @plant
@@ -387,10 +391,10 @@ def purges_at_once(patch: Patch) -> None:
     ask = Leader._purge
 
     def hasty(leader: Leader, now: float) -> None:
-        reign, utc = leader.reign, leader.reign.utc
-        reign.utc = lambda now: utc(now) + reign.settings.finished_age_max_s
+        context, utc = leader.context, leader.context.utc
+        context.utc = lambda now: utc(now) + context.settings.finished_age_max_s
         ask(leader, now)
-        reign.utc = utc
+        context.utc = utc
 
     patch.set(Leader, "_purge", hasty)
 
@@ -418,7 +422,7 @@ def passes_on_no_purge_that_it_had_nothing_of(patch: Patch) -> None:
 @plant
 def keeps_purged_tasks_that_became_ready(patch: Patch) -> None:
     """A task that was purged elsewhere stays, and runs again, if it has become ready here since."""
-    patch.set(merger_module, "_was_purged", lambda row, theirs: theirs.covers(row.dot))
+    patch.set(merger_module, "_was_purged", lambda row, theirs: theirs.covers(row.commit_id))
 
 
 # -- Joining -----------------------------------------------------------------------------------------------------------
@@ -429,7 +433,7 @@ def the_newer_row_wins(patch: Patch) -> None:
     """Histories are overwritten instead of joined."""
 
     def overwrite(merger: Merger, row: msg.TaskRow, mine: msg.TaskRow | None, theirs: Any, now: float) -> None:
-        if mine is None or row.dot.rank() > mine.dot.rank():
+        if mine is None or row.commit_id.rank() > mine.commit_id.rank():
             merger._write(row, mine, now)
 
     patch.set(Merger, "_merge", overwrite)
@@ -459,8 +463,8 @@ def forgets_the_wish_to_cancel(patch: Patch) -> None:
     """The join drops it."""
     join = join_module.join
 
-    def forgetful(mine: msg.TaskRow, theirs: msg.TaskRow, dot: msg.Dot) -> msg.TaskRow:
-        joined = join(mine, theirs, dot)
+    def forgetful(mine: msg.TaskRow, theirs: msg.TaskRow, commit_id: msg.CommitId) -> msg.TaskRow:
+        joined = join(mine, theirs, commit_id)
         return replace(joined, record=encode(replace(decode_record(joined.record), cancel_wanted=False)))
 
     patch.set(merger_module, "join", forgetful)
@@ -471,8 +475,8 @@ def forgets_retries(patch: Patch) -> None:
     """The join takes one side's word for whether a task was retried."""
     join = join_module.join
 
-    def forgetful(mine: msg.TaskRow, theirs: msg.TaskRow, dot: msg.Dot) -> msg.TaskRow:
-        return replace(join(mine, theirs, dot), retried_as=min(mine.retried_as, theirs.retried_as))
+    def forgetful(mine: msg.TaskRow, theirs: msg.TaskRow, commit_id: msg.CommitId) -> msg.TaskRow:
+        return replace(join(mine, theirs, commit_id), retried_as=min(mine.retried_as, theirs.retried_as))
 
     patch.set(merger_module, "join", forgetful)
 
@@ -480,20 +484,20 @@ def forgets_retries(patch: Patch) -> None:
 @plant
 def keeps_the_old_dot_after_a_join(patch: Patch) -> None:
     """A joined row is not stamped anew, so that others take it for the row they have."""
-    join, adopt = join_module.join, Adoption.adopt
-    patch.set(merger_module, "join", lambda mine, theirs, dot: join(mine, theirs, mine.dot))
+    join, adopt = join_module.join, Reconciler.adopt
+    patch.set(merger_module, "join", lambda mine, theirs, commit_id: join(mine, theirs, mine.commit_id))
 
-    def quiet(adoption: Adoption, row: msg.TaskRow, mine: msg.TaskRow | None, now: float) -> None:
-        adopt(adoption, row, mine, now)
-        adoption._outbox._open.updated.pop(row.id, None)
+    def quiet(reconciler: Reconciler, row: msg.TaskRow, mine: msg.TaskRow | None, now: float) -> None:
+        adopt(reconciler, row, mine, now)
+        reconciler._outbox._open.updated.pop(row.id, None)
 
-    patch.set(Adoption, "adopt", quiet)
+    patch.set(Reconciler, "adopt", quiet)
 
 
 @plant
 def supersedes_without_a_word(patch: Patch) -> None:
     """A result that was told is replaced, and nobody is told of that."""
-    then = Outbox.then
+    then = Outbox.after_durable
     replaced: set[bytes] = set()
 
     def quiet(outbox: Outbox, effect: fx.Effect) -> None:
@@ -502,7 +506,7 @@ def supersedes_without_a_word(patch: Patch) -> None:
         else:
             then(outbox, effect)
 
-    patch.set(Outbox, "then", quiet)
+    patch.set(Outbox, "after_durable", quiet)
     next_commit = Outbox._next_commit
 
     def silent(outbox: Outbox) -> fx.Commit:
@@ -560,7 +564,7 @@ def claims_over_a_lower_id(patch: Patch) -> None:
 @plant
 def takes_over_without_asking(patch: Patch) -> None:
     """A claimer does not ask the live schedulers for what it lacks."""
-    patch.set(Takeover, "ask", _nothing)
+    patch.set(Candidate, "ask", _nothing)
 
 
 @plant
@@ -584,19 +588,19 @@ def does_not_step_down(patch: Patch) -> None:
 @plant
 def never_hands_over(patch: Patch) -> None:
     """The lowest id never leads again."""
-    patch.set(Standbys, "hand_over_to", lambda standbys, now: None)
+    patch.set(StandbyTracker, "hand_over_to", lambda standbys, now: None)
 
 
 @plant
 def drops_what_came_during_a_hand_over(patch: Patch) -> None:
     """What waits while a leader may not decide is forgotten."""
-    patch.set(Pause, "defer", _nothing)
+    patch.set(Quiesce, "defer", _nothing)
 
 
 @plant
 def hands_over_before_all_is_copied(patch: Patch) -> None:
     """The heir is told to lead while it lacks the last commits."""
-    patch.set(Standbys, "is_level", lambda standbys, node_id: True)
+    patch.set(StandbyTracker, "is_level", lambda standbys, node_id: True)
     patch.set(Outbox, "is_idle", property(lambda outbox: True))
 
 
@@ -606,27 +610,27 @@ def hands_over_before_all_is_copied(patch: Patch) -> None:
 @plant
 def mints_a_token_twice(patch: Patch) -> None:
     """All attempts of a reign have the same number of commit."""
-    begin = Ledger.begin
+    begin = TaskLifecycle.begin
 
-    def again(ledger: Ledger, task: Any, worker: int, now_s: float) -> msg.AttemptKey:
-        lsn, ledger._outbox.lsn = ledger._outbox.lsn, 1
-        key = begin(ledger, task, worker, now_s)
-        ledger._outbox.lsn = lsn
+    def again(lifecycle: TaskLifecycle, task: Any, worker: int, now_s: float) -> msg.AttemptKey:
+        lsn, lifecycle._outbox.lsn = lifecycle._outbox.lsn, 1
+        key = begin(lifecycle, task, worker, now_s)
+        lifecycle._outbox.lsn = lsn
         return key
 
-    patch.set(Ledger, "begin", again)
+    patch.set(TaskLifecycle, "begin", again)
 
 
 @plant
 def believes_attempts_without_a_seal(patch: Patch) -> None:
     """Whoever names an attempt is taken for the worker that it was given to."""
 
-    def current(ledger: Ledger, key: msg.AttemptKey) -> Task | None:
-        task = ledger.tasks.get(key.task_id)
+    def current(lifecycle: TaskLifecycle, key: msg.AttemptKey) -> Task | None:
+        task = lifecycle.tasks.get(key.task_id)
         return task if task is not None and task.key is not None and task.key.unsealed == key.unsealed else None
 
-    patch.set(Ledger, "current", current)
-    patch.set(Seal, "holds_attempt", lambda seal, key: True)
+    patch.set(TaskLifecycle, "current", current)
+    patch.set(Signer, "holds_attempt", lambda seal, key: True)
 
 
 @plant
@@ -635,7 +639,7 @@ def does_not_reconcile(patch: Patch) -> None:
     on_register = Leader.on_register
 
     def trusting(leader: Leader, sender: int, message: msg.Register, now: float) -> None:
-        worker = leader.roster.get(sender)
+        worker = leader.registry.get(sender)
         held = tuple(task.key for task in worker.assigned.values() if task.key) if worker is not None else ()
         message = msg.Register(message.offer, held, message.unacknowledged, message.term)
         on_register(leader, sender, message, now)
@@ -696,46 +700,46 @@ def throws_late_successes_away(patch: Patch) -> None:
 def cancels_while_it_runs(patch: Patch) -> None:
     """A task is called cancelled with an attempt still open."""
 
-    def hasty(ledger: Ledger, task: Any, now_s: float) -> None:
+    def hasty(lifecycle: TaskLifecycle, task: Any, now_s: float) -> None:
         if not task.record.cancel_wanted:
             task.record.cancel_wanted = True
             if task.key is not None:
-                ledger.holdings.move(task, TaskState.CANCELLING, now_s)
-            ledger.finish(task, TaskState.CANCELLED, now_s)
+                lifecycle.task_cache.move(task, TaskState.CANCELLING, now_s)
+            lifecycle.finish(task, TaskState.CANCELLED, now_s)
 
-    patch.set(Ledger, "cancel", hasty)
+    patch.set(TaskLifecycle, "cancel", hasty)
 
 
 @plant
 def runs_again_what_must_not(patch: Patch) -> None:
     """A lost task is queued again although on_lost is fail."""
-    lose = Ledger.lose
+    lose = TaskLifecycle.lose
 
-    def generous(ledger: Ledger, task: Any, reason: str, cause: str, now_s: float) -> None:
+    def generous(lifecycle: TaskLifecycle, task: Any, reason: str, cause: str, now_s: float) -> None:
         if task.spec.on_lost != "fail" or task.record.cancel_wanted:
-            return lose(ledger, task, reason, cause, now_s)
+            return lose(lifecycle, task, reason, cause, now_s)
         task.record.attempts[-1].ended_s = now_s
-        ledger._close(task, task.record.attempts[-1], Outcome.LOST)
-        return ledger._requeue(task, now_s)
+        lifecycle._close(task, task.record.attempts[-1], Outcome.LOST)
+        return lifecycle._requeue(task, now_s)
 
-    patch.set(Ledger, "lose", generous)
+    patch.set(TaskLifecycle, "lose", generous)
 
 
 @plant
 def runs_what_another_may_have_run(patch: Patch) -> None:
     """A scheduler that was down leads, and at once runs tasks again that must not run twice."""
-    patch.set(Caution, "_keep_back", _nothing)
+    patch.set(AtMostOnceGuard, "_keep_back", _nothing)
 
 
 @plant
 def begins_before_its_time(patch: Patch) -> None:
     """not_before is not looked at."""
-    accept = Ledger.accept
+    accept = TaskLifecycle.accept
 
-    def hasty(ledger: Ledger, new: ev.NewTask, now_s: float) -> bool:
-        return accept(ledger, new, max(now_s, new.spec.not_before_s))
+    def hasty(lifecycle: TaskLifecycle, new: ev.NewTask, now_s: float) -> bool:
+        return accept(lifecycle, new, max(now_s, new.spec.not_before_s))
 
-    patch.set(Ledger, "accept", hasty)
+    patch.set(TaskLifecycle, "accept", hasty)
 
 
 @plant
@@ -782,29 +786,29 @@ def leaves_the_time_limit_of_a_call_to_a_shim(patch: Patch) -> None:
 @plant
 def counts_held_tasks_as_free_room(patch: Patch) -> None:
     """What runs since before the worker's start takes no room."""
-    patch.set(Room, "resume", lambda room, spec: Place({}, 0))
+    patch.set(RunQueue, "resume", lambda room, spec: Allocation({}, 0))
 
 
 @plant
 def takes_stop_for_restart(patch: Patch) -> None:
     """A worker is stopped, and its tasks run on."""
-    on_stop_wanted = Worker.on_stop_wanted
+    on_stop_requested = Worker.on_stop_requested
 
-    def careless(worker: Worker, event: ev.StopWanted, now: float) -> None:
-        on_stop_wanted(worker, replace(event, keeps_tasks=True), now)
+    def careless(worker: Worker, event: ev.StopRequested, now: float) -> None:
+        on_stop_requested(worker, replace(event, keeps_tasks=True), now)
 
-    patch.set(Worker, "on_stop_wanted", careless)
+    patch.set(Worker, "on_stop_requested", careless)
 
 
 @plant
 def takes_restart_for_stop(patch: Patch) -> None:
     """A worker is restarted, and ends its tasks."""
-    on_stop_wanted = Worker.on_stop_wanted
+    on_stop_requested = Worker.on_stop_requested
 
-    def careless(worker: Worker, event: ev.StopWanted, now: float) -> None:
-        on_stop_wanted(worker, replace(event, keeps_tasks=False), now)
+    def careless(worker: Worker, event: ev.StopRequested, now: float) -> None:
+        on_stop_requested(worker, replace(event, keeps_tasks=False), now)
 
-    patch.set(Worker, "on_stop_wanted", careless)
+    patch.set(Worker, "on_stop_requested", careless)
 
 
 @plant
@@ -856,7 +860,7 @@ def waits_5_s_for_a_long_task_after_a_change_of_leaders(patch: Patch) -> None:
 def ends_without_counting(patch: Patch) -> None:
     """An array ends when its last entries have ended, though other numbers may never have got a row."""
 
-    def hasty(arrays: Arrays, family: Family, array: Task, _event: ev.EntriesRead, now: float) -> None:
+    def hasty(arrays: Arrays, family: ArrayCount, array: Task, _event: ev.EntriesRead, now: float) -> None:
         if not family.open:
             arrays._finish(family, array, now)
 
@@ -868,7 +872,7 @@ def begins_again_at_one(patch: Patch) -> None:
     """A new leader writes the entries of an array again, from the first one on."""
     found_last = Arrays._found_last
 
-    def forgetful(arrays: Arrays, family: Family, array: Task, event: ev.EntriesRead, now: float) -> None:
+    def forgetful(arrays: Arrays, family: ArrayCount, array: Task, event: ev.EntriesRead, now: float) -> None:
         found_last(arrays, family, array, ev.EntriesRead(event.call, event.counts, None), now)
 
     patch.set(Arrays, "_found_last", forgetful)
@@ -893,13 +897,13 @@ def purges_entries_of_open_arrays(patch: Patch) -> None:
 @plant
 def misses_ends_that_come_by_merge(patch: Patch) -> None:
     """An entry that ended at another leader counts as open, and its array stands still."""
-    leave = Families.leave
+    leave = ArrayCounts.leave
 
-    def forgetful(families: Families, task_id: bytes, state: TaskState) -> None:
-        leave(families, task_id, state)
-        families.stir(family_of(task_id)).open.add(number_of(task_id))
+    def forgetful(array_counts: ArrayCounts, task_id: bytes, state: TaskState) -> None:
+        leave(array_counts, task_id, state)
+        array_counts.mark_dirty(array_prefix_of(task_id)).open.add(number_of(task_id))
 
-    patch.set(Families, "leave", forgetful)
+    patch.set(ArrayCounts, "leave", forgetful)
 
 
 @plant
@@ -907,7 +911,7 @@ def fills_the_window_after_cancel(patch: Patch) -> None:
     """An array that was cancelled gets more entries."""
     end_early = Arrays._end_early
 
-    def busy(arrays: Arrays, family: Family, array: Task, now: float) -> None:
+    def busy(arrays: Arrays, family: ArrayCount, array: Task, now: float) -> None:
         end_early(arrays, family, array, now)
         if family.array is not None and family.numbers is not None and (number := family.next()) is not None:
             family.take(number)
@@ -971,21 +975,21 @@ def forgets_rows_that_came_alone(patch: Patch) -> None:
 def loses_the_page_after_a_late_one(patch: Patch) -> None:
     """A page of waiting tasks that comes late takes the next one, which is still being read, for its own."""
 
-    arrived = Line.arrived
+    arrived = ClassQueue.arrived
 
-    def careless(line: Line, page: list[bytes], tasks: list[Any]) -> list[Any]:
-        came = arrived(line, page, tasks)
-        line._coming.clear()
+    def careless(class_queue: ClassQueue, page: list[bytes], tasks: list[Any]) -> list[Any]:
+        came = arrived(class_queue, page, tasks)
+        class_queue._coming.clear()
         return came
 
-    patch.set(Line, "arrived", careless)
+    patch.set(ClassQueue, "arrived", careless)
 
 
 @plant
 def takes_a_drained_scheduler_for_a_worker(patch: Patch) -> None:
     """Of a node of both roles that is away, draining the worker forgets that it is a scheduler."""
 
-    def careless(nodes: KnownNodes, row: msg.NodeRow, *, is_here: bool) -> None:
+    def careless(nodes: KnownNodes, row: msg.NodeRow, *, is_connected: bool) -> None:
         nodes.write(row)
 
     patch.set(KnownNodes, "write_worker", careless)
@@ -1027,7 +1031,7 @@ def looks_around_no_more_when_it_hands_over(patch: Patch) -> None:
     on_stalled = Leadership.on_stalled
 
     def careless(leadership: Leadership, event: ev.Stalled, now: float) -> None:
-        if not leadership.pause:
+        if not leadership.quiesce:
             on_stalled(leadership, event, now)
 
     patch.set(Leadership, "on_stalled", careless)
@@ -1039,7 +1043,7 @@ def passes_over_tasks_that_left_the_memory_again(patch: Patch) -> None:
     have = Leader.have
 
     def careless(leader: Leader, ids: list[bytes], then: Any, now: float) -> None:
-        have(leader, [task_id for task_id in ids if task_id not in leader.ledger.tasks], then, now)
+        have(leader, [task_id for task_id in ids if task_id not in leader.lifecycle.tasks], then, now)
 
     patch.set(Leader, "have", careless)
 
@@ -1059,24 +1063,26 @@ def answers_no_call_about_tasks_that_were_being_read(patch: Patch) -> None:
 @plant
 def compares_with_what_it_did_not_read(patch: Patch) -> None:
     """A row is given while its task is in memory, and compared when it is on the disk alone: taken for purged."""
-    read_rows = Reign.read_rows
+    read_rows = LeaderContext.read_rows
 
-    def careless(reign: Reign, ids: Iterable[bytes], then: Any, now: float, but: Container[bytes] = ()) -> None:
-        read_rows(reign, [task_id for task_id in ids if task_id not in but], then, now, but)
+    def careless(
+        context: LeaderContext, ids: Iterable[bytes], then: Any, now: float, but: Container[bytes] = ()
+    ) -> None:
+        read_rows(context, [task_id for task_id in ids if task_id not in but], then, now, but)
 
-    patch.set(Reign, "read_rows", careless)
+    patch.set(LeaderContext, "read_rows", careless)
 
 
 @plant
 def forgets_where_tasks_came_in(patch: Patch) -> None:
     """Placement gives a task from a node with only the worker key to a worker that holds the scheduler key."""
-    patch.set(shape_module, "kinds_of", lambda *_: 0)
+    patch.set(class_module, "kinds_of", lambda *_: 0)
 
 
 @plant
 def believes_a_worker_key_about_users(patch: Patch) -> None:
     """A worker that runs tasks as their submitters gets one whose submitter is only the word of another worker."""
-    patch.set(roster_module, "refused_by", lambda labels, **_: refused_by(labels, trusts_workers=True))
+    patch.set(registry_module, "refused_by", lambda labels, **_: refused_by(labels, trusts_workers=True))
 
 
 # -- Who goes next -----------------------------------------------------------------------------------------------------
@@ -1089,22 +1095,24 @@ def counts_from_zero(patch: Patch) -> None:
 
     def careless(leader: Leader, backlog: Backlog, now: float) -> None:
         load(leader, backlog, now)
-        leader.order.in_use.clear()
+        leader.policy.in_use.clear()
 
-    count = Order.count
+    count = SchedulingPolicy.count
 
-    def forgiving(order: Order, shape: Shape, sign: int) -> None:
-        count(order, shape, sign)
+    def forgiving(order: SchedulingPolicy, scheduling_class: SchedulingClass, sign: int) -> None:
+        count(order, scheduling_class, sign)
         order._in_use = Counter({cap: number for cap, number in order.in_use.items() if number > 0})
 
     patch.set(Leader, "load", careless)
-    patch.set(Order, "count", forgiving)
+    patch.set(SchedulingPolicy, "count", forgiving)
 
 
 @plant
 def prefetches_limited_tasks(patch: Patch) -> None:
     """Tasks that count for a limit wait at workers."""
-    patch.set(Order, "is_capped", lambda order, shape: order.stopped_by(shape) is not None)
+    patch.set(
+        SchedulingPolicy, "is_capped", lambda order, scheduling_class: order.stopped_by(scheduling_class) is not None
+    )
 
 
 @plant
@@ -1116,35 +1124,35 @@ def forgets_parked_shapes(patch: Patch) -> None:
 @plant
 def hands_out_while_paused(patch: Patch) -> None:
     """A queue is paused, and its tasks begin."""
-    load = Order.load
+    load = SchedulingPolicy.load
 
-    def careless(order: Order, rows: Iterable[msg.NamedRow]) -> None:
+    def careless(order: SchedulingPolicy, rows: Iterable[msg.MetadataRow]) -> None:
         load(order, rows)
         order.queues = {name: replace(settings, paused=False) for name, settings in order.queues.items()}
 
-    patch.set(Order, "load", careless)
+    patch.set(SchedulingPolicy, "load", careless)
 
 
 @plant
 def older_setting_wins(patch: Patch) -> None:
     """Of two settings of a queue the one of the older commit is kept."""
-    wins = named_module._wins
+    wins = metadata_module._wins
 
-    def backwards(row: msg.NamedRow, other: msg.NamedRow) -> bool:
-        return wins(row, other) if row.kind == "mark" else row.dot.rank() < other.dot.rank()
+    def backwards(row: msg.MetadataRow, other: msg.MetadataRow) -> bool:
+        return wins(row, other) if row.kind == "mark" else row.commit_id.rank() < other.commit_id.rank()
 
-    patch.set(named_module, "_wins", backwards)
+    patch.set(metadata_module, "_wins", backwards)
 
 
 @plant
 def smaller_mark_wins(patch: Patch) -> None:
     """Of two marks of a schedule the one that is behind is kept."""
-    wins = named_module._wins
+    wins = metadata_module._wins
 
-    def backwards(row: msg.NamedRow, other: msg.NamedRow) -> bool:
+    def backwards(row: msg.MetadataRow, other: msg.MetadataRow) -> bool:
         return row.number < other.number if row.kind == "mark" else wins(row, other)
 
-    patch.set(named_module, "_wins", backwards)
+    patch.set(metadata_module, "_wins", backwards)
 
 
 @plant
@@ -1153,7 +1161,7 @@ def moves_the_mark_later(patch: Patch) -> None:
     started = Schedules.started
 
     def late(schedules: Schedules, run: ScheduledRun, now: float) -> None:
-        schedules._reign.after_commit(lambda now: started(schedules, run, now))
+        schedules._context.after_commit(lambda now: started(schedules, run, now))
 
     patch.set(Schedules, "started", late)
 
@@ -1173,17 +1181,17 @@ def makes_ids_from_the_time_alone(patch: Patch) -> None:
 @plant
 def takes_up_an_attempt_that_was_given_up(patch: Patch) -> None:
     """A worker comes with an attempt that a join has closed, and has it recorded a second time."""
-    sort_out = Adoption.sort_out
+    sort_out = Reconciler.sort_out
 
-    def careless(adoption: Adoption, *arguments: Any) -> list[msg.AttemptKey]:
+    def careless(reconciler: Reconciler, *arguments: Any) -> list[msg.AttemptKey]:
         blind = Patch()
         blind.set(Task, "attempt", _nothing)
         try:
-            return sort_out(adoption, *arguments)
+            return sort_out(reconciler, *arguments)
         finally:
             blind.undo()
 
-    patch.set(Adoption, "sort_out", careless)
+    patch.set(Reconciler, "sort_out", careless)
 
 
 # -- Placement ---------------------------------------------------------------------------------------------------------

@@ -40,7 +40,7 @@ class Placement:
     def __init__(self, world: World) -> None:
         self.world = world
         self.random = Random(world.seed ^ 0x91ACE)
-        self.is_here = False
+        self.is_connected = False
         self.broken: set[int] = set()  # the node ids of workers on which no program starts
 
     @property
@@ -51,7 +51,7 @@ class Placement:
 
     def draw(self, length_s: float) -> None:
         """Let them be in this world."""
-        self.is_here = True
+        self.is_connected = True
         for _ in range(self.random.choice((0, 1, 2))):
             self.world.engine.at(self.random.uniform(0.0, length_s), self._break_one)
 
@@ -63,7 +63,7 @@ class Placement:
 
     def dress(self, spec: TaskSpec) -> TaskSpec:
         """A task that may need much memory, and may claim that an earlier task has submitted it."""
-        if not self.is_here:
+        if not self.is_connected:
             return spec
         memory = self.random.choice((0, MEMORY // 3, MEMORY))
         earlier = self.world.clients.ids[-5:]

@@ -86,7 +86,7 @@ def play_out(world: World, misfortune: Callable[[], None]) -> Result:
 def _heal_and_judge(world: World) -> None:
     world.heal()
     _finish_all(world, RESUMED_S)
-    if world.placement.is_here:
+    if world.placement.is_connected:
         world.placement.judge()
         _finish_all(world, 0.0)
     check_end(world)

@@ -14,9 +14,9 @@ import msgspec
 from taskd.core import effects as fx
 from taskd.core import events as ev
 from taskd.core.leader import schedules as schedules_module
-from taskd.core.tasks.schedule import Schedule, ScheduledRun, decode_schedule, mark_name
+from taskd.core.tasks.schedule import Schedule, ScheduledRun, decode_schedule, watermark_name
 from taskd.core.tasks.spec import TaskSpec, encode
-from taskd.protocol.messages import Dot
+from taskd.protocol.messages import CommitId
 from tests.sim.rows import is_final, record_of
 from tests.sim.violation import Violation
 from tests.sim.work import Plan
@@ -69,14 +69,14 @@ class Timetable:
             for delay_s in (0.0, 12.0, 25.0):
                 self.world.engine.after(delay_s, self.want, name, None)
 
-    def event(self, call: int, wish: Wish, host: Host) -> ev.NamedWanted:
+    def event(self, call: int, wish: Wish, host: Host) -> ev.MetadataChangeRequested:
         """What the API makes of a wish."""
         assert wish.schedule is not None
         name, options = wish.schedule
         value = b""
         if options is not None:
             value = msgspec.json.encode(Schedule(int(host.utc()), msgspec.Raw(b"{}"), **options))
-        return ev.NamedWanted(call, "schedule", OWNER, name, value)
+        return ev.MetadataChangeRequested(call, "schedule", OWNER, name, value)
 
     # -- The API -------------------------------------------------------------------------------------------------------
 
@@ -86,10 +86,10 @@ class Timetable:
 
     def _submit(self, host: Host, run: ScheduledRun) -> None:
         assert host.node.scheduler is not None
-        row = host.node.scheduler.named.get("schedule", run.owner, run.name)
-        if row is None or row.dot != run.dot:
+        row = host.node.scheduler.metadata.get("schedule", run.owner, run.name)
+        if row is None or row.commit_id != run.commit_id:
             return
-        mark, schedule, rows = mark_name("dealt", run), decode_schedule(row.value), host.database.rows
+        mark, schedule, rows = watermark_name("dealt", run), decode_schedule(row.value), host.database.rows
         self._schedules[mark] = schedule
         last = rows.get(self.task_id(run.name, run.last_s))
         chance = self.random.random()
@@ -111,12 +111,12 @@ class Timetable:
 
     # -- The judge -----------------------------------------------------------------------------------------------------
 
-    def judge(self, host: Host, commit: fx.Commit, dot: Dot) -> None:
+    def judge(self, host: Host, commit: fx.Commit, commit_id: CommitId) -> None:
         """A leader writes runs, or leaves some out."""
-        marks = {row.name: row.number for row in commit.named if row.kind == "mark" and row.dot == dot}
+        marks = {row.name: row.number for row in commit.metadata if row.kind == "mark" and row.commit_id == commit_id}
         written = []
         for row in commit.inserted:
-            if row.id in self._runs and record_of(row.record).accepted == dot:
+            if row.id in self._runs and record_of(row.record).accepted == commit_id:
                 mark, at_s = self._runs[row.id]
                 written.append((mark, at_s))
                 name = mark.split()[-1]
@@ -131,7 +131,7 @@ class Timetable:
 
     def _check_gaps(self, host: Host, mark: str, until_s: float) -> None:
         """Each moment up to a mark has run or was left out. If one was missed, only the last one counts."""
-        schedule, known = self._schedules[mark], host.database.named.get(("mark", OWNER, mark))
+        schedule, known = self._schedules[mark], host.database.metadata.get(("mark", OWNER, mark))
         name, is_missed = mark.rsplit(maxsplit=1)[-1], False
         at_s = schedule.since_s + schedule.every_s
         while at_s <= until_s:

@@ -83,8 +83,8 @@ def wait_for_copies(world: World, leader: Host, *standbys: Host) -> None:
     ids = [standby.node_id for standby in standbys]
 
     def are_in_sync() -> bool:
-        reign = leader.node.scheduler.leader if leader.node.scheduler is not None else None
-        return reign is not None and all(node_id in reign.standbys.in_sync for node_id in ids)
+        context = leader.node.scheduler.leader if leader.node.scheduler is not None else None
+        return context is not None and all(node_id in context.standbys.in_sync for node_id in ids)
 
     until(world, are_in_sync, f"{leader.name} leads, with {len(ids)} standbys in sync")
 
@@ -155,10 +155,10 @@ def wait_for_attempts(world: World, host: Host, task_id: bytes, count: int) -> N
 
 def is_in_memory(host: Host, task_id: bytes) -> bool:
     """Whether a leader has a task in memory, and not on the disk alone."""
-    return host.node.scheduler is not None and task_id in host.node.scheduler.holdings.tasks
+    return host.node.scheduler is not None and task_id in host.node.scheduler.task_cache.tasks
 
 
-def readings(host: Host) -> list[fx.ReadRows]:
+def store_reader(host: Host) -> list[fx.ReadRows]:
     """Readings of tasks by their ids, in the order in which they are asked for from now on."""
     asked: list[fx.ReadRows] = []
     host.watch(fx.ReadRows, asked.append)

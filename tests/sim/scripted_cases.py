@@ -27,8 +27,8 @@ from tests.sim.script import (
     lead_and_follow,
     mend,
     new_tasks,
-    readings,
     settings,
+    store_reader,
     submit,
     submit_array,
     until,
@@ -276,7 +276,7 @@ def purges_on_one_side_alone(world: World) -> None:
     mend(world, s1, s2)
     purge = s1.database.last_purge
     assert purge is not None
-    until(world, lambda: covers(s2.database.seen, purge), "the leader sees the purge")
+    until(world, lambda: covers(s2.database.version_vector, purge), "the leader sees the purge")
     s2.kill()
     wait_for_lead(world, s1)
 
@@ -301,7 +301,7 @@ def passes_on_no_purge_that_it_had_nothing_of(world: World) -> None:
     mend(world, s1, s2)
     purge = s2.database.last_purge
     assert purge is not None
-    until(world, lambda: covers(s1.database.seen, purge), "the other leader sees the purge")
+    until(world, lambda: covers(s1.database.version_vector, purge), "the other leader sees the purge")
 
 
 @coincidence("2")
@@ -360,7 +360,7 @@ def compares_with_what_it_did_not_read(world: World) -> None:
     until(world, lambda: is_in_memory(s2, one) and not is_in_memory(s2, other), "one task is on the disk alone")
     wish = world.clients.cancel(ids, host=s1)
     until(world, lambda: wish.is_done, "both are cancelled on the other side")
-    read = readings(s2)
+    read = store_reader(s2)
     s2.read_s = 1.0
     mend(world, s1, s2)
     until(world, lambda: any(effect.ids == [other] for effect in read), "the leader compares what it was given")
@@ -383,7 +383,7 @@ def loses_the_page_after_a_late_one(world: World) -> None:
     submit(world, [s1], [Plan((5.0,))] * 6)
     until(world, lambda: world.referee.begun, "the first task begins")
     wait(world, 1.0)
-    read = readings(s1)
+    read = store_reader(s1)
     s1.read_s = 1.0
     until(world, lambda: len(read) == 1, "a page is read")
     s1.read_s = 0.0
@@ -407,7 +407,7 @@ def passes_over_tasks_that_left_the_memory_again(world: World) -> None:
     rest = submit(world, [s1], [Plan()] * 2, after=[long])
     until(world, lambda: not any(is_in_memory(s1, it) for it in (one, *rest)), "all of them are on the disk alone")
     (other,) = submit(world, [s1], [Plan()], after=[short])
-    read = readings(s1)
+    read = store_reader(s1)
     s1.read_s = 1.0
     until(world, lambda: any(effect.ids == [one] for effect in read), "one is read")
     s1.read_s = 0.0
@@ -456,7 +456,7 @@ def answers_no_call_about_tasks_that_were_being_read(world: World) -> None:
     wait_for_lead(world, s2)
     until(world, lambda: not all(is_in_memory(s1, task_id) for task_id in ids), "some are on the disk alone")
     cold = next(task_id for task_id in ids if not is_in_memory(s1, task_id))
-    read = readings(s1)
+    read = store_reader(s1)
     s1.read_s = 20.0
     world.clients.cancel([cold], host=s1)
     until(world, lambda: any(cold in effect.ids for effect in read), "the task is read")
@@ -826,7 +826,7 @@ def takes_pages_of_who_is_gone(world: World) -> None:
     for host in (s1, s2, worker):
         host.kill()
     mend(world, s1, s2)
-    read = readings(s1)
+    read = store_reader(s1)
     s1.read_s = 1.0
     s1.start()
     wait(world, 0.3)  # It is the first to have looked around.

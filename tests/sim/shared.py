@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from taskd.core import effects as fx
 from taskd.core import events as ev
-from taskd.protocol.messages import Dot, Term
+from taskd.protocol.messages import CommitId, Term
 from tests.sim.disk import Database
 
 if TYPE_CHECKING:
@@ -26,26 +26,30 @@ class SharedDatabase(Database):
         self.signs = 0
         self.lost: list[Database] = []  # as it was before it went back, until its leader has written that again
 
-    def fence(self, dot: Dot) -> Term | None:
+    def fence(self, commit_id: CommitId) -> Term | None:
         """Who leads instead, if this commit must not be written."""
-        if self.term is None or self.term == dot.term or (dot.lsn == 1 and dot.term.rank() > self.term.rank()):
+        if (
+            self.term is None
+            or self.term == commit_id.term
+            or (commit_id.lsn == 1 and commit_id.term.rank() > self.term.rank())
+        ):
             return None
         return self.term
 
-    def has(self, dot: Dot) -> bool:
+    def has(self, commit_id: CommitId) -> bool:
         """Whether this commit came before."""
-        return self.seen.get(dot.term, 0) >= dot.lsn
+        return self.version_vector.get(commit_id.term, 0) >= commit_id.lsn
 
     def write(self, commit: fx.Commit) -> None:
         """Write a commit that is not fenced."""
-        assert commit.dot is not None
+        assert commit.commit_id is not None
         super().write(commit)
-        self.term = commit.dot.term
+        self.term = commit.commit_id.term
 
     def go_back(self, before: Database) -> None:
         """Another server has taken over that lacks the last commits."""
         self.lost.append(self.copy())
-        for name in ("term", "rows", "nodes", "named", "seen", "last_purge"):
+        for name in ("term", "rows", "nodes", "metadata", "version_vector", "last_purge"):
             setattr(self, name, getattr(before, name))
 
     def resend(self, host: Host) -> None:
@@ -53,9 +57,9 @@ class SharedDatabase(Database):
         it are lost too, its reign ends, so that the next one reads what there is."""
         vacant = None
         for commit in host.written:
-            if commit.dot is not None and self.fence(commit.dot) is None and not self.has(commit.dot):
-                if commit.dot.lsn == 1 and self.seen != host.follows:
-                    vacant = Term(commit.dot.term.epoch + 1, host.node_id, 0)
+            if commit.commit_id is not None and self.fence(commit.commit_id) is None and not self.has(commit.commit_id):
+                if commit.commit_id.lsn == 1 and self.version_vector != host.follows:
+                    vacant = Term(commit.commit_id.term.epoch + 1, host.node_id, 0)
                 self.write(commit)
                 if vacant is None:
                     self.lost.clear()
@@ -65,14 +69,14 @@ class SharedDatabase(Database):
         """Show that a leader lives, and see who leads, twice a second."""
         sign = before
         if self.is_away:
-            host.tell(ev.Reigns(None))
+            host.tell(ev.LeaderSeen(None))
         else:
             is_own = host.leader == host.node_id and host.term == self.term
             self.signs += is_own
             if is_own:
                 self.resend(host)
                 is_own = host.term == self.term
-            sign = (self.term, self.signs, self.seen.get(self.term, 0) if self.term is not None else 0)
+            sign = (self.term, self.signs, self.version_vector.get(self.term, 0) if self.term is not None else 0)
             if self.term is not None and before != sign and not is_own:
-                host.tell(ev.Reigns(self.term))
+                host.tell(ev.LeaderSeen(self.term))
         host.world.engine.after(LOOK_S, host.hear_as, host.boot, self.look, host, sign)

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING
 
 from taskd.core import effects as fx
 from taskd.core.leader import arrays as arrays_module
-from taskd.core.tasks.arrays import entry_id, family_of, is_array, is_entry, number_of, numbers_from
+from taskd.core.tasks.arrays import array_prefix_of, entry_id, is_array, is_entry, number_of, numbers_from
 from taskd.core.tasks.spec import ArraySpec, Condition, TaskState
-from taskd.protocol.messages import Dot, TaskRow
+from taskd.protocol.messages import CommitId, TaskRow
 from tests.sim.rows import is_final, record_of, spec_of
 from tests.sim.trace_format import short
 from tests.sim.violation import Violation
@@ -58,7 +58,7 @@ class SweepRules:
         self._released: dict[bytes, None] = {}  # tasks whose conditions held when some leader let them go on
         self._missed: dict[tuple[bytes, bytes], None] = {}  # tasks, and what was gone already when they named it
 
-    def judge(self, host: Host, commit: fx.Commit, dot: Dot) -> None:
+    def judge(self, host: Host, commit: fx.Commit, commit_id: CommitId) -> None:
         """A leader wants this written."""
         written = {row.id: row for row in (*commit.inserted, *commit.updated)}
         rows = host.database.rows
@@ -68,10 +68,10 @@ class SweepRules:
 
         for row in written.values():
             if conditions_of(row):
-                self._check_conditions(host, row, find, dot)
-            if is_array(row.id) and is_final(row) and record_of(row.record).decided == dot:
+                self._check_conditions(host, row, find, commit_id)
+            if is_array(row.id) and is_final(row) and record_of(row.record).decided == commit_id:
                 self._check_end(host, row, find)
-        self._check_new_entries(host, commit.inserted, find, dot)
+        self._check_new_entries(host, commit.inserted, find, commit_id)
         if commit.purged:
             # A task that comes while others are being purged may name one of those: it finds that gone.
             known = {task_id: written.get(task_id, row) for task_id, row in rows.items()}
@@ -79,7 +79,7 @@ class SweepRules:
 
     # -- Conditions --------------------------------------------------------------------------------------------------
 
-    def _check_conditions(self, host: Host, row: TaskRow, find: Find, dot: Dot) -> None:
+    def _check_conditions(self, host: Host, row: TaskRow, find: Find, commit_id: CommitId) -> None:
         """What one leader has let go on may go on at others."""
         old = host.database.rows.get(row.id)
         conditions = conditions_of(row)
@@ -88,7 +88,7 @@ class SweepRules:
                 self._missed.update(((row.id, it.id), None) for it in conditions if self._is_gone(host, it, find))
             return
         record = record_of(row.record)
-        was_judged = row.id in self._released or (is_final(row) and record.decided != dot)
+        was_judged = row.id in self._released or (is_final(row) and record.decided != commit_id)
         if was_judged or (old is not None and old.state != TaskState.WAITING):
             return
         gone = {it for it in conditions if (row.id, it.id) in self._missed or self._is_gone(host, it, find)}
@@ -121,7 +121,7 @@ class SweepRules:
 
     # -- Entries -----------------------------------------------------------------------------------------------------
 
-    def _check_new_entries(self, host: Host, inserted: Iterable[TaskRow], find: Find, dot: Dot) -> None:
+    def _check_new_entries(self, host: Host, inserted: Iterable[TaskRow], find: Find, commit_id: CommitId) -> None:
         """New are those that this leader writes by itself: not because a worker or another leader has them, or because
         a client wants them cancelled."""
         entries = [row for row in inserted if is_entry(row.id)]
@@ -129,14 +129,14 @@ class SweepRules:
             return
         brought = {key.task_id for key in self._referee.minted}
         unwanted = self._referee.world.clients.unwanted
-        families: dict[bytes, list[TaskRow]] = {}
+        array_counts: dict[bytes, list[TaskRow]] = {}
         for row in entries:
             if row.id in host.database.rows:
                 raise Violation("14", f"{host.name} writes {short(row.id)} again")
-            is_own = record_of(row.record).accepted == dot and row.id not in brought and row.id not in unwanted
+            is_own = record_of(row.record).accepted == commit_id and row.id not in brought and row.id not in unwanted
             if is_own and not is_final(row):
-                families.setdefault(family_of(row.id), []).append(row)
-        for family, new in families.items():
+                array_counts.setdefault(array_prefix_of(row.id), []).append(row)
+        for family, new in array_counts.items():
             self._check_window(host, family, new, find)
 
     def _check_window(self, host: Host, family: bytes, new: list[TaskRow], find: Find) -> None:
@@ -156,7 +156,7 @@ class SweepRules:
         most = spec.at_once or arrays_module.WINDOW
         count = len(new)
         for task_id in host.database.rows:
-            if is_entry(task_id) and family_of(task_id) == family:
+            if is_entry(task_id) and array_prefix_of(task_id) == family:
                 entry = find(task_id)
                 count += entry is not None and not is_final(entry)
         if count > most:
@@ -185,13 +185,13 @@ class SweepRules:
 
     def _check_purged(self, host: Host, rows: Mapping[bytes, TaskRow], purged: Iterable[bytes]) -> None:
         """What an unfinished task names stays, and so do the entries of an array."""
-        open_arrays = {family_of(row.id) for row in rows.values() if is_array(row.id) and not is_final(row)}
+        open_arrays = {array_prefix_of(row.id) for row in rows.values() if is_array(row.id) and not is_final(row)}
         needed = {it.id for row in rows.values() if not is_final(row) for it in conditions_of(row)}
-        needed |= {family_of(task_id) for task_id in needed if is_array(task_id)}
+        needed |= {array_prefix_of(task_id) for task_id in needed if is_array(task_id)}
         for task_id in purged:
             if task_id in self._referee.purged:
                 continue  # It follows another leader.
-            family = family_of(task_id) if is_entry(task_id) else b""
+            family = array_prefix_of(task_id) if is_entry(task_id) else b""
             if family in open_arrays:
                 raise Violation("8", f"{host.name} purges {short(task_id)}, and its array is open")
             if task_id in needed or family in needed:
@@ -200,5 +200,5 @@ class SweepRules:
 
 def find_array(rows: Iterable[TaskRow], entry: bytes) -> TaskRow | None:
     """The array of an entry."""
-    family = family_of(entry)
-    return next((row for row in rows if is_array(row.id) and family_of(row.id) == family), None)
+    family = array_prefix_of(entry)
+    return next((row for row in rows if is_array(row.id) and array_prefix_of(row.id) == family), None)

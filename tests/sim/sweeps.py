@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from taskd.core import events as ev
-from taskd.core.tasks.arrays import array_id, entry_id, family_of, is_array, is_entry, numbers_from
+from taskd.core.tasks.arrays import array_id, array_prefix_of, entry_id, is_array, is_entry, numbers_from
 from taskd.core.tasks.spec import ArraySpec, Condition, TaskSpec, encode
 
 if TYPE_CHECKING:
@@ -29,13 +29,13 @@ def submit_linked(world: World, patience_s: float) -> None:
     """Submit a few tasks that name each other and older ones."""
     random, clients = world.engine.random, world.clients
     tasks: list[ev.NewTask] = []
-    named: list[bytes] = []
+    metadata: list[bytes] = []
     for _ in range(random.choice((1, 1, 2, 5))):
-        spec = replace(clients.draw_spec(), after=_draw_conditions(world, named))
+        spec = replace(clients.draw_spec(), after=_draw_conditions(world, metadata))
         if random.random() < 0.5:
             new = ev.NewTask(world.new_id(), spec, encode(spec))
             world.plans[new.id] = clients.draw_plan()
-            named.append(new.id)
+            metadata.append(new.id)
         else:
             array = _draw_array(world)
             ended = clients.find_ended(is_array=True) if random.random() < 0.2 else None
@@ -45,10 +45,10 @@ def submit_linked(world: World, patience_s: float) -> None:
             scale = 4 / (4 + len(numbers))  # A long array of long tasks would only take time.
             for number in numbers:
                 world.plans[entry_id(new.id, number)] = clients.draw_plan(scale)
-            named += [new.id, *(entry_id(new.id, random.choice(numbers)) for _ in range(NAMED_ENTRIES))]
+            metadata += [new.id, *(entry_id(new.id, random.choice(numbers)) for _ in range(NAMED_ENTRIES))]
         tasks.append(new)
     clients.submit_as(tasks, patience_s=patience_s)
-    clients.ids += [task_id for task_id in named if is_entry(task_id)]
+    clients.ids += [task_id for task_id in metadata if is_entry(task_id)]
 
 
 def new_array(world: World, spec: TaskSpec, array: ArraySpec) -> ev.NewTask:
@@ -78,8 +78,10 @@ def _draw_conditions(world: World, earlier: list[bytes]) -> tuple[Condition, ...
     """On earlier tasks of the list, on older ones that were accepted, and now and then on one that nobody knows."""
     random = world.engine.random
     accepted = world.referee.accepted
-    families = {family_of(task_id) for task_id in accepted if is_array(task_id)}
-    older = [it for it in world.clients.ids[-20:] if it in accepted or (is_entry(it) and family_of(it) in families)]
+    array_counts = {array_prefix_of(task_id) for task_id in accepted if is_array(task_id)}
+    older = [
+        it for it in world.clients.ids[-20:] if it in accepted or (is_entry(it) and array_prefix_of(it) in array_counts)
+    ]
     conditions: dict[bytes, Condition] = {}
     for _ in range(random.choice((0, 1, 1, 2, 3))):
         kind = random.random()

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from taskd.core import effects as fx
 from taskd.core.leader.policy import NORMAL, QueueSettings
 from taskd.core.tasks.spec import TaskSpec
-from taskd.protocol.messages import Dot, TaskRow
+from taskd.protocol.messages import CommitId, TaskRow
 from tests.sim.rows import record_of, spec_of, token_of
 from tests.sim.trace_format import short
 from tests.sim.violation import Violation
@@ -34,28 +34,30 @@ class Neighbours:
     def __init__(self, world: World) -> None:
         self.world = world
         self.random = Random(world.seed ^ 0x0DDE2)
-        self.is_here = False
+        self.is_connected = False
         self.lost_a_disk = False  # Then settings may be gone.
-        self._promised: dict[str, Dot] = {}  # by queue: which commit has the newest settings that were acknowledged
+        self._promised: dict[
+            str, CommitId
+        ] = {}  # by queue: which commit has the newest settings that were acknowledged
 
     # -- People --------------------------------------------------------------------------------------------------------
 
     def draw(self, length_s: float) -> None:
         """Let them be in this world."""
-        self.is_here = True
+        self.is_connected = True
         for _ in range(self.random.choice((0, 1, 4, 8))):
             queue, settings = self.random.choice(QUEUES), self.random.choice(SETTINGS)
             self.world.engine.at(self.random.uniform(0.5, length_s), self.world.clients.set_queue, queue, settings)
 
     def end(self) -> None:
         """Let tasks of all queues begin. An older wish may still be on its way."""
-        for queue in QUEUES if self.is_here else ():
+        for queue in QUEUES if self.is_connected else ():
             for delay_s in (0.0, 12.0, 25.0):
                 self.world.engine.after(delay_s, self.world.clients.set_queue, queue, b"")
 
     def dress(self, spec: TaskSpec) -> TaskSpec:
         """A task of one of them."""
-        if not self.is_here:
+        if not self.is_connected:
             return spec
         random = self.random
         limits = {"x": random.choice((1, 2, 3))} if random.random() < 0.5 else {}
@@ -65,19 +67,19 @@ class Neighbours:
 
     def on_reply(self, host: Host, wish: Wish) -> None:
         """The settings of a queue are acknowledged."""
-        row = host.database.named.get(("queue", "", wish.queue))
+        row = host.database.metadata.get(("queue", "", wish.queue))
         if row is None:
             raise Violation("22", f"{host.name} acknowledges settings of {wish.queue} that are not on its disk")
         last = self._promised.get(wish.queue)
-        if last is None or last.rank() < row.dot.rank():
-            self._promised[wish.queue] = row.dot
+        if last is None or last.rank() < row.commit_id.rank():
+            self._promised[wish.queue] = row.commit_id
 
-    def judge(self, host: Host, commit: fx.Commit, dot: Dot) -> None:
+    def judge(self, host: Host, commit: fx.Commit, commit_id: CommitId) -> None:
         """A leader hands tasks out."""
-        if not self.is_here:
+        if not self.is_connected:
             return
         written = {row.id: row for row in (*commit.inserted, *commit.updated)}
-        begun = [row for row in written.values() if _is_begun_by(row, dot)]
+        begun = [row for row in written.values() if _is_begun_by(row, commit_id)]
         if not any(spec_of(row.spec).limits or spec_of(row.spec).queue != "default" for row in begun):
             return
         # All that was open before and still is, and what begins: each limit may have been reached by the last of those.
@@ -90,7 +92,7 @@ class Neighbours:
             if attempt is not None and open_now is not None and token_of(attempt) == token_of(open_now):
                 counts.update(_caps(row))
                 waiting[attempt.worker] += 1
-        changed = {row.name for row in commit.named if row.kind == "queue"}
+        changed = {row.name for row in commit.metadata if row.kind == "queue"}
         for row in begun:
             spec = spec_of(row.spec)
             self._check_queue(host, row, spec, counts, begun, changed)
@@ -103,7 +105,7 @@ class Neighbours:
     def _check_queue(
         self, host: Host, row: TaskRow, spec: TaskSpec, counts: Counter[Cap], begun: list[TaskRow], changed: set[str]
     ) -> None:
-        known = host.database.named.get(("queue", "", spec.queue))
+        known = host.database.metadata.get(("queue", "", spec.queue))
         settings = msgspec.json.decode(known.value, type=QueueSettings) if known is not None and known.value else NORMAL
         if spec.queue in changed:
             return  # Before or after that, and nobody can say which.
@@ -125,16 +127,16 @@ class Neighbours:
         """All stores have the same settings, and none that was acknowledged is lost."""
         first, *others = self.world.schedulers
         for other in others:
-            if first.database.named != other.database.named:
+            if first.database.metadata != other.database.metadata:
                 raise Violation("22", f"{first.name} and {other.name} have different settings")
-        for queue, dot in self._promised.items() if not self.lost_a_disk else ():
-            if first.database.named[("queue", "", queue)].dot.rank() < dot.rank():
-                raise Violation("22", f"older settings of {queue} have replaced those of {dot}")
+        for queue, commit_id in self._promised.items() if not self.lost_a_disk else ():
+            if first.database.metadata[("queue", "", queue)].commit_id.rank() < commit_id.rank():
+                raise Violation("22", f"older settings of {queue} have replaced those of {commit_id}")
 
 
-def _is_begun_by(row: TaskRow, dot: Dot) -> bool:
+def _is_begun_by(row: TaskRow, commit_id: CommitId) -> bool:
     attempt = record_of(row.record).open_attempt
-    return attempt is not None and (attempt.term, attempt.lsn) == (dot.term, dot.lsn)
+    return attempt is not None and (attempt.term, attempt.lsn) == (commit_id.term, commit_id.lsn)
 
 
 def _caps(row: TaskRow) -> list[Cap]:

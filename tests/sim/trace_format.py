@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from taskd.core.tasks.arrays import family_of, is_array, is_entry, number_of
+from taskd.core.tasks.arrays import array_prefix_of, is_array, is_entry, number_of
 from taskd.core.tasks.spec import Outcome, TaskState
 from taskd.protocol import messages as msg
 
@@ -15,8 +15,8 @@ IDS_SHOWN_MAX = 6
 def short(task_id: bytes) -> str:
     """A task in four characters; an array as "ab12.*", its entries as "ab12.17"."""
     if is_array(task_id):
-        return f"{family_of(task_id).hex()[-4:]}.*"
-    return f"{family_of(task_id).hex()[-4:]}.{number_of(task_id)}" if is_entry(task_id) else task_id.hex()[-4:]
+        return f"{array_prefix_of(task_id).hex()[-4:]}.*"
+    return f"{array_prefix_of(task_id).hex()[-4:]}.{number_of(task_id)}" if is_entry(task_id) else task_id.hex()[-4:]
 
 
 def brief(thing: Any) -> str:
@@ -24,12 +24,12 @@ def brief(thing: Any) -> str:
     match thing:
         case msg.Term(epoch, node_id, boot):
             return f"e{epoch}.s{node_id}.{boot % 0x1000:03x}"
-        case msg.Dot(term, lsn):
+        case msg.CommitId(term, lsn):
             return f"{brief(term)}:{lsn}"
         case msg.AttemptKey(task_id, number, term, lsn):
             return f"{brief(task_id)}#{number}@{brief(term)}:{lsn}"
         case msg.TaskRow():
-            return f"{brief(thing.id)}={TaskState(thing.state).word}@{brief(thing.dot)}"
+            return f"{brief(thing.id)}={TaskState(thing.state).word}@{brief(thing.commit_id)}"
         case msg.NodeRow(node_id, _, _, drain_reason, _):
             return f"node {node_id}" + ("" if drain_reason is None else " drained")
         case msg.NodeInfo(node_id, name, _, _, boot, _):
@@ -66,7 +66,7 @@ def _fields(thing: Any) -> str:
     for field in thing.__struct_fields__:
         value = getattr(thing, field)
         if name == "Commit" and field == "dot":
-            continue  # `seen` has it.
+            continue  # `version_vector` has it.
         if field in ("shapes", "promised", "may_use_reserve") and not value:
             continue  # They matter only near a bound.
         if value is None or (value in ([], (), "", b"") and not isinstance(value, bool)):

@@ -67,10 +67,10 @@ class Supervisor:
         self.running = {key: it for key, it in self.running.items() if it.node_id == host.node_id}
         self.ended = {key: end for key, end in self.ended.items() if end[0].node_id == host.node_id}
 
-    def held(self) -> list[ev.Held]:
+    def held(self) -> list[ev.RunningAttempt]:
         """Everything that is here, also what has ended."""
         kept = [*self.running.values(), *(process for process, _ in self.ended.values())]
-        return [ev.Held(process.begin.key, process.begin.spec, process.started_s) for process in kept]
+        return [ev.RunningAttempt(process.begin.key, process.begin.spec, process.started_s) for process in kept]
 
     def untold(self) -> list[msg.AttemptEnded]:
         """The ends that nobody has taken."""

@@ -10,7 +10,7 @@ import msgspec
 from taskd.core.effects import Commit
 from taskd.core.tasks.backlog import Backlog
 from taskd.core.tasks.spec import Record, TaskSpec, TaskState, encode
-from taskd.protocol.messages import Dot, NodeRow, TaskRow, Term
+from taskd.protocol.messages import CommitId, NodeRow, TaskRow, Term
 from taskd.store.base import Query, Store
 
 BOOT = (1 << 63) - 1
@@ -57,8 +57,8 @@ def commit(
     return Commit(1, term, list(inserted), list(updated), list(nodes), **more)
 
 
-def dot(epoch: int, node_id: int, boot: int, lsn: int) -> Dot:
-    return Dot(Term(epoch, node_id, boot), lsn)
+def commit_id(epoch: int, node_id: int, boot: int, lsn: int) -> CommitId:
+    return CommitId(Term(epoch, node_id, boot), lsn)
 
 
 async def unfinished(store: Store) -> list[TaskRow]:

@@ -336,12 +336,12 @@ async def test_what_only_looks_like_a_label_is_none(store: Store):
 
 async def test_pages_follow_each_other_without_gap_or_repetition(store: Store):
     await store.commit(commit([task_row(number, queue="ab"[number % 2]) for number in range(500)]))
-    seen: list[int] = []
+    version_vector: list[int] = []
     query = Query(queues=("b",), limit=37)
     while page := await store.list(query):
-        seen += numbers(page)
+        version_vector += numbers(page)
         query = msgspec.structs.replace(query, before=page[-1].id)
-    assert seen == list(range(499, 0, -2))
+    assert version_vector == list(range(499, 0, -2))
 
 
 async def test_a_few_tasks_among_many_are_found_however_deep(store: Store):

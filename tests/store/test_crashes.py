@@ -19,7 +19,7 @@ from taskd.core.effects import Commit, Purge
 from taskd.core.tasks.spec import TaskState
 from taskd.protocol.messages import TaskRow
 from taskd.store.sqlite.store import SQLiteStore
-from tests.store.samples import commit, dot, task_id, task_row
+from tests.store.samples import commit, commit_id, task_id, task_row
 
 ROOT = Path(__file__).parents[2]
 
@@ -50,9 +50,11 @@ def the_commit(number: int) -> Commit:
         [task_row(first - 10, TaskState.SUCCEEDED, **at)] if number > 1 else [],
         taken=[task_row(number % 3, TaskState.RUNNING, name=str(number), **at)],
         purged=[task_id(first - 20)],
-        purges=[Purge(task_id(first - 31), task_id(first - 22), (), (dot(1, 5, 1, number - 3),))] if number > 4 else [],
-        seen=[dot(1, 5, 1, number)],
-        last_purge=dot(1, 5, 1, number),
+        purges=[Purge(task_id(first - 31), task_id(first - 22), (), (commit_id(1, 5, 1, number - 3),))]
+        if number > 4
+        else [],
+        version_vector=[commit_id(1, 5, 1, number)],
+        last_purge=commit_id(1, 5, 1, number),
     )
 
 
@@ -73,7 +75,7 @@ def rows_after(number: int) -> list[TaskRow]:
 async def commits_held(store: SQLiteStore) -> int:
     """How many of the daemon's commits are there."""
     loaded = await store.load()
-    return loaded.seen[0].lsn if loaded.seen else 0
+    return loaded.version_vector[0].lsn if loaded.version_vector else 0
 
 
 def check(path: Path) -> int:
@@ -87,7 +89,7 @@ def check(path: Path) -> int:
     with contextlib.closing(SQLiteStore(path)) as store:
         number = asyncio.run(commits_held(store))
         assert asyncio.run(rows(store)) == rows_after(number)
-        assert asyncio.run(store.load()).purged == (dot(1, 5, 1, number) if number else None)
+        assert asyncio.run(store.load()).purged == (commit_id(1, 5, 1, number) if number else None)
     return number
 
 

@@ -16,17 +16,17 @@ from taskd.core.events import Loaded
 from taskd.core.tasks.backlog import Backlog, entry_of
 from taskd.core.tasks.spec import Record, TaskSpec, TaskState, encode
 from taskd.errors import StoreError
-from taskd.protocol.messages import Dot, NodeRow, TaskRow, Term
+from taskd.protocol.messages import CommitId, NodeRow, TaskRow, Term
 from taskd.store.base import Store
 from tests.store.conftest import OpenStore
-from tests.store.samples import backlog, commit, dot, numbers, task_id, task_row, unfinished
+from tests.store.samples import backlog, commit, commit_id, numbers, task_id, task_row, unfinished
 
 S = TaskState
 GREATEST = (1 << 63) - 1
 SUBMITTED_S = task_row(0).submitted_s
 
 
-def version(number: int, at: Dot) -> TaskRow:
+def version(number: int, at: CommitId) -> TaskRow:
     """Task `number` as a commit left it: each commit leaves something else."""
     what = repr(at.rank()).encode()
     state = S.SUCCEEDED if at.lsn % 2 else S.RUNNING
@@ -55,8 +55,8 @@ async def walk(
     raise AssertionError
 
 
-async def lacking(store: Store, *seen: Dot) -> list[int]:
-    rows, _ = await walk(lambda after: store.lacking(seen, after))
+async def lacking(store: Store, *version_vector: CommitId) -> list[int]:
+    rows, _ = await walk(lambda after: store.lacking(version_vector, after))
     return numbers(rows)
 
 
@@ -78,13 +78,13 @@ async def all_numbers(store: Store) -> list[int]:
 
 async def test_a_start_is_told_how_far_each_term_has_come_and_of_the_last_purge(open_store: OpenStore):
     store = open_store()
-    seen = [dot(2, 7, GREATEST, GREATEST), dot(1, 5, 3, 0), dot(1, 5, 2, 9)]
+    version_vector = [commit_id(2, 7, GREATEST, GREATEST), commit_id(1, 5, 3, 0), commit_id(1, 5, 2, 9)]
     term = Term(2, 7, GREATEST)
-    await store.commit(commit(term=term, seen=seen, last_purge=seen[0]))
+    await store.commit(commit(term=term, version_vector=version_vector, last_purge=version_vector[0]))
     store.close()
     loaded = await open_store().load()
-    assert (loaded.term, loaded.purged, loaded.is_empty) == (term, seen[0], False)
-    assert sorted(loaded.seen, key=Dot.rank) == sorted(seen, key=Dot.rank)
+    assert (loaded.term, loaded.purged, loaded.is_empty) == (term, version_vector[0], False)
+    assert sorted(loaded.version_vector, key=CommitId.rank) == sorted(version_vector, key=CommitId.rank)
 
 
 async def test_whether_there_are_strays_is_remembered(open_store: OpenStore):
@@ -94,7 +94,7 @@ async def test_whether_there_are_strays_is_remembered(open_store: OpenStore):
     assert (await store.load()).has_strays
     await store.commit(commit(taken=[task_row(2)]))
     assert (await store.load()).has_strays
-    await store.commit(commit(seen=[dot(1, 1, 1, 9)], has_strays=False))
+    await store.commit(commit(version_vector=[commit_id(1, 1, 1, 9)], has_strays=False))
     store.close()
     assert not (await open_store().load()).has_strays
 
@@ -105,7 +105,7 @@ async def test_whether_there_are_strays_is_remembered(open_store: OpenStore):
         ({}, True),
         ({"nodes": [NodeRow(1, "a", (), None, 0.0)]}, True),
         ({"term": Term(1, 1, 1)}, True),
-        ({"seen": [dot(1, 1, 1, 0)]}, False),
+        ({"seen": [commit_id(1, 1, 1, 0)]}, False),
         ({"inserted": [task_row(1)]}, False),
         ({"taken": [task_row(1, S.SUCCEEDED)]}, False),
         ({"taken": [task_row(1, S.SUCCEEDED)], "has_strays": True}, True),
@@ -117,12 +117,12 @@ async def test_empty_is_what_never_held_all_of_a_leader(store: Store, held, is_e
 
 
 async def test_how_far_a_term_has_come_never_goes_back(store: Store):
-    other = dot(1, 6, 1, 50)
+    other = commit_id(1, 6, 1, 50)
     for lsn, expected in ((5, 5), (9, 9), (7, 9), (0, 9), (10, 10)):
-        await store.commit(commit(seen=[dot(1, 5, 1, lsn), other]))
-        assert sorted((await store.load()).seen, key=Dot.rank) == [other, dot(1, 5, 1, expected)]
-    await store.commit(commit(seen=[dot(1, 5, 1, 11), dot(1, 5, 1, 3)]))
-    assert dot(1, 5, 1, 11) in (await store.load()).seen
+        await store.commit(commit(version_vector=[commit_id(1, 5, 1, lsn), other]))
+        assert sorted((await store.load()).version_vector, key=CommitId.rank) == [other, commit_id(1, 5, 1, expected)]
+    await store.commit(commit(version_vector=[commit_id(1, 5, 1, 11), commit_id(1, 5, 1, 3)]))
+    assert commit_id(1, 5, 1, 11) in (await store.load()).version_vector
 
 
 async def test_a_failed_commit_leaves_none_of_all_that(store: Store):
@@ -134,9 +134,9 @@ async def test_a_failed_commit_leaves_none_of_all_that(store: Store):
                 updated=[task_row(99)],
                 taken=[task_row(1, S.SUCCEEDED, lsn=9), task_row(3)],
                 purged=[task_id(2)],
-                purges=[Purge(b"", b"", (), (dot(1, 5, GREATEST, 99),))],
-                seen=[dot(1, 5, 1, 7)],
-                last_purge=dot(1, 5, 1, 7),
+                purges=[Purge(b"", b"", (), (commit_id(1, 5, GREATEST, 99),))],
+                version_vector=[commit_id(1, 5, 1, 7)],
+                last_purge=commit_id(1, 5, 1, 7),
             )
         )
     assert await store.load() == before
@@ -149,15 +149,15 @@ async def test_a_failed_commit_leaves_none_of_all_that(store: Store):
 @pytest.mark.parametrize(
     ("older", "newer"),
     [
-        (dot(1, 5, 1, 1), dot(1, 5, 1, 2)),
-        (dot(1, 5, 9, 9), dot(2, 5, 1, 1)),
-        (dot(1, 6, 9, 9), dot(1, 5, 1, 1)),  # Of one epoch the lower node id is the greater term.
-        (dot(1, 5, 1, 9), dot(1, 5, 2, 1)),
-        (dot(9, GREATEST, GREATEST, GREATEST), dot(10, GREATEST, 0, 0)),
-        (dot(1, GREATEST, GREATEST, GREATEST), dot(1, 0, 0, 0)),
+        (commit_id(1, 5, 1, 1), commit_id(1, 5, 1, 2)),
+        (commit_id(1, 5, 9, 9), commit_id(2, 5, 1, 1)),
+        (commit_id(1, 6, 9, 9), commit_id(1, 5, 1, 1)),  # Of one epoch the lower node id is the greater term.
+        (commit_id(1, 5, 1, 9), commit_id(1, 5, 2, 1)),
+        (commit_id(9, GREATEST, GREATEST, GREATEST), commit_id(10, GREATEST, 0, 0)),
+        (commit_id(1, GREATEST, GREATEST, GREATEST), commit_id(1, 0, 0, 0)),
     ],
 )
-async def test_a_row_is_taken_where_it_is_new_or_newer(store: Store, older: Dot, newer: Dot):
+async def test_a_row_is_taken_where_it_is_new_or_newer(store: Store, older: CommitId, newer: CommitId):
     assert older.rank() < newer.rank()
     await store.commit(commit(taken=[version(1, older), version(2, newer)]))
     await store.commit(commit(taken=[version(1, newer), version(2, older)]))
@@ -167,12 +167,12 @@ async def test_a_row_is_taken_where_it_is_new_or_newer(store: Store, older: Dot,
 
 
 async def test_taken_rows_are_as_good_as_our_own(store: Store):
-    await store.commit(commit(taken=[version(1, dot(1, 5, 1, 2)), version(2, dot(1, 5, 1, 3))]))
+    await store.commit(commit(taken=[version(1, commit_id(1, 5, 1, 2)), version(2, commit_id(1, 5, 1, 3))]))
     assert numbers(await unfinished(store)) == [1]
-    ours = version(1, dot(2, 4, 1, 1))
+    ours = version(1, commit_id(2, 4, 1, 1))
     await store.commit(commit(updated=[task_row(1, S.SUCCEEDED, epoch=2, node_id=4, boot=1, lsn=1)]))
     (row,) = await store.rows([ours.id])
-    assert (row.state, row.dot) == (S.SUCCEEDED, ours.dot)
+    assert (row.state, row.commit_id) == (S.SUCCEEDED, ours.commit_id)
     assert await unfinished(store) == []
 
 
@@ -182,14 +182,14 @@ async def test_a_row_can_be_taken_and_changed_in_one_commit(store: Store):
 
 
 small = st.integers(0, 2)
-dots = st.builds(dot, small, small, small, small)
-groups_of_rows = st.lists(st.lists(st.tuples(st.integers(0, 3), dots), max_size=6), min_size=1, max_size=4)
+commit_ids = st.builds(commit_id, small, small, small, small)
+groups_of_rows = st.lists(st.lists(st.tuples(st.integers(0, 3), commit_ids), max_size=6), min_size=1, max_size=4)
 
 
 def test_rows_in_any_order_any_groups_and_repeated_give_the_same_table(store: Store):
     bases = itertools.count(0, 10)  # Each example has tasks of its own, in one database.
 
-    async def outcome(groups: Iterable[Iterable[tuple[int, Dot]]]) -> list[TaskRow]:
+    async def outcome(groups: Iterable[Iterable[tuple[int, CommitId]]]) -> list[TaskRow]:
         base = next(bases)
         for group in groups:
             await store.commit(commit(taken=[version(base + number, at) for number, at in group]))
@@ -202,7 +202,7 @@ def test_rows_in_any_order_any_groups_and_repeated_give_the_same_table(store: St
         @given(groups_of_rows, st.data())
         def check(groups, data):
             rows = [row for group in groups for row in group]
-            newest: dict[int, Dot] = {}
+            newest: dict[int, CommitId] = {}
             for number, at in rows:
                 if number not in newest or at.rank() > newest[number].rank():
                     newest[number] = at
@@ -240,80 +240,85 @@ async def test_a_purge_has_the_last_word_in_a_commit(store: Store):
     ("purge", "left"),
     [
         (Purge(b"", b"", (), ()), [1, 2, 3, 4, 5, 6]),  # Nothing is covered.
-        (Purge(b"", b"", (), (dot(1, 5, 1, 6),)), []),
-        (Purge(b"", b"", (), (dot(1, 5, 1, 4),)), [5, 6]),
-        (Purge(b"", b"", (), (dot(1, 5, 2, 9), dot(1, 4, 1, 9), dot(2, 5, 1, 9))), [1, 2, 3, 4, 5, 6]),
-        (Purge(b"", b"", (), (dot(9, 9, 9, 9), dot(1, 5, 1, 2))), [3, 4, 5, 6]),
-        (Purge(b"", b"", (task_id(2), task_id(5), task_id(9)), (dot(1, 5, 1, 6),)), [2, 5]),
-        (Purge(task_id(2), b"", (), (dot(1, 5, 1, 6),)), [1, 2]),
-        (Purge(b"", task_id(4), (), (dot(1, 5, 1, 6),)), [5, 6]),
-        (Purge(task_id(2), task_id(4), (task_id(1), task_id(4)), (dot(1, 5, 1, 6),)), [1, 2, 4, 5, 6]),
-        (Purge(task_id(2), task_id(5), (task_id(4),), (dot(1, 5, 1, 3),)), [1, 2, 4, 5, 6]),
-        (Purge(task_id(4), task_id(2), (), (dot(1, 5, 1, 6),)), [1, 2, 3, 4, 5, 6]),
+        (Purge(b"", b"", (), (commit_id(1, 5, 1, 6),)), []),
+        (Purge(b"", b"", (), (commit_id(1, 5, 1, 4),)), [5, 6]),
+        (
+            Purge(b"", b"", (), (commit_id(1, 5, 2, 9), commit_id(1, 4, 1, 9), commit_id(2, 5, 1, 9))),
+            [1, 2, 3, 4, 5, 6],
+        ),
+        (Purge(b"", b"", (), (commit_id(9, 9, 9, 9), commit_id(1, 5, 1, 2))), [3, 4, 5, 6]),
+        (Purge(b"", b"", (task_id(2), task_id(5), task_id(9)), (commit_id(1, 5, 1, 6),)), [2, 5]),
+        (Purge(task_id(2), b"", (), (commit_id(1, 5, 1, 6),)), [1, 2]),
+        (Purge(b"", task_id(4), (), (commit_id(1, 5, 1, 6),)), [5, 6]),
+        (Purge(task_id(2), task_id(4), (task_id(1), task_id(4)), (commit_id(1, 5, 1, 6),)), [1, 2, 4, 5, 6]),
+        (Purge(task_id(2), task_id(5), (task_id(4),), (commit_id(1, 5, 1, 3),)), [1, 2, 4, 5, 6]),
+        (Purge(task_id(4), task_id(2), (), (commit_id(1, 5, 1, 6),)), [1, 2, 3, 4, 5, 6]),
     ],
 )
 async def test_what_another_lacks_although_it_saw_it_is_removed(store: Store, purge: Purge, left: list[int]):
-    await store.commit(commit([version(number, dot(1, 5, 1, number)) for number in range(1, 7)]))
+    await store.commit(commit([version(number, commit_id(1, 5, 1, number)) for number in range(1, 7)]))
     await store.commit(commit(purges=[purge]))
     assert await all_numbers(store) == left
 
 
 async def test_purges_of_all_ranges_and_the_new_seen_in_one_commit(store: Store):
-    await store.commit(commit([version(number, dot(1, 5, GREATEST, number)) for number in range(50_000)]))
+    await store.commit(commit([version(number, commit_id(1, 5, GREATEST, number)) for number in range(50_000)]))
     ids = [task_id(number) for number in range(50_000)]
-    seen = (dot(1, 5, GREATEST, 49_990),)
+    version_vector = (commit_id(1, 5, GREATEST, 49_990),)
     halves = [
-        Purge(b"", ids[24_999], tuple(ids[:20_000]), seen),
-        Purge(ids[24_999], b"", tuple(ids[30_000:49_000]), seen),
+        Purge(b"", ids[24_999], tuple(ids[:20_000]), version_vector),
+        Purge(ids[24_999], b"", tuple(ids[30_000:49_000]), version_vector),
     ]
-    await store.commit(commit(purges=halves, seen=list(seen), last_purge=seen[0]))
+    await store.commit(commit(purges=halves, version_vector=list(version_vector), last_purge=version_vector[0]))
     assert await all_ids(store) == [*ids[:20_000], *ids[30_000:49_000], *ids[49_991:]]
-    assert await store.load() == Loaded(None, list(seen), [], seen[0], newest_id=ids[-1])
+    assert await store.load() == Loaded(None, list(version_vector), [], version_vector[0], newest_id=ids[-1])
 
 
 # -- What others lack --------------------------------------------------------------------------------------------------
 
 
 async def test_what_is_lacking_depends_on_the_term_and_its_lsn(store: Store):
-    first, second, third = dot(1, 5, 1, 2), dot(2, 4, 1, 7), dot(2, 4, GREATEST, GREATEST)
+    first, second, third = commit_id(1, 5, 1, 2), commit_id(2, 4, 1, 7), commit_id(2, 4, GREATEST, GREATEST)
     await store.commit(commit([version(1, first), version(2, second), version(3, third)]))
     assert await lacking(store) == [1, 2, 3]
     assert await lacking(store, first) == [2, 3]
-    assert await lacking(store, dot(1, 5, 1, 1)) == [1, 2, 3]
+    assert await lacking(store, commit_id(1, 5, 1, 1)) == [1, 2, 3]
     assert await lacking(store, first, second, third) == []
-    assert await lacking(store, third, dot(2, 4, 1, GREATEST), dot(7, 7, 7, 7)) == [1]
-    assert await lacking(store, dot(2, 4, GREATEST, GREATEST - 1), first, second) == [3]
+    assert await lacking(store, third, commit_id(2, 4, 1, GREATEST), commit_id(7, 7, 7, 7)) == [1]
+    assert await lacking(store, commit_id(2, 4, GREATEST, GREATEST - 1), first, second) == [3]
 
 
 def test_what_is_lacking_is_what_is_not_covered(store: Store):
     with asyncio.Runner() as runner:
         versions = [
             version(number, at)
-            for number, at in enumerate(dot(*parts) for parts in itertools.product(range(3), repeat=4))
+            for number, at in enumerate(commit_id(*parts) for parts in itertools.product(range(3), repeat=4))
         ]
         runner.run(store.commit(commit(versions)))
 
         @settings(max_examples=50)
         @given(st.dictionaries(st.tuples(small, small, small), small))
-        def check(seen: dict[tuple[int, int, int], int]):
+        def check(version_vector: dict[tuple[int, int, int], int]):
             expected = [
                 number
                 for number, row in enumerate(versions)
-                if row.lsn > seen.get((row.epoch, row.node_id, row.boot), -1)
+                if row.lsn > version_vector.get((row.epoch, row.node_id, row.boot), -1)
             ]
-            assert runner.run(lacking(store, *(dot(*term, lsn) for term, lsn in seen.items()))) == expected
+            assert (
+                runner.run(lacking(store, *(commit_id(*term, lsn) for term, lsn in version_vector.items()))) == expected
+            )
 
         check()
 
 
 async def test_lacking_rows_come_in_bounded_slices_by_id(store: Store):
-    await store.commit(commit([version(number, dot(1, 5, 1, number % 100)) for number in range(45_000)]))
-    rows, slices = await walk(lambda after: store.lacking((dot(1, 5, 1, 98),), after))
+    await store.commit(commit([version(number, commit_id(1, 5, 1, number % 100)) for number in range(45_000)]))
+    rows, slices = await walk(lambda after: store.lacking((commit_id(1, 5, 1, 98),), after))
     assert numbers(rows) == list(range(99, 45_000, 100))
     assert slices >= 3  # No slice looks at all of them.
     rows, _ = await store.lacking((), b"")
     assert 0 < len(rows) <= 500
-    rows, going_on = await store.lacking((dot(1, 5, 1, 99),), b"")
+    rows, going_on = await store.lacking((commit_id(1, 5, 1, 99),), b"")
     assert rows == []
     assert going_on is not None
 

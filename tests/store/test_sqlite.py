@@ -27,7 +27,7 @@ from taskd.store.sqlite.changes import INSERT
 from taskd.store.sqlite.channel import WAITING_MAX
 from taskd.store.sqlite.reserve import SHARED_MEMORY_BYTES
 from taskd.store.sqlite.store import SQLiteStore
-from tests.store.samples import commit, dot, numbers, task_id, task_row, unfinished
+from tests.store.samples import commit, commit_id, numbers, task_id, task_row, unfinished
 
 
 @pytest.fixture
@@ -268,9 +268,9 @@ async def test_the_first_version_becomes_the_second_and_keeps_everything(path: P
     with opened(path) as store:
         assert store.store_id == bytes(16)
         assert await store.rows([row.id for row in rows]) == rows
-        seen = [dot(1, 5, 1, 9), dot(2, 5, 7, 1), dot(2, 5, 8, (1 << 63) - 1)]
+        version_vector = [commit_id(1, 5, 1, 9), commit_id(2, 5, 7, 1), commit_id(2, 5, 8, (1 << 63) - 1)]
         nodes = [NodeRow(5, "a", ("scheduler",), None, 1.5)]
-        assert await store.load() == Loaded(Term(2, 5, 8), seen, nodes, newest_id=rows[-1].id)
+        assert await store.load() == Loaded(Term(2, 5, 8), version_vector, nodes, newest_id=rows[-1].id)
 
 
 # -- Damage ------------------------------------------------------------------------------------------------------------

@@ -48,7 +48,9 @@ async def test_everything_is_still_there(path, caplog):
         assert [node.name for node in loaded.nodes] == ["old"]
         assert loaded.term is not None
         # Since version 2 a store says what it holds: all that its own scheduler had committed.
-        assert [(dot.term, dot.lsn) for dot in loaded.seen] == [(loaded.term, max(row.lsn for row in rows))]
+        assert [(commit_id.term, commit_id.lsn) for commit_id in loaded.version_vector] == [
+            (loaded.term, max(row.lsn for row in rows))
+        ]
         assert not loaded.is_empty
     with contextlib.closing(schema.open_reader(path)) as connection:
         assert connection.pragma("user_version") == schema.newest_version()

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from taskd.api.bodies import answer, decode, encode
 from taskd.api.schema.cluster import (
     EVENT_KINDS,
+    ApiIndex,
     ClusterView,
     EventFilter,
     EventView,
@@ -20,7 +21,6 @@ from taskd.api.schema.cluster import (
     Nodes,
     NodeView,
     PauseRequest,
-    Pointer,
     Ready,
 )
 from taskd.api.schema.parameters import Flag, Words
@@ -45,7 +45,7 @@ TASK = Words("task", "Events of these tasks only")
 _read_view = msgspec.json.Decoder(ClusterView).decode
 _drain_request = msgspec.json.Decoder(DrainRequest)
 _pause_request = msgspec.json.Decoder(PauseRequest)
-_POINTER = Pointer("taskd", VERSION, "/openapi.json", "/v1/cluster", "/v1/tasks")
+_POINTER = ApiIndex("taskd", VERSION, "/openapi.json", "/v1/cluster", "/v1/tasks")
 
 
 # -- Nodes -------------------------------------------------------------------------------------------------------------

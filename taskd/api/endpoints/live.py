@@ -57,7 +57,7 @@ async def live(request: ApiRequest, service: Service) -> ApiResponse:
 async def failures(request: ApiRequest, service: Service) -> ApiResponse:
     """The newest failures that were not retried, by cause."""
     key = ("failures", viewer(request.caller, service))
-    return await service.turns.shared(key, SHARED_S, lambda: _failures(service))
+    return await service.time_slicer.shared(key, SHARED_S, lambda: _failures(service))
 
 
 async def _failures(service: Service) -> ApiResponse:
@@ -73,7 +73,7 @@ async def _failures(service: Service) -> ApiResponse:
         lately = [row for row in rows if row.finished_s > since_s and not is_array(row.id)]
         lately = [row for row in lately if not row.id.startswith(DOCTOR_ID_START)]
         left = [row for row in lately if not await _is_retried_entry(row, chains)]
-        for view in await service.turns.each(lambda row: task_view(row, service), left):
+        for view in await service.time_slicer.each(lambda row: task_view(row, service), left):
             groups.setdefault(_cause(view), []).append(view)
     found = [_failure(views) for views in groups.values()]
     found.sort(key=lambda failure: failure.newest, reverse=True)

@@ -27,14 +27,14 @@ async def set_queue(request: ApiRequest, service: Service) -> ApiResponse:
     """Go by these settings of a queue from now on."""
     name, settings = request.argument, encode(decode(_queue_request, request.body))
     check_name(name, "id")
-    await service.set_named("queue", "", name, settings, may_use_reserve=request.may_use_reserve)
+    await service.set_metadata("queue", "", name, settings, may_use_reserve=request.may_use_reserve)
     return answer(_find(name, service), did=f"set queue {name} {settings.decode()}")
 
 
 async def remove_queue(request: ApiRequest, service: Service) -> ApiResponse:
     """Forget the settings of a queue. The answer is what they were."""
     found = _find(request.argument, service)
-    await service.set_named("queue", "", found.name, b"", may_use_reserve=request.may_use_reserve)
+    await service.set_metadata("queue", "", found.name, b"", may_use_reserve=request.may_use_reserve)
     return answer(found, did=f"removed queue {found.name}")
 
 

@@ -60,7 +60,7 @@ async def _repeat(rows: list[TaskRow], request: ApiRequest, service: Service, *,
     """Submit these tasks again, which are given newest first. Returns the new ids. Raises Conflict if the user has
     named the tasks (`are_named`) and nothing is left to run."""
     # One request of a user at a time: the next one must see what runs again already.
-    async with service.turns.lists.hold(request.caller.user, USER_LISTS_BYTES_MAX):
+    async with service.time_slicer.lists.hold(request.caller.user, USER_LISTS_BYTES_MAX):
         made = await _already_made(request, service)
         repeats = _Repeats(request, service, made)
         why = await repeats.collect(rows[::-1], are_named=are_named)
@@ -68,7 +68,7 @@ async def _repeat(rows: list[TaskRow], request: ApiRequest, service: Service, *,
             raise Conflict(why)
         earlier, new = len(made) - len(repeats.new), await repeats.link()
         if new:
-            tasks = await service.turns.each(lambda it: NewTask(*it, encode(it[1])), new)
+            tasks = await service.time_slicer.each(lambda it: NewTask(*it, encode(it[1])), new)
             await service.submit(tasks, may_use_reserve=request.may_use_reserve)
     return [*list(made.values())[:earlier], *(task_id for task_id, _ in new)]
 

@@ -20,11 +20,11 @@ from taskd.api.submit.arrays import array_ids
 from taskd.api.submit.dependencies import WHOLE_TASKS
 from taskd.api.submit.validate import new_tasks
 from taskd.core.events import RunLeftOut
-from taskd.core.tasks.schedule import OVERLAPS, Access, Schedule, ScheduledRun, decode_schedule, mark_name
+from taskd.core.tasks.schedule import OVERLAPS, Access, Schedule, ScheduledRun, decode_schedule, watermark_name
 from taskd.core.tasks.spec import SUCCEEDED, TaskState
 from taskd.cron import find_next, find_zone, next_after
 from taskd.errors import Conflict, Forbidden, InvalidRequest, NotFound, TaskdError, TooLarge
-from taskd.protocol.messages import NAMED_BYTES_MAX, NamedRow, Role, id_text
+from taskd.protocol.messages import METADATA_BYTES_MAX, MetadataRow, Role, id_text
 from taskd.values import duration_s
 
 OWNER = TextLine("owner", "Whose schedule it is, for administrators", 255)
@@ -41,11 +41,11 @@ _log = logging.getLogger("taskd.api")
 async def list_schedules(request: ApiRequest, service: Service) -> ApiResponse:
     """Those of the caller; for administrators, those of all users."""
     caller = request.caller
-    rows = [row for row in service.named.of("schedule") if caller.is_admin or row.owner == caller.user]
+    rows = [row for row in service.metadata.of("schedule") if caller.is_admin or row.owner == caller.user]
     rows.sort(key=lambda row: (row.name, row.owner))
     views = []
     for row in rows:
-        await service.turns.wait()  # Finding the next time of one schedule may take milliseconds.
+        await service.time_slicer.wait()  # Finding the next time of one schedule may take milliseconds.
         views.append(await _view(row, service))
     return answer(ScheduleList(views))
 
@@ -63,18 +63,20 @@ async def put_schedule(request: ApiRequest, service: Service) -> ApiResponse:
     schedule = await _schedule(decode(_request, request.body), owner, request, service)
     if not schedule.paused:
         await _require_lasting_access(request, service)
-    row = service.named.get("schedule", owner, name)
+    row = service.metadata.get("schedule", owner, name)
     before = decode_schedule(row.value) if row is not None else None
     schedule = _with_rights(schedule, before, owner, request, service)
     if row is not None and before is not None:
-        is_in_future = before.is_in_future(service.named.marked(owner, mark_name("dealt", row)), service.now_s())
+        is_in_future = before.is_in_future(
+            service.metadata.watermark(owner, watermark_name("dealt", row)), service.now_s()
+        )
         if replace(before, since_s=schedule.since_s, ran_s=0.0) == schedule and not is_in_future:
             return answer(await _view(row, service))
         schedule = replace(schedule, ran_s=0.0 if is_in_future else _last_s(row, before, service))
     value = encode(schedule)
-    if len(value) > NAMED_BYTES_MAX:
-        raise TooLarge(f"a schedule takes at most {NAMED_BYTES_MAX >> 10} KiB: put the rest into a file")
-    await service.set_named("schedule", owner, name, value, may_use_reserve=request.may_use_reserve)
+    if len(value) > METADATA_BYTES_MAX:
+        raise TooLarge(f"a schedule takes at most {METADATA_BYTES_MAX >> 10} KiB: put the rest into a file")
+    await service.set_metadata("schedule", owner, name, value, may_use_reserve=request.may_use_reserve)
     return answer(await _view(_find(request, service), service), did=f"set the schedule {name} of {owner}")
 
 
@@ -82,7 +84,7 @@ async def delete_schedule(request: ApiRequest, service: Service) -> ApiResponse:
     """Remove a schedule. Its tasks continue."""
     row = _find(request, service)
     view = await _view(row, service)
-    await service.set_named("schedule", row.owner, row.name, b"")
+    await service.set_metadata("schedule", row.owner, row.name, b"")
     return answer(view, did=f"removed the schedule {row.name} of {row.owner}")
 
 
@@ -100,7 +102,7 @@ async def run_schedule(request: ApiRequest, service: Service) -> ApiResponse:
             f"then type: taskd schedule resume {which}"
         )
     at_s = int.from_bytes(request.first_id[:6]) / 1000
-    run = ScheduledRun(row.owner, row.name, row.dot, at_s, is_due=False)
+    run = ScheduledRun(row.owner, row.name, row.commit_id, at_s, is_due=False)
     accepted = await _submit(run, row, service, request.origin)
     return answer(accepted, did=f"ran the schedule {row.name} of {row.owner}: {accepted.ids[0]}")
 
@@ -113,14 +115,14 @@ def _owner(request: ApiRequest) -> str:
     return owner
 
 
-def _find(request: ApiRequest, service: Service) -> NamedRow:
+def _find(request: ApiRequest, service: Service) -> MetadataRow:
     """The schedule in the path, of this user or of the owner that an administrator has named."""
     name, owner = request.argument, _owner(request)
-    row = service.named.get("schedule", owner, name)
+    row = service.metadata.get("schedule", owner, name)
     if row is not None:
         return row
     who, hint = "you have" if owner == request.caller.user else f"{owner} has", "list them: taskd schedule list"
-    others = [row.owner for row in service.named.of("schedule") if row.name == name and request.caller.is_admin]
+    others = [row.owner for row in service.metadata.of("schedule") if row.name == name and request.caller.is_admin]
     if others:
         hint = f"{' and '.join(others)} {'has' if len(others) == 1 else 'have'} one: add --owner {others[0]}"
     raise NotFound(f"{who} no schedule {name}; {hint}")
@@ -201,14 +203,14 @@ def _lowest(origin: Role, other: Role) -> Role:
     return other if origin == "scheduler" else origin
 
 
-async def _view(row: NamedRow, service: Service) -> ScheduleView:
+async def _view(row: MetadataRow, service: Service) -> ScheduleView:
     schedule = decode_schedule(row.value)
-    dealt_s = max(service.named.marked(row.owner, mark_name("dealt", row)), schedule.since_s)
+    dealt_s = max(service.metadata.watermark(row.owner, watermark_name("dealt", row)), schedule.since_s)
     last_s = _last_s(row, schedule, service)
     states = await _states(row, schedule, last_s, service) if last_s else {}
     # One that has not ended, else the worst.
     state = max(states.values(), key=lambda state: (state < SUCCEEDED, state), default=None)
-    mark = service.named.get("mark", row.owner, mark_name("dealt", row))  # None if that moment ran.
+    mark = service.metadata.get("mark", row.owner, watermark_name("dealt", row))  # None if that moment ran.
     skipped, reason = (mark.number, mark.value.decode()) if mark and mark.number > last_s else (None, "")
     return ScheduleView(
         schedule.tasks, schedule.cron, schedule.every_s, schedule.zone, schedule.missed,
@@ -225,8 +227,8 @@ async def _view(row: NamedRow, service: Service) -> ScheduleView:
 async def start_run(run: ScheduledRun, service: Service) -> RunLeftOut | None:
     """Submit the tasks of a run that is due. Returns why it is left out. None: it was started, its schedule was paused,
     or the leader is to try again later."""
-    row = service.named.get("schedule", run.owner, run.name)
-    if row is None or row.dot != run.dot:
+    row = service.metadata.get("schedule", run.owner, run.name)
+    if row is None or row.commit_id != run.commit_id:
         return None
     try:
         schedule = decode_schedule(row.value)
@@ -260,17 +262,17 @@ async def _why_access_ended(access: Access | None, service: Service) -> str:
     return f"the user {access.user} may not use taskd on {node} any more"
 
 
-async def _pause(row: NamedRow, reason: str, service: Service) -> None:
+async def _pause(row: MetadataRow, reason: str, service: Service) -> None:
     """Pause a schedule, unless it was changed in the meantime. Raises TaskdError."""
-    if service.named.get("schedule", row.owner, row.name) != row:
+    if service.metadata.get("schedule", row.owner, row.name) != row:
         return
     schedule = decode_schedule(row.value)
     paused = replace(schedule, paused=True, paused_because=reason, ran_s=_last_s(row, schedule, service))
-    await service.set_named("schedule", row.owner, row.name, encode(paused), may_use_reserve=True)
+    await service.set_metadata("schedule", row.owner, row.name, encode(paused), may_use_reserve=True)
     _log.warning("a schedule was paused", extra={"fields": {"name": row.name, "owner": row.owner, "reason": reason}})
 
 
-async def _submit(run: ScheduledRun, row: NamedRow, service: Service, origin: Role) -> Accepted:
+async def _submit(run: ScheduledRun, row: MetadataRow, service: Service, origin: Role) -> Accepted:
     """`origin` is that of the request for this run. Raises TaskdError."""
     schedule = decode_schedule(row.value)
     request = _submission(bytes(schedule.tasks), run.owner, _lowest(origin, schedule.origin))
@@ -283,17 +285,17 @@ def _submission(body: bytes, owner: str, origin: Role) -> ApiRequest:
     return ApiRequest("POST", "/v1/tasks", {}, Caller(owner, False), body, origin=origin)
 
 
-def _ids(row: NamedRow, at_s: float, service: Service) -> list[Callable[[int], bytes]]:
+def _ids(row: MetadataRow, at_s: float, service: Service) -> list[Callable[[int], bytes]]:
     """The ids for the tasks of a run, then those that they have if the cluster key was replaced since."""
     return [run_ids(digest, at_s).id for digest in service.digests(f"{row.owner}\0{row.name}\0{at_s:.3f}")]
 
 
-def _last_s(row: NamedRow, schedule: Schedule, service: Service) -> float:
+def _last_s(row: MetadataRow, schedule: Schedule, service: Service) -> float:
     """When the last run was; 0: never."""
-    return service.named.marked(row.owner, mark_name("ran", row)) or schedule.ran_s
+    return service.metadata.watermark(row.owner, watermark_name("ran", row)) or schedule.ran_s
 
 
-async def _states(row: NamedRow, schedule: Schedule, at_s: float, service: Service) -> dict[bytes, int]:
+async def _states(row: MetadataRow, schedule: Schedule, at_s: float, service: Service) -> dict[bytes, int]:
     """The states of the tasks of a run, by id. Arrays get ids of their own."""
     wanted = []
     for id_of in _ids(row, at_s, service):

@@ -13,7 +13,7 @@ from taskd.api.endpoints.wait import WAIT_S_MAX, lines, now_or_later, waited
 from taskd.api.ids import RequestIds
 from taskd.api.schema.parameters import Flag, Span, TextLine, WholeNumber, Words
 from taskd.api.schema.problems import visible_problems
-from taskd.api.schema.tasks import Accepted, Acted, Attempts, Explanation, Plan, Selection, TaskPage, TaskView
+from taskd.api.schema.tasks import Accepted, AffectedTasks, Attempts, Explanation, Plan, Selection, TaskPage, TaskView
 from taskd.api.selection import (
     find_array,
     find_cursor,
@@ -75,9 +75,11 @@ _selection = msgspec.json.Decoder(Selection)
 async def submit(request: ApiRequest, service: Service) -> ApiResponse:
     """Accept one task or thousands, durably."""
     wait_s, is_stream = WAIT.read(request.query), STREAM.read(request.query)
-    caller, turns = request.caller, service.turns
+    caller, time_slicer = request.caller, service.time_slicer
     size = len(request.body)
-    async with turns.lists.hold(caller.user, size) if size > SHORT_BYTES and has_list(request.body) else nullcontext():
+    async with (
+        time_slicer.lists.hold(caller.user, size) if size > SHORT_BYTES and has_list(request.body) else nullcontext()
+    ):
         made = RequestIds(request.first_id, service.now_s())
         key = KEY.read(request.query)
         id_of, is_known = (
@@ -94,12 +96,12 @@ async def submit(request: ApiRequest, service: Service) -> ApiResponse:
             task_id, own = tasks[place].id, made.id(place)
             return task_id in known and task_id not in (array_ids(own, service) if is_array(task_id) else (own,))
 
-        existing = sum(await turns.each(is_older, range(len(tasks)))) if known else 0
+        existing = sum(await time_slicer.each(is_older, range(len(tasks)))) if known else 0
         if existing > compared:  # Another request with the same ids was faster.
             await count_known(tasks, service)
         tasks.reverse()  # Freed one by one, because freeing a long list at once takes 40 ms.
-        ids = await turns.each(lambda _: tasks.pop().id, range(len(tasks)))
-        accepted = Accepted(await turns.each(id_text, ids), receipt.durability, existing)
+        ids = await time_slicer.each(lambda _: tasks.pop().id, range(len(tasks)))
+        accepted = Accepted(await time_slicer.each(id_text, ids), receipt.durability, existing)
     did = f"submitted {_some(accepted.ids)}"
     if is_stream:
         parts = lines(ids, wait_s, service, caller, encode(accepted) + b"\n")
@@ -145,7 +147,7 @@ async def list_tasks(request: ApiRequest, service: Service) -> ApiResponse:
         query = replace(query, ended_after_s=service.now_s() - ended_within_s)
     if tick := TICK.read(request.query):  # Its search goes on if the caller hangs up, so it has to be short.
         key = (query, limit, tick, viewer(request.caller, service))
-        return await service.turns.shared(key, 2 * TICK_S, lambda: _page(query, limit, TICK_S, service))
+        return await service.time_slicer.shared(key, 2 * TICK_S, lambda: _page(query, limit, TICK_S, service))
     return await _page(query, limit, PATIENCE.read(request.query), service)
 
 
@@ -243,5 +245,5 @@ async def cancel_selected(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 async def acted(service: Service, word: str, done: list[bytes], cursor: bytes | None = None) -> ApiResponse:
-    ids = await service.turns.each(id_text, done)
-    return answer(Acted(ids, id_text(cursor) if cursor is not None else None), did=f"{word} {_some(ids)}")
+    ids = await service.time_slicer.each(id_text, done)
+    return answer(AffectedTasks(ids, id_text(cursor) if cursor is not None else None), did=f"{word} {_some(ids)}")

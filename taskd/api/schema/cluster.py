@@ -308,7 +308,7 @@ class NoContent(Wire, frozen=True):
     """The answer to a request that has nothing to report."""
 
 
-class Pointer(Wire, frozen=True, omit_defaults=False):
+class ApiIndex(Wire, frozen=True, omit_defaults=False):
     """The answer at the root path: where to find what."""
 
     name: str

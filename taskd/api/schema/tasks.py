@@ -333,7 +333,7 @@ class OutputPart(Wire, frozen=True, omit_defaults=False):
     missing: int = 0  # bytes just before `data` that the worker has dropped or lost
 
 
-class Acted(Wire, frozen=True, omit_defaults=False):
+class AffectedTasks(Wire, frozen=True, omit_defaults=False):
     """The tasks that a call changed (for `retry`: the new ones). If more are selected than one call handles, `cursor`
     is for the next call; else it is null."""
 

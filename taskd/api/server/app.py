@@ -20,10 +20,10 @@ from aiohttp import web
 from taskd.api.dispatch import dispatch, error_response
 from taskd.api.routes import allowed_methods
 from taskd.api.server.https import TlsListener
-from taskd.api.server.rate_limits import Budgets, Strangers
+from taskd.api.server.rate_limits import AnonymousConnections, UserLimits
 from taskd.api.server.request_reader import read_body, target_of
-from taskd.api.server.token_auth import Bearers
-from taskd.api.server.unix_auth import Door
+from taskd.api.server.token_auth import TokenAuthenticator
+from taskd.api.server.unix_auth import UnixAuthenticator
 from taskd.api.server.unix_socket import BACKLOG, open_socket
 from taskd.api.service import ApiRequest, ApiResponse, Caller, Service
 from taskd.api.streams import close_stream
@@ -63,13 +63,13 @@ async def serve(
     group: str = "taskd",
     *,
     body_bytes_max: int = BODY_BYTES_MAX,
-    budgets: Budgets | None = None,
+    user_limits: UserLimits | None = None,
     pause_group: str = "",
 ) -> ApiServer:
     """Serve on a Unix socket until closed. `mode` and `group` belong to its file and decide who may connect
     (unix_auth.py). Raises ConfigError if the path cannot be used or is not free."""
     listener, mode = open_socket(path, mode, group)
-    server = ApiServer(service, Door(group, mode, pause_group), body_bytes_max, budgets)
+    server = ApiServer(service, UnixAuthenticator(group, mode, pause_group), body_bytes_max, user_limits)
     server.file = path
     # Listen again, because asyncio's backlog of a hundred would refuse a crowd.
     loop = asyncio.get_running_loop()
@@ -81,13 +81,17 @@ class ApiServer:
     """The connections of one entrance. See serve() and daemon/https.py."""
 
     def __init__(
-        self, service: Service, entrance: Door | Bearers, body_bytes_max: int, budgets: Budgets | None
+        self,
+        service: Service,
+        entrance: UnixAuthenticator | TokenAuthenticator,
+        body_bytes_max: int,
+        user_limits: UserLimits | None,
     ) -> None:
         self.listeners: list[asyncio.Server | TlsListener] = []
         self.file: Path | None = None  # of the Unix socket
         self._service = service
         self._body_bytes_max = body_bytes_max
-        self._budgets = budgets if budgets is not None else Budgets(0)
+        self._user_limits = user_limits if user_limits is not None else UserLimits(0)
         self.http = _Http(self._handle, entrance)  # makes the protocol object for a new connection
         # Answers in progress, by the scopes that can end them.
         self._requests: set[asyncio.Timeout] = set()
@@ -147,14 +151,14 @@ class ApiServer:
             raise connection.refusal
         caller, source = connection.caller, connection.source
         if caller is None:
-            assert isinstance(self.http.entrance, Bearers)
+            assert isinstance(self.http.entrance, TokenAuthenticator)
             caller, source = self.http.entrance.authenticate(_authorization(request), source)
             self.http.strangers.remove(connection)
         # Administrators have no limit, so that they get through when others send too much.
-        if not caller.is_admin and not self._budgets.take(caller.user, time.monotonic()):
+        if not caller.is_admin and not self._user_limits.take(caller.user, time.monotonic()):
             raise RateLimited
         path, query = target_of(request)
-        body = await read_body(request, self._body_bytes_max, caller.user, self._budgets.bodies, held)
+        body = await read_body(request, self._body_bytes_max, caller.user, self._user_limits.bodies, held)
         asked = ApiRequest(request.method, path, query, caller, body, source=source, origin=caller.origin)
         return await dispatch(asked, self._service)
 
@@ -182,7 +186,10 @@ def _last_words(error: TaskdError, request: web.BaseRequest) -> web.Response:
 
 
 async def _send_stream(
-    request: web.BaseRequest, response: ApiResponse, stream: AsyncIterator[bytes], entrance: Door | Bearers
+    request: web.BaseRequest,
+    response: ApiResponse,
+    stream: AsyncIterator[bytes],
+    entrance: UnixAuthenticator | TokenAuthenticator,
 ) -> web.StreamResponse:
     """Send a stream at the reader's speed, as long as the caller is allowed to read it. Raises ConnectionError if it
     breaks, so that the client sees that the end is missing."""
@@ -212,12 +219,14 @@ class _Http(web.Server):
     """Creates the protocol objects for connections."""
 
     def __init__(
-        self, handler: Callable[[web.BaseRequest], Awaitable[web.StreamResponse]], entrance: Door | Bearers
+        self,
+        handler: Callable[[web.BaseRequest], Awaitable[web.StreamResponse]],
+        entrance: UnixAuthenticator | TokenAuthenticator,
     ) -> None:
         super().__init__(handler, handler_cancellation=True)
         self.entrance = entrance
         self.by_user: Counter[str] = Counter()  # connections by user, or by address if the user is unknown
-        self.strangers: Strangers[_Connection] = Strangers(STRANGERS_MAX)
+        self.strangers: AnonymousConnections[_Connection] = AnonymousConnections(STRANGERS_MAX)
 
     def __call__(self) -> web.RequestHandler:
         return _Connection(self)

@@ -14,7 +14,7 @@ from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address
 from pathlib import Path
 
-from taskd.api.server.rate_limits import Strangers
+from taskd.api.server.rate_limits import AnonymousConnections
 from taskd.errors import ConfigError
 from taskd.private_files import changing, read_private, save_private
 
@@ -34,7 +34,7 @@ class TlsListener:
         self._listener = listener
         self._context = context
         self._protocol = protocol
-        self._shaking: Strangers[asyncio.Task[None]] = Strangers(HANDSHAKES_MAX)
+        self._shaking: AnonymousConnections[asyncio.Task[None]] = AnonymousConnections(HANDSHAKES_MAX)
         self._tasks: set[asyncio.Task[None]] = set()
         self._accepting = asyncio.get_running_loop().create_task(self._accept())
 

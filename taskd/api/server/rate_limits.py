@@ -41,7 +41,7 @@ class RateLimit:
         return left >= 1.0
 
 
-class Budgets(RateLimit):
+class UserLimits(RateLimit):
     """The limits of all users of one daemon."""
 
     def __init__(self, per_s: int) -> None:
@@ -49,7 +49,7 @@ class Budgets(RateLimit):
         self.bodies = FairShare(BODIES_BYTES_MAX, USER_BODIES_BYTES_MAX)
 
 
-class Strangers(Generic[Guest]):
+class AnonymousConnections(Generic[Guest]):
     """Connections whose caller is not known so far, at most `at_most` (1 or more). If there are too many, the address
     with the most of them loses its oldest one, so a crowd that only waits keeps out nobody else."""
 

@@ -19,7 +19,7 @@ GUESSES_PER_S = 1.0
 TOKEN_CHARS_MAX = 200
 
 
-class Bearers:
+class TokenAuthenticator:
     """Checks tokens. A change of their file applies from the next request on. While the file cannot be read, no token
     is valid. `complain` gets warnings for the operator, which may come often."""
 

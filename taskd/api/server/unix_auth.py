@@ -36,7 +36,7 @@ _SO_PEERGROUPS = 59  # Linux 4.13. Python has no name for it.
 _GROUPS_BYTES_MAX = 1024  # The most that Python's getsockopt returns: 256 groups.
 
 
-class Door:
+class UnixAuthenticator:
     """Accepts connections on the Unix socket, each as the user of the connecting process."""
 
     def __init__(self, group: str, mode: int, pause_group: str = "") -> None:

@@ -72,7 +72,7 @@ async def new_array(task: NewTask, asked: ArrayRequest, check: ParamsCheck | Non
         if check is not None:
             check(params)
 
-    await service.turns.each(check_entry, list(islice(arrays.numbers_from(array, 0), CHECKED_PARAMS)))
+    await service.time_slicer.each(check_entry, list(islice(arrays.numbers_from(array, 0), CHECKED_PARAMS)))
     return new
 
 
@@ -111,7 +111,7 @@ def check_each(task: Submission, check: ParamsCheck | None) -> None:
 async def _read_numbers(text: str, service: Service) -> ArraySpec:
     if text.count(",") >= RANGES_MAX:
         raise TooLarge(f"at most {RANGES_MAX} ranges are allowed", field="array.numbers")
-    ranges = sorted(await service.turns.each(read_range, text.split(",")))
+    ranges = sorted(await service.time_slicer.each(read_range, text.split(",")))
     if any(last >= first for (_, last), (first, _) in pairwise(ranges)):
         raise InvalidRequest("a number is there twice", field="array.numbers")
     if sum(last - first + 1 for first, last in ranges) > ENTRIES_MAX:

@@ -52,5 +52,5 @@ async def count_known(tasks: list[NewTask], service: Service) -> int:
                     "new id, for each new task"
                 )
 
-        count += len(await service.turns.each(compare, await service.rows(list(part))))
+        count += len(await service.time_slicer.each(compare, await service.rows(list(part))))
     return count

@@ -57,14 +57,14 @@ _task = msgspec.json.Decoder(Submission)
 async def new_tasks(request: ApiRequest, service: Service, id_of: Callable[[int], bytes]) -> list[NewTask]:
     """Check all tasks and convert them. `id_of` makes the id for the task at a place, if it has none of its own. Raises
     InvalidRequest and TooLarge with the field that is wrong."""
-    checks = Checks(has_list(request.body), request, service, id_of)
-    tasks = await service.turns.each(checks.new_task, split_list(request.body))
+    checks = SubmissionValidator(has_list(request.body), request, service, id_of)
+    tasks = await service.time_slicer.each(checks.new_task, split_list(request.body))
     if checks.linked:
         await complete(tasks, checks.linked, checks.own_ids, request, service)
     return tasks
 
 
-class Checks:
+class SubmissionValidator:
     """Checks the tasks of one submission, in order."""
 
     def __init__(self, is_list: bool, request: ApiRequest, service: Service, id_of: Callable[[int], bytes]) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 import click
 
 from taskd.cli.output import note, print_json, size_text
-from taskd.cli.session import Session, talks
+from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
 from taskd.errors import ConfigError, TaskdError
 
@@ -27,7 +27,7 @@ not hold the cluster key, and not what tasks wrote beyond their last lines, whic
 @click.argument("file", type=click.Path(dir_okay=False))
 @click.option("--force", is_flag=True, help="Replace FILE once the new backup is complete.")
 @click.option("--json", "as_json", is_flag=True, help="Print a description of the backup as JSON.")
-@talks
+@pass_session
 def backup(session: Session, file: str, *, force: bool, as_json: bool) -> None:
     """Write a consistent copy of a scheduler's state to FILE, while it serves."""
     from taskd.backup_file import BackupFile

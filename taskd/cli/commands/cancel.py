@@ -10,9 +10,9 @@ import click
 
 from taskd.cli.output import clean, name_of, note, plural, print_json, warn
 from taskd.cli.selection import filters, ids_argument, selection
-from taskd.cli.session import Session, talks
+from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
-from taskd.client.request import Call
+from taskd.client.request import HttpRequest
 
 # The default for `taskd retry`. It does not run tasks again that somebody has cancelled.
 RETRIED_STATES = ["failed", "timed_out", "expired"]
@@ -31,7 +31,7 @@ Examples:
 @filters
 @click.option("--json", "as_json", is_flag=True, help="Print the ids of the tasks that were cancelled.")
 @click.option("-q", "--quiet", is_flag=True, help="Print nothing.")
-@talks
+@pass_session
 def cancel(session: Session, *, ids: tuple[str, ...], filters: dict[str, Any], as_json: bool, quiet: bool) -> None:
     """Cancel tasks. One that runs is asked to end, and after its grace time made to."""
     acted = _act(session, endpoints.cancel, selection(ids, filters))
@@ -62,7 +62,7 @@ state. --label run=... also means tasks that were cancelled.""",
 @filters
 @click.option("--json", "as_json", is_flag=True, help="Print the ids of the new tasks as JSON.")
 @click.option("-q", "--quiet", is_flag=True, help="Print the new ids alone.")
-@talks
+@pass_session
 def retry(session: Session, *, ids: tuple[str, ...], filters: dict[str, Any], as_json: bool, quiet: bool) -> int:
     """Run ended tasks again, each as a new task, and print the new ids.
 
@@ -88,7 +88,7 @@ def retry(session: Session, *, ids: tuple[str, ...], filters: dict[str, Any], as
     return 1 if ids and not acted else 0
 
 
-def _act(session: Session, call: Callable[[dict[str, Any]], Call], chosen: dict[str, Any]) -> list[str]:
+def _act(session: Session, call: Callable[[dict[str, Any]], HttpRequest], chosen: dict[str, Any]) -> list[str]:
     """Apply a call to all tasks of a selection, with as many requests as needed; returns their ids."""
     acted: list[str] = []
     while True:

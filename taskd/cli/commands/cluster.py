@@ -18,7 +18,7 @@ from taskd.cli.output import (
     state_text,
 )
 from taskd.cli.problems import print_problems
-from taskd.cli.session import Session, talks
+from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
 
 Json = dict[str, Any]
@@ -39,7 +39,7 @@ Example:
   taskd cluster status --json | jq -r .durability""",
 )
 @click.option("--json", "as_json", is_flag=True, help="Print it as JSON.")
-@talks
+@pass_session
 def status(session: Session, as_json: bool) -> int:
     """Say who leads, who has a copy, who works, and what there is to do. Any node can be asked."""
     found = session.ask(endpoints.cluster())
@@ -68,7 +68,7 @@ Examples:
     help="With --free: also delete the files of OWNER's finished tasks. Those tasks then cannot be fetched or retried.",
 )
 @click.option("--json", "as_json", is_flag=True, help="Print it as JSON.")
-@talks
+@pass_session
 def files(session: Session, owner: str | None, finished: bool, as_json: bool) -> None:
     """Show how much of the file store each owner has, or delete files of one owner. Only for administrators."""
     if finished and owner is None:

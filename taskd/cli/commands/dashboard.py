@@ -17,7 +17,7 @@ from pathlib import Path
 import click
 
 from taskd.cli.output import warn
-from taskd.cli.session import Session, talks
+from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
 from taskd.errors import TaskdError
 
@@ -31,7 +31,7 @@ READER_CHECK_S = 1.0  # How often to look whether somebody still reads the outpu
 )
 @click.option("--port", type=click.IntRange(1024, 65535), help="Port on 127.0.0.1. Default: a free one.")
 @click.option("--no-open", is_flag=True, help="Only print the address.")
-@talks
+@pass_session
 def dashboard(session: Session, port: int | None, no_open: bool) -> None:
     """Show tasks, machines and failures in the browser, until you press Ctrl-C.
 

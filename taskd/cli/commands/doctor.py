@@ -15,7 +15,7 @@ from taskd.cli.commands.doctor_tasks import run_tasks
 from taskd.cli.commands.node import present
 from taskd.cli.output import clean, print_json, state_text, wrapped
 from taskd.cli.problems import problem_texts
-from taskd.cli.session import Session, talks, worker_beside
+from taskd.cli.session import Session, pass_session, worker_beside
 from taskd.client import endpoints
 from taskd.client.errors import ApiError
 from taskd.errors import TaskdError
@@ -39,7 +39,7 @@ The exit code is 1 if a check fails, or if the cluster has a problem.""",
 @click.option("--config", metavar="F", type=click.Path(dir_okay=False), help="The configuration file of the daemon.")
 @click.option("--state-dir", metavar="D", type=click.Path(file_okay=False), help="The state directory of the daemon.")
 @click.option("--json", "as_json", is_flag=True, help="Print the results as JSON.")
-@talks
+@pass_session
 def doctor(session: Session, *, config: str | None, state_dir: str | None, as_json: bool) -> int:
     """Find problems on this machine and in the cluster, and say how to fix them."""
     is_remote = session.transport.is_remote

@@ -18,7 +18,7 @@ from taskd.cli.output import clean, plural
 from taskd.cli.session import Session
 from taskd.client import endpoints
 from taskd.client.errors import ApiError
-from taskd.client.files import Returned, TaskFiles
+from taskd.client.files import FetchedFiles, TaskFiles
 from taskd.client.ids import new_id
 from taskd.client.models import decode_result
 from taskd.client.request import Deadline
@@ -148,7 +148,7 @@ class _Trial:
         self._why_open[result.id] = "its file has not arrived here"
         directory = self._directory / result.id
         try:
-            Returned(self._files, [RETURNED], directory).take(result)
+            FetchedFiles(self._files, [RETURNED], directory).take(result)
             content = (directory / RETURNED).read_bytes()
         except (TaskdError, OSError) as error:
             self._decide(result.id, FAIL, f"its file cannot be fetched: {error}")

@@ -12,11 +12,11 @@ from typing import Any
 import click
 
 from taskd.cli.output import clean, json_text, short, state_text, warn
-from taskd.cli.session import Session, talks
+from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
 from taskd.client.errors import ConnectionLost
 from taskd.client.lines import LineSplitter
-from taskd.client.request import Call, Deadline
+from taskd.client.request import Deadline, HttpRequest
 from taskd.errors import TaskdError
 
 SUBJECT_CHARS = len("durability")
@@ -58,7 +58,7 @@ There is no history: events are those from now on, until Ctrl-C. If whatever rea
 @click.option("--task", multiple=True, metavar="ID", help="Only events of this task; may be repeated.")
 @click.option("-n", "--count", type=click.IntRange(min=1), metavar="N", help="Stop after this many events.")
 @click.option("--json", "as_json", is_flag=True, help="Print a JSON document a line.")
-@talks
+@pass_session
 def events(
     session: Session, *, follow: bool, kind: tuple[str, ...], task: tuple[str, ...], count: int | None, as_json: bool
 ) -> None:
@@ -74,15 +74,15 @@ def events(
                 return
 
 
-def _read(session: Session, call: Call, follow: bool) -> Generator[Json]:
+def _read(session: Session, call: HttpRequest, follow: bool) -> Generator[Json]:
     """Events as they arrive. With `follow`, a new stream is opened whenever one ends."""
     is_first = True
     while True:
         lines = LineSplitter()
-        session.be_patient(inf if follow else 0.0)
+        session.retry_for(inf if follow else 0.0)
         try:
             with session.transport.open(call) as stream:
-                session.be_patient(0.0)  # Other requests would delay the stream.
+                session.retry_for(0.0)  # Other requests would delay the stream.
                 if not is_first:
                     warn(f"events continue here; some may be missing{_leader_text(session)}")
                 while data := stream.read():

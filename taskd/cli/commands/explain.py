@@ -9,7 +9,7 @@ import click
 from taskd.cli.output import clean, instant_text, plural, print_json, print_table, short, state_text
 from taskd.cli.problems import print_problems
 from taskd.cli.selection import for_each, id_argument
-from taskd.cli.session import Session, talks
+from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
 
 
@@ -17,7 +17,7 @@ from taskd.client import endpoints
 @id_argument
 @click.option("--json", "as_json", is_flag=True, help="Print it as JSON; `reason` is one of a fixed set of words.")
 @for_each
-@talks
+@pass_session
 def explain(session: Session, task_id: str, as_json: bool) -> None:
     """Explain why a task is waiting, and what each node lacks for it."""
     why = session.ask(endpoints.explain(task_id))

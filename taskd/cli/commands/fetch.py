@@ -11,7 +11,7 @@ from taskd.cli.exit_codes import print_warnings
 from taskd.cli.files import show_bytes, warn_of_missing
 from taskd.cli.output import clean
 from taskd.cli.selection import id_argument
-from taskd.cli.session import Session, talks
+from taskd.cli.session import Session, pass_session
 from taskd.errors import NotFound
 
 
@@ -35,7 +35,7 @@ the pattern: in this command, or when you submitted the task on this machine."""
 @click.argument("patterns", nargs=-1, metavar="[PATTERN]...")
 @click.option("--to", default=".", metavar="DIR", help="Write to this directory; {#} is the number of each task.")
 @click.option("--force", is_flag=True, help="Write all files, even if somebody else has chosen their names.")
-@talks
+@pass_session
 def fetch(session: Session, task_id: str, patterns: tuple[str, ...], to: str, *, force: bool) -> int:
     """Write the files that a task has returned, and print their names."""
     from taskd.client.files import TaskFiles

@@ -9,7 +9,7 @@ import click
 
 from taskd.cli.output import clean, plural, warn
 from taskd.cli.parameters import DURATION
-from taskd.client.request import PATIENCE_S
+from taskd.client.request import RETRY_TIMEOUT_S
 from taskd.errors import ConfigError
 
 ROLE = "taskd-forward"  # The user of the systemd unit. PostgreSQL lets it in without a password, on the same machine.
@@ -67,5 +67,5 @@ def forward(
             what = "waiting" if row["refused"] is None else f"refused: {clean(row['refused'])}"
             click.echo(f"{plural(row['count'], 'task')} {what} (oldest: {row['oldest']})")
         return
-    taskd = AsyncTransport(socket, access=access, patience_s=PATIENCE_S)
+    taskd = AsyncTransport(socket, access=access, retry_timeout_s=RETRY_TIMEOUT_S)
     asyncio.run(forwarder.Forwarder(url, taskd, types, max_age, replicated, lambda text: warn(clean(text))).run())

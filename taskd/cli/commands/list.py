@@ -12,7 +12,7 @@ import click
 from taskd.cli.output import clean, duration_text, name_of, note, print_lines, print_table, short, state_text, warn
 from taskd.cli.progress import progress_text
 from taskd.cli.selection import filters
-from taskd.cli.session import Session, talks
+from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
 
 COUNT = 30
@@ -35,7 +35,7 @@ Examples:
 )
 @click.option("-a", "--all", "is_all", is_flag=True, help="List all tasks.")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
-@talks
+@pass_session
 def list_tasks(session: Session, *, filters: dict[str, Any], count: int, is_all: bool, as_json: bool) -> None:
     """List tasks, newest first."""
     wanted = None if is_all else count

@@ -13,7 +13,7 @@ from taskd.cli.exit_codes import OUTPUT_MISSING
 from taskd.cli.following import BOTH, Printer, follow, print_output, raw_option, save_output
 from taskd.cli.output import clean, note, plural, short, warn
 from taskd.cli.selection import id_argument
-from taskd.cli.session import Session, talks
+from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
 from taskd.client.arrays import is_array, spread
 from taskd.client.errors import ApiError
@@ -47,7 +47,7 @@ The exit code is 125 if the worker has not kept all of the output.""",
 @click.option("--attempt", type=click.IntRange(min=1), metavar="N", help="Output of this attempt, not the newest.")
 @click.option("--to", metavar="DIR", help="Write files: one for each task and stream.")
 @raw_option
-@talks
+@pass_session
 def logs(
     session: Session,
     task_id: str,
@@ -60,7 +60,7 @@ def logs(
     """Print the output of a task."""
     streams, printer = (stream,) if stream else BOTH, Printer(is_raw=is_raw)
     if is_following:
-        session.be_patient()
+        session.retry_for()
         (whole_id,) = session.whole_ids([task_id])  # `last` may mean another task later.
         if is_array(whole_id):
             raise click.UsageError(f"follow one task of the array: taskd logs -f {task_id}.1")

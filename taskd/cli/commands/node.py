@@ -23,7 +23,7 @@ from taskd.cli.output import (
     size_text,
     state_text,
 )
-from taskd.cli.session import Session, completion, talks
+from taskd.cli.session import Session, completion, pass_session
 from taskd.client import endpoints
 from taskd.client.arrays import short_id
 
@@ -38,7 +38,7 @@ def _one(function: Callable[..., Any]) -> Callable[..., Any]:
     """Add what all commands for one node take."""
     complete = completion(lambda session: ((it["name"], it["state"]) for it in session.ask(endpoints.nodes())["nodes"]))
     as_json = click.option("--json", "as_json", is_flag=True, help="Print the node as JSON.")
-    return click.argument("node_id", metavar="NODE", shell_complete=complete)(as_json(talks(function)))
+    return click.argument("node_id", metavar="NODE", shell_complete=complete)(as_json(pass_session(function)))
 
 
 @click.group("node")
@@ -48,7 +48,7 @@ def node() -> None:
 
 @node.command("list")
 @click.option("--json", "as_json", is_flag=True, help="Print a JSON document a line.")
-@talks
+@pass_session
 def list_nodes(session: Session, as_json: bool) -> None:
     """List all nodes, including those that are away."""
     nodes = session.ask(endpoints.nodes())["nodes"]
@@ -141,7 +141,7 @@ def drain(session: Session, node_id: str, reason: str, wait: bool, as_json: bool
     """Give a node no new tasks. Running tasks continue. It stays drained, even after a restart, until `node resume`."""
     found = session.ask(endpoints.drain(node_id, reason))
     while wait and found["state"] == "draining":
-        session.be_patient()
+        session.retry_for()
         time.sleep(DRAIN_POLL_S)
         found = session.ask(endpoints.node(str(found["node_id"])))
     running = f"; {found['running']} still running there" if found["running"] else ""

@@ -8,16 +8,16 @@ import click
 
 from taskd.cli.output import clean, plural
 from taskd.cli.parameters import DURATION
-from taskd.cli.session import Session, talks, worker_beside
+from taskd.cli.session import Session, pass_session, worker_beside
 from taskd.client import endpoints
 from taskd.client.errors import ApiError
-from taskd.client.request import Call
+from taskd.client.request import HttpRequest
 
 
 @click.command("pause", epilog="\b\nExamples:\n  taskd pause\n  taskd pause --for 2h --stop")
 @click.option("--for", "duration_s", type=DURATION, default="8h", show_default=True, help="How long, at most 30 days.")
 @click.option("--stop", is_flag=True, help="Also end the tasks that run here. They start again on other machines.")
-@talks
+@pass_session
 def pause(session: Session, duration_s: float, stop: bool) -> None:
     """Start no new tasks on this machine for some hours. Running tasks continue.
 
@@ -32,13 +32,13 @@ def pause(session: Session, duration_s: float, stop: bool) -> None:
 
 
 @click.command("resume", epilog="\b\nExample:\n  taskd resume")
-@talks
+@pass_session
 def resume(session: Session) -> None:
     """End a pause of this machine: it takes new tasks again."""
     click.echo(_state(_ask(session, endpoints.end_pause())))
 
 
-def _ask(session: Session, call: Call) -> Any:
+def _ask(session: Session, call: HttpRequest) -> Any:
     """Ask this machine's worker, which may be another daemon than the one that answers first."""
     if session.transport.is_remote:
         raise click.UsageError("this is for the machine where you type it; for another one: taskd node drain NAME")

@@ -9,7 +9,7 @@ import click
 
 from taskd.cli.output import clean, note, plural, print_json, print_table
 from taskd.cli.parameters import count
-from taskd.cli.session import Session, talks
+from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
 
 Json = dict[str, Any]
@@ -18,7 +18,7 @@ Json = dict[str, Any]
 def _one(function: Callable[..., Any]) -> Callable[..., Any]:
     """Add what all commands for one queue take."""
     as_json = click.option("--json", "as_json", is_flag=True, help="Print the queue as JSON.")
-    return click.argument("name")(as_json(talks(function)))
+    return click.argument("name")(as_json(pass_session(function)))
 
 
 @click.group("queue")
@@ -28,7 +28,7 @@ def queue() -> None:
 
 @queue.command("list")
 @click.option("--json", "as_json", is_flag=True, help="Print queues and limits as JSON.")
-@talks
+@pass_session
 def list_queues(session: Session, as_json: bool) -> None:
     """List queues that have settings or unfinished tasks, and the limits that tasks name."""
     queues, limits = session.ask(endpoints.queues())["queues"], session.ask(endpoints.limits())["limits"]

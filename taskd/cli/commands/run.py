@@ -18,7 +18,7 @@ from taskd.cli.files import check_words, is_input, warn_of_missing
 from taskd.cli.following import Printer, follow, raw_option
 from taskd.cli.grouped_help import GroupedCommand
 from taskd.cli.output import short, warn
-from taskd.cli.session import Session, talks
+from taskd.cli.session import Session, pass_session
 from taskd.cli.submission import conditions, encode, refusal, task_options
 from taskd.client import endpoints
 from taskd.client.errors import ApiError
@@ -54,7 +54,7 @@ Ctrl-C cancels the task.""",
 @raw_option
 @click.option("-n", "--no-input", "has_no_input", is_flag=True, help="Send no standard input, like ssh -n: in loops.")
 @task_options
-@talks
+@pass_session
 def run(
     session: Session, *, command: tuple[str, ...], shell: str | None, is_raw: bool, has_no_input: bool, options: Json
 ) -> int:
@@ -64,7 +64,7 @@ def run(
     if not has_no_input and "input" not in options and is_input(sys.stdin):
         options["input"] = "-"
     task = {**task, **conditions(session, options), "id": new_id()}
-    session.be_patient()
+    session.retry_for()
     return Run(session, task, Printer(is_raw=is_raw)).run()
 
 

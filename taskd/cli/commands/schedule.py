@@ -27,7 +27,7 @@ from taskd.cli.output import (
     warn,
 )
 from taskd.cli.parameters import DURATION
-from taskd.cli.session import Session, talks
+from taskd.cli.session import Session, pass_session
 from taskd.cli.submission import json_of, refusal
 from taskd.client import endpoints
 from taskd.client.errors import ApiError
@@ -45,7 +45,7 @@ _json = click.option("--json", "as_json", is_flag=True, help="Print the answer a
 
 def _one(function: Callable[..., Any]) -> Callable[..., Any]:
     """Add what all commands for one schedule take."""
-    return click.argument("name")(_owner(talks(function)))
+    return click.argument("name")(_owner(pass_session(function)))
 
 
 @click.group("schedule")
@@ -97,7 +97,7 @@ without a command, only its times change.""",
 )
 @work_options
 @_owner
-@talks
+@pass_session
 def add(
     session: Session, *, called: str | None, owner: str, cron: str | None, every: float | None, zone: str | None,
     missed: str | None, overlap: str | None, **work: Any,
@@ -135,7 +135,7 @@ def add(
 
 @schedule.command("list")
 @_json
-@talks
+@pass_session
 def list_schedules(session: Session, *, as_json: bool) -> None:
     """List your schedules; as an administrator, those of all users."""
     found = session.ask(endpoints.schedules())["schedules"]

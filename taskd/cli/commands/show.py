@@ -29,7 +29,7 @@ from taskd.cli.output import (
 )
 from taskd.cli.progress import progress_text
 from taskd.cli.selection import for_each, id_argument
-from taskd.cli.session import Session, talks
+from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
 from taskd.client.request import Deadline
 from taskd.errors import TaskdError
@@ -51,7 +51,7 @@ Json = dict[str, Any]
 @id_argument
 @click.option("--json", "as_json", is_flag=True, help="Print everything as JSON.")
 @for_each
-@talks
+@pass_session
 def show(session: Session, task_id: str, as_json: bool) -> None:
     """Show a task: what it is, how it stands, its attempts, its error, the end of its output."""
     task = session.ask(endpoints.task(task_id))

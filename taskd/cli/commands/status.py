@@ -16,7 +16,7 @@ from typing import Any
 import click
 
 from taskd.cli.output import note, print_json
-from taskd.cli.session import Session, talks
+from taskd.cli.session import Session, pass_session
 from taskd.cli.status_screen import frame
 from taskd.client import endpoints
 from taskd.client.request import is_worth_repeating
@@ -42,7 +42,7 @@ Exit codes: 0 if a leader answers, 1 if none does, 3 if no daemon answers.""",
 )
 @click.option("-w", "--watch", is_flag=True, help="Show it again every second, until Ctrl-C.")
 @click.option("--json", "as_json", is_flag=True, help="Print it as JSON.")
-@talks
+@pass_session
 def status(session: Session, watch: bool, as_json: bool) -> int:
     """Show problems, machines and their load, why tasks wait, and the newest failures with their reasons.
 

@@ -16,7 +16,7 @@ from taskd.cli.files import check_words
 from taskd.cli.grouped_help import GroupedCommand
 from taskd.cli.output import clean, note, plural, print_json, short, warn
 from taskd.cli.parameters import DOCUMENT, PAIR, count
-from taskd.cli.session import Session, talks
+from taskd.cli.session import Session, pass_session
 from taskd.cli.submission import conditions, encode, json_of, lists_of, objects_in, refusal, task_options, with_files
 from taskd.client import endpoints
 from taskd.client.arrays import is_array
@@ -121,7 +121,7 @@ gets the files of --fetch, and `taskd fetch` does so later.""",
 @click.option("--dry-run", is_flag=True, help="Check everything and show what would be submitted.")
 @click.option("--json", "as_json", is_flag=True, help="Print the answer as JSON.")
 @click.option("-q", "--quiet", is_flag=True, help="Print only ids.")
-@talks
+@pass_session
 def submit(
     session: Session,
     *,
@@ -134,14 +134,14 @@ def submit(
 ) -> int:
     """Submit a task, or many, and print their ids."""
     found = read_work(session, **work)
-    session.transport.patience_s = PATIENCE_S
+    session.transport.retry_timeout_s = PATIENCE_S
     if dry_run:
         return _show_plan(session, list(found.tasks) if found.one is None else [found.one])
     if key is not None and found.one is None:
         raise click.UsageError("--idempotency-key is for one task; in a file give each task an `id` of its own")
     accepted = _submit(session, found, key)
     if not (as_json or quiet):
-        session.be_patient(0.0)  # The task is accepted; the hints below are not worth a delay.
+        session.retry_for(0.0)  # The task is accepted; the hints below are not worth a delay.
         _warn_of_cluster(session, accepted)
     if wait:
         has_result = "type" in (found.one or ())

@@ -11,7 +11,7 @@ from taskd.cli.exit_codes import TIMED_OUT
 from taskd.cli.output import warn
 from taskd.cli.parameters import DURATION
 from taskd.cli.selection import filters, ids_argument, selection
-from taskd.cli.session import Session, talks
+from taskd.cli.session import Session, pass_session
 from taskd.client.request import Deadline
 
 
@@ -31,7 +31,7 @@ The exit code is that of the task. For several tasks: 0 if all succeeded, else 1
 @click.option("--timeout", type=DURATION, metavar="TIME", help="Stop waiting after this time. The tasks continue.")
 @click.option("--json", "as_json", is_flag=True, help="Print the results as JSON, one line for each task.")
 @click.option("-q", "--quiet", is_flag=True, help="Print nothing; use the exit code.")
-@talks
+@pass_session
 def wait(
     session: Session,
     *,

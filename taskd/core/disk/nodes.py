@@ -60,14 +60,14 @@ class KnownNodes(Mapping[int, NodeRow]):
         old = self._rows.get(node_id)
         self.write(NodeRow(node_id, old.name if old is not None else str(node_id), (), None, now_s))
 
-    def write_worker(self, row: NodeRow, *, is_here: bool) -> None:
+    def write_worker(self, row: NodeRow, *, is_connected: bool) -> None:
         """Remember a worker. Of one that is not here only what it was before is known of its roles; and of one that is
         a scheduler as well, it counts when it last was in sync."""
         old = self._rows.get(row.node_id)
         if old is not None and not old.roles:  # It is back. The clock of who forgot it may be ahead of ours.
             row = replace(row, seen_s=max(row.seen_s, old.seen_s + 1.0))
         elif old is not None:
-            roles = row.roles if is_here else old.roles
+            roles = row.roles if is_connected else old.roles
             seen_s = old.seen_s if "scheduler" in roles and "scheduler" in old.roles else row.seen_s
             row = replace(row, roles=roles, seen_s=seen_s)
         self.write(row)

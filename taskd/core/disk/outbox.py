@@ -10,13 +10,13 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable
 
-from taskd.core.disk.recent_changes import Recent
-from taskd.core.disk.version_vector import Seen
+from taskd.core.disk.recent_changes import RecentChanges
+from taskd.core.disk.version_vector import VersionVector
 from taskd.core.effects import Announce, Change, Commit, Effect, Purge, Reply, Send
 from taskd.core.tasks.spec import NO_ATTEMPT, deciding_attempt
 from taskd.core.tasks.task import Task
 from taskd.errors import Unavailable
-from taskd.protocol.messages import AT_ONCE, Dot, Message, NamedRow, NodeRow, TaskRow, Term
+from taskd.protocol.messages import AT_ONCE, CommitId, Message, MetadataRow, NodeRow, TaskRow, Term
 
 NO_TERM = Term(0, 0, 0)
 NO_COPY = "no standby keeps a copy, and min_replicas asks for one: submit again when `taskd cluster status` shows one"
@@ -29,18 +29,19 @@ class Continue(Effect, frozen=True):
 
 
 class Outbox:
-    """Rows not yet durable, and the effects that wait for them. `seen` counts what is durable, `recent` names it."""
+    """Rows not yet durable, and the effects that wait for them. `version_vector` counts what is durable,
+    `recent_changes` names it."""
 
     def __init__(self, *, is_shared: bool = False) -> None:
         self.is_shared = is_shared  # Others write to the same database while we do not lead.
         self.is_store_copied = False  # What is written to the shared database is on two disks.
         self.term = NO_TERM  # under which our own rows are written
         self.lsn = 0  # of the commit that is collecting, 1 and up; 0 while we do not lead
-        self.seen = Seen()
-        self.recent = Recent(self.seen)
-        self.last_purge: Dot | None = None
-        self.has_strays = False  # rows are held, or on their way to the disk, that `seen` does not cover
-        self._has_old_strays = False  # since before this process began: `recent` does not know them
+        self.version_vector = VersionVector()
+        self.recent_changes = RecentChanges(self.version_vector)
+        self.last_purge: CommitId | None = None
+        self.has_strays = False  # rows are held, or on their way to the disk, that `version_vector` does not cover
+        self._has_old_strays = False  # since before this process began: `recent_changes` does not know them
         self.needs_copy = False  # a standby is in sync, or was a moment ago: effects wait for its word
         self.is_disk_low = False  # there is not enough free space for new tasks
         self.refuses_local = False  # what no standby has is not promised
@@ -54,10 +55,12 @@ class Outbox:
 
     # -- Terms ---------------------------------------------------------------------------------------------------------
 
-    def load(self, seen: Iterable[Dot], last_purge: Dot | None, *, has_strays: bool = False) -> None:
+    def load(
+        self, version_vector: Iterable[CommitId], last_purge: CommitId | None, *, has_strays: bool = False
+    ) -> None:
         """What the disk holds at start."""
-        self.seen = Seen(seen)
-        self.recent = Recent(self.seen)
+        self.version_vector = VersionVector(version_vector)
+        self.recent_changes = RecentChanges(self.version_vector)
         self.last_purge = last_purge
         self.has_strays = self._has_old_strays = has_strays
 
@@ -69,7 +72,7 @@ class Outbox:
         self.needs_copy = False
         self._open.greatest = term
         if self.is_shared:  # What we remember of nodes and settings may be old.
-            self._open.nodes, self._open.named = {}, {}
+            self._open.nodes, self._open.metadata = {}, {}
 
     def note(self, term: Term) -> None:
         """Make the greatest term seen durable with the next commit."""
@@ -86,12 +89,12 @@ class Outbox:
         self._waiting.clear()
         before, self._open = self._open, _Batch()
         self._open.greatest, self._open.nodes = before.greatest, before.nodes
-        self._open.named = before.named
+        self._open.metadata = before.metadata
         if before.has_strays is not None:  # What was to make up for them is dropped.
             self.has_strays = self._open.has_strays = True
         self.term, self.lsn, self.needs_copy = NO_TERM, 0, False
         if self.is_shared:
-            self.recent.forget_all()
+            self.recent_changes.forget_all()
         return dropped
 
     def fenced(self, seq: int) -> None:
@@ -99,9 +102,9 @@ class Outbox:
         assert seq == self._seq, (seq, self._seq)
         self._in_flight = None
 
-    def reload(self, seen: Iterable[Dot]) -> None:
+    def reload(self, version_vector: Iterable[CommitId]) -> None:
         """We take the lead of a shared database, which has these commits by now."""
-        self.seen = Seen(seen)
+        self.version_vector = VersionVector(version_vector)
 
     # -- Writing -------------------------------------------------------------------------------------------------------
 
@@ -122,13 +125,13 @@ class Outbox:
         """Write what is to be remembered of a node."""
         self._open.nodes[row.node_id] = row
 
-    def name(self, row: NamedRow) -> None:
+    def name(self, row: MetadataRow) -> None:
         """Write something that users have named."""
-        self._open.named[row.key] = row
+        self._open.metadata[row.key] = row
 
     def forget_name(self, key: tuple[str, str, str]) -> None:
         """Do not write it."""
-        self._open.named.pop(key, None)
+        self._open.metadata.pop(key, None)
 
     def purge(self, ids: list[bytes]) -> None:
         self._open.purged += ids
@@ -141,30 +144,31 @@ class Outbox:
         """Remove what another scheduler has purged."""
         self._open.purges.append(purge)
 
-    def see(self, dots: Iterable[Dot]) -> None:
+    def see(self, commit_ids: Iterable[CommitId]) -> None:
         """With the next commit we hold everything that these cover."""
-        seen = self._open.seen
-        for dot in dots:
-            if dot.lsn > max(self.seen.lsn_of(dot.term), seen.get(dot.term, 0)):
-                seen[dot.term] = dot.lsn
+        version_vector = self._open.version_vector
+        for commit_id in commit_ids:
+            if commit_id.lsn > max(self.version_vector.lsn_of(commit_id.term), version_vector.get(commit_id.term, 0)):
+                version_vector[commit_id.term] = commit_id.lsn
 
     def expect_strays(self, *, has_strays: bool) -> None:
-        """Whether we hold rows, from the next commit on, that `seen` does not cover: some came and others did not."""
+        """Whether we hold rows, from the next commit on, that `version_vector` does not cover: some came and others did
+        not."""
         if has_strays != self.has_strays:
             self.has_strays = self._open.has_strays = has_strays
 
-    def remember_purge(self, dot: Dot) -> None:
+    def remember_purge(self, commit_id: CommitId) -> None:
         """The last purge that was followed."""
-        self._open.last_purge = dot
+        self._open.last_purge = commit_id
 
     # -- Doing ---------------------------------------------------------------------------------------------------------
 
     def send(self, node_id: int, message: Message) -> None:
         """Send a message: at once if AT_ONCE lists it, otherwise when everything written so far is durable."""
-        do = self.at_once if type(message) in AT_ONCE else self.then
+        do = self.at_once if type(message) in AT_ONCE else self.after_durable
         do(Send(node_id, message))
 
-    def then(self, effect: Effect) -> None:
+    def after_durable(self, effect: Effect) -> None:
         """Do this when everything written so far is durable."""
         self._open.effects.append(effect)
 
@@ -180,9 +184,9 @@ class Outbox:
     # -- Asking --------------------------------------------------------------------------------------------------------
 
     @property
-    def dot(self) -> Dot:
+    def commit_id(self) -> CommitId:
         """The commit that is collecting."""
-        return Dot(self.term, self.lsn)
+        return CommitId(self.term, self.lsn)
 
     def __contains__(self, task_id: bytes) -> bool:
         """Whether a task's row is on its way to the disk."""
@@ -191,7 +195,7 @@ class Outbox:
 
     def is_outdated(self, task_id: bytes, row: TaskRow | None) -> bool:
         """Whether a task is changing, or has changed since this row, or its absence, was read."""
-        return task_id in self or self.recent.is_outdated(task_id, row)
+        return task_id in self or self.recent_changes.is_outdated(task_id, row)
 
     @property
     def is_idle(self) -> bool:
@@ -229,8 +233,8 @@ class Outbox:
         assert batch is not None
         assert seq == self._seq, (seq, self._seq)
         self._in_flight = None
-        for dot in batch.dots():
-            self.seen.advance(dot)
+        for commit_id in batch.commit_ids():
+            self.version_vector.advance(commit_id)
         batch.inserted, batch.updated, batch.taken = {}, {}, []  # What waits for a copy needs the effects alone.
         if not batch.lsn:
             if self._waiting:
@@ -285,37 +289,39 @@ class Outbox:
         self._seq += 1
         batch, self._open = self._open, _Batch()
         self._in_flight = batch
-        dot = self.dot
+        commit_id = self.commit_id
         if self.lsn:
             self.lsn += 1
-            batch.lsn = batch.seen[dot.term] = dot.lsn
+            batch.lsn = batch.version_vector[commit_id.term] = commit_id.lsn
             if batch.purged:
-                batch.last_purge = dot
+                batch.last_purge = commit_id
         changed = (*batch.inserted.values(), *batch.updated.values())
         assert self.lsn or not changed, "tasks are written by leaders alone"
-        inserted = [task.row(dot) for task in batch.inserted.values()]
-        updated = [task.row(dot) for task in batch.updated.values()]
+        inserted = [task.row(commit_id) for task in batch.inserted.values()]
+        updated = [task.row(commit_id) for task in batch.updated.values()]
         changes = [change_of(task) for task in changed if task.id not in batch.amended]
-        self.recent.note(dot, [*batch.inserted, *batch.updated])
+        self.recent_changes.note(commit_id, [*batch.inserted, *batch.updated])
         # Pages may have been overtaken by the commits they were read before.
-        batch.seen = {term: lsn for term, lsn in batch.seen.items() if lsn > self.seen.lsn_of(term)}
+        batch.version_vector = {
+            term: lsn for term, lsn in batch.version_vector.items() if lsn > self.version_vector.lsn_of(term)
+        }
         if batch.has_strays is False and self._has_old_strays:
             self._has_old_strays = False
-            self.recent.forget_before([*self.seen.dots(), *batch.dots()])
+            self.recent_changes.forget_before([*self.version_vector.commit_ids(), *batch.commit_ids()])
         for row in batch.taken:
-            if not self.recent.is_outdated(row.id, row):
-                self.recent.note(row.dot, [row.id])
-        self.recent.forget(batch.purged)
+            if not self.recent_changes.is_outdated(row.id, row):
+                self.recent_changes.note(row.commit_id, [row.id])
+        self.recent_changes.forget(batch.purged)
         if batch.purges:
-            self.recent.forget_all()
+            self.recent_changes.forget_all()
         if batch.last_purge is not None:
             self.last_purge = batch.last_purge
         if changes:
             batch.effects.append(Announce(changes))
         return Commit(
             self._seq, batch.greatest, inserted, updated, list(batch.nodes.values()), batch.taken, batch.purged,
-            batch.purges, batch.dots(), batch.last_purge, batch.has_strays, list(batch.named.values()),
-            dot if batch.lsn else None,
+            batch.purges, batch.commit_ids(), batch.last_purge, batch.has_strays, list(batch.metadata.values()),
+            commit_id if batch.lsn else None,
         )  # fmt: skip
 
 
@@ -323,8 +329,20 @@ class _Batch:
     """What one commit holds, and what waits for it. Not a struct, because every task reads its fields several times."""
 
     __slots__ = (
-        "amended", "effects", "greatest", "has_strays", "inserted", "last_purge", "lsn", "named", "nodes", "purged",
-        "purges", "seen", "taken", "updated",
+        "amended",
+        "effects",
+        "greatest",
+        "has_strays",
+        "inserted",
+        "last_purge",
+        "lsn",
+        "metadata",
+        "nodes",
+        "purged",
+        "purges",
+        "taken",
+        "updated",
+        "version_vector",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -335,12 +353,12 @@ class _Batch:
         self.updated: dict[bytes, Task] = {}
         self.amended: set[bytes] = set()  # those of the updated ones whose state has not changed
         self.nodes: dict[int, NodeRow] = {}
-        self.named: dict[tuple[str, str, str], NamedRow] = {}
+        self.metadata: dict[tuple[str, str, str], MetadataRow] = {}
         self.taken: list[TaskRow] = []
         self.purged: list[bytes] = []
         self.purges: list[Purge] = []
-        self.seen: dict[Term, int] = {}
-        self.last_purge: Dot | None = None
+        self.version_vector: dict[Term, int] = {}
+        self.last_purge: CommitId | None = None
         self.has_strays: bool | None = None
 
     def __contains__(self, task_id: bytes) -> bool:
@@ -349,12 +367,12 @@ class _Batch:
     @property
     def has_rows(self) -> bool:
         return bool(
-            self.inserted or self.updated or self.taken or self.nodes or self.purged or self.purges or self.seen
-            or self.greatest is not None or self.has_strays is not None or self.named
+            self.inserted or self.updated or self.taken or self.nodes or self.purged or self.purges or self.version_vector
+            or self.greatest is not None or self.has_strays is not None or self.metadata
         )  # fmt: skip
 
-    def dots(self) -> list[Dot]:
-        return [Dot(term, lsn) for term, lsn in self.seen.items()]
+    def commit_ids(self) -> list[CommitId]:
+        return [CommitId(term, lsn) for term, lsn in self.version_vector.items()]
 
 
 def change_of(task: Task) -> Change:

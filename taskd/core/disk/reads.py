@@ -33,7 +33,7 @@ class Reads:
 
     def answered(self, event: ReadDone, now: float) -> None:
         then, read = self._said.pop(event.call)
-        self._outbox.recent.end_read(read)
+        self._outbox.recent_changes.end_read(read)
         self._say_on()
         then(event, now)
 
@@ -41,5 +41,5 @@ class Reads:
         while self._waiting and len(self._said) < AT_ONCE_MAX:
             make, then = self._waiting.popleft()
             self._count += 1
-            self._said[self._count] = then, self._outbox.recent.begin_read()
+            self._said[self._count] = then, self._outbox.recent_changes.begin_read()
             self._outbox.at_once(make(self._count))

@@ -6,22 +6,22 @@ from collections import OrderedDict
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 
-from taskd.core.disk.version_vector import Seen
-from taskd.protocol.messages import Dot, TaskRow, Term
+from taskd.core.disk.version_vector import VersionVector
+from taskd.protocol.messages import CommitId, TaskRow, Term
 
 IDS_MAX = 50_000
 
 
-class Recent:
-    """The last change of each task that changed lately. Everything up to `seen`, where it begins, counts as forgotten;
-    beyond `ids_max` tasks the oldest changes are, except those since the oldest read in progress began."""
+class RecentChanges:
+    """The last change of each task that changed lately. Everything up to `version_vector`, where it begins, counts as
+    forgotten; beyond `ids_max` tasks the oldest changes are, except those since the oldest read in progress began."""
 
-    def __init__(self, seen: Seen, ids_max: int = IDS_MAX) -> None:
+    def __init__(self, version_vector: VersionVector, ids_max: int = IDS_MAX) -> None:
         self.ids_max = ids_max
-        self._floor = Seen(seen.dots())  # of each term: up to there it knows nothing
+        self._floor = VersionVector(version_vector.commit_ids())  # of each term: up to there it knows nothing
         # In the order of the changes. A plain dict would look for its oldest entry among all that were taken out.
         # With each, the number of reads that had begun before it.
-        self._last: OrderedDict[bytes, tuple[Dot, int]] = OrderedDict()
+        self._last: OrderedDict[bytes, tuple[CommitId, int]] = OrderedDict()
         self._reads = 0
         self._reading: dict[int, None] = {}  # in progress, oldest first
 
@@ -43,9 +43,9 @@ class Recent:
         finally:
             self.end_read(number)
 
-    def note(self, dot: Dot, ids: Iterable[bytes]) -> None:
+    def note(self, commit_id: CommitId, ids: Iterable[bytes]) -> None:
         """Tasks have changed with this commit, or rows of it have come from elsewhere."""
-        last, change = self._last, (dot, self._reads)
+        last, change = self._last, (commit_id, self._reads)
         for task_id in ids:
             last[task_id] = change
             last.move_to_end(task_id)
@@ -65,29 +65,33 @@ class Recent:
 
     def forget_all(self) -> None:
         """Tasks were purged, and it is not known here which."""
-        self.forget_before(dot for dot, _ in self._last.values())
+        self.forget_before(commit_id for commit_id, _ in self._last.values())
         self._last.clear()
 
-    def forget_before(self, dots: Iterable[Dot]) -> None:
+    def forget_before(self, commit_ids: Iterable[CommitId]) -> None:
         """Up to these commits there may be rows of which nothing is known here."""
-        for dot in dots:
-            self._floor.advance(dot)
+        for commit_id in commit_ids:
+            self._floor.advance(commit_id)
 
     def is_outdated(self, task_id: bytes, row: TaskRow | None) -> bool:
         """Whether a task has changed since this row, or its absence, was read."""
         last = self._last.get(task_id)
-        return last is not None and (row is None or row.dot.rank() < last[0].rank())
+        return last is not None and (row is None or row.commit_id.rank() < last[0].rank())
 
-    def beyond(self, theirs: Seen, ours: Seen) -> list[bytes] | None:
+    def beyond(self, theirs: VersionVector, ours: VersionVector) -> list[bytes] | None:
         """The tasks whose last change `theirs` does not cover and `ours` does; None where that goes further back than
         what is remembered."""
         lacking: set[Term] = set()
-        for dot in ours.dots():
-            known = theirs.lsn_of(dot.term)
-            if known < dot.lsn:
-                if known < self._floor.lsn_of(dot.term):
+        for commit_id in ours.commit_ids():
+            known = theirs.lsn_of(commit_id.term)
+            if known < commit_id.lsn:
+                if known < self._floor.lsn_of(commit_id.term):
                     return None
-                lacking.add(dot.term)
+                lacking.add(commit_id.term)
         if not lacking:
             return []
-        return [task_id for task_id, (dot, _) in self._last.items() if dot.term in lacking and not theirs.covers(dot)]
+        return [
+            task_id
+            for task_id, (commit_id, _) in self._last.items()
+            if commit_id.term in lacking and not theirs.covers(commit_id)
+        ]

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from taskd.core.context import Reign
+from taskd.core.context import LeaderContext
 from taskd.core.effects import ReadAll, ReadBacklog, ReadLacking, ReadRows
 from taskd.core.events import BacklogRead, Reloaded, RowsRead
 from taskd.core.leader.leader import Leader
@@ -24,16 +24,16 @@ from taskd.protocol import messages as msg
 LOADED_AT_ONCE = 500  # Groups of tasks with the same shape and priority. Each takes some 20 µs.
 
 
-class Takeover:
+class Candidate:
     """One attempt to lead. `won` is called with the leader that is to begin."""
 
-    def __init__(self, reign: Reign, won: Callable[[Leader, float], None]) -> None:
-        self.term = reign.term
+    def __init__(self, context: LeaderContext, won: Callable[[Leader, float], None]) -> None:
+        self.term = context.term
         self.is_loading = False
-        self._reign = reign
-        self._outbox = reign.outbox
-        self._leader = Leader(reign)
-        self.merger = Merger(reign, self._leader.upkeep.learn)
+        self._context = context
+        self._outbox = context.outbox
+        self._leader = Leader(context)
+        self.merger = Merger(context, self._leader.worker_expiry.learn)
         self._won = won
         self._had_strays = False
         # Schedulers that have not given everything yet. We are one of them until our term is durable.
@@ -43,7 +43,7 @@ class Takeover:
         """Make the term durable, and ask the others."""
         self._had_strays = self._outbox.has_strays
         self._outbox.begin(self.term)
-        self._reign.after_commit(partial(self._granted, self.term.node_id))
+        self._context.after_commit(partial(self._granted, self.term.node_id))
         if self._outbox.is_shared:
             return
         for node_id in others:
@@ -55,7 +55,7 @@ class Takeover:
             return
         self._missing[node_id] = None
         self.merger.expect(node_id, self.term, partial(self._granted, node_id))
-        self._outbox.send(node_id, msg.Claim(self.term, self._outbox.seen.dots()))
+        self._outbox.send(node_id, msg.Claim(self.term, self._outbox.version_vector.commit_ids()))
 
     def gone(self, node_id: int, now: float) -> None:
         """A scheduler is gone: go on without it."""
@@ -63,46 +63,46 @@ class Takeover:
         self._granted(node_id, now)
 
     def close(self) -> None:
-        self._reign.is_over = True
+        self._context.is_over = True
 
     def _granted(self, node_id: int, now: float) -> None:
         self._missing.pop(node_id, None)
         if not self._missing and not self.is_loading:
             self.is_loading = True
             if self._outbox.is_shared:
-                self._reign.read(ReadAll, self._reloaded)
+                self._context.read(ReadAll, self._reloaded)
                 return
             if not self._had_strays and not self.merger.leaves_strays:
                 self._outbox.expect_strays(has_strays=False)  # All that was given was given whole.
-            self._reign.after_commit(lambda now: self._take_in_strays(b""))
+            self._context.after_commit(lambda now: self._take_in_strays(b""))
 
     def _reloaded(self, event: Reloaded, now: float) -> None:
         """What others have written to the shared database since we read it last."""
-        common, loaded = self._reign.common, event.loaded
-        self._outbox.reload(loaded.seen)
+        common, loaded = self._context.common, event.loaded
+        self._outbox.reload(loaded.version_vector)
         common.nodes.load(loaded.nodes)
-        common.named.load(loaded.named)
-        self._leader = Leader(self._reign)
+        common.metadata.load(loaded.metadata)
+        self._leader = Leader(self._context)
         self._load(b"")
 
     def _take_in_strays(self, after: bytes) -> None:
         """Make rows that came without what belongs to them decisions of our own, so that standbys learn of them."""
         if self._outbox.has_strays:
-            seen = self._outbox.seen.dots()
-            self._reign.read(lambda call: ReadLacking(call, seen, after), self._found_strays)
+            version_vector = self._outbox.version_vector.commit_ids()
+            self._context.read(lambda call: ReadLacking(call, version_vector, after), self._found_strays)
         else:
             self._load(b"")
 
     def _found_strays(self, event: RowsRead, now: float) -> None:
         outbox = self._outbox
-        outbox.take([row.at(outbox.dot) for row in event.rows])
+        outbox.take([row.at(outbox.commit_id) for row in event.rows])
         after = event.after
         if after is None:
             outbox.expect_strays(has_strays=False)
-        self._reign.after_commit(lambda now: self._take_in_strays(after or b""))
+        self._context.after_commit(lambda now: self._take_in_strays(after or b""))
 
     def _load(self, after: bytes) -> None:
-        self._reign.read(lambda call: ReadBacklog(call, after), self._loaded)
+        self._context.read(lambda call: ReadBacklog(call, after), self._loaded)
 
     def _loaded(self, event: BacklogRead, now: float) -> None:
         self._take_in(event.backlog.parts(LOADED_AT_ONCE), event.after, now)
@@ -112,7 +112,7 @@ class Takeover:
         self._leader.load(parts[0], now)
         if parts[1:]:
             # A read of nothing ends this turn. Its answer begins another one.
-            self._reign.read(lambda call: ReadRows(call, []), lambda _, now: self._take_in(parts[1:], after, now))
+            self._context.read(lambda call: ReadRows(call, []), lambda _, now: self._take_in(parts[1:], after, now))
         elif after is not None:
             self._load(after)
         else:

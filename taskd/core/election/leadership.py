@@ -11,14 +11,14 @@ from functools import partial
 from typing import Any
 
 from taskd.core import events as ev
-from taskd.core.context import Common, Reign
+from taskd.core.context import LeaderContext, SchedulerContext
 from taskd.core.deadlines import earliest
 from taskd.core.disk.outbox import Continue
-from taskd.core.disk.version_vector import Seen
+from taskd.core.disk.version_vector import VersionVector
 from taskd.core.effects import AnnounceNode, Disconnect, Exit, Follow, Log, Reply
-from taskd.core.election.candidate import Takeover
+from taskd.core.election.candidate import Candidate
 from taskd.core.election.election import JOIN_S, Election
-from taskd.core.election.quiesce import HAND_OVER_S, HEIR_WAIT_S, Pause, PauseReason
+from taskd.core.election.quiesce import HAND_OVER_S, SUCCESSOR_WAIT_S, Quiesce, QuiesceReason
 from taskd.core.leader.leader import Leader
 from taskd.core.replication.standby import Stage, Standby
 from taskd.errors import NoLeader
@@ -28,11 +28,11 @@ from taskd.protocol import messages as msg
 class Leadership:
     """One scheduler's part in it."""
 
-    def __init__(self, common: Common, standby: Standby) -> None:
+    def __init__(self, common: SchedulerContext, standby: Standby) -> None:
         self.election = Election(common.node)
         self.leader: Leader | None = None  # while we decide
-        self.claim: Takeover | None = None  # while we are about to
-        self.pause = Pause()
+        self.claim: Candidate | None = None  # while we are about to
+        self.quiesce = Quiesce()
         self.is_stopping = False
         self.files_port = 0  # set before the first connection
         self._common = common
@@ -49,8 +49,8 @@ class Leadership:
 
     def ask_leader(self, do: Callable[[Leader, float], None], now: float) -> None:
         """Have the leader do something, later if it may not decide at the moment; nothing if we do not lead."""
-        if self.pause:
-            self.pause.defer(partial(self.ask_leader, do))
+        if self.quiesce:
+            self.quiesce.defer(partial(self.ask_leader, do))
         elif self.leader is not None:
             do(self.leader, now)
 
@@ -197,26 +197,26 @@ class Leadership:
     def consider(self, now: float) -> None:
         """At the end of a turn: claim or hand over if it is time, and answer a claim."""
         if self.leader is not None:
-            heir = self.leader.standbys.hand_over_to(now) if not self.pause else None
-            if heir is not None and self.election.may_lead(heir):
-                self._hand_over(heir, now)
+            successor = self.leader.standbys.hand_over_to(now) if not self.quiesce else None
+            if successor is not None and self.election.may_lead(successor):
+                self._hand_over(successor, now)
         elif self.claim is None and not self.is_stopping and self.election.may_claim(now):
             self._start_claim(now)
         if self._owed is not None and self._outbox.is_durable:
             (claimer, claim), self._owed = self._owed, None
-            self._sender.start(claimer, claim.term, Seen(claim.seen))
+            self._sender.start(claimer, claim.term, VersionVector(claim.version_vector))
 
     def _start_claim(self, now: float) -> None:
         self.election.followed = None
         self._standby.leave()
-        self.claim = Takeover(Reign(self.election.next_term(), self._common), self._won)
+        self.claim = Candidate(LeaderContext(self.election.next_term(), self._common), self._won)
         self.claim.start([node.node_id for node in self.election.schedulers()])
 
     def _won(self, leader: Leader, now: float) -> None:
         """Our claim is complete: decide from now on."""
         self.claim, self.leader = None, leader
         self._common.stats.leader_changes += 1
-        self._log("info", "leading", epoch=leader.term.epoch, tasks=len(leader.holdings))
+        self._log("info", "leading", epoch=leader.term.epoch, tasks=len(leader.task_cache))
         self._outbox.at_once(AnnounceNode("leader.changed", self._node.node_id, f"term {leader.term.epoch}"))
         # One that led for a moment only may have lacked something itself.
         since = self._standby.in_sync_since
@@ -233,7 +233,7 @@ class Leadership:
             self._told = (None, not self._told[1])
 
     def _resign(self) -> None:
-        self._common.named.take_back()
+        self._common.metadata.take_back()
         for effect in self._outbox.resign():
             if isinstance(effect, Reply):
                 self._outbox.at_once(Reply(effect.call, NoLeader()))
@@ -247,7 +247,7 @@ class Leadership:
         self.leader.close()
         self.leader = None
         self._resign()
-        self.pause.end(now)  # There is no leader any more, which is the answer to everything that waited.
+        self.quiesce.end(now)  # There is no leader any more, which is the answer to everything that waited.
 
     def on_claim(self, sender: int, message: msg.Claim, now: float) -> None:
         """Another scheduler wants to lead: obey its term, and give it what it lacks."""
@@ -299,40 +299,40 @@ class Leadership:
             self.election.join(now)
         elif self._nodes.away(self._common.utc(now), (self._node.node_id,)):
             # One that hands over does not go on before that either: its heir may lead by now.
-            self.pause.begin(self.pause.why or PauseReason.LOOKING_AROUND, now + JOIN_S)
+            self.quiesce.begin(self.quiesce.why or QuiesceReason.LOOKING_AROUND, now + JOIN_S)
 
-    def on_stop_wanted(self, event: ev.StopWanted, now: float) -> None:
+    def on_stop_requested(self, event: ev.StopRequested, now: float) -> None:
         """Begin nothing new, and hand over."""
         self.is_stopping = True
         self._drop_claim()
         if self.leader is not None:
             self.leader.is_stopping = True
-            if not self.pause and any(self.election.schedulers()):
-                self.pause.begin(PauseReason.AWAITING_HEIR, now + HEIR_WAIT_S)
+            if not self.quiesce and any(self.election.schedulers()):
+                self.quiesce.begin(QuiesceReason.AWAITING_SUCCESSOR, now + SUCCESSOR_WAIT_S)
 
-    def _hand_over(self, heir: int, now: float) -> None:
+    def _hand_over(self, successor: int, now: float) -> None:
         """Let a standby lead in our place: decide nothing new, and tell it once it has everything."""
-        self._log("info", "handing over", to=heir)
-        self.pause.begin(PauseReason.FINISHING, now + HAND_OVER_S, heir)
+        self._log("info", "handing over", to=successor)
+        self.quiesce.begin(QuiesceReason.FINISHING, now + HAND_OVER_S, successor)
 
-    def settle(self, now: float) -> None:
+    def end_turn(self, now: float) -> None:
         """At the very end of a turn: go on handing over, and tell others whom we follow."""
         if self.leader is not None:
             standbys = self.leader.standbys
-            if self.pause.why is PauseReason.AWAITING_HEIR:
+            if self.quiesce.why is QuiesceReason.AWAITING_SUCCESSOR:
                 if standbys.in_sync:
                     self._hand_over(standbys.in_sync[0], now)
                 elif not any(self.election.schedulers()):
-                    self._outbox.at_once(Continue(self.pause.end))  # In another round of this turn.
-            if self.pause.why is PauseReason.FINISHING:
-                self._tell_heir(self.leader, now)
+                    self._outbox.at_once(Continue(self.quiesce.end))  # In another round of this turn.
+            if self.quiesce.why is QuiesceReason.FINISHING:
+                self._notify_successor(self.leader, now)
         self._tell_news(now)
 
-    def _tell_heir(self, leader: Leader, now: float) -> None:
-        heir = self.pause.heir
-        if heir is not None and self._outbox.is_idle and leader.standbys.is_level(heir):
-            self._outbox.send(heir, msg.HandOver(leader.term, leader.standbys.last_lsn))
-            self.pause.begin(PauseReason.HANDING_OVER, now + HAND_OVER_S)
+    def _notify_successor(self, leader: Leader, now: float) -> None:
+        successor = self.quiesce.successor
+        if successor is not None and self._outbox.is_idle and leader.standbys.is_level(successor):
+            self._outbox.send(successor, msg.HandOver(leader.term, leader.standbys.last_lsn))
+            self.quiesce.begin(QuiesceReason.HANDING_OVER, now + HAND_OVER_S)
 
     def on_hand_over(self, sender: int, message: msg.HandOver, now: float) -> None:
         """Our leader has stopped deciding so that we lead."""
@@ -341,31 +341,31 @@ class Leadership:
             return
 
         def claim(now: float) -> None:
-            has_all = self._common.is_shared or self._outbox.seen.lsn_of(term) >= message.lsn
+            has_all = self._common.is_shared or self._outbox.version_vector.lsn_of(term) >= message.lsn
             if self._standby.term == term and has_all:
                 self._start_claim(now)
 
-        self._outbox.then(Continue(claim))
+        self._outbox.after_durable(Continue(claim))
 
     def _go_on(self, now: float) -> None:
         """We have looked around, or the heir did not take over: lead on. An heir that was told to claim may have taken
         the next term: then lead under one that it cannot have taken."""
-        was_told = self.pause.why is PauseReason.HANDING_OVER
-        if self.pause.heir is not None and self.leader is not None:
-            self.leader.standbys.put_off(self.pause.heir, now)
+        was_told = self.quiesce.why is QuiesceReason.HANDING_OVER
+        if self.quiesce.successor is not None and self.leader is not None:
+            self.leader.standbys.put_off(self.quiesce.successor, now)
         if was_told and self.leader is not None and not self.is_stopping:
             self._step_down("the standby that was to lead does not answer", now)
             self.election.next_term()
             self._start_claim(now)
         else:
-            self.pause.end(now)
+            self.quiesce.end(now)
 
     def next_deadline(self, now: float) -> float | None:
         """When tick has something to do, or consider may decide otherwise; monotonic."""
-        return earliest(self.election.next_deadline(now), self.pause.until)
+        return earliest(self.election.next_deadline(now), self.quiesce.until)
 
     def on_ticked(self, event: ev.Ticked, now: float) -> None:
-        if self.pause.until is not None and now >= self.pause.until:
+        if self.quiesce.until is not None and now >= self.quiesce.until:
             self._go_on(now)
 
     def _log(self, level: str, event: str, **fields: object) -> None:
@@ -378,7 +378,7 @@ ON_EVENT: dict[type[ev.Event], Callable[[Leadership, Any, float], None]] = {
     ev.PeerDown: Leadership.on_peer_down,
     ev.Collided: Leadership.on_collided,
     ev.Stalled: Leadership.on_stalled,
-    ev.StopWanted: Leadership.on_stop_wanted,
+    ev.StopRequested: Leadership.on_stop_requested,
     ev.Ticked: Leadership.on_ticked,
 }
 ON_MESSAGE: dict[type[msg.Message], Callable[[Leadership, int, Any, float], None]] = {

@@ -10,34 +10,34 @@ from enum import Enum
 
 HAND_OVER_S = 1.0  # To let everything become durable, and again for the other to claim; then the leader goes on.
 
-HEIR_WAIT_S = 5.0  # A leader that stops waits so long for a standby that is connected and not in sync yet.
+SUCCESSOR_WAIT_S = 5.0  # A leader that stops waits so long for a standby that is connected and not in sync yet.
 
 
-class PauseReason(Enum):
+class QuiesceReason(Enum):
     """What a leader waits for."""
 
     LOOKING_AROUND = "it stood still and looks around"
-    AWAITING_HEIR = "it stops once another has everything"
+    AWAITING_SUCCESSOR = "it stops once another has everything"
     FINISHING = "it hands over once the other has everything"
     HANDING_OVER = "another is about to claim"
 
 
-class Pause:
+class Quiesce:
     """At most one at a time."""
 
     def __init__(self) -> None:
-        self.why: PauseReason | None = None
-        self.heir: int | None = None  # the node id of the next leader
+        self.why: QuiesceReason | None = None
+        self.successor: int | None = None  # the node id of the next leader
         self.until: float | None = None
         self._deferred: list[Callable[[float], None]] = []
 
     def __bool__(self) -> bool:
         return self.why is not None
 
-    def begin(self, why: PauseReason, until: float, heir: int | None = None) -> None:
+    def begin(self, why: QuiesceReason, until: float, successor: int | None = None) -> None:
         """Decide nothing from now on, or go on to the next step of a hand-over."""
         self.why, self.until = why, until
-        self.heir = heir if heir is not None else self.heir
+        self.successor = successor if successor is not None else self.successor
 
     def defer(self, event: Callable[[float], None]) -> None:
         self._deferred.append(event)
@@ -45,6 +45,6 @@ class Pause:
     def end(self, now: float) -> None:
         """Do what has waited."""
         deferred, self._deferred = self._deferred, []
-        self.why = self.heir = self.until = None
+        self.why = self.successor = self.until = None
         for event in deferred:
             event(now)

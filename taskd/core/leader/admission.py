@@ -6,12 +6,12 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 
-from taskd.core.context import Reign
+from taskd.core.context import LeaderContext
 from taskd.core.events import Submitted
 from taskd.core.shares import share
 from taskd.core.tasks.counts import Counts
 from taskd.core.tasks.demand import Demand, demand_of
-from taskd.core.tasks.scheduling_class import SHAPES_MAX, ShapeKey, limits_of, weight_of
+from taskd.core.tasks.scheduling_class import CLASSES_MAX, SchedulingClassKey, limits_of, weight_of
 
 LIMITS_MAX = 1000  # Names in use. They are listed in one answer.
 ARRAYS_MAX = 10_000  # Unfinished ones. Each turn looks at those that wait for room for their entries.
@@ -25,8 +25,8 @@ DAY_S = 86_400.0
 class Admission:
     """The shares of one reign."""
 
-    def __init__(self, reign: Reign, counts: Counts) -> None:
-        self._reign = reign
+    def __init__(self, context: LeaderContext, counts: Counts) -> None:
+        self._context = context
         self._counts = counts
         # What is admitted but not counted yet: ("list", its id) for later parts, ("call", its number) for a retry.
         self.promised: dict[tuple[str, int], Demand] = {}
@@ -65,14 +65,14 @@ class Admission:
     def room_for_entries(self, owner: str) -> int:
         """How many entries the arrays of this owner may get now."""
         own, of_others = self._tasks(owner)
-        return max(0, share(self._reign.settings.queued_max, of_others, may_use_reserve=False) - own)
+        return max(0, share(self._context.settings.queued_max, of_others, may_use_reserve=False) - own)
 
     def _why_refused(self, demand: Demand, may_use_reserve: bool, now: float) -> str | None:
         if not demand.tasks:
             return None
         return (
             self._too_many_tasks(demand, may_use_reserve)
-            or self._too_many_shapes(demand, may_use_reserve)
+            or self._too_many_classes(demand, may_use_reserve)
             or self._too_many_arrays(demand, may_use_reserve)
             or self._too_many_job_entries(demand, may_use_reserve, now)
         )
@@ -92,7 +92,7 @@ class Admission:
 
     def _too_many_tasks(self, demand: Demand, may_use_reserve: bool) -> str | None:
         own, of_others = self._tasks(demand.owner)
-        most = share(self._reign.settings.queued_max, of_others, may_use_reserve=may_use_reserve)
+        most = share(self._context.settings.queued_max, of_others, may_use_reserve=may_use_reserve)
         if own + demand.tasks <= most:
             return None
         return (
@@ -100,16 +100,20 @@ class Admission:
             "(a share of [scheduler] queued_max); cancel some, or try again later"
         )
 
-    def _too_many_shapes(self, demand: Demand, may_use_reserve: bool) -> str | None:
+    def _too_many_classes(self, demand: Demand, may_use_reserve: bool) -> str | None:
         counts = self._counts
         owner = demand.owner
-        new = demand.shapes.difference(counts.shapes)
+        new = demand.scheduling_classes.difference(counts.scheduling_classes)
         if not new:
             return None
-        promised = {key for rest in self.promised.values() for key in rest.shapes.difference(counts.shapes)}
-        own_promised = promised & self._promised_to(owner).shapes
+        promised = {
+            key
+            for rest in self.promised.values()
+            for key in rest.scheduling_classes.difference(counts.scheduling_classes)
+        }
+        own_promised = promised & self._promised_to(owner).scheduling_classes
         of_others = counts.weight - counts.weight_of(owner) + sum(map(weight_of, promised - own_promised))
-        most = share(SHAPES_MAX, of_others, may_use_reserve=may_use_reserve)
+        most = share(CLASSES_MAX, of_others, may_use_reserve=may_use_reserve)
         if counts.weight_of(owner) + sum(map(weight_of, own_promised | new)) > most:
             return (
                 f"the unfinished tasks of {owner} may have {most:,} different combinations of type, queue, resources, "
@@ -119,8 +123,8 @@ class Admission:
         new_names = _limit_names(new)
         if not new_names:
             return None
-        own_names = _limit_names(counts.shapes_of(owner)) | _limit_names(own_promised)
-        all_names = _limit_names(counts.shapes) | _limit_names(promised)
+        own_names = _limit_names(counts.classes_of(owner)) | _limit_names(own_promised)
+        all_names = _limit_names(counts.scheduling_classes) | _limit_names(promised)
         most = share(LIMITS_MAX, len(all_names - own_names), may_use_reserve=may_use_reserve)
         if new_names <= own_names or len(own_names | new_names) <= most:
             return None
@@ -169,5 +173,5 @@ def _demand_with_rest(event: Submitted) -> Demand:
     return demand_of(event.rest.owner, specs) + event.rest
 
 
-def _limit_names(shapes: Iterable[ShapeKey]) -> set[str]:
-    return {name for key in shapes for name, _ in limits_of(key)}
+def _limit_names(scheduling_classes: Iterable[SchedulingClassKey]) -> set[str]:
+    return {name for key in scheduling_classes for name, _ in limits_of(key)}

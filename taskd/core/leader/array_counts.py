@@ -10,12 +10,12 @@ from collections.abc import Iterator
 
 from msgspec import Struct
 
-from taskd.core.tasks.arrays import FAMILY_BYTES, Entries, family_of, number_of
+from taskd.core.tasks.arrays import ARRAY_PREFIX_BYTES, Entries, array_prefix_of, number_of
 from taskd.core.tasks.spec import SUCCEEDED, TaskState
 from taskd.core.tasks.task import Task
 
 
-class Family(Struct, eq=False):
+class ArrayCount(Struct, eq=False):
     """The entries of one array."""
 
     id: bytes
@@ -52,48 +52,48 @@ class Family(Struct, eq=False):
         self._coming = next(self.numbers, None)
 
 
-class Families:
+class ArrayCounts:
     """Those of one reign. In `stirred` are those that arrays.py has to look at, because something has changed."""
 
     def __init__(self) -> None:
-        self._all: dict[bytes, Family] = {}
-        self.stirred: dict[Family, None] = {}
+        self._all: dict[bytes, ArrayCount] = {}
+        self.stirred: dict[ArrayCount, None] = {}
         self.expected: set[bytes] = set()  # families whose array has not ended, whether or not it is open yet
 
-    def get(self, task_id: bytes) -> Family | None:
+    def get(self, task_id: bytes) -> ArrayCount | None:
         """The family of an array or entry."""
-        return self._all.get(family_of(task_id))
+        return self._all.get(array_prefix_of(task_id))
 
-    def with_array(self) -> list[tuple[Family, Task]]:
+    def with_array(self) -> list[tuple[ArrayCount, Task]]:
         """Those whose array is open, with it."""
         return [(family, family.array) for family in self._all.values() if family.array is not None]
 
-    def stir(self, family_id: bytes) -> Family:
+    def mark_dirty(self, family_id: bytes) -> ArrayCount:
         """The family with this id. Something has changed in it."""
         family = self._all.get(family_id)
         if family is None:
-            family = self._all[family_id] = Family(family_id, [0] * (max(TaskState) + 1))
+            family = self._all[family_id] = ArrayCount(family_id, [0] * (max(TaskState) + 1))
         self.stirred[family] = None
         return family
 
     def open(self, array: Task) -> None:
         """An array is open from now on."""
-        family = self.stir(family_of(array.id))
+        family = self.mark_dirty(array_prefix_of(array.id))
         family.array, family.entries = array, Entries(array.id, array.spec)
 
     def close(self, array: Task) -> None:
         """An array is not open any more."""
-        family = self.stir(family_of(array.id))
+        family = self.mark_dirty(array_prefix_of(array.id))
         family.array = family.entries = None
         self.expected.discard(family.id)
 
-    def forget(self, family: Family) -> None:
+    def forget(self, family: ArrayCount) -> None:
         """It has no array here and no unfinished entry."""
         del self._all[family.id]
 
     def enter(self, task_id: bytes, state: TaskState) -> None:
         """An entry has got a row, or comes back with another state."""
-        family, number = self.stir(task_id[:FAMILY_BYTES]), number_of(task_id)
+        family, number = self.mark_dirty(task_id[:ARRAY_PREFIX_BYTES]), number_of(task_id)
         family.counts[state] += 1
         if state < SUCCEEDED:
             family.open.add(number)
@@ -102,12 +102,12 @@ class Families:
 
     def leave(self, task_id: bytes, state: TaskState) -> None:
         """An entry is not in this state any more. It comes back with another one, or was purged."""
-        family = self.stir(task_id[:FAMILY_BYTES])
+        family = self.mark_dirty(task_id[:ARRAY_PREFIX_BYTES])
         family.counts[state] -= 1
         family.open.discard(number_of(task_id))
 
     def move(self, task_id: bytes, before: TaskState, state: TaskState) -> None:
-        family = self._all[task_id[:FAMILY_BYTES]]
+        family = self._all[task_id[:ARRAY_PREFIX_BYTES]]
         family.counts[before] -= 1
         family.counts[state] += 1
         if state >= SUCCEEDED:

@@ -11,12 +11,12 @@ from itertools import chain, takewhile
 
 from msgspec import Struct
 
-from taskd.core.context import Reign
+from taskd.core.context import LeaderContext
 from taskd.core.effects import Log, ReadEntries, ReadIds
 from taskd.core.events import EntriesRead, IdsRead, NewTask
-from taskd.core.leader.array_counts import Family
+from taskd.core.leader.array_counts import ArrayCount
 from taskd.core.leader.exclusion import Exclusions
-from taskd.core.leader.lifecycle import Ledger
+from taskd.core.leader.lifecycle import TaskLifecycle
 from taskd.core.tasks.arrays import count_of, entry_id, has_number, is_entry, number_of, numbers_from
 from taskd.core.tasks.spec import CANCELLED, CANCELLING, FAILED, RUNNING, SUCCEEDED, TaskSpec, encode
 from taskd.core.tasks.task import Task
@@ -43,22 +43,22 @@ class Arrays:
 
     def __init__(
         self,
-        reign: Reign,
-        ledger: Ledger,
+        context: LeaderContext,
+        lifecycle: TaskLifecycle,
         exclusions: Exclusions,
         room: Callable[[str], int | None],
         cancel: Callable[[list[bytes], Callable[[list[bytes], float], None], float], None],
     ) -> None:
-        self._reign = reign
-        self._ledger = ledger
-        self._families = ledger.holdings.families
+        self._context = context
+        self._lifecycle = lifecycle
+        self._array_counts = lifecycle.task_cache.array_counts
         self._exclusions = exclusions
         self._room = room
         self._cancel = cancel
 
     def progress(self, array: bytes) -> Progress | None:
         """How far an open array is."""
-        family = self._families.get(array)
+        family = self._array_counts.get(array)
         return None if family is None or family.array is None else progress_of(family.array.spec, family.counts)
 
     def text(self, array: bytes) -> str:
@@ -76,12 +76,12 @@ class Arrays:
 
     def load(self, then: Callable[[float], None], now: float) -> None:
         """Find out where to go on with each array, then go on."""
-        arrays = self._families.with_array()
+        arrays = self._array_counts.with_array()
         left = len(arrays)
         if not left:
             then(now)
 
-        def found(family: Family, array: Task, event: EntriesRead, now: float) -> None:
+        def found(family: ArrayCount, array: Task, event: EntriesRead, now: float) -> None:
             nonlocal left
             self._found_last(family, array, event, now)
             left -= 1
@@ -91,19 +91,21 @@ class Arrays:
         for family, array in arrays:
             self._read(family, array, found)
 
-    def _read(self, family: Family, array: Task, then: Callable[[Family, Task, EntriesRead, float], None]) -> None:
+    def _read(
+        self, family: ArrayCount, array: Task, then: Callable[[ArrayCount, Task, EntriesRead, float], None]
+    ) -> None:
         """Have the entries counted that have a row, then go on if the array is still open."""
 
         def found(event: EntriesRead, now: float) -> None:
             family.is_reading = False
-            self._families.stirred[family] = None
+            self._array_counts.stirred[family] = None
             if family.array is not None:
                 then(family, family.array, event, now)
 
         family.is_reading = True
-        self._reign.after_commit(lambda now: self._reign.read(lambda call: ReadEntries(call, array.id), found))
+        self._context.after_commit(lambda now: self._context.read(lambda call: ReadEntries(call, array.id), found))
 
-    def _found_last(self, family: Family, array: Task, event: EntriesRead, now: float) -> None:
+    def _found_last(self, family: ArrayCount, array: Task, event: EntriesRead, now: float) -> None:
         """How many entries have ended, and which one was written last."""
         assert array.spec.array is not None
         for state, count in event.counts.items():
@@ -114,9 +116,9 @@ class Arrays:
 
     # -- Each turn -----------------------------------------------------------------------------------------------------
 
-    def settle(self, now: float) -> None:
+    def end_turn(self, now: float) -> None:
         """At the end of a turn: write the next entries, and end what is complete."""
-        stirred = self._families.stirred
+        stirred = self._array_counts.stirred
         left = BATCH
         for family in list(stirred):
             array = family.array
@@ -125,14 +127,14 @@ class Arrays:
             elif array is None:
                 del stirred[family]
                 if not family.open:
-                    self._families.forget(family)
+                    self._array_counts.forget(family)
             elif array.record.cancel_wanted or self._has_failed(family, array):
                 del stirred[family]
                 self._end_early(family, array, now)
             elif (room := self._room(array.spec.owner)) is not None:
                 left -= self._write_next(family, array, min(left, room), now)
 
-    def _write_next(self, family: Family, array: Task, left: int, now: float) -> int:
+    def _write_next(self, family: ArrayCount, array: Task, left: int, now: float) -> int:
         """Write the next entries, `left` at most. Returns how many."""
         wanted = array.spec.array
         assert wanted is not None
@@ -152,19 +154,21 @@ class Arrays:
         elif family.next() is None and not family.open:
             self._read(family, array, self._count)
         elif family.next() is None or count >= free:
-            del self._families.stirred[family]  # An entry that ends brings it back.
+            del self._array_counts.stirred[family]  # An entry that ends brings it back.
         return count
 
-    def _write(self, family: Family, array: Task, number: int, now: float) -> None:
+    def _write(self, family: ArrayCount, array: Task, number: int, now: float) -> None:
         assert family.entries is not None
-        now_s = self._reign.utc(now)
+        now_s = self._context.utc(now)
         try:
             spec = family.entries.spec(number)
         except (ValueError, IndexError) as error:
-            self._reign.outbox.then(Log("error", "array cancelled", {"task": array.id.hex(), "reason": str(error)}))
-            self._ledger.cancel(array, now_s)
+            self._context.outbox.after_durable(
+                Log("error", "array cancelled", {"task": array.id.hex(), "reason": str(error)})
+            )
+            self._lifecycle.cancel(array, now_s)
             return
-        self._ledger.accept(NewTask(entry_id(array.id, number), spec, encode(spec)), now_s)
+        self._lifecycle.accept(NewTask(entry_id(array.id, number), spec, encode(spec)), now_s)
 
     # -- Entries without a row -----------------------------------------------------------------------------------------
 
@@ -172,7 +176,7 @@ class Arrays:
         """These tasks have no row: write those that are entries of open arrays. A worker may bring a result of one,
         because another leader was further; or a client wants to cancel it."""
         for task_id in ids:
-            family = self._families.get(task_id) if is_entry(task_id) else None
+            family = self._array_counts.get(task_id) if is_entry(task_id) else None
             array = family.array if family is not None else None
             if family is None or array is None or array.spec.array is None:
                 continue
@@ -182,7 +186,7 @@ class Arrays:
 
     # -- The end -------------------------------------------------------------------------------------------------------
 
-    def _count(self, family: Family, array: Task, event: EntriesRead, now: float) -> None:
+    def _count(self, family: ArrayCount, array: Task, event: EntriesRead, now: float) -> None:
         """All numbers were written, and nothing is unfinished: whether each has a row."""
         if family.open or array.record.cancel_wanted:
             return
@@ -193,7 +197,7 @@ class Arrays:
         else:
             self._find_missing(family, array)
 
-    def _find_missing(self, family: Family, array: Task) -> None:
+    def _find_missing(self, family: ArrayCount, array: Task) -> None:
         assert array.spec.array is not None
         wanted = numbers_from(array.spec.array, 0)
         missing: list[int] = []
@@ -212,16 +216,16 @@ class Arrays:
                     return
             family.is_reading = False
             family.needs(chain(missing, wanted), -1)
-            self._families.stirred[family] = None
+            self._array_counts.stirred[family] = None
 
         def look(after: bytes) -> None:
-            self._reign.read(lambda call: ReadIds(call, after), found)
+            self._context.read(lambda call: ReadIds(call, after), found)
 
         look(family.id)
 
-    def _end_early(self, family: Family, array: Task, now: float) -> None:
+    def _end_early(self, family: ArrayCount, array: Task, now: float) -> None:
         """Somebody cancelled the array, or too many entries have failed: cancel the unfinished ones, part by part."""
-        self._ledger.cancel(array, self._reign.utc(now))
+        self._lifecycle.cancel(array, self._context.utc(now))
         if family.to_cancel is None:
             family.to_cancel = list(family.open)
         if family.to_cancel:
@@ -230,19 +234,19 @@ class Arrays:
 
             def cancelled(found: list[bytes], now: float) -> None:
                 family.is_reading = False
-                self._families.stirred[family] = None
+                self._array_counts.stirred[family] = None
 
             self._cancel([entry_id(array.id, number) for number in part], cancelled, now)
         elif not family.open:
             self._finish(family, array, now)
 
-    def _has_failed(self, family: Family, array: Task) -> bool:
+    def _has_failed(self, family: ArrayCount, array: Task) -> bool:
         """Whether more entries have failed than its owner allows."""
         assert array.spec.array is not None
         most = array.spec.array.max_failures
         return most is not None and _failed(family.counts) > most
 
-    def _finish(self, family: Family, array: Task, now: float) -> None:
+    def _finish(self, family: ArrayCount, array: Task, now: float) -> None:
         progress = progress_of(array.spec, family.counts)
         if progress.succeeded == progress.total:
             state = SUCCEEDED
@@ -255,7 +259,7 @@ class Arrays:
         parts = {word: f"{count} {word}" for word, count in counts.items() if count}
         if where := self._exclusions.where_failed(array.id, progress.succeeded, progress.failed):
             parts["failed"] += f", {where}"
-        self._ledger.finish(array, state, self._reign.utc(now), ", ".join(parts.values()))
+        self._lifecycle.finish(array, state, self._context.utc(now), ", ".join(parts.values()))
 
 
 def _failed(counts: Sequence[int]) -> int:

@@ -9,17 +9,17 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from taskd.core.context import Reign
-from taskd.core.replication.standby_tracker import Standbys
+from taskd.core.context import LeaderContext
+from taskd.core.replication.standby_tracker import StandbyTracker
 from taskd.core.tasks.ready_queue import ReadyQueue
 from taskd.protocol.messages import AttemptKey
 
 
-class Caution:
+class AtMostOnceGuard:
     """The tasks that one reign keeps back."""
 
-    def __init__(self, reign: Reign, queue: ReadyQueue, standbys: Standbys) -> None:
-        self._reign = reign
+    def __init__(self, context: LeaderContext, queue: ReadyQueue, standbys: StandbyTracker) -> None:
+        self._context = context
         self._queue = queue
         self._standbys = standbys
         self._until = 0.0
@@ -32,19 +32,21 @@ class Caution:
 
     def hear(self, keys: Iterable[AttemptKey], now: float) -> None:
         """A worker names attempts that leaders gave it: one that is unknown here shows that something is missing."""
-        covers = self._reign.outbox.seen.covers
-        if now < self._until and any(self._reign.common.seal.genuine(key for key in keys if not covers(key.dot))):
+        covers = self._context.outbox.version_vector.covers
+        if now < self._until and any(
+            self._context.common.seal.genuine(key for key in keys if not covers(key.commit_id))
+        ):
             self._keep_back()
 
     def _keep_back(self) -> None:
-        self._queue.kept_until_s = self._reign.utc(self._until)
+        self._queue.kept_until_s = self._context.utc(self._until)
 
     @property
     def due(self) -> float | None:
         """When it ends, monotonic; None where nothing is kept back."""
         return self._until if self._queue.kept_until_s is not None else None
 
-    def settle(self, now: float) -> None:
+    def end_turn(self, now: float) -> None:
         """Keep nothing back any more if the time is over, or if everything is here."""
         if self._queue.kept_until_s is not None and (now >= self._until or self._standbys.is_all_here(now)):
             self._queue.kept_until_s = None

@@ -10,12 +10,12 @@ from collections import deque
 from collections.abc import Iterable
 from functools import partial
 
-from taskd.core.context import Have, Reign
+from taskd.core.context import Have, LeaderContext
 from taskd.core.effects import ReadStates
 from taskd.core.events import StatesRead
-from taskd.core.leader.lifecycle import Ledger
-from taskd.core.replication.standby_tracker import Standbys
-from taskd.core.tasks.arrays import ENTRIES_MAX, array_prefix, family_of, is_array, is_entry, number_of
+from taskd.core.leader.lifecycle import TaskLifecycle
+from taskd.core.replication.standby_tracker import StandbyTracker
+from taskd.core.tasks.arrays import ENTRIES_MAX, array_prefix, array_prefix_of, is_array, is_entry, number_of
 from taskd.core.tasks.backlog import ID_BYTES
 from taskd.core.tasks.packed_set import PackedSet
 from taskd.core.tasks.spec import CANCELLED, EXPIRED, FAILED, SUCCEEDED, TIMED_OUT, WAITING, Condition, TaskSpec
@@ -32,12 +32,12 @@ _ENDINGS: dict[int, str] = {
 class Dependencies:
     """Those of one reign. `have`: see Leader."""
 
-    def __init__(self, reign: Reign, ledger: Ledger, standbys: Standbys, have: Have) -> None:
-        self._reign = reign
-        self._ledger = ledger
+    def __init__(self, context: LeaderContext, lifecycle: TaskLifecycle, standbys: StandbyTracker, have: Have) -> None:
+        self._context = context
+        self._lifecycle = lifecycle
         self._have = have
         self._standbys = standbys
-        self._named = PackedSet(2 * ID_BYTES + 1)  # upstream, is_any, dependent; until the dependent has ended
+        self._metadata = PackedSet(2 * ID_BYTES + 1)  # upstream, is_any, dependent; until the dependent has ended
         self._open = PackedSet(2 * ID_BYTES)  # dependent, upstream; until the upstream has ended
         # Upstream, where to go on, how it ended unless it succeeded, and its spec if that is known.
         self._ended: deque[tuple[bytes, bytes, str, TaskSpec | None]] = deque()
@@ -61,55 +61,57 @@ class Dependencies:
     def is_needed(self, task_id: bytes) -> bool:
         """Whether an unfinished task names this one. An array and its entries are needed together."""
         if not (is_array(task_id) or is_entry(task_id)):
-            return bool(self._named.starting_with(task_id, 1))
-        return any(self._named.starting_with(prefix, 1) for prefix in (family_of(task_id), array_prefix(task_id)))
+            return bool(self._metadata.starting_with(task_id, 1))
+        return any(
+            self._metadata.starting_with(prefix, 1) for prefix in (array_prefix_of(task_id), array_prefix(task_id))
+        )
 
     def enter(self, task_id: bytes, state: int, after: Iterable[Condition]) -> None:
         """An unfinished task names others."""
         for condition in after:
-            self._named.add(condition.id + bytes((condition.is_any,)) + task_id)
+            self._metadata.add(condition.id + bytes((condition.is_any,)) + task_id)
             if state == WAITING:
                 self._open.add(task_id + condition.id)
                 self._unread[condition.id] = None
             else:
                 self._open.discard(task_id + condition.id)
-        self._ledger.has_dependents = True
+        self._lifecycle.has_dependents = True
 
-    def settle(self, now: float) -> None:
+    def end_turn(self, now: float) -> None:
         """At the end of a turn: take in what has come or ended, and move what waited for it."""
         if self._unknown and self._standbys.is_all_here(now):
             self._unread |= self._unknown
             self._unknown.clear()
         left = AT_ONCE
-        while self._ledger.news or (self._ended and left > 0):
-            news, self._ledger.news = self._ledger.news, []
+        while self._lifecycle.news or (self._ended and left > 0):
+            news, self._lifecycle.news = self._lifecycle.news, []
             for task in news:
                 self._hear(task)
             if self._ended and left > 0:
                 left -= self._tell_some(*self._ended.popleft(), left, now)
-        unread = [task_id for task_id in self._unread if task_id not in self._ledger.tasks]
+        unread = [task_id for task_id in self._unread if task_id not in self._lifecycle.tasks]
         self._unread.clear()
         if unread:
-            self._reign.after_commit(
-                lambda now: self._reign.read(lambda call: ReadStates(call, unread), partial(self._found, unread))
+            self._context.after_commit(
+                lambda now: self._context.read(lambda call: ReadStates(call, unread), partial(self._found, unread))
             )
-        self._ledger.has_dependents = bool(self._named) or self.is_behind
+        self._lifecycle.has_dependents = bool(self._metadata) or self.is_behind
 
     def _hear(self, task: Task) -> None:
         after = () if is_entry(task.id) else task.spec.after
-        if task.id in self._ledger.tasks:
+        if task.id in self._lifecycle.tasks:
             self.enter(task.id, task.state, after)
             return
         for condition in after:
-            self._named.discard(condition.id + bytes((condition.is_any,)) + task.id)
+            self._metadata.discard(condition.id + bytes((condition.is_any,)) + task.id)
             self._open.discard(task.id + condition.id)
         if task.state < SUCCEEDED:
             self._unread[task.id] = None  # It was purged elsewhere.
-        elif self._named.starting_with(task.id, 1):
+        elif self._metadata.starting_with(task.id, 1):
             self._ended.append((task.id, b"", _ENDINGS.get(task.state, ""), task.spec))
         if task.spec.array is not None:  # Some of its entries may never have come.
-            named = self._named.starting_with(family_of(task.id), ENTRIES_MAX)
-            self._unread.update((key[:ID_BYTES], None) for key in named)
+            metadata = self._metadata.starting_with(array_prefix_of(task.id), ENTRIES_MAX)
+            self._unread.update((key[:ID_BYTES], None) for key in metadata)
 
     def _found(self, ids: list[bytes], event: StatesRead, now: float) -> None:
         """The states of upstreams were read. The end of an unfinished one will be heard."""
@@ -118,9 +120,9 @@ class Dependencies:
             if state is not None:
                 if state >= SUCCEEDED:
                     self._ended.append((task_id, b"", _ENDINGS.get(state, ""), None))
-            elif self._reign.outbox.is_outdated(task_id, None):
+            elif self._context.outbox.is_outdated(task_id, None):
                 self._unread[task_id] = None
-            elif is_entry(task_id) and family_of(task_id) in self._ledger.holdings.families.expected:
+            elif is_entry(task_id) and array_prefix_of(task_id) in self._lifecycle.task_cache.array_counts.expected:
                 pass  # It is still to come.
             elif self._standbys.is_all_here(now):
                 self._ended.append((task_id, b"", "does not exist any more", None))
@@ -129,24 +131,24 @@ class Dependencies:
 
     def _tell_some(self, upstream: bytes, after: bytes, how: str, spec: TaskSpec | None, count: int, now: float) -> int:
         """An upstream has ended: tell the next `count` tasks that name it. Returns how many there were."""
-        keys = self._named.starting_with(upstream, count, after)
+        keys = self._metadata.starting_with(upstream, count, after)
         if len(keys) == count:
             self._ended.appendleft((upstream, keys[-1], how, spec))
         told = [(key[ID_BYTES + 1 :], bool(key[ID_BYTES])) for key in keys]
         told = [(dependent, is_any) for dependent, is_any in told if dependent + upstream in self._open]
 
         def tell(rows: dict[bytes, TaskRow], now: float) -> None:
-            now_s = self._reign.utc(now)
+            now_s = self._context.utc(now)
             for dependent, is_any in told:
-                task = self._ledger.tasks.get(dependent)
+                task = self._lifecycle.tasks.get(dependent)
                 if task is None or task.state is not WAITING or not self._open.discard(dependent + upstream):
                     continue  # It has ended meanwhile, or another leader has let it go on.
                 if how and not is_any:
                     is_own = spec is not None and spec.owner == task.spec.owner  # Names of others may be hidden.
                     name = f" ({spec.name})" if spec is not None and is_own and spec.name else ""
-                    self._ledger.finish(task, CANCELLED, now_s, f"{short(upstream)}{name} {how}")
+                    self._lifecycle.finish(task, CANCELLED, now_s, f"{short(upstream)}{name} {how}")
                 elif not self._open.starting_with(dependent, 1):
-                    self._ledger.release(task, now_s)
+                    self._lifecycle.release(task, now_s)
 
         self._have([dependent for dependent, _ in told], tell, now)
         return len(keys)

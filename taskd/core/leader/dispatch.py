@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from math import inf
 
-from taskd.core.context import Reign
+from taskd.core.context import LeaderContext
 from taskd.core.leader.exclusion import entries_at
-from taskd.core.leader.lifecycle import Ledger
+from taskd.core.leader.lifecycle import TaskLifecycle
 from taskd.core.leader.placement import RECALL_WAITED_S, misplaced, place
 from taskd.core.leader.placement_rules import PlacementRules
-from taskd.core.leader.worker_registry import KnownWorker, Roster
+from taskd.core.leader.worker_registry import KnownWorker, WorkerRegistry
 from taskd.core.tasks.spec import ASSIGNED
 from taskd.core.tasks.task import Task
 from taskd.protocol.messages import Assignment, Recall, Run
@@ -20,10 +20,12 @@ RUN_BYTES_MAX = 1 << 20  # Of specs in one Run message: far below a frame, so th
 
 
 class Dispatch:
-    def __init__(self, reign: Reign, ledger: Ledger, roster: Roster, rules: PlacementRules) -> None:
-        self._reign = reign
-        self._ledger = ledger
-        self._roster = roster
+    def __init__(
+        self, context: LeaderContext, lifecycle: TaskLifecycle, registry: WorkerRegistry, rules: PlacementRules
+    ) -> None:
+        self._context = context
+        self._lifecycle = lifecycle
+        self._registry = registry
         self._rules = rules
 
     def hand_out(self, now_s: float) -> None:
@@ -36,22 +38,22 @@ class Dispatch:
         rules.review(now_s)
         if rules.reservation.worker is not None:
             self._recall_from_reserved(rules.reservation.worker)
-        if not self._ledger.queue.stuck:
+        if not self._lifecycle.queue.stuck:
             # With nothing ready, work that waits at one worker while another could begin it is taken back.
-            for worker, tasks in misplaced(self._roster, self._rules, now_s):
+            for worker, tasks in misplaced(self._registry, self._rules, now_s):
                 self.recall(worker, tasks)
 
     def recall_stuck(self, now_s: float) -> None:
         """Take back what has waited at a worker for long while another one could begin it, whatever else is queued:
         nothing of that can have been for the other one. And also while others wait for a free slot, which may go
         first."""
-        for worker, tasks in misplaced(self._roster, self._rules, now_s, inf):
+        for worker, tasks in misplaced(self._registry, self._rules, now_s, inf):
             self.recall(worker, tasks)
-        for worker in self._roster if self._ledger.queue.limit_behind <= 1 else ():
+        for worker in self._registry if self._lifecycle.queue.limit_behind <= 1 else ():
             sent_s = now_s - RECALL_WAITED_S
             waiting = [it for it in worker.not_begun if it.record.attempts[-1].dispatched_s <= sent_s]
             self.recall(worker, [task for task in waiting if not task.is_recalled])
-        for worker in self._roster:
+        for worker in self._registry:
             if worker.is_overcommitted:
                 self._recall_short_of_resources(worker, now_s)
 
@@ -61,10 +63,10 @@ class Dispatch:
         has_free_slots = len(worker.assigned) <= worker.offer.slots
         tasks = []
         for task in worker.not_begun:
-            assert task.shape is not None
+            assert task.scheduling_class is not None
             is_overdue = now_s - task.record.attempts[-1].dispatched_s >= SHORT_OF_RESOURCES_S
-            if is_overdue and not task.is_recalled and (task.shape.needs or has_free_slots):
-                task.shape.mean_s = None
+            if is_overdue and not task.is_recalled and (task.scheduling_class.needs or has_free_slots):
+                task.scheduling_class.mean_s = None
                 tasks.append(task)
         self.recall(worker, tasks)
 
@@ -80,8 +82,8 @@ class Dispatch:
     def _place(self, now_s: float) -> None:
         runs: dict[int, list[Assignment]] = {}
         sizes: dict[int, int] = {}
-        begin, settings = self._ledger.begin, self._reign.settings
-        placed = place(self._ledger.queue, self._roster, self._rules, settings.prefetch_s, settings.prefetch_max)
+        begin, settings = self._lifecycle.begin, self._context.settings
+        placed = place(self._lifecycle.queue, self._registry, self._rules, settings.prefetch_s, settings.prefetch_max)
         for task, worker in placed:
             node_id = worker.node_id
             key = begin(task, node_id, now_s)
@@ -95,17 +97,17 @@ class Dispatch:
             if sizes[node_id] > RUN_BYTES_MAX:
                 self._send_run(worker, runs.pop(node_id))
         for node_id, batch in runs.items():
-            self._send_run(self._roster.known(node_id), batch)
+            self._send_run(self._registry.known(node_id), batch)
 
     def _send_run(self, worker: KnownWorker, batch: list[Assignment]) -> None:
         worker.runs_sent += 1
-        self._reign.outbox.send(worker.node_id, Run(self._reign.term, tuple(batch)))
+        self._context.outbox.send(worker.node_id, Run(self._context.term, tuple(batch)))
 
     def recall(self, worker: KnownWorker, tasks: list[Task]) -> None:
         """Ask for attempts back, unless they have begun."""
-        if not tasks or not worker.is_here:
+        if not tasks or not worker.is_connected:
             return
         for task in tasks:
             task.is_recalled = True
         keys = tuple(task.key for task in tasks if task.key is not None)
-        self._reign.outbox.send(worker.node_id, Recall(self._reign.term, keys))
+        self._context.outbox.send(worker.node_id, Recall(self._context.term, keys))

@@ -12,8 +12,8 @@ from collections.abc import Iterator
 import msgspec
 from msgspec import Struct
 
-from taskd.core.leader.array_counts import Families
-from taskd.core.leader.worker_registry import KnownWorker, Roster
+from taskd.core.leader.array_counts import ArrayCounts
+from taskd.core.leader.worker_registry import KnownWorker, WorkerRegistry
 from taskd.core.tasks.retry import is_failure
 from taskd.core.tasks.spec import RUNNING, SUCCEEDED, Attempt, Outcome, decode_report
 from taskd.core.tasks.task import Task
@@ -48,9 +48,9 @@ class ArrayResults:
 class Exclusions:
     """The results of all open arrays, by array id."""
 
-    def __init__(self, roster: Roster, families: Families) -> None:
-        self._roster = roster
-        self._families = families
+    def __init__(self, registry: WorkerRegistry, array_counts: ArrayCounts) -> None:
+        self._registry = registry
+        self._array_counts = array_counts
         self._arrays: dict[bytes, ArrayResults] = {}
         self.arrays_with_exclusions: dict[bytes, ArrayResults] = {}
         self.to_recall: list[tuple[KnownWorker, bytes]] = []  # newly excluded workers, each with its array
@@ -100,17 +100,17 @@ class Exclusions:
         without failures is waited for, because two workers can be broken."""
         if results.successes:
             return False
-        assert task.shape is not None
-        others = [worker for worker in self._roster if worker.may_take and worker.node_id not in results.failures]
+        assert task.scheduling_class is not None
+        others = [worker for worker in self._registry if worker.may_take and worker.node_id not in results.failures]
         if len(results.failures) == 1:
-            return not any(worker.could_run(task.shape) for worker in others)
+            return not any(worker.could_run(task.scheduling_class) for worker in others)
         return not any(any(entries_at(worker, array)) for worker in others)
 
     def _exclude(self, array: bytes, results: ArrayResults, attempt: Attempt, now: float) -> None:
         if attempt.worker not in results.excluded:
             results.excluded[attempt.worker] = Exclusion(now + FIRST_TRIAL_S)
             self.arrays_with_exclusions[array] = results
-            self.to_recall.append((self._roster.known(attempt.worker), array))
+            self.to_recall.append((self._registry.known(attempt.worker), array))
         results.excluded[attempt.worker].last_error = _error_of(attempt)
 
     def _lift(self, array: bytes, results: ArrayResults, node_ids: list[int]) -> None:
@@ -122,11 +122,11 @@ class Exclusions:
 
     def tick(self, now: float) -> None:
         """Forget arrays that have ended, and allow the trials that are due."""
-        for array in [array for array in self._arrays if self._families.get(array) is None]:
+        for array in [array for array in self._arrays if self._array_counts.get(array) is None]:
             del self._arrays[array]
             self.arrays_with_exclusions.pop(array, None)
         for array, results in self.arrays_with_exclusions.items():
-            family = self._families.get(array)
+            family = self._array_counts.get(array)
             assert family is not None
             if not results.successes and family.counts[RUNNING]:
                 continue  # The entries that run will show whose fault it is.
@@ -177,7 +177,7 @@ class Exclusions:
         return f"all on {self._names(node_ids)}, where none succeeded"
 
     def _names(self, node_ids: list[int]) -> str:
-        names = sorted(self._roster.name_of(node_id) for node_id in node_ids)
+        names = sorted(self._registry.name_of(node_id) for node_id in node_ids)
         return " and ".join(names) if len(names) <= NAMED_MAX else f"{len(names)} workers"
 
 

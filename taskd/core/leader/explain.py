@@ -12,11 +12,11 @@ from msgspec.structs import replace
 from taskd.core.leader.avoidance import AVOID_S, avoids_since_s
 from taskd.core.leader.placement_rules import PlacementRule, PlacementRules
 from taskd.core.leader.stalls import deadlock_of
-from taskd.core.leader.worker_registry import KnownWorker, Roster
+from taskd.core.leader.worker_registry import KnownWorker, WorkerRegistry
 from taskd.core.scheduler import Scheduler
 from taskd.core.tasks.access import WHY
 from taskd.core.tasks.constraints import FILES_LABEL, matches
-from taskd.core.tasks.scheduling_class import Cap, Shape
+from taskd.core.tasks.scheduling_class import Cap, SchedulingClass
 from taskd.core.tasks.spec import Outcome, TaskState
 from taskd.core.tasks.task import Task
 from taskd.protocol.messages import NOTHING_OFFERED
@@ -36,7 +36,7 @@ _KEPT_AWAY = {
 }
 
 
-class Fit(Struct, frozen=True):
+class WorkerFit(Struct, frozen=True):
     """What one worker has to say to a task. `ever`: it could run it when idle, and connected; None where it is away and
     nobody knows what it offers."""
 
@@ -45,10 +45,10 @@ class Fit(Struct, frozen=True):
     fits: bool
     ever: bool | None
     why: str
-    is_here: bool = True
+    is_connected: bool = True
 
 
-class Why(Struct, frozen=True):
+class WaitReason(Struct, frozen=True):
     """The answer. `until_s` (UTC): when it changes by itself; `position`: how many ready tasks come first, of those
     that a connected worker could run."""
 
@@ -56,53 +56,55 @@ class Why(Struct, frozen=True):
     text: str
     position: int | None = None
     until_s: float | None = None
-    fits: tuple[Fit, ...] = ()
+    fits: tuple[WorkerFit, ...] = ()
 
 
-def explain(scheduler: Scheduler, task: Task) -> Why:
+def explain(scheduler: Scheduler, task: Task) -> WaitReason:
     """Why this unfinished task is not further on. Reasons: BeginTime, Dependency, Entries, Backoff, NoHandler,
     NoMatchingNode, WorkerClosed, Resources, MayHaveRun, QueuePaused, QueueFull, Limit, Share, Priority, Starting,
     Reservation, WorkerReserved, WorkerExcluded, FailedThere, Deadlock, Assigned, Running, Cancelling, WorkerAway."""
     if task.state is TaskState.WAITING and scheduler.leader is not None:
-        return Why("Dependency", scheduler.leader.dependencies.text(task.id))
+        return WaitReason("Dependency", scheduler.leader.dependencies.text(task.id))
     if task.state is TaskState.OPEN and scheduler.leader is not None:
-        return Why("Entries", scheduler.leader.arrays.text(task.id))
+        return WaitReason("Entries", scheduler.leader.arrays.text(task.id))
     if task.state is TaskState.SCHEDULED:
-        return Why("BeginTime", "its start time (--at, --delay) has not come yet", until_s=task.record.due_s)
+        return WaitReason("BeginTime", "its start time (--at, --delay) has not come yet", until_s=task.record.due_s)
     if task.state is TaskState.RETRYING:
         last = task.record.attempts[-1]
         how = "failed" if last.outcome is None else _ENDINGS.get(last.outcome, "failed")
-        return Why("Backoff", f"attempt {last.number} {how}; it will be tried again", until_s=task.record.due_s)
+        return WaitReason("Backoff", f"attempt {last.number} {how}; it will be tried again", until_s=task.record.due_s)
     if task.record.attempts and task.key is not None:
         return _explain_open(scheduler, task)
-    assert task.shape is not None
-    return explain_ready(scheduler, task.shape, task)
+    assert task.scheduling_class is not None
+    return explain_ready(scheduler, task.scheduling_class, task)
 
 
-def _explain_open(scheduler: Scheduler, task: Task) -> Why:
+def _explain_open(scheduler: Scheduler, task: Task) -> WaitReason:
     attempt = task.record.attempts[-1]
-    worker = scheduler.roster.get(attempt.worker)
+    worker = scheduler.registry.get(attempt.worker)
     where = worker.name if worker is not None else str(attempt.worker)
-    if worker is None or not worker.is_here:
+    if worker is None or not worker.is_connected:
         then = "fails" if task.spec.on_lost == "fail" else "runs elsewhere"
         text = f"{where} is not connected; if it does not come back, the task {then}"
-        return Why("WorkerAway", text, until_s=scheduler.gives_up_s(task))
+        return WaitReason("WorkerAway", text, until_s=scheduler.gives_up_s(task))
     if task.state is TaskState.CANCELLING:
-        return Why("Cancelling", f"it is being stopped on {where}")
+        return WaitReason("Cancelling", f"it is being stopped on {where}")
     if task.state is TaskState.RUNNING:
-        return Why("Running", f"it runs on {where}" + (f": {task.progress.line}" if task.progress is not None else ""))
+        return WaitReason(
+            "Running", f"it runs on {where}" + (f": {task.progress.line}" if task.progress is not None else "")
+        )
     if text := _deadlock(scheduler, task):
-        return Why("Deadlock", text)
-    assert task.shape is not None
+        return WaitReason("Deadlock", text)
+    assert task.scheduling_class is not None
     before = list(takewhile(lambda other: other is not task, worker.not_begun))
-    short = worker.short_of(task.shape, worker.begun + before)
+    short = worker.short_of(task.scheduling_class, worker.begun + before)
     if not short:
-        return Why("Assigned", f"it was sent to {where}, which has room for it and has not started it yet")
+        return WaitReason("Assigned", f"it was sent to {where}, which has room for it and has not started it yet")
     wanted = "a free slot" if short == ["slots"] else f"free {' and '.join(short)}"
     text = f"it waits at {where} for {wanted}"
     if scheduler.leader is not None:
-        text = "; ".join([text, *_in_words(_kept_away(scheduler.leader.rules, task, scheduler.roster))])
-    return Why("Assigned", text)
+        text = "; ".join([text, *_in_words(_kept_away(scheduler.leader.rules, task, scheduler.registry))])
+    return WaitReason("Assigned", text)
 
 
 def _deadlock(scheduler: Scheduler, task: Task | None) -> str:
@@ -117,92 +119,98 @@ def _deadlock(scheduler: Scheduler, task: Task | None) -> str:
     )
 
 
-def explain_ready(scheduler: Scheduler, shape: Shape, task: Task | None = None) -> Why:
+def explain_ready(scheduler: Scheduler, scheduling_class: SchedulingClass, task: Task | None = None) -> WaitReason:
     """Why the ready tasks of a shape wait. Without one of them there is no `position`, which takes long to count."""
-    workers = sorted(scheduler.roster, key=lambda worker: worker.node_id)
+    workers = sorted(scheduler.registry, key=lambda worker: worker.node_id)
     no_files = f"does not reach port {scheduler.leadership.files_port} of the leader for files: open it in the firewall"
-    fits = tuple(_fit(worker, shape, no_files) for worker in workers)
-    here = [worker for worker in workers if worker.is_here]
-    queue, order = scheduler.holdings.queue, scheduler.roster.order
+    fits = tuple(_fit(worker, scheduling_class, no_files) for worker in workers)
+    here = [worker for worker in workers if worker.is_connected]
+    queue, policy = scheduler.task_cache.queue, scheduler.registry.policy
 
-    def compare(other: Shape) -> int:
+    def compare(other: SchedulingClass) -> int:
         # Tasks that no worker can run do not delay others. If no worker is here, any may come.
         if here and not any(worker.could_run(other) for worker in here):
             return -1
-        if more := order.priority(other) - order.priority(shape):
+        if more := policy.priority(other) - policy.priority(scheduling_class):
             return more
-        return -1 if order.is_fair and other.owner != shape.owner else 0  # See _share.
+        return -1 if policy.is_fair and other.owner != scheduling_class.owner else 0  # See _share.
 
     position = queue.position(task, compare) if task is not None else None
     if not here:
-        return Why("NoMatchingNode", _nobody_here(fits), position, fits=fits)
-    if not any(shape.type in worker.types for worker in here):
-        close = get_close_matches(shape.type, sorted({type for worker in here for type in worker.types}), 1)
+        return WaitReason("NoMatchingNode", _nobody_here(fits), position, fits=fits)
+    if not any(scheduling_class.type in worker.types for worker in here):
+        close = get_close_matches(scheduling_class.type, sorted({type for worker in here for type in worker.types}), 1)
         hint = f"; did you mean {close[0]!r}?" if close else ""
-        text = f"no connected worker has a handler for {shape.type!r}{hint}"
-        return Why("NoHandler", text, position, fits=fits)
-    able = [worker for worker in here if worker.could_run(shape)]
-    if not able and (outside := _gpus_outside(here, shape, no_files)):
-        return Why("Resources", f"it waits while {outside}", position, fits=fits)
+        text = f"no connected worker has a handler for {scheduling_class.type!r}{hint}"
+        return WaitReason("NoHandler", text, position, fits=fits)
+    able = [worker for worker in here if worker.could_run(scheduling_class)]
+    if not able and (outside := _gpus_outside(here, scheduling_class, no_files)):
+        return WaitReason("Resources", f"it waits while {outside}", position, fits=fits)
     if not able:
-        kept = next((fit for fit in fits if fit.is_here and fit.why in (*WHY.values(), no_files)), None)
+        kept = next((fit for fit in fits if fit.is_connected and fit.why in (*WHY.values(), no_files)), None)
         if kept is None:  # Name the one that has most of what the task asks for.
-            of_type = (worker for worker in here if shape.type in worker.types)
-            best = max(of_type, key=lambda it: [it.offer.full_capacity.get(name, 0) for name, _ in shape.needs])
-            text = f"could ever run it: {best.name} {_lacks(best, shape, no_files)}"
+            of_type = (worker for worker in here if scheduling_class.type in worker.types)
+            best = max(
+                of_type, key=lambda it: [it.offer.full_capacity.get(name, 0) for name, _ in scheduling_class.needs]
+            )
+            text = f"could ever run it: {best.name} {_lacks(best, scheduling_class, no_files)}"
         else:
             text = f"may run it: {kept.name} {kept.why}"
-        return Why("NoMatchingNode", f"no connected worker {text}", position, fits=fits)
+        return WaitReason("NoMatchingNode", f"no connected worker {text}", position, fits=fits)
     if not any(worker.may_take for worker in able):
         closed = [f"{it.name} is {it.offer.closed}" for it in able if it.offer.closed and it.drain_reason is None]
         if closed:
             more = ", …" if len(closed) > NAMED_MAX else ""
-            return Why("WorkerClosed", ", ".join(closed[:NAMED_MAX]) + more, position, fits=fits)
-        return Why("NoMatchingNode", "every worker that could run it is drained", position, fits=fits)
-    if queue.is_kept_back(shape):
+            return WaitReason("WorkerClosed", ", ".join(closed[:NAMED_MAX]) + more, position, fits=fits)
+        return WaitReason("NoMatchingNode", "every worker that could run it is drained", position, fits=fits)
+    if queue.is_kept_back(scheduling_class):
         text = "another scheduler is away and may know that it has run, and on_lost is fail"
-        return Why("MayHaveRun", text, position, queue.kept_until_s, fits)
-    why = _explain_turn(scheduler, shape, task or queue.first_task(shape), position, fits)
-    if why.reason == "Resources" and (outside := _gpus_outside(here, shape, no_files)):
+        return WaitReason("MayHaveRun", text, position, queue.kept_until_s, fits)
+    why = _explain_turn(scheduler, scheduling_class, task or queue.first_task(scheduling_class), position, fits)
+    if why.reason == "Resources" and (outside := _gpus_outside(here, scheduling_class, no_files)):
         return replace(why, text=f"{why.text}; {outside}")
     return why
 
 
 def _explain_turn(
-    scheduler: Scheduler, shape: Shape, task: Task | None, position: int | None, fits: tuple[Fit, ...]
-) -> Why:
+    scheduler: Scheduler,
+    scheduling_class: SchedulingClass,
+    task: Task | None,
+    position: int | None,
+    fits: tuple[WorkerFit, ...],
+) -> WaitReason:
     """Why a task waits that some worker may take."""
     if text := _deadlock(scheduler, task):
-        return Why("Deadlock", text, fits=fits)
-    if (cap := scheduler.roster.order.stopped_by(shape)) is not None:
-        return Why(*_stopped(cap, shape, scheduler.roster), fits=fits)
-    able = [worker for worker in scheduler.roster if worker.is_here and worker.could_run(shape)]
+        return WaitReason("Deadlock", text, fits=fits)
+    if (cap := scheduler.registry.policy.stopped_by(scheduling_class)) is not None:
+        return WaitReason(*_stopped(cap, scheduling_class, scheduler.registry), fits=fits)
+    able = [worker for worker in scheduler.registry if worker.is_connected and worker.could_run(scheduling_class)]
     if scheduler.leader is not None and task is not None:
         why = _explain_rules(scheduler.leader.rules, task, able, position, fits)
         if why is not None:
             return why
-    if text := _share(scheduler, shape, able):
-        return Why("Share", text, fits=fits)
+    if text := _share(scheduler, scheduling_class, able):
+        return WaitReason("Share", text, fits=fits)
     if position and any(fit.fits for fit in fits):
-        return Why("Priority", _come_first(position), position, fits=fits)
+        return WaitReason("Priority", _come_first(position), position, fits=fits)
     if any(fit.fits for fit in fits):
-        return Why("Starting", "it will start in a moment", position, fits=fits)
+        return WaitReason("Starting", "it will start in a moment", position, fits=fits)
     text = "every worker that could run it is busy" + (f", and {_come_first(position)}" if position else "")
-    return Why("Resources", text, position, fits=fits)
+    return WaitReason("Resources", text, position, fits=fits)
 
 
-def _gpus_outside(workers: list[KnownWorker], shape: Shape, no_files: str) -> str:
+def _gpus_outside(workers: list[KnownWorker], scheduling_class: SchedulingClass, no_files: str) -> str:
     """Where other programs hold GPUs that tasks of this shape could use. Empty if nowhere."""
-    names = [it.name for it in workers if it.offer.withheld_gpus and not _lacks(it, shape, no_files)]
-    if not names or not shape.needs_gpus:
+    names = [it.name for it in workers if it.offer.withheld_gpus and not _lacks(it, scheduling_class, no_files)]
+    if not names or not scheduling_class.needs_gpus:
         return ""
     more = ", …" if len(names) > NAMED_MAX else ""
     return f"GPUs are in use outside taskd on {', '.join(names[:NAMED_MAX])}{more}"
 
 
 def _explain_rules(
-    rules: PlacementRules, task: Task, able: list[KnownWorker], position: int | None, fits: tuple[Fit, ...]
-) -> Why | None:
+    rules: PlacementRules, task: Task, able: list[KnownWorker], position: int | None, fits: tuple[WorkerFit, ...]
+) -> WaitReason | None:
     """The answer if the task has the reservation, or if rules keep it from workers that have room."""
     against = _kept_away(rules, task, able)
     texts = {worker.node_id: _KEPT_AWAY[rule] for worker, rule in against.items()}
@@ -213,18 +221,20 @@ def _explain_rules(
         texts[reserved.node_id] = "is being emptied for it"
     fits = tuple(replace(fit, fits=False, why=texts[fit.node_id]) if fit.node_id in texts else fit for fit in fits)
     if reserved is not None and is_holder:
-        return Why("Reservation", f"{reserved.name} is being emptied for it", position, fits=fits)
+        return WaitReason("Reservation", f"{reserved.name} is being emptied for it", position, fits=fits)
     if not against:
         return None
     rule = next(iter(against.values()))
     until_s = avoids_since_s(task) + AVOID_S if rule is PlacementRule.AVOIDANCE else None
-    return Why(rule.value, f"it waits for another worker: {'; '.join(_in_words(against))}", position, until_s, fits)
+    return WaitReason(
+        rule.value, f"it waits for another worker: {'; '.join(_in_words(against))}", position, until_s, fits
+    )
 
 
 def _kept_away(rules: PlacementRules, task: Task, workers: Iterable[KnownWorker]) -> dict[KnownWorker, PlacementRule]:
     """The workers that have room for a task, each with the rule that keeps the task away."""
-    assert task.shape is not None
-    with_room = [worker for worker in workers if worker.may_take and worker.could_start(task.shape)]
+    assert task.scheduling_class is not None
+    with_room = [worker for worker in workers if worker.may_take and worker.could_start(task.scheduling_class)]
     return {worker: rule for worker in with_room if (rule := rules.rule_against(task, worker)) is not None}
 
 
@@ -232,93 +242,96 @@ def _in_words(against: dict[KnownWorker, PlacementRule]) -> list[str]:
     return [f"{worker.name} {_KEPT_AWAY[rule]}" for worker, rule in against.items()][:NAMED_MAX]
 
 
-def _stopped(cap: Cap, shape: Shape, roster: Roster) -> tuple[str, str]:
+def _stopped(cap: Cap, scheduling_class: SchedulingClass, registry: WorkerRegistry) -> tuple[str, str]:
     """The reason and the text for a queue or limit that lets none of these tasks begin."""
     kind, name = cap
     if kind == "queue":
-        settings = roster.order.queues[name]
+        settings = registry.policy.queues[name]
         if settings.paused:
             return "QueuePaused", f"its queue {name} is paused, until somebody resumes it: taskd queue resume {name}"
         return "QueueFull", f"its queue {name} runs at most {settings.at_once} at once, and as many run"
-    holders = roster.holders()[name]
+    holders = registry.holders()[name]
     ((most, count),) = holders.most_common(1)
     total = holders.total()
     tasks = "1 task holds it" if total == 1 else f"{total} tasks hold it"
     whose = f"{count} of them are" if count < total else "all of them are" if total > 1 else "it is"
-    return "Limit", f"it waits for the limit {name}:{dict(shape.limits)[name]}: {tasks}, {whose} {most}'s"
+    return "Limit", f"it waits for the limit {name}:{dict(scheduling_class.limits)[name]}: {tasks}, {whose} {most}'s"
 
 
-def _share(scheduler: Scheduler, shape: Shape, able: list[KnownWorker]) -> str:
+def _share(scheduler: Scheduler, scheduling_class: SchedulingClass, able: list[KnownWorker]) -> str:
     """Which owners may go first because they use no more; empty if there are none."""
-    order = scheduler.roster.order
-    if not order.is_fair:
+    policy = scheduler.registry.policy
+    if not policy.is_fair:
         return ""
-    scheduler.roster.count_totals()
-    own, priority = order.share(shape.owner), order.priority(shape)
+    scheduler.registry.count_totals()
+    own, priority = policy.share(scheduling_class.owner), policy.priority(scheduling_class)
     others = {
-        other.owner: order.share(other.owner)
-        for other in scheduler.holdings.queue.waiting()
-        if other.owner != shape.owner
-        and order.priority(other) == priority
-        and order.stopped_by(other) is None
+        other.owner: policy.share(other.owner)
+        for other in scheduler.task_cache.queue.waiting()
+        if other.owner != scheduling_class.owner
+        and policy.priority(other) == priority
+        and policy.stopped_by(other) is None
         and any(worker.could_run(other) for worker in able)
     }
     least = sorted((share, owner) for owner, share in others.items() if share <= own)[:NAMED_MAX]
     if not least:
         return ""
     shares = ", ".join(f"{owner} {share:.0%}" for share, owner in least)
-    return f"the next free slot is for the user who has least: {shape.owner} has {own:.0%} of the cluster, {shares}"
+    owner = scheduling_class.owner
+    return f"the next free slot is for the user who has least: {owner} has {own:.0%} of the cluster, {shares}"
 
 
-def _fit(worker: KnownWorker, shape: Shape, no_files: str) -> Fit:
+def _fit(worker: KnownWorker, scheduling_class: SchedulingClass, no_files: str) -> WorkerFit:
     offer = worker.offer
-    lacks = _lacks(worker, shape, no_files)
-    if not worker.is_here:
+    lacks = _lacks(worker, scheduling_class, no_files)
+    if not worker.is_connected:
         ever = None if offer == NOTHING_OFFERED else not lacks
         why = "is not connected" + (f", and {lacks}" if ever is False else "")
-        return Fit(worker.node_id, worker.name, False, ever, why, is_here=False)
+        return WorkerFit(worker.node_id, worker.name, False, ever, why, is_connected=False)
     if lacks:
         why = lacks
     elif worker.drain_reason is not None:
         why = "is drained" + (f": {worker.drain_reason}" if worker.drain_reason else "")
     elif offer.closed:
         why = f"is {offer.closed}"
-    elif not worker.could_run(shape):  # It lacks nothing else.
+    elif not worker.could_run(scheduling_class):  # It lacks nothing else.
         why = f"has {_amount('gpus', offer.withheld_gpus)} of its GPUs in use outside taskd"
     elif len(worker.assigned) >= offer.slots:
         why = "its only slot is busy" if offer.slots == 1 else f"all {offer.slots} slots are busy"
-    elif worker.load_with(shape) > 1:
-        taken = [name for name, amount in shape.needs if worker.used.get(name, 0) + amount > offer.capacity[name]] or [
-            "cpus"
-        ]  # One slot's share of them, which a task takes that asks for none.
+    elif worker.load_with(scheduling_class) > 1:
+        taken = [
+            name for name, amount in scheduling_class.needs if worker.used.get(name, 0) + amount > offer.capacity[name]
+        ] or ["cpus"]  # One slot's share of them, which a task takes that asks for none.
         why = ", ".join(
             f"{_amount(name, max(0, offer.capacity.get(name, 0) - worker.used.get(name, 0)))} of {name} is free"
             for name in taken
         )
     else:
-        return Fit(worker.node_id, worker.name, True, True, "has room")
-    return Fit(worker.node_id, worker.name, False, not lacks, why)
+        return WorkerFit(worker.node_id, worker.name, True, True, "has room")
+    return WorkerFit(worker.node_id, worker.name, False, not lacks, why)
 
 
-def _lacks(worker: KnownWorker, shape: Shape, no_files: str) -> str:
+def _lacks(worker: KnownWorker, scheduling_class: SchedulingClass, no_files: str) -> str:
     """Why it could not run such a task even when idle; empty where it could."""
     offer = worker.offer
-    if shape.type not in worker.types:
-        return f"does not run type {shape.type!r}"
-    if unmet := [constraint.text for constraint in shape.constraints if not matches(constraint, offer.labels)]:
+    if scheduling_class.type not in worker.types:
+        return f"does not run type {scheduling_class.type!r}"
+    if unmet := [
+        constraint.text for constraint in scheduling_class.constraints if not matches(constraint, offer.labels)
+    ]:
         return no_files if FILES_LABEL in unmet else "does not meet: " + ", ".join(unmet)
     capacity = offer.full_capacity
-    if short := [(name, amount) for name, amount in shape.needs if capacity.get(name, 0) < amount]:
+    if short := [(name, amount) for name, amount in scheduling_class.needs if capacity.get(name, 0) < amount]:
         return ", ".join(
             f"has {_amount(name, capacity.get(name, 0))} of {name}, {_amount(name, amount)} asked"
             for name, amount in short
         )
     if not offer.slots and not offer.closed:
         return "has no slots"
-    return next((why for kind, why in WHY.items() if kind & worker.refuses & shape.kinds), "")
+    return next((why for kind, why in WHY.items() if kind & worker.refuses & scheduling_class.kinds), "")
 
 
-def _nobody_here(fits: tuple[Fit, ...]) -> str:
+def _nobody_here(fits: tuple[WorkerFit, ...]) -> str:
     """In a word, whether it helps to bring workers back."""
     able = [fit.name for fit in fits if fit.ever]
     return "no worker is connected" + (f"; {', '.join(able[:NAMED_MAX])} could run it" if able else "")

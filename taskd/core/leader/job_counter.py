@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from taskd.core.context import Common
+from taskd.core.context import SchedulerContext
 from taskd.core.events import NewTask
 from taskd.core.tasks.arrays import count_of
 from taskd.core.tasks.job_numbers import SLURM_JOB, job_number
@@ -13,18 +13,18 @@ from taskd.core.tasks.spec import encode
 COUNTER = "job numbers"  # The name of the mark. It has no owner.
 
 
-def with_job_number(new: NewTask, common: Common, now_s: float) -> NewTask:
+def with_job_number(new: NewTask, common: SchedulerContext, now_s: float) -> NewTask:
     """The task with the next number if it is a Slurm job, otherwise unchanged. An array takes one count for itself and
     one for each entry."""
     if new.spec.software != SLURM_JOB:
         return new
-    count = int(common.named.marked("", COUNTER))
+    count = int(common.metadata.watermark("", COUNTER))
     entry_count = count_of(new.spec.array) if new.spec.array is not None else 0
-    common.named.mark("", COUNTER, float(count + 1 + entry_count), now_s)
+    common.metadata.mark("", COUNTER, float(count + 1 + entry_count), now_s)
     spec = replace(new.spec, job_number=job_number(count, _place(common)))
     return NewTask(new.id, spec, encode(spec))
 
 
-def _place(common: Common) -> int:
+def _place(common: SchedulerContext) -> int:
     """How many known schedulers have a lower node id than this one. Those that are away count too."""
     return sum("scheduler" in row.roles and row.node_id < common.node.node_id for row in common.nodes.values())

@@ -11,11 +11,11 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable
 
-from taskd.core.context import Have, Reign
+from taskd.core.context import Have, LeaderContext
 from taskd.core.effects import Forged
-from taskd.core.leader.lifecycle import Ledger
-from taskd.core.leader.worker_registry import Roster
-from taskd.core.replication.standby_tracker import Standbys
+from taskd.core.leader.lifecycle import TaskLifecycle
+from taskd.core.leader.worker_registry import WorkerRegistry
+from taskd.core.replication.standby_tracker import StandbyTracker
 from taskd.core.tasks.spec import Outcome
 from taskd.core.tasks.task import Task
 from taskd.protocol.messages import AttemptEnded, AttemptKey, Cancel, Finished, TaskRow
@@ -27,19 +27,19 @@ class LateResults:
 
     def __init__(
         self,
-        reign: Reign,
-        ledger: Ledger,
-        roster: Roster,
-        standbys: Standbys,
+        context: LeaderContext,
+        lifecycle: TaskLifecycle,
+        registry: WorkerRegistry,
+        standbys: StandbyTracker,
         have: Have,
         acknowledged: defaultdict[int, list[AttemptKey]],
         on_finished: Callable[[int, Finished, float], None],
     ) -> None:
-        self._reign = reign
-        self._outbox = reign.outbox
-        self._ledger = ledger
-        self._roster = roster
-        self._stats = reign.common.stats
+        self._context = context
+        self._outbox = context.outbox
+        self._lifecycle = lifecycle
+        self._registry = registry
+        self._stats = context.common.stats
         self._have = have
         self._standbys = standbys
         self._acknowledged = acknowledged
@@ -48,21 +48,21 @@ class LateResults:
     def take(self, sender: int, late: list[AttemptEnded], now: float) -> None:
         """Use them. Those that can be judged are acknowledged, now or later. A result without the seal of its attempt
         counts for nothing, and is never acknowledged: another scheduler may know an older secret."""
-        genuine = set(self._reign.common.seal.genuine(dict.fromkeys(ended.key for ended in late)))
+        genuine = set(self._context.common.seal.genuine(dict.fromkeys(ended.key for ended in late)))
         if forged := [ended.key for ended in late if ended.key not in genuine]:
-            self._outbox.then(Forged(sender, "Finished", forged[0], len(forged)))
+            self._outbox.after_durable(Forged(sender, "Finished", forged[0], len(forged)))
         is_all_here = self._standbys.is_all_here(now)
         elsewhere: dict[AttemptEnded, bool] = {}  # of tasks that are not in memory, and whether we can judge them
         for ended in [ended for ended in late if ended.key in genuine]:
             key = ended.key
-            task = self._ledger.tasks.get(key.task_id)
-            is_known = self._outbox.seen.covers(key.dot) or is_all_here
+            task = self._lifecycle.tasks.get(key.task_id)
+            is_known = self._outbox.version_vector.covers(key.commit_id) or is_all_here
             if task is not None and ended.outcome == Outcome.OK:
                 if task.key is not None:
                     self._call_off(task, task.key)
-                self._ledger.late_success(task, ended, sender, self._reign.utc(now))
+                self._lifecycle.late_success(task, ended, sender, self._context.utc(now))
             elif task is not None and is_known:
-                self._ledger.note_late(task, ended, sender)
+                self._lifecycle.note_late(task, ended, sender)
             else:
                 if task is None:
                     elsewhere[ended] = is_known
@@ -77,10 +77,10 @@ class LateResults:
 
     def _call_off(self, task: Task, key: AttemptKey) -> None:
         """The open attempt of a task is not needed any more: another one has succeeded."""
-        worker = self._roster.known(task.record.attempts[-1].worker)
+        worker = self._registry.known(task.record.attempts[-1].worker)
         worker.release(task)
-        if worker.is_here:
-            self._outbox.send(worker.node_id, Cancel(self._reign.term, (key,)))
+        if worker.is_connected:
+            self._outbox.send(worker.node_id, Cancel(self._context.term, (key,)))
 
     def _look_up(self, sender: int, elsewhere: dict[AttemptEnded, bool], now: float) -> None:
         """Results of tasks that are on the disk alone. They are written down beside those that have ended; those of
@@ -93,17 +93,19 @@ class LateResults:
             for ended, is_known in elsewhere.items():
                 task_id = ended.key.task_id
                 row = rows.get(task_id)
-                if task_id in self._ledger.tasks:
+                if task_id in self._lifecycle.tasks:
                     here.append(ended)
                     continue
                 # A scheduler may have come or gone while we read: what it has, and we had not when we asked, counts.
-                is_known_still = self._outbox.seen.covers(ended.key.dot) or self._standbys.is_all_here(now)
+                is_known_still = self._outbox.version_vector.covers(ended.key.commit_id) or self._standbys.is_all_here(
+                    now
+                )
                 if not (is_known and is_known_still):
                     continue  # We cannot judge it. The worker sends the result again.
                 # Otherwise it was purged, or is about to be, and nothing is left to write down.
-                if row is not None and not self._reign.settings.may_be_purged(row.finished_s, self._reign.utc(now)):
+                if row is not None and not self._context.settings.may_be_purged(row.finished_s, self._context.utc(now)):
                     task = ended_tasks.setdefault(task_id, Task.from_row(row))
-                    self._ledger.note_late(task, ended, sender)
+                    self._lifecycle.note_late(task, ended, sender)
                 self._acknowledge(sender, ended.key)
             if here:
                 self._on_finished(sender, Finished(tuple(here)), now)

@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import msgspec
 
-from taskd.core.context import Reign
+from taskd.core.context import LeaderContext
 from taskd.core.effects import AnnounceNode
 from taskd.core.events import NewTask
-from taskd.core.leader.task_cache import Holdings
+from taskd.core.leader.task_cache import TaskCache
 from taskd.core.tasks import retry
-from taskd.core.tasks.arrays import family_of, is_entry
+from taskd.core.tasks.arrays import array_prefix_of, is_entry
 from taskd.core.tasks.backlog import Backlog
 from taskd.core.tasks.spec import (
     ASSIGNED,
@@ -47,18 +47,18 @@ REASON_CHARS_MAX = 200
 _OK, _EXCEPTION, _LOST, _PREEMPTED = Outcome.OK, Outcome.EXCEPTION, Outcome.LOST, Outcome.PREEMPTED
 
 
-class Ledger:
+class TaskLifecycle:
     """One reign's tasks."""
 
-    def __init__(self, reign: Reign, holdings: Holdings) -> None:
-        self.holdings = holdings
+    def __init__(self, context: LeaderContext, task_cache: TaskCache) -> None:
+        self.task_cache = task_cache
         # The same objects, because every task passes them several times.
-        self.tasks, self.queue, self._calendar = holdings.tasks, holdings.queue, holdings.calendar
-        self._outbox = reign.outbox
-        self._seal = reign.common.seal
-        self._stats = reign.common.stats
-        self._random = reign.common.random
-        self._crash_limit = reign.settings.crash_limit
+        self.tasks, self.queue, self._timers = task_cache.tasks, task_cache.queue, task_cache.timers
+        self._outbox = context.outbox
+        self._seal = context.common.seal
+        self._stats = context.common.stats
+        self._random = context.common.random
+        self._crash_limit = context.settings.crash_limit
         # For dependencies.py: tasks that wait for others, and while there are any, all tasks that end.
         self.news: list[Task] = []
         self.has_dependents = False
@@ -67,7 +67,7 @@ class Ledger:
 
     def load(self, backlog: Backlog, now_s: float) -> list[Task]:
         """Take in unfinished tasks from the store; returns those with an attempt still open."""
-        tasks = self.holdings.load(backlog)
+        tasks = self.task_cache.load(backlog)
         for task in tasks:
             if task.spec.after:
                 self.note(task)
@@ -81,7 +81,7 @@ class Ledger:
         if task is None:
             task = fresh
         else:
-            self.holdings.take_out(task)
+            self.task_cache.take_out(task)
             task.spec = fresh.spec
             task.spec_bytes = fresh.spec_bytes
             task.state, task.record, task.key = fresh.state, fresh.record, fresh.key
@@ -93,10 +93,10 @@ class Ledger:
         if task.spec.after or self.has_dependents:
             self.note(task)
         if task.state < SUCCEEDED:
-            self.holdings.add(task)
+            self.task_cache.add(task)
             self._end_if_unwanted(task, now_s)
         elif task.spec.entry is not None and is_entry(task.id):
-            self.holdings.families.enter(task.id, task.state)
+            self.task_cache.array_counts.enter(task.id, task.state)
         return task
 
     def note(self, task: Task) -> None:
@@ -123,7 +123,7 @@ class Ledger:
         elif spec.array is not None and not is_early:
             state = OPEN
         task = Task(new.id, spec, new.spec_bytes, state, Record([], due_s=spec.not_before_s if is_early else 0.0))
-        self.holdings.add(task)
+        self.task_cache.add(task)
         self._outbox.insert(task)
         if spec.array is None:
             self._stats.count_submitted(spec.type, spec.queue)
@@ -135,7 +135,7 @@ class Ledger:
         """All tasks that this one waited for have ended as wanted: now it waits for its time, or for a worker."""
         if task.spec.not_before_s > now_s:
             task.record.due_s = task.spec.not_before_s
-            self.holdings.move(task, SCHEDULED, now_s)
+            self.task_cache.move(task, SCHEDULED, now_s)
             self._outbox.update(task)
         else:
             self._requeue(task, now_s)
@@ -154,12 +154,12 @@ class Ledger:
             return
         task.record.cancel_wanted = True
         if task.state is OPEN:
-            self.holdings.families.stir(family_of(task.id))  # Its entries are cancelled first.
+            self.task_cache.array_counts.mark_dirty(array_prefix_of(task.id))  # Its entries are cancelled first.
             self._outbox.update(task)
         elif task.key is None:
             self.finish(task, CANCELLED, now_s)
         else:
-            self.holdings.move(task, CANCELLING, now_s)
+            self.task_cache.move(task, CANCELLING, now_s)
             self._outbox.update(task)
 
     # -- Attempts ------------------------------------------------------------------------------------------------------
@@ -176,7 +176,7 @@ class Ledger:
         attempts.append(Attempt(number, term, lsn, worker, now_s, seal=seal))
         key = task.key = AttemptKey(task.id, number, term, lsn, seal)
         task.is_recalled = False
-        self.holdings.move(task, ASSIGNED, now_s)
+        self.task_cache.move(task, ASSIGNED, now_s)
         outbox.update(task)
         return key
 
@@ -191,11 +191,13 @@ class Ledger:
         if task is not None and started.progress not in (None, task.progress):
             task.progress = started.progress
             worker = task.record.attempts[-1].worker
-            self._outbox.then(AnnounceNode("task.progress", worker, started.progress.line, task.id, task.spec.owner))
+            self._outbox.after_durable(
+                AnnounceNode("task.progress", worker, started.progress.line, task.id, task.spec.owner)
+            )
         if task is None or task.state is not ASSIGNED:
             return  # Ended, cancelled or lost in the meantime.
         task.record.attempts[-1].started_s = started.started_s
-        self.holdings.move(task, RUNNING, now_s)
+        self.task_cache.move(task, RUNNING, now_s)
         self._outbox.update(task)
 
     def ended(self, task: Task, ended: AttemptEnded, now_s: float) -> None:
@@ -208,8 +210,8 @@ class Ledger:
         if ended.started_s and outcome is not _PREEMPTED:
             duration_s = ended.ended_s - ended.started_s if ended.ended_s > ended.started_s else 0.0
             self._stats.duration.observe(duration_s)
-            assert task.shape is not None
-            task.shape.ran(duration_s)
+            assert task.scheduling_class is not None
+            task.scheduling_class.ran(duration_s)
         if outcome is _LOST:
             # Its worker knows from its journal that it had begun, and not when: at this time or later.
             attempt.started_s = attempt.started_s or attempt.dispatched_s
@@ -252,7 +254,7 @@ class Ledger:
         self.queue.remove(task)
         task.record.attempts.append(Attempt.of(key, worker, now_s))
         task.key = key
-        self.holdings.move(task, ASSIGNED, now_s)
+        self.task_cache.move(task, ASSIGNED, now_s)
         self._outbox.update(task)
 
     def late_success(self, task: Task, ended: AttemptEnded, worker: int, now_s: float) -> None:
@@ -287,7 +289,7 @@ class Ledger:
             return
         self._stats.retries += 1
         task.record.due_s = now_s + retry.delay_s(task.spec.backoff, count, self._random)
-        self.holdings.move(task, RETRYING, now_s)
+        self.task_cache.move(task, RETRYING, now_s)
         self._outbox.update(task)
 
     def _close(self, task: Task, attempt: Attempt, outcome: Outcome) -> None:
@@ -298,29 +300,29 @@ class Ledger:
             attempts[-1 - REPORTS_KEPT].report = b""
 
     def _requeue(self, task: Task, now_s: float) -> None:
-        self.holdings.move(task, QUEUED if task.spec.array is None else OPEN, now_s)
+        self.task_cache.move(task, QUEUED if task.spec.array is None else OPEN, now_s)
         self._outbox.update(task)
 
     def finish(self, task: Task, state: TaskState, now_s: float, reason: str = "") -> None:
         """End a task. It has no open attempt any more."""
         task.record.reason = reason
-        self.holdings.move(task, state, now_s)
+        self.task_cache.move(task, state, now_s)
         attempts = task.record.attempts
         outcome = attempts[-1].outcome if attempts else None
         spec = task.spec
         if spec.array is None:
             self._stats.count_finished(spec.type, spec.queue, _PREEMPTED if outcome is None else outcome)
         else:
-            self.holdings.families.close(task)
+            self.task_cache.array_counts.close(task)
         self._outbox.update(task)
         if self.has_dependents:
             self.news.append(task)
 
     def tick(self, now_s: float) -> bool:
         """Do what is due; returns whether there is more."""
-        for kind, task_id in self._calendar.pop_due(now_s):
+        for kind, task_id in self._timers.pop_due(now_s):
             self._on_due(kind, task_id, now_s)
-        return self._calendar.has_due(now_s)
+        return self._timers.has_due(now_s)
 
     def _on_due(self, kind: Due, task_id: bytes, now_s: float) -> None:
         task = self.tasks.get(task_id)

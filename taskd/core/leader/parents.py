@@ -5,7 +5,7 @@ A client names the parent in each task. The leader believes it only while that t
 
 from __future__ import annotations
 
-from taskd.core.leader.task_cache import Holdings
+from taskd.core.leader.task_cache import TaskCache
 from taskd.core.leader.worker_registry import KnownWorker
 from taskd.core.tasks.spec import RUNNING
 from taskd.core.tasks.task import Task
@@ -14,9 +14,9 @@ from taskd.core.tasks.task import Task
 class Parents:
     """Answers from the leader's unfinished tasks; it has no state of its own."""
 
-    def __init__(self, holdings: Holdings) -> None:
-        self._tasks = holdings.tasks
-        self._children = holdings.counts.children
+    def __init__(self, task_cache: TaskCache) -> None:
+        self._tasks = task_cache.tasks
+        self._children = task_cache.counts.children
 
     def is_child(self, task: Task) -> bool:
         """Whether this task was submitted by a task that still runs."""

@@ -12,8 +12,8 @@ from taskd.core.leader.avoidance import avoided_by
 from taskd.core.leader.exclusion import Exclusions
 from taskd.core.leader.parents import Parents
 from taskd.core.leader.reservation import Reservation
-from taskd.core.leader.task_cache import Holdings
-from taskd.core.leader.worker_registry import KnownWorker, Roster
+from taskd.core.leader.task_cache import TaskCache
+from taskd.core.leader.worker_registry import KnownWorker, WorkerRegistry
 from taskd.core.tasks.class_queue import Restriction
 from taskd.core.tasks.task import Task
 
@@ -29,12 +29,12 @@ class PlacementRule(Enum):
 class PlacementRules:
     """The rules of one reign."""
 
-    def __init__(self, holdings: Holdings, roster: Roster) -> None:
-        self._queue = holdings.queue
-        self._roster = roster
-        self.parents = Parents(holdings)
-        self.exclusions = Exclusions(roster, holdings.families)
-        self.reservation = Reservation(holdings.queue, roster, self.parents, self.barred)
+    def __init__(self, task_cache: TaskCache, registry: WorkerRegistry) -> None:
+        self._queue = task_cache.queue
+        self._registry = registry
+        self.parents = Parents(task_cache)
+        self.exclusions = Exclusions(registry, task_cache.array_counts)
+        self.reservation = Reservation(task_cache.queue, registry, self.parents, self.barred)
         self.kept_free: dict[int, KnownWorker] = {}  # workers that had room for a task, and a rule kept it away
         self._now_s = 0.0  # UTC, of the last round or tick
 
@@ -60,8 +60,10 @@ class PlacementRules:
         return self.exclusions.excluded_for(entry.array) if entry is not None else frozenset()
 
     def _has_other_worker(self, task: Task, node_ids: frozenset[int]) -> bool:
-        assert task.shape is not None
-        return any(it.may_take and it.node_id not in node_ids and it.could_run(task.shape) for it in self._roster)
+        assert task.scheduling_class is not None
+        return any(
+            it.may_take and it.node_id not in node_ids and it.could_run(task.scheduling_class) for it in self._registry
+        )
 
     def restriction_of(self, task: Task) -> Restriction | None:
         """What makes the rules treat this task differently from others of its shape; None if nothing does."""
@@ -77,7 +79,7 @@ class PlacementRules:
     def review(self, now_s: float) -> None:
         """Before and after each round of placement: offer workers again that a rule no longer keeps free."""
         self._now_s = now_s
-        if self.reservation.line is not None:
+        if self.reservation.class_queue is not None:
             self.reservation.review()
         if self.reservation.has_changed or self.exclusions.has_lifted:
             self.reservation.has_changed = False
@@ -96,5 +98,5 @@ class PlacementRules:
         self._offer_again()
 
     def _offer_again(self) -> None:
-        self._roster.grown.update(self.kept_free)
+        self._registry.grown.update(self.kept_free)
         self.kept_free.clear()

@@ -6,25 +6,25 @@ have these rows, and it is not the open attempt of its task, it is not needed an
 
 from __future__ import annotations
 
-from taskd.core.context import Reign
+from taskd.core.context import LeaderContext
 from taskd.core.effects import Forged
-from taskd.core.leader.lifecycle import Ledger
-from taskd.core.leader.worker_registry import KnownWorker, Roster
+from taskd.core.leader.lifecycle import TaskLifecycle
+from taskd.core.leader.worker_registry import KnownWorker, WorkerRegistry
 from taskd.core.tasks.arrays import is_entry
 from taskd.core.tasks.spec import TaskState
 from taskd.core.tasks.task import Task
 from taskd.protocol.messages import AttemptKey, TaskRow
 
 
-class Adoption:
+class Reconciler:
     """The leader's tasks and workers, where other leaders have had a hand in them."""
 
-    def __init__(self, reign: Reign, ledger: Ledger, roster: Roster) -> None:
-        self._reign = reign
-        self._outbox = reign.outbox
-        self._ledger = ledger
-        self.tasks = ledger.tasks  # in memory
-        self._roster = roster
+    def __init__(self, context: LeaderContext, lifecycle: TaskLifecycle, registry: WorkerRegistry) -> None:
+        self._context = context
+        self._outbox = context.outbox
+        self._lifecycle = lifecycle
+        self.tasks = lifecycle.tasks  # in memory
+        self._registry = registry
 
     # -- Attempts that a worker holds ----------------------------------------------------------------------------------
 
@@ -35,27 +35,29 @@ class Adoption:
         unwanted = []
         forged = []
         worker.foreign = {}
-        named = dict.fromkeys(held)
-        genuine = set(self._reign.common.seal.genuine(key for key in named if self._ledger.current(key) is None))
-        for key in named:
-            if self._ledger.current(key) is not None:
+        metadata = dict.fromkeys(held)
+        genuine = set(
+            self._context.common.seal.genuine(key for key in metadata if self._lifecycle.current(key) is None)
+        )
+        for key in metadata:
+            if self._lifecycle.current(key) is not None:
                 if self.tasks[key.task_id].state is TaskState.CANCELLING:
                     unwanted.append(key)
             elif key not in genuine:
                 forged.append(key)
-            elif self._outbox.seen.covers(key.dot):
+            elif self._outbox.version_vector.covers(key.commit_id):
                 unwanted.append(key)
             else:
                 task = self.tasks.get(key.task_id)
                 if task is not None and task.attempt(key) is not None:
                     unwanted.append(key)  # Given up, when the history of its leader was joined to ours.
                 elif task is not None and task.state is TaskState.QUEUED and not task.record.cancel_wanted:
-                    self._ledger.resume(task, key, worker.node_id, self._reign.utc(now))
+                    self._lifecycle.resume(task, key, worker.node_id, self._context.utc(now))
                     worker.give(task)
                 else:
                     worker.foreign[key] = None
         if forged:
-            self._outbox.then(Forged(worker.node_id, "Register", forged[0], len(forged)))
+            self._outbox.after_durable(Forged(worker.node_id, "Register", forged[0], len(forged)))
         return unwanted
 
     # -- Rows that another scheduler gives us --------------------------------------------------------------------------
@@ -63,43 +65,43 @@ class Adoption:
     def current(self, task_id: bytes) -> TaskRow | None:
         """A task as a row, if it is in memory."""
         task = self.tasks.get(task_id)
-        return task.row(self._outbox.dot) if task is not None else None
+        return task.row(self._outbox.commit_id) if task is not None else None
 
     def adopt(self, row: TaskRow, mine: TaskRow | None, now: float) -> None:
         """Take over what a merge has found out about a task, which was `mine` here: it goes on from there."""
-        now_s = self._reign.utc(now)
+        now_s = self._context.utc(now)
         if mine is not None:
             if row.job_number != mine.job_number:  # An update would leave the spec as it is.
-                self._outbox.take([row.at(self._outbox.dot)])
-            self._ledger.holdings.load_back(mine)
+                self._outbox.take([row.at(self._outbox.commit_id)])
+            self._lifecycle.task_cache.load_back(mine)
             if mine.finished_s and is_entry(mine.id):
-                self._ledger.holdings.families.leave(mine.id, TaskState(mine.state))
+                self._lifecycle.task_cache.array_counts.leave(mine.id, TaskState(mine.state))
         before = self._released(row.id)
         given = before.key if before is not None else None
-        task = self._ledger.adopt(row, is_new=mine is None, now_s=now_s)
+        task = self._lifecycle.adopt(row, is_new=mine is None, now_s=now_s)
         if task.key is not None:
             self._give(task, task.key, now_s, is_ours=task.key == given)
 
     def drop(self, row: TaskRow) -> None:
         """Another scheduler has purged a task after all that we know of it: nothing is to be done for it any more."""
-        self._ledger.holdings.load_back(row)
+        self._lifecycle.task_cache.load_back(row)
         task = self._released(row.id)
         if task is not None:
-            self._ledger.holdings.take_out(task)
-            self._ledger.note(task)
+            self._lifecycle.task_cache.take_out(task)
+            self._lifecycle.note(task)
 
     def _released(self, task_id: bytes) -> Task | None:
         """A task in memory, which no worker has any more as far as we count."""
         task = self.tasks.get(task_id)
         if task is not None and task.key is not None:
-            self._roster.known(task.record.attempts[-1].worker).release(task)
+            self._registry.known(task.record.attempts[-1].worker).release(task)
         return task
 
     def _give(self, task: Task, key: AttemptKey, now_s: float, *, is_ours: bool) -> None:
         """Count an attempt as given to its worker. `is_ours`: so it was before, and may be only on its way there."""
-        worker = self._roster.known(task.record.attempts[-1].worker)
+        worker = self._registry.known(task.record.attempts[-1].worker)
         worker.give(task)
-        if worker.is_here and key not in worker.foreign and not is_ours:
+        if worker.is_connected and key not in worker.foreign and not is_ours:
             # It has told us everything that it holds.
             worker.release(task)
-            self._ledger.lose(task, "its worker has lost it", "worker_forgot", now_s)
+            self._lifecycle.lose(task, "its worker has lost it", "worker_forgot", now_s)

@@ -9,11 +9,11 @@ from typing import Literal
 
 from msgspec import Struct
 
-from taskd.core.context import Reign
+from taskd.core.context import LeaderContext
 from taskd.core.deadlines import Deadlines
 from taskd.core.effects import AnnounceNode, StartRun
-from taskd.core.tasks.schedule import MISSED, OVERLAPS, Schedule, ScheduledRun, decode_schedule, mark_name
-from taskd.protocol.messages import NamedRow
+from taskd.core.tasks.schedule import MISSED, OVERLAPS, Schedule, ScheduledRun, decode_schedule, watermark_name
+from taskd.protocol.messages import MetadataRow
 
 MISSED_S = 60.0  # What is later was missed. What is not runs in any case, because changes of leaders take seconds.
 AGAIN_S = 10.0  # While a run cannot be submitted, for example because the cluster is full.
@@ -35,11 +35,11 @@ class StuckSchedule(Struct, frozen=True):
 class Schedules:
     """Those of one reign."""
 
-    def __init__(self, reign: Reign) -> None:
-        self._reign = reign
-        self._named = reign.common.named
-        self._find = reign.common.next_after
-        self._known: dict[Key, tuple[NamedRow, Schedule]] = {}
+    def __init__(self, context: LeaderContext) -> None:
+        self._context = context
+        self._metadata = context.common.metadata
+        self._find = context.common.next_after
+        self._known: dict[Key, tuple[MetadataRow, Schedule]] = {}
         self._version = -1  # of the schedules that are known
         self._due: Deadlines[Key] = Deadlines()  # UTC
         self._asked_s: dict[Key, float] = {}  # when the shell was first asked for a run that is still not submitted
@@ -59,7 +59,7 @@ class Schedules:
             return f"it was paused, because {schedule.paused_because}"
         if schedule.paused:
             return ""
-        mark = self._named.row(("mark", row.owner, mark_name("dealt", row)))
+        mark = self._metadata.row(("mark", row.owner, watermark_name("dealt", row)))
         if schedule.is_in_future(mark.number if mark is not None else 0.0, now_s):
             which = f"{row.name} --owner {row.owner}"
             repair = f"taskd schedule pause {which}; taskd schedule resume {which}"
@@ -71,8 +71,8 @@ class Schedules:
 
     def _follow(self, now_s: float) -> None:
         """Schedules have changed, here or in a merge."""
-        self._version = self._named.version
-        rows = {(row.owner, row.name): row for row in self._named.of("schedule")}
+        self._version = self._metadata.version
+        rows = {(row.owner, row.name): row for row in self._metadata.of("schedule")}
         for key in self._known.keys() - rows.keys():
             del self._known[key]
             self._due.clear(key)
@@ -85,16 +85,16 @@ class Schedules:
     def _wait(self, key: Key) -> None:
         """Wait for the next moment that nobody has dealt with."""
         row, schedule = self._known[key]
-        after_s = max(schedule.since_s, self._named.marked(row.owner, mark_name("dealt", row)))
+        after_s = max(schedule.since_s, self._metadata.watermark(row.owner, watermark_name("dealt", row)))
         due_s = None if schedule.paused else schedule.next_after(after_s, self._find)
         if due_s is None:
             self._due.clear(key)
         else:
             self._due.set(key, due_s)
 
-    def settle(self, now: float) -> None:
-        now_s = self._reign.utc(now)
-        if self._version != self._named.version:
+    def end_turn(self, now: float) -> None:
+        now_s = self._context.utc(now)
+        if self._version != self._metadata.version:
             self._follow(now_s)
         for key in self._due.pop_due(now_s, AT_ONCE):
             self._wait(key)  # In a merge another leader may have dealt with it.
@@ -105,17 +105,17 @@ class Schedules:
                 self._asked_s.pop(key, None)
 
     def _start(self, key: Key, at_s: float, now: float) -> None:
-        (row, schedule), now_s = self._known[key], self._reign.utc(now)
+        (row, schedule), now_s = self._known[key], self._context.utc(now)
         if at_s < now_s - MISSED_S:
             at_s = self._last_until(now_s, at_s, schedule)
-        ran_s = self._named.marked(row.owner, mark_name("ran", row)) or schedule.ran_s
-        run = ScheduledRun(*key, row.dot, at_s, ran_s)
+        ran_s = self._metadata.watermark(row.owner, watermark_name("ran", row)) or schedule.ran_s
+        run = ScheduledRun(*key, row.commit_id, at_s, ran_s)
         if schedule.missed == "none" and at_s < now_s - MISSED_S:
             self.leave_out(run, "skipped", MISSED, now)
         else:
             self._due.set(key, now_s + AGAIN_S)
             self._asked_s.setdefault(key, now_s)
-            self._reign.outbox.then(StartRun(run))  # The tasks of the last run are on the disk by then.
+            self._context.outbox.after_durable(StartRun(run))  # The tasks of the last run are on the disk by then.
 
     def _last_until(self, now_s: float, low_s: float, schedule: Schedule) -> float:
         """Its last moment that is not after now. `low_s` is one of them."""
@@ -133,23 +133,25 @@ class Schedules:
     def wants(self, run: ScheduledRun) -> bool:
         """Whether a run is still to be started: its schedule may have changed, or the run was started already."""
         known = self._known.get((run.owner, run.name))
-        is_current = known is not None and known[0].dot == run.dot
-        return is_current and not (run.is_due and self._named.marked(run.owner, mark_name("dealt", run)) >= run.at_s)
+        is_current = known is not None and known[0].commit_id == run.commit_id
+        return is_current and not (
+            run.is_due and self._metadata.watermark(run.owner, watermark_name("dealt", run)) >= run.at_s
+        )
 
     def started(self, run: ScheduledRun, now: float) -> None:
         """The tasks of a run are written with this commit."""
-        self._named.mark(run.owner, mark_name("ran", run), run.at_s, self._reign.utc(now))
+        self._metadata.mark(run.owner, watermark_name("ran", run), run.at_s, self._context.utc(now))
         if run.is_due:
             self._deal_with(run, now)
 
     def leave_out(self, run: ScheduledRun, kind: Literal["skipped", "failed"], reason: str, now: float) -> None:
         if self.wants(run):
             self._deal_with(run, now, reason)
-            node_id, text = self._reign.common.node.node_id, f"{run.name} of {run.owner}: {reason}"
-            self._reign.outbox.then(AnnounceNode(f"schedule.{kind}", node_id, text, owner=run.owner))
+            node_id, text = self._context.common.node.node_id, f"{run.name} of {run.owner}: {reason}"
+            self._context.outbox.after_durable(AnnounceNode(f"schedule.{kind}", node_id, text, owner=run.owner))
 
     def _deal_with(self, run: ScheduledRun, now: float, reason: str = "") -> None:
         value = reason[:REASON_CHARS_MAX].encode()
-        self._named.mark(run.owner, mark_name("dealt", run), run.at_s, self._reign.utc(now), value)
+        self._metadata.mark(run.owner, watermark_name("dealt", run), run.at_s, self._context.utc(now), value)
         self._asked_s.pop((run.owner, run.name), None)
         self._wait((run.owner, run.name))

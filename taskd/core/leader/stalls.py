@@ -1,5 +1,5 @@
 """Work that does not go on although nothing has failed loudly. These queries change nothing, and they look at the first
-task of each line and at open attempts, never at a whole backlog. Times are UTC seconds."""
+task of each class_queue and at open attempts, never at a whole backlog. Times are UTC seconds."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from taskd.core.leader.leader import Leader
 from taskd.core.leader.worker_registry import KnownWorker
-from taskd.core.tasks.scheduling_class import Shape
+from taskd.core.tasks.scheduling_class import SchedulingClass
 from taskd.core.tasks.spec import ASSIGNED, RUNNING
 from taskd.core.tasks.task import Task
 
@@ -59,17 +59,17 @@ def find_deadlock(leader: Leader) -> Deadlock | None:
     parents = _waiting_parents(leader)
     if not parents:
         return None
-    children: dict[Shape, Task] = {}
-    for line in leader.holdings.queue.lines():
-        child = line.first() if line.shape.has_parent else None
+    children: dict[SchedulingClass, Task] = {}
+    for class_queue in leader.task_cache.queue.class_queues():
+        child = class_queue.first() if class_queue.scheduling_class.has_parent else None
         if child is not None and child.spec.parent not in parents:
-            child = next((task for task in line.in_memory() if task.spec.parent in parents), None)
+            child = next((task for task in class_queue.in_memory() if task.spec.parent in parents), None)
         if child is not None:
-            children.setdefault(line.shape, child)
-    for worker in leader.roster:
+            children.setdefault(class_queue.scheduling_class, child)
+    for worker in leader.registry:
         for task in worker.not_begun:
-            if task.spec.parent in parents and task.shape is not None:
-                children.setdefault(task.shape, task)
+            if task.spec.parent in parents and task.scheduling_class is not None:
+                children.setdefault(task.scheduling_class, task)
     oldest_first = sorted(children.values(), key=lambda task: task.changed_s)
     return next(filter(None, (_deadlock_of(leader, child, parents) for child in oldest_first)), None)
 
@@ -81,10 +81,10 @@ def deadlock_of(leader: Leader, task: Task) -> Deadlock | None:
 
 def _waiting_parents(leader: Leader) -> dict[bytes, Task]:
     """Running tasks with unfinished children, except those that have a descendant at work. By id."""
-    parents = {task.id: task for worker in leader.roster for task in leader.rules.parents.running_on(worker)}
+    parents = {task.id: task for worker in leader.registry for task in leader.rules.parents.running_on(worker)}
     if not parents:
         return parents
-    running = (task for worker in leader.roster for task in worker.assigned.values() if task.state is RUNNING)
+    running = (task for worker in leader.registry for task in worker.assigned.values() if task.state is RUNNING)
     at_work = [task for task in running if task.id not in parents]
     while at_work:
         parent = parents.pop(at_work.pop().spec.parent, None)
@@ -96,30 +96,34 @@ def _waiting_parents(leader: Leader) -> dict[bytes, Task]:
 def _deadlock_of(leader: Leader, child: Task, parents: dict[bytes, Task]) -> Deadlock | None:
     if child.spec.parent not in parents or not leader.rules.parents.is_child(child):
         return None
-    assert child.shape is not None
-    in_the_way = _holding_the_limit(leader, child.shape, parents) or _holding_the_workers(leader, child.shape, parents)
+    assert child.scheduling_class is not None
+    in_the_way = _holding_the_limit(leader, child.scheduling_class, parents) or _holding_the_workers(
+        leader, child.scheduling_class, parents
+    )
     if not in_the_way:
         return None
-    workers = sorted({leader.roster.name_of(task.record.attempts[-1].worker) for task in in_the_way})
+    workers = sorted({leader.registry.name_of(task.record.attempts[-1].worker) for task in in_the_way})
     return Deadlock(child.id, child.spec.owner, child.changed_s, tuple(task.id for task in in_the_way), tuple(workers))
 
 
-def _holding_the_limit(leader: Leader, shape: Shape, parents: dict[bytes, Task]) -> list[Task]:
+def _holding_the_limit(leader: Leader, scheduling_class: SchedulingClass, parents: dict[bytes, Task]) -> list[Task]:
     """The parents, if only they fill the queue or limit that stops this shape."""
-    cap = leader.order.stopped_by(shape)
+    cap = leader.policy.stopped_by(scheduling_class)
     if cap is None:
         return []
-    holders = [task for task in parents.values() if task.shape is not None and cap in task.shape.caps]
-    return holders if len(holders) == leader.order.in_use[cap] else []
+    holders = [
+        task for task in parents.values() if task.scheduling_class is not None and cap in task.scheduling_class.caps
+    ]
+    return holders if len(holders) == leader.policy.in_use[cap] else []
 
 
-def _holding_the_workers(leader: Leader, shape: Shape, parents: dict[bytes, Task]) -> list[Task]:
+def _holding_the_workers(leader: Leader, scheduling_class: SchedulingClass, parents: dict[bytes, Task]) -> list[Task]:
     """The parents on the workers that could run this shape, if it fits next to them on none."""
     holders: list[Task] = []
-    for worker in leader.roster:
-        if worker.may_take and worker.could_run(shape):
+    for worker in leader.registry:
+        if worker.may_take and worker.could_run(scheduling_class):
             here = [task for task in worker.assigned.values() if task.id in parents]
-            if not worker.short_of(shape, here):
+            if not worker.short_of(scheduling_class, here):
                 return []
             holders += here
     return holders
@@ -132,26 +136,26 @@ def stalled_tasks(leader: Leader, now_s: float) -> list[StalledTask]:
     """For each worker at most one task that has waited for STALLED_S although the worker has room for it."""
     if not leader.is_handing_out:
         return []
-    workers = [worker for worker in leader.roster if worker.may_take]
+    workers = [worker for worker in leader.registry if worker.may_take]
     found = {it.node_id: it for it in (*_not_handed_out(leader, workers, now_s), *_not_started(workers, now_s))}
     return list(found.values())
 
 
 def _not_handed_out(leader: Leader, workers: list[KnownWorker], now_s: float) -> Iterator[StalledTask]:
-    queue = leader.holdings.queue
+    queue = leader.task_cache.queue
     # Placement will ask these workers in a moment in any case.
-    pending = leader.roster.grown.keys() | leader.rules.kept_free.keys()
+    pending = leader.registry.grown.keys() | leader.rules.kept_free.keys()
     free = [it for it in workers if len(it.assigned) < it.offer.slots and it.node_id not in pending]
-    heads = [(line, task) for line in (queue.lines() if free else ()) if (task := line.first()) is not None]
+    heads = [(class_queue, task) for class_queue in (queue.class_queues() if free else ()) if (task := class_queue.first()) is not None]
     heads.sort(key=lambda head: (head[0].parked_by is not None, head[1].changed_s))
-    for line, task in heads[:LINES_MAX]:
-        if now_s - task.changed_s < STALLED_S or line in queue.fresh:
+    for class_queue, task in heads[:LINES_MAX]:
+        if now_s - task.changed_s < STALLED_S or class_queue in queue.fresh:
             continue
-        if queue.is_kept_back(line.shape) or leader.order.stopped_by(line.shape) is not None:
+        if queue.is_kept_back(class_queue.scheduling_class) or leader.policy.stopped_by(class_queue.scheduling_class) is not None:
             continue
-        if line.parked_by is not None and leader.roster.grown:
+        if class_queue.parked_by is not None and leader.registry.grown:
             continue  # An attempt has just ended, or a worker has just arrived.
-        for worker in [worker for worker in free if worker.could_start(line.shape)]:
+        for worker in [worker for worker in free if worker.could_start(class_queue.scheduling_class)]:
             if leader.rules.rule_against(task, worker) is None:
                 free.remove(worker)
                 yield StalledTask(task.id, task.spec.owner, task.changed_s, worker.node_id, worker.name, False)
@@ -167,8 +171,8 @@ def _not_started(workers: list[KnownWorker], now_s: float) -> Iterator[StalledTa
             continue
         if task.spec.files is not None or task.spec.after:
             continue  # The worker fetches files or results first, which can take any time.
-        assert task.shape is not None
-        if not worker.short_of(task.shape, worker.begun):
+        assert task.scheduling_class is not None
+        if not worker.short_of(task.scheduling_class, worker.begun):
             yield StalledTask(task.id, task.spec.owner, task.changed_s, worker.node_id, worker.name, True)
 
 
@@ -179,10 +183,10 @@ def excluded_workers(leader: Leader) -> list[ExcludedWorker]:
     """The workers that are excluded for an unfinished array whose entries succeed on other workers."""
     found = []
     for array, results in leader.rules.exclusions.arrays_with_exclusions.items():
-        if not results.successes or leader.holdings.families.get(array) is None:
+        if not results.successes or leader.task_cache.array_counts.get(array) is None:
             continue
         for node_id, exclusion in results.excluded.items():
-            name = leader.roster.name_of(node_id)
+            name = leader.registry.name_of(node_id)
             failures = results.failures[node_id]
             found.append(ExcludedWorker(node_id, name, array, results.owner, failures, exclusion.last_error))
     return found

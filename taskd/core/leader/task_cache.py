@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from taskd.core.context import Reign
+from taskd.core.context import LeaderContext
 from taskd.core.effects import ReadRows
 from taskd.core.events import RowsRead
-from taskd.core.leader.array_counts import Families
-from taskd.core.tasks.arrays import family_of, is_entry
+from taskd.core.leader.array_counts import ArrayCounts
+from taskd.core.tasks.arrays import array_prefix_of, is_entry
 from taskd.core.tasks.backlog import ENTRY_BYTES, ID_BYTES, Backlog, due_of
-from taskd.core.tasks.class_queue import Line
+from taskd.core.tasks.class_queue import ClassQueue
 from taskd.core.tasks.counts import Counts
 from taskd.core.tasks.packed_set import PackedSet
 from taskd.core.tasks.ready_queue import PAGE_TASKS, ReadyQueue
@@ -31,7 +31,7 @@ from taskd.core.tasks.spec import (
     decode_spec,
 )
 from taskd.core.tasks.task import Task
-from taskd.core.tasks.timers import Calendar, Due
+from taskd.core.tasks.timers import Due, TaskTimers
 from taskd.protocol.messages import TaskRow
 
 PAGES_AT_ONCE = 4  # Readings of pages under way; of more lines than these hold, the others wait for the next ones.
@@ -40,21 +40,21 @@ _DELAYED = (SCHEDULED, RETRYING)
 _WAITS = frozenset({QUEUED, WAITING, OPEN, *_DELAYED})
 
 
-class Holdings:
+class TaskCache:
     """All unfinished tasks. `window`: how many of those that wait are in memory, of each shape, of those that wait for
     their time, and of those that wait for other tasks."""
 
-    def __init__(self, reign: Reign) -> None:
-        window = reign.settings.window
+    def __init__(self, context: LeaderContext) -> None:
+        window = context.settings.window
         self.tasks: dict[bytes, Task] = {}  # those in memory
         self.counts = Counts()  # of all
         self.queue = ReadyQueue(window)
-        self.calendar = Calendar(window)
-        self.families = Families()
+        self.timers = TaskTimers(window)
+        self.array_counts = ArrayCounts()
         self._window = window
         self._waiting: dict[bytes, None] = {}  # for other tasks, in memory
         self._waiting_on_disk = PackedSet(ID_BYTES)
-        self._reign = reign
+        self._context = context
         self._is_evicting = False
         self._pages_coming = 0  # readings
 
@@ -72,9 +72,9 @@ class Holdings:
             self.queue.load(spec, ready.entries)
             self._count(QUEUED, spec, ready.entries)
         for delayed in backlog.delayed:
-            self.calendar.load(Due.READY, delayed.entries)
+            self.timers.load(Due.READY, delayed.entries)
             self._count(TaskState(delayed.state), decode_spec(delayed.spec), delayed.entries)
-        self.calendar.load(Due.TOO_LATE, backlog.deadlines)
+        self.timers.load(Due.TOO_LATE, backlog.deadlines)
         for dependent in backlog.dependents:
             if dependent.state == WAITING:
                 self._waiting_on_disk.add(dependent.id)
@@ -87,7 +87,7 @@ class Holdings:
         self.counts.add(state, spec, len(entries) // ENTRY_BYTES)
         if is_entry(due_of(entries[:ENTRY_BYTES])[1]):
             for start in range(0, len(entries), ENTRY_BYTES):
-                self.families.enter(due_of(entries[start : start + ENTRY_BYTES])[1], state)
+                self.array_counts.enter(due_of(entries[start : start + ENTRY_BYTES])[1], state)
 
     # -- In memory -----------------------------------------------------------------------------------------------------
 
@@ -96,47 +96,47 @@ class Holdings:
         self.tasks[task.id] = task
         self.counts.add(task.state, task.spec)
         if task.spec.entry is not None and is_entry(task.id):
-            self.families.enter(task.id, task.state)
+            self.array_counts.enter(task.id, task.state)
         elif task.spec.array is not None:
-            self.families.expected.add(family_of(task.id))
+            self.array_counts.expected.add(array_prefix_of(task.id))
         self._index(task)
         if task.key is not None:
-            task.shape = self.queue.shape_of(task.spec)
+            task.scheduling_class = self.queue.class_of(task.spec)
 
     def _index(self, task: Task) -> None:
         """Put a task where its state has it wait."""
         if task.state is QUEUED:
             self.queue.push(task)
         elif task.state in _DELAYED:
-            self.calendar.set(Due.READY, task.id, task.record.due_s)
+            self.timers.set(Due.READY, task.id, task.record.due_s)
         elif task.state is WAITING:
             self._waiting[task.id] = None
         elif task.state is OPEN:
-            self.families.open(task)
+            self.array_counts.open(task)
         self._set_deadline(task)
 
     def _set_deadline(self, task: Task) -> None:
         """A task can be too late only until it starts. One that was given back without starting still can."""
         deadline_s = task.spec.deadline_s
         if deadline_s and not task.record.may_have_begun:
-            self.calendar.load_back(Due.TOO_LATE, task.id, deadline_s)  # If it was on the disk alone.
-            self.calendar.set(Due.TOO_LATE, task.id, deadline_s)
+            self.timers.load_back(Due.TOO_LATE, task.id, deadline_s)  # If it was on the disk alone.
+            self.timers.set(Due.TOO_LATE, task.id, deadline_s)
 
     def _take_off(self, task: Task) -> None:
         """Take a task away from where it waits, if that is not the queue."""
         if task.state in _DELAYED:
-            self.calendar.clear(Due.READY, task.id)
+            self.timers.clear(Due.READY, task.id)
         elif task.state is WAITING:
             del self._waiting[task.id]
         if task.spec.deadline_s:
-            self.calendar.clear(Due.TOO_LATE, task.id)
+            self.timers.clear(Due.TOO_LATE, task.id)
 
     def take_out(self, task: Task) -> None:
         """Forget a task."""
         if task.spec.entry is not None and is_entry(task.id):
-            self.families.leave(task.id, task.state)
+            self.array_counts.leave(task.id, task.state)
         elif task.spec.array is not None:
-            self.families.close(task)
+            self.array_counts.close(task)
         if task.state is QUEUED:
             self.queue.remove(task)
         self._take_off(task)
@@ -159,46 +159,46 @@ class Holdings:
             self.counts.add(before, task.spec, -1)
             del self.tasks[task.id]
         if task.spec.entry is not None and is_entry(task.id):
-            self.families.move(task.id, before, state)
+            self.array_counts.move(task.id, before, state)
         if state in _WAITS:
             self._index(task)
 
     # -- On the disk alone ---------------------------------------------------------------------------------------------
 
-    def settle(self, now: float) -> None:
+    def end_turn(self, now: float) -> None:
         """At the end of a turn: let go of what may be on the disk alone, and have read whose turn it is."""
-        is_crowded = bool(self.queue.to_evict) or self.calendar.is_crowded or len(self._waiting) > self._window
+        is_crowded = bool(self.queue.to_evict) or self.timers.is_crowded or len(self._waiting) > self._window
         if is_crowded and not self._is_evicting:
             self._is_evicting = True
-            self._reign.after_commit(self._evict)
+            self._context.after_commit(self._evict)
         # However many lines there are, no more than a few readings at a time.
         while self.queue.to_refill and self._pages_coming < PAGES_AT_ONCE:
             pages = self.queue.next_pages(PAGE_TASKS)
             if pages:  # Otherwise the next tasks of those lines were still in memory.
                 self._pages_coming += 1
                 self._read([due_of(entry)[1] for _, page in pages for entry in page], partial(self._arrived, pages))
-        if self.calendar.has_far and (due := self.calendar.take_far(self._reign.utc(now))):
+        if self.timers.has_far and (due := self.timers.take_far(self._context.utc(now))):
             self._read(sorted({task_id for _, task_id in due}), partial(self._came_due, due))
 
     def _read(self, ids: list[bytes], then: Callable[[RowsRead, float], None]) -> None:
-        self._reign.read(lambda call: ReadRows(call, ids), then)
+        self._context.read(lambda call: ReadRows(call, ids), then)
 
     def _evict(self, now: float) -> None:
         """Let go of tasks that are durable and whose turn is far off."""
         self._is_evicting = False
         for task in self.queue.evict(self._is_durable):
-            self.calendar.evict(task.id)
+            self.timers.evict(task.id)
             del self.tasks[task.id]
-        for task_id in self.calendar.pop_far(self._is_durable):
+        for task_id in self.timers.pop_far(self._is_durable):
             del self.tasks[task_id]
         if len(self._waiting) > self._window:
             for task_id in [task_id for task_id in self._waiting if self._is_durable(task_id)][self._window // 2 :]:
-                self.calendar.evict(task_id)
+                self.timers.evict(task_id)
                 self._waiting_on_disk.add(task_id)
                 del self._waiting[task_id], self.tasks[task_id]
 
     def _is_durable(self, task_id: bytes) -> bool:
-        return task_id not in self._reign.outbox
+        return task_id not in self._context.outbox
 
     def load_back(self, row: TaskRow) -> None:
         """Have a task in memory if it is on the disk alone, as it is there."""
@@ -210,7 +210,7 @@ class Holdings:
         elif task.state is WAITING:
             was_on_disk = self._waiting_on_disk.discard(task.id)
         else:
-            was_on_disk = task.state in _DELAYED and self.calendar.load_back(Due.READY, task.id, task.record.due_s)
+            was_on_disk = task.state in _DELAYED and self.timers.load_back(Due.READY, task.id, task.record.due_s)
         if was_on_disk:
             self.tasks[task.id] = task
             self._index(task)
@@ -218,16 +218,16 @@ class Holdings:
     def looked_up(self, row: TaskRow) -> Task:
         """A task that is only on disk, for reading. It stays there."""
         task = Task.from_row(row)
-        task.shape = self.queue.shape_of(task.spec)
+        task.scheduling_class = self.queue.class_of(task.spec)
         return task
 
-    def _arrived(self, pages: list[tuple[Line, list[bytes]]], event: RowsRead, now: float) -> None:
+    def _arrived(self, pages: list[tuple[ClassQueue, list[bytes]]], event: RowsRead, now: float) -> None:
         """The next pages of some lines were read."""
         self._pages_coming -= 1
         tasks = {row.id: Task.from_row(row) for row in event.rows}
-        for line, page in pages:
+        for class_queue, page in pages:
             found = [tasks[task_id] for entry in page if (task_id := due_of(entry)[1]) in tasks]
-            for task in self.queue.arrived(line, page, found):
+            for task in self.queue.arrived(class_queue, page, found):
                 self.tasks[task.id] = task
                 self._set_deadline(task)
 
@@ -236,4 +236,4 @@ class Holdings:
         for row in event.rows:
             self.load_back(row)
         for kind, task_id in due:
-            self.calendar.came(kind, task_id)
+            self.timers.came(kind, task_id)

@@ -7,55 +7,55 @@ the ones that were away for longest: one worker key is enough to come under any 
 from __future__ import annotations
 
 from taskd.core import events as ev
-from taskd.core.context import Reign
+from taskd.core.context import LeaderContext
 from taskd.core.disk.nodes import AWAY_MAX_S
 from taskd.core.effects import AnnounceNode, Reply
-from taskd.core.leader.worker_registry import KnownWorker, Roster
+from taskd.core.leader.worker_registry import KnownWorker, WorkerRegistry
 from taskd.errors import Conflict, NotFound, TaskdError
 from taskd.protocol import messages as msg
 
-TIDY_S = 3600.0
+PRUNE_S = 3600.0
 SEEN_S = 86_400.0  # How often it is written down that a worker is still here.
 AWAY_KEPT_MAX = 2000
 AWAY_SURPLUS = 500  # So many more may be away before the oldest are forgotten, all in one go.
 
 
-class Upkeep:
+class WorkerExpiry:
     """The workers of one reign."""
 
-    def __init__(self, reign: Reign, roster: Roster) -> None:
-        self._reign = reign
-        self._roster = roster
-        self._nodes = reign.common.nodes
-        self._connected = reign.common.connected
-        self._outbox = reign.outbox
+    def __init__(self, context: LeaderContext, registry: WorkerRegistry) -> None:
+        self._context = context
+        self._registry = registry
+        self._nodes = context.common.nodes
+        self._connected = context.common.connected
+        self._outbox = context.outbox
 
     def remember(self, worker: KnownWorker, now: float) -> None:
         """Write down what is known of a worker."""
         self._write(worker)
-        if len(self._roster) > len(self._connected) + AWAY_KEPT_MAX + AWAY_SURPLUS:
-            self.tidy(now)
+        if len(self._registry) > len(self._connected) + AWAY_KEPT_MAX + AWAY_SURPLUS:
+            self.prune(now)
 
     def _write(self, worker: KnownWorker) -> None:
         info = worker.info
         roles: tuple[msg.Role, ...] = info.roles if info is not None else ("worker",)
         row = msg.NodeRow(worker.node_id, worker.name, roles, worker.drain_reason, worker.seen_s, worker.has_stopped)
-        self._nodes.write_worker(row, is_here=info is not None)
+        self._nodes.write_worker(row, is_connected=info is not None)
 
     # -- Forgetting ----------------------------------------------------------------------------------------------------
 
-    def on_forget_wanted(self, event: ev.ForgetWanted, now: float) -> None:
+    def on_forget_requested(self, event: ev.ForgetRequested, now: float) -> None:
         """Forget a node that is away, a scheduler too: as if it had been away for a week."""
         problem = self._why_kept(event.node_id)
         if problem is None:
             self._forget(event.node_id, now)
-        self._outbox.then(Reply(event.call, problem))
+        self._outbox.after_durable(Reply(event.call, problem))
 
     def _why_kept(self, node_id: int) -> TaskdError | None:
-        worker, row = self._roster.get(node_id), self._nodes.get(node_id)
+        worker, row = self._registry.get(node_id), self._nodes.get(node_id)
         if worker is None and (row is None or not row.roles):
             return NotFound(f"no node has the id {node_id}")
-        if node_id == self._reign.term.node_id or node_id in self._connected:
+        if node_id == self._context.term.node_id or node_id in self._connected:
             return Conflict("the node is connected: stop taskd there first")
         if worker is not None and (count := len(worker.assigned) + len(worker.foreign)):
             return Conflict(
@@ -64,16 +64,16 @@ class Upkeep:
         return None
 
     def _forget(self, node_id: int, now: float) -> None:
-        self._roster.remove(node_id)
-        self._nodes.forget(node_id, self._reign.utc(now))
-        self._outbox.then(AnnounceNode("node.forgotten", node_id, ""))
+        self._registry.remove(node_id)
+        self._nodes.forget(node_id, self._context.utc(now))
+        self._outbox.after_durable(AnnounceNode("node.forgotten", node_id, ""))
 
-    def tidy(self, now: float) -> None:
+    def prune(self, now: float) -> None:
         """Forget workers that were away for too long."""
-        now_s = self._reign.utc(now)
+        now_s = self._context.utc(now)
         away: list[KnownWorker] = []
-        for worker in self._roster:
-            if worker.is_here:
+        for worker in self._registry:
+            if worker.is_connected:
                 if worker.seen_s < now_s - SEEN_S:
                     worker.seen_s = now_s
                     self._write(worker)
@@ -91,11 +91,11 @@ class Upkeep:
         """Another leader has remembered a node, or forgotten it."""
         if not self._nodes.learn(row):
             return  # We have heard of it since.
-        worker = self._roster.get(row.node_id)
+        worker = self._registry.get(row.node_id)
         if "worker" in row.roles:
-            self._roster.load_row(row)
+            self._registry.load_row(row)
         elif worker is not None and not row.roles:
             if self._why_kept(row.node_id) is None:
-                self._roster.remove(row.node_id)
+                self._registry.remove(row.node_id)
             else:
                 self._write(worker)

@@ -7,10 +7,10 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from taskd.core.leader.policy import Order
+from taskd.core.leader.policy import SchedulingPolicy
 from taskd.core.tasks.access import refused_by
 from taskd.core.tasks.constraints import matches
-from taskd.core.tasks.scheduling_class import Shape
+from taskd.core.tasks.scheduling_class import SchedulingClass
 from taskd.core.tasks.spec import ASSIGNED
 from taskd.core.tasks.task import Task
 from taskd.protocol.messages import ATTEMPTS_MAX, NOTHING_OFFERED, AttemptKey, NodeInfo, NodeRow, Offer, Usage
@@ -33,11 +33,11 @@ def bounded(offer: Offer) -> Offer:
 class KnownWorker:
     """One worker: what it offers and which attempts it was given and has not finished."""
 
-    def __init__(self, node_id: int, name: str, roster: Roster) -> None:
+    def __init__(self, node_id: int, name: str, registry: WorkerRegistry) -> None:
         self.node_id = node_id
         self.name = name
         self.info: NodeInfo | None = None
-        self.is_here = False  # registered on an open connection
+        self.is_connected = False  # registered on an open connection
         self.drain_reason: str | None = None  # None: may get tasks
         self.offer = NOTHING_OFFERED
         self.has_new_offer = False  # since placement last looked at the shapes that no worker could run
@@ -52,19 +52,19 @@ class KnownWorker:
         self.has_stopped = False  # it left in good order
         self.usage: Usage | None = None  # of its machine, only to be shown
         self._share = 0  # what a task that asks for no cpus is counted with: one slot's part of them
-        self._roster, self._grown, self._order = roster, roster.grown, roster.order
+        self._registry, self._grown, self._policy = registry, registry.grown, registry.policy
 
     def arrives(self, info: NodeInfo, offer: Offer, now_s: float) -> None:
         """It registers, on a new connection or again."""
         self.info, self.name = info, info.name
-        self.is_here, self.runs_sent, self.seen_s, self.has_stopped = True, 0, now_s, False
+        self.is_connected, self.runs_sent, self.seen_s, self.has_stopped = True, 0, now_s, False
         self.takes(offer)
 
     def leaves(self, now_s: float, *, has_stopped: bool) -> None:
         """Its connection is gone. What it was given stays counted until that is known to be lost."""
-        self.is_here, self.seen_s, self.has_stopped = False, now_s, has_stopped
+        self.is_connected, self.seen_s, self.has_stopped = False, now_s, has_stopped
         self.usage = None
-        self._order.totals = {}
+        self._policy.totals = {}
 
     def drain(self, reason: str | None) -> None:
         """Give it nothing new, for this reason; None: use it again."""
@@ -75,31 +75,37 @@ class KnownWorker:
         """Learn what it offers, newly or changed. What it has is counted anew: shares may be others now."""
         self.offer = offer = bounded(offer)
         self.has_new_offer = True
-        self._order.totals = {}
+        self._policy.totals = {}
         self._grown[self.node_id] = self
-        self.refuses = refused_by(offer.labels, trusts_workers=self._roster.trusts_workers)
+        self.refuses = refused_by(offer.labels, trusts_workers=self._registry.trusts_workers)
         self.types = frozenset(offer.types) | {handler.type for handler in offer.handlers}
         if not offer.closed:  # Else what it runs keeps its share.
             self._share = offer.capacity.get("cpus", 0) // max(offer.slots, 1)
         self.used.clear()
         for task in self.assigned.values():
-            assert task.shape is not None
-            self._count(task.shape, 1)
+            assert task.scheduling_class is not None
+            self._count(task.scheduling_class, 1)
 
-    def could_run(self, shape: Shape) -> bool:
+    def could_run(self, scheduling_class: SchedulingClass) -> bool:
         """Whether it could run tasks of this shape when idle and open."""
         offer = self.offer
-        if shape.type not in self.types or not (offer.slots or offer.closed) or shape.kinds & self.refuses:
+        if (
+            scheduling_class.type not in self.types
+            or not (offer.slots or offer.closed)
+            or scheduling_class.kinds & self.refuses
+        ):
             return False
-        for name, amount in shape.needs:
+        for name, amount in scheduling_class.needs:
             if offer.capacity.get(name, 0) < amount:
                 return False
-        return not shape.constraints or all(matches(constraint, offer.labels) for constraint in shape.constraints)
+        return not scheduling_class.constraints or all(
+            matches(constraint, offer.labels) for constraint in scheduling_class.constraints
+        )
 
     @property
     def may_take(self) -> bool:
         """Whether it may be given tasks at all."""
-        return self.is_here and self.drain_reason is None and not self.offer.closed
+        return self.is_connected and self.drain_reason is None and not self.offer.closed
 
     @property
     def not_begun(self) -> list[Task]:
@@ -116,44 +122,44 @@ class KnownWorker:
         """Whether it was given more of some resource than it has, so that tasks wait there."""
         return any(amount > self.offer.capacity.get(name, 0) for name, amount in self.used.items())
 
-    def could_start(self, shape: Shape) -> bool:
+    def could_start(self, scheduling_class: SchedulingClass) -> bool:
         """Whether a task of this shape would start at once. Only for a worker that may take tasks."""
-        return self.could_run(shape) and self.load_with(shape) <= 1
+        return self.could_run(scheduling_class) and self.load_with(scheduling_class) <= 1
 
-    def load_with(self, shape: Shape) -> float:
+    def load_with(self, scheduling_class: SchedulingClass) -> float:
         """How full it would be with one more task of this shape, by what it would have least of: slots, or anything
         that the task needs. Above 1 the task would have to wait there. Only for a shape that it could run."""
         used, offer = self.used, self.offer
         load = (len(self.assigned) + 1) / offer.slots
-        if shape.takes_share and self._share:
+        if scheduling_class.takes_share and self._share:
             cpus = (used.get("cpus", 0) + self._share) / offer.capacity["cpus"]
             load = cpus if cpus > load else load  # Several times quicker than max(), and every task comes here twice.
-        for name, amount in shape.needs:
+        for name, amount in scheduling_class.needs:
             load = max(load, (used.get(name, 0) + amount) / offer.capacity[name])
         return load
 
-    def load_with_both(self, shape: Shape, other: Shape) -> float:
+    def load_with_both(self, scheduling_class: SchedulingClass, other: SchedulingClass) -> float:
         """As `load_with`, if a task of the shape `other` were there too."""
         others = self._amounts(other)
         load = (len(self.assigned) + 2) / self.offer.slots
-        for name, amount in self._amounts(shape).items():
+        for name, amount in self._amounts(scheduling_class).items():
             if amount:
                 load = max(load, (self.used.get(name, 0) + amount + others.get(name, 0)) / self.offer.capacity[name])
         return load
 
-    def short_of(self, shape: Shape, tasks: list[Task]) -> list[str]:
+    def short_of(self, scheduling_class: SchedulingClass, tasks: list[Task]) -> list[str]:
         """What a task of this shape would lack next to these tasks alone: "slots", or names of resources."""
         if len(tasks) >= self.offer.slots:
             return ["slots"]
-        needed = self._amounts(shape)
+        needed = self._amounts(scheduling_class)
         total = Counter(needed)
         for task in tasks:
-            assert task.shape is not None
-            total.update(self._amounts(task.shape))
+            assert task.scheduling_class is not None
+            total.update(self._amounts(task.scheduling_class))
         return [name for name, amount in needed.items() if amount and total[name] > self.offer.capacity.get(name, 0)]
 
-    def _amounts(self, shape: Shape) -> dict[str, int]:
-        return {"cpus": self._share, **dict(shape.needs)}
+    def _amounts(self, scheduling_class: SchedulingClass) -> dict[str, int]:
+        return {"cpus": self._share, **dict(scheduling_class.needs)}
 
     @property
     def load_at_least(self) -> float:
@@ -167,42 +173,42 @@ class KnownWorker:
 
     def give(self, task: Task) -> None:
         """Count an attempt as given to it."""
-        assert task.shape is not None
+        assert task.scheduling_class is not None
         self.assigned[task.id] = task
-        self._count(task.shape, 1)
-        self._order.count(task.shape, 1)
+        self._count(task.scheduling_class, 1)
+        self._policy.count(task.scheduling_class, 1)
 
     def release(self, task: Task) -> None:
         """Count an attempt as gone from it."""
         if self.assigned.pop(task.id, None) is not None:
-            assert task.shape is not None
-            self._count(task.shape, -1)
-            self._order.count(task.shape, -1)
+            assert task.scheduling_class is not None
+            self._count(task.scheduling_class, -1)
+            self._policy.count(task.scheduling_class, -1)
             self._grown[self.node_id] = self
 
-    def _count(self, shape: Shape, sign: int) -> None:
+    def _count(self, scheduling_class: SchedulingClass, sign: int) -> None:
         used = self.used
-        if shape.takes_share:
+        if scheduling_class.takes_share:
             used["cpus"] = used.get("cpus", 0) + sign * self._share
-        for name, amount in shape.needs:
+        for name, amount in scheduling_class.needs:
             used[name] = used.get(name, 0) + sign * amount
 
 
-def load_max(shape: Shape, prefetch_s: float, prefetch_max: int) -> float:
+def load_max(scheduling_class: SchedulingClass, prefetch_s: float, prefetch_max: int) -> float:
     """The load up to which a worker may be given tasks of this shape: 1, where all begin at once, and what may wait
     there behind each that runs. That is about `prefetch_s` of work, so that results on their way to the leader leave no
     slot idle; nothing while the duration is unknown or long, so that no other worker idles."""
-    mean_s = shape.mean_s
+    mean_s = scheduling_class.mean_s
     if mean_s is None or mean_s > PREFETCH_TASK_S_MAX:
         return 1
     return 1 + (max(int(prefetch_s / mean_s), 1) if mean_s * prefetch_max > prefetch_s else prefetch_max)
 
 
-class Roster:
+class WorkerRegistry:
     """All workers that the leader knows, by node id."""
 
-    def __init__(self, order: Order | None = None, *, trusts_workers: bool = False) -> None:
-        self.order = order or Order()
+    def __init__(self, policy: SchedulingPolicy | None = None, *, trusts_workers: bool = False) -> None:
+        self.policy = policy or SchedulingPolicy()
         self.trusts_workers = trusts_workers  # about who submitted a task
         self._workers: dict[int, KnownWorker] = {}
         self.grown: dict[int, KnownWorker] = {}  # that may have more room than when they were last asked
@@ -231,24 +237,24 @@ class Roster:
 
     def count_totals(self) -> None:
         """What all workers together offer. Shares of owners are parts of that."""
-        if not self.order.totals:
+        if not self.policy.totals:
             totals = Counter({"slots": 0})
             for worker in self:
-                if worker.is_here:
+                if worker.is_connected:
                     totals.update(worker.offer.capacity, slots=worker.offer.slots)
-            self.order.totals = dict(totals)
+            self.policy.totals = dict(totals)
             self._count_slot_shares()
 
     def _count_slot_shares(self) -> None:
         shares = self._slot_shares = {}
-        for offer in (worker.offer for worker in self if worker.is_here and worker.offer.slots):
+        for offer in (worker.offer for worker in self if worker.is_connected and worker.offer.slots):
             for name, amount in offer.capacity.items():
                 if amount:
                     shares[name] = min(amount // offer.slots, shares.get(name, amount))
 
-    def is_large(self, shape: Shape) -> bool:
+    def is_large(self, scheduling_class: SchedulingClass) -> bool:
         """Whether its tasks need more of something than one slot's share, on some worker. As of `count_totals`."""
-        return any(amount > self._slot_shares.get(name, amount) for name, amount in shape.needs)
+        return any(amount > self._slot_shares.get(name, amount) for name, amount in scheduling_class.needs)
 
     def holders(self) -> dict[str, Counter[str]]:
         """By limit how many attempts each owner has open."""

@@ -11,22 +11,26 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from taskd.core.tasks.spec import RAN_TWICE, Attempt, Outcome, Record, TaskState, decode_record, encode
-from taskd.protocol.messages import Dot, TaskRow, Term
+from taskd.protocol.messages import CommitId, TaskRow, Term
 
 _RANK = {
     TaskState.EXPIRED: 1, TaskState.CANCELLED: 2, TaskState.FAILED: 3, TaskState.TIMED_OUT: 3, TaskState.SUCCEEDED: 4,
 }  # fmt: skip
-_NEVER = Dot(Term(0, 0, 0), 0)
+_NEVER = CommitId(Term(0, 0, 0), 0)
 
 _Token = tuple[int, tuple[int, int, int], int]
 
 
-def join(mine: TaskRow, theirs: TaskRow, dot: Dot) -> TaskRow:
-    """What two rows of one task come to, as changed by the commit `dot`. Raises msgspec.DecodeError where one is
+def join(mine: TaskRow, theirs: TaskRow, commit_id: CommitId) -> TaskRow:
+    """What two rows of one task come to, as changed by the commit `commit_id`. Raises msgspec.DecodeError where one is
     damaged."""
     one, other = decode_record(mine.record), decode_record(theirs.record)
     attempts = _join_attempts(one.attempts, other.attempts)
-    accepted = min((dot for dot in (one.accepted, other.accepted) if dot is not None), key=Dot.rank, default=None)
+    accepted = min(
+        (commit_id for commit_id in (one.accepted, other.accepted) if commit_id is not None),
+        key=CommitId.rank,
+        default=None,
+    )
     cancel_wanted = one.cancel_wanted or other.cancel_wanted
     final = [(row, record) for row, record in ((mine, one), (theirs, other)) if TaskState(row.state).is_final]
     if final:
@@ -48,7 +52,7 @@ def join(mine: TaskRow, theirs: TaskRow, dot: Dot) -> TaskRow:
     changed_s, retried_as = max(mine.changed_s, theirs.changed_s), max(mine.retried_as, theirs.retried_as)
     base = _with_valid_number(mine, theirs)
     joined = replace(base, state=state, changed_s=changed_s, finished_s=finished_s, retried_as=retried_as)
-    return replace(joined, record=encode(record)).at(dot)
+    return replace(joined, record=encode(record)).at(commit_id)
 
 
 def _with_valid_number(mine: TaskRow, theirs: TaskRow) -> TaskRow:

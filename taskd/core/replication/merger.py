@@ -13,14 +13,14 @@ from functools import partial
 
 from msgspec import Struct
 
-from taskd.core.context import Reign
-from taskd.core.disk.version_vector import Seen
+from taskd.core.context import LeaderContext
+from taskd.core.disk.version_vector import VersionVector
 from taskd.core.effects import AnnounceNode, Log, ReadIds, ReadRows, Superseded
 from taskd.core.events import IdsRead, RowsRead
-from taskd.core.leader.reconcile import Adoption
+from taskd.core.leader.reconcile import Reconciler
 from taskd.core.replication.merge_rules import join
 from taskd.core.tasks.spec import TaskState, decode_record
-from taskd.protocol.messages import Dot, NodeRow, Page, PageTaken, TaskRow, Term
+from taskd.protocol.messages import CommitId, NodeRow, Page, PageTaken, TaskRow, Term
 
 
 class _Source(Struct, eq=False):
@@ -35,12 +35,14 @@ class _Source(Struct, eq=False):
 class Merger:
     """Pages that come in from others, each sender's until its last one."""
 
-    def __init__(self, reign: Reign, learn_node: Callable[[NodeRow], None], adoption: Adoption | None = None) -> None:
-        self._reign = reign
-        self._outbox = reign.outbox
+    def __init__(
+        self, context: LeaderContext, learn_node: Callable[[NodeRow], None], reconciler: Reconciler | None = None
+    ) -> None:
+        self._context = context
+        self._outbox = context.outbox
         self._learn_node = learn_node
         # Where the rows go while we lead. None: we do not lead yet, and they go to the disk as they are.
-        self._adoption = adoption
+        self._reconciler = reconciler
         self._sources: dict[int, _Source] = {}
         self._pages: deque[tuple[_Source, Page]] = deque()
         self._is_busy = False  # with a page
@@ -76,25 +78,27 @@ class Merger:
         self._is_busy = True
         source, page = self._pages.popleft()
         ids = [row.id for row in page.rows]
-        in_memory = self._adoption.tasks if self._adoption is not None else ()
-        self._reign.read_rows(ids, partial(self._take, source, page), now, but=in_memory)
+        in_memory = self._reconciler.tasks if self._reconciler is not None else ()
+        self._context.read_rows(ids, partial(self._take, source, page), now, but=in_memory)
 
     def _take(self, source: _Source, page: Page, found: dict[bytes, TaskRow], now: float) -> None:
         if self._is_given_up(source):
             self._drop_page(now)
             return
-        theirs = Seen(page.seen)
-        adoption = self._adoption
+        theirs = VersionVector(page.version_vector)
+        reconciler = self._reconciler
         for row in page.rows:
-            in_memory = adoption.current(row.id) if adoption is not None else None
+            in_memory = reconciler.current(row.id) if reconciler is not None else None
             self._merge(row, in_memory or found.get(row.id), theirs, now)
         for node in page.nodes:
             self._learn_node(node)
-        for lost in self._reign.common.named.learn(page.named):
+        for lost in self._context.common.metadata.learn(page.metadata):
             what = f"{lost.kind} {lost.name}"
-            self._outbox.then(AnnounceNode("setting.replaced", lost.dot.term.node_id, what, owner=lost.owner))
-        if adoption is None and page.rows:
-            if any(not theirs.covers(row.dot) for row in page.rows):
+            self._outbox.after_durable(
+                AnnounceNode("setting.replaced", lost.commit_id.term.node_id, what, owner=lost.owner)
+            )
+        if reconciler is None and page.rows:
+            if any(not theirs.covers(row.commit_id) for row in page.rows):
                 self.leaves_strays = True  # Of the other one, already.
             if self.leaves_strays or not page.is_last:
                 self._outbox.expect_strays(has_strays=True)
@@ -114,14 +118,14 @@ class Merger:
 
     def _follow_purges(self, source: _Source, page: Page, now: float) -> None:
         """The sender has named all its tasks in a range: what it once had of ours and lacks now, it has purged."""
-        outbox, adoption = self._outbox, self._adoption
-        present, theirs = frozenset(page.present or ()), Seen(page.seen)
+        outbox, reconciler = self._outbox, self._reconciler
+        present, theirs = frozenset(page.present or ()), VersionVector(page.version_vector)
         after: bytes | None = page.after  # where to go on; None: at the end of the range
 
         def look(now: float) -> None:
             assert after is not None
             start = after
-            self._reign.read(lambda call: ReadIds(call, start), found)
+            self._context.read(lambda call: ReadIds(call, start), found)
 
         def found(event: IdsRead, now: float) -> None:
             nonlocal after
@@ -130,7 +134,7 @@ class Merger:
             compare([task_id for task_id in ids if task_id not in present])
 
         def compare(missing: list[bytes]) -> None:
-            self._reign.read(lambda call: ReadRows(call, missing), judge)
+            self._context.read(lambda call: ReadRows(call, missing), judge)
 
         def judge(event: RowsRead, now: float) -> None:
             if self._is_given_up(source):
@@ -143,26 +147,28 @@ class Merger:
                 if outbox.is_outdated(row.id, row):
                     changed.append(row.id)
                     continue
-                if adoption is not None:
-                    adoption.drop(row)
+                if reconciler is not None:
+                    reconciler.drop(row)
                 outbox.purge([row.id])
             if changed:
-                self._reign.after_commit(lambda now: compare(changed))
+                self._context.after_commit(lambda now: compare(changed))
             elif after is not None:
                 look(now)
             else:
-                outbox.remember_purge(outbox.dot)  # Also if nothing is left of it here: others may have missed it.
+                outbox.remember_purge(
+                    outbox.commit_id
+                )  # Also if nothing is left of it here: others may have missed it.
                 self._end(source, page, now)
 
-        self._reign.after_commit(look)  # Everything of ours first: only what is durable can be read.
+        self._context.after_commit(look)  # Everything of ours first: only what is durable can be read.
 
     def _end(self, source: _Source, page: Page, now: float) -> None:
         """A page is taken."""
         if page.is_last:
-            self._outbox.see(page.seen)
+            self._outbox.see(page.version_vector)
         self._outbox.send(source.node_id, PageTaken(page.term, page.number))
         if page.is_last:
-            self._reign.after_commit(partial(self._done, source))
+            self._context.after_commit(partial(self._done, source))
         self._is_busy = False
         self._next(now)
 
@@ -173,18 +179,18 @@ class Merger:
 
     # -- One row -------------------------------------------------------------------------------------------------------
 
-    def _merge(self, row: TaskRow, mine: TaskRow | None, theirs: Seen, now: float) -> None:
+    def _merge(self, row: TaskRow, mine: TaskRow | None, theirs: VersionVector, now: float) -> None:
         if mine is None:
             accepted = decode_record(row.record).accepted
-            if accepted is None or not self._outbox.seen.covers(accepted):
+            if accepted is None or not self._outbox.version_vector.covers(accepted):
                 self._write(row, None, now)
-        elif mine.dot == row.dot or self._outbox.seen.covers(row.dot):
+        elif mine.commit_id == row.commit_id or self._outbox.version_vector.covers(row.commit_id):
             pass  # Ours knows theirs.
-        elif self._adoption is None and theirs.covers(mine.dot):
+        elif self._reconciler is None and theirs.covers(mine.commit_id):
             self._write(row, mine, now)
         else:
             # Written even where it says what ours says: all stores are to hold the same row in the end.
-            joined = join(mine, row, self._outbox.dot)
+            joined = join(mine, row, self._outbox.commit_id)
             if mine.finished_s and row.finished_s and _decided(mine) == _decided(joined) != _decided(row):
                 self._supersede(row, mine)  # Whoever follows its leader hears that here.
             self._write(joined, mine, now)
@@ -192,27 +198,29 @@ class Merger:
     def _write(self, row: TaskRow, mine: TaskRow | None, now: float) -> None:
         if mine is not None and mine.state >= TaskState.SUCCEEDED and _decided(mine) != _decided(row):
             self._supersede(mine, row)
-        if self._adoption is not None:
-            self._adoption.adopt(row, mine, now)
+        if self._reconciler is not None:
+            self._reconciler.adopt(row, mine, now)
         else:
             self._outbox.take([row])
 
     def _supersede(self, loser: TaskRow, winner: TaskRow) -> None:
         before, after = TaskState(loser.state), TaskState(winner.state)
-        self._outbox.then(Superseded(loser.id, before, after))
+        self._outbox.after_durable(Superseded(loser.id, before, after))
         fields: dict[str, object] = {"task": loser.id.hex(), "before": before.word, "after": after.word}
-        self._outbox.then(Log("warning", "a result was superseded by one of another leader", fields))
+        self._outbox.after_durable(Log("warning", "a result was superseded by one of another leader", fields))
 
 
-def _was_purged(row: TaskRow, theirs: Seen) -> bool:
+def _was_purged(row: TaskRow, theirs: VersionVector) -> bool:
     """Whether a scheduler that lacks this task has purged it. It has if it knows the last change. An unfinished task
     has ended there too if it knows the acceptance and all attempts: here the task has only become ready since."""
-    if theirs.covers(row.dot):
+    if theirs.covers(row.commit_id):
         return True
     record = decode_record(row.record)
-    dots = [record.accepted, *(Dot(attempt.term, attempt.lsn) for attempt in record.attempts)]
-    return row.state < TaskState.SUCCEEDED and all(dot is not None and theirs.covers(dot) for dot in dots)
+    commit_ids = [record.accepted, *(CommitId(attempt.term, attempt.lsn) for attempt in record.attempts)]
+    return row.state < TaskState.SUCCEEDED and all(
+        commit_id is not None and theirs.covers(commit_id) for commit_id in commit_ids
+    )
 
 
-def _decided(row: TaskRow) -> Dot | None:
+def _decided(row: TaskRow) -> CommitId | None:
     return decode_record(row.record).decided

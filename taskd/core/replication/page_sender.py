@@ -1,8 +1,8 @@
 """Gives another scheduler the rows that it lacks, page by page: to a claimer, to a leader, to a standby.
 
-What the other lacks is what its `seen` does not cover, strays of ours included: nobody else may have them. Where this
-is little, memory knows which tasks; otherwise the whole table is looked through. A page leaves when the one before
-is durable over there, so that nothing piles up.
+What the other lacks is what its `version_vector` does not cover, strays of ours included: nobody else may have them.
+Where this is little, memory knows which tasks; otherwise the whole table is looked through. A page leaves when the one
+before is durable over there, so that nothing piles up.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ from typing import Any
 
 from msgspec import Struct
 
-from taskd.core.disk.metadata import Named, NamedKey, row_bytes
+from taskd.core.disk.metadata import MetadataKey, MetadataTable, row_bytes
 from taskd.core.disk.outbox import Outbox
 from taskd.core.disk.reads import ReadEffect, Reads
-from taskd.core.disk.version_vector import Seen
+from taskd.core.disk.version_vector import VersionVector
 from taskd.core.effects import ReadIds, ReadLacking, ReadRows
 from taskd.core.events import IdsRead, RowsRead
-from taskd.protocol.messages import Dot, NamedRow, NodeRow, Page, PageTaken, TaskRow, Term
+from taskd.protocol.messages import CommitId, MetadataRow, NodeRow, Page, PageTaken, TaskRow, Term
 
 PAGE_ROWS = 500
 PAGE_BYTES = 1 << 20  # Of specs and records, unless a single row is larger: far below a frame.
@@ -28,21 +28,21 @@ PAGE_BYTES = 1 << 20  # Of specs and records, unless a single row is larger: far
 class PageSender:
     """All streams of pages that go out, one a receiver."""
 
-    def __init__(self, outbox: Outbox, reads: Reads, nodes: Mapping[int, NodeRow], named: Named) -> None:
+    def __init__(self, outbox: Outbox, reads: Reads, nodes: Mapping[int, NodeRow], metadata: MetadataTable) -> None:
         self._outbox = outbox
         self._reads = reads
         self._nodes = nodes
-        self._named = named
+        self._metadata = metadata
         self._streams: dict[int, _Stream] = {}
 
-    def start(self, receiver: int, term: Term, theirs: Seen) -> None:
+    def start(self, receiver: int, term: Term, theirs: VersionVector) -> None:
         """Begin to give `receiver` what it lacks, in answer to its message of `term`; and where it may have missed that
         tasks were purged, which ones are still there. Everything of ours must be durable."""
         last_purge = self._outbox.last_purge
         must_sweep = last_purge is not None and not theirs.covers(last_purge)
-        ours = self._outbox.seen
-        ids = None if self._outbox.has_strays else self._outbox.recent.beyond(theirs, ours)
-        stream = self._streams[receiver] = _Stream(receiver, term, theirs, ours.dots(), must_sweep, ids)
+        ours = self._outbox.version_vector
+        ids = None if self._outbox.has_strays else self._outbox.recent_changes.beyond(theirs, ours)
+        stream = self._streams[receiver] = _Stream(receiver, term, theirs, ours.commit_ids(), must_sweep, ids)
         self._go_on(stream)
 
     def stop(self, receiver: int) -> None:
@@ -72,25 +72,25 @@ class PageSender:
             ids, stream.ids = stream.ids[:PAGE_ROWS], stream.ids[PAGE_ROWS:]
             self._read(stream, lambda call: ReadRows(call, ids), self._on_rows)
         elif stream.ids is None and stream.after is not None:
-            after, seen = stream.after, stream.theirs.dots()
-            self._read(stream, lambda call: ReadLacking(call, seen, after), self._on_rows)
+            after, version_vector = stream.after, stream.theirs.commit_ids()
+            self._read(stream, lambda call: ReadLacking(call, version_vector, after), self._on_rows)
         elif stream.must_sweep:
             after = stream.swept
             self._read(stream, lambda call: ReadIds(call, after), self._on_ids)
         else:
-            named = self._take_named(stream)
-            self._send(stream, (), named=named, is_last=not stream.named)
-            if not stream.named:
+            metadata = self._take_metadata(stream)
+            self._send(stream, (), metadata=metadata, is_last=not stream.metadata)
+            if not stream.metadata:
                 self._streams.pop(stream.receiver, None)
 
-    def _take_named(self, stream: _Stream) -> tuple[NamedRow, ...]:
+    def _take_metadata(self, stream: _Stream) -> tuple[MetadataRow, ...]:
         """The next page of queues, schedules and marks. They come after all tasks, as they are at this moment."""
-        if stream.named is None:
-            stream.named = deque(row.key for row in self._named.rows())
-        rows: list[NamedRow] = []
+        if stream.metadata is None:
+            stream.metadata = deque(row.key for row in self._metadata.rows())
+        rows: list[MetadataRow] = []
         size = 0
-        while stream.named and len(rows) < PAGE_ROWS and size < PAGE_BYTES:
-            row = self._named.row(stream.named.popleft())
+        while stream.metadata and len(rows) < PAGE_ROWS and size < PAGE_BYTES:
+            row = self._metadata.row(stream.metadata.popleft())
             if row is not None:
                 rows.append(row)
                 size += row_bytes(row)
@@ -119,7 +119,7 @@ class PageSender:
         stream: _Stream,
         rows: tuple[TaskRow, ...],
         *,
-        named: tuple[NamedRow, ...] = (),
+        metadata: tuple[MetadataRow, ...] = (),
         is_last: bool = False,
         present: tuple[bytes, ...] | None = None,
         after: bytes = b"",
@@ -129,7 +129,7 @@ class PageSender:
         stream.is_sent = True
         stream.given += len(rows)
         nodes = tuple(self._nodes.values()) if is_last else ()
-        page = Page(stream.term, stream.number, rows, nodes, stream.ours, is_last, present, after, until, named)
+        page = Page(stream.term, stream.number, rows, nodes, stream.ours, is_last, present, after, until, metadata)
         self._outbox.send(stream.receiver, page)
 
 
@@ -138,8 +138,8 @@ class _Stream(Struct, eq=False):
 
     receiver: int
     term: Term
-    theirs: Seen
-    ours: tuple[Dot, ...]
+    theirs: VersionVector
+    ours: tuple[CommitId, ...]
     must_sweep: bool
     ids: list[bytes] | None  # to be read; None: look through the table
     number: int = 0
@@ -148,7 +148,7 @@ class _Stream(Struct, eq=False):
     rows: list[TaskRow] = []  # read, not sent yet
     after: bytes | None = b""  # where to go on looking; None: at the end
     swept: bytes = b""  # up to there the ids were told
-    named: deque[NamedKey] | None = None  # to be sent; None until all tasks are
+    metadata: deque[MetadataKey] | None = None  # to be sent; None until all tasks are
 
     def take_rows(self) -> tuple[TaskRow, ...]:
         """The rows of the next page."""

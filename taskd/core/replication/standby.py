@@ -3,18 +3,18 @@
     ATTACHING ──first page──▶ CATCHING_UP ──last page durable──▶ IN_SYNC
 
 Rows arrive in pages (what was missed) and as commits (what happens now), in any order: of two versions of a task the
-newer dot wins. Only after the last page does the standby's `seen` advance: until then it has holes, and rows that came
-all the same are strays, which the next leader asks for before anything else.
+newer dot wins. Only after the last page does the standby's `version_vector` advance: until then it has holes, and rows
+that came all the same are strays, which the next leader asks for before anything else.
 """
 
 from __future__ import annotations
 
 from enum import Enum
 
-from taskd.core.disk.metadata import Named
+from taskd.core.disk.metadata import MetadataTable
 from taskd.core.disk.nodes import KnownNodes
 from taskd.core.disk.outbox import Continue, Outbox
-from taskd.core.disk.version_vector import Seen
+from taskd.core.disk.version_vector import VersionVector
 from taskd.core.effects import AnnounceRows, Log, Purge, Send
 from taskd.core.replication.page_sender import PageSender
 from taskd.protocol import messages as msg
@@ -32,20 +32,20 @@ class Stage(Enum):
 class Standby:
     """Our copy of a leader's tasks."""
 
-    def __init__(self, outbox: Outbox, sender: PageSender, nodes: KnownNodes, named: Named) -> None:
+    def __init__(self, outbox: Outbox, sender: PageSender, nodes: KnownNodes, metadata: MetadataTable) -> None:
         self.stage = Stage.IDLE
         self.term: msg.Term | None = None  # of the leader that we follow
         self.in_sync_since: float | None = None  # with the last leader that we followed
         self._outbox = outbox
         self._sender = sender
         self._nodes = nodes
-        self._named = named
+        self._metadata = metadata
         self._page_number = 1  # expected next
         self._streamed_lsn = 0  # of the leader's term: the last commit that came whole
         self._swept = False
         self._is_in_parts = False  # the last commit came in part
         # While we catch up: what pages that were read before do not know of.
-        self._seen_meanwhile: list[msg.Dot] = []
+        self._seen_meanwhile: list[msg.CommitId] = []
         self._purged_meanwhile: set[bytes] = set()
 
     def follow(self, term: msg.Term, now: float) -> None:
@@ -65,12 +65,12 @@ class Standby:
 
         def durable(now: float) -> None:
             if self.term == term and self.stage is Stage.ATTACHING:
-                attach = msg.Attach(term, self._outbox.seen.dots(), self._outbox.has_strays)
+                attach = msg.Attach(term, self._outbox.version_vector.commit_ids(), self._outbox.has_strays)
                 self._outbox.send(term.node_id, attach)
                 if self._outbox.is_shared:
                     self.stage = Stage.IN_SYNC
 
-        self._outbox.then(Continue(durable))
+        self._outbox.after_durable(Continue(durable))
 
     def leave(self) -> None:
         """Follow no leader any more."""
@@ -86,7 +86,7 @@ class Standby:
     def wanted(self, sender: int, message: msg.Wanted) -> None:
         """The leader asks for what it lacks."""
         if self._is_of_leader(sender, message.term):
-            self._sender.start(sender, message.term, Seen(message.seen))
+            self._sender.start(sender, message.term, VersionVector(message.version_vector))
 
     # -- What the leader has -------------------------------------------------------------------------------------------
 
@@ -103,26 +103,26 @@ class Standby:
         outbox.take(row for row in page.rows if row.id not in purged)
         for node in page.nodes:
             self._nodes.write(node)
-        self._named.learn(page.named)
+        self._metadata.learn(page.metadata)
         if page.present is not None:
-            outbox.follow_purge(Purge(page.after, page.until, page.present, page.seen))
+            outbox.follow_purge(Purge(page.after, page.until, page.present, page.version_vector))
             self._swept = True
         if not page.is_last:
             if page.rows:
                 outbox.expect_strays(has_strays=True)
             self._answer(msg.PageTaken(page.term, page.number))
             return
-        outbox.see(page.seen)
-        given_lsn = Seen(page.seen).lsn_of(page.term)
+        outbox.see(page.version_vector)
+        given_lsn = VersionVector(page.version_vector).lsn_of(page.term)
         self._streamed_lsn = max(self._streamed_lsn, given_lsn)
-        outbox.see([*self._seen_meanwhile, msg.Dot(page.term, self._streamed_lsn)])
+        outbox.see([*self._seen_meanwhile, msg.CommitId(page.term, self._streamed_lsn)])
         self._seen_meanwhile, self._purged_meanwhile = [], set()
         if self._swept:
-            outbox.remember_purge(msg.Dot(page.term, given_lsn))
+            outbox.remember_purge(msg.CommitId(page.term, given_lsn))
         outbox.expect_strays(has_strays=self._is_in_parts)
         self.stage, self.in_sync_since = Stage.IN_SYNC, now
         self._answer(msg.Replicated(page.term, self._streamed_lsn))
-        outbox.then(Log("info", "caught up with the leader", {"leader": sender, "lsn": self._streamed_lsn}))
+        outbox.after_durable(Log("info", "caught up with the leader", {"leader": sender, "lsn": self._streamed_lsn}))
 
     def replicate(self, sender: int, message: msg.Replicate, now: float) -> None:
         """A commit of the leader, or a part of it."""
@@ -137,14 +137,14 @@ class Standby:
             return
         if message.rows:
             outbox.take(message.rows)
-            outbox.then(AnnounceRows(list(message.rows)))
+            outbox.after_durable(AnnounceRows(list(message.rows)))
         for node in message.nodes:
             self._nodes.write(node)
-        self._named.learn(message.named)
-        dot = msg.Dot(message.term, message.lsn)
+        self._metadata.learn(message.metadata)
+        commit_id = msg.CommitId(message.term, message.lsn)
         if message.purged:
             outbox.purge(list(message.purged))
-            outbox.remember_purge(dot)
+            outbox.remember_purge(commit_id)
             if self.stage is not Stage.IN_SYNC:
                 self._purged_meanwhile.update(message.purged)
         self._is_in_parts = not message.is_last
@@ -154,11 +154,11 @@ class Standby:
             return
         self._streamed_lsn = message.lsn
         if self.stage is Stage.IN_SYNC:
-            outbox.see([*message.seen, dot])
+            outbox.see([*message.version_vector, commit_id])
             outbox.expect_strays(has_strays=False)
             self._answer(msg.Replicated(message.term, message.lsn))
         else:
-            self._seen_meanwhile += message.seen
+            self._seen_meanwhile += message.version_vector
 
     def _answer(self, message: msg.PageTaken | msg.Replicated) -> None:
         """Tell the leader when all this is durable, unless we follow another one by then."""
@@ -167,4 +167,4 @@ class Standby:
             if self.term == message.term:
                 self._outbox.at_once(Send(message.term.node_id, message))
 
-        self._outbox.then(Continue(durable))
+        self._outbox.after_durable(Continue(durable))

@@ -14,9 +14,9 @@ from math import inf
 
 from msgspec import Struct
 
-from taskd.core.context import Reign
+from taskd.core.context import LeaderContext
 from taskd.core.deadlines import earliest
-from taskd.core.disk.version_vector import Seen
+from taskd.core.disk.version_vector import VersionVector
 from taskd.core.effects import AnnounceNode, Commit, Log
 from taskd.core.replication.merger import Merger
 from taskd.core.replication.page_sender import PAGE_BYTES
@@ -50,7 +50,7 @@ class _Attached(Struct, eq=False):
     """One attached standby."""
 
     info: msg.NodeInfo
-    seen: Seen
+    version_vector: VersionVector
     since: float  # it has been in this stage
     stage: StandbyStage = StandbyStage.MERGING
     acknowledged: int = 0
@@ -58,16 +58,16 @@ class _Attached(Struct, eq=False):
     may_lead_at: float = 0.0  # not before, though it has been well for long enough
 
 
-class Standbys:
+class StandbyTracker:
     """All attached standbys of one reign. `merged` is called when one has sent everything that we lacked."""
 
-    def __init__(self, reign: Reign, merger: Merger, merged: Callable[[float], None]) -> None:
-        self._reign = reign
-        self._term = reign.term
-        self._outbox = reign.outbox
-        self._sender = reign.common.sender
+    def __init__(self, context: LeaderContext, merger: Merger, merged: Callable[[float], None]) -> None:
+        self._context = context
+        self._term = context.term
+        self._outbox = context.outbox
+        self._sender = context.common.sender
         self._merger = merger
-        self._nodes = reign.common.nodes
+        self._nodes = context.common.nodes
         self._merged = merged
         self._standbys: dict[int, _Attached] = {}
         self._expected: set[int] = set()  # to follow us, from the start of our reign
@@ -89,7 +89,7 @@ class Standbys:
 
     def expect_nobody(self, now: float) -> None:
         """Other schedulers are known, but none is connected. If that lasts, log that there is no copy."""
-        self._alone_at = now + self._reign.settings.copy_wait_s
+        self._alone_at = now + self._context.settings.copy_wait_s
 
     # -- Attached ones ------------------------------------------------------------------------------------------------
 
@@ -99,15 +99,15 @@ class Standbys:
         self._sender.stop(node_id)
         self._merger.forget(node_id)
         if self._outbox.is_shared:
-            self._standbys[node_id] = _Attached(node, Seen(), now, StandbyStage.IN_SYNC, EVERYTHING)
+            self._standbys[node_id] = _Attached(node, VersionVector(), now, StandbyStage.IN_SYNC, EVERYTHING)
             return
-        self._standbys[node_id] = _Attached(node, Seen(message.seen), now)
+        self._standbys[node_id] = _Attached(node, VersionVector(message.version_vector), now)
         self._check_copies(now)
-        if all(map(self._outbox.seen.covers, message.seen)) and not message.has_strays:
+        if all(map(self._outbox.version_vector.covers, message.version_vector)) and not message.has_strays:
             self._catch_up(node_id, now)
             return
         self._merger.expect(node_id, self._term, lambda now: self._gave(node_id, now))
-        self._outbox.send(node_id, msg.Wanted(self._term, self._outbox.seen.dots()))
+        self._outbox.send(node_id, msg.Wanted(self._term, self._outbox.version_vector.commit_ids()))
 
     def _gave(self, node_id: int, now: float) -> None:
         self._merged(now)
@@ -121,7 +121,7 @@ class Standbys:
         if self._in_flight is not None:
             for part in _parts(self._term, self._in_flight, self.last_lsn):
                 self._outbox.send(node_id, part)
-        self._sender.start(node_id, self._term, standby.seen)
+        self._sender.start(node_id, self._term, standby.version_vector)
 
     def gone(self, node_id: int, now: float, *, is_orderly: bool) -> None:
         standby = self._standbys.pop(node_id, None)
@@ -134,9 +134,9 @@ class Standbys:
         self._merger.forget(node_id)
         if standby.stage in (StandbyStage.IN_SYNC, StandbyStage.STALLED):
             held_until = now if standby.behind_since is None else standby.behind_since
-            self._nodes.write_scheduler(standby.info, self._reign.utc(held_until))
+            self._nodes.write_scheduler(standby.info, self._context.utc(held_until))
             self._outbox.at_once(AnnounceNode("standby.gone", node_id, standby.info.name))
-        self._check_copies(now, 0.0 if is_orderly else self._reign.settings.lost_standby_wait_s)
+        self._check_copies(now, 0.0 if is_orderly else self._context.settings.lost_standby_wait_s)
 
     @property
     def is_promising(self) -> bool:
@@ -152,7 +152,7 @@ class Standbys:
 
     def away(self, now: float) -> list[msg.NodeRow]:
         """Schedulers that the cluster has had lately and that do not hold a copy of everything now."""
-        return self._nodes.away(self._reign.utc(now), (self._term.node_id, *self.in_sync))
+        return self._nodes.away(self._context.utc(now), (self._term.node_id, *self.in_sync))
 
     def is_all_here(self, now: float) -> bool:
         """Whether we have everything that any scheduler knows."""
@@ -208,7 +208,7 @@ class Standbys:
             is_new = standby.stage is StandbyStage.CATCHING_UP
             standby.stage, standby.since = StandbyStage.IN_SYNC, now
             self._log("info", "standby in sync", node=standby.info.name, lsn=message.lsn)
-            self._nodes.write_scheduler(standby.info, self._reign.utc(now))
+            self._nodes.write_scheduler(standby.info, self._context.utc(now))
             if is_new:
                 self._outbox.at_once(AnnounceNode("standby.in_sync", sender, standby.info.name))
             self._check_copies(now)
@@ -221,7 +221,7 @@ class Standbys:
 
     def _check_copies(self, now: float, wait_max_s: float = inf) -> None:
         """Whether promises wait for standbys: while one is in sync, and a moment longer."""
-        self._outbox.refuses_local = self._reign.settings.min_replicas > 0
+        self._outbox.refuses_local = self._context.settings.min_replicas > 0
         if self._outbox.is_shared:
             return
         if self.in_sync:
@@ -232,7 +232,7 @@ class Standbys:
                 self._tell("durability.replicated", "a standby keeps a copy of everything")
         elif self._outbox.needs_copy:
             waited_s = now - self._progress_at if self._outbox.lag else 0.0
-            grace_s = max(0.0, self._reign.settings.copy_wait_s - waited_s)
+            grace_s = max(0.0, self._context.settings.copy_wait_s - waited_s)
             self._alone_at = now + min(grace_s, wait_max_s)
 
     def tick(self, now: float) -> None:
@@ -262,7 +262,7 @@ class Standbys:
     def _stall_of(self, standby: _Attached) -> float:
         if standby.stage is not StandbyStage.IN_SYNC or standby.behind_since is None:
             return inf
-        return standby.behind_since + 2 * self._reign.settings.copy_wait_s
+        return standby.behind_since + 2 * self._context.settings.copy_wait_s
 
     def next_deadline(self, now: float) -> float | None:
         """When tick has something to do, or hand_over_to may change."""
@@ -283,7 +283,7 @@ class Standbys:
         standby = self._standbys[node_id]
         if standby.stage is not StandbyStage.IN_SYNC:
             return inf
-        wait_s = self._reign.common.flaps.wait_s(node_id, standby.since, self._reign.settings.hand_over_after_s)
+        wait_s = self._context.common.flaps.wait_s(node_id, standby.since, self._context.settings.hand_over_after_s)
         return max(standby.since + wait_s, standby.may_lead_at)
 
     def put_off(self, node_id: int, now: float) -> None:
@@ -308,10 +308,17 @@ def _parts(term: msg.Term, commit: Commit, lsn: int) -> list[msg.Replicate]:
         if position > start and (size > PAGE_BYTES or position - start >= PART_ROWS):
             parts.append(msg.Replicate(term, lsn, tuple(rows[start:position]), (), (), (), is_last=False))
             start, size = position, len(row.spec) + len(row.record)
-    others = tuple(dot for dot in commit.seen if dot.term != term)
+    others = tuple(commit_id for commit_id in commit.version_vector if commit_id.term != term)
     parts.append(
         msg.Replicate(
-            term, lsn, tuple(rows[start:]), tuple(commit.nodes), tuple(commit.purged), others, True, tuple(commit.named)
+            term,
+            lsn,
+            tuple(rows[start:]),
+            tuple(commit.nodes),
+            tuple(commit.purged),
+            others,
+            True,
+            tuple(commit.metadata),
         )
     )
     return parts

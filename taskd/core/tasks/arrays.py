@@ -28,7 +28,7 @@ BLOCK_ITEMS = 1000
 BLOCK_BYTES_MAX = 1 << 20  # Of a block of items, unpacked.
 ITEMS_BYTES_MAX = 8 << 20  # Of all blocks of an array, packed.
 
-FAMILY_BYTES = 13  # What the ids of all entries of an array begin with.
+ARRAY_PREFIX_BYTES = 13  # What the ids of all entries of an array begin with.
 _KIND, _ARRAY, _ENTRY = 0xF8, 0x80, 0x88  # Of the seventh byte of an id.
 _VARIANT = 0b10 << 62
 
@@ -60,23 +60,23 @@ def is_entry(task_id: bytes) -> bool:
     return task_id[6] & _KIND == _ENTRY
 
 
-def family_of(task_id: bytes) -> bytes:
+def array_prefix_of(task_id: bytes) -> bytes:
     """What the ids of the entries of an array begin with; the same for the array and each of its entries."""
-    return task_id[:6] + bytes((task_id[6] | _ENTRY,)) + task_id[7:FAMILY_BYTES]
+    return task_id[:6] + bytes((task_id[6] | _ENTRY,)) + task_id[7:ARRAY_PREFIX_BYTES]
 
 
 def array_prefix(entry: bytes) -> bytes:
     """What the id of an entry's array begins with, which is no other task's beginning."""
-    return entry[:6] + bytes((entry[6] & ~_ENTRY | _ARRAY,)) + entry[7:FAMILY_BYTES]
+    return entry[:6] + bytes((entry[6] & ~_ENTRY | _ARRAY,)) + entry[7:ARRAY_PREFIX_BYTES]
 
 
 def entry_id(array: bytes, number: int) -> bytes:
-    return family_of(array) + number.to_bytes(3)
+    return array_prefix_of(array) + number.to_bytes(3)
 
 
 def number_of(entry: bytes) -> int:
     """The number of an entry, from its id."""
-    return int.from_bytes(entry[FAMILY_BYTES:])
+    return int.from_bytes(entry[ARRAY_PREFIX_BYTES:])
 
 
 # -- Numbers -----------------------------------------------------------------------------------------------------------

@@ -79,7 +79,7 @@ class Backlog(Struct, array_like=True):
         return parts
 
 
-class _ShapeOfSpec(Struct):
+class _ClassOfSpec(Struct):
     """What of a spec says which workers fit and when, without the cost of decoding the rest. Sorter.sift looks for each
     of these names. A field of TaskSpec that is not here counts for nothing after a restart until the task is read."""
 
@@ -95,13 +95,13 @@ class _ShapeOfSpec(Struct):
 
 # How the spec of a task ends that came in at a worker. No text ends so: these bytes are not UTF-8.
 _FROM_WORKER = b"\xa6origin\xa6worker"
-_decode_shape = msgspec.msgpack.Decoder(_ShapeOfSpec).decode
+_decode_class = msgspec.msgpack.Decoder(_ClassOfSpec).decode
 
 
 Parts = tuple[bytes, int, int, str, str, str, float, bytes, bytes]  # id, state, priority, queue, type, owner, ...
 
 
-class Sorter:
+class BacklogLoader:
     """Puts unfinished tasks where they belong."""
 
     def __init__(self) -> None:
@@ -152,15 +152,25 @@ class Sorter:
         known = decode_record(record)
         if known.cancel_wanted:
             return False
-        shape = _decode_shape(spec)
-        if shape.deadline_s and not known.may_have_begun:
-            self._deadlines += entry_of(shape.deadline_s, task_id)
+        scheduling_class = _decode_class(spec)
+        if scheduling_class.deadline_s and not known.may_have_begun:
+            self._deadlines += entry_of(scheduling_class.deadline_s, task_id)
         is_of_array = is_entry(task_id)
-        if shape.after and not is_of_array:
-            self._dependents.append(Dependent(task_id, state, shape.after))
-        kinds = kinds_of(type, owner, shape.origin)
-        amounts = (tuple(shape.resources.items()), tuple(sorted(shape.limits.items())))
-        group = (type, queue, owner, kinds, is_of_array, shape.on_lost, shape.constraints, amounts, shape.parent)
+        if scheduling_class.after and not is_of_array:
+            self._dependents.append(Dependent(task_id, state, scheduling_class.after))
+        kinds = kinds_of(type, owner, scheduling_class.origin)
+        amounts = (tuple(scheduling_class.resources.items()), tuple(sorted(scheduling_class.limits.items())))
+        group = (
+            type,
+            queue,
+            owner,
+            kinds,
+            is_of_array,
+            scheduling_class.on_lost,
+            scheduling_class.constraints,
+            amounts,
+            scheduling_class.parent,
+        )
         if state == _WAITING:
             self._waiting.setdefault(group, WaitingCount(spec, 0)).count += 1
         elif state in _DELAYED:

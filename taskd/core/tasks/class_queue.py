@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from taskd.core.tasks.backlog import ENTRY_BYTES, entry_of
 from taskd.core.tasks.packed_set import PackedSet, take_first
-from taskd.core.tasks.scheduling_class import Cap, Shape
+from taskd.core.tasks.scheduling_class import Cap, SchedulingClass
 from taskd.core.tasks.spec import TaskSpec
 from taskd.core.tasks.task import Task
 
@@ -35,7 +35,7 @@ class Restriction(NamedTuple):
     is_orphan: bool  # their parents do not run
 
 
-class Line:
+class ClassQueue:
     """The ready tasks of one shape, in the order of their turn."""
 
     __slots__ = (
@@ -49,11 +49,11 @@ class Line:
         "had_worker",
         "parked_by",
         "restriction",
-        "shape",
+        "scheduling_class",
     )
 
-    def __init__(self, shape: Shape, window: int, restriction: Restriction | None = None) -> None:
-        self.shape = shape
+    def __init__(self, scheduling_class: SchedulingClass, window: int, restriction: Restriction | None = None) -> None:
+        self.scheduling_class = scheduling_class
         self.restriction = restriction  # of a side line
         self.parked_by: Cap | None = None
         self.had_worker = False  # one that could run its tasks

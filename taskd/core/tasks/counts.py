@@ -6,7 +6,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection
 
-from taskd.core.tasks.scheduling_class import ShapeKey, shape_key, weight_of
+from taskd.core.tasks.scheduling_class import SchedulingClassKey, class_key, weight_of
 from taskd.core.tasks.spec import TaskSpec, TaskState
 
 QUEUES_KEPT = 1024  # At least, before those that are empty are forgotten.
@@ -19,13 +19,13 @@ class Counts:
 
     def __init__(self) -> None:
         self.total = 0
-        self.shapes: dict[ShapeKey, int] = {}  # none is zero
+        self.scheduling_classes: dict[SchedulingClassKey, int] = {}  # none is zero
         self.weight = 0  # of all shapes
         self.arrays: Counter[str] = Counter()  # by owner
         self.items_bytes: Counter[str] = Counter()  # of arrays, by owner
         self.children: dict[tuple[str, bytes], int] = {}  # by owner and the id of their parent; none is zero
         self._owners: dict[str, int] = {}  # none is zero
-        self._shapes_by_owner: dict[str, set[ShapeKey]] = {}
+        self._classes_by_owner: dict[str, set[SchedulingClassKey]] = {}
         self._weights: Counter[str] = Counter()  # of shapes, by owner
         self._queues: dict[str, OfQueue] = {}
         self._queues_max = QUEUES_KEPT
@@ -35,9 +35,9 @@ class Counts:
         self.of(spec.queue)[state] += number
         self.total += number
         owner = spec.owner
-        key = shape_key(spec)
-        before = self.shapes.get(key, 0)
-        self.shapes[key] = before + number
+        key = class_key(spec)
+        before = self.scheduling_classes.get(key, 0)
+        self.scheduling_classes[key] = before + number
         self._owners[owner] = self._owners.get(owner, 0) + number
         if spec.array is not None:
             self.arrays[owner] += number
@@ -45,7 +45,7 @@ class Counts:
         if spec.parent:
             self._add_children((owner, spec.parent), number)
         if not before:
-            self._shapes_by_owner.setdefault(owner, set()).add(key)
+            self._classes_by_owner.setdefault(owner, set()).add(key)
             self._add_weight(owner, weight_of(key))
         if not before + number:
             self._forget(owner, key)
@@ -59,12 +59,12 @@ class Counts:
         self.weight += weight
         self._weights[owner] += weight
 
-    def _forget(self, owner: str, key: ShapeKey) -> None:
+    def _forget(self, owner: str, key: SchedulingClassKey) -> None:
         self._add_weight(owner, -weight_of(key))
-        del self.shapes[key]
-        self._shapes_by_owner[owner].remove(key)
-        if not self._shapes_by_owner[owner]:
-            del self._shapes_by_owner[owner]
+        del self.scheduling_classes[key]
+        self._classes_by_owner[owner].remove(key)
+        if not self._classes_by_owner[owner]:
+            del self._classes_by_owner[owner]
             del self._owners[owner]
             del self._weights[owner]
             self.arrays.pop(owner, None)
@@ -74,9 +74,9 @@ class Counts:
         """How many unfinished tasks this owner has."""
         return self._owners.get(owner, 0)
 
-    def shapes_of(self, owner: str) -> Collection[ShapeKey]:
+    def classes_of(self, owner: str) -> Collection[SchedulingClassKey]:
         """The shapes of this owner's unfinished tasks."""
-        return self._shapes_by_owner.get(owner, ())
+        return self._classes_by_owner.get(owner, ())
 
     def weight_of(self, owner: str) -> int:
         """How much the shapes of this owner count together."""

@@ -9,7 +9,7 @@ from msgspec import Struct
 from taskd.core.tasks.arrays import count_of
 from taskd.core.tasks.counts import items_bytes_of
 from taskd.core.tasks.job_numbers import SLURM_JOB
-from taskd.core.tasks.scheduling_class import ShapeKey, shape_key
+from taskd.core.tasks.scheduling_class import SchedulingClassKey, class_key
 from taskd.core.tasks.spec import TaskSpec
 
 
@@ -19,7 +19,7 @@ class Demand(Struct, frozen=True):
 
     owner: str
     tasks: int = 0
-    shapes: frozenset[ShapeKey] = frozenset()
+    scheduling_classes: frozenset[SchedulingClassKey] = frozenset()
     arrays: int = 0
     items_bytes: int = 0
     job_entries: int = 0  # of arrays of Slurm jobs: each takes a job number
@@ -28,7 +28,7 @@ class Demand(Struct, frozen=True):
         return Demand(
             self.owner,
             self.tasks + other.tasks,
-            self.shapes | other.shapes,
+            self.scheduling_classes | other.scheduling_classes,
             self.arrays + other.arrays,
             self.items_bytes + other.items_bytes,
             self.job_entries + other.job_entries,
@@ -39,7 +39,7 @@ class Demand(Struct, frozen=True):
         return Demand(
             self.owner,
             self.tasks - part.tasks,
-            self.shapes,
+            self.scheduling_classes,
             self.arrays - part.arrays,
             self.items_bytes - part.items_bytes,
             self.job_entries - part.job_entries,
@@ -47,9 +47,9 @@ class Demand(Struct, frozen=True):
 
 
 def demand_of(owner: str, specs: Sequence[TaskSpec]) -> Demand:
-    shapes = frozenset(map(shape_key, specs))
+    scheduling_classes = frozenset(map(class_key, specs))
     arrays = [spec for spec in specs if spec.array is not None]
     if not arrays:
-        return Demand(owner, len(specs), shapes)
+        return Demand(owner, len(specs), scheduling_classes)
     job_entries = sum(count_of(spec.array) for spec in arrays if spec.array is not None and spec.software == SLURM_JOB)
-    return Demand(owner, len(specs), shapes, len(arrays), sum(map(items_bytes_of, arrays)), job_entries)
+    return Demand(owner, len(specs), scheduling_classes, len(arrays), sum(map(items_bytes_of, arrays)), job_entries)

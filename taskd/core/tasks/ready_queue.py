@@ -11,14 +11,14 @@ from collections.abc import Callable, Iterable
 from math import inf
 
 from taskd.core.tasks.backlog import due_of
-from taskd.core.tasks.class_queue import Line, Restriction, rank_of
-from taskd.core.tasks.scheduling_class import NO_WORKER, Cap, Shape, ShapeKey, shape_key
+from taskd.core.tasks.class_queue import ClassQueue, Restriction, rank_of
+from taskd.core.tasks.scheduling_class import NO_WORKER, Cap, SchedulingClass, SchedulingClassKey, class_key
 from taskd.core.tasks.spec import TaskSpec
 from taskd.core.tasks.task import Task
 
 PAGE_TASKS = 1024  # Read from the disk at once, at most. Taking them in blocks the event loop for about 4 ms.
 # At least, before shapes without waiting tasks are forgotten, with what was learned of their durations.
-SHAPES_KEPT = 1024
+CLASSES_KEPT = 1024
 WINDOW_MIN = 64  # Tasks of one line in memory.
 LINES_USUAL = 16
 # Beyond these, a task stays where it is, and the tasks behind it wait until it has started.
@@ -34,230 +34,255 @@ class ReadyQueue:
     """
 
     def __init__(self, window: int) -> None:
-        self.fresh: dict[Line, None] = {}
-        self.stuck: dict[Line, None] = {}
-        self.to_refill: dict[Line, None] = {}  # their next pages are wanted
-        self.to_evict: dict[Line, None] = {}  # they have tasks in memory that could be on the disk alone
+        self.fresh: dict[ClassQueue, None] = {}
+        self.stuck: dict[ClassQueue, None] = {}
+        self.to_refill: dict[ClassQueue, None] = {}  # their next pages are wanted
+        self.to_evict: dict[ClassQueue, None] = {}  # they have tasks in memory that could be on the disk alone
         self.kept_until_s: float | None = None  # UTC; until then tasks that must not run twice are kept back
-        self.parked: dict[Cap, dict[Line, None]] = {}  # by the queue or limit that stops them
+        self.parked: dict[Cap, dict[ClassQueue, None]] = {}  # by the queue or limit that stops them
         # The lowest load up to which a line found no room. It would never find any if tasks of other lines waited at
         # all workers all the time. So these only wait where this line left a slot free.
         self.limit_behind = inf
         self._window = window
-        self._shapes: dict[ShapeKey, Shape] = {}
-        self._lines: dict[Shape, Line] = {}
-        self._side_lines: dict[tuple[Shape, Restriction], Line] = {}  # none is empty
-        self._side_line_of: dict[bytes, Line] = {}  # by task id
-        self._shapes_max = SHAPES_KEPT
+        self._scheduling_classes: dict[SchedulingClassKey, SchedulingClass] = {}
+        self._class_queues: dict[SchedulingClass, ClassQueue] = {}
+        self._side_lines: dict[tuple[SchedulingClass, Restriction], ClassQueue] = {}  # none is empty
+        self._side_line_of: dict[bytes, ClassQueue] = {}  # by task id
+        self._classes_max = CLASSES_KEPT
 
-    def shape_of(self, spec: TaskSpec) -> Shape:
+    def class_of(self, spec: TaskSpec) -> SchedulingClass:
         """The shape that a spec has, the same object for equal ones. Raises ValueError for a damaged constraint."""
-        key = shape_key(spec)
-        shape = self._shapes.get(key)
-        if shape is None:
-            if len(self._shapes) >= self._shapes_max:
+        key = class_key(spec)
+        scheduling_class = self._scheduling_classes.get(key)
+        if scheduling_class is None:
+            if len(self._scheduling_classes) >= self._classes_max:
                 in_use = self.waiting()
-                self._lines = {shape: line for shape, line in self._lines.items() if shape in in_use}
-                self._shapes = {key: shape for key, shape in self._shapes.items() if shape in self._lines}
-                self._shapes_max = max(SHAPES_KEPT, 2 * len(self._shapes))
-            shape = self._shapes[key] = Shape(spec)
-            self._lines[shape] = Line(shape, self._line_window)
-        return shape
+                self._class_queues = {
+                    scheduling_class: class_queue
+                    for scheduling_class, class_queue in self._class_queues.items()
+                    if scheduling_class in in_use
+                }
+                self._scheduling_classes = {
+                    key: scheduling_class
+                    for key, scheduling_class in self._scheduling_classes.items()
+                    if scheduling_class in self._class_queues
+                }
+                self._classes_max = max(CLASSES_KEPT, 2 * len(self._scheduling_classes))
+            scheduling_class = self._scheduling_classes[key] = SchedulingClass(spec)
+            self._class_queues[scheduling_class] = ClassQueue(scheduling_class, self._line_window)
+        return scheduling_class
 
     @property
     def _line_window(self) -> int:
         """All lines together have about as many tasks in memory, however many owners and limits there are."""
-        return min(self._window, max(WINDOW_MIN, self._window // (1 + len(self._lines) // LINES_USUAL)))
+        return min(self._window, max(WINDOW_MIN, self._window // (1 + len(self._class_queues) // LINES_USUAL)))
 
     def push(self, task: Task) -> None:
         # A shape that was empty for long may have been forgotten since: then the spec says it again.
-        if task.shape is None or task.shape not in self._lines:
-            task.shape = self.shape_of(task.spec)
-        line = self._lines[task.shape]
-        line.push(task)
-        self._look_at(line)
+        if task.scheduling_class is None or task.scheduling_class not in self._class_queues:
+            task.scheduling_class = self.class_of(task.spec)
+        class_queue = self._class_queues[task.scheduling_class]
+        class_queue.push(task)
+        self._look_at(class_queue)
 
-    def pop(self, line: Line) -> Task:
+    def pop(self, class_queue: ClassQueue) -> Task:
         """Remove and return the first task of a line."""
-        task = line.pop()
-        if line.restriction is not None:
+        task = class_queue.pop()
+        if class_queue.restriction is not None:
             del self._side_line_of[task.id]
-        if not line.is_ready or line.needs_refill:
-            self._look_at(line)
+        if not class_queue.is_ready or class_queue.needs_refill:
+            self._look_at(class_queue)
         return task
 
     def remove(self, task: Task) -> None:
         """Take out a task that waits, in memory."""
-        assert task.shape is not None
-        line = self._side_line_of.pop(task.id, self._lines[task.shape])
-        line.remove(task)
-        self._look_at(line)
+        assert task.scheduling_class is not None
+        class_queue = self._side_line_of.pop(task.id, self._class_queues[task.scheduling_class])
+        class_queue.remove(task)
+        self._look_at(class_queue)
 
-    def move(self, task: Task, restriction: Restriction | None) -> Line | None:
+    def move(self, task: Task, restriction: Restriction | None) -> ClassQueue | None:
         """Move a task to the side line for this restriction, or (None) back to the line of its shape. Returns that
         line, or None if side lines are full."""
-        assert task.shape is not None
+        assert task.scheduling_class is not None
         if restriction is None:
             self.remove(task)
             self.push(task)
-            return self._lines[task.shape]
-        key = (task.shape, restriction)
+            return self._class_queues[task.scheduling_class]
+        key = (task.scheduling_class, restriction)
         is_new = key not in self._side_lines
         if len(self._side_line_of) >= SIDE_TASKS_MAX or (is_new and len(self._side_lines) >= SIDE_LINES_MAX):
             return None
         self.remove(task)
         if key not in self._side_lines:
-            self._side_lines[key] = Line(task.shape, SIDE_TASKS_MAX, restriction)
-        line = self._side_line_of[task.id] = self._side_lines[key]
-        line.push(task)
-        self._look_at(line)
-        return line
+            self._side_lines[key] = ClassQueue(task.scheduling_class, SIDE_TASKS_MAX, restriction)
+        class_queue = self._side_line_of[task.id] = self._side_lines[key]
+        class_queue.push(task)
+        self._look_at(class_queue)
+        return class_queue
 
-    def side_lines(self) -> list[Line]:
+    def side_lines(self) -> list[ClassQueue]:
         return list(self._side_lines.values())
 
-    def lines(self) -> list[Line]:
+    def class_queues(self) -> list[ClassQueue]:
         """All lines, also empty ones."""
-        return [*self._lines.values(), *self._side_lines.values()]
+        return [*self._class_queues.values(), *self._side_lines.values()]
 
-    def _look_at(self, line: Line) -> None:
+    def _look_at(self, class_queue: ClassQueue) -> None:
         """Something was put into a line, or taken out."""
-        if not line.is_ready:
-            self.fresh.pop(line, None)
-            self.stuck.pop(line, None)
-            if line.restriction is not None:
-                del self._side_lines[line.shape, line.restriction]
+        if not class_queue.is_ready:
+            self.fresh.pop(class_queue, None)
+            self.stuck.pop(class_queue, None)
+            if class_queue.restriction is not None:
+                del self._side_lines[class_queue.scheduling_class, class_queue.restriction]
             # Such a worker may never come, and the line would be kept for ever. A side line is never used again.
-            if line.parked_by is not None and (line.parked_by == NO_WORKER or line.restriction is not None):
-                del self.parked[line.parked_by][line]
-                line.parked_by = None
-        elif line not in self.fresh and line not in self.stuck and line.parked_by is None:
-            self.fresh[line] = None
-        if line.needs_refill:
-            self.to_refill[line] = None
-        if line.has_spilled:
-            self.to_evict[line] = None
+            if class_queue.parked_by is not None and (
+                class_queue.parked_by == NO_WORKER or class_queue.restriction is not None
+            ):
+                del self.parked[class_queue.parked_by][class_queue]
+                class_queue.parked_by = None
+        elif class_queue not in self.fresh and class_queue not in self.stuck and class_queue.parked_by is None:
+            self.fresh[class_queue] = None
+        if class_queue.needs_refill:
+            self.to_refill[class_queue] = None
+        if class_queue.has_spilled:
+            self.to_evict[class_queue] = None
 
     # -- On the disk alone ---------------------------------------------------------------------------------------------
 
     def load(self, spec: TaskSpec, entries: bytes) -> None:
         """Have many tasks of one shape and priority that are on the disk alone."""
-        shape = self.shape_of(spec)  # Which may replace the dictionary that the next line reads.
-        line = self._lines[shape]
-        line.load(spec.priority, entries)
-        self._look_at(line)
+        scheduling_class = self.class_of(spec)  # Which may replace the dictionary that the next line reads.
+        class_queue = self._class_queues[scheduling_class]
+        class_queue.load(spec.priority, entries)
+        self._look_at(class_queue)
 
     def evict(self, is_durable: Callable[[bytes], bool]) -> list[Task]:
         """Remove spilled tasks that are on disk from memory; return them."""
         to_evict, self.to_evict = self.to_evict, {}
-        evicted = [task for line in to_evict for task in line.evict(is_durable)]
-        self.to_evict.update((line, None) for line in to_evict if line.has_spilled)
+        evicted = [task for class_queue in to_evict for task in class_queue.evict(is_durable)]
+        self.to_evict.update((class_queue, None) for class_queue in to_evict if class_queue.has_spilled)
         return evicted
 
     def load_back(self, spec: TaskSpec, task_id: bytes) -> bool:
         """Forget that a task is only on disk, because it comes back to memory. Returns whether it was."""
-        shape = self.shape_of(spec)
-        line = self._lines[shape]
-        if not line.load_back(spec, task_id):
+        scheduling_class = self.class_of(spec)
+        class_queue = self._class_queues[scheduling_class]
+        if not class_queue.load_back(spec, task_id):
             return False
-        self._look_at(line)
+        self._look_at(class_queue)
         return True
 
-    def next_pages(self, count_max: int) -> list[tuple[Line, list[bytes]]]:
+    def next_pages(self, count_max: int) -> list[tuple[ClassQueue, list[bytes]]]:
         """The entries of tasks that are to be read, by line, for `arrived`: at most so many in all. Lines for which
         there was no room stay hungry."""
         pages = []
         while self.to_refill and count_max:
-            line = next(iter(self.to_refill))
-            del self.to_refill[line]
-            page = line.next_page(count_max) if line.needs_refill else []
+            class_queue = next(iter(self.to_refill))
+            del self.to_refill[class_queue]
+            page = class_queue.next_page(count_max) if class_queue.needs_refill else []
             if page:
-                pages.append((line, page))
+                pages.append((class_queue, page))
                 count_max -= len(page)
-            self._look_at(line)
+            self._look_at(class_queue)
         return pages
 
-    def arrived(self, line: Line, page: list[bytes], tasks: list[Task]) -> list[Task]:
+    def arrived(self, class_queue: ClassQueue, page: list[bytes], tasks: list[Task]) -> list[Task]:
         """Take in a page read from disk; return the tasks that are still needed."""
         for task in tasks:
-            task.shape = line.shape
-        came = line.arrived(page, tasks)
-        self._look_at(line)
+            task.scheduling_class = class_queue.scheduling_class
+        came = class_queue.arrived(page, tasks)
+        self._look_at(class_queue)
         return came
 
     def oldest_s(self) -> dict[str, float]:
         """By queue when the oldest task that waits was submitted, UTC."""
         oldest: dict[str, float] = {}
-        for line in self.lines():
-            entry = line.oldest()
+        for class_queue in self.class_queues():
+            entry = class_queue.oldest()
             if entry is not None:
                 submitted_s = due_of(entry)[0]
-                oldest[line.shape.queue] = min(submitted_s, oldest.get(line.shape.queue, submitted_s))
+                oldest[class_queue.scheduling_class.queue] = min(
+                    submitted_s, oldest.get(class_queue.scheduling_class.queue, submitted_s)
+                )
         return oldest
 
     # -- Room ----------------------------------------------------------------------------------------------------------
 
-    def found_no_room(self, line: Line, limit: float) -> None:
+    def found_no_room(self, class_queue: ClassQueue, limit: float) -> None:
         """No worker has room for this line, up to this load. From now on only workers that get more room need to be
         asked."""
         if 0 < limit < self.limit_behind:
             self.limit_behind = limit
-        if self.fresh.pop(line, self) is None:
-            self.stuck[line] = None
+        if self.fresh.pop(class_queue, self) is None:
+            self.stuck[class_queue] = None
 
-    def park(self, line: Line, cap: Cap) -> None:
+    def park(self, class_queue: ClassQueue, cap: Cap) -> None:
         """This queue or limit, or NO_WORKER, lets none of these tasks begin. They are skipped until that changes."""
-        self.fresh.pop(line, None)
-        self.stuck.pop(line, None)
-        line.parked_by = cap
-        self.parked.setdefault(cap, {})[line] = None
+        self.fresh.pop(class_queue, None)
+        self.stuck.pop(class_queue, None)
+        class_queue.parked_by = cap
+        self.parked.setdefault(cap, {})[class_queue] = None
 
     def unpark(self, caps: Iterable[Cap]) -> None:
         """These queues and limits may let tasks begin again."""
         for cap in caps if self.parked else ():
-            for line in self.parked.pop(cap, ()):
-                line.parked_by = None
-                self._look_at(line)
+            for class_queue in self.parked.pop(cap, ()):
+                class_queue.parked_by = None
+                self._look_at(class_queue)
 
-    def unpark_for(self, could_run: Callable[[Shape], bool]) -> None:
+    def unpark_for(self, could_run: Callable[[SchedulingClass], bool]) -> None:
         """A worker is new, or offers something else: ask again for the lines that only it could run."""
-        for line in [line for line in self.parked.get(NO_WORKER, ()) if could_run(line.shape)]:
-            del self.parked[NO_WORKER][line]
-            line.parked_by = None
-            self._look_at(line)
+        for class_queue in [
+            class_queue for class_queue in self.parked.get(NO_WORKER, ()) if could_run(class_queue.scheduling_class)
+        ]:
+            del self.parked[NO_WORKER][class_queue]
+            class_queue.parked_by = None
+            self._look_at(class_queue)
 
-    def is_kept_back(self, shape: Shape) -> bool:
+    def is_kept_back(self, scheduling_class: SchedulingClass) -> bool:
         """Whether its tasks may have run, as far as we know, and must not run twice."""
-        return self.kept_until_s is not None and shape.runs_once
+        return self.kept_until_s is not None and scheduling_class.runs_once
 
     def ask_all_again(self) -> None:
         """Ask all workers again, because what counts as room has changed."""
         self.fresh |= self.stuck
         self.stuck.clear()
 
-    def position(self, task: Task, compare: Callable[[Shape], int]) -> int:
+    def position(self, task: Task, compare: Callable[[SchedulingClass], int]) -> int:
         """How many ready tasks come before this one. `compare`: whether all tasks of a shape do (above 0), those of a
         better rank (0), or none."""
         rank, count = rank_of(task), 0
-        for line in self.lines():
-            first = compare(line.shape)
-            if first >= 0 and (line.parked_by is None or line.shape is task.shape):
-                count += len(line) if first else line.count_before(rank)
+        for class_queue in self.class_queues():
+            first = compare(class_queue.scheduling_class)
+            if first >= 0 and (class_queue.parked_by is None or class_queue.scheduling_class is task.scheduling_class):
+                count += len(class_queue) if first else class_queue.count_before(rank)
         return count
 
-    def first(self, shape: Shape) -> bytes:
+    def first(self, scheduling_class: SchedulingClass) -> bytes:
         """The id of the task of this shape that goes first; empty if none is in memory."""
-        task = self.first_task(shape)
+        task = self.first_task(scheduling_class)
         return task.id if task is not None else b""
 
-    def first_task(self, shape: Shape) -> Task | None:
+    def first_task(self, scheduling_class: SchedulingClass) -> Task | None:
         """The task of this shape that goes first; None if none is in memory."""
-        lines = [self._lines[shape], *(line for line in self._side_lines.values() if line.shape is shape)]
-        return min(filter(None, map(Line.first, lines)), key=rank_of, default=None)
+        class_queues = [
+            self._class_queues[scheduling_class],
+            *(
+                class_queue
+                for class_queue in self._side_lines.values()
+                if class_queue.scheduling_class is scheduling_class
+            ),
+        ]
+        return min(filter(None, map(ClassQueue.first, class_queues)), key=rank_of, default=None)
 
-    def waiting(self) -> dict[Shape, int]:
+    def waiting(self) -> dict[SchedulingClass, int]:
         """How many tasks wait, by shape. Takes time in proportion to the number of shapes."""
-        counts = {shape: count for shape, line in self._lines.items() if (count := len(line))}
-        for line in self._side_lines.values():
-            counts[line.shape] = counts.get(line.shape, 0) + len(line)
+        counts = {
+            scheduling_class: count
+            for scheduling_class, class_queue in self._class_queues.items()
+            if (count := len(class_queue))
+        }
+        for class_queue in self._side_lines.values():
+            counts[class_queue.scheduling_class] = counts.get(class_queue.scheduling_class, 0) + len(class_queue)
         return counts

@@ -9,7 +9,7 @@ from typing import Literal
 import msgspec
 from msgspec import Struct
 
-from taskd.protocol.messages import Dot, NamedRow, Role
+from taskd.protocol.messages import CommitId, MetadataRow, Role
 
 # Why a run is skipped. Any other reason is an error.
 MISSED = "it was missed"
@@ -60,7 +60,7 @@ class ScheduledRun(Struct, frozen=True):
 
     owner: str
     name: str
-    dot: Dot  # of the schedule
+    commit_id: CommitId  # of the schedule
     at_s: float
     last_s: float = 0.0  # the run before; 0: none
     is_due: bool = True
@@ -69,9 +69,9 @@ class ScheduledRun(Struct, frozen=True):
 decode_schedule = msgspec.json.Decoder(Schedule).decode
 
 
-def mark_name(kind: Literal["dealt", "ran"], schedule: ScheduledRun | NamedRow) -> str:
+def watermark_name(kind: Literal["dealt", "ran"], schedule: ScheduledRun | MetadataRow) -> str:
     """The mark that has the last moment that was dealt with, because it ran or was left out; or the last that ran. The
     value of the first one is why it was left out. A leader whose clock was wrong may have set it far ahead, so each
     change of a schedule begins new ones."""
-    term, lsn = schedule.dot.term, schedule.dot.lsn
+    term, lsn = schedule.commit_id.term, schedule.commit_id.lsn
     return f"{term.epoch}-{term.node_id}-{lsn} {kind} {schedule.name}"

@@ -12,16 +12,16 @@ NO_WORKER: Cap = ("worker", "")  # Stops the shapes that no known worker could r
 Limits = tuple[tuple[str, int], ...]
 Needs = tuple[tuple[str, int], ...]
 # Owner, limits, type, queue, constraints, resources, and what else it asks for.
-ShapeKey = tuple[str, Limits, str, str, tuple[str, ...], Needs, tuple[object, ...]]
+SchedulingClassKey = tuple[str, Limits, str, str, tuple[str, ...], Needs, tuple[object, ...]]
 
-SHAPES_MAX = 4000  # Of all unfinished tasks, because placement may have to look at every shape in one turn.
+CLASSES_MAX = 4000  # Of all unfinished tasks, because placement may have to look at every shape in one turn.
 # A shape counts once more for so many constraints, resources and limits, and for so many characters of constraints.
 # Reading either takes about as long as making a plain shape.
 WEIGHT_TERMS = 6
 WEIGHT_CHARS = 256
 
 
-def shape_key(spec: TaskSpec) -> ShapeKey:
+def class_key(spec: TaskSpec) -> SchedulingClassKey:
     """A value that is equal for all tasks of one shape."""
     runs_once = spec.on_lost == "fail"
     if not (
@@ -34,18 +34,18 @@ def shape_key(spec: TaskSpec) -> ShapeKey:
     return (spec.owner, limits, spec.type, spec.queue, spec.constraints, needs, others)
 
 
-def weight_of(key: ShapeKey) -> int:
-    """How many times a shape counts towards SHAPES_MAX."""
+def weight_of(key: SchedulingClassKey) -> int:
+    """How many times a shape counts towards CLASSES_MAX."""
     _, limits, _, _, constraints, needs, _ = key
     terms = len(limits) + len(constraints) + len(needs)
     return 1 + terms // WEIGHT_TERMS + sum(map(len, constraints)) // WEIGHT_CHARS
 
 
-def limits_of(key: ShapeKey) -> Limits:
+def limits_of(key: SchedulingClassKey) -> Limits:
     return key[1]
 
 
-class Shape:
+class SchedulingClass:
     """The type of a task, amounts of resources, constraints on the worker's labels; and its queue, owner and limits."""
 
     __slots__ = (

@@ -13,7 +13,7 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta, Struct
 
-from taskd.protocol.messages import AttemptKey, Dot, Role, Term
+from taskd.protocol.messages import AttemptKey, CommitId, Role, Term
 
 PARAMS_BYTES_MAX = 1 << 20
 RESULT_BYTES_MAX = 1 << 20
@@ -290,8 +290,8 @@ class Record(Struct, array_like=True, gc=False):
     cancel_wanted: bool = False
     due_s: float = 0.0  # when a SCHEDULED or RETRYING task becomes ready
     reason: str = ""  # why it ended so, where the attempts do not say it
-    accepted: Dot | None = None  # the commit that took it: seen and yet absent, it was purged
-    decided: Dot | None = None  # the commit that ended it
+    accepted: CommitId | None = None  # the commit that took it: seen and yet absent, it was purged
+    decided: CommitId | None = None  # the commit that ended it
 
     @property
     def decided_by(self) -> int:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from taskd.core.tasks.scheduling_class import Shape
+from taskd.core.tasks.scheduling_class import SchedulingClass
 from taskd.core.tasks.spec import (
     SUCCEEDED,
     TRANSITIONS,
@@ -14,7 +14,7 @@ from taskd.core.tasks.spec import (
     decode_spec,
     encode,
 )
-from taskd.protocol.messages import AttemptKey, AttemptProgress, Dot, TaskRow
+from taskd.protocol.messages import AttemptKey, AttemptProgress, CommitId, TaskRow
 
 
 class IllegalTransition(AssertionError):
@@ -26,7 +26,7 @@ class Task:
 
     __slots__ = (
         "changed_s", "finished_s", "id", "is_recalled", "key", "progress", "record", "retried_as", "run_number",
-        "shape", "spec", "spec_bytes", "state",
+        "scheduling_class", "spec", "spec_bytes", "state",
     )  # fmt: skip
 
     def __init__(self, id: bytes, spec: TaskSpec, spec_bytes: bytes, state: TaskState, record: Record) -> None:
@@ -38,7 +38,9 @@ class Task:
         self.changed_s = spec.submitted_s
         self.finished_s = 0.0
         self.key: AttemptKey | None = None  # of the open attempt
-        self.shape: Shape | None = None  # set by the queue: tasks of one shape fit the same workers
+        self.scheduling_class: SchedulingClass | None = (
+            None  # set by the queue: tasks of one shape fit the same workers
+        )
         self.run_number = 0  # which Run message carried the open attempt
         self.is_recalled = False  # the open attempt was asked back
         self.progress: AttemptProgress | None = None  # of the open attempt; never stored
@@ -62,16 +64,16 @@ class Task:
                 return attempt
         return None
 
-    def row(self, dot: Dot) -> TaskRow:
+    def row(self, commit_id: CommitId) -> TaskRow:
         """The row to store with this commit."""
-        spec, record, term = self.spec, self.record, dot.term
+        spec, record, term = self.spec, self.record, commit_id.term
         if record.accepted is None:
-            record.accepted = dot
+            record.accepted = commit_id
         if self.finished_s and record.decided is None:
-            record.decided = dot
+            record.decided = commit_id
         return TaskRow(
             self.id, int(self.state), spec.priority, spec.queue, spec.type, spec.name, spec.owner, spec.submitted_s,
-            self.changed_s, self.finished_s, term.epoch, term.node_id, term.boot, dot.lsn, self.spec_bytes,
+            self.changed_s, self.finished_s, term.epoch, term.node_id, term.boot, commit_id.lsn, self.spec_bytes,
             encode(record), self.retried_as, spec.job_number,
         )  # fmt: skip
 

@@ -21,7 +21,7 @@ class Due(IntEnum):
 READY, TOO_LATE = Due  # Looking them up in the enumeration would cost more than their use.
 
 
-class Calendar:
+class TaskTimers:
     """Times of tasks, UTC. Near ones are of tasks in memory, far ones of tasks that are not; once they are due, they
     are coming: their rows are read. `window`: near ones to be ready, about."""
 

@@ -17,14 +17,14 @@ PARTS = 256  # and at most so many calls: the parts of a slot.
 SCANNED_MAX = 64  # Waiting attempts looked at in one go for one that fits.
 
 
-class Place(Struct, frozen=True, gc=False):
+class Allocation(Struct, frozen=True, gc=False):
     """What a running attempt takes: amounts, and a slot of its own or, sharing one with other short calls, `parts`."""
 
     amounts: dict[str, int]
     parts: int  # 0: a slot of its own
 
 
-class Room:
+class RunQueue:
     """Waiting attempts in the order in which the leader has sent them, and the amounts in use."""
 
     def __init__(self, offer: Offer) -> None:
@@ -60,19 +60,19 @@ class Room:
 
     # -- Running -------------------------------------------------------------------------------------------------------
 
-    def resume(self, spec: TaskSpec) -> Place:
+    def resume(self, spec: TaskSpec) -> Allocation:
         """Count an attempt that runs already, whether it fits or not: the offer may have become smaller."""
         amounts = self._amounts(spec, is_short=False)
         self._used.update(amounts)
-        return Place(amounts, 0)
+        return Allocation(amounts, 0)
 
-    def release(self, place: Place) -> None:
+    def release(self, allocation: Allocation) -> None:
         """An attempt has ended."""
-        for name, amount in place.amounts.items():
+        for name, amount in allocation.amounts.items():
             self._used[name] -= amount
-        if place.parts:
+        if allocation.parts:
             self._short_count -= 1
-            self._short_parts -= place.parts
+            self._short_parts -= allocation.parts
 
     def ran(self, type: str, duration_s: float) -> None:
         """Learn how long calls of a handler take."""
@@ -80,10 +80,10 @@ class Room:
             mean_s = self._mean_s.get(type, duration_s)
             self._mean_s[type] = mean_s + (duration_s - mean_s) * 0.1
 
-    def take_fitting(self, running: int) -> list[tuple[AttemptKey, TaskSpec, Place]]:
+    def take_fitting(self, running: int) -> list[tuple[AttemptKey, TaskSpec, Allocation]]:
         """Take waiting attempts that fit beside `running` others, in order. One that does not fit lets smaller ones
         behind it pass: the leader sends no more than fits, so that it does not wait long."""
-        begins: list[tuple[AttemptKey, TaskSpec, Place]] = []
+        begins: list[tuple[AttemptKey, TaskSpec, Allocation]] = []
         if len(self._waiting) > SCANNED_MAX + 2 * len(self._specs):  # Mostly given back.
             self._waiting = deque(self._specs)
         aside: list[AttemptKey] = []
@@ -110,7 +110,7 @@ class Room:
             if parts:
                 self._short_count += 1
                 self._short_parts += parts
-            begins.append((key, spec, Place(amounts, parts)))
+            begins.append((key, spec, Allocation(amounts, parts)))
         waiting.extendleft(reversed(aside))
         return begins
 

@@ -18,7 +18,7 @@ from taskd.core.effects import Begin, Effect, Exit, Follow, Kill, Log, Send, Sta
 from taskd.core.epochs import is_absurd
 from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, TaskSpec, decode_spec, encode
 from taskd.core.worker.outcomes import OutcomeBatch, finished_messages
-from taskd.core.worker.run_queue import Place, Room
+from taskd.core.worker.run_queue import Allocation, RunQueue
 from taskd.protocol import messages as msg
 from taskd.protocol.messages import NOTHING_OFFERED
 
@@ -36,7 +36,7 @@ class _Running(Struct, eq=False):
     """An attempt that a runner has."""
 
     spec: TaskSpec
-    place: Place
+    allocation: Allocation
     begun: float  # monotonic; given to the runner
     started_s: float = 0.0
     progress: msg.AttemptProgress | None = None
@@ -58,7 +58,7 @@ class Worker:
         self._registered = False
         self._schedulers: dict[int, None] = {}  # connected ones
         self._unacknowledged_before: dict[msg.AttemptKey, None] = {}  # when the last inventory was sent
-        self._room = Room(offer)
+        self._run_queue = RunQueue(offer)
         self._running: dict[msg.AttemptKey, _Running] = {}
         self._unacknowledged: dict[msg.AttemptKey, msg.AttemptEnded] = {}
         self._usage: msg.Usage | None = None
@@ -84,7 +84,7 @@ class Worker:
             self._unacknowledged[ended.key] = ended
         for held in event.held:
             if held.key not in self._unacknowledged:
-                self._running[held.key] = _Running(held.spec, self._room.resume(held.spec), now, held.started_s)
+                self._running[held.key] = _Running(held.spec, self._run_queue.resume(held.spec), now, held.started_s)
         report = encode(Report(error=ErrorInfo("WorkerRestarted", "the worker ended while the task ran")))
         for key in event.interrupted:
             if key not in self._unacknowledged and key not in self._running:
@@ -118,9 +118,9 @@ class Worker:
         self._effects.append(WriteJournal(term, [], [], [], self._proof))
         self._effects.append(Follow(sender, term))
         self._tell_schedulers()
-        held, owed = (*self._running, *self._room), tuple(self._unacknowledged)[: msg.ATTEMPTS_MAX]
+        held, owed = (*self._running, *self._run_queue), tuple(self._unacknowledged)[: msg.ATTEMPTS_MAX]
         for key in held[msg.ATTEMPTS_MAX :]:  # Two leaders that do not know of each other can give it so many.
-            self._room.discard(key)  # What it does not name runs elsewhere.
+            self._run_queue.discard(key)  # What it does not name runs elsewhere.
         held = held[: msg.ATTEMPTS_MAX]
         self._effects.append(Send(sender, msg.Register(self._offered, held, owed, term, self._proof, self._newest)))
 
@@ -194,7 +194,7 @@ class Worker:
         self._runs_seen += 1
         for assignment in message.assignments:
             key = self._newest = assignment.key  # Leaders count upwards.
-            if key in self._room or key in self._running or key in self._unacknowledged:
+            if key in self._run_queue or key in self._running or key in self._unacknowledged:
                 continue
             try:
                 spec = decode_spec(assignment.spec)
@@ -203,10 +203,10 @@ class Worker:
                 text = ErrorInfo("UnreadableTask", f"this worker cannot read what it is to run: {error}")
                 self._end(msg.AttemptEnded(key, Outcome.SPAWN_FAILED, 0.0, self.utc(now), encode(Report(error=text))))
                 continue
-            if self.is_stopping or not self._room.could_run(spec):
+            if self.is_stopping or not self._run_queue.could_run(spec):
                 self._give_back(key, now)
                 continue
-            self._room.add(key, spec)
+            self._run_queue.add(key, spec)
 
     def on_cancel(self, sender: int, message: msg.Cancel, now: float) -> None:
         """End these attempts, whatever they are doing."""
@@ -223,12 +223,12 @@ class Worker:
         if not self._obeys(sender, message.term):
             return
         for key in message.keys:
-            if key in self._room:
+            if key in self._run_queue:
                 self._give_back(key, now)
 
     def _give_back(self, key: msg.AttemptKey, now: float) -> None:
         """End an attempt that has not begun: an outcome like any other, so that it is not lost on the way."""
-        self._room.discard(key)
+        self._run_queue.discard(key)
         self._batch.hurry(now)
         self._end(msg.AttemptEnded(key, Outcome.PREEMPTED, 0.0, self.utc(now)))
 
@@ -265,9 +265,9 @@ class Worker:
         running = self._running.pop(key, None)
         if running is None:
             return
-        self._room.release(running.place)
+        self._run_queue.release(running.allocation)
         if ended.started_s:
-            self._room.ran(running.spec.type, ended.ended_s - ended.started_s)
+            self._run_queue.ran(running.spec.type, ended.ended_s - ended.started_s)
         if self._limits:
             self._limits.clear(("timeout", key))
             self._limits.clear(("stop", key))
@@ -300,10 +300,10 @@ class Worker:
     def on_offer_changed(self, event: ev.OfferChanged, now: float) -> None:
         """The configuration or the handlers have changed. What waits goes back: it may not fit any more."""
         self.offer = event.offer
-        self._room.change(event.offer)
+        self._run_queue.change(event.offer)
         if self.leader is not None and not self.is_stopping:
             self._effects.append(Send(self.leader, msg.Offering(event.offer)))
-        for key in list(self._room):
+        for key in list(self._run_queue):
             self._give_back(key, now)
         for key, running in self._running.items() if event.ends_running else ():
             self._preempt(key, now, running.spec.grace_s)
@@ -317,7 +317,7 @@ class Worker:
         if self.leader is not None and self._registered and self._usage is not None:
             self._effects.append(Send(self.leader, self._usage))
 
-    def on_stop_wanted(self, event: ev.StopWanted, now: float) -> None:
+    def on_stop_requested(self, event: ev.StopRequested, now: float) -> None:
         """Give back what waits, end commands, and let calls finish within the grace period. The end follows when the
         last outcome is acknowledged or time is up. A restart keeps commands, and does not wait for acknowledgements."""
         if self.is_stopping and (event.keeps_tasks or not self._keeps_tasks):
@@ -325,7 +325,7 @@ class Worker:
         self.is_stopping, self._keeps_tasks = True, event.keeps_tasks
         if self.leader is not None:
             self._effects.append(Send(self.leader, msg.Offering(self._offered)))
-        for key in list(self._room):
+        for key in list(self._run_queue):
             self._give_back(key, now)
         calls = 0
         for key, running in self._running.items():
@@ -366,7 +366,7 @@ class Worker:
 
     @property
     def waiting_count(self) -> int:
-        return len(self._room)
+        return len(self._run_queue)
 
     @property
     def unacknowledged_count(self) -> int:
@@ -390,7 +390,7 @@ class Worker:
                 self._effects.append(Kill(key))
         for timer in self._timers.pop_due(now):
             if timer == "inventory" and self.leader is not None:
-                keys = (*self._running, *self._room, *self._unacknowledged)
+                keys = (*self._running, *self._run_queue, *self._unacknowledged)
                 if len(keys) <= msg.ATTEMPTS_MAX:  # An incomplete one would say that the others are lost.
                     self._effects.append(Send(self.leader, msg.Inventory(self._runs_seen, keys)))
                 self._timers.set("inventory", now + INVENTORY_S)
@@ -417,7 +417,7 @@ class Worker:
         for first in range(0, len(attempts), msg.ATTEMPTS_MAX):
             self._effects.append(Send(self.leader, msg.Started(attempts[first : first + msg.ATTEMPTS_MAX])))
 
-    def settle(self, now: float) -> list[Effect]:
+    def end_turn(self, now: float) -> list[Effect]:
         """At the end of a turn: start what fits, and report what ended."""
         if self._unreported:
             self._report_started()
@@ -425,10 +425,10 @@ class Worker:
             self._has_progress = False
             self._timers.set("progress", now + PROGRESS_S)
             self._send_started([key for key, it in self._running.items() if it.progress is not None])
-        begins = self._room.take_fitting(len(self._running))
+        begins = self._run_queue.take_fitting(len(self._running))
         if begins:
-            for key, spec, place in begins:
-                self._running[key] = _Running(spec, place, now)
+            for key, spec, allocation in begins:
+                self._running[key] = _Running(spec, allocation, now)
             self._effects.append(Start([Begin(key, spec) for key, spec, _ in begins]))
         if self._ended or self._forgotten:
             self._effects.append(WriteJournal(None, [], self._ended, self._forgotten, newest=self._newest))
@@ -441,7 +441,7 @@ class Worker:
 
     def _tell_outcomes(self, now: float) -> None:
         """Send what has ended, or wait for more of it."""
-        due = self._batch.due(len(self._room), self.offer.slots)
+        due = self._batch.due(len(self._run_queue), self.offer.slots)
         if due is not None and now < due:
             self._timers.set("outcomes", due)
         elif due is not None:
@@ -464,7 +464,7 @@ ON_EVENT: dict[type[ev.Event], Callable[[Worker, Any, float], None]] = {
     ev.Progressed: Worker.on_progressed,
     ev.OfferChanged: Worker.on_offer_changed,
     ev.UsageMeasured: Worker.on_usage_measured,
-    ev.StopWanted: Worker.on_stop_wanted,
+    ev.StopRequested: Worker.on_stop_requested,
     ev.StopHurried: Worker.on_stop_hurried,
     ev.Ticked: Worker.on_ticked,
 }

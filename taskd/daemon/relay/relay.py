@@ -111,13 +111,13 @@ class _Asking:
         if self._reign != self._asked:
             return
         has_other = self.shell.leader is not None and self._asked != self._useless
-        await self.shell.hub.wait_for_leader(min(self._pause_s, left_s) if has_other else left_s)
+        await self.shell.subscriptions.wait_for_leader(min(self._pause_s, left_s) if has_other else left_s)
         self._pause_s = min(2 * self._pause_s, PAUSE_MAX_S)
 
     async def succeeded(self) -> bool:
         """Whether the leader that was asked last no longer leads. Waits a moment for that."""
         if self._reign == self._asked and not self.shell.exited.done():
-            await self.shell.hub.wait_for_leader(END_WAIT_S)
+            await self.shell.subscriptions.wait_for_leader(END_WAIT_S)
         return self._reign != self._asked and not self.shell.exited.done()
 
 

@@ -11,7 +11,7 @@ from taskd.core.leader.schedules import StuckSchedule
 from taskd.core.leader.stalls import excluded_workers, find_deadlock, stalled_tasks
 from taskd.core.scheduler import Scheduler
 from taskd.daemon.shell import Shell, monotonic
-from taskd.daemon.status.cluster_view import Views
+from taskd.daemon.status.cluster_view import ClusterViews
 from taskd.net.mesh import PeerView
 from taskd.protocol.messages import Problem, id_text
 from taskd.values import format_duration
@@ -30,7 +30,11 @@ class ClusterProblems:
     """What this node finds out about others. Most of it is only known to the leader."""
 
     def __init__(
-        self, shell: Shell, views: Views, peers: Callable[[], Sequence[PeerView]], files_problem: Callable[[], str]
+        self,
+        shell: Shell,
+        views: ClusterViews,
+        peers: Callable[[], Sequence[PeerView]],
+        files_problem: Callable[[], str],
     ) -> None:
         self._shell = shell
         self._views = views
@@ -73,7 +77,7 @@ class ClusterProblems:
         yield from self._clocks()
 
     def _workers(self, scheduler: Scheduler) -> Iterator[Found]:
-        workers = [worker for worker in scheduler.roster if worker.is_here]
+        workers = [worker for worker in scheduler.registry if worker.is_connected]
         if not workers:
             yield None, Problem("no_worker", "no worker is connected", "start one: taskd start --role worker")
         elif all(worker.drain_reason is not None for worker in workers):
@@ -96,8 +100,8 @@ class ClusterProblems:
             return
         seen_s_by_id = {
             worker.node_id: worker.seen_s
-            for worker in scheduler.roster
-            if not (worker.is_here or worker.has_stopped or worker.drain_reason is not None)
+            for worker in scheduler.registry
+            if not (worker.is_connected or worker.has_stopped or worker.drain_reason is not None)
         }
         for view in self._views.schedulers():
             if view.replication == "away":

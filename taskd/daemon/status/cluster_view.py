@@ -39,7 +39,7 @@ NO_ROOM = "the scheduler's disk is full: free some space"
 NO_DATABASE = "the schedulers' database does not answer: see `taskd store check URL`"
 
 
-class Views:
+class ClusterViews:
     """The cluster as one node sees it."""
 
     def __init__(
@@ -65,7 +65,7 @@ class Views:
             return self._node.info.name
         scheduler = self._node.scheduler
         if scheduler is not None:
-            worker = scheduler.roster.get(node_id)
+            worker = scheduler.registry.get(node_id)
             if worker is not None:
                 return worker.name
             if node_id in scheduler.nodes:
@@ -77,8 +77,8 @@ class Views:
         scheduler = self._node.scheduler
         assert scheduler is not None
         found: dict[tuple[str, str, bytes, int, float], HandlerView] = {}
-        for worker in scheduler.roster:
-            if not worker.is_here:
+        for worker in scheduler.registry:
+            if not worker.is_connected:
                 continue
             for handler in worker.offer.handlers:
                 if not _is_json_object(handler.schema):
@@ -128,9 +128,9 @@ class Views:
         }
 
     def _scheduler_view(
-        self, node_id: int, name: str, is_here: bool, seen_s: float, standby: StandbyView | None
+        self, node_id: int, name: str, is_connected: bool, seen_s: float, standby: StandbyView | None
     ) -> SchedulerView:
-        stage = self._replication(node_id, is_here, standby)
+        stage = self._replication(node_id, is_connected, standby)
         lag: tuple[int | None, float | None] = (0, 0.0) if stage == "leading" else (None, None)
         if stage != "leading" and standby is not None and standby.stage in ("in_sync", "stalled"):
             lag = standby.lag_commits, standby.lag_s
@@ -138,7 +138,7 @@ class Views:
         copied = standby.given if standby is not None and standby.stage == "catching_up" else None
         return SchedulerView(node_id, name, stage, *lag, self._may_lead(node_id), away_seen_s, copied)
 
-    def _replication(self, node_id: int, is_here: bool, standby: StandbyView | None) -> Replication | None:
+    def _replication(self, node_id: int, is_connected: bool, standby: StandbyView | None) -> Replication | None:
         scheduler, is_self = self._node.scheduler, node_id == self._node.info.node_id
         if node_id == self._shell.leader:
             return "leading"
@@ -149,7 +149,7 @@ class Views:
             if self._shell.leader is None:
                 return None  # There is nobody to be in sync with.
             return "in_sync" if scheduler.is_in_sync else "catching_up"
-        if not is_here:
+        if not is_connected:
             return "away"
         return "catching_up" if self._shell.leads else None
 
@@ -168,7 +168,7 @@ class Views:
         scheduler = self._node.scheduler
         assert scheduler is not None
         peers = {peer.node.node_id: peer for peer in self._peers()}
-        workers = {worker.node_id: worker for worker in scheduler.roster}
+        workers = {worker.node_id: worker for worker in scheduler.registry}
         replicas = {view.node_id: view for view in self.schedulers()}
         infos = {info.node_id: info for info in (self._node.info, *(peer.node for peer in peers.values()))}
         views = [
@@ -190,11 +190,11 @@ class Views:
         scheduler = self._node.scheduler
         row = scheduler.nodes.get(node_id) if scheduler is not None else None
         is_self = node_id == self._node.info.node_id
-        is_here = is_self or peer is not None
+        is_connected = is_self or peer is not None
         has_stopped = worker is not None and worker.has_stopped
-        state = "up" if is_here else "stopped" if has_stopped else "lost"
+        state = "up" if is_connected else "stopped" if has_stopped else "lost"
         running = 0
-        if worker is not None and is_here and worker.drain_reason is not None:
+        if worker is not None and is_connected and worker.drain_reason is not None:
             state = "draining" if worker.assigned else "drained"
         if worker is not None:
             running = sum(1 for task in worker.assigned.values() if task.state is not TaskState.ASSIGNED)
@@ -220,13 +220,13 @@ class Views:
             clock_offset_s=0.0 if is_self else peer.clock_offset_s if peer is not None else None,
             round_trip_s=0.0 if is_self else peer.round_trip_s if peer is not None else None,
             drain_reason=(worker.drain_reason or "") if worker is not None else "",
-            seen=self._shell.utc() if is_here else seen_s,
+            seen=self._shell.utc() if is_connected else seen_s,
             replication=replica.replication if replica is not None else None,
             lag_commits=replica.lag_commits if replica is not None else None,
             lag_s=replica.lag_s if replica is not None else None,
             may_lead=replica is not None and replica.may_lead,
             fingerprint=peer.fingerprint if peer is not None else "",
-            closed=offer.closed if offer is not None and is_here else "",
+            closed=offer.closed if offer is not None and is_connected else "",
             files_port=peer.files_port if peer else scheduler.leadership.files_port if is_self and scheduler else 0,
         )
 
@@ -235,19 +235,19 @@ class Views:
     def queues(self) -> list[QueueView]:
         """All queues that have settings or unfinished tasks, by name."""
         assert self._node.scheduler is not None
-        order, unfinished = self._node.scheduler.roster.order, Counter[str]()
+        policy, unfinished = self._node.scheduler.registry.policy, Counter[str]()
         for (_, queue), count in self._node.scheduler.counts().items():
             unfinished[queue] += count
         views = []
-        for name in sorted(unfinished.keys() | order.queues.keys()):
-            it, running = order.queues.get(name, NORMAL), order.in_use["queue", name]
+        for name in sorted(unfinished.keys() | policy.queues.keys()):
+            it, running = policy.queues.get(name, NORMAL), policy.in_use["queue", name]
             views.append(QueueView(name, it.at_once, it.paused, it.priority, running, unfinished[name] - running))
         return views
 
     def limits(self) -> list[LimitView]:
         """All limits in use, by name."""
         assert self._node.scheduler is not None
-        leader, holders = self._node.scheduler.leader, self._node.scheduler.roster.holders()
+        leader, holders = self._node.scheduler.leader, self._node.scheduler.registry.holders()
         names = sorted(leader.limits_in_use()) if leader is not None else ()
         return [LimitView(name, holders[name].total(), dict(holders[name])) for name in names]
 
@@ -262,7 +262,7 @@ class Views:
         if self._shell.leads and scheduler is not None:
             for (state, _queue), count in scheduler.counts().items():
                 tasks[state] = tasks.get(state, 0) + count
-            here = [worker for worker in scheduler.roster if worker.is_here]
+            here = [worker for worker in scheduler.registry if worker.is_connected]
         drained = [worker for worker in here if worker.drain_reason is not None]
         replicas = self.schedulers()
         refusal = self.refusal()
@@ -327,8 +327,8 @@ class Views:
             names = sorted(peer.node.name for peer in self._peers() if "scheduler" in peer.node.roles)
             if names:
                 return f"no scheduler leads yet, of those that are connected: {', '.join(names)}"
-            obstacles = "; ".join(self._shell.mesh.obstacles.sentences(monotonic()))
-            return f"no scheduler is connected: {obstacles or 'none is running, or the network blocks the way'}"
+            dial_errors = "; ".join(self._shell.mesh.dial_errors.sentences(monotonic()))
+            return f"no scheduler is connected: {dial_errors or 'none is running, or the network blocks the way'}"
         if scheduler.is_loading:
             return "this scheduler is becoming the leader and still reads its tasks"
         return scheduler.election.why_not(monotonic())

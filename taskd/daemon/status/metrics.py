@@ -110,7 +110,7 @@ class NodeCollector(Collector):
         load = GaugeMetricFamily("taskd_node_used_ratio", text, labels=["node", "resource"])
         disk = GaugeMetricFamily("taskd_node_disk_free_bytes", "Free space where tasks run.", labels=["node"])
         outside = GaugeMetricFamily("taskd_node_gpus_outside", "GPUs in use outside taskd.", labels=["node"])
-        for worker in scheduler.roster:
+        for worker in scheduler.registry:
             if worker.usage is None:
                 continue
             for name, (used, whole) in used_amounts(worker.usage).items():
@@ -138,14 +138,14 @@ class NodeCollector(Collector):
         tasks = GaugeMetricFamily("taskd_tasks", "Unfinished tasks.", labels=["state", "queue"])
         yield _each(tasks, scheduler.counts().items())
         age = GaugeMetricFamily("taskd_queue_oldest_age_seconds", "Age of the oldest ready task.", labels=["queue"])
-        now_s, oldest = self._shell.utc(), scheduler.holdings.queue.oldest_s()
+        now_s, oldest = self._shell.utc(), scheduler.task_cache.queue.oldest_s()
         yield _each(age, (((queue,), max(0.0, now_s - submitted_s)) for queue, submitted_s in oldest.items()))
         states = Counter(
-            ("worker", "lost" if not it.is_here else "up" if it.drain_reason is None else "drained")
-            for it in scheduler.roster
+            ("worker", "lost" if not it.is_connected else "up" if it.drain_reason is None else "drained")
+            for it in scheduler.registry
         )
         yield _each(GaugeMetricFamily("taskd_nodes", "Known workers.", labels=["role", "state"]), states.items())
-        amounts = [(it, name, amount) for it in scheduler.roster for name, amount in it.offer.capacity.items()]
+        amounts = [(it, name, amount) for it in scheduler.registry for name, amount in it.offer.capacity.items()]
         labels = ["node", "resource"]
         text = "What a worker offers; memory in bytes."
         capacity = GaugeMetricFamily("taskd_node_resource_capacity", text, labels=labels)

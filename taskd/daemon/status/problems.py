@@ -120,5 +120,7 @@ class ProblemList:
     def _publish(self, kind: str, view: ProblemView) -> None:
         """Events have no history, so the leader's log keeps it."""
         node_id = self._shell.node.info.node_id if view.node_id is None else view.node_id
-        self._shell.hub.announce_node(AnnounceNode(kind, node_id, f"{view.kind}: {view.text}"), self._shell.utc())
+        self._shell.subscriptions.announce_node(
+            AnnounceNode(kind, node_id, f"{view.kind}: {view.text}"), self._shell.utc()
+        )
         log("info", kind.replace(".", " "), kind=view.kind, text=view.line)

@@ -15,7 +15,7 @@ from taskd.core.scheduler import Scheduler
 from taskd.daemon.status.machine_view import gpus_outside, node_owners, used_amounts, used_totals
 from taskd.protocol.messages import id_text
 
-SHAPES_MAX = 50  # For so many kinds of tasks the reason why they wait is looked for.
+CLASSES_MAX = 50  # For so many kinds of tasks the reason why they wait is looked for.
 OWNERS_MAX = 100
 AWAY_S = 86_400.0  # Machines that are away are shown for a day.
 UNIT = 1000  # See spec.units.
@@ -35,23 +35,23 @@ def digest(
     curves: LiveCurves,
 ) -> Live:  # fmt: skip
     """The digest of a leader. `rates`: how many tasks end and fail a second."""
-    roster, taken = scheduler.roster, Counter[str]()
-    here = {worker.name for worker in roster if worker.is_here}
+    registry, taken = scheduler.registry, Counter[str]()
+    here = {worker.name for worker in registry if worker.is_connected}
 
     def is_shown(worker: KnownWorker) -> bool:
         # A machine that was given another role has a new id, and its old one has stopped.
         is_old = worker.has_stopped and worker.name in here
-        return worker.is_here or bool(worker.assigned) or (utc - worker.seen_s < AWAY_S and not is_old)
+        return worker.is_connected or bool(worker.assigned) or (utc - worker.seen_s < AWAY_S and not is_old)
 
-    workers = list(filter(is_shown, roster))
+    workers = list(filter(is_shown, registry))
     for worker in workers:
-        capacity = worker.offer.capacity if worker.is_here else {}
+        capacity = worker.offer.capacity if worker.is_connected else {}
         # It may have been given more than fits, so that the next tasks are there when these end.
         taken.update({name: min(amount, capacity.get(name, 0)) for name, amount in worker.used.items()})
     nodes = sorted(map(_node, workers), key=lambda it: (it.name, it.node_id))
-    roster.count_totals()
-    capacities = Counter(roster.order.totals)
-    capacities["gpus"] += sum(worker.offer.withheld_gpus for worker in workers if worker.is_here)
+    registry.count_totals()
+    capacities = Counter(registry.policy.totals)
+    capacities["gpus"] += sum(worker.offer.withheld_gpus for worker in workers if worker.is_connected)
     totals = {name: total for name, total in capacities.items() if total and name != "slots"}
     running = sum(it.running for it in nodes if it.state not in ("lost", "stopped"))
     free = sum(it.slots - it.running for it in nodes if it.state == "up")
@@ -68,7 +68,7 @@ def digest(
 
 def _node(worker: KnownWorker) -> LiveNode:
     note = worker.drain_reason or worker.offer.closed
-    if not worker.is_here:
+    if not worker.is_connected:
         state, note = "stopped" if worker.has_stopped else "lost", ""
     elif worker.drain_reason is not None:
         state = "draining" if worker.assigned else "drained"
@@ -89,19 +89,19 @@ def _node(worker: KnownWorker) -> LiveNode:
 
 
 def _owners(scheduler: Scheduler, running: int) -> list[LiveOwner]:
-    order, waiting = scheduler.roster.order, Counter[str]()
-    for shape, count in scheduler.holdings.queue.waiting().items():
-        waiting[shape.owner] += count
-    for _, array in scheduler.holdings.families.with_array():
+    policy, waiting = scheduler.registry.policy, Counter[str]()
+    for scheduling_class, count in scheduler.task_cache.queue.waiting().items():
+        waiting[scheduling_class.owner] += count
+    for _, array in scheduler.task_cache.array_counts.with_array():
         progress = scheduler.progress(array.id)
         if progress is not None and progress.to_come:
             waiting[array.spec.owner] += progress.to_come
     # Short tasks are given to workers before there is a free slot. Of these each owner has the same part.
-    begun = min(1.0, running / max(1, sum(used["slots"] for used in order.by_owner.values())))
+    begun = min(1.0, running / max(1, sum(used["slots"] for used in policy.by_owner.values())))
     found = []
-    for name in order.by_owner.keys() | waiting.keys():
-        used = order.by_owner.get(name, Counter[str]())
-        gpus, share = begun * used["gpus"] / UNIT, round(begun * order.share(name), 3)
+    for name in policy.by_owner.keys() | waiting.keys():
+        used = policy.by_owner.get(name, Counter[str]())
+        gpus, share = begun * used["gpus"] / UNIT, round(begun * policy.share(name), 3)
         found.append(LiveOwner(name, round(begun * used["slots"]), share, gpus, waiting[name]))
     return sorted(found, key=lambda it: (-it.share, -it.waiting, it.owner))[:OWNERS_MAX]
 
@@ -109,7 +109,7 @@ def _owners(scheduler: Scheduler, running: int) -> list[LiveOwner]:
 def _to_come(scheduler: Scheduler) -> Counter[tuple[str, str, str]]:
     """How many tasks of arrays have no row yet, by type, queue and owner."""
     found = Counter[tuple[str, str, str]]()
-    for _, array in scheduler.holdings.families.with_array():
+    for _, array in scheduler.task_cache.array_counts.with_array():
         progress, spec = scheduler.progress(array.id), array.spec
         # Where an array runs only some of its tasks at once, the others do not wait for the reason that these have.
         if progress is not None and progress.to_come and spec.array is not None and not spec.array.at_once:
@@ -119,30 +119,39 @@ def _to_come(scheduler: Scheduler) -> Counter[tuple[str, str, str]]:
 
 def why_tasks_wait(scheduler: Scheduler, tasks: dict[str, int], *, hides_types: bool) -> list[LiveWait]:
     """The reasons, those of most tasks first. `tasks`: how many are unfinished, by state."""
-    waiting, to_come = scheduler.holdings.queue.waiting(), _to_come(scheduler)
-    shapes = sorted(waiting, key=lambda shape: -waiting[shape])[:SHAPES_MAX]
+    waiting, to_come = scheduler.task_cache.queue.waiting(), _to_come(scheduler)
+    scheduling_classes = sorted(waiting, key=lambda scheduling_class: -waiting[scheduling_class])[:CLASSES_MAX]
     unready = {state: tasks.get(state, 0) for state in NOT_READY}
-    for shape in shapes:
-        more = to_come.pop((shape.type, shape.queue, shape.owner), 0)
-        waiting[shape] += more
+    for scheduling_class in scheduling_classes:
+        more = to_come.pop((scheduling_class.type, scheduling_class.queue, scheduling_class.owner), 0)
+        waiting[scheduling_class] += more
         unready["to_come"] -= more
-    work = {shape: waiting[shape] * (shape.mean_s or 0.0) for shape in shapes}
+    work = {
+        scheduling_class: waiting[scheduling_class] * (scheduling_class.mean_s or 0.0)
+        for scheduling_class in scheduling_classes
+    }
     found = []
-    for shape in shapes:
-        why = explain_ready(scheduler, shape)
+    for scheduling_class in scheduling_classes:
+        why = explain_ready(scheduler, scheduling_class)
         never = bool(why.fits) and all(fit.ever is False for fit in why.fits)
-        slots = sum(worker.offer.slots for worker in scheduler.roster if worker.may_take and worker.could_run(shape))
+        slots = sum(
+            worker.offer.slots
+            for worker in scheduler.registry
+            if worker.may_take and worker.could_run(scheduling_class)
+        )
         left_s = None
-        if why.reason in PASSING and slots and work[shape]:
+        if why.reason in PASSING and slots and work[scheduling_class]:
             # Tasks of different users and kinds take turns: each waits for as much work of others as it has itself.
-            left_s = round(sum(min(other, work[shape]) for other in work.values()) / slots, 1)
+            left_s = round(sum(min(other, work[scheduling_class]) for other in work.values()) / slots, 1)
         text = UNFIT if hides_types and why.reason in ("NoHandler", "NoMatchingNode") else why.text
-        type = "" if hides_types else shape.type
-        first = b"" if hides_types else scheduler.holdings.queue.first(shape)
+        type = "" if hides_types else scheduling_class.type
+        first = b"" if hides_types else scheduler.task_cache.queue.first(scheduling_class)
         id = id_text(first) if first else ""
-        found.append(LiveWait(type, shape.queue, waiting[shape], why.reason, text, never, left_s, id))
+        found.append(
+            LiveWait(type, scheduling_class.queue, waiting[scheduling_class], why.reason, text, never, left_s, id)
+        )
     found += [LiveWait("", "", count, *NOT_READY[state], False, None) for state, count in unready.items() if count]
-    if rest := sum(waiting.values()) - sum(waiting[shape] for shape in shapes):
+    if rest := sum(waiting.values()) - sum(waiting[scheduling_class] for scheduling_class in scheduling_classes):
         found.append(LiveWait("", "", rest, "Others", "for reasons that `taskd explain` names", False, None))
     return sorted(_joined(found), key=lambda wait: (not wait.never, -wait.count))
 

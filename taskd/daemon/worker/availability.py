@@ -36,7 +36,7 @@ class _Pause(Struct, frozen=True):
 _decode = msgspec.json.Decoder(_Pause | None).decode
 
 
-class Closing:
+class Availability:
     """Closes the offer of a worker, and opens it again. The file `path` keeps a pause over a restart."""
 
     def __init__(self, path: Path) -> None:
@@ -73,14 +73,14 @@ class Closing:
         while True:
             await asyncio.sleep(CHECK_S)
             if self._why_closed() != self._told:
-                shell.tell(ev.OfferChanged(offer()))
+                shell.post_event(ev.OfferChanged(offer()))
 
     async def set_pause(self, user: str, wanted: PauseRequest | None) -> OwnWorker:
         """Take no new tasks for a while, or take them again (None)."""
         self._pause = _Pause(user, time.time() + wanted.duration) if wanted is not None else None
         node = self._shell.node
         assert node.worker is not None
-        self._shell.tell(ev.OfferChanged(self._offer(), ends_running=wanted is not None and wanted.stop))
+        self._shell.post_event(ev.OfferChanged(self._offer(), ends_running=wanted is not None and wanted.stop))
         answer = OwnWorker(node.info.name, self._told, node.worker.running_count)
         async with self._saving:
             try:

@@ -18,7 +18,7 @@ from taskd.core.tasks.access import SUBMITTERS_LABEL, guards
 from taskd.core.tasks.constraints import FILES_LABEL, PYTHON_LABEL
 from taskd.daemon.files import Files
 from taskd.daemon.logs import log
-from taskd.daemon.worker.availability import Closing
+from taskd.daemon.worker.availability import Availability
 from taskd.daemon.worker.capacity import offer
 from taskd.daemon.worker.devices import Devices
 from taskd.daemon.worker.gpus import GpuMonitor
@@ -29,13 +29,13 @@ from taskd.daemon.worker.thread_counts import with_thread_counts
 from taskd.daemon.worker.usage import UsageMeter
 from taskd.errors import ConfigError
 from taskd.protocol.messages import AttemptEnded, AttemptStarted, Offer, Problem
-from taskd.runner.base import OnProgress, Workplace, base_environment
-from taskd.runner.commands import CommandKind
+from taskd.runner.base import OnProgress, WorkerContext, base_environment
+from taskd.runner.commands import CommandRunner
 from taskd.runner.handlers.pool import HandlerPool
-from taskd.runner.http import DirectCalls, HttpKind
+from taskd.runner.http import DirectCalls, HttpRunner
 from taskd.runner.http_processes import CallsAsTaskUser
 from taskd.runner.output.output import Output
-from taskd.runner.python import PythonKind
+from taskd.runner.python import PythonRunner
 from taskd.runner.runner import Runner
 from taskd.runner.secrets import Secrets
 from taskd.runner.supervisor_client import SupervisorClient
@@ -51,7 +51,7 @@ USUAL_TASK_USER = "taskd-task"
 SWEEP_S = 600.0  # Output is deleted after days, so minutes do not matter.
 
 
-class Work:
+class WorkerRunners:
     """The runners of one worker, the stored output, and the offer."""
 
     def __init__(
@@ -63,12 +63,12 @@ class Work:
         self.files = files
         self.on_progress: OnProgress | None = None  # set before the first attempt is started
         self.on_gpus_changed: Callable[[], None] = lambda: None  # The offer has other GPUs or labels now.
-        self.closing = Closing(directory / "pause.json")
+        self.availability = Availability(directory / "pause.json")
         self.offered = settings  # the part of the offer that a reload can change
         self.holds_scheduler_key = holds_scheduler_key
         settings = self._settings = replace(settings, task_user=task_user(settings))
         is_for_submitters = settings.task_user == SUBMITTER
-        place = Workplace(directory, socket, store_id.hex(), is_for_submitters)
+        place = WorkerContext(directory, socket, store_id.hex(), is_for_submitters)
         self.supervisor = _supervisor_client(place, settings)
         self._devices, self._software = Devices(settings), Software(settings)
         self.gpus = GpuMonitor(self._devices, self.supervisor.query_gpus, self._check_gpus)
@@ -89,7 +89,7 @@ class Work:
             memory_max=settings.handler_memory_max,
         )
         path = base_environment(settings.environment)["PATH"]
-        self.python = PythonKind(place, self._progressed, self.supervisor, (files.socket, files.secret), slots, path)
+        self.python = PythonRunner(place, self._progressed, self.supervisor, (files.socket, files.secret), slots, path)
         # The user of tasks cannot reach the state directory of a service, but its cache.
         directory = Path(os.environ.get("CACHE_DIRECTORY", directory))
         self.inputs = Inputs(directory / f"inputs-{place.worker}", self._progressed, files)
@@ -97,8 +97,8 @@ class Work:
         self.runner = Runner(
             self.output,
             self.supervisor,
-            CommandKind(place, self._progressed, self.output, self.supervisor, (files.socket, files.secret)),
-            HttpKind(self._progressed, calls),
+            CommandRunner(place, self._progressed, self.output, self.supervisor, (files.socket, files.secret)),
+            HttpRunner(self._progressed, calls),
             self.python,
             self.pool,
             self.inputs,
@@ -155,7 +155,7 @@ class Work:
         """Close this worker while it cannot run tasks, and give back what has not started. Runs until cancelled."""
 
         def on_change() -> None:
-            reason = self.closing.out_of_order = self.health.why_closed
+            reason = self.availability.out_of_order = self.health.why_closed
             on_offer_changed()
             if reason:
                 self.inputs.give_back()
@@ -168,7 +168,7 @@ class Work:
 
     def offer(self) -> Offer:
         """What this worker can run, with labels for tasks that it refuses."""
-        found = self.closing.applied(offer(self.offered, self.pool.handlers), self.offered.hours)
+        found = self.availability.applied(offer(self.offered, self.pool.handlers), self.offered.hours)
         pythons = {PYTHON_LABEL + version: "yes" for version in self.python.pythons}
         found = replace(found, labels={"node": self._name} | found.labels | pythons | self._software.labels)
         found = self._devices.applied(replace(found, labels=self.gpus.labels() | found.labels))
@@ -197,7 +197,7 @@ class Work:
         """The output of an attempt: see Output.stream."""
         return self.output.stream(task_id, attempt, "stderr" if stream == "stderr" else "stdout", offset, follow)
 
-    async def keep_tidy(self) -> None:
+    async def keep_pruning(self) -> None:
         """Delete old output from time to time, until cancelled."""
         while True:
             settings = self._settings
@@ -229,7 +229,7 @@ def _handler_problem(text: str) -> Problem:
     return Problem("handlers", f"problem with handlers: {step}", advice, subject=step, detail=error)
 
 
-def _supervisor_client(place: Workplace, settings: WorkerSection) -> SupervisorClient:
+def _supervisor_client(place: WorkerContext, settings: WorkerSection) -> SupervisorClient:
     """The connection to the supervisor, and how to start one if no service does. Raises ConfigError."""
     user = "" if settings.task_user == SELF else settings.task_user
     connect = Connect(VERSION, place.worker, base_environment(settings.environment), user)

@@ -22,7 +22,7 @@ from taskd.hints import InvalidParams
 from taskd.json_form import class_name, to_json
 from taskd.runner.handlers.leftovers import LeftoverProcesses, LeftoverTasks, processes_warning, tasks_warning
 from taskd.runner.handlers.messages import Call
-from taskd.runner.output.memory_capture import Printed
+from taskd.runner.output.memory_capture import MemoryCapture
 
 if TYPE_CHECKING:
     import asyncio
@@ -45,7 +45,7 @@ class Terminated(BaseException):
 class CallRunner:
     """The handlers of this process, and the one call that is being made."""
 
-    def __init__(self, handlers: dict[str, Handler], problems: list[str], printed: Printed) -> None:
+    def __init__(self, handlers: dict[str, Handler], problems: list[str], printed: MemoryCapture) -> None:
         self.running = 0  # The number of the call while code of the handler's runs.
         self.told_to_end = 0  # The number of the last call that was asked to end while it ran.
         self.must_leave = False  # A call was interrupted or has left something running, which must not meet another.

@@ -28,14 +28,14 @@ from taskd.runner.base import (
     STARTED_AFTER_S,
     EndBuffer,
     OnProgress,
-    Workplace,
+    WorkerContext,
     ended,
     not_started,
     say,
 )
 from taskd.runner.handlers.child import Child, memory_limit
 from taskd.runner.handlers.messages import Advanced, Done, Ready, Setup
-from taskd.runner.handlers.process_manager import Fleet, end_of, status_words
+from taskd.runner.handlers.process_manager import ProcessManager, end_of, status_words
 from taskd.runner.supervisor_client import SupervisorClient
 from taskd.supervisor.machine_check import MACHINE_ERROR
 from taskd.supervisor.shim import out_of_memory
@@ -59,7 +59,7 @@ class HandlerPool:
 
     def __init__(
         self,
-        place: Workplace,
+        place: WorkerContext,
         on_progress: OnProgress,
         supervisor: SupervisorClient,
         *,
@@ -75,7 +75,7 @@ class HandlerPool:
         self._ends = EndBuffer(on_progress)
         self._supervisor = supervisor
         setup = Setup(tuple(modules), tuple(path), (), calls_max, memory_max, start_share_max)
-        self._fleet = Fleet(self._start_child, setup, processes)
+        self._process_manager = ProcessManager(self._start_child, setup, processes)
         self._children_started = 0
         self._waiting: list[Begin] = []  # for a process that takes calls
         self._unwanted: dict[AttemptKey, bool] = {}  # calls of processes that are to end, and whether by force
@@ -87,12 +87,12 @@ class HandlerPool:
     @property
     def handlers(self) -> tuple[HandlerInfo, ...]:
         """What the processes can run."""
-        return self._fleet.handlers
+        return self._process_manager.handlers
 
     @property
     def problems(self) -> tuple[str, ...]:
         """What could not be loaded, and why; logged, too."""
-        return tuple(self._fleet.problems)
+        return tuple(self._process_manager.problems)
 
     async def open(self) -> None:
         """Get ready to load. Raises OSError."""
@@ -106,9 +106,9 @@ class HandlerPool:
         for step_s in (LOAD_S_FIRST, LOAD_S_MAX):
             known, offered = self.problems, self.handlers
             try:
-                is_complete = await self._fleet.load(step_s)
+                is_complete = await self._process_manager.load(step_s)
             except OSError as error:
-                self._fleet.problems.append(f"handler processes cannot be started: {error}")
+                self._process_manager.problems.append(f"handler processes cannot be started: {error}")
             for problem in self.problems:
                 if problem not in known:
                     say(logging.ERROR, "handlers are missing", reason=problem)
@@ -123,7 +123,7 @@ class HandlerPool:
         """Give back all calls that have not begun, now and later. Those that run continue."""
         self._is_stopping = True
         self._start_waiting()
-        for child in self._fleet.children:
+        for child in self._process_manager.children:
             if child.outstanding:
                 child.take_back()
 
@@ -135,14 +135,14 @@ class HandlerPool:
 
     def try_again(self) -> None:
         """Start the processes that are missing now, because the machine works again."""
-        self._fleet.try_again()
+        self._process_manager.try_again()
 
     async def close(self) -> None:
         """End by force what still runs, tell of it, and let go of everything."""
         self._is_closing = True
         self.stop_starting()
-        await self._fleet.close()
-        for child in self._fleet.children:  # Killed, and held by the kernel.
+        await self._process_manager.close()
+        for child in self._process_manager.children:  # Killed, and held by the kernel.
             for begin in child.outstanding.values():
                 problem = error_info("Unkillable", f"process {child.pid} was killed and does not end")
                 self._ends.add(ended(begin.key, Outcome.SIGNAL, Report(signal=signal.SIGKILL, error=problem)))
@@ -158,7 +158,7 @@ class HandlerPool:
             for begin in begins:
                 self._end_unbegun(begin)
             return
-        children = [child for child in self._fleet.children if child.takes_calls]
+        children = [child for child in self._process_manager.children if child.takes_calls]
         if not children:
             self._waiting += begins
             self._end_hopeless()
@@ -188,7 +188,7 @@ class HandlerPool:
         self._break_off(key, by_force=True)
 
     def _break_off(self, key: AttemptKey, *, by_force: bool) -> None:
-        for child in self._fleet.children:
+        for child in self._process_manager.children:
             for number, begin in child.outstanding.items():
                 if begin.key == key:
                     self._unwanted[key] = by_force or self._unwanted.get(key, False)
@@ -236,7 +236,7 @@ class HandlerPool:
 
     def on_ready(self, child: Child, ready: Ready) -> None:
         """A process can be given calls."""
-        self._fleet.on_ready(child, ready)
+        self._process_manager.on_ready(child, ready)
         if not child.is_leaving and {it.type for it in ready.handlers} != {it.type for it in self.handlers}:
             why = "; ".join(ready.problems) or "modules have changed: restart the worker"
             say(logging.WARNING, "a new handler process has different handlers", reason=why)
@@ -250,7 +250,7 @@ class HandlerPool:
 
     def on_tired(self, child: Child, is_urgent: bool) -> None:
         """A process wants to be replaced."""
-        self._fleet.on_tired(child, is_urgent)
+        self._process_manager.on_tired(child, is_urgent)
 
     def on_advanced(self, child: Child, message: Advanced) -> None:
         """A call reports progress. It may have ended since."""
@@ -271,7 +271,7 @@ class HandlerPool:
             say(logging.INFO, "a handler process was killed at its exit", process=child.pid, reason=reason)
         elif child.status != 0 and child.is_ready and not self._is_closing:
             say(logging.WARNING, "an idle handler process has ended", process=child.pid, reason=end_of(child))
-        self._fleet.on_exit(child)
+        self._process_manager.on_exit(child)
         begins = list(child.outstanding.values())
         child.outstanding.clear()
         if begins:
@@ -307,11 +307,11 @@ class HandlerPool:
             if self._is_loading:
                 return
             why = "this worker has no handlers"
-        elif self._fleet.is_hopeless:
-            why = self._fleet.last_failure
+        elif self._process_manager.is_hopeless:
+            why = self._process_manager.last_failure
         else:
             return
-        kind = MACHINE_ERROR if self._fleet.is_machine_at_fault else "NoHandler"
+        kind = MACHINE_ERROR if self._process_manager.is_machine_at_fault else "NoHandler"
         waiting, self._waiting = self._waiting, []
         for begin in waiting:
             self._ends.add(not_started(begin.key, error_info(kind, why)))
@@ -322,10 +322,10 @@ class HandlerPool:
         """While calls run: report those that have begun, keep their memory limits, take back what waits behind long
         ones, and end what would not end."""
         now_s = time.time()
-        has_idle = any(child.takes_calls and not child.outstanding for child in self._fleet.children)
+        has_idle = any(child.takes_calls and not child.outstanding for child in self._process_manager.children)
         started: list[AttemptStarted] = []
         is_busy = False
-        for child in self._fleet.children:
+        for child in self._process_manager.children:
             number = child.page.begun
             begin = child.outstanding.get(number)
             is_busy |= bool(child.outstanding)

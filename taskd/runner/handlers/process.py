@@ -50,7 +50,7 @@ from taskd.runner.handlers.messages import (
     encode,
 )
 from taskd.runner.handlers.shared_memory import SharedPage
-from taskd.runner.output.memory_capture import Printed
+from taskd.runner.output.memory_capture import MemoryCapture
 
 FLUSH_S = 0.002  # Between two lots of results: waking the daemon costs as much as ten short calls.
 SHORT_S = 0.0005  # Calls of types that take longer than this never keep results waiting.
@@ -116,7 +116,7 @@ class HandlerProcess:
         sys.path[:0] = setup.path
         atexit.register(terminate_descendants)  # The first hook runs last, after those that stop helpers in good order.
         loaded, problems = load(setup.modules, setup.skipped, self._page.enter)
-        self._printed = Printed()
+        self._printed = MemoryCapture()
         self._caller = CallRunner(loaded, problems, self._printed)
         self._printed.take()  # What modules printed while they were loaded belongs to no call.
         # All this lives as long as the process: no need to look through it again and again.

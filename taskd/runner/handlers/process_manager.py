@@ -27,7 +27,7 @@ CLOSE_S_MAX = 15.0
 LOAD_AGAIN_S = 2.0  # While the machine cannot start the process that loads the modules.
 
 
-class Fleet:
+class ProcessManager:
     """The processes of a pool. `start_child` starts one, and may raise OSError."""
 
     def __init__(self, start_child: Callable[[Setup], Child], setup: Setup, count: int) -> None:

@@ -42,7 +42,7 @@ def read_written(stdout_fd: int, stderr_fd: int, stdout_from: int, stderr_from: 
     return WrittenOutput(stdout_bytes, stderr_bytes, stdout_tail, stderr_tail)
 
 
-class Printed:
+class MemoryCapture:
     """The streams of a process, by default of this one."""
 
     def __init__(self, *descriptors: int) -> None:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from taskd.protocol.messages import AttemptKey
 from taskd.runner.output.capture import Capture, attempt_of, first_kept
-from taskd.runner.output.retention import STREAMS, Archive, Stream
+from taskd.runner.output.retention import STREAMS, OutputRetention, Stream
 
 CHUNK_BYTES = 64 << 10
 # How long a reader who follows waits before it looks again: short after news, longer in a lull.
@@ -23,7 +23,7 @@ class Output:
     """Everything that the commands of one worker write. `directory` is the worker's state directory."""
 
     def __init__(self, directory: Path) -> None:
-        self.archive = Archive(directory / "output")
+        self.archive = OutputRetention(directory / "output")
         self._directory = str(directory / "running")
         self._captures: dict[tuple[bytes, int], Capture] = {}  # by task id and number of the attempt
 

@@ -14,7 +14,7 @@ Stream = Literal["stdout", "stderr"]
 STREAMS: tuple[Stream, ...] = ("stdout", "stderr")
 
 
-class Archive:
+class OutputRetention:
     """The files in `directory`. Sweeping runs in a thread, everything else on the event loop."""
 
     def __init__(self, directory: Path) -> None:

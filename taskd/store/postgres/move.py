@@ -15,8 +15,8 @@ from msgspec.structs import astuple
 
 from taskd.core.events import Loaded
 from taskd.errors import Conflict, StoreError
-from taskd.protocol.messages import Dot, TaskRow, Term
-from taskd.store.base import named_values, node_values
+from taskd.protocol.messages import CommitId, TaskRow, Term
+from taskd.store.base import metadata_values, node_values
 from taskd.store.postgres.queries import IN_USE
 from taskd.store.postgres.store import UNFINISHED, PostgresStore
 from taskd.store.searches import COLUMNS
@@ -57,7 +57,7 @@ async def _copy(source: apsw.Connection, ours: Loaded, target: Any, place: str, 
     if ours.term is None:
         raise StoreError("this scheduler has no tasks yet: set `[store] url` and start it")
     *leads, lsn, _ = await target.fetchrow("SELECT * FROM taskd.reign FOR UPDATE")
-    lsns = {dot.term: dot.lsn for dot in ours.seen}
+    lsns = {commit_id.term: commit_id.lsn for commit_id in ours.version_vector}
     known = {Term(*it[:3]): it[3] for it in await target.fetch("SELECT * FROM taskd.seen")}
     if leads[0]:
         known[Term(*leads)] = lsn
@@ -79,9 +79,9 @@ async def _copy(source: apsw.Connection, ours: Loaded, target: Any, place: str, 
         await target.execute("DELETE FROM taskd.tasks WHERE id = ANY ($1)", ended)
     else:
         await target.execute("TRUNCATE taskd.tasks")
-    seen, after = [Dot(term, lsn) for term, lsn in known.items()], b""
+    version_vector, after = [CommitId(term, lsn) for term, lsn in known.items()], b""
     while True:
-        rows, after = queries.lacking(source, seen, after)
+        rows, after = queries.lacking(source, version_vector, after)
         if known:
             await target.execute("DELETE FROM taskd.tasks WHERE id = ANY ($1)", [row.id for row in rows])
         values = map(astuple, rows)
@@ -95,7 +95,7 @@ async def _copy(source: apsw.Connection, ours: Loaded, target: Any, place: str, 
     for table, records in {
         "seen": [(*astuple(term), lsn) for term, lsn in lsns.items()],
         "nodes": [node_values(row) for row in ours.nodes],
-        "named": [named_values(row) for row in ours.named],
+        "named": [metadata_values(row) for row in ours.metadata],
     }.items():
         await target.execute(f"DELETE FROM taskd.{table}")
         await target.copy_records_to_table(table, schema_name="taskd", records=records)
@@ -124,9 +124,14 @@ async def move_back(copy: Path, url: str, replace: Callable[[], None]) -> int:
                 async for row in source.cursor(f"SELECT {COLUMNS} FROM taskd.tasks ORDER BY id", prefetch=5000):
                     target.execute(INSERT, tuple(row))
                     count += 1
-            nodes, named = list(map(node_values, loaded.nodes)), list(map(named_values, loaded.named))
-            seen = [(*astuple(dot.term), dot.lsn) for dot in loaded.seen]
-            apply(target, Write(queries.encode_json(loaded.term), [], [], nodes, seen=seen, named=named))
+            nodes, metadata = list(map(node_values, loaded.nodes)), list(map(metadata_values, loaded.metadata))
+            version_vector = [(*astuple(commit_id.term), commit_id.lsn) for commit_id in loaded.version_vector]
+            apply(
+                target,
+                Write(
+                    queries.encode_json(loaded.term), [], [], nodes, version_vector=version_vector, metadata=metadata
+                ),
+            )
             target.execute("COMMIT")
             target.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
         replace()

@@ -11,7 +11,7 @@ from typing import Any
 import asyncpg
 
 from taskd.errors import NoRoom, StoreError
-from taskd.store.base import StoreAway
+from taskd.store.base import StoreUnavailable
 
 CONNECT_S = 5.0  # for each server
 
@@ -85,7 +85,7 @@ def _each_server(url: str) -> list[str]:
 
 @asynccontextmanager
 async def explained() -> AsyncIterator[None]:
-    """Raise errors of the database as StoreAway, NoRoom or StoreError."""
+    """Raise errors of the database as StoreUnavailable, NoRoom or StoreError."""
     try:
         yield
     except asyncpg.DiskFullError as error:
@@ -96,8 +96,8 @@ async def explained() -> AsyncIterator[None]:
         raise _refusal(error) from error
 
 
-def _away(error: Exception) -> StoreAway:
-    return StoreAway(f"the database is not available: {str(error) or type(error).__name__}")
+def _away(error: Exception) -> StoreUnavailable:
+    return StoreUnavailable(f"the database is not available: {str(error) or type(error).__name__}")
 
 
 def _refusal(error: Exception) -> StoreError:

@@ -23,10 +23,10 @@ from msgspec.structs import astuple
 from taskd.core.effects import Commit
 from taskd.core.events import Loaded
 from taskd.core.tasks.arrays import number_of
-from taskd.core.tasks.backlog import Backlog, Sorter
+from taskd.core.tasks.backlog import Backlog, BacklogLoader
 from taskd.errors import StoreError
-from taskd.protocol.messages import Dot, NamedRow, NodeRow, TaskRow, Term
-from taskd.store.base import Deposed, Query, Sign, StoreAway, named_values, node_values
+from taskd.protocol.messages import CommitId, MetadataRow, NodeRow, TaskRow, Term
+from taskd.store.base import Deposed, LeaderHeartbeat, Query, StoreUnavailable, metadata_values, node_values
 from taskd.store.postgres import queries
 from taskd.store.postgres.schema import prepare_tables
 from taskd.store.postgres.servers import SETTINGS, Servers, explained, keep_alive
@@ -49,7 +49,7 @@ class _KeptCommit(Struct, frozen=True):
     """A commit that the database may lose."""
 
     commit: Commit
-    dot: Dot
+    commit_id: CommitId
     at: float
     size_bytes: int
 
@@ -73,8 +73,8 @@ class PostgresStore:
         self._lock = asyncio.Lock()  # For commits.
         self._kept: deque[_KeptCommit] = deque()
         self._kept_bytes = 0
-        self._written: Dot | None = None  # our last commit that is durable
-        self._follows: Dot | None = None  # the last commit of the leader before us
+        self._written: CommitId | None = None  # our last commit that is durable
+        self._follows: CommitId | None = None  # the last commit of the leader before us
         self._shown_lsn = 0
 
     def _pool(self, size: int, timeout_s: float | None, greet: Callable[[Any], Coroutine[Any, Any, None]]) -> Any:
@@ -109,14 +109,14 @@ class PostgresStore:
             yield connection
 
     async def _fetch(self, sql: str, *values: object) -> list[Any]:
-        """The rows that a statement finds. Raises StoreAway, StoreError."""
+        """The rows that a statement finds. Raises StoreUnavailable, StoreError."""
         async with self._reading() as connection:
             found: list[Any] = await connection.fetch(sql, *values)
             return found
 
     async def open(self, *, is_moving: bool = False) -> int:
         """Check the server, and create or upgrade the tables. Returns its version. `is_moving`: to bring tasks.
-        Raises StoreAway, StoreError."""
+        Raises StoreUnavailable, StoreError."""
         async with explained(), (await self._writer).acquire() as connection:
             version = connection.get_server_version().major
             if version < VERSION_MIN:
@@ -145,13 +145,15 @@ class PostgresStore:
         async with self._reading() as connection, connection.transaction():
             await connection.execute(queries.TIDY)
             *leads, leads_lsn, _ = await connection.fetchrow("SELECT * FROM taskd.reign")
-            seen = [Dot(Term(*it[:3]), it[3]) for it in await connection.fetch("SELECT * FROM taskd.seen")]
+            version_vector = [
+                CommitId(Term(*it[:3]), it[3]) for it in await connection.fetch("SELECT * FROM taskd.seen")
+            ]
             nodes = [
                 NodeRow(it[0], it[1], tuple(it[2].split(",")) if it[2] else (), it[3], it[4], it[5])
                 for it in await connection.fetch("SELECT * FROM taskd.nodes ORDER BY node_id")
             ]
-            named = [
-                NamedRow(kind, owner, name, value, number, changed_s, Dot(Term(*term), lsn))
+            metadata = [
+                MetadataRow(kind, owner, name, value, number, changed_s, CommitId(Term(*term), lsn))
                 for kind, owner, name, value, number, changed_s, *term, lsn in await connection.fetch(
                     "SELECT * FROM taskd.named"
                 )
@@ -159,32 +161,34 @@ class PostgresStore:
             newest = await connection.fetchval("SELECT id FROM taskd.tasks ORDER BY id DESC LIMIT 1")
         term = Term(*leads) if leads[0] else None
         if term is not None:
-            seen.append(Dot(term, leads_lsn))
-        return Loaded(term, seen, nodes, is_empty=not seen, named=named, newest_id=newest or bytes(16))
+            version_vector.append(CommitId(term, leads_lsn))
+        return Loaded(
+            term, version_vector, nodes, is_empty=not version_vector, metadata=metadata, newest_id=newest or bytes(16)
+        )
 
     # -- Writing -------------------------------------------------------------------------------------------------------
 
     async def commit(self, commit: Commit) -> None:
         """It goes on if the caller is cancelled."""
-        if commit.dot is not None:
-            await asyncio.shield(asyncio.ensure_future(self._commit(commit, commit.dot)))
+        if commit.commit_id is not None:
+            await asyncio.shield(asyncio.ensure_future(self._commit(commit, commit.commit_id)))
 
-    async def _commit(self, commit: Commit, dot: Dot) -> None:
+    async def _commit(self, commit: Commit, commit_id: CommitId) -> None:
         async with explained(), (await self._writer).acquire() as connection, self._lock:
             if not self._kept or self._kept[-1].commit is not commit:  # Otherwise it is tried again.
-                self._keep(commit, dot)
-            if not await self._write(connection, commit, dot):
+                self._keep(commit, commit_id)
+            if not await self._write(connection, commit, commit_id):
                 await self._repair(connection)
                 # If the connection broke while it was copied, it may be on one server only.
                 await connection.execute(queries.SETTLE)
-            self._written = dot
+            self._written = commit_id
 
-    def _keep(self, commit: Commit, dot: Dot) -> None:
-        if dot.lsn == 1:
+    def _keep(self, commit: Commit, commit_id: CommitId) -> None:
+        if commit_id.lsn == 1:
             self._forget()
         size_bytes = sum(len(row.spec) + len(row.record) for row in (*commit.inserted, *commit.updated))
         now = time.monotonic()
-        self._kept.append(_KeptCommit(commit, dot, now, size_bytes))
+        self._kept.append(_KeptCommit(commit, commit_id, now, size_bytes))
         self._kept_bytes += size_bytes
         while len(self._kept) > 1 and (self._kept[0].at < now - KEPT_S or self._kept_bytes > KEPT_BYTES):
             self._kept_bytes -= self._kept.popleft().size_bytes
@@ -194,15 +198,15 @@ class PostgresStore:
         self._kept_bytes = 0
         self._written = None
 
-    async def _write(self, connection: Any, commit: Commit, dot: Dot) -> bool:
+    async def _write(self, connection: Any, commit: Commit, commit_id: CommitId) -> bool:
         """Write a commit if the database has the one before it, and nobody else leads. Returns whether it has."""
-        if dot.lsn == 1:
-            return await self._claim(connection, dot.term)
+        if commit_id.lsn == 1:
+            return await self._claim(connection, commit_id.term)
         rows = [astuple(row) for row in (*commit.inserted, *commit.updated)]
-        nodes, named = list(map(node_values, commit.nodes)), list(map(named_values, commit.named))
+        nodes, metadata = list(map(node_values, commit.nodes)), list(map(metadata_values, commit.metadata))
         has_written: bool = await connection.fetchval(
-            queries.COMMIT, *astuple(dot.term), dot.lsn, *_columns(rows, 18), commit.purged, *_columns(nodes, 6),
-            *_columns(named, 10),
+            queries.COMMIT, *astuple(commit_id.term), commit_id.lsn, *_columns(rows, 18), commit.purged, *_columns(nodes, 6),
+            *_columns(metadata, 10),
         )  # fmt: skip
         return has_written
 
@@ -212,7 +216,7 @@ class PostgresStore:
             if Term(*known).rank() >= term.rank() or lsn == UNFINISHED:
                 return False
             if self._written is None:  # Otherwise the claim is written again.
-                self._follows = Dot(Term(*known), lsn)
+                self._follows = CommitId(Term(*known), lsn)
             if known[0]:
                 await connection.execute("INSERT INTO taskd.seen VALUES ($1, $2, $3, $4)", *known, lsn)
             await connection.execute(
@@ -226,17 +230,17 @@ class PostgresStore:
         if not self._kept:  # Another connection has found out that we do not lead.
             return
         *known, lsn, _ = await connection.fetchrow("SELECT * FROM taskd.reign")
-        leads, ours = Term(*known), self._kept[-1].dot.term
-        lacking = [it for it in self._kept if leads != ours or it.dot.lsn > lsn]
+        leads, ours = Term(*known), self._kept[-1].commit_id.term
+        lacking = [it for it in self._kept if leads != ours or it.commit_id.lsn > lsn]
         if not lacking:
             return
         if leads.rank() > ours.rank():
             self._forget()
             raise Deposed(leads)
-        first = lacking[0].dot.lsn
+        first = lacking[0].commit_id.lsn
         has_gap = first != (lsn + 1 if leads == ours else 1)
-        has_gap |= leads != ours and self._written is not None and Dot(leads, lsn) != self._follows
-        if has_gap and lacking[-1].dot != self._written:
+        has_gap |= leads != ours and self._written is not None and CommitId(leads, lsn) != self._follows
+        if has_gap and lacking[-1].commit_id != self._written:
             lacking.pop()  # It was promised to nobody, and Deposed means that it is not written.
         vacant = Term(ours.epoch + 1, ours.node_id, 0)  # No process has this term, so a leader is elected.
         async with connection.transaction():
@@ -244,8 +248,8 @@ class PostgresStore:
                 await self._claim(connection, ours)
                 await connection.execute(queries.SKIP, *astuple(ours), first - 1)
             for kept in lacking:
-                if not await self._write(connection, kept.commit, kept.dot):
-                    raise StoreAway("another scheduler takes the lead")  # The next attempt will tell.
+                if not await self._write(connection, kept.commit, kept.commit_id):
+                    raise StoreUnavailable("another scheduler takes the lead")  # The next attempt will tell.
             if has_gap:
                 await self._claim(connection, vacant)
         if has_gap:
@@ -253,10 +257,10 @@ class PostgresStore:
             self._forget()
             raise Deposed(vacant)
 
-    async def look(self, ours: Term | None) -> Sign:
+    async def look(self, ours: Term | None) -> LeaderHeartbeat:
         async with self._reading() as connection:
             found = await connection.fetchrow(queries.LOOK)
-            sign = Sign(Term(*found[:3]), *found[3:])
+            sign = LeaderHeartbeat(Term(*found[:3]), *found[3:])
             has_written = sign.lsn != self._shown_lsn  # That shows that we live, too.
             if sign.term == ours and sign.term.epoch and not has_written:
                 await connection.execute(queries.SIGN, *astuple(sign.term))
@@ -267,11 +271,11 @@ class PostgresStore:
 
     async def backlog(self, after: bytes) -> tuple[Backlog, bytes | None]:
         found = await self._fetch(queries.BACKLOG, after, PAGE)
-        sorter = Sorter()
-        whole = [parts[0] for parts in sorter.sift(found)]
-        return sorter.backlog(await self.rows(whole)), sorter.last_id if len(found) == PAGE else None
+        backlog_loader = BacklogLoader()
+        whole = [parts[0] for parts in backlog_loader.sift(found)]
+        return backlog_loader.backlog(await self.rows(whole)), backlog_loader.last_id if len(found) == PAGE else None
 
-    async def lacking(self, seen: Sequence[Dot], after: bytes) -> tuple[list[TaskRow], bytes | None]:
+    async def lacking(self, version_vector: Sequence[CommitId], after: bytes) -> tuple[list[TaskRow], bytes | None]:
         """No scheduler lacks anything."""
         return [], None
 

@@ -54,8 +54,8 @@ def apply(connection: apsw.Connection, write: wire.Write) -> None:
     if write.nodes:
         execute_many(_NODE, write.nodes)
         execute(_REMOVE_FORGOTTEN)
-    if write.named:
-        execute_many(_NAMED, write.named)
+    if write.metadata:
+        execute_many(_NAMED, write.metadata)
         execute(_REMOVE_DELETED)
     if write.inserted:
         execute_many(INSERT, write.inserted)
@@ -67,8 +67,8 @@ def apply(connection: apsw.Connection, write: wire.Write) -> None:
         execute(_REMOVE, (apsw.carray(tuple(write.purged)),))
     for purge in write.purges:
         _purge(connection, purge)
-    if write.seen:
-        execute_many(_SEEN, write.seen)
+    if write.version_vector:
+        execute_many(_SEEN, write.version_vector)
     if write.last_purge is not None:
         execute(_META, ("purged", write.last_purge))
     if write.has_strays is not None:
@@ -84,7 +84,7 @@ def _update(connection: apsw.Connection, updated: list[list[apsw.SQLiteValue]]) 
 
 
 def _purge(connection: apsw.Connection, purge: Purge) -> None:
-    values = {"after": purge.after, "until": purge.until or TOP, "cover": cover(purge.seen)}
+    values = {"after": purge.after, "until": purge.until or TOP, "cover": cover(purge.version_vector)}
     if purge.present:
         connection.execute(_REMOVE_ABSENT, {**values, "present": apsw.carray(purge.present)})
     else:  # An empty array cannot be bound.

@@ -151,8 +151,8 @@ def serve_reads(stream: socket.socket, path: Path) -> None:
                     return wire.Ids(*queries.submitted_last(connection, owner, first, before))
                 case wire.Unfinished(after):
                     return wire.Waiting(*queries.backlog(connection, after))
-                case wire.Lacking(seen, after):
-                    return wire.Rows(*queries.lacking(connection, seen, after))
+                case wire.Lacking(version_vector, after):
+                    return wire.Rows(*queries.lacking(connection, version_vector, after))
                 case wire.Fetch(ids):
                     return wire.Rows(*queries.fetch(connection, ids))
                 case wire.ReadStates(ids):

@@ -17,10 +17,10 @@ import apsw
 import msgspec
 
 from taskd.core.events import Loaded
-from taskd.core.tasks.arrays import FAMILY_BYTES, NUMBER_MAX, array_prefix, entry_id, is_array, is_entry
-from taskd.core.tasks.backlog import Backlog, Sorter
+from taskd.core.tasks.arrays import ARRAY_PREFIX_BYTES, NUMBER_MAX, array_prefix, entry_id, is_array, is_entry
+from taskd.core.tasks.backlog import Backlog, BacklogLoader
 from taskd.core.tasks.spec import TaskState
-from taskd.protocol.messages import Dot, NamedRow, NodeRow, TaskRow, Term
+from taskd.protocol.messages import CommitId, MetadataRow, NodeRow, TaskRow, Term
 from taskd.store.base import Query
 from taskd.store.searches import COLUMNS, TOP, UNWELL, has_labels, in_front_of_entries, last_id_of, range_of
 
@@ -54,7 +54,7 @@ _BACKLOG = f"""SELECT id, state, priority, queue, type, owner, submitted_s, spec
 _encode = msgspec.msgpack.Encoder().encode
 encode_json = msgspec.json.Encoder().encode
 _decode_term = msgspec.json.Decoder(Term).decode
-_decode_dot = msgspec.json.Decoder(Dot).decode
+_decode_commit_id = msgspec.json.Decoder(CommitId).decode
 
 # Whether the given dots, `:cover`, cover the last change of a task. The casts give the columns the same type as in the
 # table. Without them SQLite cannot use the index and would compare each task with every dot.
@@ -79,8 +79,8 @@ def load(connection: apsw.Connection) -> Loaded:
         meta = dict(
             connection.execute("SELECT key, value FROM meta WHERE key IN ('term', 'purged', 'strays', 'restored')")
         )
-        seen = [
-            Dot(Term(epoch, node_id, boot), lsn)
+        version_vector = [
+            CommitId(Term(epoch, node_id, boot), lsn)
             for epoch, node_id, boot, lsn in connection.execute("SELECT epoch, node_id, boot, lsn FROM seen")
         ]
         newest_id = connection.execute("SELECT max(id) FROM tasks").get
@@ -90,16 +90,16 @@ def load(connection: apsw.Connection) -> Loaded:
                 "SELECT * FROM nodes ORDER BY node_id"
             )
         ]
-        named = [
-            NamedRow(kind, owner, name, value, number, changed_s, Dot(Term(*term), lsn))
+        metadata = [
+            MetadataRow(kind, owner, name, value, number, changed_s, CommitId(Term(*term), lsn))
             for kind, owner, name, value, number, changed_s, *term, lsn in connection.execute("SELECT * FROM named")
         ]
     term = _decode_term(meta["term"]) if "term" in meta else None
-    purged = _decode_dot(meta["purged"]) if "purged" in meta else None
+    purged = _decode_commit_id(meta["purged"]) if "purged" in meta else None
     has_strays = meta.get("strays") == b"\x01"
-    is_empty = (not seen and (has_strays or newest_id is None)) or "restored" in meta
+    is_empty = (not version_vector and (has_strays or newest_id is None)) or "restored" in meta
     assert newest_id is None or isinstance(newest_id, bytes)
-    return Loaded(term, seen, nodes, purged, is_empty, has_strays, named, newest_id or bytes(16))
+    return Loaded(term, version_vector, nodes, purged, is_empty, has_strays, metadata, newest_id or bytes(16))
 
 
 def moved_to(connection: apsw.Connection) -> object:
@@ -126,9 +126,9 @@ def jobs(connection: apsw.Connection, number: int, limit: int) -> list[bytes]:
     return [id for (id,) in connection.execute(_JOBS, (number, limit))]
 
 
-def cover(seen: Sequence[Dot]) -> bytes:
+def cover(version_vector: Sequence[CommitId]) -> bytes:
     """Dots as `:cover` of WITH_COVER."""
-    return encode_json(seen)
+    return encode_json(version_vector)
 
 
 # -- Long reads in slices, newest first --------------------------------------------------------------------------------
@@ -238,24 +238,26 @@ def _conditions(query: Query) -> tuple[str, str, list[apsw.SQLiteValue]]:
 def backlog(connection: apsw.Connection, after: bytes) -> tuple[Backlog, bytes]:
     """One slice of the unfinished tasks; and `after` of the next slice, empty at the end. Also raises
     msgspec.DecodeError if the database is damaged."""
-    sorter = Sorter()
+    backlog_loader = BacklogLoader()
     size_bytes = 0
     end = b""
     whole: list[bytes] = []
-    for parts in sorter.sift(connection.execute(_BACKLOG, (after, UNFINISHED_ROWS))):
+    for parts in backlog_loader.sift(connection.execute(_BACKLOG, (after, UNFINISHED_ROWS))):
         whole.append(parts[0])
         size_bytes += len(parts[-2]) + len(parts[-1])
         if size_bytes > SLICE_BYTES:
             end = parts[0]
             break
-    found = sorter.backlog(get(connection, whole))
-    return found, end or (sorter.last_id if sorter.count == UNFINISHED_ROWS else b"")
+    found = backlog_loader.backlog(get(connection, whole))
+    return found, end or (backlog_loader.last_id if backlog_loader.count == UNFINISHED_ROWS else b"")
 
 
-def lacking(connection: apsw.Connection, seen: Sequence[Dot], after: bytes) -> tuple[list[TaskRow], bytes]:
-    """One slice of the tasks whose last change is not covered by `seen`; and `after` of the next."""
+def lacking(
+    connection: apsw.Connection, version_vector: Sequence[CommitId], after: bytes
+) -> tuple[list[TaskRow], bytes]:
+    """One slice of the tasks whose last change is not covered by `version_vector`; and `after` of the next."""
     end = _upper_end_of_slice(connection, after, TOP)
-    values = {"cover": cover(seen), "after": after, "until": end or TOP, "limit": LACKING_ROWS}
+    values = {"cover": cover(version_vector), "after": after, "until": end or TOP, "limit": LACKING_ROWS}
     rows, is_cut = _rows(connection.execute(_LACKING, values), LACKING_BYTES)
     return rows, rows[-1].id if is_cut or len(rows) == LACKING_ROWS else end
 
@@ -291,8 +293,8 @@ def ended(connection: apsw.Connection, before_s: float, after: bytes, limit: int
     if len(found) == limit:
         end = found[-1]
     can_go = cache(partial(_can_go, connection, before_s))  # Entries of one array begin with the same bytes.
-    next = entry_id(end, NUMBER_MAX) if end and is_entry(end) and not can_go(end[:FAMILY_BYTES]) else end
-    return [id for id in found if can_go(id[:FAMILY_BYTES])], next
+    next = entry_id(end, NUMBER_MAX) if end and is_entry(end) and not can_go(end[:ARRAY_PREFIX_BYTES]) else end
+    return [id for id in found if can_go(id[:ARRAY_PREFIX_BYTES])], next
 
 
 def _can_go(connection: apsw.Connection, before_s: float, id: bytes) -> bool:

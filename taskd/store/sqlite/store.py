@@ -26,8 +26,8 @@ from taskd.core.events import Loaded
 from taskd.core.tasks.arrays import number_of
 from taskd.core.tasks.backlog import Backlog
 from taskd.errors import StoreError
-from taskd.protocol.messages import Dot, TaskRow, Term
-from taskd.store.base import Query, Sign, named_values, node_values
+from taskd.protocol.messages import CommitId, TaskRow, Term
+from taskd.store.base import LeaderHeartbeat, Query, metadata_values, node_values
 from taskd.store.searches import newest_of, page_of
 from taskd.store.sqlite import queries, wire
 from taskd.store.sqlite.changes import CHANGING
@@ -103,14 +103,17 @@ class SQLiteStore:
             commit.taken,
             commit.purged,
             commit.purges,
-            [(dot.term.epoch, dot.term.node_id, dot.term.boot, dot.lsn) for dot in commit.seen],
+            [
+                (commit_id.term.epoch, commit_id.term.node_id, commit_id.term.boot, commit_id.lsn)
+                for commit_id in commit.version_vector
+            ],
             None if commit.last_purge is None else _encode_json(commit.last_purge),
             commit.has_strays,
-            [named_values(row) for row in commit.named],
+            [metadata_values(row) for row in commit.metadata],
         )
         await self._commits.ask(write)
 
-    async def look(self, ours: Term | None) -> Sign:
+    async def look(self, ours: Term | None) -> LeaderHeartbeat:
         """Only shared databases show who leads."""
         raise NotImplementedError
 
@@ -151,11 +154,11 @@ class SQLiteStore:
         assert isinstance(answer, wire.Waiting), answer
         return answer.backlog, answer.next or None
 
-    async def lacking(self, seen: Sequence[Dot], after: bytes) -> tuple[list[TaskRow], bytes | None]:
-        """Tasks by id, above `after`, whose last change is not covered by `seen`; and where to continue, None at the
-        end. Returns at most 500 tasks or about 1 MiB, often none, because each call looks at no more than 20,000. About
-        0.5 s for a million. Raises StoreError, Overloaded."""
-        return await self._slice_of_rows(wire.Lacking(list(seen), after))
+    async def lacking(self, version_vector: Sequence[CommitId], after: bytes) -> tuple[list[TaskRow], bytes | None]:
+        """Tasks by id, above `after`, whose last change is not covered by `version_vector`; and where to continue, None
+        at the end. Returns at most 500 tasks or about 1 MiB, often none, because each call looks at no more than
+        20,000. About 0.5 s for a million. Raises StoreError, Overloaded."""
+        return await self._slice_of_rows(wire.Lacking(list(version_vector), after))
 
     async def rows(self, ids: Sequence[bytes]) -> list[TaskRow]:
         """The rows of those ids that exist, in the order of `ids`, for any number of ids. Up to 200 are read here, in

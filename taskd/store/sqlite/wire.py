@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from taskd.core.effects import Purge
 from taskd.core.tasks.backlog import Backlog
-from taskd.protocol.messages import Dot, TaskRow
+from taskd.protocol.messages import CommitId, TaskRow
 from taskd.store.base import Query
 
 LENGTH = struct.Struct(">Q")  # Eight bytes, because the size of a commit has no limit of its own.
@@ -34,10 +34,10 @@ class Write(_Value, frozen=True):
     taken: list[Any] = []
     purged: list[bytes] = []
     purges: list[Purge] = []
-    seen: list[tuple[int, int, int, int]] = []  # epoch, node_id, boot, lsn
+    version_vector: list[tuple[int, int, int, int]] = []  # epoch, node_id, boot, lsn
     last_purge: bytes | None = None
     has_strays: bool | None = None
-    named: list[Any] = []
+    metadata: list[Any] = []
 
 
 class Scan(_Value, frozen=True):
@@ -77,9 +77,9 @@ class Unfinished(_Value, frozen=True):
 
 
 class Lacking(_Value, frozen=True):
-    """Read one slice of the tasks that are not covered by `seen`, by id."""
+    """Read one slice of the tasks that are not covered by `version_vector`, by id."""
 
-    seen: list[Dot]
+    version_vector: list[CommitId]
     after: bytes
 
 
