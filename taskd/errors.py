@@ -21,43 +21,50 @@ class TaskdError(Exception):
 class InvalidRequest(TaskdError):
     """The request is not valid."""
 
-    code, status = "invalid", 400
+    code = "invalid"
+    status = 400
 
 
 class Unauthorized(TaskdError):
     """A token is required."""
 
-    code, status = "unauthorized", 401
+    code = "unauthorized"
+    status = 401
 
 
 class Forbidden(TaskdError):
     """You may not do this: it takes a member of the group taskd-admin, or a token with the role admin."""
 
-    code, status = "forbidden", 403
+    code = "forbidden"
+    status = 403
 
 
 class NotFound(TaskdError):
     """Not found."""
 
-    code, status = "not_found", 404
+    code = "not_found"
+    status = 404
 
 
 class MethodNotAllowed(TaskdError):
     """This path does not support this method."""
 
-    code, status = "method_not_allowed", 405
+    code = "method_not_allowed"
+    status = 405
 
 
 class Ambiguous(TaskdError):
     """Several task ids end in these characters, or several Slurm jobs have this number; give more of the id."""
 
-    code, status = "ambiguous", 409
+    code = "ambiguous"
+    status = 409
 
 
 class Conflict(TaskdError):
     """The state of the task does not allow this."""
 
-    code, status = "conflict", 409
+    code = "conflict"
+    status = 409
 
 
 class FilesMissing(Conflict):
@@ -69,37 +76,43 @@ class FilesMissing(Conflict):
 class TooSlow(TaskdError):
     """The rest of the request did not arrive in time."""
 
-    code, status = "too_slow", 408
+    code = "too_slow"
+    status = 408
 
 
 class TooLarge(TaskdError):
     """The request is larger than the limit."""
 
-    code, status = "too_large", 413
+    code = "too_large"
+    status = 413
 
 
 class Overloaded(TaskdError):
     """Too many tasks or requests are waiting; try again later."""
 
-    code, status = "overloaded", 429
+    code = "overloaded"
+    status = 429
 
 
 class RateLimited(TaskdError):
     """Too many requests per second for one user: submit many tasks in one request, and slow down."""
 
-    code, status = "rate_limited", 429
+    code = "rate_limited"
+    status = 429
 
 
 class NoLeader(TaskdError):
     """No scheduler leads at the moment. Try again in a few seconds, or see `taskd cluster status`."""
 
-    code, status = "no_leader", 503
+    code = "no_leader"
+    status = 503
 
 
 class Unavailable(TaskdError):
     """This part of the cluster does not answer at the moment."""
 
-    code, status = "unavailable", 503
+    code = "unavailable"
+    status = 503
 
 
 class Stopping(Unavailable):
@@ -109,13 +122,15 @@ class Stopping(Unavailable):
 class DiskFull(TaskdError):
     """The scheduler's disk is nearly full: no new tasks are taken until space is free again."""
 
-    code, status = "disk_full", 507
+    code = "disk_full"
+    status = 507
 
 
 class NoDaemon(TaskdError):
     """No taskd daemon answers on this machine; start one with `taskd start --role scheduler,worker`."""
 
-    code, status = "no_daemon", 503
+    code = "no_daemon"
+    status = 503
 
 
 class ConfigError(TaskdError):

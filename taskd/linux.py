@@ -12,7 +12,8 @@ PR_SET_CHILD_SUBREAPER = 36
 PR_SET_NO_NEW_PRIVS = 38
 
 _CAPABILITY_VERSION_3 = 0x20080522
-_FALLOC_KEEP_SIZE, _FALLOC_PUNCH_HOLE = 1, 2
+_FALLOC_KEEP_SIZE = 1
+_FALLOC_PUNCH_HOLE = 2
 _BLOCK_BYTES = 4096
 _KCMP_VM = 1
 # The C library has no function for kcmp(2), and its number depends on the processor.

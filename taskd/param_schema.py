@@ -178,7 +178,8 @@ class _Builder:
         for number, (name, part) in enumerate(properties.items()):
             if tag is not None and name == tag[0]:
                 continue
-            field, wanted = f"f{number}", self.type_of(part, depth + 1)
+            field = f"f{number}"
+            wanted = self.type_of(part, depth + 1)
             renamed[field] = name
             fields.append((field, wanted) if name in needed else (field, Union[wanted, UnsetType], UNSET))  # noqa: UP007  # `|` takes no Literal with None
         tagging: dict[str, Any] = {"tag_field": tag[0], "tag": tag[1]} if tag is not None else {}

@@ -27,9 +27,15 @@ class TaskInTest(Current, frozen=True):
 
 @contextmanager
 def as_task(
-    *, task_id: str = TASK_ID, attempt: int = 1, fence: str = "1.1.1", secrets: Mapping[str, str] | None = None,
-    index: int | None = None, item: str = "", inputs: Iterable[Mapping[str, Any]] = (),
-) -> Iterator[TaskInTest]:  # fmt: skip
+    *,
+    task_id: str = TASK_ID,
+    attempt: int = 1,
+    fence: str = "1.1.1",
+    secrets: Mapping[str, str] | None = None,
+    index: int | None = None,
+    item: str = "",
+    inputs: Iterable[Mapping[str, Any]] = (),
+) -> Iterator[TaskInTest]:
     """Make `taskd.current()` answer within the block, as it does in a worker:
 
     with as_task(attempt=2, secrets={"TOKEN": "x"}, inputs=[{"result": 3}]):

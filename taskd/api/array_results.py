@@ -119,7 +119,8 @@ class Chains:
     async def _newest(self, task_id: bytes) -> bytes:
         found = task_id
         while task_id and (rows := await self._service.rows([task_id])):
-            found, task_id = task_id, rows[0].retried_as
+            found = task_id
+            task_id = rows[0].retried_as
         return found
 
 

@@ -119,7 +119,8 @@ def locate(error: TaskdError, place: int) -> None:
 def _invalid(text: str) -> InvalidRequest:
     found = _PLACE.fullmatch(text)
     assert found is not None, text
-    message, path = found["message"], (found["path"] or "").removeprefix(".")
+    message = found["message"]
+    path = (found["path"] or "").removeprefix(".")
     metadata = NAMED_FIELD.fullmatch(message)
     message = in_words(message)
     if found["key"]:

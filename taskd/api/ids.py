@@ -18,7 +18,8 @@ KEY_WINDOWS = 97
 KEY_WINDOWS_AHEAD = 4  # FUTURE_S_MAX
 
 _HYPHENS = (8, 13, 18, 23)
-_VERSION_7, _VARIANT = 0x70, 0x80
+_VERSION_7 = 0x70
+_VARIANT = 0x80
 _LOW_BITS = (1 << 62) - 1  # In the second half of an id, below the variant.
 _INDEX_BITS = 17  # For the place in a submission. The 57 bits of the key's digest above it keep keys apart.
 
@@ -97,7 +98,8 @@ class KeyedIds:
 
     def candidates(self) -> list[bytes]:
         """The id of the first task for each remembered window in which the key may have been used first."""
-        first, last = max(0, self._window - KEY_WINDOWS + 1), self._window + KEY_WINDOWS_AHEAD
+        first = max(0, self._window - KEY_WINDOWS + 1)
+        last = self._window + KEY_WINDOWS_AHEAD
         return [self._first_of(window).to_bytes(16) for window in range(last, first - 1, -1)]
 
     def adopt(self, known: bytes) -> None:

@@ -246,7 +246,8 @@ def _find_methods(path: str) -> tuple[dict[str, Route], str]:
     parts = path.split("/", 4)
     if len(parts) < 4 or not parts[3]:
         return {}, ""
-    argument, parts[3] = unquote(parts[3]), "{id}"
+    argument = unquote(parts[3])
+    parts[3] = "{id}"
     return _VARIABLE.get("/".join(parts), {}), argument
 
 

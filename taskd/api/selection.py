@@ -192,8 +192,17 @@ async def selected(
         async for rows in _by_ids(selection, wanted, request, service):
             yield rows
         return
-    if not any((selection.states, selection.queues, selection.types, selection.names, selection.labels,
-                selection.owners, selection.within)):  # fmt: skip
+    if not any(
+        (
+            selection.states,
+            selection.queues,
+            selection.types,
+            selection.names,
+            selection.labels,
+            selection.owners,
+            selection.within,
+        )
+    ):
         raise InvalidRequest("nothing is selected: give ids, states, queues, types, names, labels, owners or in")
     owners = selection.owners
     if not request.caller.is_admin:
@@ -203,11 +212,17 @@ async def selected(
     if not wanted:
         return
     query = Query(
-        states=tuple(sorted(wanted)), queues=selection.queues, types=selection.types, owners=owners,
-        names=selection.names, labels=tuple(sorted(selection.labels.items())), before=find_cursor(selection.cursor),
-        limit=ROWS_AT_ONCE, skips_retried=skips_retried(selection.states),
+        states=tuple(sorted(wanted)),
+        queues=selection.queues,
+        types=selection.types,
+        owners=owners,
+        names=selection.names,
+        labels=tuple(sorted(selection.labels.items())),
+        before=find_cursor(selection.cursor),
+        limit=ROWS_AT_ONCE,
+        skips_retried=skips_retried(selection.states),
         array=await find_array(selection.within, request, service),
-    )  # fmt: skip
+    )
     async for rows in pages(query, service):
         yield rows
 
@@ -250,8 +265,12 @@ def _check_all(ids: list[bytes], rows: list[TaskRow], request: ApiRequest) -> No
 
 
 def _fits(row: TaskRow, selection: Selection) -> bool:
-    pairs = ((selection.queues, row.queue), (selection.types, row.type), (selection.owners, row.owner),
-             (selection.names, row.name))  # fmt: skip
+    pairs = (
+        (selection.queues, row.queue),
+        (selection.types, row.type),
+        (selection.owners, row.owner),
+        (selection.names, row.name),
+    )
     if any(wanted and value not in wanted for wanted, value in pairs):
         return False
     labels = decode_spec(row.spec).labels if selection.labels else {}

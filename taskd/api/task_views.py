@@ -71,7 +71,8 @@ _decode_failure = msgspec.msgpack.Decoder(_Failure).decode
 
 def task_view(row: TaskRow, service: Service) -> TaskView:
     """A task for a list."""
-    spec, record = decode_spec(row.spec), decode_record(row.record)
+    spec = decode_spec(row.spec)
+    record = decode_record(row.record)
     return TaskView(**_common(row, spec, record, service))
 
 
@@ -161,7 +162,8 @@ def task_detail(row: TaskRow, service: Service, caller: Caller) -> TaskDetail:
     """A task with all its fields. Only its owner and administrators see the values of its variables, which may contain
     passwords, and the names of its files, because whoever knows a name can read them. The params of a function are such
     names."""
-    spec, record = decode_spec(row.spec), decode_record(row.record)
+    spec = decode_spec(row.spec)
+    record = decode_record(row.record)
     if spec.owner != caller.user and not caller.is_admin:
         files = spec.files
         if files is not None:
@@ -189,16 +191,31 @@ def planned(task: NewTask, service: Service) -> TaskDetail:
     if spec.after:
         state = TaskState.WAITING
     row = TaskRow(
-        task.id, state, spec.priority, spec.queue, spec.type, spec.name, spec.owner, spec.submitted_s,
-        spec.submitted_s, 0.0, 0, 0, 0, 0, b"", b"",
-    )  # fmt: skip
+        task.id,
+        state,
+        spec.priority,
+        spec.queue,
+        spec.type,
+        spec.name,
+        spec.owner,
+        spec.submitted_s,
+        spec.submitted_s,
+        0.0,
+        0,
+        0,
+        0,
+        0,
+        b"",
+        b"",
+    )
     common = _common(row, spec, Record([], due_s=spec.not_before_s), service)
     common["id"] = ""
     return TaskDetail(**common, **_wishes(spec), due=spec.not_before_s or None)
 
 
 def _wishes(spec: TaskSpec) -> dict[str, Any]:
-    backoff, http = spec.backoff, spec.http
+    backoff = spec.backoff
+    http = spec.http
     return {
         "argv": list(spec.argv),
         "shell": spec.shell,
@@ -276,11 +293,20 @@ def change_of(row: TaskRow) -> Change:
     """The change that a row stands for."""
     record = decode_record(row.record)
     last = deciding_attempt(record) or NO_ATTEMPT
-    state, reason = TaskState(row.state), record.reason or last.reason
+    state = TaskState(row.state)
+    reason = record.reason or last.reason
     return Change(
-        row.id, state, row.changed_s, last.number, last.worker, last.report, reason, record.decided_by, row.name,
+        row.id,
+        state,
+        row.changed_s,
+        last.number,
+        last.worker,
+        last.report,
+        reason,
+        record.decided_by,
+        row.name,
         row.owner,
-    )  # fmt: skip
+    )
 
 
 def result_of_row(row: TaskRow, service: Service, caller: Caller) -> TaskResult:
@@ -297,7 +323,8 @@ async def results_of(changes: list[Change], service: Service, caller: Caller) ->
 
 def _result(change: Change, row: TaskRow | None, service: Service, caller: Caller) -> TaskResult:
     """`row` is needed for entries of arrays, and for tasks that returned files."""
-    report, reason = _report(change.report), change.reason
+    report = _report(change.report)
+    reason = change.reason
     entry = Entry(b"", number_of(change.id)) if is_entry(change.id) else None
     files = report.files
     if row is not None:

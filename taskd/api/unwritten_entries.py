@@ -53,7 +53,9 @@ async def _arrays_of(ids: list[bytes], service: Service) -> list[tuple[TaskRow, 
 async def explain_to_come(entry: bytes, service: Service) -> Explanation | None:
     """Why an entry that has no row yet waits; None if it does not."""
     for array, spec, _ in await _arrays_of([entry], service):
-        why, count, number = await service.explain(array.id), service.progress(array.id), number_of(entry)
+        why = await service.explain(array.id)
+        count = service.progress(array.id)
+        number = number_of(entry)
         if why is None or count is None or spec.array is None:
             return why
         before = sum(min(last, number - 1) - first + 1 for first, last in spec.array.numbers if first < number)
@@ -80,7 +82,9 @@ class _EntriesWatch:
     """Waits for tasks (`wanted`), and for the arrays of those that may never get a row."""
 
     def __init__(self, watch: Watch, wanted: set[bytes], arrays: dict[bytes, list[bytes]]) -> None:
-        self._watch, self._wanted, self._arrays = watch, wanted, arrays
+        self._watch = watch
+        self._wanted = wanted
+        self._arrays = arrays
         self.close = watch.close
 
     async def next(self, timeout_s: float) -> list[Change]:

@@ -29,7 +29,8 @@ def visible(row: TaskRow, user: str) -> TaskRow:
     one."""
     if row.owner == user:
         return row
-    spec, record = decode_spec(row.spec), decode_record(row.record)
+    spec = decode_spec(row.spec)
+    record = decode_record(row.record)
     shown = TaskSpec(
         "",
         queue=spec.queue,
@@ -69,28 +70,46 @@ class _OwnView:
     named here, so that nothing new gets past `visible`."""
 
     def __init__(self, service: Service, user: str) -> None:
-        self._service, self._user = service, user
-        self.time_slicer, self.reads_own = service.time_slicer, True
+        self._service = service
+        self._user = user
+        self.time_slicer = service.time_slicer
+        self.reads_own = True
         # Requests, which the other node answers for this user.
-        self.relay, self.own_reads, self.audit = service.relay, service.own_reads, service.audit
+        self.relay = service.relay
+        self.own_reads = service.own_reads
+        self.audit = service.audit
         # Changes. Handlers look at the owner first.
-        self.submit, self.cancel, self.set_metadata = service.submit, service.cancel, service.set_metadata
-        self.drain, self.forget, self.set_pause = service.drain, service.forget, service.set_pause
-        self.need_files, self.archive, self.backup = service.need_files, service.archive, service.backup
+        self.submit = service.submit
+        self.cancel = service.cancel
+        self.set_metadata = service.set_metadata
+        self.drain = service.drain
+        self.forget = service.forget
+        self.set_pause = service.set_pause
+        self.need_files = service.need_files
+        self.archive = service.archive
+        self.backup = service.backup
         self.file_store, self.free_files = service.file_store, service.free_files  # Only for administrators.
         # Ids and states, which everybody may know.
-        self.new_task_id, self.digests, self.ending_in = service.new_task_id, service.digests, service.ending_in
+        self.new_task_id = service.new_task_id
+        self.digests = service.digests
+        self.ending_in = service.ending_in
         self.jobs = service.jobs
         self.end_executor = service.end_executor
-        self.newest, self.states, self.progress, self.count = (
-            service.newest, service.states, service.progress, service.count
-        )  # fmt: skip
-        self.is_provisional, self.now_s = service.is_provisional, service.now_s
+        self.newest = service.newest
+        self.states = service.states
+        self.progress = service.progress
+        self.count = service.count
+        self.is_provisional = service.is_provisional
+        self.now_s = service.now_s
         # The cluster.
         self.node_name = service.node_name
-        self.handler, self.handlers = service.handler, service.handlers
-        self.queues, self.limits = service.queues, service.limits
-        self.cluster, self.ready, self.metrics = service.cluster, service.ready, service.metrics
+        self.handler = service.handler
+        self.handlers = service.handlers
+        self.queues = service.queues
+        self.limits = service.limits
+        self.cluster = service.cluster
+        self.ready = service.ready
+        self.metrics = service.metrics
         self.node_id = service.node_id
         self.key_ids = service.key_ids
         self.live = service.live  # It has no names or messages of tasks.
@@ -168,7 +187,8 @@ class _OwnView:
 
 class _OwnWatch:
     def __init__(self, watch: Watch, user: str) -> None:
-        self._watch, self._user = watch, user
+        self._watch = watch
+        self._user = user
         self.close = watch.close
 
     async def next(self, timeout_s: float) -> list[Change]:

@@ -30,7 +30,9 @@ def exit_code_of(result: Json) -> int:
 
 def text_of(result: Json) -> str:
     """How a task ended in a few words: "exit code 7: no such file", "ValueError: no luck"."""
-    state, error, reason = result["state"], result.get("error"), result.get("reason")
+    state = result["state"]
+    error = result.get("error")
+    reason = result.get("reason")
     if state == "succeeded":
         return "succeeded"
     if state == "timed_out":

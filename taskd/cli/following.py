@@ -39,7 +39,8 @@ def follow(
     ApiError, NoDaemon.
     """
     call = _request(task_id, streams, attempt, follow=True)
-    retry_budget, waiting = RetryBudget(session.transport.retry_timeout_s), _Waiting(session, task_id)
+    retry_budget = RetryBudget(session.transport.retry_timeout_s)
+    waiting = _Waiting(session, task_id)
     printed = Counter[tuple[int, str]]()  # the offset in each stream of each attempt
     while True:
         read = Counter[tuple[int, str]]()  # the same, on this connection

@@ -17,10 +17,23 @@ ELSEWHERE = {
 }
 ELSEWHERE |= {"--each-line": ELSEWHERE["--array"], "--every": ELSEWHERE["--cron"], "-n": ELSEWHERE["--ntasks"]}
 for _pair in (
-    "-a --array", "-c --cpus", "--cpus-per-task --cpus", "--gres --gpus", "-J --name", "--job-name --name",
-    "--licenses --limit", "--mem --memory", "-p --queue", "--partition --queue", "-t --timeout", "--time --timeout",
-    "--countdown --delay", "--eta --at", "-j --at-once", "-d --after",
-):  # fmt: skip
+    "-a --array",
+    "-c --cpus",
+    "--cpus-per-task --cpus",
+    "--gres --gpus",
+    "-J --name",
+    "--job-name --name",
+    "--licenses --limit",
+    "--mem --memory",
+    "-p --queue",
+    "--partition --queue",
+    "-t --timeout",
+    "--time --timeout",
+    "--countdown --delay",
+    "--eta --at",
+    "-j --at-once",
+    "-d --after",
+):
     ELSEWHERE[_pair.split()[0]] = f"write {_pair.split()[1]}"
 
 _SHOW_ALL = "taskd.help_all"
@@ -30,8 +43,17 @@ class GroupedCommand(click.Command):
     """A command whose --help shows `COMMON` options, and --help-all every option by `GROUPS`."""
 
     COMMON: ClassVar[tuple[str, ...]] = (
-        "send", "fetch", "shell", "array", "each_line", "after", "cpus", "memory", "env", "wait",
-    )  # fmt: skip
+        "send",
+        "fetch",
+        "shell",
+        "array",
+        "each_line",
+        "after",
+        "cpus",
+        "memory",
+        "env",
+        "wait",
+    )
     GROUPS: ClassVar[Mapping[str, tuple[str, ...]]] = {
         "What to run": ("shell", "type", "params", "http", "http_method", "http_header", "from_json", "from_toml"),
         "Many times": ("array", "each_line", "null", "at_once", "max_failures"),

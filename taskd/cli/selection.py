@@ -55,10 +55,15 @@ def filters(function: Function) -> Function:
         click.option("--type", "types", multiple=True, metavar="TYPE", help="Tasks of this type."),
         click.option("--queue", "queues", multiple=True, metavar="QUEUE", help="Tasks of this queue."),
         click.option(
-            "-s", "--state", "states", multiple=True, metavar="STATE", shell_complete=_complete_state,
+            "-s",
+            "--state",
+            "states",
+            multiple=True,
+            metavar="STATE",
+            shell_complete=_complete_state,
             help="Tasks in this state, such as failed, running, unfinished; may be repeated.",
         ),
-    ):  # fmt: skip
+    ):
         wrapped = option(wrapped)
     return wrapped
 
@@ -78,9 +83,13 @@ def ids_argument(required: bool = False) -> Callable[[Function], Function]:
 def id_argument(function: Function) -> Function:
     """Add ID. The command gets `task_id`."""
     return click.argument(
-        "task_id", metavar="ID", required=False, type=_task_id, shell_complete=complete_id,
+        "task_id",
+        metavar="ID",
+        required=False,
+        type=_task_id,
+        shell_complete=complete_id,
         callback=lambda ctx, _, given: given or ctx.fail(f"name the task. For your newest: {ctx.command_path} last"),
-    )(function)  # fmt: skip
+    )(function)
 
 
 def for_each(function: Function) -> Function:

@@ -112,7 +112,8 @@ def _fields(given: Json) -> Json:
 def conditions(session: Session, options: Json) -> Json:
     """The options with the names of archives in `send`, and with whole ids in `after`, because `last` would be another
     task when a request is sent again."""
-    found, wanted = [], ",".join(options.get("after", ()))
+    found = []
+    wanted = ",".join(options.get("after", ()))
     for text in wanted.split(",") if wanted else ():
         kind, colon, task = text.rpartition(":")
         if kind not in ("", "any"):
@@ -198,7 +199,8 @@ def refusal(error: ApiError, first: int = 0, names: Sequence[str] = ()) -> Excep
     accepted before those of this list. `names`: those of the tasks in a TOML file."""
     if error.status != 400 or not error.field:
         return error
-    place, field = "", error.field
+    place = ""
+    field = error.field
     if field.startswith("["):
         index, _, field = field[1:].partition("]")
         place = f"task {first + int(index) + 1}: " if index.isdigit() else ""

@@ -29,11 +29,14 @@ def read_tasks(source: str, options: Json, prepare: Callable[[Json], Json] = dic
         except ValueError as error:
             raise click.UsageError(f"{source} is not TOML: {error}") from None
     _check_names(document, ("name", "defaults", "task"), source)
-    defaults, tables = document.get("defaults", {}), document.get("task")
+    defaults = document.get("defaults", {})
+    tables = document.get("task")
     if not isinstance(tables, dict) or not all(isinstance(table, dict) for table in (defaults, *tables.values())):
         raise click.UsageError(f"{source}: begin each task with a line such as [task.fetch]")
     run = f"{options.pop('name', document.get('name', 'run'))}-{os.urandom(2).hex()}"
-    others, tasks, upstreams = options.pop("after", []), dict[str, Json](), dict[str, list[str]]()
+    others = options.pop("after", [])
+    tasks = dict[str, Json]()
+    upstreams = dict[str, list[str]]()
     _check_names(defaults, FIELDS, "[defaults]")
     for name, table in tables.items():
         array = table.get("array", {})

@@ -38,7 +38,9 @@ class Waiting:
     def __init__(self, session: Session, ids: list[str], *, is_quiet: bool = False, run: str = "") -> None:
         """`run`: the label of tasks that belong together. Then each is reported when it ends."""
         session.retry_for()
-        self._session, self._ids, self._run = session, ids, run
+        self._session = session
+        self._ids = ids
+        self._run = run
         self._is_quiet = is_quiet
         self._is_timed_out = False
         self._warnings = Counter[str]()
@@ -135,7 +137,8 @@ class Waiting:
             click.echo(f"{'' if self._run else 'taskd: '}{sentence(result)}", err=True)
         if not is_array(result["id"]) or result["state"] == "succeeded":
             return
-        name, reasons = short(result["id"]), defaultdict[str, list[int]](list)
+        name = short(result["id"])
+        reasons = defaultdict[str, list[int]](list)
         failed = list(self._session.tasks({"array": result["id"], "states": RETRIED_STATES}, endpoints.PAGE_TASKS_MAX))
         for task in sorted(failed, key=itemgetter("index")):
             reasons[reason_text(task)].append(task["index"])

@@ -49,7 +49,9 @@ def spread(text: str) -> list[str]:
 def packed(items: Iterable[Item], encode: Callable[[list[Item]], bytes]) -> list[str]:
     """Items as compressed blocks of JSON. `encode` makes the JSON of a list. `items` is read block by block, because a
     million objects would take much memory. Raises ValueError for no items and for too many."""
-    rest, blocks, size = iter(items), list[str](), 0
+    rest = iter(items)
+    blocks = list[str]()
+    size = 0
     while block := list(islice(rest, BLOCK_ITEMS)):
         data = zlib.compress(encode(block))
         size += len(data)

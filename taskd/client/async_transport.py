@@ -214,9 +214,13 @@ class AsyncTransport(AnyTransport):
         session = self._session(may_reuse)
         try:
             return await session.request(
-                method, URL(target, encoded=True), data=body, headers=headers, allow_redirects=False,
+                method,
+                URL(target, encoded=True),
+                data=body,
+                headers=headers,
+                allow_redirects=False,
                 ssl=True if self._remote is None else self._remote.context,
-            )  # fmt: skip
+            )
         except TimeoutError:
             raise
         except aiohttp.ClientError as error:
@@ -240,10 +244,11 @@ class AsyncTransport(AnyTransport):
             headers["Authorization"] = self._remote.authorization
             fingerprint = self._remote.fingerprint
             connector = aiohttp.TCPConnector(
-                limit=0, force_close=not may_reuse,
+                limit=0,
+                force_close=not may_reuse,
                 ssl=_Fingerprint(fingerprint) if fingerprint else True,  # The TLS context comes with each call.
                 resolver=aiohttp.ThreadedResolver(),  # The default one may be aiodns, which finds no mDNS names.
-            )  # fmt: skip
+            )
         timeout = aiohttp.ClientTimeout(total=None, sock_connect=TIMEOUT_S)
         session = aiohttp.ClientSession(url, connector=connector, headers=headers, timeout=timeout)
         self._sessions[may_reuse] = session

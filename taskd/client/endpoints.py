@@ -79,7 +79,8 @@ def lists_of(tasks: Iterable[bytes], is_linked: bool = False) -> Iterator[tuple[
             raise ValueError(f"task {number}: tasks that wait for each other must fit into one request")
         if part and not is_linked and (len(part) >= LIST_TASKS_MAX or size + len(task) > LIST_BYTES_MAX):
             yield len(part), b"[%b]" % b",".join(part)
-            part, size = [], 0
+            part = []
+            size = 0
         part.append(task)
         size += len(task) + 1
     if part:

@@ -69,7 +69,8 @@ class TaskFiles:
 
     def _input(self, given: bytes | BinaryIO, bytes_max: int) -> dict[str, Any]:
         file = io.BytesIO(given) if isinstance(given, bytes) else given
-        start, head = file.tell(), file.read(bytes_max + 1)
+        start = file.tell()
+        head = file.read(bytes_max + 1)
         if len(head) <= bytes_max:
             return {"input": b2a_base64(head, newline=False).decode()} if head else {}
 
@@ -213,7 +214,8 @@ class TaskFiles:
 
     def get(self, name: str, size: int, file: BinaryIO) -> None:
         """Write an archive to a file. Raises ApiError, NoDaemon, ProtocolError."""
-        meter, call = _Meter(file, size, self._on_bytes), HttpRequest("GET", f"/v1/files/{quote(name)}", timeout_s=None)
+        meter = _Meter(file, size, self._on_bytes)
+        call = HttpRequest("GET", f"/v1/files/{quote(name)}", timeout_s=None)
         with self._transport() as transport, transport.open(call) as stream:
             while part := stream.read():
                 meter.write(part)
@@ -334,7 +336,8 @@ class _Meter(HashingWriter):
 
     def __init__(self, file: Sink, size: int, on_bytes: OnBytes) -> None:
         super().__init__(file)
-        self._size, self._on_bytes = size, on_bytes
+        self._size = size
+        self._on_bytes = on_bytes
 
     def write(self, data: bytes, /) -> None:
         super().write(data)

@@ -69,7 +69,8 @@ class ResponseReader:
             next(self._reading, None)
         if self.is_complete and self._buffer:
             raise ProtocolError("the daemon sent unexpected data after its answer")
-        parts, self._parts = self._parts, []
+        parts = self._parts
+        self._parts = []
         return parts
 
     # In these methods, each `yield` waits for more bytes.
@@ -96,7 +97,8 @@ class ResponseReader:
                 raise ProtocolError(f"the length of the answer is no number: {length[:80]!r}")
             yield from self._take(int(length))
         else:
-            self.is_reusable, self._ends_with_connection = False, True
+            self.is_reusable = False
+            self._ends_with_connection = True
             yield from self._take(sys.maxsize)
         self.is_complete = True
 

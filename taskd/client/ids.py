@@ -27,7 +27,8 @@ def new_id() -> str:
             _counter = noise >> _TAIL_BITS & (1 << _COUNTER_BITS - 2) - 1  # The upper bits are free for counting.
         else:
             _counter += 1
-        counter, last_ms = _counter, _last_ms
+        counter = _counter
+        last_ms = _last_ms
     digits = (
         f"{last_ms:012x}7{counter >> 30:03x}{0b10 << 30 | counter & 0x3FFF_FFFF:08x}{noise & (1 << _TAIL_BITS) - 1:08x}"
     )

@@ -91,9 +91,15 @@ class Result(View, frozen=True):
         elif self.exit_code is not None:
             because = f": exit code {self.exit_code}{because}"
         return TaskFailed(
-            f"{who} {self.state or 'failed'}{because}", self.id, self.reason, error_type=fault.type,
-            error_message=fault.message, traceback=fault.traceback, exit_code=self.exit_code, signal=self.signal,
-        )  # fmt: skip
+            f"{who} {self.state or 'failed'}{because}",
+            self.id,
+            self.reason,
+            error_type=fault.type,
+            error_message=fault.message,
+            traceback=fault.traceback,
+            exit_code=self.exit_code,
+            signal=self.signal,
+        )
 
 
 class Attempt(View, frozen=True):

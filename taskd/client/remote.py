@@ -37,7 +37,8 @@ class Remote:
             port = 0
         if parts.scheme != "https" or not parts.hostname or not port or parts.path not in ("", "/") or parts.query:
             raise ConfigError(f"{path}: url is not of the form https://HOST:PORT")
-        self.host, self.port = parts.hostname, port
+        self.host = parts.hostname
+        self.port = port
         self.url = f"https://{parts.netloc}"
         digits = fields.get("fingerprint", "").lower().replace(":", "")
         if digits and (len(digits) != 64 or not _DIGITS.issuperset(digits)):

@@ -146,7 +146,8 @@ class MapWindow:
 
     def on_results(self, results: list[Result]) -> list[Result]:
         """Take in results, and return those that the user gets now: one for each call."""
-        due, calls = self._due(results), self._calls
+        due = self._due(results)
+        calls = self._calls
         return due if calls is None else [each for result in due for each in result.each(calls.pop(result.id))]
 
     def _due(self, results: list[Result]) -> list[Result]:

@@ -33,7 +33,10 @@ class Scheduled(Generic[Sent]):
     def __init__(
         self, name: str, times: Times, options: Mapping[str, Any], files: TaskFiles, send: Callable[[HttpRequest], Sent]
     ) -> None:
-        self._name, self._times, self._files, self._send = name, times, files, send
+        self._name = name
+        self._times = times
+        self._files = files
+        self._send = send
         self._options = {"name": name, **options}
 
     def submit(self, task: object, /, **params: Any) -> Sent:

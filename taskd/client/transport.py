@@ -88,7 +88,8 @@ class Stream:
 
     def read_all(self, timeout_s: float | None, bytes_max: float = math.inf) -> bytes:
         """The whole body, or about `bytes_max` of it."""
-        parts, size = [], 0
+        parts = []
+        size = 0
         while size < bytes_max and (part := self.read(timeout_s)):
             parts.append(part)
             size += len(part)
@@ -104,7 +105,8 @@ class Stream:
 
     def close(self) -> None:
         """Stop reading. Data that has been received can still be read."""
-        connection, self._connection = self._connection, None
+        connection = self._connection
+        self._connection = None
         if connection is not None:
             connection.close()
 
@@ -128,7 +130,8 @@ class Stream:
 
     def _settle(self) -> None:
         if self._reader.is_complete and self._connection is not None:
-            connection, self._connection = self._connection, None
+            connection = self._connection
+            self._connection = None
             if self._reader.is_reusable:
                 self._release(connection)
             else:
@@ -219,7 +222,8 @@ class Transport(AnyTransport):
         with self._lock:
             self._leave_to_parent()
             self._is_closed = True
-            idle, self._idle = self._idle, []
+            idle = self._idle
+            self._idle = []
             streams = list(self._streams)
         for connection in idle:
             connection.close()

@@ -202,7 +202,8 @@ def load(
     sources.read_flags(overrides)
     sources.check()
     config = Config(**{section: kind(**sources.section(section)) for section, kind in get_type_hints(Config).items()})
-    heartbeat_s, timeout_s = config.network.heartbeat_s, config.network.peer_timeout_s
+    heartbeat_s = config.network.heartbeat_s
+    timeout_s = config.network.peer_timeout_s
     if timeout_s < 2 * heartbeat_s:
         sources.disagree(
             {"network.heartbeat_s": heartbeat_s, "network.peer_timeout_s": timeout_s},

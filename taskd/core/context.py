@@ -25,9 +25,13 @@ class SchedulerContext:
     """What all parts of a scheduler use, whoever leads."""
 
     def __init__(
-        self, node: NodeInfo, settings: SchedulerSettings, random: Random, utc: Callable[[float], float],
+        self,
+        node: NodeInfo,
+        settings: SchedulerSettings,
+        random: Random,
+        utc: Callable[[float], float],
         next_after: NextAfter,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.node = node
         self.settings = settings  # as they are now
         self.is_shared = settings.is_shared

@@ -113,7 +113,8 @@ class Scheduler:
         """How many tasks are unfinished, by state and queue. Tasks of arrays without a row are `to_come`."""
         found = self.task_cache.counts.as_dict()
         for _, array in self.task_cache.array_counts.with_array():
-            progress, key = self.progress(array.id), ("to_come", array.spec.queue)
+            progress = self.progress(array.id)
+            key = ("to_come", array.spec.queue)
             if progress is not None and progress.to_come:
                 found[key] = found.get(key, 0) + progress.to_come
         return found
@@ -193,7 +194,8 @@ class Scheduler:
 
     def on_page(self, sender: int, message: msg.Page, now: float) -> None:
         """Rows that we lack: as a claimer, as a leader, or as a standby."""
-        claim, leader = self.leadership.claim, self.leader
+        claim = self.leadership.claim
+        leader = self.leader
         if self._refuses(sender, message):
             return
         if claim is not None and message.term == claim.term:
@@ -214,7 +216,8 @@ class Scheduler:
         return bool(problem)
 
     def on_attach(self, sender: int, message: msg.Attach, now: float) -> None:
-        node, leader = self._common.connected.get(sender), self.leader
+        node = self._common.connected.get(sender)
+        leader = self.leader
         if leader is not None and node is not None and message.term == leader.term:
             leader.standbys.attach(node, message, now)
 

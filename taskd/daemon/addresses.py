@@ -47,7 +47,8 @@ class Addresses:
         except (ConfigError, msgspec.DecodeError) as error:
             log("warning", "the file of known addresses cannot be read", path=self._path, reason=str(error))
             return
-        now, now_s = monotonic(), time.time()
+        now = monotonic()
+        now_s = time.time()
         self._mesh.handshake_limiter.remember(
             {host: max(0.0, now_s - seen_s) for host, seen_s in kept.hosts.items()}, now
         )
@@ -65,7 +66,8 @@ class Addresses:
             self._save(self._text())
 
     def _text(self) -> bytes:
-        now, now_s = monotonic(), time.time()
+        now = monotonic()
+        now_s = time.time()
         mesh = self._mesh
         if mesh.port:  # Nobody connects to a worker.
             for host in mesh.peer_hosts:

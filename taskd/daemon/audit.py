@@ -68,9 +68,16 @@ class AuditLog:
         query = {name: text[:TEXT_CHARS_MAX] for name, text in request.query.items()}
         caller = request.caller
         entry = AuditEntry(
-            at, caller.user, caller.is_admin, request.source, request.method, request.path[:TEXT_CHARS_MAX],
-            response.status, query, response.did,
-        )  # fmt: skip
+            at,
+            caller.user,
+            caller.is_admin,
+            request.source,
+            request.method,
+            request.path[:TEXT_CHARS_MAX],
+            response.status,
+            query,
+            response.did,
+        )
         if request.path != _SUBMISSION:
             asked = f"{entry.method} {entry.path}"
             if entry.status >= 400:
@@ -83,9 +90,15 @@ class AuditLog:
     def forged(self, effect: Forged) -> None:
         """A worker has reported attempts that it never got. At most one line a minute for each worker."""
         self._forgeries.say(
-            str(effect.node_id), time.monotonic(), "warning", "attempt refused: its seal is missing or wrong",
-            node=effect.node_id, message=effect.message, fence=effect.key.fence, count=effect.count,
-        )  # fmt: skip
+            str(effect.node_id),
+            time.monotonic(),
+            "warning",
+            "attempt refused: its seal is missing or wrong",
+            node=effect.node_id,
+            message=effect.message,
+            fence=effect.key.fence,
+            count=effect.count,
+        )
 
     def _note_forged(self, level: str, event: str, **fields: object) -> None:
         log(level, event, **fields)

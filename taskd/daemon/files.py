@@ -187,7 +187,8 @@ class Files:
         """Why tasks with files cannot run on this node."""
         found = []
         if self._closed_port is not None and self._closed_port.node_id == self._cluster.leader:
-            port, name = self._closed_port.port, self._closed_port.name
+            port = self._closed_port.port
+            name = self._closed_port.name
             text = f"no task with files runs here, because TCP port {port} of the leader is closed"
             found.append(Problem("files_port", text, f"open TCP port {port} in the firewall of {name}"))
         if self._start_error:
@@ -207,7 +208,8 @@ class Files:
 
     async def run(self, shell: Shell, mesh: Mesh) -> None:
         """Start the process when it is needed, and tell it who leads. Runs until cancelled."""
-        probed, probe_at = None, 0.0
+        probed = None
+        probe_at = 0.0
         while True:
             ports = [
                 FilesPort(

@@ -50,7 +50,8 @@ class Https:
 
     def open(self) -> bool:
         """Start to serve. Returns False if another process uses the port. Raises ConfigError."""
-        context, fingerprint = server_context(self._certificate, self._key), fingerprint_of(self._certificate)
+        context = server_context(self._certificate, self._key)
+        fingerprint = fingerprint_of(self._certificate)
         try:
             with ExitStack() as opened:  # All of them, or none.
                 sockets = [opened.enter_context(_listen(address)) for address in self._api.listen]

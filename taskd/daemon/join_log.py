@@ -38,7 +38,8 @@ async def report_search(shell: Shell, mesh: Mesh, tried: Sequence[str]) -> None:
             continue
         places = dict.fromkeys([*tried, *mesh.address_book.where_met(monotonic()).values()])
         log(
-            "warning", "no scheduler reached: start one, or name one with --join HOST if multicast is blocked",
+            "warning",
+            "no scheduler reached: start one, or name one with --join HOST if multicast is blocked",
             tried=", ".join(list(places)[:TRIED_MAX]) or "nothing: mDNS is off",
-        )  # fmt: skip
+        )
         wait_s = min(wait_s * 4, REPEAT_S_MAX)

@@ -186,7 +186,9 @@ class Daemon:
         return keys
 
     async def _serve(self, stack: AsyncExitStack, state: StateDirectory, keys: Keys) -> int:
-        config, roles, name = self._config, self._roles, name_of(self._config)
+        config = self._config
+        roles = self._roles
+        name = name_of(self._config)
         identity = identify(state, config.node.id, time.time())
         place = choose_socket(config.node, roles)
         stack.callback(place.close)

@@ -68,12 +68,26 @@ class DaemonService:
     has_ended: Callable[[Access], Awaitable[bool]]  # set before the first request
 
     def __init__(
-        self, shell: Shell, calls: Calls, cluster: str, peers: Callable[[], Sequence[PeerView]], files: Files,
-        read_output: ReadOutput | None, metrics: Callable[[], bytes], free_disk_min_bytes: int,
-        backups: Backups | None, audit_log: AuditLog, state_dir: str, set_pause: SetPause,
-        supervisor: SupervisorClient | None, executor_ends: ExecutorEnds, *, reads_own: bool,
-    ) -> None:  # fmt: skip
-        self._shell, self._node = shell, shell.node
+        self,
+        shell: Shell,
+        calls: Calls,
+        cluster: str,
+        peers: Callable[[], Sequence[PeerView]],
+        files: Files,
+        read_output: ReadOutput | None,
+        metrics: Callable[[], bytes],
+        free_disk_min_bytes: int,
+        backups: Backups | None,
+        audit_log: AuditLog,
+        state_dir: str,
+        set_pause: SetPause,
+        supervisor: SupervisorClient | None,
+        executor_ends: ExecutorEnds,
+        *,
+        reads_own: bool,
+    ) -> None:
+        self._shell = shell
+        self._node = shell.node
         self._calls = calls
         self._executor_ends = executor_ends
         self._files = files
@@ -82,7 +96,9 @@ class DaemonService:
         cluster_problems = ClusterProblems(shell, self._views, peers, files.copies_problem)
         self.problems = ProblemList(shell, peers, self._views.node_name, cluster_problems)
         self.problems.watch(self._views.problems)
-        self._read_output, self._backups, self._audit_log = read_output, backups, audit_log
+        self._read_output = read_output
+        self._backups = backups
+        self._audit_log = audit_log
         self._free_disk_min_bytes = free_disk_min_bytes
         self._away_checked_s = 0.0
         self._away: list[NodeRow] = []  # schedulers that are away
@@ -94,20 +110,25 @@ class DaemonService:
         self.feed = LiveFeed(shell, self.cluster, reads_own=reads_own)
         # What others do as it is asked for.
         self.relay = Relay(shell, calls, lambda request: dispatch(request, self, is_relayed=True)).ask
-        self.now_s, self.events, self.live, self.metrics = (
-            shell.utc,
-            shell.subscriptions.stream,
-            self.feed.read,
-            metrics,
-        )
+        self.now_s = shell.utc
+        self.events = shell.subscriptions.stream
+        self.live = self.feed.read
+        self.metrics = metrics
         self.archive = files.ask_for
         self.need_files = files.need
         self.set_pause = set_pause
-        self.nodes, self.node_name, self.ready = self._views.nodes, self._views.node_name, self._views.ready
-        self.handlers, self.queues, self.limits = self._views.handlers, self._views.queues, self._views.limits
+        self.nodes = self._views.nodes
+        self.node_name = self._views.node_name
+        self.ready = self._views.ready
+        self.handlers = self._views.handlers
+        self.queues = self._views.queues
+        self.limits = self._views.limits
         self.handler = lambda type: find_handler(type, self._scheduler.registry)
         if (store := shell.store) is not None:
-            self.rows, self.states, self.scan, self.list = store.rows, store.states, store.scan, store.list
+            self.rows = store.rows
+            self.states = store.states
+            self.scan = store.scan
+            self.list = store.list
             self.ending_in = store.ending_in
             self.jobs = store.jobs
 
@@ -248,7 +269,8 @@ class DaemonService:
     ) -> Receipt:
         """Accept all tasks that are not known, or none. The last three arguments are for parts of a long list: see
         ev.Submitted."""
-        shell, term = self._shell, self._shell.term
+        shell = self._shell
+        term = self._shell.term
         with (
             self._scheduler.outbox.recent_changes.reading()
         ):  # A task may be accepted and end while the store is asked for it.
@@ -337,7 +359,8 @@ class DaemonService:
     def _listen(self, watch: TaskWatch, ids: list[bytes]) -> list[bytes]:
         """Watch these tasks. Returns those that may have ended already, or not exist."""
         watch.add_open(ids)
-        task_cache, outbox = self._scheduler.task_cache, self._scheduler.outbox
+        task_cache = self._scheduler.task_cache
+        outbox = self._scheduler.outbox
         return [task_id for task_id in ids if not (task_id in task_cache.tasks or task_id in outbox)]
 
     async def _look(self, watch: TaskWatch, ids: list[bytes]) -> None:

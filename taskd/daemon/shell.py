@@ -58,9 +58,13 @@ class Shell:
     answer."""
 
     def __init__(
-        self, node: Node, subscriptions: Subscriptions, store: Store | None, journal: Journal | None,
+        self,
+        node: Node,
+        subscriptions: Subscriptions,
+        store: Store | None,
+        journal: Journal | None,
         stall_s: float = STALL_S,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """`stall_s`: after a longer pause of this process, the node first looks around before it decides anything. This
         is half of the time after which peers give up on a silent node."""
         self.node = node
@@ -283,7 +287,8 @@ class Shell:
         has_led = self.leader == self.node.info.node_id != effect.leader
         if effect.leader is None and self.leader is not None:
             self.leaderless_since = monotonic()
-        self.leader, self.term = effect.leader, effect.term
+        self.leader = effect.leader
+        self.term = effect.term
         self.subscriptions.leader_changed()
         if has_led:
             self.subscriptions.end_streams()  # The next leader sends the events from now on.

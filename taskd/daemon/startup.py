@@ -139,9 +139,15 @@ async def _open_shared(stack: AsyncExitStack, url: str, identity: Identity) -> S
 
 
 async def start_worker(
-    stack: AsyncExitStack, state: StateDirectory, store_id: bytes, socket: str, config: Config, keys: Keys,
-    files: Files, name: str,
-) -> WorkerRunners:  # fmt: skip
+    stack: AsyncExitStack,
+    state: StateDirectory,
+    store_id: bytes,
+    socket: str,
+    config: Config,
+    keys: Keys,
+    files: Files,
+    name: str,
+) -> WorkerRunners:
     """Open the journal and the runners."""
     directory = state.of("worker")
     journal = Journal.open(directory / "journal")
@@ -149,9 +155,15 @@ async def start_worker(
     if (damage := journal.damage) is not None:
         log("error", "the journal is damaged", moved_to=damage.moved_to, size_bytes=damage.size_bytes)
     work = WorkerRunners(
-        directory, store_id, socket, config.worker, journal, files, name=name,
+        directory,
+        store_id,
+        socket,
+        config.worker,
+        journal,
+        files,
+        name=name,
         holds_scheduler_key=isinstance(keys.current, SchedulerKey),
-    )  # fmt: skip
+    )
     await work.runner.open()
     stack.push_async_callback(work.runner.close)
     await work.gpus.open()
@@ -162,9 +174,14 @@ async def start_worker(
 
 
 def open_shell(
-    stack: AsyncExitStack, info: NodeInfo, config: Config, opened: tuple[Store, ev.Loaded] | None, work: WorkerRunners | None,
-    *, is_founder: bool,
-) -> Shell:  # fmt: skip
+    stack: AsyncExitStack,
+    info: NodeInfo,
+    config: Config,
+    opened: tuple[Store, ev.Loaded] | None,
+    work: WorkerRunners | None,
+    *,
+    is_founder: bool,
+) -> Shell:
     """Make a node and tell it what its disks hold. `opened`: see open_store. `is_founder`: this process made the
     cluster key, so there is no other scheduler to look for."""
     subscriptions = Subscriptions()
@@ -196,7 +213,8 @@ def scheduler_settings(config: Config) -> SchedulerSettings:
     """The settings that a leader's decisions depend on. All but two have the same names."""
     given = asdict(config.scheduler)
     same = {name: given[name] for name in SchedulerSettings.__struct_fields__ if name in given}
-    finished_age_max_s, is_shared = config.scheduler.finished_age_max, bool(config.store.url)
+    finished_age_max_s = config.scheduler.finished_age_max
+    is_shared = bool(config.store.url)
     return SchedulerSettings(**same, finished_age_max_s=finished_age_max_s, is_shared=is_shared)
 
 
@@ -204,11 +222,17 @@ def scheduler_settings(config: Config) -> SchedulerSettings:
 
 
 async def open_mesh(
-    stack: AsyncExitStack, background: Background, state: StateDirectory, config: Config, keys: Keys, shell: Shell,
+    stack: AsyncExitStack,
+    background: Background,
+    state: StateDirectory,
+    config: Config,
+    keys: Keys,
+    shell: Shell,
     calls: Calls,
-) -> Mesh:  # fmt: skip
+) -> Mesh:
     """Listen for other nodes and look for schedulers. Raises ConfigError."""
-    info, network = shell.node.info, config.network
+    info = shell.node.info
+    network = config.network
 
     def on_event(event: ev.PeerUp | ev.PeerDown | ev.Received | ev.Collided) -> None:
         if isinstance(event, ev.PeerDown):
@@ -252,11 +276,22 @@ async def open_mesh(
 
 
 async def serve_api(
-    stack: AsyncExitStack, background: Background, state: StateDirectory, config: Config, socket: str, shell: Shell,
-    store: Store | None, work: WorkerRunners | None, mesh: Mesh, calls: Calls, audit: AuditLog, files: Files,
-) -> DaemonService:  # fmt: skip
+    stack: AsyncExitStack,
+    background: Background,
+    state: StateDirectory,
+    config: Config,
+    socket: str,
+    shell: Shell,
+    store: Store | None,
+    work: WorkerRunners | None,
+    mesh: Mesh,
+    calls: Calls,
+    audit: AuditLog,
+    files: Files,
+) -> DaemonService:
     """Answer clients on the socket and over HTTPS, and requests that other nodes relay. Raises ConfigError."""
-    cluster, free_min_bytes = config.node.cluster, config.scheduler.free_disk_min_bytes
+    cluster = config.node.cluster
+    free_min_bytes = config.scheduler.free_disk_min_bytes
     read_output = work.read_output if work is not None else None
     metrics = NodeCollector(
         shell,
@@ -268,10 +303,22 @@ async def serve_api(
     backups = Backups(store, shell.node.info, cluster, free_min_bytes) if isinstance(store, SQLiteStore) else None
     executor_ends = executors.ExecutorEnds(calls, work.python.end_executor if work is not None else None)
     service: DaemonService = DaemonService(
-        shell, calls, cluster, mesh.peers, files, read_output, metrics, free_min_bytes, backups, audit,
-        str(state.path.absolute()), work.availability.set_pause if work is not None else no_worker,
-        work.supervisor if work is not None else None, executor_ends, reads_own=config.api.read == "own",
-    )  # fmt: skip
+        shell,
+        calls,
+        cluster,
+        mesh.peers,
+        files,
+        read_output,
+        metrics,
+        free_min_bytes,
+        backups,
+        audit,
+        str(state.path.absolute()),
+        work.availability.set_pause if work is not None else no_worker,
+        work.supervisor if work is not None else None,
+        executor_ends,
+        reads_own=config.api.read == "own",
+    )
     service.problems.watch(shell.problems, mesh.problems, files.problems)
     if work is not None:
         service.problems.watch(work.problems)

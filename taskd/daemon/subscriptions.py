@@ -80,12 +80,14 @@ class TaskWatch:
                 await _wait(self._waiter, timeout_s)
             finally:
                 self._waiter = None
-        ended, self._ended = self._ended, []
+        ended = self._ended
+        self._ended = []
         return ended
 
     def close(self) -> None:
         """Stop waiting."""
-        left, self._open = self._open, set()
+        left = self._open
+        self._open = set()
         self._subscriptions.release(left, self)
 
 
@@ -238,7 +240,8 @@ class Subscriptions:
 
     def leader_changed(self) -> None:
         """Wake everything that waits for a leader."""
-        waiters, self._leader_waiters = self._leader_waiters, []
+        waiters = self._leader_waiters
+        self._leader_waiters = []
         for waiter in waiters:
             _resolve(waiter)
 

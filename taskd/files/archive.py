@@ -202,7 +202,8 @@ def _add(info: tarfile.TarInfo, name: str, path: str, status: os.stat_result, fi
         if _leads_out(name, info.linkname):
             raise InvalidRequest(f"{path!r} is a link that leads out of the directory: replace it by a copy")
     elif stat.S_ISDIR(status.st_mode):  # Without its time, which changes with files that stay here.
-        info.type, info.mode = tarfile.DIRTYPE, 0o755
+        info.type = tarfile.DIRTYPE
+        info.mode = 0o755
     else:
         info.size = status.st_size
         info.mode = status.st_mode & 0o777
@@ -297,7 +298,8 @@ def _place(directory_fd: int, path: str, follows_links: bool) -> Iterator[tuple[
         with contextlib.suppress(OSError):
             os.unlink(name, dir_fd=fd)
         if isinstance(error, OSError):
-            error.filename, error.filename2 = path, None
+            error.filename = path
+            error.filename2 = None
         raise
     finally:
         os.close(fd)

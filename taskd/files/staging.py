@@ -97,7 +97,8 @@ class Staging:
     def _store(self, archive: HashingWriter) -> None:
         """Waits while the daemon, a scheduler or space is missing."""
         while True:
-            status, text = 503, b""
+            status = 503
+            text = b""
             with contextlib.suppress(ConnectionError, FileNotFoundError):
                 status, text = self._put(archive)
             if status == 200:

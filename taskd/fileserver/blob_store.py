@@ -128,7 +128,8 @@ class ArchiveStore:
 
     def renew(self, name: str, used_s: float = inf) -> bool:
         """Note that an archive is in use, or was at that time. Returns False if it is not here."""
-        path, used_s = self.path(name), min(used_s, time.time())
+        path = self.path(name)
+        used_s = min(used_s, time.time())
         try:
             os.utime(path, (used_s, used_s))
         except FileNotFoundError:

@@ -80,9 +80,14 @@ class FilesConnection(web.RequestHandler):
     def __init__(self, home: FileProcess, http: web.Server) -> None:
         options: dict[str, Any] = {"access_log": None}
         super().__init__(
-            http, loop=asyncio.get_running_loop(), keepalive_timeout=IDLE_S, lingering_time=LINGER_S,
-            read_bufsize=PART_BYTES, auto_decompress=False, **options,
-        )  # fmt: skip
+            http,
+            loop=asyncio.get_running_loop(),
+            keepalive_timeout=IDLE_S,
+            lingering_time=LINGER_S,
+            read_bufsize=PART_BYTES,
+            auto_decompress=False,
+            **options,
+        )
         self.source = ""  # a user of this machine, or the address of another one
         self.node_id = 0  # 0: a process of this machine
         self.is_scheduler = False
@@ -113,7 +118,8 @@ class FilesConnection(web.RequestHandler):
             self._tls = tls
             self.source = source_of(plain_host(peer.getpeername()[0]))
             self.node_id, roles, key_role = self._home.ring.of(tls.context).identify(tls.getpeercert(True))
-            self.is_scheduler, self.has_worker_key = "scheduler" in roles, key_role == "worker"
+            self.is_scheduler = "scheduler" in roles
+            self.has_worker_key = key_role == "worker"
             # For a reader that stops.
             peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, round(replication.SILENCE_S * 1000))
 

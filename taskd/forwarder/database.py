@@ -21,9 +21,12 @@ async def connected(url: str) -> AsyncIterator[Connection]:
     and ConfigError for what only a person can repair."""
     try:
         connection = await asyncpg.connect(
-            url, timeout=CONNECT_S, command_timeout=ANSWER_S, server_settings={"application_name": "taskd forward"},
+            url,
+            timeout=CONNECT_S,
+            command_timeout=ANSWER_S,
+            server_settings={"application_name": "taskd forward"},
             statement_cache_size=0,  # PgBouncer may give each statement another connection.
-        )  # fmt: skip
+        )
         try:
             version = connection.get_server_version().major
             if version < VERSION_MIN:

@@ -48,11 +48,20 @@ class Forwarder:
     rows stay until their tasks are on two disks. `say` gets a line for each thing to report."""
 
     def __init__(
-        self, url: str, taskd: AsyncTransport, types: Sequence[str], max_age_s: float, is_replicated: bool,
+        self,
+        url: str,
+        taskd: AsyncTransport,
+        types: Sequence[str],
+        max_age_s: float,
+        is_replicated: bool,
         say: Callable[[str], None],
-    ) -> None:  # fmt: skip
-        self._url, self._taskd, self._types = url, taskd, types
-        self._max_age_s, self._is_replicated, self._say = max_age_s, is_replicated, say
+    ) -> None:
+        self._url = url
+        self._taskd = taskd
+        self._types = types
+        self._max_age_s = max_age_s
+        self._is_replicated = is_replicated
+        self._say = say
         self._submitted = 0
         self._next_report_s = 0.0
 
@@ -75,7 +84,8 @@ class Forwarder:
             try:
                 async with connected(self._url) as database:
                     while True:
-                        was_done, is_done = is_done, await self._forward(database)
+                        was_done = is_done
+                        is_done = await self._forward(database)
                         if was_done and not is_done:
                             self._say("tasks are on one disk only, so their rows stay: see `taskd cluster status`")
                         if trouble is not None:

@@ -161,9 +161,12 @@ class ManagerThread:
                 batch.cancel()
         self._codec.release_unused_files()
         with self.lock:
-            new, self._new = self._new, []
-            cancelled, self._cancelled = self._cancelled, []
-            cancels_queued, self._cancels_queued = self._cancels_queued, False
+            new = self._new
+            self._new = []
+            cancelled = self._cancelled
+            self._cancelled = []
+            cancels_queued = self._cancels_queued
+            self._cancels_queued = False
             if not (self._open or new or cancelled):
                 self._hang_up(self._streams)  # The rest are cancelled tasks.
                 self._thread = None

@@ -66,7 +66,8 @@ def own_modules(modules: Mapping[str, ModuleType]) -> dict[str, int]:
     are loaded, and those that their functions would import."""
     paths = {name: getattr(module, "__file__", None) for name, module in [*modules.items()]}
     cells = getattr(modules.get("__main__"), "_ih", ())  # What was typed into a notebook.
-    own, names = {}, [*paths, *_IMPORT.findall("\n".join(cells))]
+    own = {}
+    names = [*paths, *_IMPORT.findall("\n".join(cells))]
     for name in names:
         path = (paths[name] if name in paths else getattr(importlib.util.find_spec(name), "origin", None)) or _LIBRARY
         if os.path.isabs(path) and name not in own and _is_own(name, path):

@@ -101,7 +101,8 @@ class Installation:
 
     def _put(self, file: File) -> bool:
         """Write the file. Returns whether it is new or has changed."""
-        path, vendor = self._root / file.path, self._root / file.path.replace("etc/", "usr/lib/", 1)
+        path = self._root / file.path
+        vendor = self._root / file.path.replace("etc/", "usr/lib/", 1)
         there = _read(path)
         if file.path == CONFIG and path.exists():
             kept = "these are your settings"

@@ -62,7 +62,8 @@ class FrameStream:
         while unsent:
             data, descriptors = unsent.popleft()
             if not descriptors and len(data) < _SEND_BYTES:
-                parts, size = [data], len(data)
+                parts = [data]
+                size = len(data)
                 while unsent and not unsent[0][1] and size < _SEND_BYTES:
                     parts.append(unsent.popleft()[0])
                     size += len(parts[-1])
@@ -92,7 +93,9 @@ class FrameStream:
         except BlockingIOError:
             return None
         except OSError:
-            data, ancillary, flags = b"", [], 0
+            data = b""
+            ancillary = []
+            flags = 0
         for level, kind, content in ancillary:
             if level == socket.SOL_SOCKET and kind == socket.SCM_RIGHTS:
                 found = array.array("i")
@@ -132,7 +135,8 @@ def framed(body: bytes) -> bytes:
 
 def take_frames(received: bytearray) -> list[bytes]:
     """Take the bodies of all complete frames out of these bytes. Raises EOFError for an impossible one."""
-    frames, start = [], 0
+    frames = []
+    start = 0
     while len(received) - start >= HEAD_BYTES:
         stop = start + HEAD_BYTES + int.from_bytes(received[start : start + HEAD_BYTES], "big")
         if stop - start > FRAME_BYTES_MAX:

@@ -104,7 +104,8 @@ class Loop:
                 _, _, timer = heappop(self._timers)
                 if timer.call is not None:
                     _make(timer.call)
-        soon, self._soon = self._soon, []
+        soon = self._soon
+        self._soon = []
         for call in soon:
             _make(call)
 

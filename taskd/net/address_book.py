@@ -64,7 +64,9 @@ class AddressBook:
         """The node was reached at this address. `name` is the name under which it announces itself."""
         hint = self._met.pop(node_id, None) or self._unmet.pop(node_id, None) or _Hint()
         self._met[node_id] = hint
-        hint.met_at, hint.met_name, hint.met_where = now, name, address
+        hint.met_at = now
+        hint.met_name = name
+        hint.met_where = address
         if len(self._met) > MET_MAX:
             self._met.popitem(last=False)
 

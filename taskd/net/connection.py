@@ -139,9 +139,13 @@ class Connection(asyncio.Protocol):
                     return
                 self._is_encrypted = True
                 transport = await self._loop.start_tls(
-                    self._transport, self, context, server_side=not self.is_dialled, server_hostname=name,
+                    self._transport,
+                    self,
+                    context,
+                    server_side=not self.is_dialled,
+                    server_hostname=name,
                     ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S,
-                )  # fmt: skip
+                )
             tls = transport.get_extra_info("ssl_object") if transport is not None else None
             if transport is None or tls is None:  # On uvloop, if it has closed at this very moment.
                 raise Refused("broke off the handshake: perhaps it has another cluster key")
@@ -162,10 +166,17 @@ class Connection(asyncio.Protocol):
         else:
             mesh = self._mesh
             self.session = PeerSession(
-                mesh.node, mesh.cluster, node_id, roles, now=monotonic(), utc=time.time, heartbeat_s=mesh.heartbeat_s,
+                mesh.node,
+                mesh.cluster,
+                node_id,
+                roles,
+                now=monotonic(),
+                utc=time.time,
+                heartbeat_s=mesh.heartbeat_s,
                 timeout_s=mesh.peer_timeout_s,
-            )  # fmt: skip
-            early, self._early = bytes(self._early), bytearray()
+            )
+            early = bytes(self._early)
+            self._early = bytearray()
             self._receive(early)
 
     async def _greet_plainly(self, transport: asyncio.Transport) -> tuple[ssl.SSLContext, str | None]:
@@ -316,7 +327,9 @@ class Connection(asyncio.Protocol):
         self._flush_is_due = False
         if not self._frames or self._transport is None or self._reason is not None:
             return
-        frames, self._frames, self._frames_bytes = self._frames, [], 0
+        frames = self._frames
+        self._frames = []
+        self._frames_bytes = 0
         data = frames[0] if len(frames) == 1 else b"".join(frames)
         self._transport.write(data)
         if self._transport.get_write_buffer_size() > BUFFERED_BYTES_MAX:
@@ -356,7 +369,8 @@ class Connection(asyncio.Protocol):
         if self._reason is not None:
             return
         if self.is_dialled and self.mismatch == "other_key":  # However the scheduler has ended the handshake.
-            reason, is_refusal = "has another cluster key", True
+            reason = "has another cluster key"
+            is_refusal = True
         self._reason = (reason, is_refusal)
         if self._timer is not None:
             self._timer.cancel()

@@ -88,7 +88,8 @@ class Dialer:
                 connection = await self.dial_any(addresses, target if isinstance(target, int) else None)
             if connection is not None:
                 await connection.ended
-                wait_s, missed_since = REDIAL_MIN_S, monotonic()
+                wait_s = REDIAL_MIN_S
+                missed_since = monotonic()
                 if isinstance(target, int):
                     self._address_book.seen(target, missed_since)
             elif target in self._itself:

@@ -197,7 +197,8 @@ class Discovery:
 
     async def _ask(self, zeroconf: Zeroconf) -> None:
         """Start a round of questions. Known schedulers are reported again, so that they are tried at once."""
-        before, self._browser = self._browser, AsyncServiceBrowser(zeroconf, SERVICE, handlers=[self._on_change])
+        before = self._browser
+        self._browser = AsyncServiceBrowser(zeroconf, SERVICE, handlers=[self._on_change])
         if before is not None:
             await before.async_cancel()
 
@@ -235,9 +236,13 @@ class Discovery:
             "roles": ",".join(self._node.roles),
         }
         return ServiceInfo(
-            SERVICE, f"{name}.{SERVICE}", port=self._mesh.port, properties=properties,
-            server=f"taskd-{name}.local.", parsed_addresses=list(self._mesh.hosts) or addresses,
-        )  # fmt: skip
+            SERVICE,
+            f"{name}.{SERVICE}",
+            port=self._mesh.port,
+            properties=properties,
+            server=f"taskd-{name}.local.",
+            parsed_addresses=list(self._mesh.hosts) or addresses,
+        )
 
     def _on_change(self, zeroconf: Zeroconf, service_type: str, name: str, state_change: ServiceStateChange) -> None:
         if state_change is ServiceStateChange.Removed:

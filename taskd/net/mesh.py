@@ -207,10 +207,16 @@ class Mesh:
             assert session.peer is not None
             views.append(
                 PeerView(
-                    session.peer, connection.address, connection.fingerprint, session.round_trip_s,
-                    session.clock_offset_s, connection.buffered_bytes, connection.files_port, connection.problems,
+                    session.peer,
+                    connection.address,
+                    connection.fingerprint,
+                    session.round_trip_s,
+                    session.clock_offset_s,
+                    connection.buffered_bytes,
+                    connection.files_port,
+                    connection.problems,
                 )
-            )  # fmt: skip
+            )
         return views
 
     def report(self, problems: tuple[msg.Problem, ...]) -> None:
@@ -344,7 +350,8 @@ class Mesh:
     def connection_open(self, connection: Connection) -> None:
         """A peer has sent a valid hello. Accept it, unless we already have a working connection to it."""
         self._half_open.pop(connection, None)
-        node, now = connection.peer, monotonic()
+        node = connection.peer
+        now = monotonic()
         assert node is not None
         if not connection.is_dialled:
             self.handshake_limiter.greeted(connection.host, now)
@@ -383,9 +390,14 @@ class Mesh:
             connection.goodbye(reason, old.peer.name)
             self._refused_nodes.note("same_id", connection.host, f"has the same id as {old.peer.name}", now)
             self.refusals.say(
-                f"twins of {node.node_id}", now, "error", "two nodes have the same id", node=node.node_id,
-                one=old.peer.name, other=node.name,
-            )  # fmt: skip
+                f"twins of {node.node_id}",
+                now,
+                "error",
+                "two nodes have the same id",
+                node=node.node_id,
+                one=old.peer.name,
+                other=node.name,
+            )
         elif old.peer.boot == node.boot:
             connection.goodbye("there is a connection already")
         else:
@@ -403,9 +415,15 @@ class Mesh:
             connection.goodbye(reason, old.peer.name if old.peer is not None else "", is_copy=True)
             self._refused_nodes.note("same_id", connection.host, f"runs from a copy of the disk of {node.name}", now)
             self.refusals.say(
-                f"copies of {node.node_id}", now, "error", "a copy of a node's disk runs as well", node=node.node_id,
-                name=node.name, one=old.address, other=connection.address,
-            )  # fmt: skip
+                f"copies of {node.node_id}",
+                now,
+                "error",
+                "a copy of a node's disk runs as well",
+                node=node.node_id,
+                name=node.name,
+                one=old.address,
+                other=connection.address,
+            )
             return
         if asked is not old:
             self._probes[node.node_id] = (old, old.probe())

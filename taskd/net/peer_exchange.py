@@ -47,7 +47,8 @@ class PeerExchange:
     def heard(self, connection: Connection, message: Schedulers) -> None:
         """A scheduler has sent where it and others listen."""
         assert connection.peer is not None
-        node_id, place = connection.peer.node_id, address_text(connection.host, message.port)
+        node_id = connection.peer.node_id
+        place = address_text(connection.host, message.port)
         if message.port and self._places.get(node_id) != place:
             self._places[node_id] = place
             self._tell(self._connections.values())
@@ -68,7 +69,8 @@ def _may_dial(address: str, teller: str) -> bool:
     """Keep private addresses. Keep public and loopback ones only if the peer that sent them has such an address
     itself."""
     try:
-        ip, theirs = ipaddress.ip_address(split_address(address)[0]), ipaddress.ip_address(teller)
+        ip = ipaddress.ip_address(split_address(address)[0])
+        theirs = ipaddress.ip_address(teller)
     except ValueError:
         return False
     if ip.is_loopback or ip.is_global:

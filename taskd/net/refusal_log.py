@@ -36,7 +36,8 @@ class RefusalLog:
             self._sources[source] = (logged_at, count + 1)
             return
         if now - self._minute_begun >= LOGGED_S:
-            self._minute_begun, self._lines = now, 0
+            self._minute_begun = now
+            self._lines = 0
         if len(self._sources) >= SOURCES_MAX:
             self._sources.popitem(last=False)
         if self._lines >= LINES_MAX:

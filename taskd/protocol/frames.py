@@ -41,7 +41,8 @@ class FrameReader:
         if len(buffer) < self._needed:
             return []
         messages: list[Message] = []
-        start, end = 0, len(buffer)
+        start = 0
+        end = len(buffer)
         try:
             with memoryview(buffer) as view:
                 while end - start >= _HEAD_BYTES:

@@ -653,7 +653,10 @@ class Acknowledged(Message, frozen=True):
 _BOTH: frozenset[Role] = frozenset({"scheduler", "worker"})
 _WORKER: frozenset[Role] = frozenset({"worker"})
 _SCHEDULER: frozenset[Role] = frozenset({"scheduler"})
-_SELDOM, _NOW_AND_THEN, _OFTEN, _DATA = 50, 500, 10_000, 50_000
+_SELDOM = 50
+_NOW_AND_THEN = 500
+_OFTEN = 10_000
+_DATA = 50_000
 
 # At most twenty heartbeats per second are normal, and more at once after a stall.
 _RULES: tuple[tuple[frozenset[Role], int, tuple[type[Message], ...]], ...] = (

@@ -56,7 +56,8 @@ class Budget:
     def take(self, size_bytes: int, now: float) -> float:
         """Count received bytes. Returns for how many seconds to stop reading."""
         if now - self._begun >= WINDOW_S:
-            self._begun, self._bytes = now, 0
+            self._begun = now
+            self._bytes = 0
             self._counts.clear()
         self._bytes += size_bytes
         return self._begun + WINDOW_S - now if self._bytes > BYTES_PER_S_MAX else 0.0
@@ -115,7 +116,8 @@ class PeerSession:
 
     def to_send(self) -> list[bytes]:
         """Frames that the session itself wants to send now."""
-        frames, self._outgoing = self._outgoing, []
+        frames = self._outgoing
+        self._outgoing = []
         return frames
 
     def receive(self, data: bytes, now: float) -> list[msg.Message]:
@@ -141,7 +143,8 @@ class PeerSession:
 
     def _greet(self, message: msg.Message, now: float) -> None:
         if isinstance(message, msg.Goodbye):
-            self.taken_by, self.is_copy = message.taken_by, message.is_copy
+            self.taken_by = message.taken_by
+            self.is_copy = message.is_copy
             raise Refused(f"does not take us in: {message.reason}")
         if not isinstance(message, msg.Hello):
             raise ProtocolError(f"the first message must be Hello, not {type(message).__name__}")
@@ -160,7 +163,8 @@ class PeerSession:
             self.is_itself = True
             raise Refused("is this node itself")
         if node.store_id == self._node.store_id:
-            self.taken_by, self.is_copy = node.name, True
+            self.taken_by = node.name
+            self.is_copy = True
             self.mismatch = "same_id"
             raise Refused("runs from a copy of our own disk: stop one of us")
         if node.node_id == self._node.node_id:
@@ -179,7 +183,8 @@ class PeerSession:
             self._on_pong(message, now)
         elif isinstance(message, msg.Goodbye):
             self.goodbye = message.reason
-            self.taken_by, self.is_copy = message.taken_by, message.is_copy
+            self.taken_by = message.taken_by
+            self.is_copy = message.is_copy
             self.state = State.CLOSED
         else:
             raise ProtocolError("a second Hello")

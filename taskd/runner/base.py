@@ -142,5 +142,6 @@ class EndBuffer:
 
     def _flush(self) -> None:
         if self._ended:
-            told, self._ended = self._ended, []
+            told = self._ended
+            self._ended = []
             self._on_progress([], told)

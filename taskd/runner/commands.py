@@ -119,7 +119,8 @@ class CommandRunner:
 
     def start_with_files(self, begin: Begin, stored: Sequence[int]) -> None:
         """Start an attempt. `stored` are the open files that `spec.files.needed` names, and stay with the caller."""
-        key, spec = begin.key, begin.spec
+        key = begin.key
+        spec = begin.spec
         files: list[int] = []
         try:
             for descriptor in stored:
@@ -225,7 +226,9 @@ def held_notes(supervisor: SupervisorClient) -> dict[str, tuple[Note, float]]:
 
 def limits(resources: dict[str, int]) -> ProcessLimits | None:
     """From a spec's resources, which are in thousandths. None if no limit follows from them."""
-    memory, cpus, pids = resources.get("memory"), resources.get("cpus"), resources.get("pids")
+    memory = resources.get("memory")
+    cpus = resources.get("cpus")
+    pids = resources.get("pids")
     if not (memory or cpus or pids):
         return None
     return ProcessLimits(

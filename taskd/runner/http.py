@@ -117,7 +117,8 @@ class HttpRunner:
 
     def start(self, begins: list[Begin]) -> None:
         """Start these attempts."""
-        loop, started_s = asyncio.get_running_loop(), time.time()
+        loop = asyncio.get_running_loop()
+        started_s = time.time()
         for begin in begins:
             task = asyncio.create_task(self._calls.call(begin.key, begin.spec))
             started = AttemptStarted(begin.key, started_s)
@@ -152,13 +153,17 @@ class HttpRunner:
         running = self._running.pop(key)
         running.timer.cancel()
         if task.cancelled():
-            outcome, report = Outcome.SIGNAL, Report(signal=int(running.broken_off_by))
+            outcome = Outcome.SIGNAL
+            report = Report(signal=int(running.broken_off_by))
         elif (error := task.exception()) is None:
-            outcome, report = Outcome.OK, Report(result=task.result())
+            outcome = Outcome.OK
+            report = Report(result=task.result())
         elif isinstance(error, CallNotMade):
-            outcome, report = Outcome.SPAWN_FAILED, Report(error=error.info)
+            outcome = Outcome.SPAWN_FAILED
+            report = Report(error=error.info)
         else:
-            outcome, report = Outcome.EXCEPTION, Report(error=failure_info(error))
+            outcome = Outcome.EXCEPTION
+            report = Report(error=failure_info(error))
         self._ends.add(ended(key, outcome, report, running.started_s))
 
 
@@ -170,7 +175,8 @@ def failure_info(error: BaseException) -> ErrorInfo:
 async def _call(session: aiohttp.ClientSession, key: AttemptKey, spec: TaskSpec) -> bytes:
     """Make a task's call; returns its result as JSON. Raises CallFailed."""
     assert spec.http is not None, key  # A scheduler has checked the task.
-    call, url = spec.http, URL(spec.http.url)
+    call = spec.http
+    url = URL(spec.http.url)
     body = spec.params or (None if call.method.upper() in _BODYLESS else b"{}")
     try:
         return await _exchange(session, call, url, _headers(key, call, spec.secrets), body)

@@ -86,9 +86,14 @@ class PythonRunner:
     """The processes of one worker; see `Kind` in base.py."""
 
     def __init__(
-        self, place: WorkerContext, on_progress: OnProgress, supervisor: SupervisorClient, files: tuple[str, str],
-        processes_max: int, path: str,
-    ) -> None:  # fmt: skip
+        self,
+        place: WorkerContext,
+        on_progress: OnProgress,
+        supervisor: SupervisorClient,
+        files: tuple[str, str],
+        processes_max: int,
+        path: str,
+    ) -> None:
         """`files` are the socket for files and the secret for keys of tasks, `path` is the PATH of tasks."""
         self.pythons = _pythons(path)  # programs by version
         self.on_progress = on_progress
@@ -152,7 +157,8 @@ class PythonRunner:
         params = _decode_params(spec.params)
         python = params.python
         program = python if "/" in python else self.pythons.get(python, f"python{python or 3}")
-        environment, directory = {**spec.env, **spec.secrets}, submit_dir(spec, self.place, self.supervisor)
+        environment = {**spec.env, **spec.secrets}
+        directory = submit_dir(spec, self.place, self.supervisor)
         line = CommandLine(
             (program, "-c", START), environment, spec.cwd, directory, "PATH" in spec.secrets, umask(spec)
         )
@@ -183,7 +189,8 @@ class PythonProcess:
         self.is_leaving = False  # It gets no more calls.
         self._was_told_to_end = False
         self.started_s = 0.0  # the last attempt
-        self._owner, self._name = owner, name
+        self._owner = owner
+        self._name = name
         self._loop = asyncio.get_running_loop()
         self.gone = self._loop.create_future()
         self._timer: asyncio.TimerHandle | None = None
@@ -276,7 +283,8 @@ class PythonProcess:
 
     def _finish(self, outcome: Outcome, report: Report) -> None:
         assert self.begin is not None
-        key, self.begin = self.begin.key, None
+        key = self.begin.key
+        self.begin = None
         report = structs.replace(report, **self._printed.take()._asdict())
         self._owner.ends.add(ended(key, outcome, report, self.started_s))
 
@@ -288,7 +296,8 @@ class PythonProcess:
     def on_ended(self, told: ProcessEnded) -> None:
         """See ProcessOwner."""
         self._channel.read_rest()
-        outcome, report = Outcome(told.outcome), decode_report(told.report)
+        outcome = Outcome(told.outcome)
+        report = decode_report(told.report)
         if outcome is not Outcome.SPAWN_FAILED:
             status = report.exit_code if report.exit_code is not None else -(report.signal or signal.SIGKILL)
             problem = error_info("ProcessEnded", f"the process of the function died: {status_words(status)}")

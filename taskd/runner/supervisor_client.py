@@ -227,7 +227,8 @@ class SupervisorClient:
 
     def _forget_ended(self) -> None:
         if self._ended:
-            names, self._ended = self._ended, []
+            names = self._ended
+            self._ended = []
             self._send(msg.Forget(tuple(names)))
 
     def _send(self, message: msg.SupervisorMessage, files: Sequence[int] = ()) -> None:
@@ -267,7 +268,10 @@ class SupervisorClient:
             if not isinstance(answer, msg.Declined) or "still ending" not in answer.reason:
                 raise ValueError(answer.reason if isinstance(answer, msg.Declined) else "its answer is not a welcome")
             await asyncio.sleep(RETRY_S)
-        self.version, self.pid, self.user, self.trouble = answer.version, answer.pid, answer.user, ""
+        self.version = answer.version
+        self.pid = answer.pid
+        self.user = answer.user
+        self.trouble = ""
         self.no_groups_because = answer.no_groups_because
         self._protocol = answer.protocol
         self._channel = FrameChannel(AsyncioWatcher(), stream, self._on_frames, self._on_gone)
@@ -447,7 +451,8 @@ class SupervisorClient:
     async def _connect_again(self) -> None:
         held: set[str] = set()
         known = set(self._owners)
-        before, self._process = self._process, None
+        before = self._process
+        self._process = None
         while self._channel is None:
             try:
                 async with asyncio.timeout(CONNECT_S_MAX):
@@ -466,7 +471,8 @@ class SupervisorClient:
             self.kill(name)
         for signal in self._signals.values():  # It may have been on its way when the connection broke.
             self._send(signal)
-        waiting, self._unsent = self._unsent, []
+        waiting = self._unsent
+        self._unsent = []
         for message, files in waiting:
             if isinstance(message, msg.StartProcess):
                 self._send_start(message, files)

@@ -66,9 +66,14 @@ async def page_of(store: Store, query: Query) -> list[TaskRow]:
 
 
 async def newest_of(
-    store: Store, owner: str, window_ms: int, now_s: float, *, only_arrays: bool,
+    store: Store,
+    owner: str,
+    window_ms: int,
+    now_s: float,
+    *,
+    only_arrays: bool,
     submitted_last: Callable[[str, bytes, bytes], Awaitable[Sequence[bytes]]],
-) -> bytes | None:  # fmt: skip
+) -> bytes | None:
     """See Store.newest. `submitted_last`: the tasks that an owner submitted last, among others, from one id up to
     another.
 

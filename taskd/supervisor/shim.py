@@ -252,7 +252,8 @@ class ShimAttempt:
             output.close()
 
     def _report(self, status: int | None) -> shim_msg.AssignmentEnded:
-        result, error = b"", self._error
+        result = b""
+        error = self._error
         if self._start.is_command and self.processes.status is not None:
             result, own_error = self._directory.read_result(has_failed=status != 0)
             error = error or own_error

@@ -176,9 +176,11 @@ class SupervisedProcess:
             self._shims.destroy(self.shim, on_killed)
 
     def _finish(self, outcome: Outcome, report: Report, ended_s: float) -> None:
-        files, self._files = self._files, []
+        files = self._files
+        self._files = []
         close_all(files)
-        group, self._group = self._group, None
+        group = self._group
+        self._group = None
         if group is not None:
             outcome, report = self._add_usage(group, outcome, report)
             group.kill()  # For processes that the shim could not end.

@@ -48,13 +48,15 @@ _TO_BROWSER = ("Allow", "Content-Type", "Retry-After")
 class Misdirected(TaskdError):
     """The address in the browser is not the one of this dashboard."""
 
-    code, status = "misdirected", 421
+    code = "misdirected"
+    status = 421
 
 
 class BadGateway(TaskdError):
     """The daemon does not accept the token in the access file any more."""
 
-    code, status = "bad_gateway", 502
+    code = "bad_gateway"
+    status = 502
 
 
 class Gateway:
@@ -99,7 +101,8 @@ class Gateway:
 
     def _admits(self, transport: asyncio.BaseTransport) -> bool:
         """Whether a new connection comes from this user or root."""
-        remote, local = transport.get_extra_info("peername"), transport.get_extra_info("sockname")
+        remote = transport.get_extra_info("peername")
+        local = transport.get_extra_info("sockname")
         try:
             user = user_of(remote, local) if remote and local else None
         except OSError as error:

@@ -22,7 +22,8 @@ class BrowserSession:
 
     def new_code(self, now_s: float) -> str:
         """A code for the next browser. Earlier ones stop working."""
-        self._code, self._code_end_s = token_urlsafe(32), now_s + CODE_S
+        self._code = token_urlsafe(32)
+        self._code_end_s = now_s + CODE_S
         return self._code
 
     def has_code(self, now_s: float) -> bool:

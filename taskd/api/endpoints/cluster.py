@@ -127,9 +127,15 @@ async def _find_view(request: ApiRequest, service: Service) -> ClusterView:
         seen = _read_view(response.body)
         if seen.by_leader:
             return replace(
-                seen, node_id=own.node_id, name=own.name, roles=own.roles, version=own.version, state_dir=own.state_dir,
-                supervisor=own.supervisor, read=tuple(dict.fromkeys(seen.read + own.read)),
-            )  # fmt: skip
+                seen,
+                node_id=own.node_id,
+                name=own.name,
+                roles=own.roles,
+                version=own.version,
+                state_dir=own.state_dir,
+                supervisor=own.supervisor,
+                read=tuple(dict.fromkeys(seen.read + own.read)),
+            )
     except (TaskdError, TimeoutError, msgspec.DecodeError):
         pass  # This answer is most important when something is wrong.
     own = service.cluster()

@@ -62,7 +62,8 @@ async def failures(request: ApiRequest, service: Service) -> ApiResponse:
 
 async def _failures(service: Service) -> ApiResponse:
     groups: dict[tuple[str, ...], list[TaskView]] = {}
-    since_s, seen = service.now_s() - FAILURES_AGE_S, 0
+    since_s = service.now_s() - FAILURES_AGE_S
+    seen = 0
     query = Query(states=UNWELL, skips_retried=True, with_entries=True, limit=FAILURES_AT_ONCE)
     chains = Chains(service)
     before: bytes | None = b""
@@ -104,11 +105,17 @@ def _failure(views: list[TaskView]) -> Failure:
     newest = views[0]
     exit = f"exit {newest.exit_code}" if newest.exit_code else ""
     return Failure(
-        count=len(views), type=newest.type, name=newest.name, command=newest.command,
-        reason=": ".join(filter(None, (exit, newest.reason))), state=newest.state,
-        nodes=sorted({view.worker_name for view in views if view.worker_name}), owner=newest.owner,
-        newest=newest.finished or 0.0, ids=[view.id for view in views],
-    )  # fmt: skip
+        count=len(views),
+        type=newest.type,
+        name=newest.name,
+        command=newest.command,
+        reason=": ".join(filter(None, (exit, newest.reason))),
+        state=newest.state,
+        nodes=sorted({view.worker_name for view in views if view.worker_name}),
+        owner=newest.owner,
+        newest=newest.finished or 0.0,
+        ids=[view.id for view in views],
+    )
 
 
 # -- Arrays ------------------------------------------------------------------------------------------------------------

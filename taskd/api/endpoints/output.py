@@ -32,7 +32,8 @@ from taskd.protocol.messages import id_text
 StreamName = Literal["stdout", "stderr"]
 
 # There is no event when a task starts, so its row is read again: soon at first, then more rarely.
-LOOK_AGAIN_S_MIN, LOOK_AGAIN_S_MAX = 0.02, 0.5
+LOOK_AGAIN_S_MIN = 0.02
+LOOK_AGAIN_S_MAX = 0.5
 _MAY_LEAVE_NOTHING = frozenset({Outcome.LOST, Outcome.PREEMPTED})
 PARTS_WAITING_MAX = 8  # Of both streams together, for a reader that is slower than the task.
 
@@ -56,8 +57,10 @@ class _WantedOutput(Struct, frozen=True):
 async def output(request: ApiRequest, service: Service) -> ApiResponse:
     """The output of a task: stdout, stderr or both."""
     query = request.query
-    stream, follow = STREAM.read(query), FOLLOW.read(query)
-    offset, number = OFFSET.read(query) or 0, ATTEMPT.read(query)
+    stream = STREAM.read(query)
+    follow = FOLLOW.read(query)
+    offset = OFFSET.read(query) or 0
+    number = ATTEMPT.read(query)
     if stream == "both" and offset > 0:
         raise InvalidRequest(
             "an offset counts the bytes of one stream: give `stream=stdout` or `stderr`", field="offset"
@@ -156,7 +159,8 @@ class _WorkerReader:
 
     async def parts(self, *, follow: bool) -> _Parts:
         """Raises Unavailable, NotFound."""
-        wanted, attempt = self._wanted, self._attempt
+        wanted = self._wanted
+        attempt = self._attempt
         chunks = self._service.output(
             wanted.task_id, attempt.number, attempt.worker, wanted.stream, self.offset, follow
         )
@@ -176,7 +180,8 @@ class _WorkerReader:
 
 async def _followed(wanted: _WantedOutput, service: Service) -> _Parts:
     """What attempts write, until the task (or the wanted attempt) has ended. Starts with an empty part."""
-    number, offset = wanted.number, wanted.offset
+    number = wanted.number
+    offset = wanted.offset
     is_whole = False  # everything that the attempt wrote was passed on
     pause_s = LOOK_AGAIN_S_MIN
     with closing(await watch_all([wanted.task_id], service)) as watch:
@@ -191,7 +196,10 @@ async def _followed(wanted: _WantedOutput, service: Service) -> _Parts:
                             yield part
                 if wanted.number is not None:
                     return
-                number, offset, is_whole, pause_s = attempt.number + 1, 0, False, LOOK_AGAIN_S_MIN
+                number = attempt.number + 1
+                offset = 0
+                is_whole = False
+                pause_s = LOOK_AGAIN_S_MIN
                 continue
             if state.is_final:
                 return

@@ -25,7 +25,8 @@ async def queue(request: ApiRequest, service: Service) -> ApiResponse:
 
 async def set_queue(request: ApiRequest, service: Service) -> ApiResponse:
     """Go by these settings of a queue from now on."""
-    name, settings = request.argument, encode(decode(_queue_request, request.body))
+    name = request.argument
+    settings = encode(decode(_queue_request, request.body))
     check_name(name, "id")
     await service.set_metadata("queue", "", name, settings, may_use_reserve=request.may_use_reserve)
     return answer(_find(name, service), did=f"set queue {name} {settings.decode()}")

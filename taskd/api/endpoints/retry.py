@@ -42,7 +42,9 @@ async def retry(request: ApiRequest, service: Service) -> ApiResponse:
 async def retry_selected(request: ApiRequest, service: Service) -> ApiResponse:
     """Submit the finished tasks of a selection again, each as a new task, but those of one array as one array."""
     found: list[TaskRow] = []
-    size, cursor, selection = 0, None, decode(_selection, request.body)
+    size = 0
+    cursor = None
+    selection = decode(_selection, request.body)
     async with aclosing(selected(selection, FINAL, request, service)) as batches:
         async for rows in batches:
             # Results and output are not needed, and may be large.
@@ -66,7 +68,8 @@ async def _repeat(rows: list[TaskRow], request: ApiRequest, service: Service, *,
         why = await repeats.collect(rows[::-1], are_named=are_named)
         if why and are_named and not made:
             raise Conflict(why)
-        earlier, new = len(made) - len(repeats.new), await repeats.link()
+        earlier = len(made) - len(repeats.new)
+        new = await repeats.link()
         if new:
             tasks = await service.time_slicer.each(lambda it: NewTask(*it, encode(it[1])), new)
             await service.submit(tasks, may_use_reserve=request.may_use_reserve)
@@ -79,8 +82,12 @@ class _Repeats:
 
     def __init__(self, request: ApiRequest, service: Service, made: dict[bytes, bytes]) -> None:
         self.new: dict[bytes, TaskSpec] = {}
-        self._made, self._service, self._origin, self._now_s = made, service, request.origin, service.now_s()
-        self._ids, self._chains = RequestIds(request.first_id, self._now_s), Chains(service)
+        self._made = made
+        self._service = service
+        self._origin = request.origin
+        self._now_s = service.now_s()
+        self._ids = RequestIds(request.first_id, self._now_s)
+        self._chains = Chains(service)
 
     async def collect(self, rows: list[TaskRow], *, are_named: bool) -> str:
         """Add what is to run again. If nothing is left of an array, returns why."""
@@ -101,7 +108,8 @@ class _Repeats:
             upstreams |= arrays
             found = [one for one in await self._service.rows(list(arrays)) if one.owner == row.owner] if arrays else []
             rows += [one for one in found if one.retried_as or one.state in FINAL - {SUCCEEDED}]
-        why, earlier = "", set(self._made.values())
+        why = ""
+        earlier = set(self._made.values())
         for array, numbers in wanted.items():
             chain = await self._chains.of(array)
             if earlier.isdisjoint(link.id for link in chain):
@@ -126,7 +134,8 @@ class _Repeats:
         wanted = set().union(*(range((first - 1) // BLOCK_ITEMS, -(-last // BLOCK_ITEMS)) for first, last in ranges))
         blocks = enumerate(zip(*(link.array.items for link in chain), strict=True))  # Each has those that it needed.
         items = tuple(max(same) if place in wanted else b"" for place, same in blocks)
-        array, spec = replace(chain[0].array, numbers=tuple(ranges), items=items), chain[0].spec
+        array = replace(chain[0].array, numbers=tuple(ranges), items=items)
+        spec = chain[0].spec
         chain.insert(0, Link(self._add(chain[0].id, spec, array), OPEN, spec, array))
         return ""
 

@@ -57,7 +57,8 @@ async def show_schedule(request: ApiRequest, service: Service) -> ApiResponse:
 
 async def put_schedule(request: ApiRequest, service: Service) -> ApiResponse:
     """Add or replace a schedule. The same request again changes nothing."""
-    name, owner = request.argument, _owner(request)
+    name = request.argument
+    owner = _owner(request)
     if not _NAME.fullmatch(name):
         raise InvalidRequest(f"{name!r}: up to 63 letters, digits, dots, hyphens and underscores make a name")
     schedule = await _schedule(decode(_request, request.body), owner, request, service)
@@ -117,11 +118,13 @@ def _owner(request: ApiRequest) -> str:
 
 def _find(request: ApiRequest, service: Service) -> MetadataRow:
     """The schedule in the path, of this user or of the owner that an administrator has named."""
-    name, owner = request.argument, _owner(request)
+    name = request.argument
+    owner = _owner(request)
     row = service.metadata.get("schedule", owner, name)
     if row is not None:
         return row
-    who, hint = "you have" if owner == request.caller.user else f"{owner} has", "list them: taskd schedule list"
+    who = "you have" if owner == request.caller.user else f"{owner} has"
+    hint = "list them: taskd schedule list"
     others = [row.owner for row in service.metadata.of("schedule") if row.name == name and request.caller.is_admin]
     if others:
         hint = f"{' and '.join(others)} {'has' if len(others) == 1 else 'have'} one: add --owner {others[0]}"
@@ -145,9 +148,16 @@ async def _schedule(asked: ScheduleRequest, owner: str, request: ApiRequest, ser
         if task.id or task.at:
             raise InvalidRequest("each run of a schedule has its own", field="id" if task.id else "at")
     return Schedule(
-        int(service.now_s()), asked.tasks, " ".join(asked.cron.split()), every_s, asked.zone, asked.missed,
-        asked.overlap, asked.paused, origin=request.origin,
-    )  # fmt: skip
+        int(service.now_s()),
+        asked.tasks,
+        " ".join(asked.cron.split()),
+        every_s,
+        asked.zone,
+        asked.missed,
+        asked.overlap,
+        asked.paused,
+        origin=request.origin,
+    )
 
 
 async def _require_lasting_access(request: ApiRequest, service: Service) -> None:
@@ -213,12 +223,24 @@ async def _view(row: MetadataRow, service: Service) -> ScheduleView:
     mark = service.metadata.get("mark", row.owner, watermark_name("dealt", row))  # None if that moment ran.
     skipped, reason = (mark.number, mark.value.decode()) if mark and mark.number > last_s else (None, "")
     return ScheduleView(
-        schedule.tasks, schedule.cron, schedule.every_s, schedule.zone, schedule.missed,
-        schedule.overlap, schedule.paused, name=row.name, owner=row.owner,
-        next=None if schedule.paused else schedule.next_after(dealt_s, next_after), last=last_s or None,
-        last_id=id_text(min(states)) if states else "", last_state="" if state is None else TaskState(state).word,
-        skipped=skipped, skipped_because=reason, origin=schedule.origin, paused_because=schedule.paused_because,
-    )  # fmt: skip
+        schedule.tasks,
+        schedule.cron,
+        schedule.every_s,
+        schedule.zone,
+        schedule.missed,
+        schedule.overlap,
+        schedule.paused,
+        name=row.name,
+        owner=row.owner,
+        next=None if schedule.paused else schedule.next_after(dealt_s, next_after),
+        last=last_s or None,
+        last_id=id_text(min(states)) if states else "",
+        last_state="" if state is None else TaskState(state).word,
+        skipped=skipped,
+        skipped_because=reason,
+        origin=schedule.origin,
+        paused_because=schedule.paused_because,
+    )
 
 
 # -- Runs --------------------------------------------------------------------------------------------------------------

@@ -74,8 +74,10 @@ _selection = msgspec.json.Decoder(Selection)
 
 async def submit(request: ApiRequest, service: Service) -> ApiResponse:
     """Accept one task or thousands, durably."""
-    wait_s, is_stream = WAIT.read(request.query), STREAM.read(request.query)
-    caller, time_slicer = request.caller, service.time_slicer
+    wait_s = WAIT.read(request.query)
+    is_stream = STREAM.read(request.query)
+    caller = request.caller
+    time_slicer = service.time_slicer
     size = len(request.body)
     async with (
         time_slicer.lists.hold(caller.user, size) if size > SHORT_BYTES and has_list(request.body) else nullcontext()
@@ -93,7 +95,8 @@ async def submit(request: ApiRequest, service: Service) -> ApiResponse:
         def is_older(place: int) -> bool:
             # If a leader accepted tasks but could not answer any more, their ids are known now. For the client they are
             # new.
-            task_id, own = tasks[place].id, made.id(place)
+            task_id = tasks[place].id
+            own = made.id(place)
             return task_id in known and task_id not in (array_ids(own, service) if is_array(task_id) else (own,))
 
         existing = sum(await time_slicer.each(is_older, range(len(tasks)))) if known else 0
@@ -152,7 +155,8 @@ async def list_tasks(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 async def _page(query: Query, limit: int, patience_s: float | None, service: Service) -> ApiResponse:
-    begun_s, views = perf_counter(), list[TaskView]()
+    begun_s = perf_counter()
+    views = list[TaskView]()
     while True:
         rows, before = await service.scan(query)
         views += [task_view(row, service) for row in rows]

@@ -146,7 +146,9 @@ async def lines(
 ) -> AsyncIterator[bytes]:
     """`head`, then one line for each task as it ends. When the time is up, the rest is missing. When the daemon stops,
     the last line says so."""
-    missing, clock, next_s = len(ids), asyncio.get_running_loop().time, 0.0
+    missing = len(ids)
+    clock = asyncio.get_running_loop().time
+    next_s = 0.0
     watched = [task_id for task_id in ids if is_array(task_id) or len(ids) == 1][:COUNTED_MAX]
     told: dict[bytes, dict[str, int] | ProgressView | None] = {}
     with closing(await watch_all(ids, service)) as watch:
@@ -162,7 +164,8 @@ async def lines(
                 news = [it for it, progress in known.items() if progress not in (None, told.get(it))]
                 for it in news:
                     yield encode_lines([{"id": id_text(it), "count" if is_array(it) else "progress": known[it]}])
-                told, next_s = known, clock() + COUNT_S
+                told = known
+                next_s = clock() + COUNT_S
         if missing and not watch.open:
             yield error_line(Stopping("this daemon is stopping; ask again for the tasks that are missing here"))
 
@@ -195,7 +198,8 @@ async def _ended(
         is_last = not watch.open
         left_s = end - clock()
         if wait_s is None and left_s <= 0:
-            end, left_s = clock() + WAIT_S_MAX, WAIT_S_MAX
+            end = clock() + WAIT_S_MAX
+            left_s = WAIT_S_MAX
         changes = await watch.next(0 if is_last else max(0.0, min(left_s, pause_s)))
         if changes or (left_s > pause_s and not is_last):
             yield changes

@@ -25,11 +25,13 @@ NAMED_FIELD = re.compile(r"Object (?P<problem>contains unknown|missing required)
 def in_words(message: str) -> str:
     """A message of msgspec in plain words, without the place at its end. Unknown kinds of messages stay unchanged."""
     if found := _GOT.fullmatch(message):
-        wanted, got = found["wanted"], found["got"]
+        wanted = found["wanted"]
+        got = found["got"]
         is_fraction = got == "float" and "int" in wanted
         return f"must be {_names(wanted)}, not {'a fraction' if is_fraction else _names(got)}"
     if found := _LENGTH.fullmatch(message):
-        bound, unit = found["bound"], _UNITS.get(found["type"], "items")
+        bound = found["bound"]
+        unit = _UNITS.get(found["type"], "items")
         if (found["sign"], bound) == (">=", "1"):
             return "must not be empty"
         return f"must have {_BOUNDS[found['sign']]} {int(bound):,} {unit}"
@@ -40,7 +42,8 @@ def in_words(message: str) -> str:
     if found := _ENUM.fullmatch(message):
         return f"{found['value']} is not one of the values that are allowed here"
     if found := NAMED_FIELD.fullmatch(message):
-        is_unknown, name = found["problem"] == "contains unknown", found["name"]
+        is_unknown = found["problem"] == "contains unknown"
+        name = found["name"]
         return f"there is no field {name}" if is_unknown else f"the field {name} is missing"
     return message
 

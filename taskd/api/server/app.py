@@ -149,7 +149,8 @@ class ApiServer:
         assert isinstance(connection, _Connection)
         if connection.refusal is not None:
             raise connection.refusal
-        caller, source = connection.caller, connection.source
+        caller = connection.caller
+        source = connection.source
         if caller is None:
             assert isinstance(self.http.entrance, TokenAuthenticator)
             caller, source = self.http.entrance.authenticate(_authorization(request), source)
@@ -265,7 +266,8 @@ class _Connection(web.RequestHandler):
         except OSError as error:  # Already closed.
             self.refusal = Forbidden(f"the socket does not say who you are: {error}")
         super().connection_made(transport)
-        caller, http = self.caller, self._http
+        caller = self.caller
+        http = self._http
         if self.refusal is None:
             self._user = caller.user if caller is not None else self.source
             http.by_user[self._user] += 1

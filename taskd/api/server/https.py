@@ -23,7 +23,8 @@ SHUTDOWN_S = 2.0
 HANDSHAKES_MAX = 256  # As many as one client may open at once: a burst of calls is not an attack.
 PAUSE_S = 0.002  # Time for handshakes to finish when there are too many, before one is dropped for the next.
 TROUBLE_PAUSE_S = 0.5  # Pause when this process cannot open more files or has no memory.
-CERTIFICATE_NAME, KEY_NAME = "api.crt", "api.key"
+CERTIFICATE_NAME = "api.crt"
+KEY_NAME = "api.key"
 _VALID = timedelta(days=3650)
 
 
@@ -79,9 +80,12 @@ class TlsListener:
         """Do the handshake. Failures are not logged: scanners and broken clients would fill the log."""
         try:
             await asyncio.get_running_loop().connect_accepted_socket(
-                self._protocol, end, ssl=self._context, ssl_handshake_timeout=HANDSHAKE_S,
+                self._protocol,
+                end,
+                ssl=self._context,
+                ssl_handshake_timeout=HANDSHAKE_S,
                 ssl_shutdown_timeout=SHUTDOWN_S,
-            )  # fmt: skip
+            )
         except (OSError, TimeoutError):  # ssl.SSLError is an OSError.
             end.close()
         except asyncio.CancelledError:
@@ -116,7 +120,8 @@ def fingerprint_of(certificate: Path) -> str:
 def own_certificate(directory: Path) -> tuple[Path, Path]:
     """The paths of this node's self-signed certificate and its key. They are created if they do not exist. The key is
     private, the certificate is not. May wait for another daemon that is creating them. Raises ConfigError."""
-    certificate, key = directory / CERTIFICATE_NAME, directory / KEY_NAME
+    certificate = directory / CERTIFICATE_NAME
+    key = directory / KEY_NAME
     with changing(key):  # Daemons of one machine start at the same time and share both files.
         if read_private(key) is None or not certificate.exists():
             certificate_pem, key_pem = _made(socket.gethostname())

@@ -56,7 +56,9 @@ async def read_body(
         return body
     accept_body(request)
     parts: list[bytes] = []
-    size, is_large, clock = 0, False, asyncio.get_running_loop().time
+    size = 0
+    is_large = False
+    clock = asyncio.get_running_loop().time
     try:
         async with asyncio.timeout(BODY_TIMEOUT_S) as reading:
             while part := await content.readany():

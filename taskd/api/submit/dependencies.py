@@ -22,9 +22,12 @@ WHOLE_TASKS = 2000  # A list up to this size is taken whole or not at all. A lon
 
 
 async def complete(
-    tasks: list[NewTask], linked: Mapping[int, tuple[Submission, ParamsCheck | None]], own_ids: Mapping[bytes, int],
-    request: ApiRequest, service: Service,
-) -> None:  # fmt: skip
+    tasks: list[NewTask],
+    linked: Mapping[int, tuple[Submission, ParamsCheck | None]],
+    own_ids: Mapping[bytes, int],
+    request: ApiRequest,
+    service: Service,
+) -> None:
     """Make the arrays and add the conditions. `linked`: what needs this, by place; `own_ids`: the places of tasks whose
     ids the client chose. Raises InvalidRequest, TooLarge, NotFound, Ambiguous."""
     names: dict[str, int] = {}  # of the tasks so far, with the place of the last one

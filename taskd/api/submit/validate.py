@@ -46,10 +46,13 @@ _BUILT_IN = frozenset({"command", "http", "python"})
 _NO_DEFAULTS = HandlerDefaults()
 _UNSET = msgspec.UNSET
 _PLAIN = Submission()
-_PLAIN_GRACE, _PLAIN_BACKOFF = _PLAIN.grace, _PLAIN.backoff
+_PLAIN_GRACE = _PLAIN.grace
+_PLAIN_BACKOFF = _PLAIN.backoff
 # The same objects as the defaults, because the encoder leaves out only those.
 _DEFAULT = TaskSpec(type="")
-NO_TIME_S, _GRACE_S, _BACKOFF = _DEFAULT.timeout_s, _DEFAULT.grace_s, _DEFAULT.backoff
+NO_TIME_S = _DEFAULT.timeout_s
+_GRACE_S = _DEFAULT.grace_s
+_BACKOFF = _DEFAULT.backoff
 
 _task = msgspec.json.Decoder(Submission)
 
@@ -69,9 +72,12 @@ class SubmissionValidator:
 
     def __init__(self, is_list: bool, request: ApiRequest, service: Service, id_of: Callable[[int], bytes]) -> None:
         self._is_list = is_list
-        self._owner, self._origin = request.caller.user, request.origin
-        self._service, self._id_of = service, id_of
-        self._now_s, self._place = service.now_s(), 0
+        self._owner = request.caller.user
+        self._origin = request.origin
+        self._service = service
+        self._id_of = id_of
+        self._now_s = service.now_s()
+        self._place = 0
         self.own_ids: dict[bytes, int] = {}
         self.linked: dict[int, tuple[Submission, ParamsCheck | None]] = {}  # arrays and tasks that wait, by place
         self._kinds: dict[str, tuple[HandlerDefaults, ParamsCheck | None]] = dict.fromkeys(
@@ -90,7 +96,8 @@ class SubmissionValidator:
         return task
 
     def _new_task(self, submission: Submission) -> NewTask:
-        service, now_s = self._service, self._now_s
+        service = self._service
+        now_s = self._now_s
         kind = self._kinds.get(submission.type)
         if kind is None:
             kind = self._kinds[submission.type] = service.handler(submission.type)
@@ -197,7 +204,8 @@ def _parent(text: str) -> bytes:
 
 
 def _check_command(task: Submission) -> None:
-    argv, shell = task.argv, task.shell
+    argv = task.argv
+    shell = task.shell
     if not argv and not shell:
         raise InvalidRequest("a command needs `argv` or `shell`", field="argv")
     if argv and shell:
@@ -357,9 +365,11 @@ def _timeout_s(timeout: float | str | msgspec.UnsetType, defaults: HandlerDefaul
 
 def _backoff(backoff: BackoffRequest) -> Backoff:
     return Backoff(
-        _seconds(backoff.initial, "backoff.initial"), backoff.factor, _seconds(backoff.max, "backoff.max"),
+        _seconds(backoff.initial, "backoff.initial"),
+        backoff.factor,
+        _seconds(backoff.max, "backoff.max"),
         backoff.jitter,
-    )  # fmt: skip
+    )
 
 
 # -- Labels ------------------------------------------------------------------------------------------------------------

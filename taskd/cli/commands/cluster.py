@@ -120,15 +120,17 @@ def _print_status(found: Json) -> None:
         slots += f", {drained_slots:,} drained" if drained_slots else ""
     else:
         alone = ", which needs a leader to know more"
-    print_fields([
-        ("leader", leader + (f", term {found['term']}" if found["term"] is not None else "")),
-        ("nodes", ", ".join(nodes)),
-        ("slots", slots),
-        ("unfinished", (tasks or "no tasks") if is_told else ""),
-        ("durability", _durability_text(found) if is_told else ""),
-        ("asked", f"{clean(found['name'])} (id {found['node_id']}, {'+'.join(found['roles'])}){alone}"),
-        ("version", found["version"]),
-    ])  # fmt: skip
+    print_fields(
+        [
+            ("leader", leader + (f", term {found['term']}" if found["term"] is not None else "")),
+            ("nodes", ", ".join(nodes)),
+            ("slots", slots),
+            ("unfinished", (tasks or "no tasks") if is_told else ""),
+            ("durability", _durability_text(found) if is_told else ""),
+            ("asked", f"{clean(found['name'])} (id {found['node_id']}, {'+'.join(found['roles'])}){alone}"),
+            ("version", found["version"]),
+        ]
+    )
     if found["replicas"]:
         click.echo()
         now_s = time.time()
@@ -144,7 +146,8 @@ def _print_status(found: Json) -> None:
         ]
         columns = ["ID", "SCHEDULER", "STATE", "BEHIND", "NOTE"]
         if not any(row[-1] for row in rows):
-            columns, rows = columns[:-1], [row[:-1] for row in rows]
+            columns = columns[:-1]
+            rows = [row[:-1] for row in rows]
         print_table(columns, rows, flexible=columns[-1])
 
 

@@ -46,7 +46,8 @@ def dashboard(session: Session, port: int | None, no_open: bool) -> None:
 async def _serve(session: Session, port: int, may_open: bool) -> None:
     from taskd.web.gateway import Gateway
 
-    loop, end = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    end = asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
         loop.add_signal_handler(number, end.set)
     gateway = Gateway(session.for_asyncio(), warn)

@@ -169,7 +169,8 @@ def _sync(settings: Config) -> Finding:
 def _disk(settings: Config) -> Finding:
     directory = _state_dir(settings)
     disk = os.statvfs(_existing(directory))
-    free_bytes, least_bytes = disk.f_bavail * disk.f_frsize, settings.scheduler.free_disk_min_bytes
+    free_bytes = disk.f_bavail * disk.f_frsize
+    least_bytes = settings.scheduler.free_disk_min_bytes
     text = f"{size_text(free_bytes)} free for {directory}"
     if free_bytes < least_bytes:
         return Finding(
@@ -226,7 +227,8 @@ def _port(settings: Config) -> Finding:
     from taskd.config.settings import PORT_DEFAULT
 
     host, _, number = (*settings.network.listen, f":{PORT_DEFAULT}")[0].rpartition(":")
-    host, port = host.strip("[]"), int(number)
+    host = host.strip("[]")
+    port = int(number)
     if port == 0:
         return Finding(OK, "port", "any free one")
     where = "127.0.0.1" if host in ("", "0.0.0.0", "::") else host  # noqa: S104  # compared, not bound

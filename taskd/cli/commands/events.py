@@ -124,7 +124,8 @@ def _node(session: Session, event: Json, names: dict[int, str]) -> str:
 
 
 def _print(event: Json, node: str) -> None:
-    kind, detail = event["kind"], clean(event.get("detail") or "")
+    kind = event["kind"]
+    detail = clean(event.get("detail") or "")
     at = time.strftime("%H:%M:%S", time.localtime(event["at"]))
     subject, _, word = kind.partition(".")
     padding = " " * (WORD_CHARS - len(word))

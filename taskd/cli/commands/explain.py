@@ -25,7 +25,8 @@ def explain(session: Session, task_id: str, as_json: bool) -> None:
         print_json(why)
         return
     is_array = why["reason"] == "Entries"
-    text, name = clean(why["text"]), task_id if "." in task_id else short(why["id"])
+    text = clean(why["text"])
+    name = task_id if "." in task_id else short(why["id"])
     if why["reason"] == "Ended":
         click.echo(f"task {name} {text.removeprefix('it ')}")
     else:

@@ -32,16 +32,25 @@ Passwords belong into ~/.pgpass, or into the file that $PGPASSFILE names. See do
 @click.option("--sql", metavar="ROLE", help="Print the SQL that lets the application with this role submit tasks.")
 @click.option("--status", "is_status", is_flag=True, help="Show how many tasks wait, and why tasks were refused.")
 @click.option(
-    "--max-age", default="6d", show_default=True, type=DURATION,
+    "--max-age",
+    default="6d",
+    show_default=True,
+    type=DURATION,
     help="Refuse older tasks. Must be less than finished_age_max of the schedulers.",
-)  # fmt: skip
+)
 @click.option("--replicated", is_flag=True, help="Keep rows until their tasks are on two disks.")
 @click.option("--socket", metavar="PATH", help="The daemon's socket. Default: $TASKD_SOCKET, or the usual places.")
 @click.option("--access", metavar="F", help="Access file of a daemon on another machine. Default: $TASKD_ACCESS.")
 def forward(
-    url: str | None, types: tuple[str, ...], sql: str | None, is_status: bool, max_age: float, replicated: bool,
-    socket: str | None, access: str | None,
-) -> None:  # fmt: skip
+    url: str | None,
+    types: tuple[str, ...],
+    sql: str | None,
+    is_status: bool,
+    max_age: float,
+    replicated: bool,
+    socket: str | None,
+    access: str | None,
+) -> None:
     """Submit the tasks that applications have put into the PostgreSQL database at URL."""
     if sql is not None:
         from taskd.forwarder.schema import schema

@@ -120,9 +120,11 @@ Example, on a scheduler's machine. The second line is for each other machine:
     'taskd key import && systemctl reload taskd@worker'""",
 )
 @click.option(
-    "--grace", type=DURATION, metavar="D",
+    "--grace",
+    type=DURATION,
+    metavar="D",
     help="How long the present key is still accepted.  [default: [node] key_grace]",
-)  # fmt: skip
+)
 @_key_file
 def rotate(grace: float | None, path: Path) -> None:
     """Make a new cluster key, and accept the present one for a while.

@@ -58,7 +58,8 @@ def logs(
     is_raw: bool,
 ) -> int:
     """Print the output of a task."""
-    streams, printer = (stream,) if stream else BOTH, Printer(is_raw=is_raw)
+    streams = (stream,) if stream else BOTH
+    printer = Printer(is_raw=is_raw)
     if is_following:
         session.retry_for()
         (whole_id,) = session.whole_ids([task_id])  # `last` may mean another task later.
@@ -68,7 +69,8 @@ def logs(
         _explain_silence(session, whole_id, printer)
         return printer.exit_code()
     lines = (line for one in spread(task_id) for line in session.transport.lines(endpoints.results(one)))
-    names, unfinished = dict[str, str](), 0
+    names = dict[str, str]()
+    unfinished = 0
     for entry in map(json.loads, lines):
         unfinished += entry["index"] is not None and entry["state"] not in ENDED_STATES
         if entry["attempts"]:

@@ -188,24 +188,26 @@ def _print_node(found: Json) -> None:
     leads = ", leads" if found["is_leader"] else ""
     click.echo(f"{click.style(found['name'], bold=True)}  {state_text(found['state'])}{leads}")
     round_trip_s = found["round_trip_s"]
-    print_fields([
-        ("id", str(found["node_id"])),
-        ("roles", ", ".join(found["roles"])),
-        ("version", found["version"]),
-        ("address", found["address"]),
-        ("drained", found["drain_reason"]),
-        ("new tasks", found.get("closed", "")),
-        ("slots", f"{found['slots']}, {found['running']} busy" if found["slots"] else ""),
-        ("waiting there", str(found["waiting"] or "")),
-        *_resource_fields(found),
-        *((f"GPU {clean(gpu['name'])}", _gpu_text(gpu)) for gpu in _gpus(found)),
-        ("tasks", _tasks_text(found)),
-        ("labels", pairs_text(found["labels"])),
-        ("runs", ", ".join(found["types"])),
-        ("clock", _clock_text(found)),
-        ("round trip", "" if round_trip_s is None else f"{round_trip_s * 1000:.1f}ms"),
-        ("seen", instant_text(found["seen"]) if found["state"] in ("lost", "stopped") and found["seen"] else ""),
-    ])  # fmt: skip
+    print_fields(
+        [
+            ("id", str(found["node_id"])),
+            ("roles", ", ".join(found["roles"])),
+            ("version", found["version"]),
+            ("address", found["address"]),
+            ("drained", found["drain_reason"]),
+            ("new tasks", found.get("closed", "")),
+            ("slots", f"{found['slots']}, {found['running']} busy" if found["slots"] else ""),
+            ("waiting there", str(found["waiting"] or "")),
+            *_resource_fields(found),
+            *((f"GPU {clean(gpu['name'])}", _gpu_text(gpu)) for gpu in _gpus(found)),
+            ("tasks", _tasks_text(found)),
+            ("labels", pairs_text(found["labels"])),
+            ("runs", ", ".join(found["types"])),
+            ("clock", _clock_text(found)),
+            ("round trip", "" if round_trip_s is None else f"{round_trip_s * 1000:.1f}ms"),
+            ("seen", instant_text(found["seen"]) if found["state"] in ("lost", "stopped") and found["seen"] else ""),
+        ]
+    )
 
 
 def _resource_fields(found: Json) -> list[tuple[str, str]]:

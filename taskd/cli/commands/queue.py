@@ -31,7 +31,8 @@ def queue() -> None:
 @pass_session
 def list_queues(session: Session, as_json: bool) -> None:
     """List queues that have settings or unfinished tasks, and the limits that tasks name."""
-    queues, limits = session.ask(endpoints.queues())["queues"], session.ask(endpoints.limits())["limits"]
+    queues = session.ask(endpoints.queues())["queues"]
+    limits = session.ask(endpoints.limits())["limits"]
     if as_json:
         print_json({"queues": queues, "limits": limits})
         return
@@ -47,7 +48,8 @@ def list_queues(session: Session, as_json: bool) -> None:
 
 
 def _row(found: Json) -> list[str]:
-    at_once, paused = found["at_once"], click.style("paused", fg="yellow") if found["paused"] else ""
+    at_once = found["at_once"]
+    paused = click.style("paused", fg="yellow") if found["paused"] else ""
     numbers = [found["running"], found["waiting"], "-" if at_once is None else at_once, found["priority"]]
     return [clean(found["name"]), *map(str, numbers), paused]
 

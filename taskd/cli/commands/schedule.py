@@ -99,9 +99,17 @@ without a command, only its times change.""",
 @_owner
 @pass_session
 def add(
-    session: Session, *, called: str | None, owner: str, cron: str | None, every: float | None, zone: str | None,
-    missed: str | None, overlap: str | None, **work: Any,
-) -> None:  # fmt: skip
+    session: Session,
+    *,
+    called: str | None,
+    owner: str,
+    cron: str | None,
+    every: float | None,
+    zone: str | None,
+    missed: str | None,
+    overlap: str | None,
+    **work: Any,
+) -> None:
     """Add a schedule, or replace it."""
     if not called:
         raise click.UsageError(f"the schedule needs a name. Example: {EXAMPLE}")
@@ -117,7 +125,8 @@ def add(
         body = {field: before[field] for field in FIELDS}
     else:
         found = read_work(session, verb=f"schedule add {called} --cron '30 2 * * *'", **work)
-        names, tasks = found.names, list(found.tasks) if found.one is None else {"name": called, **found.one}
+        names = found.names
+        tasks = list(found.tasks) if found.one is None else {"name": called, **found.one}
         zone = zone or default_zone(has_cron=cron is not None)
         body = {"tasks": tasks, "paused": before is not None and before["paused"]}
     given = {"cron": cron or "", "every": every or 0.0, "zone": zone, "missed": missed, "overlap": overlap}
@@ -167,11 +176,20 @@ def show(session: Session, *, name: str, owner: str, as_json: bool) -> None:
     last = f"{instant_text(it['last'])}  {state_text(it['last_state'])}  {short(it['last_id'])}" if it["last"] else "-"
     skipped = f"{instant_text(it['skipped'])}: {clean(it['skipped_because'])}" if it.get("skipped") else ""
     tasks = it["tasks"] if isinstance(it["tasks"], list) else [it["tasks"]]
-    print_fields([
-        ("name", clean(it["name"])), ("owner", clean(it["owner"])), ("when", _when(it)), ("next", _next(it)),
-        ("last", last), ("skipped", skipped), ("missed", it["missed"]), ("overlap", it["overlap"]),
-        ("origin", it.get("origin", "")), ("submits", "\n".join(json_text(task) for task in tasks)),
-    ])  # fmt: skip
+    print_fields(
+        [
+            ("name", clean(it["name"])),
+            ("owner", clean(it["owner"])),
+            ("when", _when(it)),
+            ("next", _next(it)),
+            ("last", last),
+            ("skipped", skipped),
+            ("missed", it["missed"]),
+            ("overlap", it["overlap"]),
+            ("origin", it.get("origin", "")),
+            ("submits", "\n".join(json_text(task) for task in tasks)),
+        ]
+    )
     _warn(it)
 
 

@@ -74,9 +74,15 @@ class WantedWork(NamedTuple):
 
 
 def read_work(
-    session: Session, *, command: tuple[str, ...], options: Json, source: str | None, toml: str | None,
-    verb: str = "submit", **work: Any,
-) -> WantedWork:  # fmt: skip
+    session: Session,
+    *,
+    command: tuple[str, ...],
+    options: Json,
+    source: str | None,
+    toml: str | None,
+    verb: str = "submit",
+    **work: Any,
+) -> WantedWork:
     """What the command line asks for. Raises UsageError."""
     array = {name: work.pop(name) for name in ("numbers", "each_line", "null", "at_once", "max_failures")}
     task = what_to_do(command, from_json=source, from_toml=toml, verb=verb, **work)
@@ -171,10 +177,18 @@ def what_to_do(
 ) -> Json:
     """The fields of a task that say what it runs. Raises UsageError unless exactly one way is used. `ways` names the
     options of the calling command."""
-    said = [name for name, value in (
-        ("a command", command), ("--shell", shell), ("--type", task_type), ("--http", url), ("--from-json", from_json),
-        ("--from-toml", from_toml),
-    ) if value]  # fmt: skip
+    said = [
+        name
+        for name, value in (
+            ("a command", command),
+            ("--shell", shell),
+            ("--type", task_type),
+            ("--http", url),
+            ("--from-json", from_json),
+            ("--from-toml", from_toml),
+        )
+        if value
+    ]
     if len(said) != 1:
         if not said:
             raise click.UsageError(f"No command given. Example: taskd {verb} -- hostname. Other ways: {ways}")

@@ -15,18 +15,27 @@ import click
 )
 @click.option("--user", required=True, help="The user that tasks run as; never root.")
 @click.option(
-    "--submitters", default="", metavar="GROUP", envvar="TASKD_SUBMITTERS",
-    help="Members of this group may have tasks that run as themselves. Workers need task_user = \"@submitter\".",
-)  # fmt: skip
+    "--submitters",
+    default="",
+    metavar="GROUP",
+    envvar="TASKD_SUBMITTERS",
+    help='Members of this group may have tasks that run as themselves. Workers need task_user = "@submitter".',
+)
 @click.option(
-    "--directory", default="/var/lib/taskd-tasks", show_default=True, type=click.Path(file_okay=False),
+    "--directory",
+    default="/var/lib/taskd-tasks",
+    show_default=True,
+    type=click.Path(file_okay=False),
     help="Parent directory of the tasks' private directories.",
-)  # fmt: skip
+)
 @click.option("--allow-user", default="taskd", show_default=True, help="The user that may connect, besides root.")
 @click.option(
-    "--processes-max", default=16384, show_default=True, type=click.IntRange(1, 4_000_000),
+    "--processes-max",
+    default=16384,
+    show_default=True,
+    type=click.IntRange(1, 4_000_000),
     help="How many processes all tasks of a user may have together.",
-)  # fmt: skip
+)
 @click.option("--socket", "path", default="", type=click.Path(dir_okay=False), help="Where to listen.")
 def supervisor(user: str, submitters: str, directory: str, allow_user: str, processes_max: int, path: str) -> int:
     """Run the processes of a worker's tasks. They continue when the worker is restarted."""
@@ -42,7 +51,11 @@ def supervisor(user: str, submitters: str, directory: str, allow_user: str, proc
     except KeyError:
         allowed_uid = 0  # Without that user on this machine, only root can connect.
     settings = SupervisorSettings(
-        os.path.abspath(directory), user, allowed_uid, submitters.removeprefix("@"), processes_max,
+        os.path.abspath(directory),
+        user,
+        allowed_uid,
+        submitters.removeprefix("@"),
+        processes_max,
         os.path.abspath(path) if path else "",
-    )  # fmt: skip
+    )
     become(settings)

@@ -64,9 +64,14 @@ Example:
 )
 @_config
 def create(
-    name: str, user: str | None, role: Role, expires: float | None, url: str | None, output: str | None,
+    name: str,
+    user: str | None,
+    role: Role,
+    expires: float | None,
+    url: str | None,
+    output: str | None,
     settings: Config,
-) -> None:  # fmt: skip
+) -> None:
     """Make a token, and the file that clients need to use it: URL, fingerprint and token.
 
     The token is shown only once: this machine keeps a digest of it. Whoever can read the file acts as that user.
@@ -114,11 +119,15 @@ def list_tokens(as_json: bool, settings: Config) -> None:
     if as_json:
         print_lines(
             {
-                "name": it.name, "user": it.user, "role": it.role, "made": it.made_s, "expires": it.expires_s or None,
+                "name": it.name,
+                "user": it.user,
+                "role": it.role,
+                "made": it.made_s,
+                "expires": it.expires_s or None,
                 "has_expired": it.is_over(now_s),
             }
             for it in tokens
-        )  # fmt: skip
+        )
         return
     rows = []
     for it in tokens:

@@ -111,7 +111,8 @@ class MetadataTable:
     def _decide(self, kind: MetadataKind, owner: str, name: str, value: bytes, number: float, now_s: float) -> None:
         row = MetadataRow(kind, owner, name, value, number, now_s, self._outbox.commit_id)
         if row.commit_id != self._commit_id:
-            self._commit_id, self._before = row.commit_id, {}
+            self._commit_id = row.commit_id
+            self._before = {}
         self._before.setdefault(row.key, self._rows.get(row.key))
         self._write(row)
 

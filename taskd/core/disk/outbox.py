@@ -72,7 +72,8 @@ class Outbox:
         self.needs_copy = False
         self._open.greatest = term
         if self.is_shared:  # What we remember of nodes and settings may be old.
-            self._open.nodes, self._open.metadata = {}, {}
+            self._open.nodes = {}
+            self._open.metadata = {}
 
     def note(self, term: Term) -> None:
         """Make the greatest term seen durable with the next commit."""
@@ -87,12 +88,16 @@ class Outbox:
                 dropped += batch.effects
                 batch.effects = []
         self._waiting.clear()
-        before, self._open = self._open, _Batch()
-        self._open.greatest, self._open.nodes = before.greatest, before.nodes
+        before = self._open
+        self._open = _Batch()
+        self._open.greatest = before.greatest
+        self._open.nodes = before.nodes
         self._open.metadata = before.metadata
         if before.has_strays is not None:  # What was to make up for them is dropped.
             self.has_strays = self._open.has_strays = True
-        self.term, self.lsn, self.needs_copy = NO_TERM, 0, False
+        self.term = NO_TERM
+        self.lsn = 0
+        self.needs_copy = False
         if self.is_shared:
             self.recent_changes.forget_all()
         return dropped
@@ -178,7 +183,8 @@ class Outbox:
 
     def take_at_once(self) -> list[Effect]:
         """What is to be done before anything that release() returns now."""
-        effects, self._at_once = self._at_once, []
+        effects = self._at_once
+        self._at_once = []
         return effects
 
     # -- Asking --------------------------------------------------------------------------------------------------------
@@ -220,7 +226,8 @@ class Outbox:
             return []
         if self._open.has_rows:
             return [self._next_commit()]
-        effects, self._open.effects = self._open.effects, []
+        effects = self._open.effects
+        self._open.effects = []
         if effects and self._waiting:
             self._waiting[-1].effects += effects  # Behind what came first.
             return []
@@ -282,12 +289,14 @@ class Outbox:
         batches = (*self._waiting, *((self._in_flight,) if self._in_flight is not None else ()), self._open)
         dropped = [effect for batch in batches for effect in batch.effects]
         self._waiting.clear()
-        self._open, self._in_flight = _Batch(), None
+        self._open = _Batch()
+        self._in_flight = None
         return dropped
 
     def _next_commit(self) -> Commit:
         self._seq += 1
-        batch, self._open = self._open, _Batch()
+        batch = self._open
+        self._open = _Batch()
         self._in_flight = batch
         commit_id = self.commit_id
         if self.lsn:
@@ -319,10 +328,20 @@ class Outbox:
         if changes:
             batch.effects.append(Announce(changes))
         return Commit(
-            self._seq, batch.greatest, inserted, updated, list(batch.nodes.values()), batch.taken, batch.purged,
-            batch.purges, batch.commit_ids(), batch.last_purge, batch.has_strays, list(batch.metadata.values()),
+            self._seq,
+            batch.greatest,
+            inserted,
+            updated,
+            list(batch.nodes.values()),
+            batch.taken,
+            batch.purged,
+            batch.purges,
+            batch.commit_ids(),
+            batch.last_purge,
+            batch.has_strays,
+            list(batch.metadata.values()),
             commit_id if batch.lsn else None,
-        )  # fmt: skip
+        )
 
 
 class _Batch:
@@ -343,7 +362,7 @@ class _Batch:
         "taken",
         "updated",
         "version_vector",
-    )  # fmt: skip
+    )
 
     def __init__(self) -> None:
         self.lsn = 0  # of our term; 0: it holds no decisions of ours
@@ -367,9 +386,17 @@ class _Batch:
     @property
     def has_rows(self) -> bool:
         return bool(
-            self.inserted or self.updated or self.taken or self.nodes or self.purged or self.purges or self.version_vector
-            or self.greatest is not None or self.has_strays is not None or self.metadata
-        )  # fmt: skip
+            self.inserted
+            or self.updated
+            or self.taken
+            or self.nodes
+            or self.purged
+            or self.purges
+            or self.version_vector
+            or self.greatest is not None
+            or self.has_strays is not None
+            or self.metadata
+        )
 
     def commit_ids(self) -> list[CommitId]:
         return [CommitId(term, lsn) for term, lsn in self.version_vector.items()]
@@ -377,11 +404,20 @@ class _Batch:
 
 def change_of(task: Task) -> Change:
     """What waiters and streams are told of a task."""
-    record, spec = task.record, task.spec
+    record = task.record
+    spec = task.spec
     attempt = deciding_attempt(record) or NO_ATTEMPT
     report = attempt.report if task.finished_s else b""
     reason = record.reason or attempt.reason
     return Change(
-        task.id, task.state, task.changed_s, attempt.number, attempt.worker, report, reason, record.decided_by,
-        spec.name, spec.owner,
-    )  # fmt: skip
+        task.id,
+        task.state,
+        task.changed_s,
+        attempt.number,
+        attempt.worker,
+        report,
+        reason,
+        record.decided_by,
+        spec.name,
+        spec.owner,
+    )

@@ -45,7 +45,8 @@ class RecentChanges:
 
     def note(self, commit_id: CommitId, ids: Iterable[bytes]) -> None:
         """Tasks have changed with this commit, or rows of it have come from elsewhere."""
-        last, change = self._last, (commit_id, self._reads)
+        last = self._last
+        change = (commit_id, self._reads)
         for task_id in ids:
             last[task_id] = change
             last.move_to_end(task_id)

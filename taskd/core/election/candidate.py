@@ -78,7 +78,8 @@ class Candidate:
 
     def _reloaded(self, event: Reloaded, now: float) -> None:
         """What others have written to the shared database since we read it last."""
-        common, loaded = self._context.common, event.loaded
+        common = self._context.common
+        loaded = event.loaded
         self._outbox.reload(loaded.version_vector)
         common.nodes.load(loaded.nodes)
         common.metadata.load(loaded.metadata)

@@ -106,7 +106,9 @@ class Election:
             return
         term = message.term
         # Whatever is wrong with it, it is not waited for.
-        peer.has_spoken, peer.says, peer.may_lead = True, None, message.may_lead
+        peer.has_spoken = True
+        peer.says = None
+        peer.may_lead = message.may_lead
         if term is not None:
             if not is_proven and not peer.is_scheduler:
                 raise ValueError(f"a worker follows term {term.epoch}, and shows no seal of it")
@@ -117,7 +119,8 @@ class Election:
         if term is None or term.node_id != sender:
             self._forget(sender)
         elif self.greatest is not None and term.rank() >= self.greatest.rank():
-            self.followed, self.granted = term, None
+            self.followed = term
+            self.granted = None
 
     def learn(self, term: Term) -> None:
         """A scheduler has named a term, itself or through a worker. Raises ValueError for one that cannot be. Who has
@@ -132,7 +135,9 @@ class Election:
 
     def grant(self, term: Term, now: float) -> None:
         """Wait for who claims under this term; told again while it takes rows."""
-        self.followed, self.granted, self._granted_until = None, term, now + GRANT_S
+        self.followed = None
+        self.granted = term
+        self._granted_until = now + GRANT_S
 
     def is_stale(self, term: Term) -> bool:
         """Whether a greater term is known."""

@@ -108,7 +108,8 @@ class Leadership:
 
     def on_leading(self, sender: int, message: msg.Leading, now: float) -> None:
         """A node says whom it follows."""
-        term, followed = message.term, self.election.followed
+        term = message.term
+        followed = self.election.followed
         # The greatest one that we know needs no proof.
         is_proven = term is not None and (term == self.election.greatest or self._seal.holds(term, message.proof))
         if not self._learn(sender, lambda: self.election.heard(sender, message, is_proven=is_proven), now):
@@ -203,7 +204,8 @@ class Leadership:
         elif self.claim is None and not self.is_stopping and self.election.may_claim(now):
             self._start_claim(now)
         if self._owed is not None and self._outbox.is_durable:
-            (claimer, claim), self._owed = self._owed, None
+            (claimer, claim) = self._owed
+            self._owed = None
             self._sender.start(claimer, claim.term, VersionVector(claim.version_vector))
 
     def _start_claim(self, now: float) -> None:
@@ -214,7 +216,8 @@ class Leadership:
 
     def _won(self, leader: Leader, now: float) -> None:
         """Our claim is complete: decide from now on."""
-        self.claim, self.leader = None, leader
+        self.claim = None
+        self.leader = leader
         self._common.stats.leader_changes += 1
         self._log("info", "leading", epoch=leader.term.epoch, tasks=len(leader.task_cache))
         self._outbox.at_once(AnnounceNode("leader.changed", self._node.node_id, f"term {leader.term.epoch}"))

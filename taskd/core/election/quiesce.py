@@ -36,7 +36,8 @@ class Quiesce:
 
     def begin(self, why: QuiesceReason, until: float, successor: int | None = None) -> None:
         """Decide nothing from now on, or go on to the next step of a hand-over."""
-        self.why, self.until = why, until
+        self.why = why
+        self.until = until
         self.successor = successor if successor is not None else self.successor
 
     def defer(self, event: Callable[[float], None]) -> None:
@@ -44,7 +45,8 @@ class Quiesce:
 
     def end(self, now: float) -> None:
         """Do what has waited."""
-        deferred, self._deferred = self._deferred, []
+        deferred = self._deferred
+        self._deferred = []
         self.why = self.successor = self.until = None
         for event in deferred:
             event(now)

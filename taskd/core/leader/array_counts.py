@@ -33,7 +33,8 @@ class ArrayCount(Struct, eq=False):
 
     def needs(self, numbers: Iterator[int], position: int) -> None:
         """These numbers need a row, except those that have got one since all up to `position` were looked at."""
-        self.numbers, self.position = numbers, position
+        self.numbers = numbers
+        self.position = position
         self.strangers = {number for number in self.strangers if number > position}
         self._coming = next(numbers, None)
 
@@ -93,7 +94,8 @@ class ArrayCounts:
 
     def enter(self, task_id: bytes, state: TaskState) -> None:
         """An entry has got a row, or comes back with another state."""
-        family, number = self.mark_dirty(task_id[:ARRAY_PREFIX_BYTES]), number_of(task_id)
+        family = self.mark_dirty(task_id[:ARRAY_PREFIX_BYTES])
+        number = number_of(task_id)
         family.counts[state] += 1
         if state < SUCCEEDED:
             family.open.add(number)

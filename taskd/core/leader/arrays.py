@@ -229,7 +229,8 @@ class Arrays:
         if family.to_cancel is None:
             family.to_cancel = list(family.open)
         if family.to_cancel:
-            part, family.to_cancel = family.to_cancel[:BATCH], family.to_cancel[BATCH:]
+            part = family.to_cancel[:BATCH]
+            family.to_cancel = family.to_cancel[BATCH:]
             family.is_reading = True
 
             def cancelled(found: list[bytes], now: float) -> None:
@@ -253,9 +254,11 @@ class Arrays:
         else:
             state = CANCELLED if array.record.cancel_wanted and not self._has_failed(family, array) else FAILED
         counts = {
-            "succeeded": progress.succeeded, "failed": progress.failed, "cancelled": progress.cancelled,
+            "succeeded": progress.succeeded,
+            "failed": progress.failed,
+            "cancelled": progress.cancelled,
             "never started": progress.to_come,
-        }  # fmt: skip
+        }
         parts = {word: f"{count} {word}" for word, count in counts.items() if count}
         if where := self._exclusions.where_failed(array.id, progress.succeeded, progress.failed):
             parts["failed"] += f", {where}"
@@ -269,7 +272,11 @@ def _failed(counts: Sequence[int]) -> int:
 def progress_of(spec: TaskSpec, counts: Sequence[int]) -> Progress:
     """How far an array is, from the number of its rows in each state."""
     assert spec.array is not None
-    total, written, failed = count_of(spec.array), sum(counts), _failed(counts)
-    running, succeeded, cancelled = counts[RUNNING] + counts[CANCELLING], counts[SUCCEEDED], counts[CANCELLED]
+    total = count_of(spec.array)
+    written = sum(counts)
+    failed = _failed(counts)
+    running = counts[RUNNING] + counts[CANCELLING]
+    succeeded = counts[SUCCEEDED]
+    cancelled = counts[CANCELLED]
     queued = written - running - succeeded - failed - cancelled
     return Progress(total, total - written, queued, running, succeeded, failed, cancelled)

@@ -84,7 +84,8 @@ class Dependencies:
             self._unknown.clear()
         left = AT_ONCE
         while self._lifecycle.news or (self._ended and left > 0):
-            news, self._lifecycle.news = self._lifecycle.news, []
+            news = self._lifecycle.news
+            self._lifecycle.news = []
             for task in news:
                 self._hear(task)
             if self._ended and left > 0:

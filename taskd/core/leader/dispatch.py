@@ -82,7 +82,8 @@ class Dispatch:
     def _place(self, now_s: float) -> None:
         runs: dict[int, list[Assignment]] = {}
         sizes: dict[int, int] = {}
-        begin, settings = self._lifecycle.begin, self._context.settings
+        begin = self._lifecycle.begin
+        settings = self._context.settings
         placed = place(self._lifecycle.queue, self._registry, self._rules, settings.prefetch_s, settings.prefetch_max)
         for task, worker in placed:
             node_id = worker.node_id

@@ -125,7 +125,8 @@ def explain_ready(scheduler: Scheduler, scheduling_class: SchedulingClass, task:
     no_files = f"does not reach port {scheduler.leadership.files_port} of the leader for files: open it in the firewall"
     fits = tuple(_fit(worker, scheduling_class, no_files) for worker in workers)
     here = [worker for worker in workers if worker.is_connected]
-    queue, policy = scheduler.task_cache.queue, scheduler.registry.policy
+    queue = scheduler.task_cache.queue
+    policy = scheduler.registry.policy
 
     def compare(other: SchedulingClass) -> int:
         # Tasks that no worker can run do not delay others. If no worker is here, any may come.
@@ -264,7 +265,8 @@ def _share(scheduler: Scheduler, scheduling_class: SchedulingClass, able: list[K
     if not policy.is_fair:
         return ""
     scheduler.registry.count_totals()
-    own, priority = policy.share(scheduling_class.owner), policy.priority(scheduling_class)
+    own = policy.share(scheduling_class.owner)
+    priority = policy.priority(scheduling_class)
     others = {
         other.owner: policy.share(other.owner)
         for other in scheduler.task_cache.queue.waiting()

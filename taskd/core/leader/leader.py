@@ -184,7 +184,8 @@ class Leader:
 
     def on_register(self, sender: int, message: msg.Register, now: float) -> None:
         """A worker reports its whole state. Attempts that it no longer has are lost; unwanted ones are cancelled."""
-        term, node = self.term, self._connected.get(sender)
+        term = self.term
+        node = self._connected.get(sender)
         if node is None:
             return  # It has gone while this waited.
         self._arrived(sender)
@@ -305,9 +306,11 @@ class Leader:
     def _accept_repeated(self, event: ev.Submitted, rows: dict[bytes, msg.TaskRow], now: float) -> None:
         del self._looking[event.call]
         self.admission.release_room(event)
-        may_be_purged, now_s = self.context.settings.may_be_purged, self.context.utc(now)
+        may_be_purged = self.context.settings.may_be_purged
+        now_s = self.context.utc(now)
         for new in event.tasks:
-            task, row = self.lifecycle.tasks.get(new.spec.retry_of), rows.get(new.spec.retry_of)
+            task = self.lifecycle.tasks.get(new.spec.retry_of)
+            row = rows.get(new.spec.retry_of)
             if row is not None and not (row.finished_s and may_be_purged(row.finished_s, now_s)):
                 task = Task.from_row(row)
             if task is not None:
@@ -316,7 +319,8 @@ class Leader:
 
     def _accept(self, event: ev.Submitted, now: float, rows: Container[bytes] = ()) -> None:
         """Take the tasks, except those that have a row: the same request came twice, and they have ended since."""
-        accept, now_s = self.lifecycle.accept, self.context.utc(now)
+        accept = self.lifecycle.accept
+        now_s = self.context.utc(now)
         tasks = [with_job_number(new, self.context.common, now_s) for new in event.tasks]
         known = [new.id for new in tasks if new.id in rows or not accept(new, now_s)]
         if event.run is not None:
@@ -512,7 +516,8 @@ class Leader:
             # While another's tasks come in, what we compared them with must stay.
             if self.merger.is_busy:
                 return
-            is_needed, is_changing = self.dependencies.is_needed, self.outbox.__contains__
+            is_needed = self.dependencies.is_needed
+            is_changing = self.outbox.__contains__
             ids = [id for id in event.ids if not (id in self.lifecycle.tasks or is_changing(id) or is_needed(id))]
             if ids:
                 self.outbox.purge(ids)
@@ -520,7 +525,8 @@ class Leader:
             if event.after is not None:
                 self._timers.set("purge", now + 1.0)
 
-        before_s, after = self.context.utc(now) - self.context.settings.finished_age_max_s, self._purged_up_to
+        before_s = self.context.utc(now) - self.context.settings.finished_age_max_s
+        after = self._purged_up_to
         self.context.read(lambda call: ReadOld(call, before_s, after), found)
 
     def gives_up_s(self, task: Task) -> float | None:

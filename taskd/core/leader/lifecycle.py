@@ -44,7 +44,10 @@ from taskd.protocol.messages import AttemptEnded, AttemptKey, AttemptStarted, Ta
 # Looked up once, as the states: see task.py.
 _OUTCOMES = {int(outcome): outcome for outcome in Outcome}
 REASON_CHARS_MAX = 200
-_OK, _EXCEPTION, _LOST, _PREEMPTED = Outcome.OK, Outcome.EXCEPTION, Outcome.LOST, Outcome.PREEMPTED
+_OK = Outcome.OK
+_EXCEPTION = Outcome.EXCEPTION
+_LOST = Outcome.LOST
+_PREEMPTED = Outcome.PREEMPTED
 
 
 class TaskLifecycle:
@@ -53,7 +56,9 @@ class TaskLifecycle:
     def __init__(self, context: LeaderContext, task_cache: TaskCache) -> None:
         self.task_cache = task_cache
         # The same objects, because every task passes them several times.
-        self.tasks, self.queue, self._timers = task_cache.tasks, task_cache.queue, task_cache.timers
+        self.tasks = task_cache.tasks
+        self.queue = task_cache.queue
+        self._timers = task_cache.timers
         self._outbox = context.outbox
         self._seal = context.common.seal
         self._stats = context.common.stats
@@ -84,8 +89,12 @@ class TaskLifecycle:
             self.task_cache.take_out(task)
             task.spec = fresh.spec
             task.spec_bytes = fresh.spec_bytes
-            task.state, task.record, task.key = fresh.state, fresh.record, fresh.key
-            task.changed_s, task.finished_s, task.retried_as = fresh.changed_s, fresh.finished_s, fresh.retried_as
+            task.state = fresh.state
+            task.record = fresh.record
+            task.key = fresh.key
+            task.changed_s = fresh.changed_s
+            task.finished_s = fresh.finished_s
+            task.retried_as = fresh.retried_as
         if is_new:
             self._outbox.insert(task)
         else:
@@ -119,7 +128,8 @@ class TaskLifecycle:
         is_early = spec.not_before_s > now_s
         state = SCHEDULED if is_early else QUEUED
         if spec.after and not is_entry(new.id):
-            is_early, state = False, WAITING
+            is_early = False
+            state = WAITING
         elif spec.array is not None and not is_early:
             state = OPEN
         task = Task(new.id, spec, new.spec_bytes, state, Record([], due_s=spec.not_before_s if is_early else 0.0))
@@ -171,7 +181,8 @@ class TaskLifecycle:
         number = len(attempts) + 1
         if number == 1 and task.spec.entry is None:  # Entries have the time of their array.
             self._stats.wait.observe(now_s - max(task.spec.submitted_s, task.spec.not_before_s))
-        term, lsn = outbox.term, outbox.lsn
+        term = outbox.term
+        lsn = outbox.lsn
         seal = self._seal.of_attempt(task.id, number, term, lsn)
         attempts.append(Attempt(number, term, lsn, worker, now_s, seal=seal))
         key = task.key = AttemptKey(task.id, number, term, lsn, seal)

@@ -68,7 +68,8 @@ class SchedulingPolicy:
     def _add_up(self) -> None:
         if not self._uncounted:
             return
-        uncounted, self._uncounted = self._uncounted, {}
+        uncounted = self._uncounted
+        self._uncounted = {}
         for scheduling_class, count in uncounted.items():
             for cap in scheduling_class.caps:
                 self._in_use[cap] += count

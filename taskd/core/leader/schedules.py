@@ -125,7 +125,8 @@ class Schedules:
             if middle_s is not None and middle_s <= now_s:
                 low_s = middle_s
             else:
-                low_s, high_s = next_s, (next_s + high_s) / 2
+                low_s = next_s
+                high_s = (next_s + high_s) / 2
         return low_s
 
     # -- What has become of a run --------------------------------------------------------------------------------------
@@ -147,7 +148,8 @@ class Schedules:
     def leave_out(self, run: ScheduledRun, kind: Literal["skipped", "failed"], reason: str, now: float) -> None:
         if self.wants(run):
             self._deal_with(run, now, reason)
-            node_id, text = self._context.common.node.node_id, f"{run.name} of {run.owner}: {reason}"
+            node_id = self._context.common.node.node_id
+            text = f"{run.name} of {run.owner}: {reason}"
             self._context.outbox.after_durable(AnnounceNode(f"schedule.{kind}", node_id, text, owner=run.owner))
 
     def _deal_with(self, run: ScheduledRun, now: float, reason: str = "") -> None:

@@ -146,12 +146,19 @@ def _not_handed_out(leader: Leader, workers: list[KnownWorker], now_s: float) ->
     # Placement will ask these workers in a moment in any case.
     pending = leader.registry.grown.keys() | leader.rules.kept_free.keys()
     free = [it for it in workers if len(it.assigned) < it.offer.slots and it.node_id not in pending]
-    heads = [(class_queue, task) for class_queue in (queue.class_queues() if free else ()) if (task := class_queue.first()) is not None]
+    heads = [
+        (class_queue, task)
+        for class_queue in (queue.class_queues() if free else ())
+        if (task := class_queue.first()) is not None
+    ]
     heads.sort(key=lambda head: (head[0].parked_by is not None, head[1].changed_s))
     for class_queue, task in heads[:LINES_MAX]:
         if now_s - task.changed_s < STALLED_S or class_queue in queue.fresh:
             continue
-        if queue.is_kept_back(class_queue.scheduling_class) or leader.policy.stopped_by(class_queue.scheduling_class) is not None:
+        if (
+            queue.is_kept_back(class_queue.scheduling_class)
+            or leader.policy.stopped_by(class_queue.scheduling_class) is not None
+        ):
             continue
         if class_queue.parked_by is not None and leader.registry.grown:
             continue  # An attempt has just ended, or a worker has just arrived.

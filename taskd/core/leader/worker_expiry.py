@@ -52,7 +52,8 @@ class WorkerExpiry:
         self._outbox.after_durable(Reply(event.call, problem))
 
     def _why_kept(self, node_id: int) -> TaskdError | None:
-        worker, row = self._registry.get(node_id), self._nodes.get(node_id)
+        worker = self._registry.get(node_id)
+        row = self._nodes.get(node_id)
         if worker is None and (row is None or not row.roles):
             return NotFound(f"no node has the id {node_id}")
         if node_id == self._context.term.node_id or node_id in self._connected:

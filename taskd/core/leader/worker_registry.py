@@ -23,7 +23,8 @@ SCHEMAS_BYTES_MAX = 1 << 20  # Of one worker's handlers.
 
 def bounded(offer: Offer) -> Offer:
     """An offer with each type once. Schemas beyond the limit are left out: then only the worker checks params."""
-    handlers, size = [], 0
+    handlers = []
+    size = 0
     for handler in {handler.type: handler for handler in offer.handlers}.values():
         size += len(handler.schema)
         handlers.append(handler if size <= SCHEMAS_BYTES_MAX else replace(handler, schema=b"{}"))
@@ -52,17 +53,25 @@ class KnownWorker:
         self.has_stopped = False  # it left in good order
         self.usage: Usage | None = None  # of its machine, only to be shown
         self._share = 0  # what a task that asks for no cpus is counted with: one slot's part of them
-        self._registry, self._grown, self._policy = registry, registry.grown, registry.policy
+        self._registry = registry
+        self._grown = registry.grown
+        self._policy = registry.policy
 
     def arrives(self, info: NodeInfo, offer: Offer, now_s: float) -> None:
         """It registers, on a new connection or again."""
-        self.info, self.name = info, info.name
-        self.is_connected, self.runs_sent, self.seen_s, self.has_stopped = True, 0, now_s, False
+        self.info = info
+        self.name = info.name
+        self.is_connected = True
+        self.runs_sent = 0
+        self.seen_s = now_s
+        self.has_stopped = False
         self.takes(offer)
 
     def leaves(self, now_s: float, *, has_stopped: bool) -> None:
         """Its connection is gone. What it was given stays counted until that is known to be lost."""
-        self.is_connected, self.seen_s, self.has_stopped = False, now_s, has_stopped
+        self.is_connected = False
+        self.seen_s = now_s
+        self.has_stopped = has_stopped
         self.usage = None
         self._policy.totals = {}
 
@@ -129,7 +138,8 @@ class KnownWorker:
     def load_with(self, scheduling_class: SchedulingClass) -> float:
         """How full it would be with one more task of this shape, by what it would have least of: slots, or anything
         that the task needs. Above 1 the task would have to wait there. Only for a shape that it could run."""
-        used, offer = self.used, self.offer
+        used = self.used
+        offer = self.offer
         load = (len(self.assigned) + 1) / offer.slots
         if scheduling_class.takes_share and self._share:
             cpus = (used.get("cpus", 0) + self._share) / offer.capacity["cpus"]

@@ -24,7 +24,8 @@ _Token = tuple[int, tuple[int, int, int], int]
 def join(mine: TaskRow, theirs: TaskRow, commit_id: CommitId) -> TaskRow:
     """What two rows of one task come to, as changed by the commit `commit_id`. Raises msgspec.DecodeError where one is
     damaged."""
-    one, other = decode_record(mine.record), decode_record(theirs.record)
+    one = decode_record(mine.record)
+    other = decode_record(theirs.record)
     attempts = _join_attempts(one.attempts, other.attempts)
     accepted = min(
         (commit_id for commit_id in (one.accepted, other.accepted) if commit_id is not None),
@@ -40,7 +41,8 @@ def join(mine: TaskRow, theirs: TaskRow, commit_id: CommitId) -> TaskRow:
             token = _token(winner.attempts[-1])
             attempts.sort(key=lambda attempt: (_token(attempt) == token, _token(attempt)))
         record = Record(attempts, cancel_wanted, 0.0, winner.reason, accepted, winner.decided)
-        state, finished_s = row.state, row.finished_s
+        state = row.state
+        finished_s = row.finished_s
     else:
         still_open = [attempt for attempt in attempts if attempt.outcome is None]
         current = max(still_open, key=lambda attempt: (attempt.term.rank(), attempt.lsn), default=None)
@@ -48,8 +50,10 @@ def join(mine: TaskRow, theirs: TaskRow, commit_id: CommitId) -> TaskRow:
         attempts.sort(key=lambda attempt: (attempt is current, _token(attempt)))
         due_s = max(one.due_s, other.due_s) if current is None else 0.0
         record = Record(attempts, cancel_wanted, due_s, "", accepted, None)
-        state, finished_s = int(_open_state(record, current, max(mine.state, theirs.state))), 0.0
-    changed_s, retried_as = max(mine.changed_s, theirs.changed_s), max(mine.retried_as, theirs.retried_as)
+        state = int(_open_state(record, current, max(mine.state, theirs.state)))
+        finished_s = 0.0
+    changed_s = max(mine.changed_s, theirs.changed_s)
+    retried_as = max(mine.retried_as, theirs.retried_as)
     base = _with_valid_number(mine, theirs)
     joined = replace(base, state=state, changed_s=changed_s, finished_s=finished_s, retried_as=retried_as)
     return replace(joined, record=encode(record)).at(commit_id)

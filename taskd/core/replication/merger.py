@@ -118,8 +118,10 @@ class Merger:
 
     def _follow_purges(self, source: _Source, page: Page, now: float) -> None:
         """The sender has named all its tasks in a range: what it once had of ours and lacks now, it has purged."""
-        outbox, reconciler = self._outbox, self._reconciler
-        present, theirs = frozenset(page.present or ()), VersionVector(page.version_vector)
+        outbox = self._outbox
+        reconciler = self._reconciler
+        present = frozenset(page.present or ())
+        theirs = VersionVector(page.version_vector)
         after: bytes | None = page.after  # where to go on; None: at the end of the range
 
         def look(now: float) -> None:
@@ -204,7 +206,8 @@ class Merger:
             self._outbox.take([row])
 
     def _supersede(self, loser: TaskRow, winner: TaskRow) -> None:
-        before, after = TaskState(loser.state), TaskState(winner.state)
+        before = TaskState(loser.state)
+        after = TaskState(winner.state)
         self._outbox.after_durable(Superseded(loser.id, before, after))
         fields: dict[str, object] = {"task": loser.id.hex(), "before": before.word, "after": after.word}
         self._outbox.after_durable(Log("warning", "a result was superseded by one of another leader", fields))

@@ -69,10 +69,12 @@ class PageSender:
         if stream.rows:
             self._send(stream, stream.take_rows())
         elif stream.ids:
-            ids, stream.ids = stream.ids[:PAGE_ROWS], stream.ids[PAGE_ROWS:]
+            ids = stream.ids[:PAGE_ROWS]
+            stream.ids = stream.ids[PAGE_ROWS:]
             self._read(stream, lambda call: ReadRows(call, ids), self._on_rows)
         elif stream.ids is None and stream.after is not None:
-            after, version_vector = stream.after, stream.theirs.commit_ids()
+            after = stream.after
+            version_vector = stream.theirs.commit_ids()
             self._read(stream, lambda call: ReadLacking(call, version_vector, after), self._on_rows)
         elif stream.must_sweep:
             after = stream.swept
@@ -109,7 +111,8 @@ class PageSender:
         self._go_on(stream)
 
     def _on_ids(self, stream: _Stream, event: IdsRead) -> None:
-        after, until = stream.swept, event.ids[-1] if event.after is not None and event.ids else b""
+        after = stream.swept
+        until = event.ids[-1] if event.after is not None and event.ids else b""
         stream.swept = until
         stream.must_sweep = event.after is not None
         self._send(stream, (), present=tuple(event.ids), after=after, until=until)
@@ -159,5 +162,6 @@ class _Stream(Struct, eq=False):
                 break
         else:
             count = len(self.rows)
-        taken, self.rows = self.rows[:count], self.rows[count:]
+        taken = self.rows[:count]
+        self.rows = self.rows[count:]
         return tuple(taken)

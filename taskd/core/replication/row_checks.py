@@ -31,7 +31,8 @@ def misfit(rows: Iterable[TaskRow], nodes: Iterable[NodeRow]) -> str:
 
 def _problem(row: TaskRow) -> str:
     try:
-        spec, record = decode_spec(row.spec), decode_record(row.record)
+        spec = decode_spec(row.spec)
+        record = decode_record(row.record)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         return f"it cannot be read: {error}"
     try:
@@ -55,6 +56,11 @@ def _problem(row: TaskRow) -> str:
 
 def _times(row: TaskRow, spec: TaskSpec, record: Record) -> tuple[float, ...]:
     return (
-        row.submitted_s, row.changed_s, row.finished_s, spec.submitted_s, spec.not_before_s, spec.deadline_s,
+        row.submitted_s,
+        row.changed_s,
+        row.finished_s,
+        spec.submitted_s,
+        spec.not_before_s,
+        spec.deadline_s,
         record.due_s,
-    )  # fmt: skip
+    )

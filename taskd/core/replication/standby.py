@@ -57,9 +57,14 @@ class Standby:
         self._attach()
 
     def _attach(self) -> None:
-        self.stage, self.in_sync_since = Stage.ATTACHING, None
-        self._page_number, self._streamed_lsn, self._swept, self._is_in_parts = 1, 0, False, False
-        self._seen_meanwhile, self._purged_meanwhile = [], set()
+        self.stage = Stage.ATTACHING
+        self.in_sync_since = None
+        self._page_number = 1
+        self._streamed_lsn = 0
+        self._swept = False
+        self._is_in_parts = False
+        self._seen_meanwhile = []
+        self._purged_meanwhile = set()
         term = self.term
         assert term is not None
 
@@ -76,7 +81,8 @@ class Standby:
         """Follow no leader any more."""
         if self.term is not None:
             self._sender.stop(self.term.node_id)
-        self.term, self.stage = None, Stage.IDLE
+        self.term = None
+        self.stage = Stage.IDLE
 
     def _is_of_leader(self, sender: int, term: msg.Term) -> bool:
         return term == self.term and sender == term.node_id
@@ -116,11 +122,13 @@ class Standby:
         given_lsn = VersionVector(page.version_vector).lsn_of(page.term)
         self._streamed_lsn = max(self._streamed_lsn, given_lsn)
         outbox.see([*self._seen_meanwhile, msg.CommitId(page.term, self._streamed_lsn)])
-        self._seen_meanwhile, self._purged_meanwhile = [], set()
+        self._seen_meanwhile = []
+        self._purged_meanwhile = set()
         if self._swept:
             outbox.remember_purge(msg.CommitId(page.term, given_lsn))
         outbox.expect_strays(has_strays=self._is_in_parts)
-        self.stage, self.in_sync_since = Stage.IN_SYNC, now
+        self.stage = Stage.IN_SYNC
+        self.in_sync_since = now
         self._answer(msg.Replicated(page.term, self._streamed_lsn))
         outbox.after_durable(Log("info", "caught up with the leader", {"leader": sender, "lsn": self._streamed_lsn}))
 

@@ -116,7 +116,8 @@ class StandbyTracker:
 
     def _catch_up(self, node_id: int, now: float) -> None:
         standby = self._standbys[node_id]
-        standby.stage, standby.since = StandbyStage.CATCHING_UP, now
+        standby.stage = StandbyStage.CATCHING_UP
+        standby.since = now
         # Pages do not contain the commit on its way to the disk, and it was streamed before this standby came.
         if self._in_flight is not None:
             for part in _parts(self._term, self._in_flight, self.last_lsn):
@@ -179,7 +180,8 @@ class StandbyTracker:
 
     def stream(self, commit: Commit, lsn: int, now: float) -> None:
         """A commit of ours is on its way to the disk: have the standbys write it at the same time."""
-        self._in_flight, self.last_lsn = commit, lsn
+        self._in_flight = commit
+        self.last_lsn = lsn
         if self._stalls_at == inf:
             self._progress_at = now
         fed = [it for it in self._standbys.items() if it[1].stage is not StandbyStage.MERGING]
@@ -206,7 +208,8 @@ class StandbyTracker:
         standby.behind_since = None if is_level else now
         if standby.stage is StandbyStage.CATCHING_UP or (standby.stage is StandbyStage.STALLED and is_level):
             is_new = standby.stage is StandbyStage.CATCHING_UP
-            standby.stage, standby.since = StandbyStage.IN_SYNC, now
+            standby.stage = StandbyStage.IN_SYNC
+            standby.since = now
             self._log("info", "standby in sync", node=standby.info.name, lsn=message.lsn)
             self._nodes.write_scheduler(standby.info, self._context.utc(now))
             if is_new:
@@ -249,7 +252,8 @@ class StandbyTracker:
     def _give_up_stalled(self, now: float) -> None:
         for standby in self._standbys.values():
             if now >= self._stall_of(standby):
-                standby.stage, standby.since = StandbyStage.STALLED, now
+                standby.stage = StandbyStage.STALLED
+                standby.since = now
                 self._log("warning", "standby does not keep up", node=standby.info.name)
                 self._outbox.at_once(AnnounceNode("standby.behind", standby.info.node_id, standby.info.name))
         self._check_copies(now)
@@ -307,7 +311,8 @@ def _parts(term: msg.Term, commit: Commit, lsn: int) -> list[msg.Replicate]:
         size += len(row.spec) + len(row.record)
         if position > start and (size > PAGE_BYTES or position - start >= PART_ROWS):
             parts.append(msg.Replicate(term, lsn, tuple(rows[start:position]), (), (), (), is_last=False))
-            start, size = position, len(row.spec) + len(row.record)
+            start = position
+            size = len(row.spec) + len(row.record)
     others = tuple(commit_id for commit_id in commit.version_vector if commit_id.term != term)
     parts.append(
         msg.Replicate(

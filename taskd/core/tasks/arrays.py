@@ -113,7 +113,8 @@ class Entries:
 
     def __init__(self, array: bytes, spec: TaskSpec) -> None:
         assert spec.array is not None
-        self._array, self._blocks = array, spec.array.items
+        self._array = array
+        self._blocks = spec.array.items
         self._ranges = spec.array.numbers
         self._common = replace(spec, array=None, not_before_s=_NO_TIME_S, retry_of=b"")
         fetch = spec.files.fetch if spec.files is not None else ()
@@ -123,12 +124,16 @@ class Entries:
     def spec(self, number: int) -> TaskSpec:
         """The entry with this number. Raises ValueError if its item cannot be read."""
         common = self._common
-        name, argv, shell, params = common.name, common.argv, common.shell, common.params
+        name = common.name
+        argv = common.argv
+        shell = common.shell
+        params = common.params
         item = str(number)
         if self._blocks and common.type == "command":
             item = _read_text(self._item(number))
         elif self._blocks:
-            params, item = _encode_json(_read_object(params) | _read_object(self._item(number))), ""
+            params = _encode_json(_read_object(params) | _read_object(self._item(number)))
+            item = ""
         elif b'"{' in params:
             params = params.replace(b'"{}"', item.encode()).replace(b'"{#}"', item.encode())
             params = params.replace(b'"{{}}"', b'"{}"').replace(b'"{{#}}"', b'"{#}"')

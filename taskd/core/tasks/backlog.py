@@ -20,7 +20,8 @@ _ENTRY = Layout(f">d{ID_BYTES}s")
 ENTRY_BYTES = _ENTRY.size
 entry_of: Callable[[float, bytes], bytes] = _ENTRY.pack
 due_of: Callable[[bytes], tuple[float, bytes]] = _ENTRY.unpack
-_QUEUED, _WAITING = int(TaskState.QUEUED), int(TaskState.WAITING)
+_QUEUED = int(TaskState.QUEUED)
+_WAITING = int(TaskState.WAITING)
 _DELAYED = (int(TaskState.SCHEDULED), int(TaskState.RETRYING))
 _IN_BRIEF = frozenset({_QUEUED, _WAITING, *_DELAYED})
 _UNTOUCHED = b"\x90\xc2"  # How a record continues that has no attempt and no wish to cancel.
@@ -117,7 +118,8 @@ class BacklogLoader:
         """Take these tasks, which come in the order of their ids, and give out again those that are needed whole.
         Raises msgspec.DecodeError where one is damaged. A million take 0.7 s, which is most of a restart."""
         ready = self._ready
-        count, task_id = 0, b""
+        count = 0
+        task_id = b""
         for parts in tasks:
             task_id, state, priority, queue, type, owner, submitted_s, spec, record = parts
             count += 1

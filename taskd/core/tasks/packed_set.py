@@ -35,7 +35,8 @@ class PackedSet:
 
     def add(self, entry: bytes) -> None:
         """Add an entry, unless it is there already."""
-        width, chunks = self._width, self._chunks
+        width = self._width
+        chunks = self._chunks
         if not chunks or entry > chunks[-1][-width:]:
             if not chunks or len(chunks[-1]) >= self._chunk_bytes:
                 chunks.append(bytearray())
@@ -60,7 +61,8 @@ class PackedSet:
 
     def extend(self, entries: bytes) -> None:
         """Add many. This is fast if they ascend and come after all existing ones."""
-        width, chunks = self._width, self._chunks
+        width = self._width
+        chunks = self._chunks
         each = [entries[start : start + width] for start in range(0, len(entries), width)]
         if not all(map(lt, each, islice(each, 1, None))) or (each and chunks and each[0] <= chunks[-1][-width:]):
             for entry in each:
@@ -147,7 +149,8 @@ class PackedSet:
     def _place(self, chunk: bytearray, entry: bytes) -> int:
         """Where in a chunk an entry begins, or would."""
         width = self._width
-        low, high = 0, len(chunk) // width
+        low = 0
+        high = len(chunk) // width
         while low < high:
             middle = (low + high) // 2
             if chunk[middle * width : (middle + 1) * width] < entry:
@@ -162,7 +165,8 @@ def take_first(sets: dict[int, PackedSet], count_max: int, bound: tuple[int, byt
     only what comes before `bound`; in order, each with the key of its set. Sets that get empty are removed."""
     taken: dict[bytes, int] = {}
     for key in nsmallest(count_max, sets):  # No set is empty, and a user can make a million of them.
-        packed, count = sets[key], count_max - len(taken)
+        packed = sets[key]
+        count = count_max - len(taken)
         if bound is not None and key >= bound[0]:
             count = min(count, packed.count_below(bound[1])) if key == bound[0] else 0
         taken.update(dict.fromkeys(packed.take(count), key))

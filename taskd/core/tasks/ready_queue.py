@@ -159,7 +159,8 @@ class ReadyQueue:
 
     def evict(self, is_durable: Callable[[bytes], bool]) -> list[Task]:
         """Remove spilled tasks that are on disk from memory; return them."""
-        to_evict, self.to_evict = self.to_evict, {}
+        to_evict = self.to_evict
+        self.to_evict = {}
         evicted = [task for class_queue in to_evict for task in class_queue.evict(is_durable)]
         self.to_evict.update((class_queue, None) for class_queue in to_evict if class_queue.has_spilled)
         return evicted
@@ -252,7 +253,8 @@ class ReadyQueue:
     def position(self, task: Task, compare: Callable[[SchedulingClass], int]) -> int:
         """How many ready tasks come before this one. `compare`: whether all tasks of a shape do (above 0), those of a
         better rank (0), or none."""
-        rank, count = rank_of(task), 0
+        rank = rank_of(task)
+        count = 0
         for class_queue in self.class_queues():
             first = compare(class_queue.scheduling_class)
             if first >= 0 and (class_queue.parked_by is None or class_queue.scheduling_class is task.scheduling_class):

@@ -73,5 +73,6 @@ def watermark_name(kind: Literal["dealt", "ran"], schedule: ScheduledRun | Metad
     """The mark that has the last moment that was dealt with, because it ran or was left out; or the last that ran. The
     value of the first one is why it was left out. A leader whose clock was wrong may have set it far ahead, so each
     change of a schedule begins new ones."""
-    term, lsn = schedule.commit_id.term, schedule.commit_id.lsn
+    term = schedule.commit_id.term
+    lsn = schedule.commit_id.lsn
     return f"{term.epoch}-{term.node_id}-{lsn} {kind} {schedule.name}"

@@ -49,9 +49,20 @@ class SchedulingClass:
     """The type of a task, amounts of resources, constraints on the worker's labels; and its queue, owner and limits."""
 
     __slots__ = (
-        "caps", "constraints", "has_parent", "kinds", "limits", "mean_s", "needs", "needs_gpus", "owner", "queue",
-        "runs_once", "takes_share", "type",
-    )  # fmt: skip
+        "caps",
+        "constraints",
+        "has_parent",
+        "kinds",
+        "limits",
+        "mean_s",
+        "needs",
+        "needs_gpus",
+        "owner",
+        "queue",
+        "runs_once",
+        "takes_share",
+        "type",
+    )
 
     def __init__(self, spec: TaskSpec) -> None:
         """Raises ValueError for a damaged constraint."""

@@ -25,9 +25,20 @@ class Task:
     """A task that the leader holds in memory: its spec, its record, and where it stands."""
 
     __slots__ = (
-        "changed_s", "finished_s", "id", "is_recalled", "key", "progress", "record", "retried_as", "run_number",
-        "scheduling_class", "spec", "spec_bytes", "state",
-    )  # fmt: skip
+        "changed_s",
+        "finished_s",
+        "id",
+        "is_recalled",
+        "key",
+        "progress",
+        "record",
+        "retried_as",
+        "run_number",
+        "scheduling_class",
+        "spec",
+        "spec_bytes",
+        "state",
+    )
 
     def __init__(self, id: bytes, spec: TaskSpec, spec_bytes: bytes, state: TaskState, record: Record) -> None:
         self.id = id
@@ -66,16 +77,33 @@ class Task:
 
     def row(self, commit_id: CommitId) -> TaskRow:
         """The row to store with this commit."""
-        spec, record, term = self.spec, self.record, commit_id.term
+        spec = self.spec
+        record = self.record
+        term = commit_id.term
         if record.accepted is None:
             record.accepted = commit_id
         if self.finished_s and record.decided is None:
             record.decided = commit_id
         return TaskRow(
-            self.id, int(self.state), spec.priority, spec.queue, spec.type, spec.name, spec.owner, spec.submitted_s,
-            self.changed_s, self.finished_s, term.epoch, term.node_id, term.boot, commit_id.lsn, self.spec_bytes,
-            encode(record), self.retried_as, spec.job_number,
-        )  # fmt: skip
+            self.id,
+            int(self.state),
+            spec.priority,
+            spec.queue,
+            spec.type,
+            spec.name,
+            spec.owner,
+            spec.submitted_s,
+            self.changed_s,
+            self.finished_s,
+            term.epoch,
+            term.node_id,
+            term.boot,
+            commit_id.lsn,
+            self.spec_bytes,
+            encode(record),
+            self.retried_as,
+            spec.job_number,
+        )
 
     @classmethod
     def from_row(cls, row: TaskRow) -> Task:

@@ -81,7 +81,8 @@ class TaskTimers:
         """Keep half as many times to be ready as near; returns the tasks whose times are far from now on."""
         if not self.is_crowded:
             return []
-        near, far = self._near[READY], self._far[READY]
+        near = self._near[READY]
+        far = self._far[READY]
         evicted = []
         for task_id, due_s in near.latest(len(near) - self._window // 2):
             if is_durable(task_id):

@@ -42,7 +42,8 @@ class OutcomeBatch:
 
     def take(self, now: float) -> list[AttemptEnded]:
         """The outcomes to report now."""
-        told, self._untold = self._untold, []
+        told = self._untold
+        self._untold = []
         self._told_at = now
         return told
 
@@ -54,7 +55,8 @@ def finished_messages(ended: list[AttemptEnded]) -> Iterator[Finished]:
     for attempt in ended:
         if batch and (size + len(attempt.report) > FINISHED_BYTES_MAX or len(batch) == ATTEMPTS_MAX):
             yield Finished(tuple(batch))
-            batch, size = [], 0
+            batch = []
+            size = 0
         batch.append(attempt)
         size += len(attempt.report)
     if batch:

@@ -87,7 +87,8 @@ class RunQueue:
         if len(self._waiting) > SCANNED_MAX + 2 * len(self._specs):  # Mostly given back.
             self._waiting = deque(self._specs)
         aside: list[AttemptKey] = []
-        waiting, specs = self._waiting, self._specs
+        waiting = self._waiting
+        specs = self._specs
         while waiting and len(aside) < SCANNED_MAX:
             key = waiting[0]
             spec = specs.get(key)

@@ -79,7 +79,9 @@ class Worker:
     def on_journal_loaded(self, event: ev.JournalLoaded, now: float) -> None:
         """What the last process of this worker left: commands run on, other attempts are lost, outcomes are still
         owed."""
-        self.term, self._proof, self._newest = event.term, event.proof, event.newest
+        self.term = event.term
+        self._proof = event.proof
+        self._newest = event.newest
         for ended in event.unacknowledged:
             self._unacknowledged[ended.key] = ended
         for held in event.held:
@@ -112,13 +114,16 @@ class Worker:
                 self._effects.append(WriteJournal(term, [], [], [], self._proof))
                 self._tell_schedulers()
             return  # Said twice. A second Register could cross with what the first one has brought on its way.
-        self.term, self.leader, self._proof = term, sender, message.proof
+        self.term = term
+        self.leader = sender
+        self._proof = message.proof
         self._registered = False
         self._timers.clear("inventory")
         self._effects.append(WriteJournal(term, [], [], [], self._proof))
         self._effects.append(Follow(sender, term))
         self._tell_schedulers()
-        held, owed = (*self._running, *self._run_queue), tuple(self._unacknowledged)[: msg.ATTEMPTS_MAX]
+        held = (*self._running, *self._run_queue)
+        owed = tuple(self._unacknowledged)[: msg.ATTEMPTS_MAX]
         for key in held[msg.ATTEMPTS_MAX :]:  # Two leaders that do not know of each other can give it so many.
             self._run_queue.discard(key)  # What it does not name runs elsewhere.
         held = held[: msg.ATTEMPTS_MAX]
@@ -322,7 +327,8 @@ class Worker:
         last outcome is acknowledged or time is up. A restart keeps commands, and does not wait for acknowledgements."""
         if self.is_stopping and (event.keeps_tasks or not self._keeps_tasks):
             return
-        self.is_stopping, self._keeps_tasks = True, event.keeps_tasks
+        self.is_stopping = True
+        self._keeps_tasks = event.keeps_tasks
         if self.leader is not None:
             self._effects.append(Send(self.leader, msg.Offering(self._offered)))
         for key in list(self._run_queue):
@@ -398,7 +404,8 @@ class Worker:
 
     def _send_again(self) -> None:
         """Outcomes that the leader has left unanswered for so long: it may know by now what they belong to."""
-        before, unacknowledged = self._unacknowledged_before, self._unacknowledged
+        before = self._unacknowledged_before
+        unacknowledged = self._unacknowledged
         again = [ended for key, ended in unacknowledged.items() if key in before]
         if again:
             self._send_finished(again)
@@ -435,8 +442,10 @@ class Worker:
         if self._registered:
             self._batch.add(self._ended)
             self._tell_outcomes(now)
-        self._ended, self._forgotten = [], []
-        effects, self._effects = self._effects, []
+        self._ended = []
+        self._forgotten = []
+        effects = self._effects
+        self._effects = []
         return effects
 
     def _tell_outcomes(self, now: float) -> None:

@@ -57,10 +57,17 @@ class Backups:
                 _remove(self._target)
                 node = self._node
                 manifest = Manifest(
-                    format=FORMAT, made=format_instant(begun_s), version=node.version, cluster=self._cluster,
-                    node_id=node.node_id, node_name=node.name, store_id=made.store_id, schema=made.schema,
-                    bytes=made.bytes, sha256=made.sha256,
-                )  # fmt: skip
+                    format=FORMAT,
+                    made=format_instant(begun_s),
+                    version=node.version,
+                    cluster=self._cluster,
+                    node_id=node.node_id,
+                    node_name=node.name,
+                    store_id=made.store_id,
+                    schema=made.schema,
+                    bytes=made.bytes,
+                    sha256=made.sha256,
+                )
                 yield head(manifest, begun_s)
                 while chunk := await asyncio.to_thread(file.read, READ_BYTES):
                     yield chunk

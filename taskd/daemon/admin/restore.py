@@ -40,7 +40,8 @@ def restore(backup: Path, state_dir: Path, *, is_forced: bool, is_new_node: bool
     AlreadyRunning, Conflict if there is a database and `force` is not set, StoreError, ConfigError.
     """
     with BackupFile(backup) as source, contextlib.closing(StateDirectory(state_dir, ["scheduler"])) as state:
-        directory, manifest = state.main, source.manifest
+        directory = state.main
+        manifest = source.manifest
         database = directory / DATABASE
         is_there = database.exists()
         identity = known_identity(state, time.time())

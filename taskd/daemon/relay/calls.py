@@ -41,7 +41,8 @@ class _Asked:
         self.waiting_bytes = 0  # received, but not read so far
         self._unsaid_bytes = 0  # read, but not reported to the other node so far
         self._is_over = False
-        self._let_go, self._taken = let_go, taken
+        self._let_go = let_go
+        self._taken = taken
 
     def __aiter__(self) -> _Asked:
         return self
@@ -125,9 +126,11 @@ class Calls:
 
     async def _send_request(self, node_id: int, call: int, request: ApiRequest) -> None:
         target = request.path + ("?" + urlencode(request.query) if request.query else "")
-        body, caller = request.body, request.caller
+        body = request.body
+        caller = request.caller
         sent = msg.CHUNK_BYTES_MAX
-        first, is_last = body[:sent], len(body) <= sent
+        first = body[:sent]
+        is_last = len(body) <= sent
         message = msg.Request(
             call,
             caller.user,
@@ -159,7 +162,8 @@ class Calls:
     def on_message(self, node_id: int, message: CallMessage, key_role: msg.Role) -> None:
         """A message from a peer that belongs to a call. Messages for unknown calls are ignored. `key_role`: the role
         whose key the peer has proved to have."""
-        incoming, asked = self._inbox.get(node_id, message.call), self._asked.get((node_id, message.call))
+        incoming = self._inbox.get(node_id, message.call)
+        asked = self._asked.get((node_id, message.call))
         match message:
             case msg.Request():
                 self._answer_whole(self._inbox.begin(node_id, message), key_role)
@@ -211,15 +215,24 @@ class Calls:
         self.mesh.send(node_id, msg.Response(call, response.status, response.content_type, response.body, True))
 
     async def _serve(self, incoming: Incoming, origin: msg.Role) -> None:
-        node_id, message = incoming.node_id, incoming.request
+        node_id = incoming.node_id
+        message = incoming.request
         path, _, query = message.target.partition("?")
         caller = Caller(message.user, message.is_admin, token=message.token)
         fields = dict(parse_qsl(query, keep_blank_values=True))
-        body, incoming.body = bytes(incoming.body), b""
+        body = bytes(incoming.body)
+        incoming.body = b""
         request = ApiRequest(
-            message.method, path, fields, caller, body, first_id=message.first_id, source=f"node {node_id}",
-            origin="worker" if message.has_worker_origin else origin, relayed_by=node_id,
-        )  # fmt: skip
+            message.method,
+            path,
+            fields,
+            caller,
+            body,
+            first_id=message.first_id,
+            source=f"node {node_id}",
+            origin="worker" if message.has_worker_origin else origin,
+            relayed_by=node_id,
+        )
         try:
             await self._send_response(incoming, await self.answer(request))
         except Exception as error:
@@ -229,7 +242,9 @@ class Calls:
             self.mesh.send(node_id, msg.Abandon(message.call, False))  # Shows the caller that the end is missing.
 
     async def _send_response(self, incoming: Incoming, response: ApiResponse) -> None:
-        node_id, call, stream = incoming.node_id, incoming.request.call, response.stream
+        node_id = incoming.node_id
+        call = incoming.request.call
+        stream = response.stream
         is_whole = stream is None and len(response.body) <= msg.CHUNK_BYTES_MAX
         body = response.body if is_whole else b""
         self.mesh.send(node_id, msg.Response(call, response.status, response.content_type, body, is_whole))

@@ -32,7 +32,9 @@ def answer_output(request: ApiRequest, read_output: ReadOutput | None) -> ApiRes
         raise NotFound("this node is no worker")
     try:
         task, attempt, stream = request.path.removeprefix(PREFIX).split("/")
-        task_id, number, offset = bytes.fromhex(task), int(attempt), int(request.query.get("offset", "0"))
+        task_id = bytes.fromhex(task)
+        number = int(attempt)
+        offset = int(request.query.get("offset", "0"))
     except ValueError:
         raise InvalidRequest("not a request for output") from None
     if len(task_id) != 16 or stream not in ("stdout", "stderr") or number < 1:

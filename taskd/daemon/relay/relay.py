@@ -74,7 +74,8 @@ class _Asking:
         """The answer of this leader or the next one. Raises NoLeader, Unavailable, Stopping."""
         request = self.request if self._asked is None else shortened(self.request, self._clock() - self._begun_s)
         while True:
-            begun_s, self._asked = self._clock(), self._reign
+            begun_s = self._clock()
+            self._asked = self._reign
             response = await self._ask(request) if self._asked != self._useless else None
             if response is not None:
                 self._trouble_ends_s = None  # If a stream breaks later, the time starts again.
@@ -104,7 +105,8 @@ class _Asking:
         now_s = self._clock()
         # A new problem, because the request was being answered.
         if self._trouble_ends_s is None or now_s - begun_s > LEADER_WAIT_S:
-            self._trouble_ends_s, self._pause_s = now_s + LEADER_WAIT_S, PAUSE_FIRST_S
+            self._trouble_ends_s = now_s + LEADER_WAIT_S
+            self._pause_s = PAUSE_FIRST_S
         left_s = self._trouble_ends_s - now_s
         if left_s <= 0:
             raise NoLeader()
@@ -126,7 +128,8 @@ async def _parts(asking: _Asking, response: ApiResponse) -> AsyncIterator[bytes]
     next leader also continues results and events."""
     resumes = find_route(asking.request.method, asking.request.path)[0].resumes
     results = _Results() if resumes == "results" and response.content_type == LINES else None
-    source, has_begun = response.stream, False
+    source = response.stream
+    has_begun = False
     assert source is not None
     try:
         yield b""
@@ -177,13 +180,16 @@ class _Results:
 
     def begin_again(self) -> None:
         """The answer of another leader follows."""
-        self._is_first, self.end_early, self._half_line = False, False, b""
+        self._is_first = False
+        self.end_early = False
+        self._half_line = b""
 
     def passed(self, part: bytes) -> bytes:
         """What is passed on now."""
         data = self._half_line + part
         end = data.rfind(b"\n") + 1
-        lines, self._half_line = data[:end], data[end:]
+        lines = data[:end]
+        self._half_line = data[end:]
         words = _LAST_WORDS.search(lines)
         if words is not None and read_error(words[0]).error.code == Unavailable.code:
             self.end_early, lines = True, lines[: words.start()]

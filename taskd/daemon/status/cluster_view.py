@@ -55,7 +55,8 @@ class ClusterViews:
         self._node = shell.node
         self._cluster = cluster
         self._peers = peers
-        self._state_dir, self._supervisor = state_dir, supervisor
+        self._state_dir = state_dir
+        self._supervisor = supervisor
         # Schedulers by id: their names, and when they were last connected, UTC.
         self._noticed: dict[int, tuple[str, float]] = {}
 
@@ -89,7 +90,7 @@ class ClusterViews:
                     schema = msgspec.Raw(handler.schema)
                     view = found[key] = HandlerView(
                         handler.type, handler.summary, handler.version, schema, [], handler.retries, handler.timeout_s
-                    )  # fmt: skip
+                    )
                 view.nodes.append(worker.node_id)
         return [found[key] for key in sorted(found)]
 
@@ -99,7 +100,8 @@ class ClusterViews:
         """All known schedulers that were not forgotten: the leader first, then by id, which is the order in which they
         would lead."""
         here = {peer.node.node_id: peer.node.name for peer in self._peers() if "scheduler" in peer.node.roles}
-        scheduler, own = self._node.scheduler, self._node.info
+        scheduler = self._node.scheduler
+        own = self._node.info
         standbys: dict[int, StandbyView] = {}
         if scheduler is not None:
             here[own.node_id] = own.name
@@ -139,7 +141,8 @@ class ClusterViews:
         return SchedulerView(node_id, name, stage, *lag, self._may_lead(node_id), away_seen_s, copied)
 
     def _replication(self, node_id: int, is_connected: bool, standby: StandbyView | None) -> Replication | None:
-        scheduler, is_self = self._node.scheduler, node_id == self._node.info.node_id
+        scheduler = self._node.scheduler
+        is_self = node_id == self._node.info.node_id
         if node_id == self._shell.leader:
             return "leading"
         if standby is not None and standby.stage == "in_sync":
@@ -235,19 +238,22 @@ class ClusterViews:
     def queues(self) -> list[QueueView]:
         """All queues that have settings or unfinished tasks, by name."""
         assert self._node.scheduler is not None
-        policy, unfinished = self._node.scheduler.registry.policy, Counter[str]()
+        policy = self._node.scheduler.registry.policy
+        unfinished = Counter[str]()
         for (_, queue), count in self._node.scheduler.counts().items():
             unfinished[queue] += count
         views = []
         for name in sorted(unfinished.keys() | policy.queues.keys()):
-            it, running = policy.queues.get(name, NORMAL), policy.in_use["queue", name]
+            it = policy.queues.get(name, NORMAL)
+            running = policy.in_use["queue", name]
             views.append(QueueView(name, it.at_once, it.paused, it.priority, running, unfinished[name] - running))
         return views
 
     def limits(self) -> list[LimitView]:
         """All limits in use, by name."""
         assert self._node.scheduler is not None
-        leader, holders = self._node.scheduler.leader, self._node.scheduler.registry.holders()
+        leader = self._node.scheduler.leader
+        holders = self._node.scheduler.registry.holders()
         names = sorted(leader.limits_in_use()) if leader is not None else ()
         return [LimitView(name, holders[name].total(), dict(holders[name])) for name in names]
 
@@ -255,7 +261,9 @@ class ClusterViews:
 
     def cluster(self) -> ClusterView:
         """The cluster as this node knows it, without problems."""
-        info, leader, term = self._node.info, self._shell.leader, self._shell.term
+        info = self._node.info
+        leader = self._shell.leader
+        term = self._shell.term
         scheduler = self._node.scheduler
         tasks: dict[str, int] = {}
         here: list[KnownWorker] = []
@@ -273,18 +281,31 @@ class ClusterViews:
         )
         it = self._supervisor
         return ClusterView(
-            cluster=self._cluster, node_id=info.node_id, name=info.name, roles=list(info.roles), leader=leader,
+            cluster=self._cluster,
+            node_id=info.node_id,
+            name=info.name,
+            roles=list(info.roles),
+            leader=leader,
             leader_name=self.node_name(leader) if leader is not None else None,
-            term=term.epoch if term is not None else None, health="ok", why="",
+            term=term.epoch if term is not None else None,
+            health="ok",
+            why="",
             durability="replicated" if has_copy else "local",
-            schedulers=sum(1 for view in replicas if view.replication != "away"), workers=len(here),
-            slots=sum(worker.offer.slots for worker in here), running=tasks.get("running", 0), tasks=tasks,
-            version=VERSION, replicas=replicas, by_leader=self._shell.leads, refuses=refusal.text if refusal else "",
-            workers_drained=len(drained), slots_drained=sum(worker.offer.slots for worker in drained),
+            schedulers=sum(1 for view in replicas if view.replication != "away"),
+            workers=len(here),
+            slots=sum(worker.offer.slots for worker in here),
+            running=tasks.get("running", 0),
+            tasks=tasks,
+            version=VERSION,
+            replicas=replicas,
+            by_leader=self._shell.leads,
+            refuses=refusal.text if refusal else "",
+            workers_drained=len(drained),
+            slots_drained=sum(worker.offer.slots for worker in drained),
             state_dir=self._state_dir,
             supervisor=_supervisor_view(it) if it is not None else None,
             shares_database=scheduler is not None and scheduler.outbox.is_shared,
-        )  # fmt: skip
+        )
 
     def refusal(self) -> Problem | None:
         """Why this node, if it leads, accepts no new tasks."""

@@ -33,7 +33,9 @@ class LiveFeed:
     """Makes the digest and hands it to readers."""
 
     def __init__(self, shell: Shell, cluster: Callable[[], ClusterView], *, reads_own: bool) -> None:
-        self._shell, self._cluster, self._reads_own = shell, cluster, reads_own
+        self._shell = shell
+        self._cluster = cluster
+        self._reads_own = reads_own
         self._wanted = asyncio.Event()  # by a new reader, at once
         self._made = asyncio.Event()  # replaced by a new one with each digest
         self._readers = 0
@@ -128,5 +130,6 @@ class LiveFeed:
         self._rates = (round((ended - ended_before) / took_s, 1), round((failed - failed_before) / took_s, 1))
 
     def _wake(self) -> None:
-        made, self._made = self._made, asyncio.Event()
+        made = self._made
+        self._made = asyncio.Event()
         made.set()

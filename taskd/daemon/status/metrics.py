@@ -75,7 +75,8 @@ class NodeCollector(Collector):
             yield from self._scheduler(shell.node.scheduler, is_leader)
 
     def _scheduler(self, scheduler: Scheduler, is_leader: bool) -> Iterator[Metric]:
-        stats, shell = scheduler.stats, self._shell
+        stats = scheduler.stats
+        shell = self._shell
         submitted = CounterMetricFamily("taskd_tasks_submitted", "Tasks accepted.", labels=["type", "queue"])
         yield self._by_type(submitted, stats.submitted.items())
         finished = CounterMetricFamily("taskd_tasks_finished", "Tasks ended.", labels=["type", "queue", "outcome"])
@@ -138,7 +139,8 @@ class NodeCollector(Collector):
         tasks = GaugeMetricFamily("taskd_tasks", "Unfinished tasks.", labels=["state", "queue"])
         yield _each(tasks, scheduler.counts().items())
         age = GaugeMetricFamily("taskd_queue_oldest_age_seconds", "Age of the oldest ready task.", labels=["queue"])
-        now_s, oldest = self._shell.utc(), scheduler.task_cache.queue.oldest_s()
+        now_s = self._shell.utc()
+        oldest = scheduler.task_cache.queue.oldest_s()
         yield _each(age, (((queue,), max(0.0, now_s - submitted_s)) for queue, submitted_s in oldest.items()))
         states = Counter(
             ("worker", "lost" if not it.is_connected else "up" if it.drain_reason is None else "drained")

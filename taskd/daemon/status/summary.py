@@ -31,11 +31,16 @@ NOT_READY = {
 
 
 def digest(
-    scheduler: Scheduler, cluster: ClusterView, utc: float, rates: tuple[float, float], waits: list[LiveWait],
+    scheduler: Scheduler,
+    cluster: ClusterView,
+    utc: float,
+    rates: tuple[float, float],
+    waits: list[LiveWait],
     curves: LiveCurves,
-) -> Live:  # fmt: skip
+) -> Live:
     """The digest of a leader. `rates`: how many tasks end and fail a second."""
-    registry, taken = scheduler.registry, Counter[str]()
+    registry = scheduler.registry
+    taken = Counter[str]()
     here = {worker.name for worker in registry if worker.is_connected}
 
     def is_shown(worker: KnownWorker) -> bool:
@@ -56,20 +61,30 @@ def digest(
     running = sum(it.running for it in nodes if it.state not in ("lost", "stopped"))
     free = sum(it.slots - it.running for it in nodes if it.state == "up")
     return Live(
-        at=round(utc, 3), cluster=cluster.cluster, health=cluster.health, problems=cluster.problems,
+        at=round(utc, 3),
+        cluster=cluster.cluster,
+        health=cluster.health,
+        problems=cluster.problems,
         leader=cluster.leader_name or "",
-        disks=1 + sum(1 for replica in cluster.replicas if replica.replication == "in_sync"), tasks=cluster.tasks,
-        ended=rates[0], failed=rates[1], slots=(running, running + free),
+        disks=1 + sum(1 for replica in cluster.replicas if replica.replication == "in_sync"),
+        tasks=cluster.tasks,
+        ended=rates[0],
+        failed=rates[1],
+        slots=(running, running + free),
         reserved={name: (taken[name] / UNIT, total / UNIT) for name, total in totals.items()},
         used=used_totals(workers),
-        nodes=nodes, owners=_owners(scheduler, running), waits=waits, curves=curves,
-    )  # fmt: skip
+        nodes=nodes,
+        owners=_owners(scheduler, running),
+        waits=waits,
+        curves=curves,
+    )
 
 
 def _node(worker: KnownWorker) -> LiveNode:
     note = worker.drain_reason or worker.offer.closed
     if not worker.is_connected:
-        state, note = "stopped" if worker.has_stopped else "lost", ""
+        state = "stopped" if worker.has_stopped else "lost"
+        note = ""
     elif worker.drain_reason is not None:
         state = "draining" if worker.assigned else "drained"
     else:
@@ -89,7 +104,8 @@ def _node(worker: KnownWorker) -> LiveNode:
 
 
 def _owners(scheduler: Scheduler, running: int) -> list[LiveOwner]:
-    policy, waiting = scheduler.registry.policy, Counter[str]()
+    policy = scheduler.registry.policy
+    waiting = Counter[str]()
     for scheduling_class, count in scheduler.task_cache.queue.waiting().items():
         waiting[scheduling_class.owner] += count
     for _, array in scheduler.task_cache.array_counts.with_array():
@@ -101,7 +117,8 @@ def _owners(scheduler: Scheduler, running: int) -> list[LiveOwner]:
     found = []
     for name in policy.by_owner.keys() | waiting.keys():
         used = policy.by_owner.get(name, Counter[str]())
-        gpus, share = begun * used["gpus"] / UNIT, round(begun * policy.share(name), 3)
+        gpus = begun * used["gpus"] / UNIT
+        share = round(begun * policy.share(name), 3)
         found.append(LiveOwner(name, round(begun * used["slots"]), share, gpus, waiting[name]))
     return sorted(found, key=lambda it: (-it.share, -it.waiting, it.owner))[:OWNERS_MAX]
 
@@ -110,7 +127,8 @@ def _to_come(scheduler: Scheduler) -> Counter[tuple[str, str, str]]:
     """How many tasks of arrays have no row yet, by type, queue and owner."""
     found = Counter[tuple[str, str, str]]()
     for _, array in scheduler.task_cache.array_counts.with_array():
-        progress, spec = scheduler.progress(array.id), array.spec
+        progress = scheduler.progress(array.id)
+        spec = array.spec
         # Where an array runs only some of its tasks at once, the others do not wait for the reason that these have.
         if progress is not None and progress.to_come and spec.array is not None and not spec.array.at_once:
             found[spec.type, spec.queue, spec.owner] += progress.to_come
@@ -119,7 +137,8 @@ def _to_come(scheduler: Scheduler) -> Counter[tuple[str, str, str]]:
 
 def why_tasks_wait(scheduler: Scheduler, tasks: dict[str, int], *, hides_types: bool) -> list[LiveWait]:
     """The reasons, those of most tasks first. `tasks`: how many are unfinished, by state."""
-    waiting, to_come = scheduler.task_cache.queue.waiting(), _to_come(scheduler)
+    waiting = scheduler.task_cache.queue.waiting()
+    to_come = _to_come(scheduler)
     scheduling_classes = sorted(waiting, key=lambda scheduling_class: -waiting[scheduling_class])[:CLASSES_MAX]
     unready = {state: tasks.get(state, 0) for state in NOT_READY}
     for scheduling_class in scheduling_classes:

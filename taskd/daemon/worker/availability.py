@@ -69,7 +69,8 @@ class Availability:
 
     async def watch(self, shell: Shell, offer: Callable[[], Offer]) -> None:
         """Tell the node when this worker opens or closes, until cancelled. To be started before clients are served."""
-        self._shell, self._offer = shell, offer
+        self._shell = shell
+        self._offer = offer
         while True:
             await asyncio.sleep(CHECK_S)
             if self._why_closed() != self._told:

@@ -101,7 +101,9 @@ class Inputs:
             _unlink(path)
 
     async def _begin(self, begin: Begin, file: asyncio.Task[str] | None) -> None:
-        key, spec, what = begin.key, begin.spec, "the results of the tasks before it"
+        key = begin.key
+        spec = begin.spec
+        what = "the results of the tasks before it"
         stored: list[int] = []
         try:
             if file is not None:
@@ -125,7 +127,8 @@ class Inputs:
 
     async def _fetch(self, path: str, owner: str, after: tuple[Condition, ...]) -> str:
         """Write the file; its path. Raises TaskdError, OSError."""
-        ask, caller = await self.ask, Caller(owner, is_admin=False, may_change=False)
+        ask = await self.ask
+        caller = Caller(owner, is_admin=False, may_change=False)
         try:
             with open(path, "xb") as file:  # noqa: ASYNC230  # it takes no time to make a new file
                 for condition in after:

@@ -55,9 +55,17 @@ class WorkerRunners:
     """The runners of one worker, the stored output, and the offer."""
 
     def __init__(
-        self, directory: Path, store_id: bytes, socket: str, settings: WorkerSection, journal: Journal,
-        files: Files, *, name: str, holds_scheduler_key: bool,
-    ) -> None:  # fmt: skip
+        self,
+        directory: Path,
+        store_id: bytes,
+        socket: str,
+        settings: WorkerSection,
+        journal: Journal,
+        files: Files,
+        *,
+        name: str,
+        holds_scheduler_key: bool,
+    ) -> None:
         self._name = name
         self.journal = journal
         self.files = files
@@ -70,7 +78,8 @@ class WorkerRunners:
         is_for_submitters = settings.task_user == SUBMITTER
         place = WorkerContext(directory, socket, store_id.hex(), is_for_submitters)
         self.supervisor = _supervisor_client(place, settings)
-        self._devices, self._software = Devices(settings), Software(settings)
+        self._devices = Devices(settings)
+        self._software = Software(settings)
         self.gpus = GpuMonitor(self._devices, self.supervisor.query_gpus, self._check_gpus)
         self._offered_gpus: tuple[int, dict[str, str]] = (0, {})  # in the last offer: the withheld amount, and labels
         tasks_directory = Path(user_pool.DIRECTORY).parent if self.supervisor.is_service else directory

@@ -128,14 +128,16 @@ class Child:
         for begin in begins:
             self._last += 1
             self.outstanding[self._last] = begin
-            spec, key = begin.spec, begin.key.unsealed
+            spec = begin.spec
+            key = begin.key.unsealed
             surroundings = spec.env, spec.cwd, spec.secrets, spec.entry, spec.many
             memory_bytes = memory_limit(spec) if spec.resources else 0
             calls.append(Call(self._last, spec.type, spec.params, key, *surroundings, memory_bytes))
             size += len(spec.params)
             if size > FRAME_CALLS_BYTES:
                 self._channel.send(encode(calls))
-                calls, size = [], 0
+                calls = []
+                size = 0
         if calls:
             self._channel.send(encode(calls))
 
@@ -185,7 +187,8 @@ class Child:
                     self._owner.on_done(self, decode_done(body))
                 else:
                     ready = decode_ready(body)
-                    self.is_ready, self.pid = True, ready.pid
+                    self.is_ready = True
+                    self.pid = ready.pid
                     self._owner.on_ready(self, ready)
         except (msgspec.DecodeError, ValueError):
             # A handler has written to descriptors that are not its own: nothing it says can be believed.
@@ -238,7 +241,8 @@ class Child:
 
     def _on_exit(self, outcome: Outcome, report: Report) -> None:
         """Nothing of it is left: hear its last words."""
-        self.outcome, self.report = outcome, report
+        self.outcome = outcome
+        self.report = report
         self._channel.read_rest()
         while self._on_control():
             pass

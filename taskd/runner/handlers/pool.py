@@ -46,7 +46,8 @@ STUCK_LOAD = 1000  # What it weighs, in calls, where a process is chosen.
 START_SHARE_MAX = 0.01
 # For one step of loading, such as the import of a module. What takes longer than the first is left out until the others
 # are offered, and then has the second.
-LOAD_S_FIRST, LOAD_S_MAX = 10.0, 60.0
+LOAD_S_FIRST = 10.0
+LOAD_S_MAX = 60.0
 
 
 class HandlerPool:
@@ -104,7 +105,8 @@ class HandlerPool:
         when there are handlers, and again when there are those of modules that take long."""
         is_complete = False
         for step_s in (LOAD_S_FIRST, LOAD_S_MAX):
-            known, offered = self.problems, self.handlers
+            known = self.problems
+            offered = self.handlers
             try:
                 is_complete = await self._process_manager.load(step_s)
             except OSError as error:
@@ -129,7 +131,8 @@ class HandlerPool:
 
     def give_back(self) -> None:
         """Give back the calls that wait for a process to start."""
-        waiting, self._waiting = self._waiting, []
+        waiting = self._waiting
+        self._waiting = []
         for begin in waiting:
             self._end_unbegun(begin)
 
@@ -216,7 +219,8 @@ class HandlerPool:
 
     def _start_waiting(self) -> None:
         if self._waiting:
-            begins, self._waiting = self._waiting, []
+            begins = self._waiting
+            self._waiting = []
             self.start(begins)
 
     # -- What processes say --------------------------------------------------------------------------------------------
@@ -224,7 +228,9 @@ class HandlerPool:
     def on_done(self, child: Child, done: list[Done]) -> None:
         """Calls have ended."""
         child.is_proved = True
-        outstanding, tell, unwanted = child.outstanding, self._ends.add, self._unwanted
+        outstanding = child.outstanding
+        tell = self._ends.add
+        unwanted = self._unwanted
         for it in done:
             begin = outstanding.pop(it.number, None)
             if begin is not None:
@@ -284,7 +290,8 @@ class HandlerPool:
         """The end of the call that a process was making when it died."""
         written = child.written()._asdict()
         started_s = child.page.started_s
-        outcome, error = child.outcome, child.report.error
+        outcome = child.outcome
+        error = child.report.error
         is_for_other_call = child.killed_for not in (None, number) and not self._is_closing
         is_for_other_limit = outcome is Outcome.OOM and error != out_of_memory(memory_limit(begin.spec))
         if is_for_other_call or is_for_other_limit:
@@ -312,7 +319,8 @@ class HandlerPool:
         else:
             return
         kind = MACHINE_ERROR if self._process_manager.is_machine_at_fault else "NoHandler"
-        waiting, self._waiting = self._waiting, []
+        waiting = self._waiting
+        self._waiting = []
         for begin in waiting:
             self._ends.add(not_started(begin.key, error_info(kind, why)))
 

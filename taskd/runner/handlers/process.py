@@ -165,7 +165,10 @@ class HandlerProcess:
 
     def _make_calls(self) -> None:
         """Make all calls that were read."""
-        next_call, page, printed, make = self._calls.popleft, self._page, self._printed, self._caller.make
+        next_call = self._calls.popleft
+        page = self._page
+        printed = self._printed
+        make = self._caller.make
         usual_s = self._usual_s
         ended_s = time.time()
         while True:
@@ -259,7 +262,8 @@ class HandlerProcess:
 
     def _on_term(self, number: int, frame: FrameType | None) -> None:
         """In the main thread: from the watcher, for one call, or from outside, for whatever is going on."""
-        wanted, self._terminated = self._terminated, 0
+        wanted = self._terminated
+        self._terminated = 0
         running = self._caller.running
         if wanted and wanted != running:
             return  # It has ended in the meantime.

@@ -108,10 +108,12 @@ class ProcessManager:
 
     async def _settles(self, child: Child, step_s: float) -> bool:
         """Wait until it is ready or gone; False where a step of loading takes longer than this."""
-        step, began_at = "", time.monotonic()
+        step = ""
+        began_at = time.monotonic()
         while not await self._in_time(step_s / 10, partial(self._is_settled, child)):
             if child.page.step != step:
-                step, began_at = child.page.step, time.monotonic()
+                step = child.page.step
+                began_at = time.monotonic()
             elif time.monotonic() - began_at > step_s:
                 return False
         return True

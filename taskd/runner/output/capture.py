@@ -76,7 +76,8 @@ def first_kept(descriptor: int, size: int) -> int:
 
 def _size_and_tail(path: str) -> tuple[int, bytes]:
     """The tail is empty if the disk does not return it."""
-    size, tail = 0, b""
+    size = 0
+    tail = b""
     with contextlib.suppress(OSError):
         size = os.stat(path).st_size
         if size:

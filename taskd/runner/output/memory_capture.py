@@ -16,7 +16,8 @@ from taskd.core.tasks.spec import OUTPUT_TAIL_BYTES
 from taskd.linux import drop_before
 
 KEPT_BYTES_MAX = 1 << 20  # Of one stream: beyond this, and outside the tail, what was written goes.
-STDOUT, STDERR = 1, 2
+STDOUT = 1
+STDERR = 2
 
 
 class WrittenOutput(NamedTuple):
@@ -56,7 +57,8 @@ class MemoryCapture:
 
     def take(self) -> WrittenOutput:
         """What was written since the last time."""
-        stdout_fd, stderr_fd = self._stdout_fd, self._stderr_fd
+        stdout_fd = self._stdout_fd
+        stderr_fd = self._stderr_fd
         try:
             for stream in self._own:
                 stream.flush()

@@ -16,7 +16,8 @@ from taskd.runner.output.retention import STREAMS, OutputRetention, Stream
 
 CHUNK_BYTES = 64 << 10
 # How long a reader who follows waits before it looks again: short after news, longer in a lull.
-POLL_S_MIN, POLL_S_MAX = 0.01, 0.1
+POLL_S_MIN = 0.01
+POLL_S_MAX = 0.1
 
 
 class Output:

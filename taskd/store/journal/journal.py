@@ -68,7 +68,8 @@ class _Live:
         """Apply one record."""
         term = entry.term
         if term is not None and (self.term is None or term.rank() >= self.term.rank()):
-            self.term, self.proof = term, entry.proof
+            self.term = term
+            self.proof = entry.proof
         self.newest = entry.newest or self.newest
         for key in entry.begun:
             self.open[key] = None
@@ -95,7 +96,8 @@ def _records(first: _Entry, ended: list[AttemptEnded]) -> Iterator[bytes]:
         size_bytes += len(outcome.report) + 100
         if size_bytes >= RECORD_BYTES:
             yield pack(_encode(_Entry(False, None, [], part, [])))
-            part, size_bytes = [], 0
+            part = []
+            size_bytes = 0
     if part:
         yield pack(_encode(_Entry(False, None, [], part, [])))
 
@@ -235,7 +237,8 @@ class Journal:
             self._compact_at_bytes = 2 * self._size_bytes  # The old file is complete, so a full disk is not urgent.
             return
         os.close(self._fd)
-        self._fd, self._size_bytes = rewrite.fd, rewrite.size_bytes
+        self._fd = rewrite.fd
+        self._size_bytes = rewrite.size_bytes
         self._compact_at_bytes = max(COMPACT_BYTES, 2 * self._size_bytes)
         self._is_unsound = self._is_entered = False
 

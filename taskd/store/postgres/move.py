@@ -79,7 +79,8 @@ async def _copy(source: apsw.Connection, ours: Loaded, target: Any, place: str, 
         await target.execute("DELETE FROM taskd.tasks WHERE id = ANY ($1)", ended)
     else:
         await target.execute("TRUNCATE taskd.tasks")
-    version_vector, after = [CommitId(term, lsn) for term, lsn in known.items()], b""
+    version_vector = [CommitId(term, lsn) for term, lsn in known.items()]
+    after = b""
     while True:
         rows, after = queries.lacking(source, version_vector, after)
         if known:
@@ -124,7 +125,8 @@ async def move_back(copy: Path, url: str, replace: Callable[[], None]) -> int:
                 async for row in source.cursor(f"SELECT {COLUMNS} FROM taskd.tasks ORDER BY id", prefetch=5000):
                     target.execute(INSERT, tuple(row))
                     count += 1
-            nodes, metadata = list(map(node_values, loaded.nodes)), list(map(metadata_values, loaded.metadata))
+            nodes = list(map(node_values, loaded.nodes))
+            metadata = list(map(metadata_values, loaded.metadata))
             version_vector = [(*astuple(commit_id.term), commit_id.lsn) for commit_id in loaded.version_vector]
             apply(
                 target,

@@ -108,8 +108,11 @@ def matching(query: Query) -> tuple[str, list[object]]:
     if query.ended_after_s:
         add("(finished_s = 0 OR finished_s >= ?)", query.ended_after_s)
     for column, wanted in (
-        ("queue", query.queues), ("type", query.types), ("owner", query.owners), ("name", query.names),
-    ):  # fmt: skip
+        ("queue", query.queues),
+        ("type", query.types),
+        ("owner", query.owners),
+        ("name", query.names),
+    ):
         if wanted:
             add(f"{column} = ANY (?)", [text for text in wanted if "\0" not in text])  # No text of a task has a NUL.
     for label in query.labels:

@@ -71,9 +71,11 @@ def keep_alive(connection: Any) -> None:
     if end.family != socket.AF_UNIX:
         end.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for option, value in (
-            (socket.TCP_KEEPIDLE, 5), (socket.TCP_KEEPINTVL, 2), (socket.TCP_KEEPCNT, 3),
+            (socket.TCP_KEEPIDLE, 5),
+            (socket.TCP_KEEPINTVL, 2),
+            (socket.TCP_KEEPCNT, 3),
             (socket.TCP_USER_TIMEOUT, 10_000),
-        ):  # fmt: skip
+        ):
             end.setsockopt(socket.IPPROTO_TCP, option, value)
 
 

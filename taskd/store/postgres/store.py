@@ -79,10 +79,16 @@ class PostgresStore:
 
     def _pool(self, size: int, timeout_s: float | None, greet: Callable[[Any], Coroutine[Any, Any, None]]) -> Any:
         return asyncpg.create_pool(
-            connect=self._servers.connect, min_size=0, max_size=size, command_timeout=timeout_s,
-            max_inactive_connection_lifetime=0, server_settings=SETTINGS, connection_class=_PooledConnection,
-            target_session_attrs="primary", init=greet,
-        )  # fmt: skip
+            connect=self._servers.connect,
+            min_size=0,
+            max_size=size,
+            command_timeout=timeout_s,
+            max_inactive_connection_lifetime=0,
+            server_settings=SETTINGS,
+            connection_class=_PooledConnection,
+            target_session_attrs="primary",
+            init=greet,
+        )
 
     async def _greet_writer(self, connection: Any) -> None:
         """A new connection may be to another server, which has not everything that we wrote."""
@@ -203,11 +209,17 @@ class PostgresStore:
         if commit_id.lsn == 1:
             return await self._claim(connection, commit_id.term)
         rows = [astuple(row) for row in (*commit.inserted, *commit.updated)]
-        nodes, metadata = list(map(node_values, commit.nodes)), list(map(metadata_values, commit.metadata))
+        nodes = list(map(node_values, commit.nodes))
+        metadata = list(map(metadata_values, commit.metadata))
         has_written: bool = await connection.fetchval(
-            queries.COMMIT, *astuple(commit_id.term), commit_id.lsn, *_columns(rows, 18), commit.purged, *_columns(nodes, 6),
+            queries.COMMIT,
+            *astuple(commit_id.term),
+            commit_id.lsn,
+            *_columns(rows, 18),
+            commit.purged,
+            *_columns(nodes, 6),
             *_columns(metadata, 10),
-        )  # fmt: skip
+        )
         return has_written
 
     async def _claim(self, connection: Any, term: Term) -> bool:
@@ -230,7 +242,8 @@ class PostgresStore:
         if not self._kept:  # Another connection has found out that we do not lead.
             return
         *known, lsn, _ = await connection.fetchrow("SELECT * FROM taskd.reign")
-        leads, ours = Term(*known), self._kept[-1].commit_id.term
+        leads = Term(*known)
+        ours = self._kept[-1].commit_id.term
         lacking = [it for it in self._kept if leads != ours or it.commit_id.lsn > lsn]
         if not lacking:
             return

@@ -47,7 +47,8 @@ def apply(connection: apsw.Connection, write: wire.Write) -> None:
     Rows come first and purges last: if several commits of a leader are combined, a purge is always the last change of a
     task.
     """
-    execute, execute_many = connection.execute, connection.executemany
+    execute = connection.execute
+    execute_many = connection.executemany
     if write.term is not None:
         execute(_META, ("term", write.term))
         execute(_NOT_RESTORED)  # It now knows a leader, or is one.

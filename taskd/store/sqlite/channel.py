@@ -97,7 +97,8 @@ class Channel:
             self._end(self._why_ended())
 
     def _take_answers(self) -> None:
-        incoming, start = self._incoming, 0
+        incoming = self._incoming
+        start = 0
         while len(incoming) - start >= wire.LENGTH.size:
             (length,) = wire.LENGTH.unpack_from(incoming, start)
             end = start + wire.LENGTH.size + length

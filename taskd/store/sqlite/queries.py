@@ -205,8 +205,11 @@ def _conditions(query: Query) -> tuple[str, str, list[apsw.SQLiteValue]]:
         conditions += " AND (finished_s = 0 OR finished_s >= ?)"
         values.append(query.ended_after_s)
     for column, wanted in (
-        ("queue", query.queues), ("type", query.types), ("owner", query.owners), ("name", query.names),
-    ):  # fmt: skip
+        ("queue", query.queues),
+        ("type", query.types),
+        ("owner", query.owners),
+        ("name", query.names),
+    ):
         # No text of a task contains a NUL, and an array of texts cannot contain one.
         possible = tuple(text for text in wanted if "\0" not in text)
         if possible:

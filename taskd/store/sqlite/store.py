@@ -78,7 +78,8 @@ class SQLiteStore:
         their_commits.close()
         their_reads.close()
         their_searches.close()
-        self.store_id, self.path = identity.store_id, path
+        self.store_id = identity.store_id
+        self.path = path
         # Called with the reason if the writing process ends by itself.
         self.on_lost: Callable[[str], None] | None = None
         self._reader = reader
@@ -196,7 +197,8 @@ class SQLiteStore:
         """How many entries of an array have a row, by state; and the greatest number, None without entries. About 0.4 s
         for a million. Raises StoreError, Overloaded."""
         newest, _ = await self._slice_of_rows(wire.Scan(Query(array=array), 1))
-        total, before = Counter[int](), b""
+        total = Counter[int]()
+        before = b""
         while True:
             answer = await self._reads.ask(wire.Count(before, array))
             assert isinstance(answer, wire.Counts), answer
