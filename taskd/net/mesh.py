@@ -442,7 +442,7 @@ class Mesh:
             elif isinstance(message, msg.Schedulers):
                 self._peer_exchange.heard(connection, message)
             elif isinstance(message, msg.Problems):
-                connection.problems = message.problems
+                connection.problems = tuple(problem.bounded() for problem in message.problems)
             else:
                 if isinstance(message, msg.Leading):
                     connection.files_port = message.files_port

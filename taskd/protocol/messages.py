@@ -344,14 +344,14 @@ class Ping(Message, frozen=True):
     """Asks for a Pong, and shows that the sender is alive. `sent_s` is the sender's clock, UTC."""
 
     number: Unsigned
-    sent_s: float
+    sent_s: Moment
 
 
 class Pong(Message, frozen=True):
     """Answers the Ping with this number. `sent_s` is the clock of the answering node, to estimate the difference."""
 
     number: Unsigned
-    sent_s: float
+    sent_s: Moment
 
 
 class Goodbye(Message, frozen=True):

@@ -71,10 +71,8 @@ class GpuQueries:
         supervisor = os.getpid()
 
         def work() -> None:
-            os.environ.clear()
-            os.environ.update(environment)
             resource.setrlimit(resource.RLIMIT_FSIZE, (OUTPUT_BYTES_MAX, OUTPUT_BYTES_MAX))
-            os.write(answer, msg.encode(_query(supervisor, self._become_user, time_max_s)))
+            os.write(answer, msg.encode(_query(supervisor, environment, self._become_user, time_max_s)))
 
         def on_exit(status: int) -> None:
             self._is_running = False
@@ -93,16 +91,18 @@ class GpuQueries:
         self._is_running = True
 
 
-def _query(supervisor: int, become_user: Callable[[], None], time_max_s: float) -> msg.GpuReport:
+def _query(
+    supervisor: int, environment: dict[str, str], become_user: Callable[[], None], time_max_s: float
+) -> msg.GpuReport:
     """In the helper. `supervisor` is the process whose descendants belong to tasks."""
-    program = shutil.which(PROGRAM)
+    program = shutil.which(PROGRAM, path=environment.get("PATH", os.defpath))
     if program is None:
         return msg.GpuReport()
     try:
-        gpu_lines = _run([program, GPU_QUERY], become_user, time_max_s)
+        gpu_lines = _run([program, GPU_QUERY], environment, become_user, time_max_s)
         if not gpu_lines:
             raise ValueError("lists no GPU")
-        process_lines = _run([program, PROCESS_QUERY], become_user, time_max_s)
+        process_lines = _run([program, PROCESS_QUERY], environment, become_user, time_max_s)
         processes = [_read_process(line) for line in process_lines]
         outside = {uuid for uuid, pid, name in processes if _is_outside(pid, name, supervisor)}
         return msg.GpuReport(tuple(_read_gpu(line, outside) for line in gpu_lines))
@@ -112,11 +112,14 @@ def _query(supervisor: int, become_user: Callable[[], None], time_max_s: float) 
         return msg.GpuReport(error=f"{PROGRAM} {error}")
 
 
-def _run(command: list[str], become_user: Callable[[], None], time_max_s: float) -> list[str]:
+def _run(
+    command: list[str], environment: dict[str, str], become_user: Callable[[], None], time_max_s: float
+) -> list[str]:
     """The lines that a query prints. Raises ValueError with a phrase that follows the program's name, OSError."""
     with open(os.memfd_create("output"), "rb") as output:
         process = subprocess.Popen(
             [*command, "--format=csv,noheader,nounits"],
+            env=environment,
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=subprocess.DEVNULL,
@@ -134,7 +137,7 @@ def _run(command: list[str], become_user: Callable[[], None], time_max_s: float)
         text = output.read().decode(errors="replace")
     if status != 0:
         raise ValueError(f"fails with status {status}: {_quoted(text)}")
-    return [line for line in text.splitlines() if line.strip()]
+    return [line for line in text.split("\n") if line.strip()]
 
 
 def _read_gpu(line: str, outside: set[str]) -> msg.FoundGpu:

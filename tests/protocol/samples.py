@@ -47,8 +47,8 @@ many_node_rows = st.lists(
 
 BY_KIND: dict[type[msg.Message], st.SearchStrategy[msg.Message]] = {
     msg.Hello: st.builds(msg.Hello, unsigned, names, nodes),
-    msg.Ping: st.builds(msg.Ping, unsigned, times),
-    msg.Pong: st.builds(msg.Pong, unsigned, times),
+    msg.Ping: st.builds(msg.Ping, unsigned, moments),
+    msg.Pong: st.builds(msg.Pong, unsigned, moments),
     msg.Goodbye: st.builds(msg.Goodbye, names),
     msg.Request: st.builds(
         msg.Request, unsigned, names, st.booleans(), st.sampled_from(["GET", "POST"]), names, bodies, st.booleans()

@@ -41,20 +41,18 @@ class ClusterProblems:
         self._peers = peers
         self._files_problem = files_problem
         self._leads_since: float | None = None  # monotonic
-        self._of_tasks: list[Found] = []  # These take too long to find for each request.
 
-    def refresh(self) -> None:
-        """Look at tasks and schedules again. To be called every few seconds."""
+    def find_slowly(self) -> list[Found]:
+        """The problems of tasks and schedules, which take longer to find. To be called every few seconds."""
         scheduler = self._shell.node.scheduler
         if scheduler is None or scheduler.leader is None or not self._shell.leads:
             self._leads_since = None
-            self._of_tasks = []
-            return
+            return []
         if self._leads_since is None:
             self._leads_since = monotonic()
         leader = scheduler.leader
         now_s = self._shell.utc()
-        self._of_tasks = [
+        return [
             *_deadlock(leader, now_s),
             *_stalled_tasks(leader, now_s),
             *_failing_workers(leader),
@@ -62,7 +60,7 @@ class ClusterProblems:
         ]
 
     def find(self) -> Iterator[Found]:
-        """The most urgent ones first."""
+        """All other problems, the most urgent ones first."""
         scheduler = self._shell.node.scheduler
         if self._shell.leader is None:
             yield None, _no_leader(self._views.why_nobody_leads())
@@ -73,7 +71,6 @@ class ClusterProblems:
             yield from self._copies(scheduler)
             yield from self._lost_nodes(scheduler)
             yield from self._versions()
-            yield from self._of_tasks
         yield from self._clocks()
 
     def _workers(self, scheduler: Scheduler) -> Iterator[Found]:

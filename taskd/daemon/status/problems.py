@@ -9,24 +9,30 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import TypeVar
 
 from msgspec.structs import replace
 
 from taskd.api.schema.problems import ProblemView
 from taskd.core.effects import AnnounceNode
-from taskd.daemon.logs import log
+from taskd.daemon.logs import log, log_bug
 from taskd.daemon.shell import Shell
-from taskd.daemon.status.cluster_problems import ClusterProblems
+from taskd.daemon.status.cluster_problems import ClusterProblems, Found
 from taskd.net.mesh import PeerView
 from taskd.protocol.messages import NODE_PROBLEMS_MAX, Problem
 
 CHECK_S = 2.0
-LISTED_MAX = 500  # A worker key is enough to connect thousands of nodes.
+# A worker key is enough to connect thousands of nodes, and the list is in many answers.
+LISTED_MAX = 500
+LISTED_CHARS_MAX = 200_000
+BUG = Problem("bug", "a check has failed, so this list may be incomplete", "please report the error in the log there")
+TOO_MANY = Problem("more", "more problems exist than this list can hold", "see `taskd status` on each machine")
 
 Check = Callable[[], Iterable[Problem]]
 """Finds the current problems of one part of this node. It is called several times a second, and must not block."""
 
 _Key = tuple[int | None, str, str]  # node id, kind, subject
+_Finding = TypeVar("_Finding")
 
 
 class ProblemList:
@@ -44,6 +50,8 @@ class ProblemList:
         self._node_name = node_name
         self._cluster_problems = cluster_problems
         self._checks: list[Check] = []
+        self._of_tasks: list[Found] = []  # These take too long to find for each request.
+        self._has_bug = False
         self._first_seen_s: dict[_Key, float] = {}
         self._announced: dict[_Key, ProblemView] = {}
 
@@ -59,7 +67,7 @@ class ProblemList:
         """Pass this node's problems to `report`, and announce changes of the list. Runs until cancelled."""
         while True:
             await asyncio.sleep(CHECK_S)
-            self._cluster_problems.refresh()
+            self._of_tasks = self._guarded(self._cluster_problems.find_slowly)
             report(self._own())
             found = self._by_key()
             self._first_seen_s = {key: since_s for key, since_s in self._first_seen_s.items() if key in found}
@@ -70,26 +78,51 @@ class ProblemList:
 
     def _by_key(self) -> dict[_Key, ProblemView]:
         found: dict[_Key, ProblemView] = {}
+        chars = 0
         for node_id, problem in self._find():
-            if len(found) == LISTED_MAX:
+            if len(found) == LISTED_MAX or chars > LISTED_CHARS_MAX:
+                found[None, TOO_MANY.kind, ""] = self._view(None, self._dated(None, TOO_MANY))
                 break
-            found[node_id, problem.kind, problem.subject] = self._view(node_id, problem)
+            # The first one counts, so that a node cannot replace what the leader has found out about it.
+            found.setdefault((node_id, problem.kind, problem.subject), self._view(node_id, problem))
+            chars += len(problem.text) + len(problem.advice) + len(problem.detail)
         return found
 
-    def _find(self) -> Iterator[tuple[int | None, Problem]]:
-        for node_id, problem in self._cluster_problems.find():
+    def _find(self) -> Iterator[Found]:
+        of_cluster = self._guarded(self._cluster_problems.find)
+        if self._shell.leads:
+            of_cluster += self._of_tasks
+        for node_id, problem in of_cluster:
             yield node_id, self._dated(node_id, problem)
         for problem in self._own():
             yield self._shell.node.info.node_id, problem
         if self._shell.leads:
-            for peer in self._peers():
-                for problem in peer.problems:
-                    yield peer.node.node_id, problem
+            yield from self._reported()
+
+    def _reported(self) -> Iterator[tuple[int, Problem]]:
+        """The first problem of each other node, then the second, so that one node cannot crowd out the others."""
+        peers = [peer for peer in self._peers() if peer.problems]
+        for index in range(NODE_PROBLEMS_MAX):
+            for peer in peers:
+                if index < len(peer.problems):
+                    yield peer.node.node_id, peer.problems[index]
 
     def _own(self) -> tuple[Problem, ...]:
         own_id = self._shell.node.info.node_id
-        found = [problem for check in self._checks for problem in check()]
+        found = [problem for check in self._checks for problem in self._guarded(check)]
+        if self._has_bug:
+            found.insert(0, BUG)
         return tuple(self._dated(own_id, problem) for problem in found[:NODE_PROBLEMS_MAX])
+
+    def _guarded(self, check: Callable[[], Iterable[_Finding]]) -> list[_Finding]:
+        """Run a check. A check changes nothing that tasks depend on, so a bug in it must not end the daemon."""
+        try:
+            return list(check())
+        except Exception as error:
+            if not self._has_bug:
+                log_bug("a check for problems has failed: please report it", error)
+            self._has_bug = True
+            return []
 
     def _dated(self, node_id: int | None, problem: Problem) -> Problem:
         """The problem with the time when it was first found, unless its check knows better, and fit to be sent."""
