@@ -340,3 +340,8 @@ def test_the_shipped_file_has_every_setting_with_its_default_and_reason():
     missing = [key for key in SETTINGS if key not in found]
     assert not missing, f"add to config/taskd.toml, each with its default and a line about it: {missing}"
     assert found == list(SETTINGS), "config/taskd.toml has another order than settings.py"
+
+
+@pytest.mark.parametrize(("text", "gpus"), [("2", 2.0), ("0,2", ("0", "2"))])
+def test_a_variable_gives_the_number_of_gpus_or_a_list_of_them(text: str, gpus: object) -> None:
+    assert load(None, {"TASKD_WORKER_GPUS": text}, {}).worker.gpus == gpus

@@ -190,12 +190,15 @@ def list_of(item: Rule, most: int = 64, *, has_order: bool = False) -> Rule:
 
 
 def one_or_list(one: Rule, many: Rule) -> Rule:
-    """One value, or a list of other values. As text it is one value."""
+    """One value, or a list of other values. Text is a list if it contains a comma."""
 
     def read(value: object) -> Any:
         return (many if isinstance(value, list | tuple) else one).read(value)
 
-    return Rule(f"{one.allowed}, or {many.allowed}", read, one.from_text)
+    def from_text(text: str) -> Any:
+        return (many if "," in text else one).from_text(text)
+
+    return Rule(f"{one.allowed}, or {many.allowed}", read, from_text)
 
 
 def table_of(item: Rule, names: Rule, reserved: tuple[str, ...] = (), most: int = 64) -> Rule:

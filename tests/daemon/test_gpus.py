@@ -71,6 +71,17 @@ async def test_labels_are_true_of_every_gpu_that_a_task_can_get(supervisor: Supe
             assert not matches(parse(text), mixed), text
 
 
+async def test_a_gpu_that_vanishes_is_withheld_and_is_a_problem(supervisor: SupervisorClient, smi: NvidiaSmi) -> None:
+    monitor, devices = monitor_of(supervisor, "0", "1")
+    smi.gpus(T4)
+    await monitor.refresh()
+    assert [problem.text for problem in monitor.problems()] == ["nvidia-smi does not list GPU 1, so no task gets it"]
+    assert (devices.withheld_amount, monitor.labels()["gpu.model"]) == (1000, "Tesla-T4")
+    smi.gpus(T4, T4)
+    await monitor.refresh()
+    assert (devices.withheld_amount, monitor.problems()) == (0, [])
+
+
 async def test_nonsense_is_a_problem_and_the_last_report_counts(supervisor: SupervisorClient, smi: NvidiaSmi) -> None:
     monitor, devices = monitor_of(supervisor)
     smi.processes((1, "[N/A]", "[N/A]"))

@@ -204,7 +204,7 @@ async def explain(request: ApiRequest, service: Service) -> ApiResponse:
         cause = cause_of(result)
         text = f"it has ended: {result.state.replace('_', ' ')}" + (f" ({cause})" if cause else "")
         why = Explanation(id_text(row.id), result.state, "Ended", text, None, None, [])
-    elif why.state != TaskState.RUNNING.word:
+    elif why.state != TaskState.RUNNING.word or is_array(row.id):
         caller = request.caller
         why = replace(why, problems=visible_problems(service.cluster().problems, caller.user, is_admin=caller.is_admin))
     return answer(why)

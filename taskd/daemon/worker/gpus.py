@@ -20,6 +20,7 @@ MODEL_CHARS_MAX = 64
 MODEL_LABEL = "gpu.model"
 MEMORY_LABEL = "gpu.memory"
 ADVICE = "type `nvidia-smi` on this machine. If it hangs or fails too, repair the driver or restart the machine"
+MISSING_ADVICE = "compare `nvidia-smi -L` on this machine with [worker] gpus, and see: sudo dmesg | grep NVRM"
 
 Query = Callable[[QueryGpus, Callable[[GpuReport], None]], None]
 
@@ -60,14 +61,27 @@ class GpuMonitor:
             self._take(GpuReport(error=f"nvidia-smi does not answer within {wait_s:g} s"))
 
     def problems(self) -> list[Problem]:
-        """One problem while nvidia-smi hangs, fails, or prints something unexpected."""
-        if not self._error:
+        """GPUs that are gone, and an nvidia-smi that hangs, fails, or prints something unexpected."""
+        found = [
+            Problem("gpu", f"nvidia-smi does not list GPU {name}, so no task gets it", MISSING_ADVICE, subject=name)
+            for name in self._missing()
+        ]
+        if self._error:
+            found.append(
+                Problem("gpu", f"{self._error}, so GPUs that are in use outside taskd are not noticed", ADVICE)
+            )
+        return found
+
+    def _missing(self) -> list[str]:
+        """GPUs in the settings that the last report lacks. Parts of a GPU (MIG) are never in a report."""
+        if not self._found:
             return []
-        return [Problem("gpu", f"{self._error}, so GPUs that are in use outside taskd are not noticed", ADVICE)]
+        return [name for name in self._devices.nvidia_gpus if not name.startswith("MIG-") and not self._find(name)]
 
     def labels(self) -> dict[str, str]:
         """The model and the memory of the GPUs. A task can get any of them, so a label must be true of all."""
-        gpus = [self._find(name) for name in self._devices.nvidia_gpus]
+        missing = self._missing()
+        gpus = [self._find(name) for name in self._devices.nvidia_gpus if name not in missing]
         values = {
             MODEL_LABEL: {_model(gpu) for gpu in gpus},
             MEMORY_LABEL: {_memory(gpu) for gpu in gpus},
@@ -98,7 +112,8 @@ class GpuMonitor:
         if not report.error:
             self._found = report.gpus
         self._answered.set()
-        self._devices.withhold_gpus([gpu.name for gpu in self.usage() if gpu.is_used_outside])
+        used_outside = [gpu.name for gpu in self.usage() if gpu.is_used_outside]
+        self._devices.withhold_gpus(used_outside + self._missing())
         self._on_report()
 
     def _find(self, name: str) -> FoundGpu | None:
