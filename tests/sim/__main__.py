@@ -1,4 +1,4 @@
-"""The simulator's command line: one seed, many seeds, a planted bug, or the table of all planted bugs."""
+"""The simulator's command line: one seed, many seeds, a mutant, or the table of all mutants."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ def main() -> int:
         "--trace", action="store_true", help="print everything that happens; of many seeds, of bad ones"
     )
     parser.add_argument("--lines", type=int, default=60, help="how many lines of the trace of a bad seed")
-    parser.add_argument("--plant", default="", help="plant a bug; see mutants.py")
+    parser.add_argument("--mutant", default="", help="run with this deliberate bug; see mutants.py")
     parser.add_argument("--script", default="", help="play the scripted world of this name; see scripted_cases.py")
-    parser.add_argument("--teeth", action="store_true", help="the table of all planted bugs")
+    parser.add_argument("--mutation-score", action="store_true", help="the table of all mutants")
     parser.add_argument("--digest", action="store_true", help="print a hash of the whole trace")
     arguments = parser.parse_args()
-    if arguments.teeth:
+    if arguments.mutation_score:
         from tests.sim.mutation_score import print_table
 
         return print_table(arguments.seeds if arguments.seeds > 1 else 5000, arguments.jobs)
@@ -34,7 +34,7 @@ def main() -> int:
     print(f"seed {arguments.seed}, {arguments.seeds} of them", flush=True)
     seeds = range(arguments.seed, arguments.seed + arguments.seeds)
     begun = time.monotonic()
-    results = play(seeds, arguments.jobs, plant=arguments.plant, is_traced=arguments.trace or arguments.digest)
+    results = play(seeds, arguments.jobs, mutant=arguments.mutant, is_traced=arguments.trace or arguments.digest)
     if arguments.digest:
         for result in results:
             print(result.seed, result.digest)
@@ -43,10 +43,10 @@ def main() -> int:
 
 
 def _play_script(arguments: argparse.Namespace) -> int:
-    from tests.sim.mutants import planted
+    from tests.sim.mutants import mutated
     from tests.sim.scripted_cases import play_script
 
-    with planted(arguments.plant) if arguments.plant else nullcontext():
+    with mutated(arguments.mutant) if arguments.mutant else nullcontext():
         result = play_script(arguments.script, arguments.seed, is_traced=arguments.trace)
     print(f"{result.story}\n{result.text or 'no promise is broken'}".lstrip())
     return 1 if result.invariant else 0

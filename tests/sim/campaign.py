@@ -13,9 +13,9 @@ FAULTS_JUDGED_RUNS = 1000
 BAD_SHOWN_MAX = 20
 
 
-def play(seeds: Iterable[int], jobs: int = 1, *, plant: str = "", is_traced: bool = False) -> list[Result]:
+def play(seeds: Iterable[int], jobs: int = 1, *, mutant: str = "", is_traced: bool = False) -> list[Result]:
     """The results of these seeds, in their order."""
-    work = [(seed, plant, is_traced) for seed in seeds]
+    work = [(seed, mutant, is_traced) for seed in seeds]
     if jobs <= 1 or len(work) < 2:
         return [_one(item) for item in work]
     with multiprocessing.get_context("fork").Pool(jobs) as pool:
@@ -23,12 +23,12 @@ def play(seeds: Iterable[int], jobs: int = 1, *, plant: str = "", is_traced: boo
 
 
 def _one(item: tuple[int, str, bool]) -> Result:
-    seed, plant, is_traced = item
-    if not plant:
+    seed, mutant, is_traced = item
+    if not mutant:
         return run(seed, is_traced=is_traced)
-    from tests.sim.mutants import planted
+    from tests.sim.mutants import mutated
 
-    with planted(plant):
+    with mutated(mutant):
         return run(seed, is_traced=is_traced)
 
 

@@ -156,7 +156,7 @@ class Relay:
         if wish.kind == "cancel":
             return self.host.tell(ev.CancelRequested(call, wish.ids))
         if wish.kind == "schedule":
-            return self.host.tell(self.world.timetable.event(call, wish, self.host))
+            return self.host.tell(self.world.schedules.event(call, wish, self.host))
         if wish.kind == "queue":
             return self.host.tell(ev.MetadataChangeRequested(call, "queue", "", wish.queue, wish.settings))
         if wish.kind == "drain":
@@ -201,11 +201,11 @@ class Relay:
     def on_reply(self, effect: fx.Reply) -> None:
         """The node has answered."""
         if (run := self._runs.pop(effect.call, None)) is not None:
-            self.world.referee.on_reply(self.host, run, effect)
+            self.world.checker.on_reply(self.host, run, effect)
             return
         found = self._serving.pop(effect.call, None)
         if found is None:
-            self.world.referee.on_second_reply(self.host, effect)
+            self.world.checker.on_second_reply(self.host, effect)
             return
         wish, origin = found
         list_id, later = self._later_parts.pop(effect.call, (0, []))
@@ -216,7 +216,7 @@ class Relay:
             return
         if later:
             self.host.tell(ev.ListEnded(list_id))
-        self.world.referee.on_reply(self.host, wish, effect)
+        self.world.checker.on_reply(self.host, wish, effect)
         self._give(wish, origin, Answer(effect.answer, effect.durability))
 
     def _give(self, wish: Wish, origin: tuple[int, int] | None, answer: Answer) -> None:
@@ -380,7 +380,7 @@ class Clients:
             origin="worker" if len(self.wishes) % 3 == 1 else "scheduler",
             software=SLURM_JOB if len(self.wishes) % 6 == 4 else "",
         )
-        return self.world.placement.dress(self.world.neighbours.dress(spec))
+        return self.world.placement.dress(self.world.tenants.dress(spec))
 
     def draw_plan(self, scale: float = 1.0) -> Plan:
         """What becomes of a task."""

@@ -108,10 +108,10 @@ def _difference(one: Host, other: Host) -> str:
 
 def check_end(world: World) -> None:
     """All is quiet: judge what has become of everything that was promised."""
-    referee = world.referee
+    checker = world.checker
     rows = world.schedulers[0].database.rows
-    for task_id, durability in referee.accepted.items():
-        if task_id not in rows and task_id not in referee.purged and task_id not in referee.excused:
+    for task_id, durability in checker.accepted.items():
+        if task_id not in rows and task_id not in checker.purged and task_id not in checker.excused:
             raise Violation("1", f"{short(task_id)} was accepted ({durability}) and is lost")
     _check_nothing_is_merged(world)
     may_be_purged = world.schedulers[0].settings.may_be_purged
@@ -119,21 +119,21 @@ def check_end(world: World) -> None:
         repeated = rows.get(spec_of(row.spec).retry_of)
         if repeated is not None and may_be_purged(repeated.finished_s, world.utc_s):
             repeated = None  # It is still here only because a task waits for it.
-        if row.id in referee.accepted and repeated is not None and repeated.retried_as < row.id:
+        if row.id in checker.accepted and repeated is not None and repeated.retried_as < row.id:
             raise Violation("1", f"{short(repeated.id)} does not know that {short(row.id)} repeats it")
         if is_array(row.id):
             _check_entries(world, row)
-    for task_id, (told, _) in referee.told.items():
+    for task_id, (told, _) in checker.told.items():
         kept = rows.get(task_id)
-        if kept is not None and rank(kept.state) < rank(told) and task_id not in referee.excused:
+        if kept is not None and rank(kept.state) < rank(told) and task_id not in checker.excused:
             raise Violation(
                 "5", f"{short(task_id)} was {TaskState(told).name}, and ends as {TaskState(kept.state).name}"
             )
     for host in world.schedulers:
-        due = referee.sight(host).to_announce
+        due = checker.sight(host).to_announce
         if due and host.leader == host.node_id:
             raise Violation("5", f"{host.name} has changed decisions that were told, and tells nobody: {list(due)}")
-    world.neighbours.check_end()
+    world.tenants.check_end()
     _check_memory(world)
 
 
@@ -149,7 +149,7 @@ def _check_nothing_is_merged(world: World) -> None:
 
 def _check_entries(world: World, array: TaskRow) -> None:
     """Each number has one row, unless the array was cancelled; and if the array succeeded, all its entries did."""
-    rows, referee = world.schedulers[0].database.rows, world.referee
+    rows, checker = world.schedulers[0].database.rows, world.checker
     spec = array_of(array)
     numbers = set(numbers_from(spec, 0))
     entries = {
@@ -164,7 +164,7 @@ def _check_entries(world: World, array: TaskRow) -> None:
     for number in numbers:
         task_id = entry_id(array.id, number)
         entry = entries.get(task_id)
-        if entry is None and task_id not in referee.purged and task_id not in referee.excused:
+        if entry is None and task_id not in checker.purged and task_id not in checker.excused:
             raise Violation("14", f"{short(task_id)} never came, and its array is {TaskState(array.state).name}")
         if entry is not None and array.state == TaskState.SUCCEEDED != entry.state:
             raise Violation("15", f"{short(array.id)} has succeeded, and {short(task_id)} has not")

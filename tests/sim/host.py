@@ -102,7 +102,7 @@ class Host:
             fx.Reply: self._reply, fx.Announce: self._announce, fx.AnnounceNode: self._ignore, fx.Forged: self._ignore,
             fx.AnnounceRows: self._announce_rows, fx.Superseded: self._superseded,
             fx.Start: self._start, fx.Terminate: self._terminate, fx.Kill: self._kill, fx.WriteJournal: self._journal,
-            fx.StartRun: lambda effect: world.timetable.start_run(self, effect.run),
+            fx.StartRun: lambda effect: world.schedules.start_run(self, effect.run),
             fx.Log: self._log, fx.Follow: self._follow, fx.Exit: self._exit,
         }  # fmt: skip
 
@@ -178,7 +178,7 @@ class Host:
             self.offer if self.is_worker else None, is_founder=self._is_founder(),
         )  # fmt: skip
         world.note(self, "starts")
-        world.referee.on_started(self)
+        world.checker.on_started(self)
         self._read_clock()
         if self.node.scheduler is not None:
             self.tell(self.database.loaded())
@@ -239,13 +239,13 @@ class Host:
         """The whole machine is gone at once, and with it what was written and not synced."""
         if self.is_up:
             self.world.note(self, "loses power")
-            self.world.referee.on_power_lost(self)
+            self.world.checker.on_power_lost(self)
             self._end(is_silent=True)
             self.processes.die()
             self.peers.die(is_silent=True)
             self.is_off = True
             self.journal.keep(self.world.engine.random.randint(self.journal.synced, len(self.journal.entries)))
-            self.world.referee.on_journal_cut(self)
+            self.world.checker.on_journal_cut(self)
 
     def _end(self, *, is_silent: bool) -> None:
         self.is_up = False
@@ -257,7 +257,7 @@ class Host:
             self._write(commit)  # It was durable, and nobody heard of it.
         self.processes.lose_worker()
         self.relay.die()
-        self.world.referee.on_ended(self)
+        self.world.checker.on_ended(self)
 
     def _exit(self, effect: fx.Exit) -> None:
         self.world.note(self, f"exits with {effect.status}: {effect.reason}")
@@ -265,7 +265,7 @@ class Host:
             end.flush()
         self._end(is_silent=False)
         self.peers.stop(says_goodbye=self._may_say_goodbye())
-        self.world.referee.on_exit(self, effect.status)
+        self.world.checker.on_exit(self, effect.status)
         self.world.on_exit(self, effect.status)
 
     def _may_say_goodbye(self) -> bool:
@@ -297,7 +297,7 @@ class Host:
         self.world.note(self, "goes on")
         if duration_s > STALL_S:
             if not self._turn_is_due:  # Else it may have become the leader already, and not said so.
-                self.world.referee.on_stood_still(self)
+                self.world.checker.on_stood_still(self)
             self.tell(ev.Stalled(duration_s))
         while self._backlog and self.is_up and self.paused_since is None:
             action, arguments = self._backlog.popleft()
@@ -341,7 +341,7 @@ class Host:
         for effect in effects:
             if type(effect) is fx.Commit and world.shared is None:
                 # Decided, whether or not it comes to be written: others may hear of it first.
-                world.referee.on_commit_asked(self, effect)
+                world.checker.on_commit_asked(self, effect)
         for effect in effects:
             if self.effects_left is not None:
                 self.effects_left -= 1
@@ -403,7 +403,7 @@ class Host:
 
     def _send(self, effect: fx.Send) -> None:
         end = self.peers.open.get(effect.node_id)
-        self.world.referee.on_sent(self, effect.node_id, effect.message, end is not None)
+        self.world.checker.on_sent(self, effect.node_id, effect.message, end is not None)
         if end is not None:
             end.send(effect.message)
 
@@ -451,7 +451,7 @@ class Host:
                 self._write(commit)  # What failed can be there all the same.
             self.fails_commit = False
             self.world.note(self, "cannot commit")
-            self.world.referee.on_commit_failed(self)
+            self.world.checker.on_commit_failed(self)
             self.hear_as(boot, self.tell, ev.CommitFailed(commit.seq, "no space left on device"))
             return
         leads = self._write(commit)
@@ -471,7 +471,7 @@ class Host:
         """Returns who leads instead, if another scheduler has taken the lead of a shared database."""
         if (shared := self.world.shared) is not None:
             if commit.commit_id is None or shared.has(commit.commit_id):
-                self.world.referee.on_nothing_written(self, self.asked_at)
+                self.world.checker.on_nothing_written(self, self.asked_at)
                 return None
             if commit.commit_id.lsn == 1:
                 self.written, self.follows = [], shared.version_vector.copy()
@@ -480,12 +480,12 @@ class Host:
                 return leads
             self.written.append(commit)
             for lost in shared.lost if commit.commit_id.lsn == 1 else ():
-                self.world.referee.excuse(lost, [shared])
+                self.world.checker.excuse(lost, [shared])
             shared.lost.clear()
-            self.world.referee.on_commit_asked(self, commit, self.asked_at)
-        before = self.world.referee.before_write(self, commit)
+            self.world.checker.on_commit_asked(self, commit, self.asked_at)
+        before = self.world.checker.before_write(self, commit)
         self.database.write(commit)
-        self.world.referee.after_write(self, commit, before)
+        self.world.checker.after_write(self, commit, before)
         return None
 
     def _read(self, effect: Any) -> None:
@@ -520,17 +520,17 @@ class Host:
         self.relay.on_reply(effect)
 
     def _announce(self, effect: fx.Announce) -> None:
-        self.world.referee.on_announced(self, effect.changes)
+        self.world.checker.on_announced(self, effect.changes)
 
     def _announce_rows(self, effect: fx.AnnounceRows) -> None:
-        self.world.referee.on_rows_announced(self, effect.rows)
+        self.world.checker.on_rows_announced(self, effect.rows)
 
     def _superseded(self, effect: fx.Superseded) -> None:
-        self.world.referee.on_superseded(self, effect)
+        self.world.checker.on_superseded(self, effect)
 
     def _start(self, effect: fx.Start) -> None:
         for begin in effect.attempts:
-            self.world.referee.on_begun(self, begin)
+            self.world.checker.on_begun(self, begin)
             self.processes.start(begin)
 
     def _terminate(self, effect: fx.Terminate) -> None:
@@ -540,7 +540,7 @@ class Host:
         self.processes.kill(effect.key)
 
     def _journal(self, effect: fx.WriteJournal) -> None:
-        self.world.referee.on_journal(self, effect)
+        self.world.checker.on_journal(self, effect)
         self.journal.entries.append(effect)
         self.processes.take(ended.key for ended in effect.ended)
         if effect.ended and self.journal.unsynced_since is None:
@@ -560,5 +560,5 @@ class Host:
     def _follow(self, effect: fx.Follow) -> None:
         self.leader, self.term = effect.leader, effect.term
         self.is_ready |= self.leader is not None
-        self.world.referee.on_follow(self, effect)
+        self.world.checker.on_follow(self, effect)
         self.relay.on_follow()

@@ -33,9 +33,20 @@ EPOCH_JUMP_MAX = 1 << 20
 AWAY = "its worker is gone"  # why a leader gives an attempt up
 MISTAKEN = ("its worker stopped", "its worker has lost it", "its worker restarted")  # and what is wrong if it runs
 HARMLESS = {
-    "kill", "kill_leader", "power", "blackout", "crash_amid", "die_before_commit", "die_after_commit", "stop", "poison",
-    "restart", "changed_offer", "low_disk", "broken_worker",
-}  # fmt: skip
+    "kill",
+    "kill_leader",
+    "power",
+    "blackout",
+    "crash_amid",
+    "die_before_commit",
+    "die_after_commit",
+    "stop",
+    "poison",
+    "restart",
+    "changed_offer",
+    "low_disk",
+    "broken_worker",
+}
 """Faults that divide no histories: no scheduler leads while another one does."""
 HELD_BACK = (TaskState.SCHEDULED, TaskState.WAITING)
 COMMITTED_S = 0.01  # within it a daemon hears that its commit is written
@@ -89,7 +100,7 @@ class Sight:
         self.lost_since: dict[int, float] = {}  # workers that have been away since then
 
 
-class Referee:
+class InvariantChecker:
     """Judges one world."""
 
     def __init__(self, world: World) -> None:
@@ -184,7 +195,7 @@ class Referee:
             ):
                 self.excused[task_id] = None
         self.gone.pop(old, None)
-        self.world.neighbours.lost_a_disk = True
+        self.world.tenants.lost_a_disk = True
 
     # -- Disks ---------------------------------------------------------------------------------------------------------
 
@@ -223,8 +234,8 @@ class Referee:
             if row.id in self.purged and accepted is not None and not covers(host.database.version_vector, accepted):
                 self.reborn[row.id] = None
         self.sweep_rules.judge(host, commit, commit_id)
-        self.world.timetable.judge(host, commit, commit_id)
-        self.world.neighbours.judge(host, commit, commit_id)
+        self.world.schedules.judge(host, commit, commit_id)
+        self.world.tenants.judge(host, commit, commit_id)
         for row in rows:
             self._check_own_row(host, row, commit_id)
         for task_id in commit.purged:
@@ -759,7 +770,7 @@ class Referee:
                 if self.accepted.get(task.id) != "replicated":
                     self.accepted[task.id] = effect.durability
         elif wish.kind == "queue":
-            self.world.neighbours.on_reply(host, wish)
+            self.world.tenants.on_reply(host, wish)
         elif wish.kind == "cancel":
             answer = effect.answer
             assert isinstance(answer, list)
@@ -837,7 +848,12 @@ class Referee:
 
 
 _ON_SENT: dict[type[msg.Message], Callable[..., None]] = {
-    msg.Run: Referee._sent_run, msg.Acknowledged: Referee._sent_acknowledged, msg.Replicated: Referee._sent_replicated,
-    msg.Claim: Referee._sent_claim, msg.Page: Referee._sent_page, msg.Leading: Referee._sent_leading,
-    msg.HandOver: Referee._sent_hand_over, msg.Register: Referee._sent_register,
-}  # fmt: skip
+    msg.Run: InvariantChecker._sent_run,
+    msg.Acknowledged: InvariantChecker._sent_acknowledged,
+    msg.Replicated: InvariantChecker._sent_replicated,
+    msg.Claim: InvariantChecker._sent_claim,
+    msg.Page: InvariantChecker._sent_page,
+    msg.Leading: InvariantChecker._sent_leading,
+    msg.HandOver: InvariantChecker._sent_hand_over,
+    msg.Register: InvariantChecker._sent_register,
+}

@@ -1,6 +1,6 @@
-"""Planted bugs: each breaks one rule of the protocol, and the simulator has to notice within a few thousand seeds.
+"""Mutants are deliberate bugs. Each breaks one protocol rule, and the simulator has to detect it.
 
-A plant is a function that patches the core. Its docstring says which rule it breaks, as in the table of the documents.
+A mutant is a function that patches the core. Its docstring says which rule it breaks, as in the table of the documents.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ from taskd.core.worker.worker import Worker
 from taskd.protocol import messages as msg
 from tests.sim import disk as disk_module
 from tests.sim.host import Host
-from tests.sim.schedules import Timetable
+from tests.sim.schedules import SimulatedSchedules
 from tests.sim.shared import SharedDatabase
 from tests.sim.work import Supervisor
 from tests.sim.world import World
@@ -105,22 +105,22 @@ class Patch:
             table.update(before)
 
 
-Plant = Callable[[Patch], None]
-PLANTS: dict[str, Plant] = {}
+Mutant = Callable[[Patch], None]
+MUTANTS: dict[str, Mutant] = {}
 
 
-def plant(function: Plant) -> Plant:
-    """Enter a bug."""
-    PLANTS[function.__name__] = function
+def mutant(function: Mutant) -> Mutant:
+    """Register a mutant."""
+    MUTANTS[function.__name__] = function
     return function
 
 
 @contextlib.contextmanager
-def planted(name: str) -> Iterator[None]:
+def mutated(name: str) -> Iterator[None]:
     """The core with one bug in it."""
     patch = Patch()
     try:
-        PLANTS[name](patch)
+        MUTANTS[name](patch)
         yield
     finally:
         patch.undo()
@@ -145,13 +145,13 @@ def _early(patch: Patch, is_early: Callable[[fx.Effect], bool]) -> None:
 # -- Persist, then acknowledge -----------------------------------------------------------------------------------------
 
 
-@plant
+@mutant
 def accepts_before_the_commit(patch: Patch) -> None:
     """A client is answered before its tasks are durable."""
     _early(patch, lambda effect: isinstance(effect, fx.Reply))
 
 
-@plant
+@mutant
 def trusts_an_old_look(patch: Patch) -> None:
     """A task that was accepted, ran and ended while the store was asked for it is accepted again."""
     accept = TaskLifecycle.accept
@@ -167,32 +167,32 @@ def trusts_an_old_look(patch: Patch) -> None:
     patch.set(TaskLifecycle, "accept", careless)
 
 
-@plant
+@mutant
 def forgets_changes_during_a_read(patch: Patch) -> None:
     """The same, because so many others have changed since the store was asked."""
     patch.set(RecentChanges, "begin_read", lambda recent_changes: 0)
     patch.set(RecentChanges, "end_read", _nothing)
 
 
-@plant
+@mutant
 def deposes_leaders_that_it_cannot_hear(patch: Patch) -> None:
     """A scheduler takes the lead of a shared database although that shows that the leader lives."""
     patch.set(Election, "show_sign", _nothing)
 
 
-@plant
+@mutant
 def writes_without_a_fence(patch: Patch) -> None:
     """A shared database takes commits of a leader after another one has taken the lead."""
     patch.set(SharedDatabase, "fence", _nothing)
 
 
-@plant
+@mutant
 def forgets_what_a_shared_database_may_lose(patch: Patch) -> None:
     """A shared database goes back to an earlier state, and its leader does not write its last commits again."""
     patch.set(SharedDatabase, "resend", _nothing)
 
 
-@plant
+@mutant
 def forgets_the_rest_of_a_list(patch: Patch) -> None:
     """Of a list that comes in parts the first is taken, and all are answered."""
     take = Leader.on_submitted
@@ -204,19 +204,19 @@ def forgets_the_rest_of_a_list(patch: Patch) -> None:
     patch.set(Leader, "on_submitted", hasty)
 
 
-@plant
+@mutant
 def acknowledges_results_before_the_commit(patch: Patch) -> None:
     """A worker is told to forget an outcome before it is durable."""
     _early(patch, lambda effect: isinstance(effect, fx.Send) and isinstance(effect.message, msg.Acknowledged))
 
 
-@plant
+@mutant
 def hands_out_before_the_commit(patch: Patch) -> None:
     """An attempt leaves for its worker before its token is durable."""
     _early(patch, lambda effect: isinstance(effect, fx.Send) and isinstance(effect.message, msg.Run))
 
 
-@plant
+@mutant
 def announces_before_the_commit(patch: Patch) -> None:
     """Waiters hear of a result before it is durable."""
     next_commit = Outbox._next_commit
@@ -243,26 +243,26 @@ def announces_before_the_commit(patch: Patch) -> None:
     patch.set(Outbox, "release", at_once)
 
 
-@plant
+@mutant
 def waits_for_no_standby(patch: Patch) -> None:
     """Promises leave when the leader alone has what they promise, although a standby is in sync."""
     patch.set(StandbyTracker, "_check_copies", _nothing)
 
 
-@plant
+@mutant
 def waits_long_for_a_dead_standby(patch: Patch) -> None:
     """The last standby's process dies, and everything waits for it as if it were only silent."""
     patch.set(SchedulerSettings, "lost_standby_wait_s", SchedulerSettings.copy_wait_s)
 
 
-@plant
+@mutant
 def says_replicated_without_a_copy(patch: Patch) -> None:
     """Every accepted task is called replicated."""
     answered = Outbox._answered
     patch.set(Outbox, "_answered", lambda outbox, effects, is_copied: answered(outbox, effects, is_copied=True))
 
 
-@plant
+@mutant
 def accepts_alone_against_the_settings(patch: Patch) -> None:
     """min_replicas asks for a copy, and tasks are accepted without one."""
     patch.set(Scheduler, "lacks_copies", False)
@@ -275,7 +275,7 @@ def accepts_alone_against_the_settings(patch: Patch) -> None:
     patch.set(Outbox, "_answered", careless)
 
 
-@plant
+@mutant
 def goes_on_after_a_failed_commit(patch: Patch) -> None:
     """A commit fails, and its effects happen as if it had not."""
 
@@ -285,7 +285,7 @@ def goes_on_after_a_failed_commit(patch: Patch) -> None:
     patch.set(Scheduler, "on_commit_failed", forgiving)
 
 
-@plant
+@mutant
 def standby_answers_before_its_commit(patch: Patch) -> None:
     """A standby says that it has a copy which is not on its disk yet."""
 
@@ -295,7 +295,7 @@ def standby_answers_before_its_commit(patch: Patch) -> None:
     patch.set(Standby, "_answer", at_once)
 
 
-@plant
+@mutant
 def standby_answers_while_it_catches_up(patch: Patch) -> None:
     """A standby acknowledges commits although it lacks earlier ones."""
     replicate = Standby.replicate
@@ -311,7 +311,7 @@ def standby_answers_while_it_catches_up(patch: Patch) -> None:
 # -- What has been seen ------------------------------------------------------------------------------------------------
 
 
-@plant
+@mutant
 def sees_with_the_first_page(patch: Patch) -> None:
     """A standby counts everything as seen when the first page has come: a gap."""
     take_page = Standby.page
@@ -324,7 +324,7 @@ def sees_with_the_first_page(patch: Patch) -> None:
     patch.set(Standby, "page", hasty)
 
 
-@plant
+@mutant
 def leaves_out_the_last_row_of_a_page(patch: Patch) -> None:
     """A page is a row short."""
     take_rows = _Stream.take_rows
@@ -336,7 +336,7 @@ def leaves_out_the_last_row_of_a_page(patch: Patch) -> None:
     patch.set(_Stream, "take_rows", short)
 
 
-@plant
+@mutant
 def remembers_nothing_recent(patch: Patch) -> None:
     """Whoever lacks a little is told that it lacks nothing."""
     beyond = RecentChanges.beyond
@@ -347,7 +347,7 @@ def remembers_nothing_recent(patch: Patch) -> None:
     )
 
 
-@plant
+@mutant
 def streams_half_of_a_commit(patch: Patch) -> None:
     """Standbys get one row less than a commit has."""
     parts = standbys_module._parts
@@ -359,7 +359,7 @@ def streams_half_of_a_commit(patch: Patch) -> None:
     patch.set(standbys_module, "_parts", half)
 
 
-@plant
+@mutant
 def streams_no_purges(patch: Patch) -> None:
     """Standbys are not told what was purged."""
     parts = standbys_module._parts
@@ -373,7 +373,7 @@ def streams_no_purges(patch: Patch) -> None:
     patch.set(standbys_module, "_parts", keeping)
 
 
-@plant
+@mutant
 def standby_purges_by_itself(patch: Patch) -> None:
     """A standby removes finished tasks without the leader's word."""
     replicate = Standby.replicate
@@ -385,7 +385,7 @@ def standby_purges_by_itself(patch: Patch) -> None:
     patch.set(Standby, "replicate", prune)
 
 
-@plant
+@mutant
 def purges_at_once(patch: Patch) -> None:
     """Finished tasks are removed before their time."""
     ask = Leader._purge
@@ -399,7 +399,7 @@ def purges_at_once(patch: Patch) -> None:
     patch.set(Leader, "_purge", hasty)
 
 
-@plant
+@mutant
 def takes_purged_rows_back(patch: Patch) -> None:
     """A task that was purged comes back from a scheduler that missed it."""
     merge = Merger._merge
@@ -413,13 +413,13 @@ def takes_purged_rows_back(patch: Patch) -> None:
     patch.set(Merger, "_merge", generous)
 
 
-@plant
+@mutant
 def passes_on_no_purge_that_it_had_nothing_of(patch: Patch) -> None:
     """A leader that is told of a purge of tasks which it never had does not have its standbys follow that."""
     patch.set(Outbox, "remember_purge", _nothing)
 
 
-@plant
+@mutant
 def keeps_purged_tasks_that_became_ready(patch: Patch) -> None:
     """A task that was purged elsewhere stays, and runs again, if it has become ready here since."""
     patch.set(merger_module, "_was_purged", lambda row, theirs: theirs.covers(row.commit_id))
@@ -428,7 +428,7 @@ def keeps_purged_tasks_that_became_ready(patch: Patch) -> None:
 # -- Joining -----------------------------------------------------------------------------------------------------------
 
 
-@plant
+@mutant
 def the_newer_row_wins(patch: Patch) -> None:
     """Histories are overwritten instead of joined."""
 
@@ -439,14 +439,14 @@ def the_newer_row_wins(patch: Patch) -> None:
     patch.set(Merger, "_merge", overwrite)
 
 
-@plant
+@mutant
 def the_lesser_decision_wins(patch: Patch) -> None:
     """The join takes the weaker of two decisions."""
     ranks = join_module._RANK
     patch.set(join_module, "_RANK", {state: -rank for state, rank in ranks.items()})
 
 
-@plant
+@mutant
 def a_lost_attempt_beats_its_result(patch: Patch) -> None:
     """The join believes the leader that gave an attempt up, and not the worker that ended it."""
     progress = join_module._progress
@@ -458,7 +458,7 @@ def a_lost_attempt_beats_its_result(patch: Patch) -> None:
     patch.set(join_module, "_progress", backwards)
 
 
-@plant
+@mutant
 def forgets_the_wish_to_cancel(patch: Patch) -> None:
     """The join drops it."""
     join = join_module.join
@@ -470,7 +470,7 @@ def forgets_the_wish_to_cancel(patch: Patch) -> None:
     patch.set(merger_module, "join", forgetful)
 
 
-@plant
+@mutant
 def forgets_retries(patch: Patch) -> None:
     """The join takes one side's word for whether a task was retried."""
     join = join_module.join
@@ -481,7 +481,7 @@ def forgets_retries(patch: Patch) -> None:
     patch.set(merger_module, "join", forgetful)
 
 
-@plant
+@mutant
 def keeps_the_old_dot_after_a_join(patch: Patch) -> None:
     """A joined row is not stamped anew, so that others take it for the row they have."""
     join, adopt = join_module.join, Reconciler.adopt
@@ -494,7 +494,7 @@ def keeps_the_old_dot_after_a_join(patch: Patch) -> None:
     patch.set(Reconciler, "adopt", quiet)
 
 
-@plant
+@mutant
 def supersedes_without_a_word(patch: Patch) -> None:
     """A result that was told is replaced, and nobody is told of that."""
     then = Outbox.after_durable
@@ -524,7 +524,7 @@ def supersedes_without_a_word(patch: Patch) -> None:
 # -- Leadership --------------------------------------------------------------------------------------------------------
 
 
-@plant
+@mutant
 def claims_a_used_epoch(patch: Patch) -> None:
     """A new term has the epoch of the last one."""
 
@@ -536,13 +536,13 @@ def claims_a_used_epoch(patch: Patch) -> None:
     patch.set(Election, "next_term", again)
 
 
-@plant
+@mutant
 def learns_no_epoch_of_others(patch: Patch) -> None:
     """What others lead under is not remembered: two leaders under one epoch."""
     patch.set(Election, "learn", _nothing)
 
 
-@plant
+@mutant
 def claims_while_a_peer_hears_a_leader(patch: Patch) -> None:
     """A scheduler that lost its leader claims although others still follow it."""
     patch.set(
@@ -551,7 +551,7 @@ def claims_while_a_peer_hears_a_leader(patch: Patch) -> None:
     )  # fmt: skip
 
 
-@plant
+@mutant
 def claims_over_a_lower_id(patch: Patch) -> None:
     """Whoever is first leads."""
     patch.set(
@@ -561,43 +561,43 @@ def claims_over_a_lower_id(patch: Patch) -> None:
     )  # fmt: skip
 
 
-@plant
+@mutant
 def takes_over_without_asking(patch: Patch) -> None:
     """A claimer does not ask the live schedulers for what it lacks."""
     patch.set(Candidate, "ask", _nothing)
 
 
-@plant
+@mutant
 def claims_before_the_term_is_durable(patch: Patch) -> None:
     """Others are asked under a term that a crash would forget."""
     _early(patch, lambda effect: isinstance(effect, fx.Send) and isinstance(effect.message, msg.Claim))
 
 
-@plant
+@mutant
 def answers_a_claim_before_the_term_is_durable(patch: Patch) -> None:
     """A scheduler gives its rows to a claimer under a term that a crash would forget."""
     patch.set(Outbox, "is_durable", property(lambda outbox: True))
 
 
-@plant
+@mutant
 def does_not_step_down(patch: Patch) -> None:
     """A leader that hears a greater term goes on."""
     patch.set(Leadership, "_step_down", _nothing)
 
 
-@plant
+@mutant
 def never_hands_over(patch: Patch) -> None:
     """The lowest id never leads again."""
     patch.set(StandbyTracker, "hand_over_to", lambda standbys, now: None)
 
 
-@plant
+@mutant
 def drops_what_came_during_a_hand_over(patch: Patch) -> None:
     """What waits while a leader may not decide is forgotten."""
     patch.set(Quiesce, "defer", _nothing)
 
 
-@plant
+@mutant
 def hands_over_before_all_is_copied(patch: Patch) -> None:
     """The heir is told to lead while it lacks the last commits."""
     patch.set(StandbyTracker, "is_level", lambda standbys, node_id: True)
@@ -607,7 +607,7 @@ def hands_over_before_all_is_copied(patch: Patch) -> None:
 # -- Work --------------------------------------------------------------------------------------------------------------
 
 
-@plant
+@mutant
 def mints_a_token_twice(patch: Patch) -> None:
     """All attempts of a reign have the same number of commit."""
     begin = TaskLifecycle.begin
@@ -621,7 +621,7 @@ def mints_a_token_twice(patch: Patch) -> None:
     patch.set(TaskLifecycle, "begin", again)
 
 
-@plant
+@mutant
 def believes_attempts_without_a_seal(patch: Patch) -> None:
     """Whoever names an attempt is taken for the worker that it was given to."""
 
@@ -633,7 +633,7 @@ def believes_attempts_without_a_seal(patch: Patch) -> None:
     patch.set(Signer, "holds_attempt", lambda seal, key: True)
 
 
-@plant
+@mutant
 def does_not_reconcile(patch: Patch) -> None:
     """Attempts that a worker does not hold any more stay open."""
     on_register = Leader.on_register
@@ -648,7 +648,7 @@ def does_not_reconcile(patch: Patch) -> None:
     patch.set(Leader, "on_inventory", _nothing)
 
 
-@plant
+@mutant
 def forgets_the_worker_outbox(patch: Patch) -> None:
     """A worker that starts again does not report what its last process had to say."""
     on_journal_loaded = Worker.on_journal_loaded
@@ -659,7 +659,7 @@ def forgets_the_worker_outbox(patch: Patch) -> None:
     patch.set(Worker, "on_journal_loaded", forgetful)
 
 
-@plant
+@mutant
 def reports_only_once(patch: Patch) -> None:
     """A worker does not send an outcome again that no leader acknowledged."""
     patch.set(Worker, "_send_again", _nothing)
@@ -673,7 +673,7 @@ def reports_only_once(patch: Patch) -> None:
     patch.set(Worker, "on_registered", quiet)
 
 
-@plant
+@mutant
 def obeys_a_lower_term(patch: Patch) -> None:
     """A worker follows whoever spoke last."""
     on_leading = Worker.on_leading
@@ -686,7 +686,7 @@ def obeys_a_lower_term(patch: Patch) -> None:
     patch.set(Worker, "on_leading", obedient)
 
 
-@plant
+@mutant
 def throws_late_successes_away(patch: Patch) -> None:
     """The success of an attempt that was given up is acknowledged and forgotten."""
 
@@ -696,7 +696,7 @@ def throws_late_successes_away(patch: Patch) -> None:
     patch.set(LateResults, "take", careless)
 
 
-@plant
+@mutant
 def cancels_while_it_runs(patch: Patch) -> None:
     """A task is called cancelled with an attempt still open."""
 
@@ -710,7 +710,7 @@ def cancels_while_it_runs(patch: Patch) -> None:
     patch.set(TaskLifecycle, "cancel", hasty)
 
 
-@plant
+@mutant
 def runs_again_what_must_not(patch: Patch) -> None:
     """A lost task is queued again although on_lost is fail."""
     lose = TaskLifecycle.lose
@@ -725,13 +725,13 @@ def runs_again_what_must_not(patch: Patch) -> None:
     patch.set(TaskLifecycle, "lose", generous)
 
 
-@plant
+@mutant
 def runs_what_another_may_have_run(patch: Patch) -> None:
     """A scheduler that was down leads, and at once runs tasks again that must not run twice."""
     patch.set(AtMostOnceGuard, "_keep_back", _nothing)
 
 
-@plant
+@mutant
 def begins_before_its_time(patch: Patch) -> None:
     """not_before is not looked at."""
     accept = TaskLifecycle.accept
@@ -742,7 +742,7 @@ def begins_before_its_time(patch: Patch) -> None:
     patch.set(TaskLifecycle, "accept", hasty)
 
 
-@plant
+@mutant
 def wakes_nobody_when_a_read_is_done(patch: Patch) -> None:
     """What should go on inside the core after a commit does not."""
     committed = Outbox.committed
@@ -759,7 +759,7 @@ def wakes_nobody_when_a_read_is_done(patch: Patch) -> None:
 # -- Tasks outlive their worker ----------------------------------------------------------------------------------------
 
 
-@plant
+@mutant
 def registers_before_it_knows_what_is_held(patch: Patch) -> None:
     """A worker registers before its supervisor has told it what still runs."""
     on_journal_loaded = Worker.on_journal_loaded
@@ -770,7 +770,7 @@ def registers_before_it_knows_what_is_held(patch: Patch) -> None:
     patch.set(Worker, "on_journal_loaded", hasty)
 
 
-@plant
+@mutant
 def leaves_the_time_limit_of_a_call_to_a_shim(patch: Patch) -> None:
     """The worker keeps no time limit, although only commands have a shim that does."""
     on_progressed = Worker.on_progressed
@@ -783,13 +783,13 @@ def leaves_the_time_limit_of_a_call_to_a_shim(patch: Patch) -> None:
     patch.set(Worker, "on_progressed", forgetful)
 
 
-@plant
+@mutant
 def counts_held_tasks_as_free_room(patch: Patch) -> None:
     """What runs since before the worker's start takes no room."""
     patch.set(RunQueue, "resume", lambda room, spec: Allocation({}, 0))
 
 
-@plant
+@mutant
 def takes_stop_for_restart(patch: Patch) -> None:
     """A worker is stopped, and its tasks run on."""
     on_stop_requested = Worker.on_stop_requested
@@ -800,7 +800,7 @@ def takes_stop_for_restart(patch: Patch) -> None:
     patch.set(Worker, "on_stop_requested", careless)
 
 
-@plant
+@mutant
 def takes_restart_for_stop(patch: Patch) -> None:
     """A worker is restarted, and ends its tasks."""
     on_stop_requested = Worker.on_stop_requested
@@ -811,19 +811,19 @@ def takes_restart_for_stop(patch: Patch) -> None:
     patch.set(Worker, "on_stop_requested", careless)
 
 
-@plant
+@mutant
 def ends_tasks_when_no_leader_was_found(patch: Patch) -> None:
     """The service manager gives a start up that finds no leader, and the worker ends its tasks."""
     patch.set(Host, "_keeps_tasks_at_term", lambda host: False)
 
 
-@plant
+@mutant
 def says_goodbye_at_a_restart(patch: Patch) -> None:
     """A worker that is about to come back with its tasks says goodbye."""
     patch.set(Host, "_may_say_goodbye", lambda host: True)
 
 
-@plant
+@mutant
 def forgets_an_end_when_it_is_sent(patch: Patch) -> None:
     """A supervisor forgets how a task ended before the worker has written it down."""
     progressed = Supervisor._progressed
@@ -835,13 +835,13 @@ def forgets_an_end_when_it_is_sent(patch: Patch) -> None:
     patch.set(Supervisor, "_progressed", forgetful)
 
 
-@plant
+@mutant
 def adopts_attempts_of_another_worker(patch: Patch) -> None:
     """A supervisor gives a worker what another one has left there."""
     patch.set(Supervisor, "connect", lambda supervisor, host: setattr(supervisor, "_host", host))
 
 
-@plant
+@mutant
 def waits_5_s_for_a_long_task_after_a_change_of_leaders(patch: Patch) -> None:
     """A new leader has no more patience with attempts that have run for long."""
     begin = Leader.begin
@@ -856,7 +856,7 @@ def waits_5_s_for_a_long_task_after_a_change_of_leaders(patch: Patch) -> None:
 # -- Arrays and chains -------------------------------------------------------------------------------------------------
 
 
-@plant
+@mutant
 def ends_without_counting(patch: Patch) -> None:
     """An array ends when its last entries have ended, though other numbers may never have got a row."""
 
@@ -867,7 +867,7 @@ def ends_without_counting(patch: Patch) -> None:
     patch.set(Arrays, "_count", hasty)
 
 
-@plant
+@mutant
 def begins_again_at_one(patch: Patch) -> None:
     """A new leader writes the entries of an array again, from the first one on."""
     found_last = Arrays._found_last
@@ -878,13 +878,13 @@ def begins_again_at_one(patch: Patch) -> None:
     patch.set(Arrays, "_found_last", forgetful)
 
 
-@plant
+@mutant
 def drops_results_of_entries_to_come(patch: Patch) -> None:
     """The result of an entry that only another leader has written counts as that of a purged task."""
     patch.set(Arrays, "write_absent", _nothing)
 
 
-@plant
+@mutant
 def purges_entries_of_open_arrays(patch: Patch) -> None:
     """Entries are purged by their own age, though their array goes on."""
 
@@ -894,7 +894,7 @@ def purges_entries_of_open_arrays(patch: Patch) -> None:
     patch.set(disk_module, "old_ids", by_age)
 
 
-@plant
+@mutant
 def misses_ends_that_come_by_merge(patch: Patch) -> None:
     """An entry that ended at another leader counts as open, and its array stands still."""
     leave = ArrayCounts.leave
@@ -906,7 +906,7 @@ def misses_ends_that_come_by_merge(patch: Patch) -> None:
     patch.set(ArrayCounts, "leave", forgetful)
 
 
-@plant
+@mutant
 def fills_the_window_after_cancel(patch: Patch) -> None:
     """An array that was cancelled gets more entries."""
     end_early = Arrays._end_early
@@ -920,13 +920,13 @@ def fills_the_window_after_cancel(patch: Patch) -> None:
     patch.set(Arrays, "_end_early", busy)
 
 
-@plant
+@mutant
 def releases_after_a_failure(patch: Patch) -> None:
     """A task that needs the success of another one runs when that has failed."""
     patch.set(dependencies_module, "_ENDINGS", {})
 
 
-@plant
+@mutant
 def forgets_conditions_at_take_over(patch: Patch) -> None:
     """A new leader does not know what tasks wait for."""
     load = Leader.load
@@ -937,7 +937,7 @@ def forgets_conditions_at_take_over(patch: Patch) -> None:
     patch.set(Leader, "load", forgetful)
 
 
-@plant
+@mutant
 def judges_upstreams_while_merging(patch: Patch) -> None:
     """A task that is not here yet counts as gone, and whatever waits for it is cancelled."""
     found = Dependencies._found
@@ -950,7 +950,7 @@ def judges_upstreams_while_merging(patch: Patch) -> None:
     patch.set(Dependencies, "_found", hasty)
 
 
-@plant
+@mutant
 def queues_waiting_tasks_in_a_join(patch: Patch) -> None:
     """The join takes a task that waits for others for one that waits for a worker."""
     open_state = join_module._open_state
@@ -965,13 +965,13 @@ def queues_waiting_tasks_in_a_join(patch: Patch) -> None:
 # -- Bugs that there once were -----------------------------------------------------------------------------------------
 
 
-@plant
+@mutant
 def forgets_rows_that_came_alone(patch: Patch) -> None:
     """Rows that came without what belongs to them are not remembered as such, and never reach another scheduler."""
     patch.set(Outbox, "expect_strays", _nothing)
 
 
-@plant
+@mutant
 def loses_the_page_after_a_late_one(patch: Patch) -> None:
     """A page of waiting tasks that comes late takes the next one, which is still being read, for its own."""
 
@@ -985,7 +985,7 @@ def loses_the_page_after_a_late_one(patch: Patch) -> None:
     patch.set(ClassQueue, "arrived", careless)
 
 
-@plant
+@mutant
 def takes_a_drained_scheduler_for_a_worker(patch: Patch) -> None:
     """Of a node of both roles that is away, draining the worker forgets that it is a scheduler."""
 
@@ -995,7 +995,7 @@ def takes_a_drained_scheduler_for_a_worker(patch: Patch) -> None:
     patch.set(KnownNodes, "write_worker", careless)
 
 
-@plant
+@mutant
 def brings_forgotten_nodes_back(patch: Patch) -> None:
     """What another scheduler remembers of a node counts, however old it is."""
 
@@ -1006,7 +1006,7 @@ def brings_forgotten_nodes_back(patch: Patch) -> None:
     patch.set(KnownNodes, "learn", careless)
 
 
-@plant
+@mutant
 def keeps_the_claim_of_a_process_that_stood_still(patch: Patch) -> None:
     """A claimer that stood still goes on with its claim, though those that it asked have come anew since."""
     on_stalled = Leadership.on_stalled
@@ -1019,13 +1019,13 @@ def keeps_the_claim_of_a_process_that_stood_still(patch: Patch) -> None:
     patch.set(Leadership, "on_stalled", careless)
 
 
-@plant
+@mutant
 def takes_pages_of_who_is_gone(patch: Patch) -> None:
     """A claimer goes on without one that died, and takes its last page beside the tasks that it has loaded since."""
     patch.set(Merger, "_is_given_up", lambda merger, source: False)
 
 
-@plant
+@mutant
 def looks_around_no_more_when_it_hands_over(patch: Patch) -> None:
     """A leader that stood still while it handed over takes the next term at once, though its heir may lead by now."""
     on_stalled = Leadership.on_stalled
@@ -1037,7 +1037,7 @@ def looks_around_no_more_when_it_hands_over(patch: Patch) -> None:
     patch.set(Leadership, "on_stalled", careless)
 
 
-@plant
+@mutant
 def passes_over_tasks_that_left_the_memory_again(patch: Patch) -> None:
     """Tasks are read from the disk. Others that were in memory, and have left it by then, are forgotten."""
     have = Leader.have
@@ -1048,7 +1048,7 @@ def passes_over_tasks_that_left_the_memory_again(patch: Patch) -> None:
     patch.set(Leader, "have", careless)
 
 
-@plant
+@mutant
 def answers_no_call_about_tasks_that_were_being_read(patch: Patch) -> None:
     """A leader steps down while it reads tasks that a client wants cancelled, and the client is never answered."""
     close = Leader.close
@@ -1060,7 +1060,7 @@ def answers_no_call_about_tasks_that_were_being_read(patch: Patch) -> None:
     patch.set(Leader, "close", silent)
 
 
-@plant
+@mutant
 def compares_with_what_it_did_not_read(patch: Patch) -> None:
     """A row is given while its task is in memory, and compared when it is on the disk alone: taken for purged."""
     read_rows = LeaderContext.read_rows
@@ -1073,13 +1073,13 @@ def compares_with_what_it_did_not_read(patch: Patch) -> None:
     patch.set(LeaderContext, "read_rows", careless)
 
 
-@plant
+@mutant
 def forgets_where_tasks_came_in(patch: Patch) -> None:
     """Placement gives a task from a node with only the worker key to a worker that holds the scheduler key."""
     patch.set(class_module, "kinds_of", lambda *_: 0)
 
 
-@plant
+@mutant
 def believes_a_worker_key_about_users(patch: Patch) -> None:
     """A worker that runs tasks as their submitters gets one whose submitter is only the word of another worker."""
     patch.set(registry_module, "refused_by", lambda labels, **_: refused_by(labels, trusts_workers=True))
@@ -1088,7 +1088,7 @@ def believes_a_worker_key_about_users(patch: Patch) -> None:
 # -- Who goes next -----------------------------------------------------------------------------------------------------
 
 
-@plant
+@mutant
 def counts_from_zero(patch: Patch) -> None:
     """A new leader does not count what runs already when it compares with limits."""
     load = Leader.load
@@ -1107,7 +1107,7 @@ def counts_from_zero(patch: Patch) -> None:
     patch.set(SchedulingPolicy, "count", forgiving)
 
 
-@plant
+@mutant
 def prefetches_limited_tasks(patch: Patch) -> None:
     """Tasks that count for a limit wait at workers."""
     patch.set(
@@ -1115,13 +1115,13 @@ def prefetches_limited_tasks(patch: Patch) -> None:
     )
 
 
-@plant
+@mutant
 def forgets_parked_shapes(patch: Patch) -> None:
     """Tasks that waited for a limit do not begin when it is free."""
     patch.set(ReadyQueue, "unpark", _nothing)
 
 
-@plant
+@mutant
 def hands_out_while_paused(patch: Patch) -> None:
     """A queue is paused, and its tasks begin."""
     load = SchedulingPolicy.load
@@ -1133,7 +1133,7 @@ def hands_out_while_paused(patch: Patch) -> None:
     patch.set(SchedulingPolicy, "load", careless)
 
 
-@plant
+@mutant
 def older_setting_wins(patch: Patch) -> None:
     """Of two settings of a queue the one of the older commit is kept."""
     wins = metadata_module._wins
@@ -1144,7 +1144,7 @@ def older_setting_wins(patch: Patch) -> None:
     patch.set(metadata_module, "_wins", backwards)
 
 
-@plant
+@mutant
 def smaller_mark_wins(patch: Patch) -> None:
     """Of two marks of a schedule the one that is behind is kept."""
     wins = metadata_module._wins
@@ -1155,7 +1155,7 @@ def smaller_mark_wins(patch: Patch) -> None:
     patch.set(metadata_module, "_wins", backwards)
 
 
-@plant
+@mutant
 def moves_the_mark_later(patch: Patch) -> None:
     """The mark of a schedule is written after the tasks of its run, in a commit of its own."""
     started = Schedules.started
@@ -1166,19 +1166,19 @@ def moves_the_mark_later(patch: Patch) -> None:
     patch.set(Schedules, "started", late)
 
 
-@plant
+@mutant
 def names_runs_at_random(patch: Patch) -> None:
     """The ids of a run do not follow from its moment, so two leaders that start it make two tasks."""
-    patch.set(Timetable, "task_id", lambda timetable, name, at_s: timetable.world.new_id())
+    patch.set(SimulatedSchedules, "task_id", lambda schedules, name, at_s: schedules.world.new_id())
 
 
-@plant
+@mutant
 def makes_ids_from_the_time_alone(patch: Patch) -> None:
     """The id of a job is only the time of its submission, so jobs on both sides of a cut become one task."""
     patch.set(World, "new_id", lambda world: int(world.utc_s * 50).to_bytes(6) + b"\x70" + bytes(9))
 
 
-@plant
+@mutant
 def takes_up_an_attempt_that_was_given_up(patch: Patch) -> None:
     """A worker comes with an attempt that a join has closed, and has it recorded a second time."""
     sort_out = Reconciler.sort_out
@@ -1197,39 +1197,39 @@ def takes_up_an_attempt_that_was_given_up(patch: Patch) -> None:
 # -- Placement ---------------------------------------------------------------------------------------------------------
 
 
-@plant
+@mutant
 def reserves_no_worker(patch: Patch) -> None:
     """Small tasks take each slot that becomes free, while a large task waits."""
     patch.set(Reservation, "on_no_room", _nothing)
 
 
-@plant
+@mutant
 def forgets_a_worker_that_was_reserved(patch: Patch) -> None:
     """A reservation ends, and the tasks that it kept away are not placed again."""
     patch.set(PlacementRules, "_offer_again", lambda rules: rules.kept_free.clear())
     patch.set(ReadyQueue, "ask_all_again", _nothing)
 
 
-@plant
+@mutant
 def excludes_no_worker(patch: Patch) -> None:
     """A worker gets entries of an array however many have failed there."""
     patch.set(Exclusions, "_exclude", _nothing)
 
 
-@plant
+@mutant
 def excludes_the_last_worker(patch: Patch) -> None:
     """A worker is excluded for an array that no other worker could run."""
     patch.set(Exclusions, "_fails_everywhere", _nothing)
     patch.set(PlacementRules, "_has_other_worker", lambda *_: True)
 
 
-@plant
+@mutant
 def prefetches_before_the_first_success(patch: Patch) -> None:
     """Entries wait at a worker on which none has succeeded, so a broken worker fails them all at once."""
     patch.set(Exclusions, "may_prefetch", lambda *_: True)
 
 
-@plant
+@mutant
 def retries_where_it_has_failed(patch: Patch) -> None:
     """A retry goes to the worker where its task has just failed, because that worker is free."""
     patch.set(rules_module, "avoided_by", lambda *_: frozenset())

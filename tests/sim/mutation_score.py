@@ -1,4 +1,4 @@
-"""How soon each planted bug is caught: the table in docs/protocol.md, and the test that each still is.
+"""How soon each mutant is caught: the table in docs/protocol.md, and the test that each still is.
 
 Common ones are caught in drawn worlds, in one of fifty or more. The rare ones have worlds of their own, which lead to
 what they need: scripted_cases.py.
@@ -14,9 +14,9 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from tests.sim.mutants import PLANTS, planted
+from tests.sim.mutants import MUTANTS, mutated
 from tests.sim.run import Result, run
-from tests.sim.scripted_cases import COINCIDENCES, play_script
+from tests.sim.scripted_cases import SCRIPTED_CASES, play_script
 
 TABLE = Path(__file__).parents[2] / "docs" / "protocol.md"
 FIRST_SEED = 50_000  # Far from the seeds that everybody plays.
@@ -25,7 +25,7 @@ CAUGHT_ENOUGH = 8  # So often that the rate is known well enough.
 
 
 class Bite(Struct):
-    """What became of one plant."""
+    """What became of one mutant."""
 
     name: str
     seeds: int
@@ -37,7 +37,7 @@ class Bite(Struct):
     @property
     def row(self) -> str:
         """A line of the table."""
-        words = " ".join((PLANTS[self.name].__doc__ or "").split())
+        words = " ".join((MUTANTS[self.name].__doc__ or "").split())
         first = "its own world" if self.is_scripted else str(self.first or "never")
         return f"| `{self.name}` | {words} | {first} | {', '.join(self.invariants)} |"
 
@@ -45,14 +45,14 @@ class Bite(Struct):
 def bite(work: tuple[str, int]) -> Bite:
     """Play seeds with a bug in the core until it was caught so often."""
     name, seeds_max = work
-    if name in COINCIDENCES:
-        with planted(name):
+    if name in SCRIPTED_CASES:
+        with mutated(name):
             result = play_script(name)
         is_caught = bool(result.invariant)
         return Bite(name, 1, int(is_caught), int(is_caught), [result.invariant] * is_caught, is_scripted=True)
     caught: Counter[str] = Counter()
     first = count = 0
-    with planted(name):
+    with mutated(name):
         while count < seeds_max and caught.total() < CAUGHT_ENOUGH:
             result = run(FIRST_SEED + count)
             count += 1
@@ -63,10 +63,10 @@ def bite(work: tuple[str, int]) -> Bite:
 
 
 def catch(name: str, seeds_max: int = COMMON_SEEDS) -> Result | None:
-    """A drawn world that notices a planted bug. None: none does. The one that the table names is tried first, so a
+    """A drawn world that notices a mutant. None: none does. The one that the table names is tried first, so a
     table that is out of date only costs time."""
     known = re.findall(rf"(?m)^\| `{name}` \| .* \| (\d+) \| [^|]* \|$", TABLE.read_text())
-    with planted(name):
+    with mutated(name):
         for count in (*map(int, known), *range(1, seeds_max + 1)):
             result = run(FIRST_SEED + count - 1)
             if result.invariant:
@@ -75,15 +75,15 @@ def catch(name: str, seeds_max: int = COMMON_SEEDS) -> Result | None:
 
 
 def print_table(seeds_max: int, jobs: int) -> int:
-    """All plants, as a table in Markdown. Returns the exit status: 1 where one was not caught."""
+    """All mutants, as a table in Markdown. Returns the exit status: 1 where one was not caught."""
     begun = time.monotonic()
-    print("| planted bug | what it breaks | noticed after | by invariant |")
+    print("| mutant | what it breaks | noticed after | by invariant |")
     print("|---|---|---|---|")
     missed = []
     with multiprocessing.get_context("fork").Pool(max(1, jobs)) as pool:
-        for found in pool.imap(bite, [(name, seeds_max) for name in PLANTS], chunksize=1):
+        for found in pool.imap(bite, [(name, seeds_max) for name in MUTANTS], chunksize=1):
             print(found.row, flush=True)
             if not found.caught:
                 missed.append(found.name)
-    print(f"{len(PLANTS)} plants, {len(missed)} not caught: {', '.join(missed)}; {time.monotonic() - begun:.0f} s")
+    print(f"{len(MUTANTS)} mutants, {len(missed)} not caught: {', '.join(missed)}; {time.monotonic() - begun:.0f} s")
     return 1 if missed else 0

@@ -154,7 +154,7 @@ class Peers:
                 self.host.relay.on_message(node_id, message)
         if told:
             for message in told:
-                self.world.referee.on_delivered(self.host, node_id, message)
+                self.world.checker.on_delivered(self.host, node_id, message)
             self.host.tell(ev.Received(node_id, told))
 
     def connection_lost(self, end: End, reason: str, is_orderly: bool) -> None:
@@ -163,7 +163,7 @@ class Peers:
         node = end.peer
         if node is not None and self.open.get(node.node_id) is end:
             del self.open[node.node_id]
-            self.world.referee.on_peer_lost(self.host, node.node_id)
+            self.world.checker.on_peer_lost(self.host, node.node_id)
             self.host.tell(ev.PeerDown(node.node_id, reason, is_orderly))
             self.host.relay.on_peer_lost(node.node_id)
         if self.is_over:

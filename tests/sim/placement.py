@@ -107,7 +107,7 @@ class Placement:
         waiting: list[bytes] = []
 
         def keep_full() -> None:
-            waiting[:] = [task_id for task_id in waiting if not world.referee.begun_count(task_id)]
+            waiting[:] = [task_id for task_id in waiting if not world.checker.begun_count(task_id)]
             plans = [Plan((random.uniform(0.3, SMALL_TASK_S),)) for _ in range(2 * slots - len(waiting))]
             waiting.extend(self._submit(small, plans))
 
@@ -115,7 +115,7 @@ class Placement:
         self._run_until(lambda: world.engine.now > warm_at, START_S, keep_full)
         for _ in range(2):
             (task_id,) = self._submit(large, [Plan((0.01 if is_short else 1.2,))])
-            if not self._run_until(lambda id=task_id: id in world.referee.told, START_S, keep_full):  # type: ignore[misc]
+            if not self._run_until(lambda id=task_id: id in world.checker.told, START_S, keep_full):  # type: ignore[misc]
                 raise Violation("24", f"{short(task_id)} fits a worker, and small tasks pass it for {START_S:.0f} s")
 
     def sweep(self, retries: int) -> None:
@@ -129,10 +129,10 @@ class Placement:
         entries = [entry_id(array.id, number) for number in range(1, ENTRIES + 1)]
         world.plans.update(dict.fromkeys(entries, Plan((self.random.choice((0.005, 0.5)),))))
         world.clients.submit_as([array])
-        if not self._run_until(lambda: array.id in world.referee.told, SWEEP_S):
+        if not self._run_until(lambda: array.id in world.checker.told, SWEEP_S):
             raise Violation("24", f"{short(array.id)} does not end while {broken.name} is broken")
         self.broken.clear()
-        failed = sum(world.referee.told[entry][0] != TaskState.SUCCEEDED for entry in entries)
+        failed = sum(world.checker.told[entry][0] != TaskState.SUCCEEDED for entry in entries)
         allowed = 0 if retries else FAILURES_MAX - 1 + broken.offer.slots
         if len(self._workers) > 1 and failed > allowed:
             raise Violation("25", f"{failed} entries with {retries} retries fail because {broken.name} is broken")

@@ -1,4 +1,4 @@
-"""One run: a world drawn from a seed, a phase in which everything goes wrong, then healing, and the verdict."""
+"""One run: a world drawn from a seed, a phase in which everything goes wrong, then healing, and the final checks."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ def _finish_all(world: World, least_s: float) -> None:
         problem = unfinished(world)
         now = world.engine.now
         world.placement.check_no_stall(are_workers_well=now > started + least_s and not world.poison)
-        if (count := len(world.referee.told)) > decided:
+        if (count := len(world.checker.told)) > decided:
             decided, progressed = count, now
         is_about_who_leads = problem.startswith("9") and "leads, and not" in problem and "nobody" not in problem
         if is_about_who_leads:
@@ -167,9 +167,9 @@ def draw_world(seed: int, *, is_traced: bool = False) -> World:
     _draw_clients(world, length_s, patience_s)
     _draw_faults(world, length_s)
     if seed % EVERY == 1:
-        world.timetable.draw(length_s)
+        world.schedules.draw(length_s)
     if seed % 4 >= 2:
-        world.neighbours.draw(length_s)
+        world.tenants.draw(length_s)
     if seed % 7 == 5:
         world.placement.draw(length_s)
     if seed % 6 == 4:  # Databases are far away.

@@ -31,7 +31,7 @@ OWNER = "user"
 Moment = tuple[str, float]  # the mark of a schedule, and a time
 
 
-class Timetable:
+class SimulatedSchedules:
     """The schedules of one world."""
 
     def __init__(self, world: World) -> None:

@@ -1,4 +1,4 @@
-"""Scripted worlds: each leads to one rare coincidence, and breaks a promise where the plant of its name is in the core.
+"""Scripted cases: each leads to one rare situation, and breaks an invariant if the mutant of its name is applied.
 
 Drawn worlds meet these once in hundreds or thousands of seeds. Here each step waits for the one before it.
 """
@@ -46,22 +46,22 @@ Script = Callable[[World], None]
 
 
 @dataclass(frozen=True)
-class Coincidence:
-    """A script, the plant that it is for, and by which invariant that is noticed."""
+class ScriptedCase:
+    """A script, the mutant that it detects, and the invariant that the mutant breaks."""
 
     script: Script
     invariant: str
-    plant: str
+    mutant: str
 
 
-COINCIDENCES: dict[str, Coincidence] = {}
+SCRIPTED_CASES: dict[str, ScriptedCase] = {}
 
 
-def coincidence(invariant: str, plant: str = "") -> Callable[[Script], Script]:
-    """Enter a script; it has the name of its plant, unless that has another one already."""
+def scripted_case(invariant: str, mutant: str = "") -> Callable[[Script], Script]:
+    """Register a script. It has the name of its mutant, unless that mutant has another script already."""
 
     def enter(script: Script) -> Script:
-        COINCIDENCES[script.__name__] = Coincidence(script, invariant, plant or script.__name__)
+        SCRIPTED_CASES[script.__name__] = ScriptedCase(script, invariant, mutant or script.__name__)
         return script
 
     return enter
@@ -70,13 +70,13 @@ def coincidence(invariant: str, plant: str = "") -> Callable[[Script], Script]:
 def play_script(name: str, seed: int = 0, *, is_traced: bool = False) -> Result:
     """Play a scripted world; the seed draws no more than delays within a way's jitter and a disk's."""
     world = World(seed, is_traced=is_traced)
-    return play_out(world, lambda: COINCIDENCES[name].script(world))
+    return play_out(world, lambda: SCRIPTED_CASES[name].script(world))
 
 
 # -- Promises ----------------------------------------------------------------------------------------------------------
 
 
-@coincidence("1")
+@scripted_case("1")
 def accepts_alone_against_the_settings(world: World) -> None:
     """A task is submitted while no standby is there, and min_replicas asks for one."""
     s1, s2 = (world.add(node_id, "scheduler", settings=settings(min_replicas=1)) for node_id in (1, 2))
@@ -89,7 +89,7 @@ def accepts_alone_against_the_settings(world: World) -> None:
     wait_for_copies(world, s1, s2)
 
 
-@coincidence("9")
+@scripted_case("9")
 def waits_long_for_a_dead_standby(world: World) -> None:
     """The process of the only standby dies while tasks run and others are submitted."""
     s1, s2 = (world.add(node_id, "scheduler", settings=settings()) for node_id in (1, 2))
@@ -101,12 +101,12 @@ def waits_long_for_a_dead_standby(world: World) -> None:
     s2.kill()
     since = world.engine.now
     ids = submit(world, [s1], [Plan((0.01,))])
-    until(world, lambda: all(task_id in world.referee.told for task_id in [*running, *ids]), "clients hear of the ends")
+    until(world, lambda: all(task_id in world.checker.told for task_id in [*running, *ids]), "clients hear of the ends")
     if world.engine.now - since > 0.3:
         raise Violation("9", f"the cluster stood still for {world.engine.now - since:.2f} s when its standby died")
 
 
-@coincidence("3")
+@scripted_case("3")
 def runs_what_another_may_have_run(world: World) -> None:
     """A task that must not run twice ends while one of two schedulers is down; then that one is the first to start."""
     s1, s2 = (world.add(node_id, "scheduler", settings=settings()) for node_id in (1, 2))
@@ -122,7 +122,7 @@ def runs_what_another_may_have_run(world: World) -> None:
     wait(world, 5.0)
 
 
-@coincidence("3")
+@scripted_case("3")
 def keeps_purged_tasks_that_became_ready(world: World) -> None:
     """A task that must not run twice is retried and purged while one of two schedulers is down. That one leads next,
     and the task becomes ready there before the other scheduler returns."""
@@ -143,7 +143,7 @@ def keeps_purged_tasks_that_became_ready(world: World) -> None:
     wait_for_copies(world, s2, s1)
 
 
-@coincidence("3", plant="keeps_purged_tasks_that_became_ready")
+@scripted_case("3", mutant="keeps_purged_tasks_that_became_ready")
 def claims_with_a_purged_task_that_became_ready(world: World) -> None:
     """The same, but the scheduler that was behind restarts together with the other one, and claims again."""
     s1 = world.add(1, "scheduler", settings=settings())
@@ -171,7 +171,7 @@ def claims_with_a_purged_task_that_became_ready(world: World) -> None:
 # -- Joining -----------------------------------------------------------------------------------------------------------
 
 
-@coincidence("8")
+@scripted_case("8")
 def the_lesser_decision_wins(world: World) -> None:
     """On one side of a cut a task succeeds, on the other it is cancelled."""
     s1, s2 = (world.add(node_id, "scheduler", settings=settings()) for node_id in (1, 2))
@@ -186,7 +186,7 @@ def the_lesser_decision_wins(world: World) -> None:
     wait_for_state(world, s2, ids, TaskState.CANCELLED)
 
 
-@coincidence("7")
+@scripted_case("7")
 def forgets_retries(world: World) -> None:
     """A failed task is retried on both sides of a cut."""
     s1, s2 = (world.add(node_id, "scheduler", settings=settings()) for node_id in (1, 2))
@@ -201,7 +201,7 @@ def forgets_retries(world: World) -> None:
         submit(world, [host], [Plan()], retry_of=ids[0])
 
 
-@coincidence("5")
+@scripted_case("5")
 def supersedes_without_a_word(world: World) -> None:
     """On one side of a cut a task succeeds. The other side cancels it, and leads when the cut is over."""
     s1, s2 = (world.add(node_id, "scheduler", settings=settings()) for node_id in (1, 2))
@@ -219,7 +219,7 @@ def supersedes_without_a_word(world: World) -> None:
     wait_for_state(world, s1, ids, TaskState.CANCELLED)
 
 
-@coincidence("7")
+@scripted_case("7")
 def forgets_the_wish_to_cancel(world: World) -> None:
     """On one side of a cut somebody wants a task cancelled, on the other an attempt of it ends and the next begins."""
     s1, s2 = (world.add(node_id, "scheduler", settings=settings()) for node_id in (1, 2))
@@ -237,7 +237,7 @@ def forgets_the_wish_to_cancel(world: World) -> None:
     wait_for_state(world, s1, ids, TaskState.RUNNING)
 
 
-@coincidence("8")
+@scripted_case("8")
 def takes_purged_rows_back(world: World) -> None:
     """On one side of a cut a task ends and is purged, on the other it is cancelled after that."""
     s1 = world.add(1, "scheduler", settings=settings())
@@ -254,7 +254,7 @@ def takes_purged_rows_back(world: World) -> None:
     wait_for_state(world, s1, ids, TaskState.CANCELLED)
 
 
-@coincidence("2", plant="passes_on_no_purge_that_it_had_nothing_of")
+@scripted_case("2", mutant="passes_on_no_purge_that_it_had_nothing_of")
 def purges_on_one_side_alone(world: World) -> None:
     """On one side of a cut a task ends and is purged, on the other an attempt of it is lost. That one leads then, sees
     the purge, keeps what it changed itself, and dies before it gives that to the first."""
@@ -281,7 +281,7 @@ def purges_on_one_side_alone(world: World) -> None:
     wait_for_lead(world, s1)
 
 
-@coincidence("2")
+@scripted_case("2")
 def passes_on_no_purge_that_it_had_nothing_of(world: World) -> None:
     """A task is purged while a standby is away. One that leads and never had it is told of that, and then the standby
     comes to this one."""
@@ -304,7 +304,7 @@ def passes_on_no_purge_that_it_had_nothing_of(world: World) -> None:
     until(world, lambda: covers(s1.database.version_vector, purge), "the other leader sees the purge")
 
 
-@coincidence("2")
+@scripted_case("2")
 def takes_up_an_attempt_that_was_given_up(world: World) -> None:
     """Both sides of a cut run a task; the join gives one attempt up, the other one is lost, and the worker of the first
     comes while the history of its leader is here in part only."""
@@ -329,7 +329,7 @@ def takes_up_an_attempt_that_was_given_up(world: World) -> None:
     wait(world, 1.0)
 
 
-@coincidence("2")
+@scripted_case("2")
 def forgets_rows_that_came_alone(world: World) -> None:
     """A leader dies for good when its new standby has the rows of its tasks, and not yet the last page."""
     s1, s2 = (world.add(node_id, "scheduler", settings=settings()) for node_id in (1, 2))
@@ -345,7 +345,7 @@ def forgets_rows_that_came_alone(world: World) -> None:
     wait_for_lead(world, s2)
 
 
-@coincidence("8")
+@scripted_case("8")
 def compares_with_what_it_did_not_read(world: World) -> None:
     """A standby gives two cancelled tasks to a leader that has one of them in memory; while the other is read from the
     disk, the first leaves the memory, for a more urgent task has come."""
@@ -373,7 +373,7 @@ def compares_with_what_it_did_not_read(world: World) -> None:
 # -- Tasks on the disk alone -------------------------------------------------------------------------------------------
 
 
-@coincidence("2")
+@scripted_case("2")
 def loses_the_page_after_a_late_one(world: World) -> None:
     """A task whose page is being read is cancelled, which has the next page read; then the first one comes."""
     s1 = world.add(1, "scheduler", settings=settings(window=1))
@@ -381,7 +381,7 @@ def loses_the_page_after_a_late_one(world: World) -> None:
     s1.start()
     wait_for_lead(world, s1)
     submit(world, [s1], [Plan((5.0,))] * 6)
-    until(world, lambda: world.referee.begun, "the first task begins")
+    until(world, lambda: world.checker.begun, "the first task begins")
     wait(world, 1.0)
     read = store_reader(s1)
     s1.read_s = 1.0
@@ -395,7 +395,7 @@ def loses_the_page_after_a_late_one(world: World) -> None:
     wait(world, 2.5)
 
 
-@coincidence("13")
+@scripted_case("13")
 def passes_over_tasks_that_left_the_memory_again(world: World) -> None:
     """What two tasks waited for has ended. One is read from the disk; the other one leaves the memory meanwhile."""
     s1 = world.add(1, "scheduler", settings=settings(window=1))
@@ -432,20 +432,20 @@ def _ask_twice(world: World) -> None:
     wait(world, 5.0)
 
 
-@coincidence("10")
+@scripted_case("10")
 def trusts_an_old_look(world: World) -> None:
     """A task is accepted, runs and ends while the store is asked for the same task."""
     _ask_twice(world)
 
 
-@coincidence("10")
+@scripted_case("10")
 def forgets_changes_during_a_read(world: World) -> None:
     """The same, and a scheduler remembers no more than one task that has changed."""
     world.recent_max = 1
     _ask_twice(world)
 
 
-@coincidence("9")
+@scripted_case("9")
 def answers_no_call_about_tasks_that_were_being_read(world: World) -> None:
     """A leader reads a task that a client wants cancelled, and hears of a leader with a greater term."""
     s1, s2 = (world.add(node_id, "scheduler", settings=settings(window=1)) for node_id in (1, 2))
@@ -468,7 +468,7 @@ def answers_no_call_about_tasks_that_were_being_read(world: World) -> None:
 # -- A shared database -------------------------------------------------------------------------------------------------
 
 
-@coincidence("9")
+@scripted_case("9")
 def deposes_leaders_that_it_cannot_hear(world: World) -> None:
     """Two schedulers reach their database, and not each other."""
     s1, s2 = _share(world, 1, 2)
@@ -477,11 +477,11 @@ def deposes_leaders_that_it_cannot_hear(world: World) -> None:
     wait_for_lead(world, s1)
     s2.start()
     wait(world, 20.0)
-    if len(world.referee.reigns) > 1:
-        raise Violation("9", f"there have been {len(world.referee.reigns)} leaders, and the first one lives")
+    if len(world.checker.reigns) > 1:
+        raise Violation("9", f"there have been {len(world.checker.reigns)} leaders, and the first one lives")
 
 
-@coincidence("4")
+@scripted_case("4")
 def writes_without_a_fence(world: World) -> None:
     """A leader stands still while another one takes the lead. A client asks it when it goes on."""
     s1, s2 = _share(world, 1, 2)
@@ -495,7 +495,7 @@ def writes_without_a_fence(world: World) -> None:
     wait(world, 10.0)
 
 
-@coincidence("1")
+@scripted_case("1")
 def forgets_what_a_shared_database_may_lose(world: World) -> None:
     """A shared database loses its last commits when another server takes over."""
     (s1,) = _share(world, 1)
@@ -536,7 +536,7 @@ def _go_back(world: World, plans: list[Plan]) -> tuple[Host, Host, list[bytes]]:
     return s1, worker, ids
 
 
-@coincidence("14")
+@scripted_case("14")
 def ends_without_counting(world: World) -> None:
     """A worker brings entries that a leader had written after its disk was copied. That leader starts with the copy,
     and again before it comes to the number that is missing between them and the others."""
@@ -547,7 +547,7 @@ def ends_without_counting(world: World) -> None:
     s1.start()
 
 
-@coincidence("6")
+@scripted_case("6")
 def drops_results_of_entries_to_come(world: World) -> None:
     """A worker brings the result of an entry that a leader had written after its disk was copied."""
     s1, worker, _ = _go_back(world, [Plan((1.0,))] * 3 + [Plan((2.0,))] * 2 + [Plan()])
@@ -555,7 +555,7 @@ def drops_results_of_entries_to_come(world: World) -> None:
     s1.start()
 
 
-@coincidence("8")
+@scripted_case("8")
 def purges_entries_of_open_arrays(world: World) -> None:
     """An array takes longer than its entries are kept."""
     s1 = world.add(1, "scheduler", settings=settings(finished_age_max_s=3.0))
@@ -566,7 +566,7 @@ def purges_entries_of_open_arrays(world: World) -> None:
     wait_for_state(world, s1, ids[:1], TaskState.SUCCEEDED)
 
 
-@coincidence("14")
+@scripted_case("14")
 def misses_ends_that_come_by_merge(world: World) -> None:
     """On one side of a cut an entry of an array ends, and another one runs. The other side leads when the cut is
     over."""
@@ -585,7 +585,7 @@ def misses_ends_that_come_by_merge(world: World) -> None:
     wait_for_state(world, s2, ids[2:], TaskState.RUNNING)
 
 
-@coincidence("13")
+@scripted_case("13")
 def judges_upstreams_while_merging(world: World) -> None:
     """On one side of a cut a task is submitted, on the other one that waits for it."""
     s1, s2 = (world.add(node_id, "scheduler", settings=settings()) for node_id in (1, 2))
@@ -598,7 +598,7 @@ def judges_upstreams_while_merging(world: World) -> None:
     wait(world, 1.0)
 
 
-@coincidence("13")
+@scripted_case("13")
 def queues_waiting_tasks_in_a_join(world: World) -> None:
     """A client submits a task that waits for another one on both sides of a cut."""
     s1, s2 = (world.add(node_id, "scheduler", settings=settings()) for node_id in (1, 2))
@@ -616,7 +616,7 @@ def queues_waiting_tasks_in_a_join(world: World) -> None:
 # -- Workers -----------------------------------------------------------------------------------------------------------
 
 
-@coincidence("3")
+@scripted_case("3")
 def believes_attempts_without_a_seal(world: World) -> None:
     """A worker reports successes that it did not make: of a task that another worker runs, and of one that waits."""
     s1 = world.add(1, "scheduler", settings=settings())
@@ -645,7 +645,7 @@ def _with_a_long_task(world: World, work_s: float = LONG_S, **options: Any) -> t
     return s1, w11, task_id
 
 
-@coincidence("17")
+@scripted_case("17")
 def forgets_an_end_when_it_is_sent(world: World) -> None:
     """A worker stands still when its task ends, and is killed before it goes on."""
     _, w11, _ = _with_a_long_task(world, 2.0)
@@ -656,14 +656,14 @@ def forgets_an_end_when_it_is_sent(world: World) -> None:
     wait(world, 2.0)
 
 
-@coincidence("17")
+@scripted_case("17")
 def leaves_the_time_limit_of_a_call_to_a_shim(world: World) -> None:
     """An HTTP call takes longer than it may."""
     _with_a_long_task(world, 4.0, type="http", timeout_s=2.0)
     wait(world, 5.0)
 
 
-@coincidence("18")
+@scripted_case("18")
 def counts_held_tasks_as_free_room(world: World) -> None:
     """A worker that starts again with a large task has been sent small ones, for later."""
     s1 = world.add(1, "scheduler", settings=replace(settings(), prefetch_s=5.0, prefetch_max=4))
@@ -682,7 +682,7 @@ def counts_held_tasks_as_free_room(world: World) -> None:
     wait(world, 1.0)
 
 
-@coincidence("17")
+@scripted_case("17")
 def ends_tasks_when_no_leader_was_found(world: World) -> None:
     """A worker starts again while there is no scheduler for minutes."""
     s1, w11, _ = _with_a_long_task(world, 150.0)
@@ -694,7 +694,7 @@ def ends_tasks_when_no_leader_was_found(world: World) -> None:
     until(world, lambda: w11.leader == 1, "the worker is back")
 
 
-@coincidence("3")
+@scripted_case("3")
 def adopts_attempts_of_another_worker(world: World) -> None:
     """A worker is replaced by another one on the same machine, while its task runs."""
     _, w11, _ = _with_a_long_task(world, 5.0)
@@ -707,7 +707,7 @@ def adopts_attempts_of_another_worker(world: World) -> None:
     w12.processes = Supervisor(world, w12)
 
 
-@coincidence("17")
+@scripted_case("17")
 def waits_5_s_for_a_long_task_after_a_change_of_leaders(world: World) -> None:
     """The leader is lost while a worker restarts whose task has run for long."""
     impatient = replace(settings(worker_grace_s=1.0), restart_grace_s=1.0, long_task_grace_s=8.0)
@@ -724,14 +724,14 @@ def waits_5_s_for_a_long_task_after_a_change_of_leaders(world: World) -> None:
     wait(world, 3.0)
     w11.start()
     wait_for_state(world, s2, task, TaskState.SUCCEEDED)
-    if world.referee.begun_count(task[0]) > 1:
+    if world.checker.begun_count(task[0]) > 1:
         raise Violation("17", "a task begins again although its worker is back in time")
 
 
 # -- Nodes -------------------------------------------------------------------------------------------------------------
 
 
-@coincidence("6")
+@scripted_case("6")
 def takes_a_drained_scheduler_for_a_worker(world: World) -> None:
     """A node of both roles took a task alone and went away; then the worker in it is drained, and the worker that ran
     the task brings the outcome."""
@@ -757,7 +757,7 @@ def takes_a_drained_scheduler_for_a_worker(world: World) -> None:
     wait(world, 5.0)
 
 
-@coincidence("8")
+@scripted_case("8")
 def brings_forgotten_nodes_back(world: World) -> None:
     """A worker is gone and is forgotten on one side of a cut, while the other side goes on and remembers it."""
     s1, s2 = (world.add(node_id, "scheduler", settings=settings()) for node_id in (1, 2))
@@ -775,7 +775,7 @@ def brings_forgotten_nodes_back(world: World) -> None:
     until(world, lambda: not s1.database.nodes[11].roles, "the other scheduler has forgotten it too")
 
 
-@coincidence("9")
+@scripted_case("9")
 def keeps_the_claim_of_a_process_that_stood_still(world: World) -> None:
     """A claimer stands still when it has asked another for its rows, which come meanwhile;
     and then nobody hears it any more."""
@@ -789,7 +789,7 @@ def keeps_the_claim_of_a_process_that_stood_still(world: World) -> None:
     wait(world, 2.0)
 
 
-@coincidence("9")
+@scripted_case("9")
 def looks_around_no_more_when_it_hands_over(world: World) -> None:
     """A leader stands still when it has told another to lead, and has not heard how that went when it goes on."""
     s1, s2 = (world.add(node_id, "scheduler", settings=settings()) for node_id in (1, 2))
@@ -809,7 +809,7 @@ def looks_around_no_more_when_it_hands_over(world: World) -> None:
     wait(world, 2.0)
 
 
-@coincidence("10")
+@scripted_case("10")
 def takes_pages_of_who_is_gone(world: World) -> None:
     """A claimer compares a page of another that knows how a task ended; that one dies, and the claimer goes on."""
     s1, s2 = (world.add(node_id, "scheduler", settings=settings()) for node_id in (1, 2))
@@ -840,7 +840,7 @@ def takes_pages_of_who_is_gone(world: World) -> None:
     wait(world, 5.0)
 
 
-@coincidence("12")
+@scripted_case("12")
 def believes_a_worker_key_about_users(world: World) -> None:
     """A task comes in at a worker while the only worker with room runs tasks as their submitters. It has to wait."""
     leader, lab, other = world.add(1, "scheduler"), world.add(11, "worker"), world.add(12, "worker")
@@ -854,7 +854,7 @@ def believes_a_worker_key_about_users(world: World) -> None:
     wait_for_state(world, leader, ids, TaskState.SUCCEEDED)
 
 
-@coincidence("23")
+@scripted_case("23")
 def makes_ids_from_the_time_alone(world: World) -> None:
     """Two users submit a Slurm job in the same moment, one on each side of a cut."""
     s1, s2 = (world.add(node_id, "scheduler", settings=settings()) for node_id in (1, 2))
@@ -883,28 +883,28 @@ def _lab(world: World, workers: int) -> None:
     until(world, lambda: all(host.node_id in leader.database.nodes for host in hosts), "all workers have registered")
 
 
-@coincidence("24")
+@scripted_case("24")
 def reserves_no_worker(world: World) -> None:
     """Tasks that need a whole worker come during an endless stream of small tasks."""
     _lab(world, 2)
     world.placement.stream(is_short=False)
 
 
-@coincidence("24")
+@scripted_case("24")
 def excludes_the_last_worker(world: World) -> None:
     """An array fails on the only worker."""
     _lab(world, 1)
     world.placement.sweep(retries=0)
 
 
-@coincidence("25")
+@scripted_case("25")
 def excludes_no_worker(world: World) -> None:
     """An array runs while one of three workers is broken."""
     _lab(world, 3)
     world.placement.sweep(retries=0)
 
 
-@coincidence("25")
+@scripted_case("25")
 def prefetches_before_the_first_success(world: World) -> None:
     """The same, when tasks of this shape are known to be short."""
     _lab(world, 3)
@@ -912,7 +912,7 @@ def prefetches_before_the_first_success(world: World) -> None:
     world.placement.sweep(retries=0)
 
 
-@coincidence("25")
+@scripted_case("25")
 def retries_where_it_has_failed(world: World) -> None:
     """A task with a retry fails on a broken worker, while the other worker is busy for a while."""
     _lab(world, 2)
@@ -921,12 +921,12 @@ def retries_where_it_has_failed(world: World) -> None:
     until(world, lambda: busy.processes.running, "the first worker is full")
     world.placement.broken.add(broken.node_id)
     (task_id,) = submit(world, [leader], [Plan()], retries=1)
-    until(world, lambda: task_id in world.referee.told, "the task has ended")
-    if world.referee.told[task_id][0] != TaskState.SUCCEEDED:
+    until(world, lambda: task_id in world.checker.told, "the task has ended")
+    if world.checker.told[task_id][0] != TaskState.SUCCEEDED:
         raise Violation("25", f"a task with a retry fails because {broken.name} is broken")
 
 
-@coincidence("26")
+@scripted_case("26")
 def forgets_a_worker_that_was_reserved(world: World) -> None:
     """A large task is cancelled while a small task waits for the slots that are reserved for the large one."""
     _lab(world, 1)

@@ -19,7 +19,7 @@ from tests.sim.violation import Violation
 
 if TYPE_CHECKING:
     from tests.sim.host import Host
-    from tests.sim.invariants import Referee
+    from tests.sim.invariants import InvariantChecker
 
 Find = Callable[[bytes], TaskRow | None]
 _NAMES_OTHERS = b"\xa5after"  # In the msgpack of a spec that has conditions.
@@ -53,8 +53,8 @@ def holds(condition: Condition, find: Find) -> bool | None:
 class SweepRules:
     """Those of one world."""
 
-    def __init__(self, referee: Referee) -> None:
-        self._referee = referee
+    def __init__(self, checker: InvariantChecker) -> None:
+        self._checker = checker
         self._released: dict[bytes, None] = {}  # tasks whose conditions held when some leader let them go on
         self._missed: dict[tuple[bytes, bytes], None] = {}  # tasks, and what was gone already when they named it
 
@@ -105,7 +105,7 @@ class SweepRules:
     def _has_come_true(self, condition: Condition, find: Find, is_gone: bool) -> bool:
         if holds(condition, find) or (condition.is_any and is_gone):
             return True
-        told = self._referee.told.get(condition.id)  # It may have been purged by another leader since.
+        told = self._checker.told.get(condition.id)  # It may have been purged by another leader since.
         return find(condition.id) is None and told is not None and told[0] == TaskState.SUCCEEDED
 
     def _is_gone(self, host: Host, condition: Condition, find: Find) -> bool:
@@ -117,7 +117,7 @@ class SweepRules:
             array = find_array(host.database.rows.values(), upstream)
             if array is not None:
                 return is_final(find(array.id) or array) or number_of(upstream) not in numbers_from(array_of(array), 0)
-        return not self._referee.is_known_elsewhere(host, upstream)
+        return not self._checker.is_known_elsewhere(host, upstream)
 
     # -- Entries -----------------------------------------------------------------------------------------------------
 
@@ -127,8 +127,8 @@ class SweepRules:
         entries = [row for row in inserted if is_entry(row.id)]
         if not entries:
             return
-        brought = {key.task_id for key in self._referee.minted}
-        unwanted = self._referee.world.clients.unwanted
+        brought = {key.task_id for key in self._checker.minted}
+        unwanted = self._checker.world.clients.unwanted
         array_counts: dict[bytes, list[TaskRow]] = {}
         for row in entries:
             if row.id in host.database.rows:
@@ -189,7 +189,7 @@ class SweepRules:
         needed = {it.id for row in rows.values() if not is_final(row) for it in conditions_of(row)}
         needed |= {array_prefix_of(task_id) for task_id in needed if is_array(task_id)}
         for task_id in purged:
-            if task_id in self._referee.purged:
+            if task_id in self._checker.purged:
                 continue  # It follows another leader.
             family = array_prefix_of(task_id) if is_entry(task_id) else b""
             if family in open_arrays:

@@ -77,7 +77,7 @@ def _draw_array(world: World) -> ArraySpec:
 def _draw_conditions(world: World, earlier: list[bytes]) -> tuple[Condition, ...]:
     """On earlier tasks of the list, on older ones that were accepted, and now and then on one that nobody knows."""
     random = world.engine.random
-    accepted = world.referee.accepted
+    accepted = world.checker.accepted
     array_counts = {array_prefix_of(task_id) for task_id in accepted if is_array(task_id)}
     older = [
         it for it in world.clients.ids[-20:] if it in accepted or (is_entry(it) and array_prefix_of(it) in array_counts)

@@ -28,7 +28,7 @@ QUEUES = ("default", "ci", "gpu")
 SETTINGS = (b'{"paused":true}', b'{"paused":true}', b'{"at_once":1}', b'{"at_once":2,"priority":1}', b"")
 
 
-class Neighbours:
+class Tenants:
     """Those of one world."""
 
     def __init__(self, world: World) -> None:

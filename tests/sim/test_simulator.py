@@ -1,4 +1,4 @@
-"""The simulator itself: it finds nothing in what is right, finds each planted bug, and replays the same world."""
+"""The simulator itself: it finds nothing in what is right, finds each mutant, and replays the same world."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ import pytest
 
 from taskd.protocol import messages as msg
 from tests.sim.deaths import DRAINED, FIRST, SECOND, SENT, play_death
-from tests.sim.mutants import PLANTS, planted
+from tests.sim.mutants import MUTANTS, mutated
 from tests.sim.mutation_score import COMMON_SEEDS, catch
 from tests.sim.run import run
-from tests.sim.scripted_cases import COINCIDENCES, play_script
+from tests.sim.scripted_cases import SCRIPTED_CASES, play_script
 
 SEEDS = 100
 
@@ -50,21 +50,21 @@ def test_a_seed_replays_the_same_world_whatever_the_order_of_hashes(seed: int) -
     assert len(digests.pop().split()[-1]) >= 32
 
 
-@pytest.mark.parametrize("name", [name for name in PLANTS if name not in COINCIDENCES])
-def test_a_planted_bug_is_noticed(name: str) -> None:
+@pytest.mark.parametrize("name", [name for name in MUTANTS if name not in SCRIPTED_CASES])
+def test_each_mutant_is_detected(name: str) -> None:
     result = catch(name)
     assert result is not None, f"{COMMON_SEEDS} worlds do not notice it: write one that does, in scripted_cases.py"
-    assert result.invariant != "core", f"the plant does not fit the core any more: {result.text}"
+    assert result.invariant != "core", f"the mutant does not fit the core any more: {result.text}"
 
 
-@pytest.mark.parametrize("name", COINCIDENCES)
+@pytest.mark.parametrize("name", SCRIPTED_CASES)
 @pytest.mark.parametrize("seed", range(3))
-def test_a_rare_coincidence_breaks_no_promise_unless_its_bug_is_planted(name: str, seed: int) -> None:
+def test_a_scripted_case_breaks_an_invariant_only_with_its_mutant(name: str, seed: int) -> None:
     result = play_script(name, seed)
     assert not result.invariant, f"python -m tests.sim --script {name} --seed {seed} --trace: {result.text}"
-    with planted(COINCIDENCES[name].plant):
+    with mutated(SCRIPTED_CASES[name].mutant):
         result = play_script(name, seed)
-    assert result.invariant == COINCIDENCES[name].invariant, (result.invariant, result.text)
+    assert result.invariant == SCRIPTED_CASES[name].invariant, (result.invariant, result.text)
 
 
 @pytest.mark.parametrize("side", ["before", "after"])
@@ -83,10 +83,10 @@ def test_a_death_at_a_send_breaks_no_promise(node_id: int, kind: type[msg.Messag
         ("forgets_the_worker_outbox", DRAINED, "after", msg.Finished, "6"),
     ],
 )
-def test_a_death_at_a_send_shows_planted_bugs(
+def test_a_death_at_a_send_detects_mutants(
     bug: str, node_id: int, side: str, kind: type[msg.Message], invariant: str
 ) -> None:
-    with planted(bug):
+    with mutated(bug):
         assert play_death(node_id, side, kind).invariant == invariant
 
 

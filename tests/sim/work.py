@@ -96,7 +96,7 @@ class Supervisor:
     def start(self, begin: fx.Begin) -> None:
         """Start one attempt."""
         world, key = self._world, begin.key
-        number = world.referee.begun_count(key.task_id) - 1
+        number = world.checker.begun_count(key.task_id) - 1
         plan = world.plan_of(key.task_id)
         duration_s = plan.durations_s[min(number, len(plan.durations_s) - 1)]
         outcome = plan.outcomes[min(number, len(plan.outcomes) - 1)]
@@ -138,7 +138,7 @@ class Supervisor:
         if process is None:
             return
         outcome = process.outcome if outcome is None else outcome
-        self._world.referee.on_process_ended(self._host, process, outcome)
+        self._world.checker.on_process_ended(self._host, process, outcome)
         started_s = 0.0 if outcome is Outcome.SPAWN_FAILED else process.started_s
         ended = msg.AttemptEnded(key, outcome, started_s, self._host.utc(), b"")
         self.ended[key] = process, ended

@@ -16,12 +16,12 @@ from tests.sim.clients import Clients
 from tests.sim.disk import Database
 from tests.sim.engine import Engine
 from tests.sim.host import UTC_S, Host
-from tests.sim.invariants import Referee
+from tests.sim.invariants import InvariantChecker
 from tests.sim.network import Way
 from tests.sim.placement import MEMORY, Placement
-from tests.sim.schedules import Timetable
+from tests.sim.schedules import SimulatedSchedules
 from tests.sim.shared import SharedDatabase
-from tests.sim.tenants import Neighbours
+from tests.sim.tenants import Tenants
 from tests.sim.trace_format import brief
 from tests.sim.work import Plan
 
@@ -37,10 +37,10 @@ class World:
         self.seed = seed
         self.engine = Engine(seed)
         self.hosts: list[Host] = []
-        self.referee = Referee(self)
+        self.checker = InvariantChecker(self)
         self.clients = Clients(self)
-        self.timetable = Timetable(self)
-        self.neighbours = Neighbours(self)
+        self.schedules = SimulatedSchedules(self)
+        self.tenants = Tenants(self)
         self.placement = Placement(self)
         self.plans: dict[bytes, Plan] = {}
         self.faults: Counter[str] = Counter()
@@ -148,7 +148,7 @@ class World:
 
     def lose_database(self, host: Host, new: Database) -> None:
         """The disk of a machine that does not run is replaced."""
-        self.referee.on_database_lost(host, new)
+        self.checker.on_database_lost(host, new)
         host.lost_ids.update(dict.fromkeys(host.database.rows))
         host.database = new
 
@@ -168,8 +168,8 @@ class World:
                 host.resume(host.boot, host.pauses)
             if not host.is_up:
                 self.restart_later(host, 0.1 * self.engine.random.random())
-        self.timetable.end()
-        self.neighbours.end()
+        self.schedules.end()
+        self.tenants.end()
         for node_id in self.clients.drained:
             for delay_s in (0.0, 12.0, 25.0):  # Somebody's wish to drain may still be on its way.
                 self.engine.after(delay_s, self.clients.drain, node_id, None)
