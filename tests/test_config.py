@@ -1,4 +1,4 @@
-"""Settings: what counts over what, what is refused and how that is said; the shipped file and the code agree."""
+"""Settings: their precedence, the errors for wrong values, and that the shipped file agrees with the code."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_without_anything_the_defaults_count(tmp_path, monkeypatch):
     assert load(None, {"HOME": str(tmp_path)}, {}) == Config()
 
 
-def test_flags_count_over_environment_over_file(write):
+def test_flags_override_the_environment_which_overrides_the_file(write):
     path = write('[worker]\nslots = 2\ncpus = 2\nmemory = "2GiB"\n')
     config = load(path, {"TASKD_WORKER_CPUS": "3", "TASKD_WORKER_MEMORY": "3GiB"}, {"worker.memory": "4GiB"})
     assert (config.worker.slots, config.worker.cpus, config.worker.memory) == (2, 3.0, 4 << 30)
@@ -210,7 +210,7 @@ def test_the_first_wrong_key_is_named_for_programs(write):
         ("[node", "is not valid TOML: Expected ']'"),
     ],
 )
-def test_what_is_wrong_is_said(write, text, expected):
+def test_a_wrong_setting_is_explained(write, text, expected):
     path = write(text)
     (problem,) = problems(path)
     assert problem.startswith(f"{path}: ")
@@ -235,7 +235,7 @@ def test_what_is_wrong_is_said(write, text, expected):
         ("TASKD_WORKER_CPUS", "1e400", "must be a number from 0 to 1000000"),
     ],
 )  # fmt: skip
-def test_what_is_wrong_in_the_environment_is_said(variable, text, expected):
+def test_a_wrong_environment_variable_is_explained(variable, text, expected):
     (problem,) = problems(None, {variable: text})
     assert problem.startswith("the environment: ")
     assert expected in problem
@@ -283,7 +283,7 @@ JUNK = st.recursive(
 
 
 @given(key=st.sampled_from(list(SETTINGS)), value=JUNK)
-def test_any_value_is_taken_or_refused_in_words(key, value):
+def test_any_value_is_accepted_or_refused_with_a_message(key, value):
     try:
         config = load(Path("/dev/null"), {}, {key: value})
     except ConfigError as error:

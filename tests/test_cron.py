@@ -69,7 +69,7 @@ def test_typical_lines_run_rightly_when_the_clocks_change(zone: str, day: str) -
         ("0 0 * * *", "berlin", "Europe/Berlin?"), ("0 0 * * *", "america/new york", "America/New_York?"),
     ],
 )  # fmt: skip
-def test_what_never_comes_is_refused(pattern: str, zone: str, advice: str) -> None:
+def test_a_pattern_that_never_matches_is_refused(pattern: str, zone: str, advice: str) -> None:
     with pytest.raises(ValueError, match=advice):
         find_next(pattern, zone, 0.0)
     assert next_after(pattern, zone, 0.0) is None

@@ -170,7 +170,7 @@ def test_every_variable_of_a_command_is_documented():
 _FOREIGN = re.compile(r"\bpip install (?:-\S+ )*taskd")
 
 
-def test_nobody_is_sent_to_a_package_index_for_this_program():
+def test_no_text_points_to_a_package_index_for_this_program():
     """`taskd` is another program there, and nobody has published `taskd-cluster`."""
     texts = [*DOCUMENTS, *ROOT.glob("config/*"), *ROOT.glob("taskd/**/*.py")]
     assert [name_of(path) for path in texts if _FOREIGN.search(path.read_text())] == []
@@ -179,7 +179,7 @@ def test_nobody_is_sent_to_a_package_index_for_this_program():
     assert not _FOREIGN.search("pip install ./taskd_cluster-*.whl")
 
 
-def test_the_documents_are_looked_at():
+def test_the_main_documents_are_checked():
     assert {"README.md", "CHANGELOG.md", "CONTRIBUTING.md", "docs/configuration.md"} <= {*map(name_of, DOCUMENTS)}
 
 

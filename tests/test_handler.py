@@ -130,7 +130,7 @@ def test_a_default_is_the_functions_own_object() -> None:
     assert called(declared(gather), {"number": 1}) is shared
 
 
-def test_surplus_params_go_where_there_is_room_for_them() -> None:
+def test_surplus_params_go_to_the_keyword_arguments() -> None:
     def free(known: int, **rest: Any) -> Any:
         return known, rest
 
@@ -226,7 +226,7 @@ def test_two_handlers_of_one_type_are_refused_and_the_first_stays(registry: dict
     assert registry["same"].function is resize
 
 
-def test_two_functions_of_one_name_in_two_files_are_two(tmp_path: Path) -> None:
+def test_one_handler_type_in_two_modules_is_a_problem(tmp_path: Path) -> None:
     for name in ("one_of_two", "two_of_two"):
         (tmp_path / f"{name}.py").write_text("from taskd import task\n@task('same')\ndef run(): ...\n")
     _, problems = load_from(tmp_path, "one_of_two", "two_of_two")

@@ -52,7 +52,7 @@ def is_taken_by_the_worker(handler: Handler, params: bytes) -> bool:
 
 @pytest.mark.parametrize("function", FUNCTIONS, ids=lambda it: it.__name__)
 @given(params=st.dictionaries(NAMES, VALUES, max_size=4))
-def test_whatever_is_refused_here_the_worker_refuses_too(function: Callable[..., None], params: dict[str, Any]) -> None:
+def test_the_checker_refuses_no_more_than_the_worker(function: Callable[..., None], params: dict[str, Any]) -> None:
     handler = Handler("it", function, takes_params=False)
     text = json.dumps(params).encode()
     wrong = Checker(handler.parameters.schema).check(text)
@@ -76,7 +76,7 @@ def test_whatever_is_refused_here_the_worker_refuses_too(function: Callable[...,
         (nothing, {"other": 1}, "other"),
     ],
 )
-def test_what_is_wrong_is_told_with_its_place(function: Callable[..., None], params: Any, place: str) -> None:
+def test_an_error_names_its_place(function: Callable[..., None], params: Any, place: str) -> None:
     checker = Checker(Handler("it", function, takes_params=False).parameters.schema)
     assert place in (checker.check(json.dumps(params).encode()) or "")
 
@@ -92,14 +92,14 @@ def test_what_is_wrong_is_told_with_its_place(function: Callable[..., None], par
         (free, {"known": 1, "other": {"x": []}}),
     ],
 )
-def test_what_fits_passes(function: Callable[..., None], params: Any) -> None:
+def test_valid_params_pass(function: Callable[..., None], params: Any) -> None:
     assert (
         Checker(Handler("it", function, takes_params=False).parameters.schema).check(json.dumps(params).encode())
         is None
     )
 
 
-def test_limits_count() -> None:
+def test_limits_of_the_schema_are_enforced() -> None:
     schema = {
         "type": "object", "properties": {
             "number": {"type": "integer", "minimum": 1, "exclusiveMaximum": 10, "multipleOf": 3},

@@ -309,7 +309,7 @@ def test_a_schema_too_large_to_be_looked_at_accepts_everything_beyond():
     assert Checker(json.dumps(deep).encode()).check(json.dumps(value).encode()) is None
 
 
-def test_what_contains_itself_is_checked_for_some_rounds():
+def test_a_recursive_schema_is_checked_to_a_bounded_depth():
     checker = Checker(schema_of(params_of(Tree)))
     assert checker.check(b'{"it": {"value": "x"}}') == "params.it.value: expected `int`, got `str`"
     assert checker.check(b'{"it": {"value": 1, "children": 7}}') is not None
@@ -320,7 +320,7 @@ def test_what_contains_itself_is_checked_for_some_rounds():
     assert checker.check(msgspec.json.encode({"it": value})) is None
 
 
-def test_an_error_of_another_kind_is_said_as_it_is():
+def test_an_error_of_another_kind_is_passed_on_unchanged():
     assert wrong_params(msgspec.ValidationError("odd")) == "params: odd"
 
 

@@ -1,4 +1,4 @@
-"""Files with secrets, and locks that nobody else can hold."""
+"""Files with secrets, and locks that other users cannot hold."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ def locked(tmp_path: Path) -> Iterator[Path]:
     os.close(descriptor)
 
 
-def test_nobody_stops_a_daemon_by_a_lock_on_its_run_directory(locked: Path) -> None:
+def test_a_foreign_lock_on_the_run_directory_does_not_stop_a_daemon(locked: Path) -> None:
     listening, _ = open_socket(locked / "taskd.sock", 0o600, "taskd")
     listening.close()
 
 
-def test_nobody_stops_a_change_of_tokens_by_a_lock_on_their_directory(locked: Path) -> None:
+def test_a_foreign_lock_on_the_token_directory_does_not_stop_a_change(locked: Path) -> None:
     tokens = TokenFile(locked / "tokens.json")
     tokens.make("laptop", "ann", "user", 0.0, 0.0)
     assert [token.name for token in tokens.load()] == ["laptop"]

@@ -1,4 +1,4 @@
-"""Who has to go where too many wait, and what daemons that start at once make together."""
+"""Which anonymous connection is closed when too many wait, and certificates of daemons that start at once."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from taskd.api.server.https import own_certificate, server_context
 from taskd.api.server.rate_limits import AnonymousConnections
 
 
-def test_the_loudest_address_loses_the_one_that_waits_longest() -> None:
+def test_the_address_with_most_connections_loses_its_oldest() -> None:
     strangers: AnonymousConnections[str] = AnonymousConnections(4)
     for guest in ("b1", "a1", "a2", "a3"):
         assert not strangers.is_full
@@ -45,7 +45,7 @@ def test_daemons_that_start_at_once_make_one_certificate(tmp_path: Path) -> None
         server_context(*own_certificate(directory))  # The key is the certificate's.
 
 
-def test_a_certificate_whose_key_is_gone_is_made_anew(tmp_path: Path) -> None:
+def test_a_certificate_without_its_key_is_replaced(tmp_path: Path) -> None:
     certificate, key = own_certificate(tmp_path)
     before = certificate.read_text()
     key.unlink()

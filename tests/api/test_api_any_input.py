@@ -72,7 +72,7 @@ def ask(service: FakeService, method: str, path: str, query: dict[str, str], bod
 
 @quickly
 @given(st.lists(tasks, min_size=1, max_size=3), st.booleans())
-def test_any_submission(submissions: list[dict[str, Any]], is_list: bool) -> None:
+def test_any_submission_is_checked_or_refused(submissions: list[dict[str, Any]], is_list: bool) -> None:
     service = FakeService()
     body = encode(submissions if is_list else submissions[0])
     status = ask(service, "POST", "/v1/tasks", {}, body)
@@ -91,7 +91,7 @@ def test_any_submission(submissions: list[dict[str, Any]], is_list: bool) -> Non
 
 @quickly
 @given(st.binary(max_size=60))
-def test_any_bytes(body: bytes) -> None:
+def test_any_bytes_get_an_answer(body: bytes) -> None:
     assert ask(FakeService(), "POST", "/v1/tasks", {}, body) in FINE
 
 
@@ -106,7 +106,7 @@ queries = st.dictionaries(
 
 @quickly
 @given(st.sampled_from(ROUTES), st.text("0123456789abcdef-lst", max_size=36), queries, values)
-def test_any_request(route: Any, name: str, query: dict[str, str], body: Any) -> None:
+def test_any_request_gets_an_answer(route: Any, name: str, query: dict[str, str], body: Any) -> None:
     service = FakeService()
     if isinstance(body, dict):
         body.pop("timeout", None)
@@ -128,7 +128,7 @@ bodies = st.one_of(
 @quickly
 @given(st.sampled_from(ROUTES), st.sampled_from(["@TASK@", "last", "7", "head"]), queries, bodies,
        st.sampled_from([ALICE, BOB, READER, ROOT]))  # fmt: skip
-def test_any_request_of_any_role_does_no_more_than_that_role_may(
+def test_no_request_exceeds_the_rights_of_its_role(
     route: Any, name: str, query: dict[str, str], body: Any, caller: Caller
 ) -> None:
     service = FakeService()

@@ -119,7 +119,7 @@ async def test_requests_follow_each_other_on_one_connection(service: FakeService
 
 
 @on_both_loops
-async def test_requests_may_be_sent_ahead(service: FakeService, path: Path) -> None:
+async def test_pipelined_requests_are_answered(service: FakeService, path: Path) -> None:
     async with connected(service, path) as http:
         for number in range(20):
             http.send("POST", "/v1/tasks", {"type": "count", "params": number})
@@ -129,7 +129,7 @@ async def test_requests_may_be_sent_ahead(service: FakeService, path: Path) -> N
 
 
 @on_both_loops
-async def test_a_large_body(service: FakeService, path: Path) -> None:
+async def test_a_large_body_is_accepted(service: FakeService, path: Path) -> None:
     async with connected(service, path) as http:
         tasks = [{"type": "blob", "params": "x" * 500_000} for _ in range(20)]
         status, accepted = await http.ask("POST", "/v1/tasks", tasks)
@@ -141,7 +141,7 @@ async def test_a_large_body(service: FakeService, path: Path) -> None:
 
 
 @on_both_loops
-async def test_a_client_that_asks_first_is_told_to_go_on(service: FakeService, path: Path) -> None:
+async def test_expect_100_continue_is_answered(service: FakeService, path: Path) -> None:
     async with connected(service, path) as http:
         body = msgspec.json.encode({"argv": ["true"]})
         http.send("POST", "/v1/tasks", None, Content_Length=str(len(body)), Expect="100-continue")
@@ -188,7 +188,7 @@ async def test_a_body_of_unknown_length_beyond_the_bound(service: FakeService, p
 
 
 @on_both_loops
-async def test_a_body_that_does_not_come(service: FakeService, path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_missing_body_times_out(service: FakeService, path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(request_reader, "BODY_TIMEOUT_S", 0.01)
     async with connected(service, path) as http:
         http.send("POST", "/v1/tasks", b'{"argv"', Content_Length="100")
@@ -198,7 +198,7 @@ async def test_a_body_that_does_not_come(service: FakeService, path: Path, monke
 
 
 @on_both_loops
-async def test_a_head_that_does_not_come(service: FakeService, path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_missing_head_times_out(service: FakeService, path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(app, "IDLE_TIMEOUT_S", 0.01)
     async with connected(service, path) as http:
         http.writer.write(b"GET /healthz HTTP/1.1\r\nHost:")
@@ -223,7 +223,7 @@ async def test_a_head_that_does_not_come(service: FakeService, path: Path, monke
         (b"PUT /v1/tasks HTTP/1.1\r\nHost: taskd\r\n\r\n", 405),
     ],
 )
-async def test_bad_requests_get_the_form_of_all_errors(
+async def test_bad_requests_get_the_usual_error_format(
     service: FakeService, path: Path, sent: bytes, status: int
 ) -> None:
     async with connected(service, path) as http:
@@ -280,7 +280,7 @@ async def test_one_user_does_not_keep_all_others_out(
 
 
 @on_both_loops
-async def test_answers_that_ask_to_come_back_later_say_when(service: FakeService, path: Path) -> None:
+async def test_temporary_refusals_say_when_to_retry(service: FakeService, path: Path) -> None:
     service.submit_error = Unavailable()
     async with connected(service, path) as http:
         http.send("POST", "/v1/tasks", {"argv": ["true"]})
@@ -423,7 +423,7 @@ async def test_large_bodies_of_one_user_wait_for_each_other(
         await slow.close()
 
 
-async def test_whoever_waits_for_results_holds_no_room_for_large_bodies(
+async def test_a_client_that_waits_for_results_frees_its_body_quota(
     service: FakeService, path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A task may run for hours."""
@@ -444,7 +444,7 @@ async def test_whoever_waits_for_results_holds_no_room_for_large_bodies(
 
 
 @on_both_loops
-async def test_stopping_in_good_order(service: FakeService, path: Path) -> None:
+async def test_the_server_stops_gracefully(service: FakeService, path: Path) -> None:
     task = await service.add()
     server = await serve(service, path)
     idle, streaming, waiting, submitting = [await Http.open(path) for _ in range(4)]
@@ -501,7 +501,7 @@ async def test_a_second_daemon_is_refused_and_a_later_one_is_not(service: FakeSe
 
 
 @on_both_loops
-async def test_who_may_not_come_in_is_told_so(
+async def test_a_forbidden_user_gets_403_and_the_reason(
     service: FakeService, path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(self: object, peer: object) -> None:

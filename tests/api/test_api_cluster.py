@@ -1,4 +1,4 @@
-"""Nodes, the cluster, events, and what a node tells of itself."""
+"""Nodes, the cluster, events, and the health routes of a node."""
 
 from __future__ import annotations
 
@@ -138,7 +138,7 @@ async def test_the_cluster_and_its_handlers(service: FakeService) -> None:
     ]
 
 
-async def test_what_a_node_tells_of_itself(service: FakeService) -> None:
+async def test_health_readiness_and_metrics_of_a_node(service: FakeService) -> None:
     assert await service.ask("GET", "/healthz") == (200, {"status": "ok"})
     assert await service.ask("GET", "/readyz") == (200, {"ready": True, "why": ""})
     service.is_ready = False
@@ -191,7 +191,7 @@ async def test_events_of_some_kinds_and_tasks(service: FakeService) -> None:
     assert (await service.ask("GET", "/v1/events?task=ffff"))[0] == 404
 
 
-async def test_kinds_of_events_that_there_are_not_are_refused(service: FakeService) -> None:
+async def test_unknown_event_kinds_are_refused(service: FakeService) -> None:
     for kind in ("bogus", "task.lost", "TASK", "node.up.x"):
         status, answer = await service.ask("GET", f"/v1/events?kind=node,{kind}")
         assert (status, answer["error"]["field"]) == (400, "kind")

@@ -32,7 +32,7 @@ def test_every_route_is_found(route: Any) -> None:
     ["", "/v1", "/v1/", "/v1/tasks/", "/v2/tasks", "//v1/tasks", "/v1/tasks//cancel", "/v1/tasks/x/y",
      "/v1/tasks/x/cancel/z", "/v1/nodes/{id}/{id}", "/../v1/tasks", "/V1/tasks"],
 )  # fmt: skip
-def test_paths_that_lead_nowhere(path: str) -> None:
+def test_unknown_paths_are_not_found(path: str) -> None:
     with pytest.raises(NotFound, match=r"GET /openapi\.json lists"):
         find_route("GET", path)
     assert allowed_methods(path) == ()
@@ -64,7 +64,7 @@ OWN = [route for route in ROUTES if not route.by_leader]
 
 
 @pytest.mark.parametrize("route", LEADERS, ids=lambda route: f"{route.method} {route.path}")
-async def test_what_only_the_leader_can_answer_is_relayed_as_it_came(route: Any) -> None:
+async def test_leader_only_requests_are_relayed_unchanged(route: Any) -> None:
     follower = FakeService(leads=False)
     path = route.path.replace("{id}", "last")
     status, answer = await follower.ask(route.method, path, b"{}", ROOT)
@@ -74,7 +74,7 @@ async def test_what_only_the_leader_can_answer_is_relayed_as_it_came(route: Any)
 
 
 @pytest.mark.parametrize("route", OWN, ids=lambda route: f"{route.method} {route.path}")
-async def test_what_any_node_answers_is_not_relayed(route: Any) -> None:
+async def test_local_requests_are_not_relayed(route: Any) -> None:
     follower = FakeService(leads=False)
     target = route.path + ("?own=1" if any(parameter.name == "own" for parameter in route.parameters) else "")
     caller = ROOT if route.needs_admin else Caller("alice", False, may_pause=True)
@@ -84,12 +84,12 @@ async def test_what_any_node_answers_is_not_relayed(route: Any) -> None:
 
 
 @pytest.mark.parametrize("route", OWN, ids=lambda route: f"{route.method} {route.path}")
-async def test_another_node_gets_nothing_of_what_each_answers_for_itself(service: FakeService, route: Any) -> None:
+async def test_local_routes_refuse_relayed_requests(service: FakeService, route: Any) -> None:
     status, _ = await service.ask(route.method, route.path, caller=ROOT, is_relayed=True)
     assert status == (200 if route.path == "/v1/cluster" else 403)
 
 
-async def test_a_follower_answers_what_the_leader_answers(service: FakeService) -> None:
+async def test_a_follower_gives_the_same_answers_as_the_leader(service: FakeService) -> None:
     follower = FakeService(leads=False)
     follower.leader = service
     _, accepted = await follower.ask("POST", "/v1/tasks", {"argv": ["true"]}, BOB)
@@ -103,7 +103,7 @@ async def test_a_follower_answers_what_the_leader_answers(service: FakeService) 
     assert (status, lines[0]["state"]) == (200, "succeeded")
 
 
-async def test_what_is_wrong_in_any_case_is_not_relayed() -> None:
+async def test_invalid_requests_are_refused_without_relaying() -> None:
     follower = FakeService(leads=False)
     assert (await follower.ask("GET", "/nothing"))[0] == 404
     assert (await follower.ask("GET", "/v1/tasks?colour=red"))[0] == 400
@@ -112,7 +112,7 @@ async def test_what_is_wrong_in_any_case_is_not_relayed() -> None:
     assert follower.relayed == []
 
 
-async def test_nobody_relays_twice() -> None:
+async def test_a_request_is_relayed_only_once() -> None:
     one, other = FakeService(leads=False), FakeService(leads=False)
     one.leader, other.leader = other, one
     status, answer = await one.ask("GET", "/v1/tasks")
@@ -123,7 +123,7 @@ async def test_nobody_relays_twice() -> None:
 # -- What nobody expects -----------------------------------------------------------------------------------------------
 
 
-async def test_an_unexpected_error_is_logged_and_only_its_reference_is_told(
+async def test_an_unexpected_error_is_logged_and_the_client_gets_a_reference(
     service: FakeService, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def boom() -> None:
@@ -161,7 +161,7 @@ async def test_another_node_cannot_submit_without_an_owner(service: FakeService)
     assert (status, service.submissions) == (403, [])
 
 
-async def test_whoever_has_or_wants_a_backup_is_audited(service: FakeService) -> None:
+async def test_every_request_for_a_backup_is_audited(service: FakeService) -> None:
     await service.ask("GET", "/v1/backup", caller=ROOT)
     await service.ask("GET", "/v1/backup", caller=ALICE)
     await service.ask("GET", "/v1/backup", caller=ROOT, is_relayed=True)
@@ -170,7 +170,7 @@ async def test_whoever_has_or_wants_a_backup_is_audited(service: FakeService) ->
     ]  # fmt: skip
 
 
-async def test_what_was_to_change_something_is_audited_and_nothing_else(service: FakeService) -> None:
+async def test_only_modifying_requests_are_audited(service: FakeService) -> None:
     await service.ask("POST", "/v1/tasks", {"argv": ["a"]})
     await service.ask("POST", "/v1/nodes/8/drain")
     await service.ask("POST", "/v1/tasks/cancel", {"states": ["unfinished"]})
@@ -192,6 +192,6 @@ async def test_what_was_to_change_something_is_audited_and_nothing_else(service:
         ("/v1/nodes/8/drain", ALICE, "a member of the group taskd-admin, or a token with the role admin"),
     ],
 )
-async def test_who_may_not_is_told_what_it_takes(service: FakeService, path: str, caller: Caller, words: str) -> None:
+async def test_a_refusal_names_the_missing_right(service: FakeService, path: str, caller: Caller, words: str) -> None:
     status, answer = await service.ask("POST", path, caller=caller)
     assert (status, words in answer["error"]["message"]) == (403, True)

@@ -1,4 +1,4 @@
-"""Files of tasks in the API: what a submission may say, and who sees the names of archives."""
+"""Files of tasks in the API: valid submissions, and which users see the names of archives."""
 
 from __future__ import annotations
 

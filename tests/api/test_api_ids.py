@@ -1,4 +1,4 @@
-"""The ids of the tasks that a request makes: the same whenever it is answered, and never those of another."""
+"""The ids that a request makes: the same on every repetition, and never those of another request."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from taskd.errors import InvalidRequest
 NOW_S = 1_800_000_000.0
 
 
-def test_they_count_on_from_the_requests_own() -> None:
+def test_ids_are_consecutive_from_the_id_of_the_request() -> None:
     first = IdSource().next(NOW_S)
     ids = [RequestIds(first, NOW_S).id(place) for place in range(1000)]
     assert ids[0] == first
@@ -22,14 +22,14 @@ def test_they_count_on_from_the_requests_own() -> None:
     assert all((UUID(bytes=made).version, UUID(bytes=made).variant) == (7, RFC_4122) for made in ids)
 
 
-def test_requests_of_one_node_never_meet() -> None:
+def test_ids_of_two_requests_do_not_overlap() -> None:
     source = IdSource()
     for _ in range(1000):
         one, other = source.next(NOW_S), source.next(NOW_S)
         assert RequestIds(one, NOW_S).id(100_000) < other
 
 
-def test_the_greatest_id_counts_on_too() -> None:
+def test_the_greatest_id_has_a_valid_successor() -> None:
     first = bytes.fromhex("01a31812c0007fffbfffffffffffffff")
     made = RequestIds(first, NOW_S)
     assert UUID(bytes=made.id(1)).variant == RFC_4122
@@ -40,6 +40,6 @@ def test_the_greatest_id_counts_on_too() -> None:
     [b"", b"x", bytes(16), IdSource().next(NOW_S)[:15], IdSource().next(NOW_S + 7200)],
     ids=["none", "short", "no version", "cut", "of the future"],
 )
-def test_what_is_no_id_is_refused(first: bytes) -> None:
+def test_an_invalid_id_is_refused(first: bytes) -> None:
     with pytest.raises(InvalidRequest):
         RequestIds(first, NOW_S)

@@ -1,4 +1,4 @@
-"""Requests while leadership changes: the same tasks whoever answers, and what a node that does not lead may tell."""
+"""Requests while leadership changes: every leader makes the same tasks, and standbys answer some reads."""
 
 from __future__ import annotations
 
@@ -31,9 +31,7 @@ def standby(service: FakeService) -> FakeService:
 # -- Sending again -----------------------------------------------------------------------------------------------------
 
 
-async def test_a_request_is_named_once_and_makes_the_same_tasks_wherever_it_comes(
-    service: FakeService, standby: FakeService
-) -> None:
+async def test_a_request_makes_the_same_task_ids_on_any_leader(service: FakeService, standby: FakeService) -> None:
     await dispatch(REQUEST, standby)
     (sent,) = standby.relayed
     assert len(sent.first_id) == 16
@@ -46,7 +44,7 @@ async def test_a_request_is_named_once_and_makes_the_same_tasks_wherever_it_come
 
 
 @pytest.mark.parametrize("error", [NoLeader(), Stopping()])
-async def test_who_ceases_to_lead_has_the_next_leader_answer(service: FakeService, error: TaskdError) -> None:
+async def test_a_former_leader_relays_to_the_next_leader(service: FakeService, error: TaskdError) -> None:
     former = FakeService()
     former.submit_error = error
     relayed: list[ApiRequest] = []
@@ -62,7 +60,7 @@ async def test_who_ceases_to_lead_has_the_next_leader_answer(service: FakeServic
 
 
 @pytest.mark.parametrize("error", [NoLeader(), Stopping()])
-async def test_to_another_node_who_stops_leading_says_so(service: FakeService, error: Unavailable) -> None:
+async def test_a_former_leader_answers_no_leader_to_a_relayed_request(service: FakeService, error: Unavailable) -> None:
     service.submit_error = error
     first_id = service.new_task_id()
     response = await dispatch(replace(REQUEST, first_id=first_id), service, is_relayed=True)
@@ -79,7 +77,7 @@ async def test_to_another_node_who_stops_leading_says_so(service: FakeService, e
         (ApiResponse(body=error_response(NoLeader()).body), False),
     ],
 )
-def test_what_means_that_nobody_leads_there(response: ApiResponse, says: bool) -> None:
+def test_no_leader_responses_are_recognised(response: ApiResponse, says: bool) -> None:
     assert says_no_leader(response) is says
 
 
@@ -111,7 +109,7 @@ async def _ask(request: ApiRequest, service: FakeService) -> tuple[int, Any]:
 
 
 @pytest.mark.parametrize("durability", ["local", "replicated"])
-async def test_the_answer_tells_how_it_is_kept(service: FakeService, durability: Any) -> None:
+async def test_the_answer_reports_the_durability(service: FakeService, durability: Any) -> None:
     service.durability = durability
     _, answer = await service.ask("POST", "/v1/tasks", {"argv": ["true"]})
     assert answer["durability"] == durability
@@ -141,7 +139,7 @@ READS = ["/v1/tasks/{}", "/v1/tasks/{}/attempts", "/v1/tasks/{}/result", "/v1/ta
 
 
 @pytest.mark.parametrize("target", READS)
-async def test_a_standby_in_sync_answers_for_what_has_ended(
+async def test_a_standby_in_sync_answers_for_ended_tasks(
     service: FakeService, standby: FakeService, target: str
 ) -> None:
     standby.allowed_reads = OwnReads.SETTLED
@@ -159,7 +157,7 @@ async def test_a_standby_in_sync_answers_for_what_has_ended(
         standby.relayed.clear()
 
 
-async def test_a_standby_in_sync_answers_waits_for_what_has_ended(service: FakeService, standby: FakeService) -> None:
+async def test_a_standby_in_sync_answers_waits_for_ended_tasks(service: FakeService, standby: FakeService) -> None:
     standby.allowed_reads = OwnReads.SETTLED
     one, two = await service.add(), await service.add()
     service.end(one)
@@ -174,7 +172,7 @@ async def test_a_standby_in_sync_answers_waits_for_what_has_ended(service: FakeS
     assert len(standby.relayed) == 5
 
 
-async def test_without_a_leader_a_scheduler_tells_what_it_has(service: FakeService, standby: FakeService) -> None:
+async def test_a_scheduler_without_a_leader_answers_from_its_store(service: FakeService, standby: FakeService) -> None:
     standby.allowed_reads, standby.leader = OwnReads.ALL, None
     task = await service.add()
     assert (await standby.ask("GET", "/v1/tasks/last"))[1]["id"] == task
@@ -187,7 +185,7 @@ async def test_without_a_leader_a_scheduler_tells_what_it_has(service: FakeServi
     assert standby.relayed == []
 
 
-async def test_what_a_scheduler_without_a_leader_lacks_another_may_have(
+async def test_without_a_leader_an_unknown_task_is_asked_of_another_scheduler(
     service: FakeService, standby: FakeService
 ) -> None:
     standby.allowed_reads, standby.tasks = OwnReads.ALL, {}
@@ -196,7 +194,7 @@ async def test_what_a_scheduler_without_a_leader_lacks_another_may_have(
     assert len(standby.relayed) == 1
 
 
-async def test_writes_are_the_leaders_alone(service: FakeService, standby: FakeService) -> None:
+async def test_only_the_leader_accepts_writes(service: FakeService, standby: FakeService) -> None:
     standby.allowed_reads, standby.leader = OwnReads.ALL, None
     task = await service.add()
     for target in ("/v1/tasks", f"/v1/tasks/{task}/cancel", "/v1/tasks/cancel"):
@@ -216,7 +214,7 @@ async def test_the_cluster_is_shown_as_the_leader_sees_it(service: FakeService, 
     assert own["durability"] == "local"
 
 
-async def test_where_the_leader_does_not_answer_a_node_tells_what_it_knows(
+async def test_a_node_reports_its_own_view_if_the_leader_does_not_answer(
     standby: FakeService, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     standby.leader = None
@@ -237,13 +235,13 @@ async def test_where_the_leader_does_not_answer_a_node_tells_what_it_knows(
     assert (await standby.ask("GET", "/readyz"))[0] == 503
 
 
-async def test_a_former_leader_is_not_taken_at_its_word(service: FakeService, standby: FakeService) -> None:
+async def test_the_cluster_view_of_a_former_leader_is_ignored(service: FakeService, standby: FakeService) -> None:
     service.is_leader = False
     assert (await standby.ask("GET", "/v1/cluster"))[1]["name"] == "second"
     assert (await standby.ask("GET", "/readyz"))[0] == 503
 
 
-async def test_a_newer_leader_may_say_more(standby: FakeService) -> None:
+async def test_unknown_fields_from_a_newer_leader_are_ignored(standby: FakeService) -> None:
     ask_leader = standby.relay
 
     async def relay(request: ApiRequest) -> ApiResponse:
@@ -257,7 +255,7 @@ async def test_a_newer_leader_may_say_more(standby: FakeService) -> None:
     assert (answer["by_leader"], answer["name"], "new" in answer) == (True, "second", False)
 
 
-async def test_whoever_has_become_the_leader_meanwhile_needs_no_other(standby: FakeService) -> None:
+async def test_a_node_that_became_leader_meanwhile_answers_itself(standby: FakeService) -> None:
     async def lose(request: ApiRequest) -> ApiResponse:
         standby.is_leader = True
         raise NoLeader()

@@ -1,4 +1,4 @@
-"""What screens ask for: the digest, failures by cause, an array at a glance, and who asks."""
+"""Routes for live views: the digest, failures by cause, the summary of an array, and the current user."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.api.fakes import ALICE, BOB, NOW_S, ROOT, FakeService
 OOM = Report(exit_code=1, stderr_tail=b"starting\nCUDA out of memory at 0x7f31\n")
 
 
-async def test_who_asks() -> None:
+async def test_me_returns_the_user_and_its_rights() -> None:
     _, found = await FakeService().ask("GET", "/v1/me", caller=ROOT)
     assert found == {"user": "root", "is_admin": True, "may_change": True}
 
@@ -124,7 +124,7 @@ async def test_pages_share_a_list_until_the_next_digest(monkeypatch) -> None:
     assert [await listed("tick=2&owner=me", caller) for caller in (ALICE, BOB)] == [[first], [second]]
 
 
-async def test_a_shared_list_shows_nobody_what_is_hidden(monkeypatch) -> None:
+async def test_a_shared_list_does_not_reveal_hidden_fields(monkeypatch) -> None:
     monkeypatch.setattr(tasks, "TICK_S", 600.0)
     service = FakeService()
     service.reads_own = True

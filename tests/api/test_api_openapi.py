@@ -51,11 +51,11 @@ def schemas(value: Any) -> Iterator[dict[str, Any]]:
             yield from schemas(value[word])
 
 
-async def test_it_is_served(service: FakeService, document: dict[str, Any]) -> None:
+async def test_the_document_is_served(service: FakeService, document: dict[str, Any]) -> None:
     assert await service.ask("GET", "/openapi.json") == (200, document)
 
 
-def test_the_frame(document: dict[str, Any]) -> None:
+def test_the_document_has_its_top_level_fields(document: dict[str, Any]) -> None:
     assert document["openapi"] == "3.1.0"
     assert document.keys() <= {"openapi", "info", "servers", "paths", "components"}
     assert {"title", "version"} <= document["info"].keys()
@@ -68,7 +68,7 @@ def test_every_route_is_described_once(document: dict[str, Any]) -> None:
     assert len(set(names)) == len(names)
 
 
-def test_every_reference_leads_somewhere(document: dict[str, Any]) -> None:
+def test_every_reference_resolves(document: dict[str, Any]) -> None:
     references = [value["$ref"] for value in walk(document) if "$ref" in value]
     assert references
     for reference in references:
@@ -77,13 +77,13 @@ def test_every_reference_leads_somewhere(document: dict[str, Any]) -> None:
             target = target[part]
 
 
-def test_no_component_is_left_over(document: dict[str, Any]) -> None:
+def test_every_component_is_used(document: dict[str, Any]) -> None:
     used = {value["$ref"] for value in walk(document) if "$ref" in value}
     for group, components in document["components"].items():
         assert {f"#/components/{group}/{name}" for name in components} <= used
 
 
-def test_operations_are_whole(document: dict[str, Any]) -> None:
+def test_operations_are_complete(document: dict[str, Any]) -> None:
     for path, method, operation in operations(document):
         assert operation["summary"]
         in_path = [parameter for parameter in operation.get("parameters", ()) if parameter["in"] == "path"]
@@ -100,7 +100,7 @@ def test_operations_are_whole(document: dict[str, Any]) -> None:
             assert response.keys() == {"$ref"} or response["description"]
 
 
-def test_schemas_use_words_of_json_schema(document: dict[str, Any]) -> None:
+def test_schemas_use_only_json_schema_keywords(document: dict[str, Any]) -> None:
     roots = list(document["components"]["schemas"].values())
     for _, _, operation in operations(document):
         contents = [operation.get("requestBody", {}), *operation["responses"].values()]

@@ -99,7 +99,7 @@ async def test_a_long_output_comes_from_the_worker(service: FakeService) -> None
 
 
 @pytest.mark.parametrize("worker", [None, failing(Unavailable()), failing(NotFound())])
-async def test_the_recorded_end_stands_in_for_what_is_gone(service: FakeService, worker: AsyncBytes | None) -> None:
+async def test_the_recorded_tail_replaces_lost_output(service: FakeService, worker: AsyncBytes | None) -> None:
     task = await service.add()
     if worker is not None:
         service.outputs[1, "stdout"] = worker
@@ -158,13 +158,13 @@ async def test_both_streams(service: FakeService) -> None:
         ("stream=both&offset=5", "offset"),
     ],
 )
-async def test_what_output_does_not_take(service: FakeService, query: str, field: str) -> None:
+async def test_invalid_output_queries_are_refused(service: FakeService, query: str, field: str) -> None:
     task = await service.add()
     status, answer = await service.ask("GET", f"/v1/tasks/{task}/output?{query}")
     assert (status, answer["error"]["field"]) == (400, field)
 
 
-async def test_an_unreadable_report_leaves_the_worker(service: FakeService) -> None:
+async def test_with_an_unreadable_report_output_comes_from_the_worker(service: FakeService) -> None:
     task = await service.add()
     service.end(task, b"\xc1")
     service.outputs[1, "stdout"] = written(b"hello")
@@ -318,7 +318,7 @@ async def test_dropped_bytes_are_counted_and_nothing_is_repeated_after_them(serv
     assert output.read_from == [0, 100]
 
 
-async def test_what_a_worker_has_not_sent_before_the_end_comes_from_the_record(service: FakeService) -> None:
+async def test_output_not_sent_before_the_end_comes_from_the_record(service: FakeService) -> None:
     task = await service.add()
     service.start(task)
     output = service.outputs[1, "stdout"] = Growing()
@@ -347,7 +347,7 @@ async def test_follow_both(service: FakeService) -> None:
 
 
 @pytest.mark.parametrize("stream_name", ["stdout", "both"])
-async def test_who_leaves_leaves_nothing_behind(service: FakeService, stream_name: str) -> None:
+async def test_a_reader_that_disconnects_leaves_no_watch_or_stream(service: FakeService, stream_name: str) -> None:
     task = await service.add()
     for name in ("stdout", "stderr"):
         service.outputs[1, name] = Growing()

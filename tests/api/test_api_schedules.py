@@ -66,7 +66,7 @@ async def test_the_same_request_again_changes_nothing(service: FakeService) -> N
         ({"tasks": {**TASK, "at": "03:00"}}, "at"), ({"missed": "all"}, "missed"),
     ],
 )  # fmt: skip
-async def test_what_could_never_run_is_refused(service: FakeService, change: dict[str, Any], field: str) -> None:
+async def test_an_impossible_schedule_is_refused(service: FakeService, change: dict[str, Any], field: str) -> None:
     status, answer = await service.ask("PUT", PATH, {**NIGHTLY, **change})
     assert (status, answer["error"]["field"]) == (400, field)
 

@@ -71,7 +71,7 @@ async def test_a_plain_command(service: FakeService) -> None:
         ({"timeout": ""}, 3, 0.0),
     ],
 )
-async def test_what_is_left_out_is_as_the_handler_wants_and_zero_means_zero(
+async def test_omitted_options_use_handler_defaults_and_zero_means_zero(
     service: FakeService, given: dict[str, Any], retries: int, timeout_s: float
 ) -> None:
     service.defaults["resize"] = HandlerDefaults(3, 60.0)
@@ -81,7 +81,7 @@ async def test_what_is_left_out_is_as_the_handler_wants_and_zero_means_zero(
     assert (spec.retries, spec.timeout_s) == (given.get("retries", 0), 300.0 if given.get("timeout") else 0.0)
 
 
-async def test_handlers_say_nothing_about_commands(service: FakeService) -> None:
+async def test_handler_defaults_do_not_apply_to_commands_and_http(service: FakeService) -> None:
     service.defaults["command"] = service.defaults["http"] = HandlerDefaults(3, 60.0)
     assert (await spec_of(service, argv=["true"])).retries == 0
     assert (await spec_of(service, type="http", http={"url": "http://x/"})).timeout_s == 0.0
@@ -116,7 +116,7 @@ async def test_every_field_of_a_command(service: FakeService) -> None:
         ({"type": "python", "argv": [], "send": ["0" * 64]}, True),
     ],
 )
-async def test_only_plain_commands_and_functions_start_where_the_user_stands(
+async def test_only_plain_commands_and_functions_start_in_the_submit_directory(
     service: FakeService, task: dict[str, Any], starts_there: bool
 ) -> None:
     here = {"path": "/home/alice/sim", "inode": (1 << 64) - 1}
@@ -167,11 +167,11 @@ async def test_an_http_call(service: FakeService) -> None:
         (0, 0.0),
     ],
 )
-async def test_at(service: FakeService, at: Any, not_before_s: float) -> None:
+async def test_at_sets_the_earliest_start(service: FakeService, at: Any, not_before_s: float) -> None:
     assert (await spec_of(service, argv=["true"], at=at)).not_before_s == not_before_s
 
 
-async def test_nothing_that_is_zero_is_kept(service: FakeService) -> None:
+async def test_zero_values_are_not_stored(service: FakeService) -> None:
     spec = await spec_of(
         service,
         argv=["true"],
@@ -200,7 +200,7 @@ async def test_thousands_in_one_request_keep_their_order(service: FakeService) -
 # -- Sent again --------------------------------------------------------------------------------------------------------
 
 
-async def test_an_id_of_the_clients_own_makes_no_second_task(service: FakeService) -> None:
+async def test_a_client_supplied_id_makes_no_second_task(service: FakeService) -> None:
     own = id_text(service.new_task_id())
     for existing in (0, 1):
         status, answer = await service.ask("POST", "/v1/tasks", {"argv": ["true"], "id": own})
@@ -220,7 +220,7 @@ async def test_a_key_names_the_same_tasks_for_a_day(service: FakeService) -> Non
     assert not set(later["ids"]) & set(first["ids"])
 
 
-async def test_nobody_learns_from_a_key_that_was_used_which_ids_it_stands_for_next(service: FakeService) -> None:
+async def test_used_keys_do_not_reveal_their_future_ids(service: FakeService) -> None:
     """Everybody sees the ids of alice's tasks. With tonight's id, bob could have her nightly build refused."""
     build = {"argv": ["make"]}
     _, first = await service.ask("POST", "/v1/tasks?idempotency_key=nightly", build)
@@ -249,7 +249,7 @@ async def test_a_key_names_the_same_tasks_after_a_change_of_the_cluster_key(serv
     assert (again["ids"], again["existing"]) == (first["ids"], 1)
 
 
-async def test_only_schedulers_can_compute_what_a_key_stands_for(service: FakeService) -> None:
+async def test_only_schedulers_can_compute_the_ids_of_a_key(service: FakeService) -> None:
     """Otherwise a user could submit a task with the id that another user's next key stands for."""
     other = FakeService()
     other.seal = Signer(b"of another cluster")
@@ -258,7 +258,7 @@ async def test_only_schedulers_can_compute_what_a_key_stands_for(service: FakeSe
     assert one["ids"] != two["ids"]
 
 
-async def test_what_is_known_is_not_taken_for_something_else(service: FakeService) -> None:
+async def test_a_key_reused_for_other_tasks_is_a_conflict(service: FakeService) -> None:
     target = "/v1/tasks?idempotency_key=nightly"
     tasks = [{"argv": ["echo", str(number)], "delay": 5} for number in range(3)]
     _, first = await service.ask("POST", target, tasks)
@@ -407,7 +407,7 @@ async def test_keyed_ids_are_uuids_of_version_7_and_of_about_now(service: FakeSe
         ({"argv": ["a"], "id": "0f000000-0000-7000-8000-000000000001"}, "id", "more than an hour ahead"),
     ],
 )
-async def test_what_is_refused_and_where(service: FakeService, task: dict[str, Any], field: str, words: str) -> None:
+async def test_errors_name_the_field(service: FakeService, task: dict[str, Any], field: str, words: str) -> None:
     status, where, message = await refused(service, task)
     assert (status, where) == (400, field)
     assert words in message
@@ -416,7 +416,7 @@ async def test_what_is_refused_and_where(service: FakeService, task: dict[str, A
     assert (status, where) == (400, f"[1].{field}")
 
 
-async def test_what_is_too_large(service: FakeService) -> None:
+async def test_oversized_submissions_are_refused(service: FakeService) -> None:
     long = "x" * (ARGUMENT_BYTES_MAX + 1)
     many = ["x" * 1000] * (ARGUMENTS_BYTES_MAX // 1001)
     headers = {f"X-{number}": "v" * 8000 for number in range(600)}
@@ -478,7 +478,7 @@ async def test_bodies_that_are_no_submission(service: FakeService, body: bytes, 
 
 
 @pytest.mark.parametrize(("item", "words"), [(b"0", "must be an object"), (b"{}", "at most 100000 tasks")])
-def test_a_list_of_next_to_nothing_takes_no_memory(item: bytes, words: str) -> None:
+def test_a_huge_list_of_tiny_items_takes_little_memory(item: bytes, words: str) -> None:
     """16 MiB of them took 700 MiB."""
     body = b"[" + b",".join([item] * 4 * TASKS_MAX) + b"]"
     tracemalloc.start()

@@ -137,7 +137,7 @@ async def test_filters(service: FakeService, query: str, count: int) -> None:
         ("stat=queued", "stat"),
     ],
 )
-async def test_what_a_list_does_not_take(service: FakeService, query: str, field: str) -> None:
+async def test_invalid_list_queries_are_refused(service: FakeService, query: str, field: str) -> None:
     status, answer = await service.ask("GET", f"/v1/tasks?{query}")
     assert (status, error(answer)) == (400, ("invalid", field))
 
@@ -232,7 +232,7 @@ async def test_a_waiting_task_says_until_when(service: FakeService) -> None:
         (TaskSpec("command", argv=("x" * 100_000,) * 3), None),
     ],
 )
-def test_commands_for_people(spec: TaskSpec, text: str | None) -> None:
+def test_commands_are_formatted_for_display(spec: TaskSpec, text: str | None) -> None:
     shown = command_text(spec)
     if text is None:
         assert len(shown) == COMMAND_CHARS_MAX
@@ -262,13 +262,13 @@ async def test_an_end_that_fits_two_tasks(service: FakeService) -> None:
 
 
 @pytest.mark.parametrize("name", ["abc", "xyzw", "----", "a b c d", "%2e%2e", "1" * 33, "{id}"])
-async def test_what_names_no_task(service: FakeService, name: str) -> None:
+async def test_invalid_task_references_are_refused(service: FakeService, name: str) -> None:
     status, answer = await service.ask("GET", f"/v1/tasks/{name}")
     assert (status, error(answer)) == (400, ("invalid", "id"))
 
 
 @pytest.mark.parametrize("name", ["ffff", "0198f000-0000-7000-8000-000000000000", "last"])
-async def test_tasks_that_are_not_there(service: FakeService, name: str) -> None:
+async def test_unknown_tasks_are_not_found(service: FakeService, name: str) -> None:
     for what in ("", "/attempts", "/output", "/result", "/explain"):
         status, answer = await service.ask("GET", f"/v1/tasks/{name}{what}")
         assert (status, error(answer)) == (404, ("not_found", "id"))
@@ -298,7 +298,7 @@ async def test_explanations(service: FakeService) -> None:
         (Report(), ""),
     ],
 )
-async def test_explanations_of_what_has_ended_give_the_cause(service: FakeService, report: Report, cause: str) -> None:
+async def test_explanations_of_ended_tasks_give_the_cause(service: FakeService, report: Report, cause: str) -> None:
     task = await service.add()
     service.end(task, report, outcome=Outcome.EXCEPTION, state=TaskState.FAILED)
     _, answer = await service.ask("GET", f"/v1/tasks/{task}/explain")
@@ -315,7 +315,7 @@ async def test_cancel_one(service: FakeService) -> None:
     assert await service.ask("POST", f"/v1/tasks/{task}/cancel") == (200, {"ids": [], "cursor": None})
 
 
-async def test_cancel_of_what_has_ended_otherwise(service: FakeService) -> None:
+async def test_cancel_of_a_task_that_has_already_ended(service: FakeService) -> None:
     task = await service.add()
     service.end(task)
     status, answer = await service.ask("POST", f"/v1/tasks/{task}/cancel")
@@ -357,7 +357,7 @@ async def test_cancel_by_ids_and_more_conditions(service: FakeService) -> None:
     assert (status, answer["ids"]) == (200, [])
 
 
-async def test_an_unknown_id_stops_all(service: FakeService) -> None:
+async def test_an_unknown_id_refuses_the_whole_cancel_request(service: FakeService) -> None:
     task = await service.add()
     gone = "0198f000-0000-7000-8000-000000000000"
     status, answer = await service.ask("POST", "/v1/tasks/cancel", {"ids": [task, gone]})
@@ -471,7 +471,7 @@ async def test_a_retry_never_raises_the_origin(service: FakeService, first: Role
     assert service.submissions[1][0].spec.origin == ("worker" if "worker" in (first, again) else "scheduler")
 
 
-async def test_what_has_not_ended_is_not_retried(service: FakeService) -> None:
+async def test_an_unfinished_task_is_not_retried(service: FakeService) -> None:
     task = await service.add()
     service.start(task)
     status, answer = await service.ask("POST", f"/v1/tasks/{task}/retry")
@@ -488,7 +488,7 @@ async def test_retries_keep_the_order_of_submission(service: FakeService) -> Non
     assert again == [raw_id(task) for task in ids]
 
 
-def test_why_a_task_failed_is_found_without_decoding_all_that_it_wrote() -> None:
+def test_the_failure_reason_is_found_without_decoding_all_output() -> None:
     """A page has a thousand tasks: with 64 KiB of binary output each, it took the leader 0.7 s."""
     output = b"\xff" * OUTPUT_TAIL_BYTES
     tracemalloc.start()

@@ -1,4 +1,4 @@
-"""Who may come in, and as whom; and the socket's file."""
+"""Authentication at the Unix socket, and the permissions of the socket file."""
 
 from __future__ import annotations
 
@@ -65,9 +65,7 @@ def test_root_and_the_daemons_own_user_may_do_everything(groups: dict[str, int])
     assert authenticator().admit(FakePeer(os.geteuid())) == Caller(own, True)
 
 
-def test_root_is_root_also_where_no_list_of_users_says_so(
-    groups: dict[str, int], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_root_is_recognised_without_a_passwd_entry(groups: dict[str, int], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pwd, "getpwuid", {}.__getitem__)
     assert authenticator().admit(FakePeer(0)) == Caller("root", True)
 
@@ -96,17 +94,17 @@ def test_members_of_the_groups(groups: dict[str, int], peer: FakePeer, is_admin:
     assert authenticator().admit(peer) == Caller(str(STRANGER), is_admin)
 
 
-def test_nobody_else(groups: dict[str, int]) -> None:
+def test_users_outside_the_groups_are_refused(groups: dict[str, int]) -> None:
     with pytest.raises(Forbidden, match=r"the user 54321 may not use this socket; .* to the group taskd"):
         authenticator().admit(FakePeer(STRANGER, groups=(1, 2)))
 
 
-def test_everybody_where_the_mode_says_so(groups: dict[str, int]) -> None:
+def test_a_world_writable_socket_admits_every_user(groups: dict[str, int]) -> None:
     assert authenticator(0o666).admit(FakePeer(STRANGER)) == Caller(str(STRANGER), False)
     assert authenticator(0o666).admit(FakePeer(STRANGER, groups=(ADMINS,))) == Caller(str(STRANGER), True)
 
 
-def test_groups_that_do_not_exist_let_nobody_in(groups: dict[str, int]) -> None:
+def test_missing_groups_admit_no_user(groups: dict[str, int]) -> None:
     groups.clear()
     with pytest.raises(Forbidden):
         authenticator().admit(FakePeer(STRANGER, groups=(MEMBERS, ADMINS)))
@@ -124,7 +122,7 @@ def test_groups_that_are_made_later_count_soon(groups: dict[str, int], monkeypat
     assert entrance.admit(peer) == Caller(str(STRANGER), False)
 
 
-def test_without_the_kernels_word_on_groups_those_of_the_user_count(
+def test_groups_come_from_the_user_database_if_the_kernel_gives_none(
     groups: dict[str, int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     asked = []
@@ -176,7 +174,7 @@ def ask_as(uid: int, gid: int, path: Path, go: int, answer: int) -> None:
         ((0o660, "daemon"), 1, b"HTTP/1.1 200 OK"),
     ],
 )
-def test_the_kernel_and_the_door_agree(
+def test_socket_permissions_and_the_authenticator_agree(
     service: FakeService, path: Path, access: tuple[int, str], gid: int, words: bytes
 ) -> None:
     path.parent.chmod(0o755)

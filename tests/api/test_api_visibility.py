@@ -97,7 +97,7 @@ async def answers(route: Route, service: FakeService, names: list[str], caller: 
 
 
 @pytest.mark.parametrize("route", ROUTES, ids=lambda route: f"{route.method} {route.path}")
-async def test_nobody_else_sees_what_a_task_does(route: Route) -> None:
+async def test_other_users_cannot_see_what_a_task_does(route: Route) -> None:
     service, names = await stage()
     assert f"{route.method} {route.path}" not in TELLING or WORD in await answers(route, service, names, ALICE)
     service, names = await stage()
@@ -135,7 +135,7 @@ async def test_output_of_others_is_refused_before_there_is_any() -> None:
         assert (status, "belongs to alice" in refused["error"]["message"]) == (403, True)
 
 
-async def test_schedulers_with_different_settings_are_told_of() -> None:
+async def test_schedulers_with_different_settings_are_reported() -> None:
     service, leader = FakeService(leads=False), FakeService()
     service.leader = leader
     assert (await service.ask("GET", "/v1/cluster"))[1]["read"] == ["all"]

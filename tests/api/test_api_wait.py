@@ -47,7 +47,7 @@ async def test_the_result_of_a_failed_task(service: FakeService) -> None:
     assert answer == ended(task, state="failed", error=shown, reason="it failed 1 time")
 
 
-async def test_a_task_that_has_not_ended_answers_how_it_stands(service: FakeService) -> None:
+async def test_an_unfinished_task_returns_its_current_state(service: FakeService) -> None:
     task = await service.add()
     assert await service.ask("GET", f"/v1/tasks/{task}/result") == (200, ended(task, state="queued", attempts=0))
     service.start(task)
@@ -103,7 +103,7 @@ async def test_wait_answers_when_all_have_ended_in_the_order_asked(service: Fake
     assert service.watches == []
 
 
-async def test_wait_answers_with_what_there_is_when_the_time_is_up(service: FakeService) -> None:
+async def test_wait_returns_partial_results_at_the_timeout(service: FakeService) -> None:
     one, two = await service.add(), await service.add()
     service.end(one)
     for timeout in (0, 0.01):
@@ -134,7 +134,7 @@ async def test_lines_come_as_tasks_end(service: FakeService) -> None:
     assert service.watches == []
 
 
-async def test_who_waits_for_one_task_hears_of_its_progress(service: FakeService) -> None:
+async def test_a_wait_for_one_task_receives_its_progress(service: FakeService) -> None:
     one = await service.add()
     service.reports[raw_id(one)] = ProgressView(0.4, "epoch 3")
     response = await service.response("POST", "/v1/tasks/wait", {"ids": [one], "stream": True})
@@ -207,7 +207,7 @@ async def test_a_daemon_that_stops_says_so(service: FakeService, stream: bool) -
     ],
 )
 @pytest.mark.parametrize("stream", [False, True])
-async def test_waits_for_nothing(
+async def test_a_wait_without_valid_tasks_is_refused(
     service: FakeService, body: dict[str, Any], status: int, field: str, stream: bool
 ) -> None:
     answered, answer = await service.ask("POST", "/v1/tasks/wait", {**body, "stream": stream})
@@ -242,7 +242,7 @@ async def test_a_submission_that_waits(service: FakeService) -> None:
     assert [result["id"] for result in answer["results"]] == answer["ids"]
 
 
-async def test_a_submission_that_waits_in_vain(service: FakeService) -> None:
+async def test_a_submission_whose_wait_times_out_reports_pending_tasks(service: FakeService) -> None:
     status, answer = await service.ask("POST", "/v1/tasks?wait=10ms", {"type": "a"})
     assert (status, len(answer["ids"]), answer["pending"]) == (200, 1, 1)
     assert answer["results"] == []

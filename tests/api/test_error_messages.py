@@ -1,4 +1,4 @@
-"""What is wrong with a request, in words: of all that msgspec says of the types of requests, by real decoders."""
+"""Validation errors of msgspec are translated into plain messages. The decoders are real."""
 
 from __future__ import annotations
 
@@ -42,17 +42,17 @@ ROWS: list[tuple[object, object, str]] = [
 
 
 @pytest.mark.parametrize(("type_", "value", "words"), ROWS, ids=[row[2] for row in ROWS])
-def test_in_words(type_: object, value: object, words: str) -> None:
+def test_decoder_errors_are_translated(type_: object, value: object, words: str) -> None:
     with pytest.raises(msgspec.ValidationError) as caught:
         msgspec.json.decode(msgspec.json.encode(value), type=type_)
     assert in_words(str(caught.value)) == words
 
 
-def test_what_is_not_known_stays_as_it_is() -> None:
+def test_an_unknown_message_is_unchanged() -> None:
     assert in_words("Something new") == "Something new"
 
 
-def test_every_pattern_of_requests_has_words() -> None:
+def test_every_request_pattern_has_a_description() -> None:
     from taskd.api.schema.error_messages import _PATTERNS
 
     schema = str(msgspec.json.schema_components([types.Submission, types.Selection, types.WaitRequest])[1])

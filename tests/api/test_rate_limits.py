@@ -15,7 +15,7 @@ def test_a_user_who_asks_too_often_waits_and_others_do_not() -> None:
     assert sum(user_limits.take("ana", 200.0) for _ in range(100)) == 10 * BURST_S
 
 
-def test_none_is_any_number() -> None:
+def test_a_limit_of_zero_allows_any_rate() -> None:
     user_limits = UserLimits(0)
     assert all(user_limits.take("ana", 100.0) for _ in range(10_000))
 

@@ -1,4 +1,4 @@
-"""Long work in steps, and shares of what there is only so much of."""
+"""Long work is split into time slices, and limited resources are shared fairly."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ async def test_others_have_their_turn_after_each_step(monkeypatch: pytest.Monkey
     assert await lists[1] == [-number for number in range(1000, 1100)]
 
 
-async def test_a_few_items_wait_for_nobody() -> None:
+async def test_a_few_items_do_not_wait_for_a_time_slice() -> None:
     time_slicer = TimeSlicer()
     async with time_slicer._turn:
         assert await time_slicer.each(abs, range(-FEW, 0)) == list(range(FEW, 0, -1))
@@ -41,7 +41,7 @@ async def _turns_of_the_loop() -> None:
         await asyncio.sleep(0)
 
 
-async def test_whoever_has_his_share_waits_and_holds_up_nobody_else() -> None:
+async def test_a_user_at_its_share_waits_without_blocking_others() -> None:
     room, order = FairShare(size=10, share=4), list[str]()
 
     async def use(name: str, amount: int, end: asyncio.Event) -> None:
@@ -68,7 +68,7 @@ async def test_whoever_has_his_share_waits_and_holds_up_nobody_else() -> None:
 
 
 @pytest.mark.parametrize("is_granted", [False, True])
-async def test_whoever_waits_no_more_leaves_the_room_to_others(is_granted: bool) -> None:
+async def test_a_cancelled_waiter_releases_its_share(is_granted: bool) -> None:
     room = FairShare(size=1, share=1)
     async with AsyncExitStack() as stack:
         await stack.enter_async_context(room.hold("a", 1))
@@ -83,7 +83,7 @@ async def test_whoever_waits_no_more_leaves_the_room_to_others(is_granted: bool)
         assert dict(room._held) == {"c": 1}
 
 
-async def test_nobody_waits_behind_someone_who_has_given_up() -> None:
+async def test_a_cancelled_waiter_does_not_block_the_queue() -> None:
     room = FairShare(size=10, share=10)
     async with room.hold("a", 6):
         large = asyncio.create_task(room.take("b", 5))

@@ -75,7 +75,7 @@ def test_durations(text: str, seconds: float) -> None:
         "1s\0",
     ],
 )
-def test_what_is_no_duration(text: str) -> None:
+def test_invalid_durations_are_refused(text: str) -> None:
     with pytest.raises(ValueError, match="is not a duration: write seconds, or text such as"):
         duration_s(text)
 
@@ -141,7 +141,7 @@ def test_sizes(text: str, size: int) -> None:
 @pytest.mark.parametrize(
     "text", ["", "k", "-1", "1.2.3M", "1 2", "2GBi", "2XB", "0x10", "1e9", "two", "1iB", "\u0662k"]
 )
-def test_what_is_no_size(text: str) -> None:
+def test_invalid_sizes_are_refused(text: str) -> None:
     with pytest.raises(ValueError, match="is not a size: write bytes, or text such as"):
         size_bytes(text)
 
@@ -211,7 +211,7 @@ def test_instants(text: str, seconds: float) -> None:
         "+-5s",
     ],
 )
-def test_what_is_no_instant(text: str) -> None:
+def test_invalid_instants_are_refused(text: str) -> None:
     with pytest.raises(ValueError, match=r"is not an instant|is not a duration"):
         instant_s(text, NOW_S)
 

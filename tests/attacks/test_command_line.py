@@ -96,7 +96,7 @@ def test_arguments(row: str, daemon: Daemon) -> None:
     assert (result.returncode, said in answer) == (code, True), answer
 
 
-def test_what_tasks_hold_does_no_harm_to_the_terminal(daemon: Daemon) -> None:
+def test_task_contents_cannot_control_the_terminal(daemon: Daemon) -> None:
     """Commands and outputs may hold anything; only what was asked for raw comes raw."""
     task = {"argv": ["printf", f"{ESCAPE}printed"], "labels": {"note": "x"}, "env": {"A": ESCAPE}}
     (task_id,) = daemon.submit(task)
@@ -112,7 +112,7 @@ def test_what_tasks_hold_does_no_harm_to_the_terminal(daemon: Daemon) -> None:
     assert json.loads(line), "programs get all of it, as JSON writes it"
 
 
-def test_the_key_is_nobody_elses(daemon: Daemon, tmp_path: Path) -> None:
+def test_inspecting_commands_never_print_the_key(daemon: Daemon, tmp_path: Path) -> None:
     """A key file that others can read is named, and no key is printed by what only looks."""
     key = (daemon.home.parent / "key").read_text().strip()
     for arguments in (["doctor"], ["cluster", "status"], ["node", "list"], ["config", "check"]):

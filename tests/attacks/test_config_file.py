@@ -106,7 +106,7 @@ def _bounded() -> object:
 
 
 @pytest.mark.parametrize("row", ROWS)
-def test_what_is_said_of_it(row: str, tmp_path: Path, checked: Checked) -> None:
+def test_config_check_reports_each_hostile_file(row: str, tmp_path: Path, checked: Checked) -> None:
     content, says = ROWS[row]
     path = tmp_path / "taskd.toml"
     path.write_bytes(content)
@@ -131,7 +131,7 @@ def test_what_is_said_of_it(row: str, tmp_path: Path, checked: Checked) -> None:
     ],
     ids=["none", "a directory", "a link to itself", "endless zeros", "nothing", "a link to nowhere"],
 )
-def test_what_is_no_file(make: Callable[[Path], object], says: str, tmp_path: Path, checked: Checked) -> None:
+def test_odd_paths_are_handled(make: Callable[[Path], object], says: str, tmp_path: Path, checked: Checked) -> None:
     path = tmp_path / "taskd.toml"
     make(path)
     code, text = checked(path)
@@ -143,7 +143,7 @@ def test_what_is_no_file(make: Callable[[Path], object], says: str, tmp_path: Pa
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="others may do to themselves what they like")
-def test_root_does_not_obey_what_everybody_can_write(tmp_path: Path, checked: Checked) -> None:
+def test_root_refuses_a_world_writable_config(tmp_path: Path, checked: Checked) -> None:
     path, handlers = tmp_path / "taskd.toml", tmp_path / "handlers"
     handlers.mkdir()
     path.write_text(f'[worker]\nhandler_path = ["{handlers}"]\n')
@@ -157,9 +157,7 @@ def test_root_does_not_obey_what_everybody_can_write(tmp_path: Path, checked: Ch
     assert (code, f"{path}: every user can write to it" in text) == (1, True), text
 
 
-def test_no_user_runs_handlers_that_everybody_can_write(
-    tmp_path: Path, checked: Checked, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_world_writable_handlers_are_refused(tmp_path: Path, checked: Checked, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 999)
     path, handlers = tmp_path / "taskd.toml", tmp_path / "handlers"
     handlers.mkdir()
@@ -183,7 +181,7 @@ def test_the_password_of_the_database_is_not_printed(
     assert "hunter2" not in printed
 
 
-def test_a_daemon_does_not_begin_with_it(tmp_path: Path) -> None:
+def test_a_daemon_does_not_start_with_a_hostile_config(tmp_path: Path) -> None:
     path = tmp_path / "taskd.toml"
     path.write_bytes(ROWS["a key of 100,000 parts, which would take 40 GB"][0] + b"\n[node]\nnaem = 1")
     started = subprocess.run(

@@ -164,7 +164,7 @@ async def test_no_path_leads_to_other_files(lab: Dashboard) -> None:
         await writer.wait_closed()
 
 
-async def test_what_is_not_http_is_answered_without_a_word_in_the_terminal(
+async def test_invalid_http_is_answered_without_terminal_output(
     lab: Dashboard, caplog: pytest.LogCaptureFixture
 ) -> None:
     for nonsense in (

@@ -75,7 +75,7 @@ def run(daemon: Daemon, name: str, on_lost: str = "fail") -> dict[str, object]:
 
 
 @pytest.mark.parametrize(("name", "states"), ATTACKS.items(), ids=ATTACKS)
-def test_a_handler_that_does_its_worst_costs_its_own_call(daemon: Daemon, name: str, states: set[str]) -> None:
+def test_a_hostile_handler_costs_only_its_own_call(daemon: Daemon, name: str, states: set[str]) -> None:
     eventually(lambda: run(daemon, "nothing", "retry")["state"] == "succeeded")
     end = run(daemon, name)
     assert end["state"] in states, end

@@ -229,7 +229,7 @@ def answered(daemon: Daemon, request: bytes) -> int:
 
 
 @pytest.mark.parametrize("row", ROWS)
-def test_requests(row: str, target: Daemon) -> None:
+def test_hostile_requests_get_the_expected_answer(row: str, target: Daemon) -> None:
     request, expected = ROWS[row]
     assert answered(target, request) == expected
 
@@ -247,7 +247,7 @@ def test_requests_of_a_stranger(row: str, target: Daemon) -> None:
     assert int(result.stdout) == expected
 
 
-def test_a_thousand_connections_that_say_nothing(target: Daemon) -> None:
+def test_a_thousand_silent_connections(target: Daemon) -> None:
     silent = []
     try:
         for _ in range(1000):

@@ -175,7 +175,7 @@ def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Target]:
 
 
 @pytest.mark.parametrize("row", STRANGERS)
-def test_who_has_no_token_gets_nothing(row: str, target: Target) -> None:
+def test_a_request_without_a_token_gets_nothing(row: str, target: Target) -> None:
     request, expected = STRANGERS[row]
     status, answer = target.ask(request)
     assert status == expected
@@ -214,7 +214,7 @@ def test_a_token_counts_from_when_it_is_made_until_it_is_revoked(target: Target)
     assert target.ask(get("/v1/tasks"), "NEW")[0] == 401
 
 
-def test_a_user_who_asks_too_often_is_slowed_down_and_nobody_else_is(target: Target) -> None:
+def test_only_the_user_who_asks_too_often_is_slowed_down(target: Target) -> None:
     target.words["LOUD"] = target.tokens.make("loud", "max", "user", time.time(), 0.0)
     request = with_header(get("/healthz"), f"Authorization: Bearer {target.words['LOUD']}")
     answer = b""
@@ -241,7 +241,7 @@ def test_whose_tasks_are_submitted_with_a_token(target: Target) -> None:
     [get("/healthz"), bytes(range(256)) * 8, b"taskd1\n", b"\x16\x03\x01\x02\x00" + bytes(512)],
     ids=["plain HTTP", "nonsense", "a peer's banner", "half a hello"],
 )
-def test_what_is_no_tls_is_not_answered(sent: bytes, target: Target) -> None:
+def test_plain_text_is_not_answered(sent: bytes, target: Target) -> None:
     with closing(target.connect()) as peer:
         peer.sendall(sent)
         answer = b""
@@ -259,14 +259,14 @@ def test_older_tls_is_refused(target: Target) -> None:
         context.wrap_socket(peer)
 
 
-def test_connections_that_never_shake_hands_keep_nobody_out(target: Target) -> None:
+def test_stalled_handshakes_do_not_block_clients(target: Target) -> None:
     with ExitStack() as silent:
         for number in range(320):
             silent.enter_context(closing(target.connect(f"127.0.0.{110 + number % 8}")))
         assert [target.ask(get("/healthz"), "USER", host="127.0.0.103")[0] for _ in range(5)] == [200] * 5
 
 
-def test_connections_that_show_no_token_keep_nobody_out(target: Target) -> None:
+def test_connections_without_a_token_do_not_block_clients(target: Target) -> None:
     with ExitStack() as silent:
         for number in range(520):
             silent.enter_context(closing(target.open(f"127.0.0.{120 + number % 2}")))

@@ -175,7 +175,7 @@ ATTACKS: dict[str, tuple[Callable[[], Sequence[bytes]], list[tuple[int, int]]]] 
 
 @on_one_loop
 @pytest.mark.parametrize(("attack", "expected"), ATTACKS.values(), ids=ATTACKS)
-async def test_what_is_announced_is_heard_as_it_should(
+async def test_hostile_announcements_give_the_expected_hints(
     lan: Lan, attack: Callable[[], Sequence[bytes]], expected: list[tuple[int, int]]
 ) -> None:
     async with asyncio.timeout(WAIT_S):

@@ -215,7 +215,7 @@ WITHOUT_KEY: dict[str, Callable[[Target], str]] = {
 
 
 @pytest.mark.parametrize("attack", WITHOUT_KEY.values(), ids=WITHOUT_KEY)
-def test_without_a_key_nobody_gets_anywhere(target: Target, attack: Callable[[Target], str]) -> None:
+def test_a_peer_without_a_key_is_disconnected(target: Target, attack: Callable[[Target], str]) -> None:
     assert attack(target) == CLOSED
 
 
@@ -405,12 +405,12 @@ WITH_WORKER_KEY: dict[str, tuple[Any, str]] = {
 
 
 @pytest.mark.parametrize(("attack", "expected"), WITH_WORKER_KEY.values(), ids=WITH_WORKER_KEY)
-def test_a_stolen_worker_key_makes_no_more_than_a_worker(target: Target, attack: Any, expected: str) -> None:
+def test_a_stolen_worker_key_gives_only_worker_rights(target: Target, attack: Any, expected: str) -> None:
     said = attack(target, target.key.worker_key)
     assert (said if expected in (STAYS, CLOSED) else said and expected in said and expected) == expected, said
 
 
-def test_whoever_had_the_worker_key_has_done_no_harm(target: Target) -> None:
+def test_attacks_with_the_worker_key_have_done_no_harm(target: Target) -> None:
     target.check()
 
 
@@ -465,7 +465,7 @@ WITH_SCHEDULER_KEY: dict[str, tuple[Any, str]] = {
 
 
 @pytest.mark.parametrize(("attack", "expected"), WITH_SCHEDULER_KEY.values(), ids=WITH_SCHEDULER_KEY)
-def test_a_confused_scheduler_confuses_nobody(target: Target, attack: Any, expected: str) -> None:
+def test_invalid_scheduler_messages_are_refused_or_ignored(target: Target, attack: Any, expected: str) -> None:
     said = attack(target)
     assert (said if expected in (STAYS, CLOSED) else said and expected in said and expected) == expected, said
 

@@ -84,7 +84,7 @@ def hostile(target: Target) -> Iterator[Intruder]:
 
 
 @pytest.mark.parametrize("attack", ATTACKS.values(), ids=ATTACKS)
-def test_whatever_a_worker_answers_the_task_can_be_asked_for(target: Target, hostile: Intruder, attack: Any) -> None:
+def test_a_task_stays_readable_after_any_worker_answer(target: Target, hostile: Intruder, attack: Any) -> None:
     outcome, began_s, ended_s, said, states = attack
     (task_id,) = target.head.submit({"argv": ["true"], "constraints": ["kind=hostile"], "on_lost": "fail"})
     (assignment,) = hostile.hear(msg.Run).assignments

@@ -16,7 +16,7 @@ DELAYED = {**TASK, "delay": "1d"}
 LARGE_SCHEDULE = {"tasks": {**TASK, "env": {"A": "x" * 100_000, "B": "x" * 100_000}}, "cron": "* * */28 2 6#5"}
 
 
-def test_a_user_who_takes_everything_stops_nobody_else() -> None:
+def test_a_user_at_every_limit_does_not_block_others() -> None:
     bob = pwd.getpwnam("nobody").pw_uid
     alice = pwd.getpwnam("daemon").pw_uid
     with open_directory() as directory, replicas(directory, 2, 1, env=ENV) as made:

@@ -212,7 +212,7 @@ ATTACKS: dict[str, tuple[str, Expected]] = {
 
 
 @pytest.mark.parametrize("attack", ATTACKS)
-def test_attack(attack: str, target: Target) -> None:
+def test_attacks_of_a_task_fail(attack: str, target: Target) -> None:
     script, is_as_expected = ATTACKS[attack]
     end, output = target.run(shell=target.fill_in(script), timeout=30)
     assert is_as_expected(end, output), (attack, end, output[-2000:])
@@ -226,12 +226,12 @@ def test_results_of_earlier_tasks_can_be_read_and_not_changed(target: Target) ->
     assert (end["state"], output) == ("succeeded", "1\ndenied\n")
 
 
-def test_it_is_the_user_that_was_asked_for(target: Target) -> None:
+def test_a_task_runs_as_the_configured_user(target: Target) -> None:
     end, output = target.run(argv=["id", "-un"])
     assert (end["state"], output) == ("succeeded", f"{USER}\n"), "or all rows prove nothing"
 
 
-def test_forged_variables_do_not_count(target: Target) -> None:
+def test_forged_taskd_variables_are_overridden(target: Target) -> None:
     forged = {"TASKD_TASK_ID": "x", "TASKD_FENCE": "x", "TASKD_SOCKET": "/x", "TASKD_ERROR_FILE": "/etc/shadow"}
     _, output = target.run(argv=["env"], env=forged)
     found = dict(line.split("=", 1) for line in output.splitlines())
@@ -255,7 +255,7 @@ def test_a_secret_is_in_its_process_and_nowhere_else(target: Target) -> None:
     ("secret", "why"),
     [("closed", "no user may use"), ("missing", "no secret 'missing'"), ("token.access", "cannot be")],
 )
-def test_a_secret_that_one_may_not_have_fails_the_task(target: Target, secret: str, why: str) -> None:
+def test_a_forbidden_secret_fails_the_task(target: Target, secret: str, why: str) -> None:
     end, output = target.run(argv=["env"], secrets={"TOKEN": secret})
     assert (end["state"], output, end["error"]["type"]) == ("failed", "", "SecretRefused")
     assert why in end["error"]["message"]

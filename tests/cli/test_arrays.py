@@ -95,7 +95,7 @@ def test_lines_are_packed_in_blocks(taskd: Taskd, daemon: FakeDaemon, tmp_path: 
         (("--after", "afterok:7", "--", "x"), b"", "write --after 7, or --after any:7"),
     ],
 )
-def test_habits_from_elsewhere_are_answered_with_what_to_type(
+def test_options_of_other_tools_get_a_hint(
     taskd: Taskd, daemon: FakeDaemon, stdin: Callable[[bytes], None], args: tuple[str, ...], text: bytes, answer: str
 ) -> None:
     stdin(text)
@@ -189,7 +189,7 @@ def test_a_later_task_does_not_hide_the_newest_array(taskd: Taskd, daemon: FakeD
     assert taskd("logs", name).err == "taskd: 3 tasks had not ended, so output is missing\n"
 
 
-def test_output_that_is_away_does_not_hide_the_rest(taskd: Taskd, daemon: FakeDaemon, tmp_path: Path) -> None:
+def test_unavailable_output_does_not_hide_the_rest(taskd: Taskd, daemon: FakeDaemon, tmp_path: Path) -> None:
     taskd("submit", "--array", "1-3", "--", "print", "{}")
     second = next(task_id for task_id, task in daemon.tasks.items() if task.get("index") == 2)
     for options in ((), ("--to", str(tmp_path))):
@@ -246,7 +246,7 @@ def test_a_file_of_tasks_that_wait_for_each_other(taskd: Taskd, daemon: FakeDaem
     assert daemon.bodies[-1]["states"] == ["failed", "timed_out", "expired", "cancelled"]
 
 
-def test_files_of_such_tasks_are_beside_the_file(taskd: Taskd, daemon: FakeDaemon, tmp_path: Path) -> None:
+def test_paths_in_a_task_file_are_relative_to_that_file(taskd: Taskd, daemon: FakeDaemon, tmp_path: Path) -> None:
     (tmp_path / "sim.py").write_text("print(1)")
     (tmp_path / "sims.toml").write_text("""
         [defaults]
@@ -283,7 +283,7 @@ def test_files_of_such_tasks_are_beside_the_file(taskd: Taskd, daemon: FakeDaemo
         ("[task.a]\nargv = ['x']\nmemory = 'lots'", "[task.a] memory: 'lots' is not a size"),
     ],
 )
-def test_what_is_wrong_in_such_a_file(taskd: Taskd, daemon: FakeDaemon, tmp_path: Path, text: str, answer: str) -> None:
+def test_task_file_errors_are_named(taskd: Taskd, daemon: FakeDaemon, tmp_path: Path, text: str, answer: str) -> None:
     (tmp_path / "tasks.toml").write_text(text)
     ran = taskd("submit", "--from-toml", str(tmp_path / "tasks.toml"))
     assert ran.code == 2

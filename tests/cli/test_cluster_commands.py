@@ -156,7 +156,7 @@ def replica(node_id: int, name: str, stage: str | None, **more: Any) -> dict[str
     return {**view, "may_lead": True, "seen": None, "copied": None, **more}
 
 
-def test_the_cluster_in_one_look(taskd: Taskd, daemon: FakeDaemon) -> None:
+def test_cluster_status_summarises_the_cluster(taskd: Taskd, daemon: FakeDaemon) -> None:
     ran = taskd("cluster", "status")
     assert (ran.code, ran.err) == (0, "")
     assert ran.out.splitlines() == [
@@ -174,14 +174,14 @@ def test_the_cluster_in_one_look(taskd: Taskd, daemon: FakeDaemon) -> None:
     ]
 
 
-def test_what_is_drained_is_not_free(taskd: Taskd, daemon: FakeDaemon) -> None:
+def test_drained_slots_are_not_counted_as_free(taskd: Taskd, daemon: FakeDaemon) -> None:
     daemon.cluster.update(workers=2, slots=8, workers_drained=1, slots_drained=4)
     lines = taskd("cluster", "status").out.splitlines()
     assert "nodes       1 scheduler, 2 workers (1 drained)" in lines
     assert "slots       8, 1 busy, 4 drained" in lines
 
 
-def test_how_far_each_scheduler_is(taskd: Taskd, daemon: FakeDaemon) -> None:
+def test_cluster_status_shows_the_lag_of_each_scheduler(taskd: Taskd, daemon: FakeDaemon) -> None:
     daemon.cluster.update(
         leader=3, leader_name="c", health="degraded", problems=[problem("a", "this"), problem("b", "that", "b")],
         replicas=[
@@ -219,7 +219,7 @@ def test_how_far_each_scheduler_is(taskd: Taskd, daemon: FakeDaemon) -> None:
     assert "replicated: accepted tasks are on the disks of two or more schedulers" in taskd("cluster", "status").out
 
 
-def test_a_cluster_that_nobody_leads(taskd: Taskd, daemon: FakeDaemon) -> None:
+def test_cluster_status_without_a_leader(taskd: Taskd, daemon: FakeDaemon) -> None:
     daemon.cluster.update(
         leader=None, leader_name=None, term=None, health="down", by_leader=False, name="arm",
         problems=[problem("no_leader", "none is connected")],
@@ -244,7 +244,7 @@ def test_a_cluster_that_nobody_leads(taskd: Taskd, daemon: FakeDaemon) -> None:
     assert "taskd start" in ran.err
 
 
-def test_what_others_wrote_does_not_repaint_the_screen(taskd: Taskd, daemon: FakeDaemon) -> None:
+def test_foreign_text_cannot_control_the_terminal(taskd: Taskd, daemon: FakeDaemon) -> None:
     daemon.cluster.update(
         problems=[problem("a", "\x1b[2J")], leader_name="\x1b[1m", replicas=[replica(1, "\x1b[0m", "leading")]
     )
@@ -280,7 +280,7 @@ def test_a_key_goes_from_a_scheduler_to_a_worker(taskd: Taskd, home: Path, stdin
     assert (ran.code, "holds a worker key" in ran.err) == (1, True)
 
 
-def test_an_import_replaces_nothing_unless_told(taskd: Taskd, home: Path, stdin: Callable[[str], None]) -> None:
+def test_an_import_replaces_a_key_only_on_request(taskd: Taskd, home: Path, stdin: Callable[[str], None]) -> None:
     from taskd.net.tls import SchedulerKey
 
     first, second = SchedulerKey.generate(), SchedulerKey.generate()

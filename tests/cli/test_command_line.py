@@ -30,7 +30,7 @@ def all_commands() -> list[tuple[str, ...]]:
     return found
 
 
-def test_alone_it_lists_the_commands_by_group(taskd: Taskd) -> None:
+def test_without_arguments_the_commands_are_listed_by_group(taskd: Taskd) -> None:
     ran = taskd()
     assert ran.code == 0
     for text in ("Run work:", "Look:", "The cluster:", "submit ", "completion "):
@@ -39,7 +39,7 @@ def test_alone_it_lists_the_commands_by_group(taskd: Taskd) -> None:
 
 
 @pytest.mark.parametrize("command", all_commands())
-def test_every_command_helps(taskd: Taskd, command: tuple[str, ...]) -> None:
+def test_every_command_has_help(taskd: Taskd, command: tuple[str, ...]) -> None:
     ran = taskd(*command, "-h")
     assert (ran.code, ran.err) == (0, "")
     assert ran.out.startswith("Usage: taskd " + " ".join(command))
@@ -51,7 +51,7 @@ def test_the_version(taskd: Taskd) -> None:
     assert taskd("--version").out == f"taskd {main.VERSION}\n"
 
 
-def test_a_slip_of_the_pen_is_understood(taskd: Taskd) -> None:
+def test_a_mistyped_command_gets_a_suggestion(taskd: Taskd) -> None:
     ran = taskd("sumbit", "--", "true")
     assert ran.code == 2
     assert "did you mean `taskd submit`?" in ran.err
@@ -76,9 +76,7 @@ def test_a_slip_of_the_pen_is_understood(taskd: Taskd) -> None:
         (("schedule", "add", "x", "--every", "0", "--", "x"), "one second"),
     ],
 )
-def test_what_other_systems_have_is_answered_with_what_works_here(
-    taskd: Taskd, words: tuple[str, ...], answer: str
-) -> None:
+def test_commands_of_other_systems_get_a_hint(taskd: Taskd, words: tuple[str, ...], answer: str) -> None:
     ran = taskd(*words)
     assert ran.code == 2
     assert answer in ran.err
@@ -109,7 +107,7 @@ def test_a_socket_can_be_named(taskd: Taskd, daemon: FakeDaemon, monkeypatch: py
     assert (ran.code, "at most 107" in ran.err) == (1, True)
 
 
-def test_what_listens_there_may_not_be_a_daemon(taskd: Taskd, tmp_path: Path) -> None:
+def test_a_listener_that_is_not_a_daemon_is_reported(taskd: Taskd, tmp_path: Path) -> None:
     import socket
     import threading
 
@@ -137,7 +135,7 @@ def test_errors_of_the_daemon_have_one_form(taskd: Taskd, daemon: FakeDaemon) ->
         assert taskd("list") == (code, "", "taskd: it says why\n")
 
 
-def test_our_own_bug_is_told_without_a_traceback(taskd: Taskd, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_internal_error_is_reported_without_a_traceback(taskd: Taskd, monkeypatch: pytest.MonkeyPatch) -> None:
     def broken(*args: object, **options: object) -> None:
         raise RuntimeError("oh")
 
@@ -172,7 +170,7 @@ def test_numbers_that_json_lacks_are_refused(taskd: Taskd, daemon: FakeDaemon, t
 
 
 @pytest.mark.parametrize("arguments", [("--", "echo", "a\udcff"), ("-e", "A=a\udcff", "--", "true")])
-def test_text_that_is_not_utf_8_is_no_bug_of_ours(taskd: Taskd, daemon: FakeDaemon, arguments: tuple[str, ...]) -> None:
+def test_invalid_utf_8_is_not_reported_as_a_bug(taskd: Taskd, daemon: FakeDaemon, arguments: tuple[str, ...]) -> None:
     """Arguments are bytes on Linux, and JSON is UTF-8."""
     ran = taskd("submit", *arguments)
     assert ran.code == 2
@@ -193,7 +191,7 @@ def test_a_broken_pipe_is_silent(start: Start, daemon: FakeDaemon, taskd: Taskd)
     assert process.stderr.read() == b""
 
 
-def test_a_full_disk_is_told(start: Start, daemon: FakeDaemon) -> None:
+def test_a_full_disk_is_reported(start: Start, daemon: FakeDaemon) -> None:
     with open("/dev/full", "wb") as full:
         process = start("submit", "--", "true", stdout=full)
         _, err = process.communicate(timeout=20)

@@ -7,7 +7,7 @@ from pathlib import Path
 from taskd.cli.commands.doctor_machine import shared_memory
 
 
-def test_people_who_log_out_should_not_take_the_memory_of_their_tasks_along(tmp_path: Path) -> None:
+def test_the_doctor_warns_if_logout_removes_the_memory_of_tasks(tmp_path: Path) -> None:
     assert list(shared_memory(tmp_path)) == [], "there is no logind"
     (tmp_path / "run/systemd/users").mkdir(parents=True)
     parts = tmp_path / "etc/systemd/logind.conf.d"

@@ -120,9 +120,7 @@ def test_a_task_that_has_to_wait_says_why_once(start: Start, daemon: FakeDaemon)
     assert process.returncode == 0
 
 
-def test_who_follows_the_logs_of_a_task_that_has_to_wait_is_told_why(
-    start: Start, daemon: FakeDaemon, taskd: Taskd
-) -> None:
+def test_following_the_logs_of_a_waiting_task_shows_the_reason(start: Start, daemon: FakeDaemon, taskd: Taskd) -> None:
     daemon.is_busy = True
     taskd("submit", "--", "print", "hi")
     process = start("logs", "-f", "last")
@@ -134,7 +132,7 @@ def test_who_follows_the_logs_of_a_task_that_has_to_wait_is_told_why(
     assert process.communicate(timeout=10) == (b"hi\n", b"")
 
 
-def test_why_it_waits_is_told_again_when_it_changes(
+def test_a_changed_wait_reason_is_printed_again(
     taskd: Taskd, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(following, "SILENCE_S", 0.01)
@@ -195,7 +193,7 @@ def test_a_task_that_is_cancelled_elsewhere(start: Start, daemon: FakeDaemon, ta
     assert (process.returncode, b"was cancelled" in err) == (143, True)
 
 
-def test_a_reader_who_has_enough_ends_the_task(start: Start, daemon: FakeDaemon) -> None:
+def test_a_closed_output_pipe_cancels_the_task(start: Start, daemon: FakeDaemon) -> None:
     reading, writing = os.pipe()
     process = start("run", "--", "hold", stdout=writing)
     os.close(writing)

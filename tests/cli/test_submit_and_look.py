@@ -45,7 +45,7 @@ def test_submit_prints_the_id_alone(taskd: Taskd, daemon: FakeDaemon) -> None:
 
 
 @pytest.mark.parametrize("reason", ["NoMatchingNode", "NoHandler"])
-def test_a_task_that_nobody_can_run_is_told_of_once(taskd: Taskd, daemon: FakeDaemon, reason: str) -> None:
+def test_a_task_that_no_worker_can_run_gets_one_warning(taskd: Taskd, daemon: FakeDaemon, reason: str) -> None:
     daemon.is_busy = True
     text = "no connected worker could ever run it"
     daemon.explanations = [{"reason": reason, "text": text, "position": 0, "until": None, "nodes": []}]
@@ -60,7 +60,7 @@ def test_a_task_that_nobody_can_run_is_told_of_once(taskd: Taskd, daemon: FakeDa
     assert taskd("submit", "--", "true").err == ""
 
 
-def test_everything_that_can_be_said_of_a_task(
+def test_every_submit_option_reaches_the_request(
     taskd: Taskd, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("HERE", "mine")
@@ -130,7 +130,7 @@ def test_a_wrong_call_says_what_is_wrong(taskd: Taskd, daemon: FakeDaemon, args:
     assert not daemon.tasks
 
 
-def test_what_the_daemon_finds_wrong_is_said_in_the_words_of_the_command_line(
+def test_daemon_errors_name_the_command_line_options(
     taskd: Taskd, daemon: FakeDaemon, stdin: Callable[[str], None]
 ) -> None:
     stdin('{"argv": ["true"]}\n{"argv": ["true"], "memory": "lots"}\n')
@@ -250,7 +250,7 @@ def test_a_submission_is_sent_again_with_the_same_id(taskd: Taskd, daemon: FakeD
     assert len({body["id"] for body in daemon.bodies if body}) == 1
 
 
-def test_that_no_standby_has_a_copy_is_said(
+def test_submit_warns_if_no_standby_has_a_copy(
     taskd: Taskd, daemon: FakeDaemon, stdin: Callable[[str], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     alone, standby = daemon.cluster["replicas"], {**daemon.cluster["replicas"][0], "replication": "away"}
@@ -295,7 +295,7 @@ def test_list_is_a_table_for_people_and_lines_for_programs(taskd: Taskd, daemon:
     assert taskd("list").out.splitlines()[1].endswith("ValueError: no luck")
 
 
-def test_what_others_wrote_cannot_repaint_the_terminal(taskd: Taskd, daemon: FakeDaemon) -> None:
+def test_foreign_text_cannot_control_the_terminal(taskd: Taskd, daemon: FakeDaemon) -> None:
     taskd("submit", "--name", "a\x1b[2Jb\nc", "--", "print", "x\x1b[2Jy")
     assert "a\\x1b[2Jb\\nc" in taskd("list").out
     page = taskd("show", "last").out
@@ -304,7 +304,7 @@ def test_what_others_wrote_cannot_repaint_the_terminal(taskd: Taskd, daemon: Fak
     assert taskd("logs", "last").out == "x\x1b[2Jy\n", "the output itself is passed on as it is"
 
 
-def test_list_is_short_unless_told(taskd: Taskd, daemon: FakeDaemon) -> None:
+def test_list_is_short_by_default(taskd: Taskd, daemon: FakeDaemon) -> None:
     body = [{"argv": ["true"]}] * 1500
     file = daemon.path.with_name("tasks.json")
     file.write_text(json.dumps(body))
@@ -343,7 +343,7 @@ def test_show_says_where_a_command_started(taskd: Taskd, daemon: FakeDaemon) -> 
     assert "a new one, because this worker does not have yours" in taskd("show", "last").out
 
 
-def test_show_of_what_leaders_of_a_divided_cluster_made_of_a_task(taskd: Taskd, daemon: FakeDaemon) -> None:
+def test_show_of_a_task_that_two_leaders_ran(taskd: Taskd, daemon: FakeDaemon) -> None:
     taskd("submit", "--", "true")
     page = taskd("show", "last").out
     for text in ("provisional", "history", "started by node"):
@@ -405,7 +405,7 @@ def test_logs_keep_the_streams_apart(taskd: Taskd, daemon: FakeDaemon) -> None:
     assert taskd("logs", "ffffffff").code == 1
 
 
-def test_explain_says_it_for_every_node(taskd: Taskd, daemon: FakeDaemon) -> None:
+def test_explain_gives_a_reason_for_every_node(taskd: Taskd, daemon: FakeDaemon) -> None:
     daemon.is_busy = True
     taskd("submit", "--", "true")
     ran = taskd("explain", "last")
@@ -563,7 +563,7 @@ def test_wait_says_which_command_failed_and_why(taskd: Taskd, daemon: FakeDaemon
     assert taskd("wait", end) == (1, "", f"taskd: task {end} (sim-7): exit code 1: No data\\x1b\n")
 
 
-def test_wait_has_an_end(taskd: Taskd, daemon: FakeDaemon) -> None:
+def test_wait_has_a_timeout(taskd: Taskd, daemon: FakeDaemon) -> None:
     taskd("submit", "--", "hold")
     ran = taskd("wait", "--timeout", "50ms", "last")
     assert ran == (124, "", "taskd: 1 task of 1 had not ended in time\n")

@@ -49,16 +49,16 @@ def filtered(*pieces: bytes) -> bytes:
 
 
 @pytest.mark.parametrize("text", PASSED.values(), ids=PASSED)
-def test_what_passes(text: str) -> None:
+def test_harmless_text_passes_unchanged(text: str) -> None:
     assert filtered(text.encode()) == text.encode()
 
 
 @pytest.mark.parametrize(("data", "shown"), SHOWN.values(), ids=SHOWN)
-def test_what_is_shown_as_text(data: bytes, shown: bytes) -> None:
+def test_control_sequences_are_shown_as_text(data: bytes, shown: bytes) -> None:
     assert filtered(data) == shown
 
 
-def test_a_colour_waits_for_its_end_and_nothing_else_waits() -> None:
+def test_only_an_incomplete_colour_sequence_is_buffered() -> None:
     terminal = TerminalFilter()
     assert [terminal.feed(piece) for piece in (b"a\x1b", b"[3", b"1mb", b"c")] == [b"a", b"", b"\x1b[31mb", b"c"]
 
@@ -74,7 +74,7 @@ _output = st.lists(
 
 
 @given(_output)
-def test_pieces_make_no_difference_and_nothing_commands_the_terminal(pieces: list[bytes]) -> None:
+def test_output_split_anywhere_cannot_control_the_terminal(pieces: list[bytes]) -> None:
     written = filtered(*pieces)
     whole = b"".join(pieces)
     assert written == filtered(whole) == filtered(*(whole[place : place + 1] for place in range(len(whole))))

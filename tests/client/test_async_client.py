@@ -46,7 +46,7 @@ async def test_commands_and_services(client: AsyncClient) -> None:
     assert (await called.explain()).reason == "Resources"
 
 
-async def test_waiting_has_an_end(client: AsyncClient, daemon: FakeDaemon) -> None:
+async def test_a_wait_times_out(client: AsyncClient, daemon: FakeDaemon) -> None:
     handle = await client.submit("hold")
     with pytest.raises(TimeoutError, match="has not ended in time: it is running: every worker that could run it is"):
         await handle.result(timeout=0.01)
@@ -63,7 +63,7 @@ async def test_waiting_has_an_end(client: AsyncClient, daemon: FakeDaemon) -> No
 
 
 @pytest.mark.parametrize("timeout", [0, 1e-6, -1])
-async def test_a_poll_finds_what_has_ended(client: AsyncClient, timeout: float) -> None:
+async def test_a_poll_finds_ended_tasks(client: AsyncClient, timeout: float) -> None:
     assert await (await client.submit("echo", value=1)).result(timeout=timeout) == 1
     assert await (await client.submit("echo")).wait(timeout)
     ended, held = await client.submit("echo"), await client.submit("hold")
@@ -81,7 +81,7 @@ async def test_a_wait_may_be_very_long(client: AsyncClient, daemon: FakeDaemon, 
     assert await held.result(timeout=timeout) == "late"
 
 
-async def test_no_number_is_no_timeout(client: AsyncClient, daemon: FakeDaemon) -> None:
+async def test_nan_is_refused_as_a_timeout(client: AsyncClient, daemon: FakeDaemon) -> None:
     held = await client.submit("hold")
     with pytest.raises(ValueError, match="not a number of seconds"):
         await held.result(math.nan)
@@ -90,7 +90,7 @@ async def test_no_number_is_no_timeout(client: AsyncClient, daemon: FakeDaemon) 
     assert daemon.requests == ["POST /v1/tasks"]
 
 
-async def test_a_wait_ends_in_time_where_nobody_leads(client: AsyncClient, daemon: FakeDaemon) -> None:
+async def test_a_wait_times_out_without_a_leader(client: AsyncClient, daemon: FakeDaemon) -> None:
     handle = await client.submit("hold")
     daemon.refuse("/v1/tasks/wait", 503, "no_leader", times=1000)
     async with AsyncClient(daemon.path, patience=math.inf) as patient:
@@ -98,7 +98,7 @@ async def test_a_wait_ends_in_time_where_nobody_leads(client: AsyncClient, daemo
             await AsyncHandle(patient, handle.id).result(timeout=0.1)
 
 
-async def test_a_wait_ends_in_time_where_the_daemon_is_silent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_wait_times_out_if_the_daemon_is_silent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for module in ("request", "async_client"):
         monkeypatch.setattr(f"taskd.client.{module}.ANSWER_S", 0.01)
     with silent_daemon(tmp_path / "silent.sock"):
@@ -107,7 +107,7 @@ async def test_a_wait_ends_in_time_where_the_daemon_is_silent(tmp_path: Path, mo
                 await AsyncHandle(client, "1").result(timeout=0.05)
 
 
-async def test_map_keeps_the_order_and_bounds_what_is_outside(client: AsyncClient, daemon: FakeDaemon) -> None:
+async def test_map_keeps_the_order_and_bounds_pending_tasks(client: AsyncClient, daemon: FakeDaemon) -> None:
     taken = 0
 
     def params() -> Iterator[dict[str, int]]:
@@ -200,13 +200,13 @@ async def test_one_connection_serves_calls_one_after_the_other(client: AsyncClie
     assert daemon.connections > 1
 
 
-async def test_concurrent_calls_take_turns(client: AsyncClient, daemon: FakeDaemon) -> None:
+async def test_concurrent_calls_share_a_bounded_pool_of_connections(client: AsyncClient, daemon: FakeDaemon) -> None:
     handles = await asyncio.gather(*(client.submit("echo", value=value) for value in range(300)))
     assert len({handle.id for handle in handles}) == len(daemon.tasks) == 300
     assert daemon.connections <= 32
 
 
-async def test_calls_that_are_cancelled_give_their_turns_back(client: AsyncClient, daemon: FakeDaemon) -> None:
+async def test_cancelled_calls_release_their_connections(client: AsyncClient, daemon: FakeDaemon) -> None:
     await client.cluster()
     calls = [asyncio.ensure_future(client.cluster()) for _ in range(100)]
     for _ in range(3):
@@ -217,7 +217,7 @@ async def test_calls_that_are_cancelled_give_their_turns_back(client: AsyncClien
     await asyncio.gather(*(client.cluster() for _ in range(40)))
 
 
-async def test_streams_keep_no_calls_out(client: AsyncClient, daemon: FakeDaemon) -> None:
+async def test_streams_do_not_block_calls(client: AsyncClient, daemon: FakeDaemon) -> None:
     held = [await client.submit("hold") for _ in range(40)]
     waits = [asyncio.ensure_future(handle.result()) for handle in held]
     await asyncio.to_thread(daemon.wait_for, lambda: daemon.requests.count("POST /v1/tasks/wait") == 40)
@@ -226,7 +226,7 @@ async def test_streams_keep_no_calls_out(client: AsyncClient, daemon: FakeDaemon
     assert await asyncio.gather(*waits) == [1] * 40
 
 
-async def test_a_lack_of_descriptors_is_no_lack_of_a_daemon(client: AsyncClient, daemon: FakeDaemon) -> None:
+async def test_a_lack_of_descriptors_is_not_taken_for_a_missing_daemon(client: AsyncClient, daemon: FakeDaemon) -> None:
     waiting = asyncio.ensure_future((await client.submit("hold")).result())  # On the connection that was kept.
     await asyncio.to_thread(daemon.wait_for, lambda: "POST /v1/tasks/wait" in daemon.requests)
     with no_descriptors(), pytest.raises(OSError, match="too many files open to connect"):
@@ -248,7 +248,7 @@ async def test_a_restart_of_the_daemon_goes_unnoticed(client: AsyncClient, daemo
     assert await waiting == "kept"
 
 
-async def test_without_patience_trouble_is_told_at_once(daemon: FakeDaemon) -> None:
+async def test_without_a_retry_timeout_errors_are_raised_at_once(daemon: FakeDaemon) -> None:
     async with AsyncClient(daemon.path, patience=0) as client:
         handle = await client.submit("hold")
         daemon.break_stream(0)
@@ -293,7 +293,7 @@ async def test_a_client_that_is_not_closed_logs_nothing(daemon: FakeDaemon) -> N
     assert reports == []
 
 
-async def test_what_does_not_speak_http_is_an_error(tmp_path: Path) -> None:
+async def test_a_server_that_does_not_speak_http_is_an_error(tmp_path: Path) -> None:
     async def greet(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(b"220 mail.example ESMTP\r\n\r\n")
         await reader.read()
@@ -305,7 +305,7 @@ async def test_what_does_not_speak_http_is_an_error(tmp_path: Path) -> None:
             await client.cluster()
 
 
-async def test_who_reads_while_the_client_is_closed_is_told(client: AsyncClient, daemon: FakeDaemon) -> None:
+async def test_closing_the_client_raises_an_error_in_its_readers(client: AsyncClient, daemon: FakeDaemon) -> None:
     follow = (await client.submit_command("hold")).follow()
     await asyncio.to_thread(daemon.write, "one")
     assert (await anext(follow)).data == b"one"
@@ -316,7 +316,7 @@ async def test_who_reads_while_the_client_is_closed_is_told(client: AsyncClient,
         await reading
 
 
-async def test_no_daemon_is_said_at_once(tmp_path: Path) -> None:
+async def test_a_missing_daemon_is_reported_at_once(tmp_path: Path) -> None:
     async with AsyncClient(tmp_path / "none.sock") as client:
         with pytest.raises(NoDaemon, match="taskd start"):
             await client.submit("echo")

@@ -62,7 +62,7 @@ def test_a_declared_function_stands_for_its_type(client: Client, daemon: FakeDae
         client.submit(test_a_declared_function_stands_for_its_type)
 
 
-def test_what_json_knows_in_another_form_may_be_a_parameter(client: Client) -> None:
+def test_values_with_a_json_form_may_be_parameters(client: Client) -> None:
     @dataclass
     class Size:
         width: int
@@ -131,7 +131,7 @@ def test_cancel_wins_over_a_task_that_runs(client: Client, daemon: FakeDaemon) -
     assert client.cancel([handle, client.submit("hold"), client.submit("hold").id]) == 2
 
 
-def test_a_wait_has_an_end(client: Client, daemon: FakeDaemon) -> None:
+def test_a_wait_times_out(client: Client, daemon: FakeDaemon) -> None:
     handle = client.submit("hold")
     with pytest.raises(TimeoutError, match="has not ended in time: it is running: every worker that could run it is"):
         handle.result(timeout=0.01)
@@ -145,7 +145,7 @@ def test_a_wait_has_an_end(client: Client, daemon: FakeDaemon) -> None:
 
 
 @pytest.mark.parametrize("timeout", [0, 1e-6, -1])
-def test_a_poll_finds_what_has_ended(client: Client, daemon: FakeDaemon, timeout: float) -> None:
+def test_a_poll_finds_ended_tasks(client: Client, daemon: FakeDaemon, timeout: float) -> None:
     assert client.submit("echo", value=1).result(timeout=timeout) == 1
     assert client.submit("echo").wait(timeout)
     ended, held = client.submit("echo"), client.submit("hold")
@@ -179,7 +179,7 @@ def test_a_long_wait_goes_in_steps(client: Client, daemon: FakeDaemon, monkeypat
     assert found == ["late"]
 
 
-def test_no_number_is_no_timeout(client: Client, daemon: FakeDaemon) -> None:
+def test_nan_is_refused_as_a_timeout(client: Client, daemon: FakeDaemon) -> None:
     held = client.submit("hold")
     for ask in (held.result, held.wait, lambda nan: client.wait([held], nan), lambda nan: client.as_completed([], nan)):
         with pytest.raises(ValueError, match="not a number of seconds"):
@@ -189,14 +189,14 @@ def test_no_number_is_no_timeout(client: Client, daemon: FakeDaemon) -> None:
     assert daemon.requests == ["POST /v1/tasks"]
 
 
-def test_a_wait_ends_in_time_where_nobody_leads(client: Client, daemon: FakeDaemon) -> None:
+def test_a_wait_times_out_without_a_leader(client: Client, daemon: FakeDaemon) -> None:
     handle = client.submit("hold")
     daemon.refuse("/v1/tasks/wait", 503, "no_leader", times=1000)
     with Client(daemon.path, patience=math.inf) as patient, pytest.raises(TimeoutError, match="in time"):
         Handle(patient, handle.id).result(timeout=0.1)
 
 
-def test_a_wait_ends_in_time_where_the_daemon_is_silent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_wait_times_out_if_the_daemon_is_silent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for module in ("call", "client"):
         monkeypatch.setattr(f"taskd.client.{module}.ANSWER_S", 0.01)
     with silent_daemon(tmp_path / "silent.sock"), Client(tmp_path / "silent.sock") as client:
@@ -259,7 +259,7 @@ def test_options_of_client_and_task_come_together(client: Client, daemon: FakeDa
     assert fifth == {"type": "http", "http": target, "params": {"a": 1}, "priority": 2, "id": ""}
 
 
-def test_an_unknown_option_is_refused_here(client: Client) -> None:
+def test_an_unknown_option_is_refused_by_the_client(client: Client) -> None:
     with pytest.raises(TypeError, match="no such option: prio; available: after, at, backoff"):
         client.with_options(prio=1)  # type: ignore[call-arg]
     with pytest.raises(TypeError, match="no such option"):
@@ -491,7 +491,7 @@ def test_a_change_of_leaders_is_waited_out(client: Client, daemon: FakeDaemon) -
         client.submit("echo")
 
 
-def test_without_patience_trouble_is_told_at_once(daemon: FakeDaemon) -> None:
+def test_without_a_retry_timeout_errors_are_raised_at_once(daemon: FakeDaemon) -> None:
     with Client(daemon.path, patience=0) as client:
         handle = client.submit("hold")
         daemon.break_stream(0)
@@ -505,7 +505,7 @@ def test_without_patience_trouble_is_told_at_once(daemon: FakeDaemon) -> None:
             client.submit("echo")
 
 
-def test_what_must_not_be_sent_twice_is_not(client: Client, daemon: FakeDaemon) -> None:
+def test_a_request_that_is_not_idempotent_is_not_resent(client: Client, daemon: FakeDaemon) -> None:
     handle = client.submit("fail")
     daemon.refuse("/v1/tasks/retry", 503, "unavailable", times=2)
     with pytest.raises(ApiError):
@@ -513,12 +513,12 @@ def test_what_must_not_be_sent_twice_is_not(client: Client, daemon: FakeDaemon) 
     assert daemon.requests.count("POST /v1/tasks/retry") == 1
 
 
-def test_no_daemon_is_said_at_once(tmp_path: Path) -> None:
+def test_a_missing_daemon_is_reported_at_once(tmp_path: Path) -> None:
     with Client(tmp_path / "none.sock") as client, pytest.raises(NoDaemon, match="taskd start"):
         client.submit("echo")
 
 
-def test_a_lack_of_descriptors_is_no_lack_of_a_daemon(client: Client, daemon: FakeDaemon) -> None:
+def test_a_lack_of_descriptors_is_not_taken_for_a_missing_daemon(client: Client, daemon: FakeDaemon) -> None:
     client.cluster()
     results = client.map("hold", [{}])  # On the connection that was kept.
     with no_descriptors(), pytest.raises(OSError, match="too many files open to connect"):
@@ -537,7 +537,7 @@ def test_a_closed_client_says_so(daemon: FakeDaemon) -> None:
         next(results)
 
 
-def test_who_reads_while_the_client_is_closed_is_told(daemon: FakeDaemon) -> None:
+def test_closing_the_client_raises_an_error_in_its_readers(daemon: FakeDaemon) -> None:
     client = Client(daemon.path)
     follow = client.submit_command("hold").follow()
     daemon.write("one")
@@ -561,7 +561,7 @@ def test_who_reads_while_the_client_is_closed_is_told(daemon: FakeDaemon) -> Non
     assert told == ["the client is closed"] * 2
 
 
-def test_output_that_nobody_reads_just_now_is_not_whole_either(daemon: FakeDaemon) -> None:
+def test_closing_the_client_also_fails_an_idle_output_reader(daemon: FakeDaemon) -> None:
     client = Client(daemon.path)
     follow = client.submit_command("hold").follow()
     daemon.write("one")

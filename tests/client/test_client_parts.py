@@ -1,4 +1,4 @@
-"""The pure parts of the clients: ids, windows, lines, patience; and what importing them costs."""
+"""The pure parts of the clients: ids, windows, lines, the retry budget; and the cost of importing them."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_lines_come_whole_however_they_are_cut() -> None:
         splitter.feed(b"x" * (LINE_BYTES_MAX + 1))
 
 
-def test_a_reader_asks_for_what_is_left() -> None:
+def test_a_reader_asks_only_for_missing_results() -> None:
     reader = ResultReader(Chunk(["a", "b"], b"[1,2]"))
     endless = Deadline(None)
     assert reader.next_call(endless).target == "/v1/tasks?stream=1"
@@ -104,7 +104,7 @@ def test_a_window_does_not_hold_results_without_bound() -> None:
     assert window.has_room
 
 
-def test_patience_ends_and_starts_anew() -> None:
+def test_the_retry_budget_runs_out_and_can_be_restored() -> None:
     patience = RetryBudget(0.3)
     delays = []
     now = 100.0
@@ -117,7 +117,7 @@ def test_patience_ends_and_starts_anew() -> None:
     assert RetryBudget(0).next_delay_s(0) is None
 
 
-def test_only_what_passes_by_itself_is_tried_again() -> None:
+def test_only_transient_errors_are_retried() -> None:
     gone, lost, full = NoDaemon(), ConnectionLost(), ApiError(429, "overloaded", "full")
     leaderless = ApiError(503, "no_leader", "wait")
     assert all(is_worth_repeating(error, True, True) for error in (gone, lost, leaderless))
@@ -152,7 +152,7 @@ def test_a_deadline_bounds_the_silence_of_a_call() -> None:
 
 
 @pytest.mark.parametrize("body", [b"", b"<html>", b"[]", b'{"error": "x"}', b'{"detail": 1}'])
-def test_an_answer_that_is_none_of_ours_is_told_as_it_is(body: bytes) -> None:
+def test_a_foreign_error_response_keeps_its_status(body: bytes) -> None:
     error = error_from(502, body)
     assert (error.status, error.code) == (502, "http_502")
     assert "status 502" in error.message

@@ -56,7 +56,7 @@ def test_the_second_task_does_not_replace_the_files_of_the_first(tmp_path: Path)
     assert each.take(result(0, "one")) + each.take(result(2, "two")) == [f"{tmp_path}/0/out", f"{tmp_path}/2/out"]
 
 
-def test_what_is_missing_is_said(tmp_path: Path) -> None:
+def test_missing_files_are_reported(tmp_path: Path) -> None:
     files: Any = Archives("1.csv", "2.csv")
     (tmp_path / "1.csv").mkdir()
     returned = FetchedFiles(files, ["*.csv"], tmp_path)

@@ -94,7 +94,7 @@ def test_an_interim_answer_is_passed_over() -> None:
         b"x" * (HEAD_BYTES_MAX + 1),
     ],
 )
-def test_what_is_not_http_is_refused(data: bytes) -> None:
+def test_invalid_http_is_refused(data: bytes) -> None:
     with pytest.raises(ProtocolError):
         read(data)
 
@@ -120,7 +120,7 @@ def test_requests_as_they_are_sent() -> None:
 
 
 @given(st.text(max_size=20))
-def test_quoting_leaves_nothing_that_has_a_meaning(text: str) -> None:
+def test_quoting_escapes_all_special_characters(text: str) -> None:
     from urllib.parse import unquote
 
     quoted = quote(text.encode("utf-8", "surrogatepass").decode("utf-8", "replace"))
@@ -128,6 +128,6 @@ def test_quoting_leaves_nothing_that_has_a_meaning(text: str) -> None:
     assert quote(unquote(quoted)) == quoted
 
 
-def test_queries_leave_out_what_is_not_given() -> None:
+def test_queries_omit_unset_values() -> None:
     assert query(a=None, b="", c=0, d="x y") == "?c=0&d=x%20y"
     assert query() == ""

@@ -65,7 +65,7 @@ def test_clients_read_every_field_that_is_sent(sent: type[msgspec.Struct], read:
         assert "AnyType" in found[name] or found[name] == wanted, name
 
 
-def test_only_such_pairs_share_a_name() -> None:
+def test_only_paired_classes_share_a_name() -> None:
     """Within the server and the clients of the API."""
     names: list[str] = []
     for package in ("api", "client", "cli"):

@@ -74,7 +74,7 @@ def test_the_users_daemon_comes_before_the_systems(user: Path, tmp_path: Path) -
                 assert paths.find_socket() == str(user / "taskd.sock")
 
 
-def test_a_socket_that_is_told_is_the_only_one(user: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_explicit_socket_has_no_fallback(user: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with listening(user / "taskd.sock"), listening(tmp_path / "a"), listening(tmp_path / "b"):
         monkeypatch.setenv("TASKD_SOCKET", str(tmp_path / "a"))
         assert paths.find_socket() == str(tmp_path / "a")
@@ -105,7 +105,7 @@ def test_a_daemon_too_busy_to_accept_is_alive(tmp_path: Path, monkeypatch: pytes
             assert paths.answers(str(tmp_path / "s"))
 
 
-def test_a_forbidden_socket_says_whom_to_ask(user: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_forbidden_socket_says_how_to_get_access(user: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(path: str) -> bool:
         raise PermissionError(path)
 

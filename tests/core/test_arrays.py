@@ -106,7 +106,7 @@ def test_a_new_leader_goes_on_where_the_last_one_was(monkeypatch):
     assert Counter(begin.spec.argv[1] for _, begin in world.started) == Counter(map(str, range(1, 41)))
 
 
-def test_a_number_without_a_row_gets_one_at_the_end():
+def test_items_of_open_arrays_are_refused_beyond_the_memory_limit():
     world = World().cluster()
     array = submit(world, 6)
     world.run(1.0)

@@ -123,7 +123,7 @@ def test_priorities_keep_their_order_in_each_queue(world: World) -> None:
         assert [task for task in begun if task in expected] == expected
 
 
-def test_each_shape_has_a_head_of_its_own(world: World) -> None:
+def test_each_scheduling_class_has_its_own_window(world: World) -> None:
     waits = world.submit(50, constraints=("gpu",))
     ids = world.submit(50)
     assert in_memory(world) <= 2 * WINDOW
@@ -132,7 +132,7 @@ def test_each_shape_has_a_head_of_its_own(world: World) -> None:
 
 
 @pytest.mark.parametrize("is_restarted", [False, True])
-def test_tasks_that_a_worker_keeps_away_never_come_to_it(world: World, is_restarted: bool) -> None:
+def test_tasks_that_a_worker_rejects_are_never_sent_to_it(world: World, is_restarted: bool) -> None:
     """Also not out of a long queue that was read again after a restart."""
     others = world.submit(30, owner="ann")
     foreign = world.submit(30, owner="root", origin="worker")
@@ -150,9 +150,7 @@ def test_tasks_that_a_worker_keeps_away_never_come_to_it(world: World, is_restar
     assert hire(world, node_id=14) == unproven
 
 
-def test_however_many_shapes_come_back_only_a_few_readings_are_made_at_a_time(
-    world: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_few_reads_run_at_a_time_for_any_number_of_classes(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(task_cache, "PAGE_TASKS", 10)
     ids = [task for amount in range(200) for task in world.submit(2, resources={"memory": amount})]
     world.crash(1)
@@ -220,7 +218,7 @@ def test_deadlines_are_kept_on_the_disk_too(world: World) -> None:
     assert (len(world.scheduler.task_cache), in_memory(world)) == (0, 0)
 
 
-def test_what_is_on_the_disk_alone_can_be_cancelled(world: World) -> None:
+def test_a_task_that_is_only_on_disk_can_be_cancelled(world: World) -> None:
     ids = world.submit(100)
     delayed = world.submit(100, not_before_s=world.utc + 1000)
     gone = [*ids[50:60], *ids[:2], ids[-1], delayed[0], delayed[-1], delayed[50]]
@@ -230,7 +228,7 @@ def test_what_is_on_the_disk_alone_can_be_cancelled(world: World) -> None:
     assert hire(world) == [task for task in ids if task not in gone]
 
 
-def test_however_many_cancels_come_at_once_only_so_many_readings_are_made(world: World) -> None:
+def test_concurrent_cancels_make_a_bounded_number_of_reads(world: World) -> None:
     ids = world.submit(300)
     gone = [task_id for task_id in ids if task_id not in world.scheduler.task_cache.tasks]
     world.holds_reads = True
@@ -256,7 +254,7 @@ def held_answer(world: World, task_id: bytes) -> ev.Event:
     return world.hosts[1].read(effect)
 
 
-def test_what_became_due_and_left_the_memory_again_while_it_was_read_is_cancelled(world: World) -> None:
+def test_a_task_that_is_evicted_during_the_read_is_still_cancelled(world: World) -> None:
     late = world.submit(40, not_before_s=world.utc + 10)[-1]
     answer = held_answer(world, late)
     world.run(20)
@@ -268,7 +266,7 @@ def test_what_became_due_and_left_the_memory_again_while_it_was_read_is_cancelle
     assert world.state(late) is TaskState.CANCELLED
 
 
-def test_what_has_ended_while_it_was_read_is_read_once_more(world: World) -> None:
+def test_a_task_that_ends_during_the_read_is_not_cancelled_twice(world: World) -> None:
     late = world.submit(40, not_before_s=world.utc + 10)[-1]
     answer = held_answer(world, late)
     world.cancel(late)
@@ -277,7 +275,7 @@ def test_what_has_ended_while_it_was_read_is_read_once_more(world: World) -> Non
     assert world.replies[1000] == []
 
 
-def test_all_that_wait_can_be_explained(world: World) -> None:
+def test_every_waiting_task_can_be_explained(world: World) -> None:
     ids = world.submit(100)
     cache = world.scheduler.task_cache
     for position, task_id in enumerate(ids):
@@ -314,7 +312,7 @@ def test_a_late_result_finds_its_task_on_the_disk(world: World, outcome: Outcome
     assert hire(world) == [task for task in ids if task != ids[70] or outcome is not Outcome.OK]
 
 
-def test_what_a_worker_runs_for_an_unknown_leader_is_not_handed_out_again(world: World) -> None:
+def test_a_task_running_for_an_unknown_leader_is_not_assigned_again(world: World) -> None:
     ids = world.submit(100)
     world.crash(1)
     world.restart(1)
@@ -343,7 +341,7 @@ def test_a_standby_takes_over_a_long_queue() -> None:
     assert hire(world) == ids
 
 
-def test_another_leader_has_ended_what_is_here_on_the_disk_alone() -> None:
+def test_a_task_on_disk_that_another_leader_ended_does_not_run() -> None:
     world = World()
     settings = SchedulerSettings(window=WINDOW)
     for node_id in (1, 2):

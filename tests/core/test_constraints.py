@@ -26,7 +26,7 @@ from taskd.core.tasks.constraints import VALUES_MAX, Constraint, is_label_key, m
         ("note=a=b", Constraint("note", "=", ("a=b",)), "note=a=b"),
     ],
 )
-def test_forms(text: str, constraint: Constraint, canonical: str) -> None:
+def test_constraints_are_parsed(text: str, constraint: Constraint, canonical: str) -> None:
     assert parse(text) == constraint
     assert constraint.text == canonical
     assert parse(canonical) == constraint
@@ -53,7 +53,7 @@ def test_forms(text: str, constraint: Constraint, canonical: str) -> None:
         ("zone in " + ",".join(map(str, range(VALUES_MAX + 1))), "64 are allowed"),
     ],
 )
-def test_what_is_refused_is_explained(text: str, complaint: str) -> None:
+def test_invalid_constraints_are_explained(text: str, complaint: str) -> None:
     with pytest.raises(ValueError, match=complaint):
         parse(text)
 
@@ -86,7 +86,7 @@ def test_label_keys() -> None:
 
 
 @given(st.text(max_size=80))
-def test_any_text_is_read_the_same_again_or_refused(text: str) -> None:
+def test_any_text_round_trips_or_is_refused(text: str) -> None:
     try:
         constraint = parse(text)
     except ValueError:

@@ -1,4 +1,4 @@
-"""What the leader counts while it works is what one would find by counting."""
+"""The counters of the leader equal a fresh count of its tasks."""
 
 from __future__ import annotations
 

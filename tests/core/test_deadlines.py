@@ -1,4 +1,4 @@
-"""Deadlines, held against a plain dictionary."""
+"""Deadlines, compared with a plain dictionary."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ OPERATIONS = st.lists(st.tuples(st.sampled_from(("set", "clear", "pop")), st.int
 
 
 @given(OPERATIONS)
-def test_it_behaves_as_a_dictionary_that_is_searched_for_the_earliest(operations: list[Operation]) -> None:
+def test_deadlines_behave_like_a_dictionary_model(operations: list[Operation]) -> None:
     deadlines: Deadlines[int] = Deadlines()
     model: dict[int, tuple[float, int]] = {}  # key -> due, order of setting
     for order, (operation, key, time) in enumerate(operations):
@@ -35,7 +35,7 @@ def test_it_behaves_as_a_dictionary_that_is_searched_for_the_earliest(operations
         assert [deadlines.get(key) for key in range(6)] == [model[key][0] if key in model else None for key in range(6)]
 
 
-def test_what_is_due_at_one_time_comes_in_the_order_of_setting() -> None:
+def test_equal_deadlines_come_in_the_order_of_setting() -> None:
     deadlines: Deadlines[object] = Deadlines()
     keys = [object() for _ in range(5)]  # They cannot be compared.
     for key in keys:
@@ -46,7 +46,7 @@ def test_what_is_due_at_one_time_comes_in_the_order_of_setting() -> None:
 
 
 @given(OPERATIONS)
-def test_what_was_cleared_and_moved_does_not_pile_up(operations: list[Operation]) -> None:
+def test_cleared_and_moved_deadlines_do_not_pile_up(operations: list[Operation]) -> None:
     deadlines: Deadlines[int] = Deadlines()
     for _ in range(20):
         for operation, key, time in operations:
@@ -57,7 +57,7 @@ def test_what_was_cleared_and_moved_does_not_pile_up(operations: list[Operation]
             assert len(deadlines._heap) <= GARBAGE_MIN + 2 * len(deadlines)
 
 
-def test_the_same_deadline_set_and_cleared_for_ever_takes_no_room() -> None:
+def test_setting_and_clearing_a_deadline_does_not_grow_memory() -> None:
     deadlines: Deadlines[str] = Deadlines()
     deadlines.set("far", 1e9)
     for _ in range(1000):

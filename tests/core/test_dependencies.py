@@ -21,7 +21,7 @@ def after(*ids: bytes, is_any: bool = False) -> tuple[Condition, ...]:
     return tuple(Condition(task_id, is_any) for task_id in ids)
 
 
-def test_a_task_begins_when_all_that_it_waits_for_have_succeeded(world: World) -> None:
+def test_a_task_starts_when_all_its_dependencies_have_succeeded(world: World) -> None:
     first, second = world.submit(2)
     (last,) = world.submit(after=after(first, second))
     world.end(first)
@@ -34,7 +34,7 @@ def test_a_task_begins_when_all_that_it_waits_for_have_succeeded(world: World) -
     assert world.state(last) is TaskState.RUNNING
 
 
-def test_a_failure_ends_all_that_wait_for_success_and_names_itself(world: World) -> None:
+def test_a_failure_ends_its_dependents_and_is_named_as_the_cause(world: World) -> None:
     (first,) = world.submit(name="fetch")
     (second,) = world.submit(after=after(first), name="scan")
     (third,) = world.submit(after=after(second))
@@ -92,7 +92,7 @@ def test_an_array_can_wait_too_and_its_entries_with_it(world: World) -> None:
     assert (world.state(array), entries(world)) == (TaskState.OPEN, dict.fromkeys((1, 2, 3), TaskState.RUNNING))
 
 
-def test_an_entry_that_never_came_ends_what_waits_for_it(world: World) -> None:
+def test_an_entry_that_was_never_created_ends_its_dependents(world: World) -> None:
     array = submit(world, 100, at_once=1)
     (task,) = world.submit(after=after(entry_id(array, 50)))
     world.cancel(array)
@@ -101,7 +101,7 @@ def test_an_entry_that_never_came_ends_what_waits_for_it(world: World) -> None:
     assert world.state(task) is TaskState.CANCELLED
 
 
-def test_a_new_leader_knows_what_waits_for_what(world: World) -> None:
+def test_a_new_leader_knows_the_dependencies(world: World) -> None:
     first, second = world.submit(2)
     (waits,) = world.submit(after=after(first))
     (fails,) = world.submit(after=after(second))
@@ -123,7 +123,7 @@ def test_most_of_many_tasks_that_wait_are_on_the_disk_alone() -> None:
     assert {world.state(task_id) for task_id in ids} == {TaskState.RUNNING}
 
 
-def test_what_an_unfinished_task_names_is_kept() -> None:
+def test_dependencies_of_an_unfinished_task_are_not_purged() -> None:
     world = World().cluster(settings=SchedulerSettings(finished_age_max_s=60.0))
     (first,) = world.submit()
     array = submit(world, 2)

@@ -1,4 +1,4 @@
-"""Who leads: one scheduler's view."""
+"""The election of a leader, as one scheduler sees it."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def meet(
     election.heard(node_id, Leading(says, may_lead and role == "scheduler"), is_proven=True)
 
 
-def test_nobody_claims_before_it_has_looked_around(election: Election) -> None:
+def test_a_scheduler_does_not_claim_during_the_join_period(election: Election) -> None:
     assert not Election(info(5, "scheduler")).may_claim(1e9), "its disk has not been read yet"
     assert not election.may_claim(LATER - 0.01)
     assert election.next_deadline(100.0) == LATER
@@ -37,20 +37,20 @@ def test_nobody_claims_before_it_has_looked_around(election: Election) -> None:
     assert election.next_deadline(LATER) is None
 
 
-def test_an_empty_disk_is_why_nobody_leads(election: Election) -> None:
+def test_an_empty_disk_is_given_as_the_reason_for_no_leader(election: Election) -> None:
     assert "looking for each other" in election.why_not(100.0)
     election.join(100.0, 10.0)
     assert "disk is empty or was restored: it leads in 8 s" in election.why_not(102.0)
     assert "looking for each other" in election.why_not(109.9)
 
 
-def test_who_stood_still_looks_around_again(election: Election) -> None:
+def test_a_stalled_scheduler_repeats_the_join_period(election: Election) -> None:
     election.join(200.0)
     assert not election.is_ready(200.0)
     assert election.may_claim(200.0 + JOIN_S)
 
 
-def test_a_claim_is_above_everything_seen(election: Election) -> None:
+def test_a_claim_has_a_term_above_all_known_terms(election: Election) -> None:
     assert election.next_term() == Term(1, 5, 7)
     other = Election(info(5, "scheduler", boot=8))
     other.greatest = Term(41, 9, 1)
@@ -78,7 +78,7 @@ def test_a_lower_worker_is_not_waited_for(election: Election) -> None:
     assert election.may_claim(LATER)
 
 
-def test_a_peer_is_heard_out_first(election: Election) -> None:
+def test_a_claim_waits_for_the_first_report_of_a_new_peer(election: Election) -> None:
     election.peer_up(info(9, "worker"), LATER)
     assert not election.may_claim(LATER)
     election.heard(9, Leading(None), is_proven=True)
@@ -86,7 +86,7 @@ def test_a_peer_is_heard_out_first(election: Election) -> None:
 
 
 @pytest.mark.parametrize("role", ["scheduler", "worker"])
-def test_while_a_peer_hears_a_leader_nobody_claims(election: Election, role: Role) -> None:
+def test_no_claim_is_made_while_a_peer_has_a_leader(election: Election, role: Role) -> None:
     meet(election, 9, Term(3, 1, 1), role=role)
     assert not election.may_claim(LATER)
     election.heard(9, Leading(Term(2, 5, 1)), is_proven=True)
@@ -110,7 +110,7 @@ def test_a_leader_that_said_goodbye_is_not_waited_for(election: Election) -> Non
     assert election.may_claim(LATER)
 
 
-def test_what_a_leader_no_longer_says_no_longer_holds(election: Election) -> None:
+def test_a_leader_that_withdraws_is_no_longer_followed(election: Election) -> None:
     meet(election, 9, Term(1, 9, 1))
     meet(election, 8)
     assert election.followed is not None
@@ -118,7 +118,7 @@ def test_what_a_leader_no_longer_says_no_longer_holds(election: Election) -> Non
     assert election.followed is None
 
 
-def test_hearsay_raises_the_epoch_and_makes_no_leader(election: Election) -> None:
+def test_a_second_hand_term_raises_the_epoch_but_makes_no_leader(election: Election) -> None:
     meet(election, 9, Term(7, 4, 1))
     assert election.followed is None
     assert election.next_term().epoch == 8
@@ -139,7 +139,7 @@ def test_a_greater_term_ends_following_the_lesser(election: Election) -> None:
     assert election.followed is None
 
 
-def test_whose_claim_was_granted_is_given_time(election: Election) -> None:
+def test_a_peer_whose_claim_was_granted_is_given_time(election: Election) -> None:
     meet(election, 9)
     election.grant(Term(4, 9, 1), LATER)
     assert not election.may_claim(LATER)
@@ -147,7 +147,7 @@ def test_whose_claim_was_granted_is_given_time(election: Election) -> None:
     assert election.may_claim(LATER), "it gave up"
 
 
-def test_whose_claim_was_granted_and_comes_to_nothing_is_not_waited_for_for_ever(election: Election) -> None:
+def test_the_wait_after_a_granted_claim_is_bounded(election: Election) -> None:
     meet(election, 9)
     election.grant(Term(4, 9, 1), LATER)
     assert election.next_deadline(LATER) == LATER + GRANT_S
@@ -155,14 +155,14 @@ def test_whose_claim_was_granted_and_comes_to_nothing_is_not_waited_for_for_ever
     assert election.may_claim(LATER + GRANT_S)
 
 
-def test_whose_claim_was_denied_tries_again_later(election: Election) -> None:
+def test_a_denied_claim_is_retried_later(election: Election) -> None:
     election.denied(LATER)
     assert not election.may_claim(LATER)
     assert election.is_ready(LATER), "others need not take its place"
     assert election.may_claim(LATER + DENIED_WAIT_S)
 
 
-def test_an_epoch_far_above_all_seen_is_refused(election: Election) -> None:
+def test_an_epoch_far_above_all_known_epochs_is_refused(election: Election) -> None:
     election.greatest = Term(10, 9, 1)
     meet(election, 9)
     with pytest.raises(ValueError, match="too far above"):
@@ -172,7 +172,7 @@ def test_an_epoch_far_above_all_seen_is_refused(election: Election) -> None:
     assert election.followed is not None
 
 
-def test_who_has_never_heard_of_any_epoch_believes_what_can_be(election: Election) -> None:
+def test_a_node_without_an_epoch_accepts_any_plausible_epoch(election: Election) -> None:
     meet(election, 9)
     with pytest.raises(ValueError, match="too far above"):
         election.heard(9, Leading(Term(EPOCH_MAX + 1, 9, 1)), is_proven=True)
@@ -180,7 +180,7 @@ def test_who_has_never_heard_of_any_epoch_believes_what_can_be(election: Electio
     assert election.followed is not None
 
 
-def test_there_is_always_a_term_above(election: Election) -> None:
+def test_a_greater_term_always_exists(election: Election) -> None:
     election.greatest = Term(EPOCH_TOP - 1, 9, 1)
     meet(election, 9)
     with pytest.raises(ValueError, match="too far above"):
@@ -188,7 +188,7 @@ def test_there_is_always_a_term_above(election: Election) -> None:
     assert msgspec.convert(msgspec.to_builtins(election.next_term()), Term).epoch == EPOCH_TOP
 
 
-def test_a_worker_without_a_seal_neither_raises_the_epoch_nor_stands_in_the_way(election: Election) -> None:
+def test_an_unsigned_term_from_a_worker_is_ignored(election: Election) -> None:
     election.peer_up(info(11, "worker"), LATER)
     with pytest.raises(ValueError, match="no seal"):
         election.heard(11, Leading(Term(3, 1, 1)), is_proven=False)
@@ -196,7 +196,7 @@ def test_a_worker_without_a_seal_neither_raises_the_epoch_nor_stands_in_the_way(
     assert election.may_claim(LATER)
 
 
-def test_who_says_nothing_is_waited_for_no_longer_than_a_moment(election: Election) -> None:
+def test_a_silent_peer_delays_a_claim_only_briefly(election: Election) -> None:
     election.peer_up(info(11, "worker"), LATER)
     assert not election.may_claim(LATER + SPEAK_WAIT_S - 0.01)
     assert election.next_deadline(LATER) == LATER + SPEAK_WAIT_S

@@ -1,4 +1,4 @@
-"""Rows that no scheduler writes: whoever sends them is refused, and nothing of them is taken."""
+"""Invalid rows from another scheduler are refused, and none of them is stored."""
 
 from __future__ import annotations
 
@@ -63,22 +63,22 @@ BAD: dict[str, tuple[Callable[[TaskRow], TaskRow], str]] = {
 }  # fmt: skip
 
 
-def test_what_a_scheduler_writes_is_fit(row: TaskRow) -> None:
+def test_valid_rows_are_accepted(row: TaskRow) -> None:
     assert misfit([row, structs.replace(row, state=int(TaskState.ASSIGNED), record=OPEN)], []) == ""
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_what_cannot_be_is_named(row: TaskRow, name: str) -> None:
+def test_invalid_rows_are_refused_with_the_reason(row: TaskRow, name: str) -> None:
     spoil, why = BAD[name]
     assert why in misfit([row, spoil(row)], [])
 
 
-def test_a_node_that_was_seen_at_no_time_is_none() -> None:
+def test_a_node_row_with_a_nan_time_is_refused() -> None:
     assert "node 7" in misfit([], [msg.NodeRow(7, "seven", ("worker",), None, NAN)])
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_a_standby_takes_nothing_from_a_leader_whose_rows_cannot_be(row: TaskRow, name: str) -> None:
+def test_a_standby_takes_nothing_from_a_leader_with_invalid_rows(row: TaskRow, name: str) -> None:
     world = cluster(World(), schedulers=2, workers=0)
     term = world.hosts[1].term
     assert term is not None
@@ -92,7 +92,7 @@ def test_a_standby_takes_nothing_from_a_leader_whose_rows_cannot_be(row: TaskRow
     assert ended == [(2, 1)]
 
 
-def test_a_leader_takes_nothing_from_a_standby_whose_rows_cannot_be(row: TaskRow) -> None:
+def test_a_leader_takes_nothing_from_a_standby_with_invalid_rows(row: TaskRow) -> None:
     world = cluster(World(), schedulers=2, workers=0)
     ids = submit(world, 1)
     term = world.hosts[1].term

@@ -28,7 +28,7 @@ def fit(world: World, task: bytes, node_id: int = 11) -> WorkerFit:
     return found
 
 
-def test_before_its_time(world: World) -> None:
+def test_a_delayed_task_shows_its_start_time(world: World) -> None:
     world.cluster()
     (task,) = world.submit(not_before_s=world.utc + 50)
     assert (why(world, task).reason, why(world, task).until_s) == ("BeginTime", world.utc + 50)
@@ -41,7 +41,7 @@ def test_between_two_attempts(world: World) -> None:
     assert "attempt 1 ran out of memory; it will be tried again" in why(world, task).text
 
 
-def test_a_worker_that_keeps_a_task_away_says_what_to_do(world: World) -> None:
+def test_a_worker_that_rejects_a_task_says_what_to_do(world: World) -> None:
     world.cluster(offer=replace(offer(), labels=guards(holds_scheduler_key=True, is_root=False)))
     (task,) = world.submit(origin="worker")
     assert why(world, task).reason == "NoMatchingNode"
@@ -76,7 +76,7 @@ def test_a_worker_that_cannot_fetch_files_names_the_port_to_open(world: World) -
     assert "no connected worker may run it: node11 does not reach port 7712 of the leader" in why(world, task).text
 
 
-def test_on_its_way(world: World) -> None:
+def test_assigned_running_and_cancelling_tasks_are_explained(world: World) -> None:
     world.cluster(offer=offer(1))
     world.work = lambda begin: Outcome.OK
     world.submit()
@@ -99,13 +99,13 @@ def test_a_worker_that_is_away_and_until_when_it_is_waited_for(world: World) -> 
     assert "node11 is not connected" in found.text
 
 
-def test_nobody_there(world: World) -> None:
+def test_no_worker_is_connected(world: World) -> None:
     world.cluster(0)
     (task,) = world.submit()
     assert why(world, task) == WaitReason("NoMatchingNode", "no worker is connected", position=0)
 
 
-def test_a_type_that_nobody_runs(world: World) -> None:
+def test_a_type_that_no_worker_runs(world: World) -> None:
     world.cluster()
     (task,) = world.submit(type="resize")
     assert why(world, task).reason == "NoHandler"
@@ -119,7 +119,7 @@ def test_a_type_with_a_typing_error_suggests_the_right_one(world: World) -> None
     assert why(world, task).text == "no connected worker has a handler for 'resise'; did you mean 'resize'?"
 
 
-def test_more_than_anybody_has(world: World) -> None:
+def test_a_task_needs_more_than_any_worker_has(world: World) -> None:
     world.cluster(offer=offer(2, memory=4 << 30))
     (task,) = world.submit(resources={"memory": (8 << 30) * 1000, "gpus": 1500})
     assert why(world, task).reason == "NoMatchingNode"
@@ -128,7 +128,7 @@ def test_more_than_anybody_has(world: World) -> None:
     assert why(world, task).text == f"no connected worker could ever run it: node11 {fit(world, task).why}"
 
 
-def test_labels_that_nobody_has(world: World) -> None:
+def test_labels_that_no_worker_has(world: World) -> None:
     world.cluster()
     (task,) = world.submit(constraints=("zone=a", "!gpu"))
     assert why(world, task).reason == "NoMatchingNode"
@@ -145,7 +145,7 @@ def test_all_slots_busy(world: World) -> None:
     assert fit(world, second) == WorkerFit(11, "node11", False, True, "its only slot is busy")
 
 
-def test_tasks_that_can_never_run_come_before_nobody(world: World) -> None:
+def test_tasks_that_can_never_run_do_not_count_in_the_position(world: World) -> None:
     world.cluster(offer=offer(1))
     world.submit()
     world.submit(resources={"gpus": 1000})
@@ -162,7 +162,7 @@ def test_a_resource_that_is_in_use(world: World) -> None:
     assert fit(world, task).why == "0.5 of gpus is free"
 
 
-def test_a_resource_in_use_is_not_room_because_tasks_are_short(world: World) -> None:
+def test_short_tasks_still_wait_for_a_resource_in_use(world: World) -> None:
     world.cluster(offer=offer(4, gpus=1))
     world.work = lambda begin: Outcome.OK
     world.submit(resources={"gpus": 1000})
@@ -195,7 +195,7 @@ def test_drained_and_gone(world: World) -> None:
     assert fit(world, task, 12) == WorkerFit(12, "node12", False, True, "is not connected", is_connected=False)
 
 
-def test_who_is_away_could_run_it_when_back(world: World) -> None:
+def test_absent_workers_that_could_run_the_task_are_named(world: World) -> None:
     world.cluster(2)
     world.crash(11)
     world.crash(12)
@@ -227,7 +227,7 @@ def test_about_to_be_handed_out(world: World) -> None:
     assert fit(world, tasks[0].id) == WorkerFit(11, "node11", True, True, "has room")
 
 
-def test_asking_changes_nothing(world: World) -> None:
+def test_explain_changes_no_state(world: World) -> None:
     world.cluster()
     (task,) = world.submit()
     world.crash(1)
@@ -271,7 +271,7 @@ def test_a_queue_that_is_paused_or_full(world: World) -> None:
     assert why(world, second).text.endswith("taskd queue resume ci")
 
 
-def test_a_limit_says_who_holds_it(world: World) -> None:
+def test_a_limit_names_its_holders(world: World) -> None:
     world.cluster(offer=offer(9))
     world.submit(2, owner="ann", limits={"matlab": 5})
     world.submit(3, owner="bob", limits={"matlab": 5})

@@ -10,7 +10,7 @@ from taskd.core.replication.flaps import KEPT_S, WAIT_MAX_S, Flaps
 @pytest.mark.parametrize(
     ("times", "wait_s"), [(0, 10.0), (1, 10.0), (2, 20.0), (3, 40.0), (9, WAIT_MAX_S), (99, WAIT_MAX_S)]
 )
-def test_each_time_again_doubles_the_wait(times: int, wait_s: float) -> None:
+def test_each_flap_doubles_the_wait(times: int, wait_s: float) -> None:
     flaps = Flaps()
     for number in range(times):
         flaps.note(7, float(number))
@@ -18,7 +18,7 @@ def test_each_time_again_doubles_the_wait(times: int, wait_s: float) -> None:
     assert flaps.wait_s(8, float(times), 10.0) == 10.0
 
 
-def test_after_an_hour_it_is_forgotten() -> None:
+def test_flaps_are_forgotten_after_an_hour() -> None:
     flaps = Flaps()
     flaps.note(7, 0.0)
     flaps.note(7, 1.0)
@@ -28,7 +28,7 @@ def test_after_an_hour_it_is_forgotten() -> None:
     assert flaps.wait_s(7, 2 * KEPT_S, 10.0) == 10.0
 
 
-def test_who_is_told_to_wait_for_longer_or_not_at_all_does() -> None:
+def test_a_long_or_zero_configured_wait_is_not_changed() -> None:
     flaps = Flaps()
     for _ in range(5):
         flaps.note(7, 0.0)

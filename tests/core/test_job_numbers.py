@@ -1,4 +1,4 @@
-"""Numbers of Slurm jobs: each job has its own, whoever leads."""
+"""Numbers of Slurm jobs: each job has its own, also across changes of the leader."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def heal(world: World) -> None:
     assert leaders(world) == [1]
 
 
-def test_only_jobs_are_counted(world: World):
+def test_only_slurm_jobs_get_numbers(world: World):
     first = sbatch(world, 1)
     (other,) = world.submit()
     assert (first, world.hosts[1].rows[other].job_number, sbatch(world, 1)) == (FIRST, 0, FIRST + 10)

@@ -46,7 +46,7 @@ def test_only_the_attempt_that_has_run_for_long_waits_for_its_worker(world: Worl
     assert world.outcomes(long) == [Outcome.LOST]
 
 
-def test_a_worker_that_is_killed_and_comes_back_goes_on_with_what_it_ran(world: World) -> None:
+def test_a_killed_worker_that_returns_continues_its_attempts(world: World) -> None:
     world.cluster(2, offer=offer(1))
     runs, ends = world.submit(2)
     for worker in (11, 12):
@@ -62,7 +62,7 @@ def test_a_worker_that_is_killed_and_comes_back_goes_on_with_what_it_ran(world: 
     assert [world.outcomes(task) for task in (runs, ends)] == [[Outcome.OK], [Outcome.OK]]
 
 
-def test_a_restart_keeps_a_command_and_moves_what_waits(world: World) -> None:
+def test_a_restart_keeps_a_command_and_moves_waiting_attempts(world: World) -> None:
     world.cluster(offer=offer(1))
     world.work = lambda begin: Outcome.OK
     world.submit(on_lost="fail")
@@ -81,7 +81,7 @@ def test_a_restart_keeps_a_command_and_moves_what_waits(world: World) -> None:
     assert world.where(runs) == world.where(waits) == [11]
 
 
-def test_a_new_leader_waits_as_long_for_what_has_run_for_long(world: World) -> None:
+def test_a_new_leader_gives_a_long_attempt_the_same_grace_period(world: World) -> None:
     cluster(world)
     long, short = long_and_short(world)
     world.kill(11)
@@ -96,7 +96,7 @@ def test_a_new_leader_waits_as_long_for_what_has_run_for_long(world: World) -> N
     assert rows[long].state == TaskState.SUCCEEDED
 
 
-def test_so_does_a_leader_that_learns_of_it_from_another(world: World) -> None:
+def test_a_leader_that_merges_a_long_attempt_gives_it_the_grace_period(world: World) -> None:
     cluster(world)
     world.crash(1)
     world.run(5)
@@ -115,7 +115,7 @@ def test_so_does_a_leader_that_learns_of_it_from_another(world: World) -> None:
     assert world.outcomes(long) == [Outcome.OK]
 
 
-def test_who_forgets_the_worker_or_cancels_the_task_does_not_wait(world: World) -> None:
+def test_forgetting_the_worker_or_cancelling_ends_the_grace_period(world: World) -> None:
     world.cluster(2, offer=offer(1))
     moved, cancelled = world.submit(2)
     world.run(LONG_S + 1)

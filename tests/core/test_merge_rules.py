@@ -1,4 +1,4 @@
-"""Joining what leaders that did not know of each other have made of a task: any order, any grouping, again."""
+"""Merging the rows of one task from independent leaders: order, grouping and repetition do not matter."""
 
 from __future__ import annotations
 
@@ -102,14 +102,14 @@ def test_of_two_open_attempts_the_later_leaders_goes_on() -> None:
     assert (last.term, last.outcome, row.state) == (RIGHT, None, TaskState.ASSIGNED)
 
 
-def test_what_a_worker_said_counts_above_what_a_leader_assumed() -> None:
+def test_a_worker_report_wins_over_an_assumption_of_a_leader() -> None:
     lost, real = attempt(1, LEFT, Outcome.LOST), attempt(1, LEFT, Outcome.EXIT_NONZERO)
     for one, other in ((lost, real), (real, lost)):
         record = record_of(make(TaskState.QUEUED, one), make(TaskState.QUEUED, other))
         assert [it.outcome for it in record.attempts] == [Outcome.EXIT_NONZERO]
 
 
-def test_a_success_wins_over_a_cancellation_and_speaks_for_the_task() -> None:
+def test_a_success_wins_over_a_cancellation_and_is_the_result() -> None:
     commit_id = CommitId(LEFT, 7)
     success = make(TaskState.SUCCEEDED, attempt(1, LEFT, Outcome.OK), decided=commit_id)
     cancelled = make(
@@ -137,12 +137,12 @@ def test_the_wish_to_cancel_is_kept() -> None:
 @pytest.mark.parametrize(
     ("attempts", "state"), [((), TaskState.SCHEDULED), ((attempt(1, LEFT, Outcome.EXIT_NONZERO),), TaskState.RETRYING)]
 )
-def test_what_one_leader_has_not_seen_become_ready_waits(attempts: tuple[Attempt, ...], state: TaskState) -> None:
+def test_a_task_waits_if_either_leader_still_has_it_waiting(attempts: tuple[Attempt, ...], state: TaskState) -> None:
     row = joined(make(TaskState.QUEUED, *attempts), make(state, *attempts, due_s=50.0))
     assert (row.state, decode_record(row.record).due_s) == (state, 50.0)
 
 
-def test_who_took_a_task_first_is_remembered() -> None:
+def test_the_first_accepting_commit_is_kept() -> None:
     row = make(TaskState.QUEUED, accepted=CommitId(LEFT, 1))
     assert record_of(row, make(TaskState.QUEUED, accepted=CommitId(RIGHT, 1))).accepted == CommitId(LEFT, 1)
     assert decode_record(row.record).accepted == record_of(row, make(TaskState.QUEUED)).accepted

@@ -1,4 +1,4 @@
-"""Group commit: nothing leaves before the rows that it stands on, and nothing waits longer than for those."""
+"""Group commit: an effect leaves as soon as the rows that it depends on are durable, and not before."""
 
 from __future__ import annotations
 
@@ -119,7 +119,7 @@ def test_a_task_changed_twice_is_written_once_and_later_changes_later() -> None:
     assert len(only_commit(outbox.release()).updated) == 1
 
 
-def test_commits_of_one_term_are_counted_and_a_new_term_counts_anew() -> None:
+def test_commits_are_numbered_from_the_start_in_each_term() -> None:
     outbox = Outbox()
     outbox.begin(TERM)
     assert (outbox.term, outbox.lsn) == (TERM, 1)
@@ -142,7 +142,7 @@ def test_a_task_is_known_until_its_row_is_durable() -> None:
     assert it.id not in outbox
 
 
-def test_a_term_that_was_only_heard_of_is_written_without_a_new_count() -> None:
+def test_the_term_of_another_leader_is_written_without_a_commit_id() -> None:
     outbox = Outbox()
     outbox.note(TERM)
     assert not outbox.is_idle
@@ -152,7 +152,7 @@ def test_a_term_that_was_only_heard_of_is_written_without_a_new_count() -> None:
     assert outbox.lsn == 0
 
 
-def test_what_is_dropped_is_returned_and_nothing_follows() -> None:
+def test_drop_returns_pending_effects_and_releases_no_more() -> None:
     outbox = leading()
     outbox.insert(task())
     outbox.after_durable(reply(1))
@@ -166,7 +166,7 @@ def test_what_is_dropped_is_returned_and_nothing_follows() -> None:
     assert outbox.release() == []
 
 
-def test_a_change_tells_waiters_what_the_last_attempt_left_and_only_at_the_end() -> None:
+def test_a_change_carries_the_last_report_only_in_a_final_state() -> None:
     outbox = leading()
     it = task()
     it.move(TaskState.ASSIGNED, 6.0)
@@ -216,7 +216,7 @@ def test_an_effect_without_rows_stays_behind_those_that_wait_for_a_copy() -> Non
     assert [call for call, _ in answers(outbox.copied(2))] == [1, 2]
 
 
-def test_an_answer_without_rows_says_how_durable_is_what_left_before() -> None:
+def test_an_answer_without_rows_has_the_durability_of_earlier_commits() -> None:
     # A task is submitted a second time while the commit with it is on its way.
     outbox = leading()
     promise(outbox, 1)
@@ -233,7 +233,7 @@ def test_an_answer_without_rows_says_how_durable_is_what_left_before() -> None:
     assert answers(outbox.release()) == [(4, "replicated")]
 
 
-def test_without_standbys_what_waited_is_answered_as_local_or_refused() -> None:
+def test_without_standbys_pending_answers_are_local_or_refused() -> None:
     for refuses, expected in ((False, [(1, "local")]), (True, [(1, "")])):
         outbox = leading()
         outbox.needs_copy, outbox.refuses_local = True, refuses
@@ -245,7 +245,7 @@ def test_without_standbys_what_waited_is_answered_as_local_or_refused() -> None:
         assert isinstance(answer, Unavailable) is refuses
 
 
-def test_who_resigns_answers_nobody_and_finishes_the_commit_in_flight() -> None:
+def test_resigning_returns_pending_replies_and_finishes_the_commit() -> None:
     outbox = leading()
     outbox.needs_copy = True
     promise(outbox, 1)
@@ -260,7 +260,7 @@ def test_who_resigns_answers_nobody_and_finishes_the_commit_in_flight() -> None:
     assert outbox.version_vector.lsn_of(TERM) == 3
 
 
-def test_a_page_that_was_overtaken_does_not_take_back_what_was_seen() -> None:
+def test_an_outdated_page_does_not_lower_the_version_vector() -> None:
     outbox = Outbox()
     other = Term(3, 7, 7)
     outbox.see([CommitId(other, 5)])
@@ -271,7 +271,7 @@ def test_a_page_that_was_overtaken_does_not_take_back_what_was_seen() -> None:
     assert only_commit(outbox.release()).version_vector == []
 
 
-def test_strays_stay_expected_where_what_was_to_make_up_for_them_is_dropped() -> None:
+def test_resigning_keeps_the_flag_for_unreplicated_rows() -> None:
     outbox = Outbox()
     outbox.load([], None, has_strays=True)
     outbox.begin(TERM)

@@ -21,7 +21,7 @@ def entry(number: int) -> bytes:
 
 
 @given(operations, st.integers(1, 4))
-def test_it_is_a_sorted_set(steps: list[tuple[str, int]], chunk: int) -> None:
+def test_the_packed_set_behaves_like_a_sorted_set(steps: list[tuple[str, int]], chunk: int) -> None:
     packed_before, packed_set.CHUNK_ENTRIES = packed_set.CHUNK_ENTRIES, chunk
     try:
         made = PackedSet(2)
@@ -59,7 +59,7 @@ def test_it_is_a_sorted_set(steps: list[tuple[str, int]], chunk: int) -> None:
     assert made.starting_with(b"", 10_000) == model
 
 
-def test_many_come_at_once_in_any_order() -> None:
+def test_many_items_can_be_added_at_once_in_any_order() -> None:
     made = PackedSet(2)
     made.extend(b"".join(entry(number) for number in (*range(0, 5000, 2), *range(1, 5000, 2))))
     assert made.starting_with(b"", 10_000) == [entry(number) for number in range(5000)]

@@ -1,4 +1,4 @@
-"""Pages for another scheduler: each leaves once, in order, when the one before is taken."""
+"""Pages for another scheduler: each is sent once, in order, after the previous one is acknowledged."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ class Stage:
         self.sender.taken(2, msg.PageTaken(TERM, number))
 
 
-def test_a_page_that_is_told_twice_as_taken_loses_nothing() -> None:
+def test_a_duplicate_page_acknowledgement_loses_no_rows() -> None:
     """The second may be of an earlier connection, whose pages had the same numbers."""
     rows = [row(number, 2 * PAGE_BYTES // PAGE_ROWS) for number in range(1, 3 * PAGE_ROWS + 1)]
     stage = Stage(rows)

@@ -1,4 +1,4 @@
-"""Placement and the roster: nothing is overcommitted, and nothing waits for which there is room."""
+"""Placement and the worker registry: nothing is overcommitted, and no task waits that would fit."""
 
 from __future__ import annotations
 
@@ -131,7 +131,7 @@ STEPS = st.lists(
 
 @settings(max_examples=300)
 @given(STEPS)
-def test_nothing_is_overcommitted_and_nothing_waits_for_which_there_is_room(steps: list[tuple[object, ...]]) -> None:
+def test_nothing_is_overcommitted_and_no_task_waits_that_fits(steps: list[tuple[object, ...]]) -> None:
     floor = Floor()
     for node_id in (1, 2):
         floor.arrive(node_id, Offer(node_id, {"cpus": 2000, "gpus": 1000}, {}, ("command",)))
@@ -182,7 +182,7 @@ def test_tasks_spread_evenly_and_to_the_lower_node_id_where_all_is_equal() -> No
     assert [worker.node_id for _, worker in floor.place()] == [1, 2, 3, 1, 2]
 
 
-def test_a_release_of_what_is_not_there_changes_nothing() -> None:
+def test_releasing_an_unknown_attempt_changes_nothing() -> None:
     floor = Floor()
     worker = floor.arrive(1, Offer(1, {"cpus": 1000}, {}, ("command",)))
     floor.push()
@@ -192,7 +192,7 @@ def test_a_release_of_what_is_not_there_changes_nothing() -> None:
     assert worker.used == {"cpus": 0}
 
 
-def test_a_long_queue_in_front_of_busy_workers_asks_only_who_got_room() -> None:
+def test_only_workers_that_gained_capacity_are_checked_again() -> None:
     floor = Floor()
     workers = [floor.arrive(number, Offer(1, {"cpus": 1000}, {}, ("command",))) for number in range(5)]
     for _ in range(10):
@@ -213,7 +213,7 @@ def test_a_long_queue_in_front_of_busy_workers_asks_only_who_got_room() -> None:
     assert asked == []
 
 
-def test_a_free_slot_is_no_room_where_something_else_is_short() -> None:
+def test_a_free_slot_is_not_used_if_another_resource_is_short() -> None:
     floor = Floor()
     floor.arrive(1, Offer(4, {"cpus": 4000, "gpus": 1000}, {}, ("command",)))
     for _ in range(3):
@@ -221,7 +221,7 @@ def test_a_free_slot_is_no_room_where_something_else_is_short() -> None:
     assert len(floor.place(prefetch_s=0.05, prefetch_max=512)) == 1
 
 
-def test_load_is_by_what_is_scarcest() -> None:
+def test_load_follows_the_scarcest_resource() -> None:
     floor = Floor()
     big = floor.arrive(1, Offer(8, {"cpus": 8000}, {}, ("command",)))
     floor.push(resources={"cpus": 7000})
@@ -258,7 +258,7 @@ def test_how_many_tasks_wait_at_a_worker(
     assert len(floor.place(prefetch_s, prefetch_max)) == 2 + 2 * per_slot
 
 
-def test_tasks_wait_by_what_is_scarce_and_not_by_slots() -> None:
+def test_prefetch_follows_the_scarce_resource_and_not_slots() -> None:
     floor = Floor()
     floor.arrive(1, Offer(64, {"cpus": 64000, "gpus": 1000}, {}, ("command",)))
     floor.push(resources={"gpus": 1000}).scheduling_class.mean_s = 0.01  # type: ignore[union-attr]
@@ -278,7 +278,7 @@ def test_no_worker_is_given_more_than_it_can_name_in_one_message() -> None:
     assert floor.place(1.0, 10_000) == []
 
 
-def test_of_a_thousand_shapes_only_those_are_looked_at_for_which_there_may_be_room(
+def test_only_scheduling_classes_that_may_fit_are_checked(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     asked: list[SchedulingClass] = []
@@ -345,7 +345,7 @@ def test_waiting_work_goes_to_idle_slots_and_no_more_than_there_are() -> None:
     assert list(misplaced(floor.registry, floor.rules, NOW_S)) == []
 
 
-def test_what_is_known_of_a_worker_survives_a_restart() -> None:
+def test_the_worker_registry_survives_a_restart() -> None:
     registry = WorkerRegistry()
     registry.load_row(NodeRow(7, "seven", ("worker",), "upkeep", 5.0))
     worker = registry.get(7)

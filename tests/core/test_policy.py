@@ -1,4 +1,4 @@
-"""Who goes next: queues, limits, and a fair turn for each owner."""
+"""Which task starts next: queues, limits, and a fair turn for each owner."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def test_tasks_of_a_paused_queue_wait_until_it_is_resumed(world: World) -> None:
     assert running(world, ids) == 3
 
 
-def test_what_waits_at_a_worker_comes_back_from_a_paused_queue(world: World) -> None:
+def test_prefetched_tasks_of_a_paused_queue_are_recalled(world: World) -> None:
     world.work = lambda begin: Outcome.OK
     world.submit(20, queue="ci")  # So short that more of them may wait there.
     world.work = lambda begin: None
@@ -89,7 +89,7 @@ def test_a_second_user_gets_the_next_free_slots_until_both_have_half(is_fair: bo
 
 
 @pytest.mark.parametrize("needs", [{}, {"limits": {"x": 9}}, {"resources": {"cpus": 2}}])
-def test_short_tasks_that_wait_at_workers_keep_nobody_away(world: World, needs: dict[str, object]) -> None:
+def test_prefetched_short_tasks_do_not_starve_another_user(world: World, needs: dict[str, object]) -> None:
     """Of a user who comes later nobody knows how long the tasks take, so these never wait at a worker."""
     begun: list[str] = []
 
@@ -108,7 +108,7 @@ def test_short_tasks_that_wait_at_workers_keep_nobody_away(world: World, needs: 
     assert begun.index("bob") < 2500
 
 
-def test_what_takes_longer_than_others_did_makes_room_at_the_worker(world: World) -> None:
+def test_prefetched_tasks_are_recalled_when_tasks_become_slow(world: World) -> None:
     world.work = lambda begin: Outcome.OK
     world.submit(100, owner="ann")
     world.work = lambda begin: None

@@ -1,4 +1,4 @@
-"""The ready queue: its order against sorted(), its shapes, and what it forgets."""
+"""The ready queue: its order compared with sorted(), its scheduling classes, and their removal."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ TASKS = st.lists(
 
 
 @given(TASKS, st.data())
-def test_the_order_is_by_priority_then_age_then_id_whatever_is_taken_out(
+def test_the_order_is_by_priority_age_and_id_after_any_removal(
     options: list[dict[str, object]], data: st.DataObject
 ) -> None:
     queue = ReadyQueue(10_000)
@@ -60,7 +60,7 @@ def test_the_order_is_by_priority_then_age_then_id_whatever_is_taken_out(
     assert [*queue.fresh, *queue.stuck] == []
 
 
-def test_tasks_with_equal_needs_have_one_shape() -> None:
+def test_tasks_with_equal_needs_share_a_scheduling_class() -> None:
     queue = ReadyQueue(10_000)
     one, same, other = task(1, resources={"gpus": 1}), task(2, resources={"gpus": 1}), task(3, constraints=("zone=a",))
     for it in (one, same, other):
@@ -69,11 +69,11 @@ def test_tasks_with_equal_needs_have_one_shape() -> None:
     assert [len(class_queue) for class_queue in [*queue.fresh, *queue.stuck]] == [2, 1]
 
 
-def test_needs_of_nothing_are_no_needs() -> None:
+def test_zero_resources_are_not_needs() -> None:
     assert SchedulingClass(TaskSpec("command", resources={"gpus": 0})).needs == ()
 
 
-def test_shapes_are_forgotten_when_nothing_waits_and_there_are_many() -> None:
+def test_empty_scheduling_classes_are_forgotten_when_there_are_many() -> None:
     queue = ReadyQueue(10_000)
     for number in range(3 * CLASSES_KEPT):
         it = task(number, resources={"cpus": number + 1})
@@ -82,7 +82,7 @@ def test_shapes_are_forgotten_when_nothing_waits_and_there_are_many() -> None:
     assert len(queue._scheduling_classes) == len(queue._class_queues) <= CLASSES_KEPT
 
 
-def test_shapes_with_waiting_tasks_are_kept_however_many() -> None:
+def test_scheduling_classes_with_waiting_tasks_are_always_kept() -> None:
     queue = ReadyQueue(10_000)
     tasks = [task(number, resources={"cpus": number + 1}) for number in range(3 * CLASSES_KEPT)]
     for it in tasks:
@@ -91,7 +91,7 @@ def test_shapes_with_waiting_tasks_are_kept_however_many() -> None:
     assert all(queue.class_of(it.spec) is it.scheduling_class for it in tasks)
 
 
-def test_a_task_that_comes_back_after_its_shape_was_forgotten_is_found() -> None:
+def test_a_task_that_returns_after_its_class_was_forgotten_is_found() -> None:
     queue = ReadyQueue(10_000)
     back = task(1, resources={"gpus": 7})
     queue.push(back)
@@ -102,7 +102,7 @@ def test_a_task_that_comes_back_after_its_shape_was_forgotten_is_found() -> None
     assert queue.pop(first(queue)) is back
 
 
-def test_tasks_on_disk_can_have_any_number_of_shapes() -> None:
+def test_tasks_on_disk_can_have_any_number_of_classes() -> None:
     queue = ReadyQueue(10_000)
     for number in range(2 * CLASSES_KEPT):
         spec = TaskSpec("command", resources={"cpus": number + 1}, submitted_s=1e9)
@@ -110,7 +110,7 @@ def test_tasks_on_disk_can_have_any_number_of_shapes() -> None:
     assert sum(queue.waiting().values()) == 2 * CLASSES_KEPT
 
 
-def test_what_is_cancelled_leaves_nothing_behind() -> None:
+def test_cancelled_tasks_leave_nothing_behind() -> None:
     queue = ReadyQueue(10_000)
     tasks = [task(number) for number in range(10_000)]
     for it in tasks:
@@ -122,7 +122,7 @@ def test_what_is_cancelled_leaves_nothing_behind() -> None:
     assert len(class_queue._heap) <= GARBAGE_MIN
 
 
-def test_the_mean_duration_follows_at_once_and_then_slowly() -> None:
+def test_the_mean_duration_starts_at_the_first_sample_and_moves_slowly() -> None:
     scheduling_class = SchedulingClass(TaskSpec("command"))
     assert scheduling_class.mean_s is None
     scheduling_class.ran(10.0)

@@ -155,7 +155,7 @@ def test_a_reservation_holds_while_shares_change() -> None:
     assert lab.running(12) == [large]
 
 
-def test_the_reserved_worker_gives_back_what_waits_there() -> None:
+def test_the_reserved_worker_gives_back_prefetched_tasks() -> None:
     lab = Lab(1)
     lab.scheduler.task_cache.queue.class_of(TaskSpec("command")).ran(0.01)
     lab.submit(20)

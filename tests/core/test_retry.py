@@ -61,16 +61,16 @@ def test_no_wait_stays_none_where_the_factor_overflows() -> None:
     assert retry.delay_s(Backoff(initial_s=0.0, factor=1e6), RETRIES_MAX, Fixed(0.5)) == 0.0
 
 
-def test_only_what_the_task_itself_did_counts_against_retries() -> None:
+def test_only_failures_of_the_task_itself_count_against_retries() -> None:
     assert retry.failures(record(*Outcome, None)) == len(Outcome) - 3
     assert retry.failures(record(Outcome.OK, Outcome.LOST, Outcome.PREEMPTED, None)) == 0
 
 
-def test_only_what_ran_is_held_to_have_taken_its_worker_down() -> None:
+def test_only_started_attempts_count_as_worker_losses() -> None:
     assert retry.losses(record(Outcome.LOST, Outcome.SIGNAL, Outcome.LOST, None)) == 2
     assert retry.losses(record(Outcome.LOST, Outcome.LOST, started_s=0.0)) == 0
 
 
-def test_what_takes_workers_down_before_it_is_known_to_have_begun_does_not_do_so_for_ever() -> None:
+def test_many_unstarted_lost_attempts_count_as_one_loss() -> None:
     assert retry.losses(record(*[Outcome.LOST] * 19, started_s=0.0)) == 1
     assert retry.losses(record(*[Outcome.LOST] * 20, started_s=0.0)) == 2

@@ -1,4 +1,4 @@
-"""A worker's room: what fits beside what runs."""
+"""The run queue of a worker: which attempts fit next to the running ones."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ def key(number: int) -> msg.AttemptKey:
     return msg.AttemptKey(number.to_bytes(16), 1, msg.Term(1, 1, 1), 1)
 
 
-def test_of_short_calls_a_slot_has_about_ten_milliseconds_of_work() -> None:
+def test_a_slot_takes_about_ten_milliseconds_of_short_calls() -> None:
     room = RunQueue(msg.Offer(1, {"cpus": 1000}, {}, (), (msg.HandlerInfo("echo", b"{}"),)))
     for mean_s, count in ((0.00001, 256), (0.0001, 85), (0.001, 9), (0.0049, 2), (0.006, 1)):  # s, calls
         for _ in range(100):

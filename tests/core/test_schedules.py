@@ -1,4 +1,4 @@
-"""Runs of schedules: each moment makes one task, whoever leads."""
+"""Runs of schedules: each moment makes one task, also across changes of the leader."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def test_a_leader_that_dies_before_the_commit_leaves_the_run_to_the_next_one(wor
     assert moments(world, 2) == [since + 10, since + 20, since + 30]
 
 
-def test_a_leader_that_steps_down_takes_back_the_marks_of_runs_that_are_dropped() -> None:
+def test_a_leader_that_steps_down_resets_the_watermarks_of_dropped_runs() -> None:
     outbox = Outbox()
     metadata = MetadataTable(outbox)
     outbox.begin(Term(1, 1, 1))
@@ -112,7 +112,7 @@ def test_three_days_of_downtime_are_followed_by_one_run_or_none(world: World, mi
     assert [round((after - before) / DAY_S) for before, after in pairwise(moments(world))] == between
 
 
-def test_after_a_pause_only_new_moments_count_and_the_marks_begin_anew(world: World) -> None:
+def test_after_a_pause_only_new_moments_count_and_watermarks_restart(world: World) -> None:
     cluster(world)
     schedule(world, every_s=10)
     world.run(15.0)

@@ -96,7 +96,7 @@ def test_arrays_count_before_they_open(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("state", ["queued", "delayed", "waiting"])
-def test_an_owner_has_a_share_of_the_shapes(state: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_owner_has_a_share_of_the_scheduling_classes(state: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admission, "CLASSES_MAX", 20)
     world = cluster(World(), 1, 0)
     (first,) = world.submit(owner="bob")
@@ -113,7 +113,7 @@ def test_an_owner_has_a_share_of_the_shapes(state: str, monkeypatch: pytest.Monk
     assert not world.scheduler.task_cache.counts.scheduling_classes
 
 
-def test_a_shape_with_many_constraints_counts_several_times(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_class_with_many_constraints_counts_several_times(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admission, "CLASSES_MAX", 100)
     world = cluster(World(), 1, 0)
     long = tuple(f"rack{number}={'x' * 200}" for number in range(20))
@@ -124,7 +124,7 @@ def test_a_shape_with_many_constraints_counts_several_times(monkeypatch: pytest.
     assert world.scheduler.task_cache.counts.weight == 0
 
 
-def test_a_new_leader_takes_in_a_few_shapes_in_each_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_new_leader_loads_a_few_classes_in_each_turn(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(candidate, "LOADED_AT_ONCE", 2)
     world = cluster(World(), 1, 0)
     for number in range(7):
@@ -142,7 +142,7 @@ def test_a_new_leader_takes_in_a_few_shapes_in_each_turn(monkeypatch: pytest.Mon
     assert len(world.scheduler.task_cache.counts.scheduling_classes) == 7
 
 
-def test_shapes_that_no_worker_could_run_cost_nothing_until_such_a_worker_comes(
+def test_classes_that_no_worker_can_run_cost_nothing_until_one_can(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     world = cluster(World(), 1, 1)
@@ -189,7 +189,7 @@ TOO_MUCH = {
 
 
 @pytest.mark.parametrize("later", TOO_MUCH.values(), ids=TOO_MUCH)
-def test_a_long_list_is_refused_at_its_first_part_and_takes_no_room(
+def test_a_long_list_is_refused_at_its_first_part_and_reserves_nothing(
     later: list[TaskSpec], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(admission, "CLASSES_MAX", 20)
@@ -199,7 +199,7 @@ def test_a_long_list_is_refused_at_its_first_part_and_takes_no_room(
     assert fill(world, "alice") == 18
 
 
-def test_other_owners_cannot_take_the_room_of_later_parts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_other_owners_cannot_take_the_capacity_of_later_parts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admission, "CLASSES_MAX", 20)
     world = cluster(World(), 1, 0)
     later = TOO_MUCH["shapes"][:8]
@@ -209,7 +209,7 @@ def test_other_owners_cannot_take_the_room_of_later_parts(monkeypatch: pytest.Mo
     assert len(world.scheduler.task_cache.counts.scheduling_classes) == 18
 
 
-def test_a_list_that_ends_early_gives_its_room_back() -> None:
+def test_a_list_that_ends_early_releases_its_capacity() -> None:
     world = cluster(World(), 1, 0, queued_max=40)
     assert sends_part(world, [PLAIN], [PLAIN] * 17)
     assert not accepts(world, "bob")

@@ -51,7 +51,7 @@ def test_a_move_is_in_the_table_or_refused_without_a_trace(first: TaskState, wis
             assert (task.state, task.changed_s) == (before, changed_s)
 
 
-def test_the_table_speaks_of_every_state() -> None:
+def test_the_table_covers_every_state() -> None:
     assert set(TRANSITIONS) == set(S)
 
 

@@ -1,4 +1,4 @@
-"""What the leader counts stays small, whatever is submitted."""
+"""The statistics of the leader stay small for any submissions."""
 
 from __future__ import annotations
 

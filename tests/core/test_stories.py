@@ -68,7 +68,7 @@ def test_a_running_task_reports_progress(world: World) -> None:
     assert world.state(task) is TaskState.CANCELLED
 
 
-def test_nothing_leaves_before_the_disk_has_it(world: World) -> None:
+def test_no_effect_leaves_before_its_commit(world: World) -> None:
     world.cluster()
     world.holds_commits = True
     before = len(world.sent)
@@ -93,7 +93,7 @@ def test_while_one_commit_is_in_flight_the_next_collects(world: World) -> None:
     assert {row.id for row in commit.inserted} == {task for batch in second for task in batch}
 
 
-def test_a_failed_commit_answers_those_who_wait_and_ends_the_process(world: World) -> None:
+def test_a_failed_commit_answers_waiting_clients_and_ends_the_process(world: World) -> None:
     world.cluster()
     world.holds_commits = True
     world.submit()
@@ -168,7 +168,7 @@ def test_resources_are_never_overcommitted(world: World) -> None:
     assert len(running & set(big)) == 1
 
 
-def test_a_task_does_not_wait_at_a_worker_for_what_a_long_one_uses_there(world: World) -> None:
+def test_a_task_is_not_prefetched_behind_a_long_task_that_holds_its_resource(world: World) -> None:
     world.cluster(offer=offer(4, gpus=1))
     world.submit(resources={"gpus": 1000})
     (task,) = world.submit(resources={"gpus": 1000})
@@ -384,7 +384,7 @@ def test_a_result_found_while_disconnected_is_brought_after(world: World) -> Non
     assert not world.hosts[11].node.worker.unacknowledged_count
 
 
-def test_a_result_that_comes_after_the_task_was_given_to_another_is_acknowledged_and_not_recorded(world: World) -> None:
+def test_a_result_of_a_reassigned_task_is_acknowledged_and_not_recorded(world: World) -> None:
     world.cluster(2, offer=offer(1))
     (task,) = world.submit()
     (first,) = world.where(task)
@@ -401,7 +401,7 @@ def test_a_result_that_comes_after_the_task_was_given_to_another_is_acknowledged
     assert world.scheduler.stats.late_results == 1
 
 
-def test_a_worker_that_comes_back_with_an_attempt_given_up_is_told_to_end_it(world: World) -> None:
+def test_a_returning_worker_must_end_an_abandoned_attempt(world: World) -> None:
     world.cluster(2, offer=offer(1))
     (task,) = world.submit()
     (first,) = world.where(task)
@@ -455,7 +455,7 @@ def test_a_task_that_takes_worker_after_worker_down_is_stopped(world: World) -> 
     assert len(world.where(task)) == 3
 
 
-def test_what_only_waited_at_workers_that_went_down_is_not_held_to_have_taken_them_down(world: World) -> None:
+def test_tasks_that_only_waited_are_not_blamed_for_lost_workers(world: World) -> None:
     world.cluster(offer=offer(1))
     world.work = lambda begin: Outcome.OK
     world.submit()
@@ -495,7 +495,7 @@ def test_however_a_lost_attempt_ends_later_it_takes_no_retry(world: World, late:
 
 @pytest.mark.parametrize("impossible", [False, True])
 @pytest.mark.parametrize("took_s", [0.005, 0.3])
-def test_what_waits_behind_a_long_task_goes_to_an_idle_worker(world: World, took_s: float, impossible: bool) -> None:
+def test_a_task_behind_a_long_task_moves_to_an_idle_worker(world: World, took_s: float, impossible: bool) -> None:
     world.cluster(2, offer=offer(1))
     for _ in range(10):
         (quick,) = world.submit()
@@ -513,7 +513,7 @@ def test_what_waits_behind_a_long_task_goes_to_an_idle_worker(world: World, took
     assert {task for task in ids if world.state(task) is not TaskState.SUCCEEDED} == {long}
 
 
-def test_nothing_is_written_about_a_task_that_may_be_purged_at_any_moment(world: World) -> None:
+def test_a_task_that_is_due_for_purging_is_not_written(world: World) -> None:
     world.cluster(2, offer=offer(1), settings=SchedulerSettings(finished_age_max_s=100.0))
     (task,) = world.submit()
     world.cut(1, 11)
@@ -534,7 +534,7 @@ def test_nothing_is_written_about_a_task_that_may_be_purged_at_any_moment(world:
     assert world.hosts[1].rows[task] is row
 
 
-def test_when_a_lost_attempt_began_stays_known(world: World) -> None:
+def test_a_lost_attempt_keeps_its_start_time(world: World) -> None:
     world.cluster()
     (task,) = world.submit()
     began_s = world.utc
@@ -619,7 +619,7 @@ def test_an_orderly_stop_of_a_worker_moves_its_work_at_once_and_counts_as_no_fai
     assert len(world.where(task)) == 2
 
 
-def test_an_orderly_stop_gives_back_what_has_not_begun(world: World) -> None:
+def test_an_orderly_stop_gives_back_unstarted_attempts(world: World) -> None:
     world.cluster(offer=offer(1))
     world.work = lambda begin: Outcome.OK
     world.submit(2)
@@ -633,7 +633,7 @@ def test_an_orderly_stop_gives_back_what_has_not_begun(world: World) -> None:
     assert all(world.state(task) is TaskState.QUEUED for task in tasks)
 
 
-def test_what_is_given_back_survives_a_connection_that_breaks(world: World) -> None:
+def test_returned_attempts_survive_a_broken_connection(world: World) -> None:
     world.cluster(offer=offer(1))
     world.work = lambda begin: Outcome.OK
     world.submit(on_lost="fail")
@@ -678,7 +678,7 @@ def test_a_stopping_worker_offers_nothing_whatever_its_configuration_says(world:
     assert world.record(task).attempts == []
 
 
-def test_a_stop_does_not_wait_longer_for_what_is_ending_already(world: World) -> None:
+def test_a_stop_does_not_extend_the_grace_period_of_ending_attempts(world: World) -> None:
     world.cluster()
     (task,) = world.submit(grace_s=3600.0)
     world.cancel(task)
@@ -701,7 +701,7 @@ def test_a_stopping_worker_waits_for_the_last_outcome_to_be_taken(world: World) 
     assert world.state(task) is TaskState.SUCCEEDED
 
 
-def test_what_waits_at_a_worker_goes_back_when_the_worker_offers_less(world: World) -> None:
+def test_waiting_attempts_go_back_when_the_worker_offers_less(world: World) -> None:
     world.cluster(offer=offer(1, gpus=1))
     world.work = lambda begin: Outcome.OK
     world.submit(resources={"gpus": 1000})
@@ -713,7 +713,7 @@ def test_what_waits_at_a_worker_goes_back_when_the_worker_offers_less(world: Wor
     assert world.state(waiting) is TaskState.QUEUED
 
 
-def test_a_closed_worker_gets_nothing_new_and_what_it_runs_continues(world: World) -> None:
+def test_a_closed_worker_gets_no_new_tasks_and_continues_running_ones(world: World) -> None:
     world.cluster(offer=offer(1))
     (running,) = world.submit()
     closed = replace(offer(1), slots=0, closed="paused by alice until 17:30")
@@ -728,7 +728,7 @@ def test_a_closed_worker_gets_nothing_new_and_what_it_runs_continues(world: Worl
     assert len(world.record(waiting).attempts) == 1
 
 
-def test_what_a_closing_worker_ends_runs_elsewhere_and_is_not_a_retry(world: World) -> None:
+def test_tasks_ended_by_a_closing_worker_move_without_using_a_retry(world: World) -> None:
     world.cluster(2, offer=offer(1))
     (task,) = world.submit(retries=0, grace_s=5.0)
     (first,) = world.where(task)
@@ -740,7 +740,7 @@ def test_what_a_closing_worker_ends_runs_elsewhere_and_is_not_a_retry(world: Wor
     assert world.where(task) == [first, 23 - first]
 
 
-def test_a_new_offer_is_heard_while_the_worker_registers(world: World) -> None:
+def test_a_new_offer_counts_while_the_worker_registers(world: World) -> None:
     world.cluster(0)
     world.holds_commits = True
     world.add(11, "worker", offer=offer(1))
@@ -766,7 +766,7 @@ def test_a_leader_on_a_new_disk_learns_the_term_its_workers_have_obeyed(world: W
     assert world.where(task) == [11]
 
 
-def test_drain_gives_nothing_new_and_takes_back_what_waits(world: World) -> None:
+def test_drain_assigns_nothing_new_and_recalls_waiting_attempts(world: World) -> None:
     world.cluster(2, offer=offer(1))
     world.ask(lambda call: ev.DrainRequested(call, 11, "new disk"))
     tasks = world.submit(3)
@@ -818,7 +818,7 @@ def test_a_task_goes_where_it_can_begin_and_not_where_it_would_wait(world: World
     assert world.where(second) == [12]
 
 
-def test_what_a_worker_uses_is_counted_anew_when_it_offers_something_else(world: World) -> None:
+def test_the_usage_of_a_worker_is_recounted_when_its_offer_changes(world: World) -> None:
     world.cluster(offer=offer(4))
     first, *_ = world.submit(4)
     world.post(11, ev.OfferChanged(msg.Offer(4, {"cpus": 8000}, {}, ("command",))))
@@ -829,7 +829,7 @@ def test_what_a_worker_uses_is_counted_anew_when_it_offers_something_else(world:
     assert worker.used["cpus"] == 6000
 
 
-def test_a_leader_that_says_twice_that_it_leads_is_registered_with_once(world: World) -> None:
+def test_a_repeated_leading_message_causes_one_registration(world: World) -> None:
     world.cluster()
     (task,) = world.submit()
     registered = len([message for _, _, message in world.sent if isinstance(message, msg.Register)])
@@ -839,7 +839,7 @@ def test_a_leader_that_says_twice_that_it_leads_is_registered_with_once(world: W
     assert world.state(task) is TaskState.RUNNING
 
 
-def test_an_attempt_the_worker_never_heard_of_is_found_by_the_inventory(world: World) -> None:
+def test_an_attempt_unknown_to_the_worker_is_found_by_the_inventory(world: World) -> None:
     world.cluster(offer=offer(1))
     (task,) = world.submit()
     key = next(iter(world.hosts[11].running))
@@ -851,7 +851,7 @@ def test_an_attempt_the_worker_never_heard_of_is_found_by_the_inventory(world: W
     assert len(world.where(task)) == 2
 
 
-def test_a_node_that_is_both_talks_to_itself(world: World) -> None:
+def test_a_node_with_both_roles_sends_messages_to_itself(world: World) -> None:
     world.add(1, "scheduler", "worker")
     world.run(1)
     world.work = lambda begin: Outcome.OK
@@ -909,7 +909,7 @@ def test_a_worker_that_comes_back_under_another_node_id_is_believed(world: World
     assert not world.scheduler.registry.get(11).assigned
 
 
-def test_an_outcome_that_a_newer_worker_has_a_name_for_is_a_failure(world: World) -> None:
+def test_an_unknown_outcome_from_a_newer_worker_is_a_failure(world: World) -> None:
     world.cluster()
     (task,) = world.submit()
     (key,) = world.hosts[11].running
@@ -919,7 +919,7 @@ def test_an_outcome_that_a_newer_worker_has_a_name_for_is_a_failure(world: World
     assert world.outcomes(task) == [Outcome.EXCEPTION]
 
 
-def test_a_drained_worker_that_missed_the_recall_hears_it_when_it_comes_back(world: World) -> None:
+def test_a_drained_worker_that_missed_the_recall_gets_it_on_return(world: World) -> None:
     world.cluster(offer=offer(1))
     world.work = lambda begin: Outcome.OK
     world.submit()
@@ -991,7 +991,7 @@ def test_a_worker_cannot_name_a_term_that_never_was(world: World) -> None:
     assert sum(log.event == "term refused" for log in world.logs) == 1
 
 
-def test_an_honest_worker_tells_a_stale_leader_by_the_seal_that_it_was_given(world: World) -> None:
+def test_a_worker_proves_a_greater_term_to_a_stale_leader_by_its_signature(world: World) -> None:
     """The only one that has met the greater term: the scheduler's disk is of long ago, and no other is left."""
     world.cluster()
     world.crash(1)
@@ -1026,7 +1026,7 @@ def test_a_worker_decides_no_task_that_another_one_runs(world: World) -> None:
     assert world.state(task) is TaskState.FAILED
 
 
-def test_a_worker_takes_and_decides_no_task_that_nobody_gave_it(world: World) -> None:
+def test_a_worker_cannot_take_or_decide_an_unassigned_task(world: World) -> None:
     world.cluster(offer=offer(0))
     (task,) = world.submit()
     key = msg.AttemptKey(task, 1, msg.Term(1, 9, 9), 5, b"x" * 16)
@@ -1060,7 +1060,7 @@ def test_a_worker_cannot_keep_the_leader_busy_with_made_up_attempts(
     assert world.state(queued) is TaskState.SUCCEEDED
 
 
-def test_a_retry_is_no_news_of_the_task_that_it_repeats(world: World) -> None:
+def test_a_retry_does_not_announce_the_original_task_again(world: World) -> None:
     """A script that retries whatever fails would hear of the same failure again and again."""
     world.cluster().work = lambda begin: Outcome.EXIT_NONZERO
     (failed,) = world.submit()
@@ -1096,7 +1096,7 @@ def test_a_retry_that_comes_twice_is_made_once(world: World, is_read_late: bool)
     assert world.replies[702] == [retry.id]
 
 
-def test_seals_outlive_the_cluster_key(world: World) -> None:
+def test_signatures_stay_valid_after_a_key_rotation(world: World) -> None:
     """Tasks run for weeks. Their leader may be gone with its disk when they end, and the key have been replaced."""
     world.cluster()
     running, queued = world.submit(2)

@@ -22,7 +22,7 @@ TABLES = (
     ("kind", "function"),
     [pytest.param(*entry, id=entry[1].__qualname__) for table in TABLES for entry in table.items()],
 )
-def test_each_function_takes_what_it_is_listed_for(kind: type, function: Callable[..., None]) -> None:
+def test_each_handler_takes_the_type_that_it_is_listed_for(kind: type, function: Callable[..., None]) -> None:
     hints: dict[str, Any] = get_type_hints(function)
     taken = hints.get("event") or hints["message"]
     assert any(issubclass(kind, one) for one in get_args(taken) or (taken,))

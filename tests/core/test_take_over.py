@@ -60,7 +60,7 @@ def same_rows(world: World, *node_ids: int) -> bool:
     return all(other == first for other in others)
 
 
-def test_a_standby_holds_what_is_answered_as_replicated(world: World) -> None:
+def test_a_standby_has_every_task_answered_as_replicated(world: World) -> None:
     cluster(world)
     ids = submit(world, 1, 3)
     assert world.durability[max(world.durability)] == "replicated"
@@ -148,7 +148,7 @@ def test_a_stopping_leader_waits_for_a_standby_that_is_about_to_be_in_sync(world
     assert task in world.hosts[2].rows
 
 
-def test_who_takes_over_from_a_leader_that_stops_does_not_wait_for_its_copy(world: World) -> None:
+def test_the_next_leader_does_not_wait_for_a_copy_at_a_stopped_leader(world: World) -> None:
     cluster(world)
     world.post(1, ev.StopRequested(5.0))
     world.settle()
@@ -176,7 +176,7 @@ def test_three_schedulers_the_lowest_of_those_left_leads(world: World) -> None:
     assert set(ids) <= set(world.hosts[1].rows)
 
 
-def test_nobody_claims_while_a_peer_hears_the_leader(world: World) -> None:
+def test_no_scheduler_claims_while_a_peer_has_a_leader(world: World) -> None:
     cluster(world, schedulers=3)
     world.cut(1, 2)
     world.run(5.0)
@@ -207,7 +207,7 @@ def test_both_sides_of_a_partition_work_and_join_afterwards(world: World) -> Non
     assert same_rows(world, 1, 2)
 
 
-def test_a_leader_that_stood_still_steps_down_before_it_decides(world: World) -> None:
+def test_a_stalled_leader_steps_down_before_it_decides(world: World) -> None:
     cluster(world)
     for other in (2, 11):
         world.cut(1, other)
@@ -261,7 +261,7 @@ def leave_a_stray(world: World, node_id: int) -> bytes:
     return task_id
 
 
-def test_what_a_leader_has_beyond_what_it_has_seen_reaches_its_standbys(world: World) -> None:
+def test_unreplicated_rows_of_a_leader_reach_its_standbys(world: World) -> None:
     cluster(world, schedulers=1)
     task_id = leave_a_stray(world, 1)
     world.restart(1)
@@ -274,7 +274,7 @@ def test_what_a_leader_has_beyond_what_it_has_seen_reaches_its_standbys(world: W
     assert not world.hosts[1].has_strays
 
 
-def test_what_a_standby_has_beyond_what_it_has_seen_reaches_the_leader(world: World) -> None:
+def test_unreplicated_rows_of_a_standby_reach_the_leader(world: World) -> None:
     cluster(world, schedulers=2, workers=0)
     world.cut(1, 2)
     world.run(2.0)
@@ -415,7 +415,7 @@ def test_a_success_of_an_attempt_that_was_given_up_decides(world: World) -> None
     assert [attempt.outcome for attempt in record.attempts] == [Outcome.LOST, None]
 
 
-def test_a_worker_tells_schedulers_whom_it_follows(world: World) -> None:
+def test_a_worker_reports_its_leader_to_schedulers(world: World) -> None:
     cluster(world, schedulers=2)
     told = [message for source, to, message in world.sent if source == 11 and isinstance(message, msg.Leading)]
     assert told
@@ -455,7 +455,7 @@ def test_a_hand_over_that_fails_is_not_tried_again_at_once(world: World, monkeyp
     assert 0 < len(tries) < 4
 
 
-def test_an_end_is_provisional_where_a_scheduler_was_lost_before_that_did_not_decide_it_itself(world: World) -> None:
+def test_results_decided_while_a_scheduler_is_lost_are_provisional(world: World) -> None:
     cluster(world, workers=1)
     world.work = lambda begin: Outcome.OK
     (before,) = submit(world, 1)
@@ -474,7 +474,7 @@ def test_an_end_is_provisional_where_a_scheduler_was_lost_before_that_did_not_de
     assert not scheduler.is_provisional(rows[after], world.now)
 
 
-def test_what_a_standby_had_not_acknowledged_when_it_was_lost_is_provisional(world: World) -> None:
+def test_results_that_a_lost_standby_had_not_acknowledged_are_provisional(world: World) -> None:
     cluster(world, workers=1)
     world.work = lambda begin: Outcome.OK
     world.links -= {(1, 2), (2, 1)}  # What is sent is lost, and nobody knows yet.
@@ -487,7 +487,7 @@ def test_what_a_standby_had_not_acknowledged_when_it_was_lost_is_provisional(wor
     assert scheduler.is_provisional(world.hosts[1].rows[task], world.now)
 
 
-def test_schedulers_that_are_here_are_remembered_as_such_for_weeks(world: World) -> None:
+def test_the_last_seen_time_of_connected_schedulers_is_refreshed(world: World) -> None:
     cluster(world)
     begun_s = world.utc
     world.run(2 * 86_400.0)
@@ -495,7 +495,7 @@ def test_schedulers_that_are_here_are_remembered_as_such_for_weeks(world: World)
         assert world.hosts[2].node_rows[node_id].seen_s > begun_s + 86_400.0
 
 
-def test_both_sides_of_a_division_hear_which_end_counts(world: World) -> None:
+def test_both_sides_of_a_partition_learn_which_result_counts(world: World) -> None:
     cluster(world, workers=2)
     world.work = lambda begin: None
     (task,) = submit(world, 1, retries=0)
@@ -520,7 +520,7 @@ def test_both_sides_of_a_division_hear_which_end_counts(world: World) -> None:
     assert leader_after_healing in [node_id for node_id, _ in world.superseded]
 
 
-def test_who_leads_alone_where_there_were_others_says_that_there_is_no_copy(world: World) -> None:
+def test_a_leader_left_alone_announces_local_durability(world: World) -> None:
     cluster(world)
     world.crash(1)
     world.run(5.0)
@@ -528,7 +528,7 @@ def test_who_leads_alone_where_there_were_others_says_that_there_is_no_copy(worl
     assert kinds.index("leader.changed") < kinds.index("durability.local")
 
 
-def test_a_scheduler_that_is_a_worker_too_is_remembered_as_both_whatever_is_done_to_the_worker(world: World) -> None:
+def test_a_node_with_both_roles_keeps_both_after_changes_to_the_worker(world: World) -> None:
     for node_id in (1, 2):
         world.add(node_id, "scheduler", "worker")
     world.run(2.0)
@@ -547,7 +547,7 @@ def test_a_scheduler_that_is_a_worker_too_is_remembered_as_both_whatever_is_done
     assert [other.node_id for other in scheduler.away(world.now)] == [1]
 
 
-def test_what_is_being_handed_out_is_not_lost_when_histories_meet(world: World) -> None:
+def test_a_task_being_assigned_is_not_lost_when_histories_merge(world: World) -> None:
     cluster(world, workers=0)
     (task,) = submit(world, 1, on_lost="fail")
     world.cut(1, 2)
@@ -621,7 +621,7 @@ def run_alone(world: World, part: Callable[[], None]) -> bytes:
     return task
 
 
-def test_a_scheduler_that_was_down_waits_with_what_must_not_run_twice(world: World) -> None:
+def test_a_restarted_scheduler_holds_back_at_most_once_tasks(world: World) -> None:
     cluster(world)
     task = run_alone(world, lambda: world.crash(2))
     world.restart(2)
@@ -642,7 +642,7 @@ def test_a_scheduler_that_was_down_waits_with_what_must_not_run_twice(world: Wor
     assert world.where(task) == [11]
 
 
-def test_a_standby_that_lost_touch_hears_from_workers_that_it_lacks_something(world: World) -> None:
+def test_a_cut_off_standby_learns_from_workers_that_it_lacks_commits(world: World) -> None:
     cluster(world)
     world.run(20.0)
     task = run_alone(world, lambda: world.cut(1, 2))
@@ -653,7 +653,7 @@ def test_a_standby_that_lost_touch_hears_from_workers_that_it_lacks_something(wo
     assert world.where(task) == [11, 11], "it waits for restart_grace_s at most"
 
 
-def test_made_up_attempts_keep_nothing_back_for_long(world: World) -> None:
+def test_forged_attempts_delay_tasks_only_briefly(world: World) -> None:
     cluster(world)
     world.crash(2)
     made_up = msg.AttemptKey(bytes(16), 1, msg.Term(7, 7, 7), 7)
@@ -665,9 +665,7 @@ def test_made_up_attempts_keep_nothing_back_for_long(world: World) -> None:
     assert world.where(task) == [11]
 
 
-def test_a_new_leader_knows_of_a_drained_worker_that_only_another_scheduler_heard_of(
-    world: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_new_leader_learns_of_a_drain_from_another_scheduler(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster(world, schedulers=3, workers=1)
     world.crash(1)
     world.run(5.0)

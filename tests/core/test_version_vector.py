@@ -1,4 +1,4 @@
-"""What somebody holds of each term, and which tasks changed last."""
+"""Version vectors (the last commit of each term), and the record of recently changed tasks."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def task_id(number: int) -> bytes:
 
 
 @given(st.lists(commit_ids))
-def test_what_is_seen_only_grows_and_covers_what_came_before(some: list[CommitId]) -> None:
+def test_a_version_vector_only_grows_and_covers_earlier_commits(some: list[CommitId]) -> None:
     version_vector = VersionVector()
     for commit_id in some:
         before = VersionVector(version_vector.commit_ids())
@@ -36,7 +36,7 @@ def test_what_is_seen_only_grows_and_covers_what_came_before(some: list[CommitId
 
 
 @given(st.integers(1, 4), st.lists(st.tuples(st.integers(1, 9), st.integers(0, 5)), max_size=30), st.data())
-def test_what_changed_beyond_somebodys_knowledge_is_remembered_or_admitted_to_be_forgotten(
+def test_recent_changes_are_complete_or_reported_as_forgotten(
     ids_max: int, changes: list[tuple[int, int]], data: st.DataObject
 ) -> None:
     """Each change is a task and how far the term advances with it."""
@@ -57,7 +57,7 @@ def test_what_changed_beyond_somebodys_knowledge_is_remembered_or_admitted_to_be
     assert found is not None or len(truth) > ids_max
 
 
-def test_what_was_seen_before_it_began_is_not_remembered() -> None:
+def test_changes_from_before_the_start_are_unknown() -> None:
     version_vector = VersionVector([CommitId(TERMS[0], 5)])
     recent_changes = RecentChanges(version_vector)
     assert recent_changes.beyond(VersionVector(), version_vector) is None
@@ -79,7 +79,7 @@ def test_a_row_that_was_read_before_a_change_is_outdated() -> None:
     assert not recent_changes.is_outdated(task.id, None), "it was purged"
 
 
-def test_where_unknown_tasks_were_purged_everything_is_forgotten() -> None:
+def test_forget_all_drops_every_recent_change() -> None:
     recent_changes = RecentChanges(VersionVector())
     recent_changes.note(CommitId(TERMS[0], 2), [task_id(1)])
     recent_changes.forget_all()

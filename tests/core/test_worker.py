@@ -102,7 +102,7 @@ def test_a_leader_is_obeyed_when_its_term_is_written_down(bench: Bench) -> None:
     ]
 
 
-def test_each_leader_hears_which_attempt_was_the_last_of_any(bench: Bench) -> None:
+def test_each_new_leader_gets_the_newest_attempt_of_the_worker(bench: Bench) -> None:
     first, last = bench.keys(2)
     bench.run(first, last)
     bench.progress(ended={first: Outcome.OK, last: Outcome.OK})
@@ -112,7 +112,7 @@ def test_each_leader_hears_which_attempt_was_the_last_of_any(bench: Bench) -> No
     assert fx.Send(2, msg.Register(offer(2), (), (), next_term, newest=last)) in bench.settle()
 
 
-def test_hearsay_makes_no_leader_and_ends_one() -> None:
+def test_only_the_leader_itself_can_start_or_end_its_leadership() -> None:
     bench = Bench(is_registered=False)
     bench.worker.on_leading(2, msg.Leading(TERM), NOW)
     assert bench.settle() == []
@@ -121,7 +121,7 @@ def test_hearsay_makes_no_leader_and_ends_one() -> None:
     assert bench.settle() == [fx.Follow(None, None)]
 
 
-def test_a_lesser_term_is_told_the_greater_one(bench: Bench) -> None:
+def test_a_leader_with_a_lesser_term_is_sent_the_greater_term(bench: Bench) -> None:
     bench.worker.on_leading(1, msg.Leading(msg.Term(2, 1, 9)), NOW)
     effects = bench.settle()
     assert of(msg.Register, effects) == [msg.Register(NOTHING_OFFERED, (), (), TERM)]
@@ -130,7 +130,7 @@ def test_a_lesser_term_is_told_the_greater_one(bench: Bench) -> None:
 
 @pytest.mark.parametrize("sender", [1, 2])
 @pytest.mark.parametrize("term", [TERM, msg.Term(2, 1, 9), msg.Term(4, 1, 9)])
-def test_wishes_are_obeyed_from_the_leader_in_its_term_only(bench: Bench, sender: int, term: msg.Term) -> None:
+def test_only_the_leader_of_the_current_term_is_obeyed(bench: Bench, sender: int, term: msg.Term) -> None:
     (key,) = bench.keys()
     bench.worker.on_run(sender, msg.Run(term, (msg.Assignment(key, encode(TaskSpec("command"))),)), NOW)
     is_obeyed = (sender, term) == (1, TERM)
@@ -141,7 +141,7 @@ def test_wishes_are_obeyed_from_the_leader_in_its_term_only(bench: Bench, sender
     assert bench.settle() == []
 
 
-def test_it_registers_with_all_it_holds_and_owes(bench: Bench) -> None:
+def test_a_registration_lists_all_attempts_and_pending_outcomes(bench: Bench) -> None:
     running, waiting, owed = bench.keys(3)
     bench.run(owed)
     bench.progress(ended={owed: Outcome.OK})
@@ -158,7 +158,7 @@ def test_it_registers_with_all_it_holds_and_owes(bench: Bench) -> None:
     assert finished(bench.settle()) == {owed: Outcome.OK}
 
 
-def test_what_two_leaders_gave_it_fits_into_messages() -> None:
+def test_attempts_from_two_leaders_fit_into_messages() -> None:
     """None is longer than a leader takes, and what a worker cannot name does not run there."""
     most = msg.ATTEMPTS_MAX
     bench = Bench(offer(most))
@@ -177,7 +177,7 @@ def test_what_two_leaders_gave_it_fits_into_messages() -> None:
     assert begun(bench.progress(ended=dict.fromkeys(running, Outcome.OK))) == []
 
 
-def test_what_began_while_it_was_alone_is_told_when_it_is_back(bench: Bench) -> None:
+def test_starts_while_disconnected_are_reported_after_registration(bench: Bench) -> None:
     (key,) = bench.keys()
     bench.run(key)
     bench.worker.on_peer_down(ev.PeerDown(1, "cut"), NOW)
@@ -244,7 +244,7 @@ def test_an_attempt_sent_again_is_passed_over(bench: Bench) -> None:
     assert begun(bench.run(running, ended)) == []
 
 
-def test_smaller_ones_pass_one_that_does_not_fit() -> None:
+def test_smaller_attempts_pass_an_attempt_that_does_not_fit() -> None:
     bench = Bench(offer(4, gpus=1))
     first, second, small = bench.keys(3)
     bench.run(first, resources={"gpus": 1000})
@@ -253,7 +253,7 @@ def test_smaller_ones_pass_one_that_does_not_fit() -> None:
     assert begun(bench.progress(ended={first: Outcome.OK})) == [second]
 
 
-def test_only_so_many_are_looked_at_for_one_that_fits() -> None:
+def test_the_search_for_a_fitting_attempt_is_bounded() -> None:
     bench = Bench(offer(4, gpus=1))
     first, *others = bench.keys(1 + SCANNED_MAX)
     bench.run(first, resources={"gpus": 1000})
@@ -263,13 +263,13 @@ def test_only_so_many_are_looked_at_for_one_that_fits() -> None:
     assert begun(bench.progress(ended={first: Outcome.OK})) == [others[0], small]
 
 
-def test_what_it_could_never_run_goes_back(bench: Bench) -> None:
+def test_an_attempt_that_can_never_run_is_given_back(bench: Bench) -> None:
     wrong_type, too_large = bench.keys(2)
     assert finished(bench.run(wrong_type, type="nowhere")) == {wrong_type: Outcome.PREEMPTED}
     assert finished(bench.run(too_large, resources={"gpus": 1})) == {too_large: Outcome.PREEMPTED}
 
 
-def test_a_run_of_what_was_given_back_leaves_no_room_taken(bench: Bench) -> None:
+def test_recalled_attempts_do_not_pile_up_in_the_run_queue(bench: Bench) -> None:
     blocking = bench.keys(2)
     bench.run(*blocking)
     for _ in range(1000):
@@ -303,7 +303,7 @@ def told(effects: list[fx.Effect]) -> list[msg.AttemptKey]:
     return [ended.key for message in of(msg.Finished, effects) for ended in message.attempts]  # type: ignore[attr-defined]
 
 
-def test_outcomes_are_told_together_while_there_is_enough_to_begin(bench: Bench) -> None:
+def test_outcomes_are_batched_while_enough_attempts_wait(bench: Bench) -> None:
     keys = bench.keys(20)
     bench.run(*keys)
     first, second, third = keys[:3]
@@ -319,7 +319,7 @@ def test_outcomes_are_told_together_while_there_is_enough_to_begin(bench: Bench)
     assert told(bench.settle(NOW + 2 * TELL_S)) == []
 
 
-def test_outcomes_are_told_at_once_when_little_is_left_to_begin(bench: Bench) -> None:
+def test_outcomes_are_sent_at_once_when_few_attempts_wait(bench: Bench) -> None:
     keys = bench.keys(8)
     bench.run(*keys)  # Two run, six wait.
     assert told(bench.progress(ended={keys[0]: Outcome.OK})) == keys[:1]
@@ -327,7 +327,7 @@ def test_outcomes_are_told_at_once_when_little_is_left_to_begin(bench: Bench) ->
     assert told(bench.progress(ended={keys[2]: Outcome.OK})) == keys[2:3]
 
 
-def test_what_the_leader_waits_for_is_told_at_once_with_all_else(bench: Bench) -> None:
+def test_an_urgent_outcome_is_sent_at_once_with_the_whole_batch(bench: Bench) -> None:
     keys = bench.keys(20)
     bench.run(*keys)
     bench.progress(ended={keys[0]: Outcome.OK})
@@ -336,7 +336,7 @@ def test_what_the_leader_waits_for_is_told_at_once_with_all_else(bench: Bench) -
     assert told(bench.settle()) == [keys[1], keys[19]]
 
 
-def test_outcomes_that_were_held_back_are_told_once_to_the_next_leader(bench: Bench) -> None:
+def test_batched_outcomes_are_sent_once_to_the_next_leader(bench: Bench) -> None:
     keys = bench.keys(20)
     bench.run(*keys)
     bench.progress(ended={keys[0]: Outcome.OK})
@@ -364,7 +364,7 @@ def test_large_reports_go_in_several_messages() -> None:
 # -- Ends --------------------------------------------------------------------------------------------------------------
 
 
-def test_a_time_limit_counts_from_the_beginning_and_not_from_the_word_of_it(bench: Bench) -> None:
+def test_a_time_limit_counts_from_the_start_and_not_from_its_report(bench: Bench) -> None:
     (key,) = bench.keys()
     bench.run(key, type="http", timeout_s=7.5, grace_s=3.0)
     bench.worker.on_progressed(ev.Progressed([msg.AttemptStarted(key, NOW + 0.5)], []), NOW + 2.0)
@@ -396,7 +396,7 @@ def test_a_second_cancel_sends_no_second_signal_and_gives_no_more_time(bench: Be
     assert finished(bench.progress(ended={key: Outcome.SIGNAL})) == {key: Outcome.SIGNAL}
 
 
-def test_a_cancel_of_what_waits_or_never_came_ends_it(bench: Bench) -> None:
+def test_a_cancel_ends_a_waiting_or_unknown_attempt(bench: Bench) -> None:
     *running, waiting, never = bench.keys(4)
     bench.run(*running)
     bench.run(waiting)
@@ -405,7 +405,7 @@ def test_a_cancel_of_what_waits_or_never_came_ends_it(bench: Bench) -> None:
     assert begun(bench.progress(ended=dict.fromkeys(running, Outcome.OK))) == []
 
 
-def test_a_cancel_of_what_has_ended_is_answered_by_the_outcome(bench: Bench) -> None:
+def test_a_cancel_of_an_ended_attempt_is_answered_by_the_outcome(bench: Bench) -> None:
     (key,) = bench.keys()
     bench.run(key)
     bench.progress(ended={key: Outcome.OK})
@@ -414,7 +414,7 @@ def test_a_cancel_of_what_has_ended_is_answered_by_the_outcome(bench: Bench) -> 
     assert bench.worker.unacknowledged_count == 1
 
 
-def test_a_recall_of_what_has_begun_is_passed_over(bench: Bench) -> None:
+def test_a_recall_of_a_started_attempt_is_ignored(bench: Bench) -> None:
     (key,) = bench.keys()
     bench.run(key)
     bench.worker.on_recall(1, msg.Recall(TERM, (key,)), NOW)
@@ -425,7 +425,7 @@ def test_a_recall_of_what_has_begun_is_passed_over(bench: Bench) -> None:
 # -- Start and stop ----------------------------------------------------------------------------------------------------
 
 
-def test_after_a_crash_what_ran_is_lost_and_what_ended_is_owed() -> None:
+def test_after_a_crash_running_attempts_are_lost_and_outcomes_are_resent() -> None:
     bench = Bench(is_registered=False)
     ran, ended = bench.keys(2)
     outcome = msg.AttemptEnded(ended, Outcome.OK, 1.0, 2.0)
@@ -444,7 +444,7 @@ def held(key: msg.AttemptKey, started_s: float = NOW, **options: object) -> ev.R
     return ev.RunningAttempt(key, TaskSpec("command", **options), started_s)  # type: ignore[arg-type]
 
 
-def test_what_the_supervisor_has_kept_runs_on_in_its_place() -> None:
+def test_attempts_that_the_supervisor_kept_continue() -> None:
     bench = Bench(offer(2, gpus=1), is_registered=False)
     runs, ended, dead, fresh, with_gpu = bench.keys(5)
     outcome = msg.AttemptEnded(ended, Outcome.OK, 1.0, 2.0)
@@ -525,7 +525,7 @@ def test_an_idle_worker_stops_at_once(bench: Bench) -> None:
     assert bench.settle() == []
 
 
-def test_a_stop_ends_what_runs_and_gives_back_what_waits(bench: Bench) -> None:
+def test_a_stop_ends_running_attempts_and_gives_back_waiting_ones(bench: Bench) -> None:
     *running, waiting = bench.keys(3)
     bench.run(*running, waiting, grace_s=600.0)
     bench.worker.on_stop_requested(ev.StopRequested(5.0), NOW)
@@ -596,7 +596,7 @@ def test_a_stop_waits_for_a_leader_only_so_long(bench: Bench) -> None:
     assert alone.worker.has_stopped, "nobody is there to take the outcome, which is in the journal"
 
 
-def test_counts_for_those_who_look(bench: Bench) -> None:
+def test_the_worker_counts_running_waiting_and_unacknowledged_attempts(bench: Bench) -> None:
     bench.run(*bench.keys(5))
     assert (bench.worker.running_count, bench.worker.waiting_count, bench.worker.unacknowledged_count) == (2, 3, 0)
 
@@ -613,7 +613,7 @@ def test_a_clock_that_was_set_back_ends_nothing() -> None:
     assert fx.Terminate(key) in bench.settle(NOW + 601)
 
 
-def test_what_a_closed_worker_still_runs_after_a_restart_leaves_room_when_it_opens() -> None:
+def test_attempts_adopted_by_a_closed_worker_leave_capacity_when_it_opens() -> None:
     bench = Bench(replace(offer(2), slots=0, closed="paused"), is_registered=False)
     held, new = bench.keys(2)
     bench.worker.on_journal_loaded(

@@ -70,7 +70,7 @@ def test_workers_are_forgotten_after_a_week_unless_they_are_drained(world: World
 
 
 @pytest.mark.parametrize("are_drained", [False, True])
-def test_a_crowd_of_ids_pushes_out_its_own_oldest(
+def test_the_oldest_absent_workers_are_dropped_beyond_the_limit(
     world: World, monkeypatch: pytest.MonkeyPatch, are_drained: bool
 ) -> None:
     monkeypatch.setattr(upkeep_module, "AWAY_KEPT_MAX", 3)
@@ -100,7 +100,7 @@ def test_another_schedulers_older_row_does_not_bring_a_node_back() -> None:
     assert nodes[11].seen_s > 200.0
 
 
-def test_what_was_forgotten_is_not_kept_for_ever() -> None:
+def test_rows_of_forgotten_nodes_expire() -> None:
     nodes = KnownNodes(Outbox())
     nodes.forget(1, 100.0)
     nodes.forget(2, 200.0)
@@ -111,7 +111,7 @@ def test_what_was_forgotten_is_not_kept_for_ever() -> None:
     assert len(nodes) == FORGOTTEN_MAX
 
 
-def test_a_worker_that_another_leader_forgot_while_it_was_here_stays(world: World) -> None:
+def test_a_connected_worker_stays_although_another_leader_forgot_it(world: World) -> None:
     world.cluster(workers=1)
     scheduler = world.scheduler
     scheduler.leader.worker_expiry.learn(msg.NodeRow(11, "node11", (), None, scheduler.utc(world.now) + 5.0))

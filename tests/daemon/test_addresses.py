@@ -1,4 +1,4 @@
-"""Where nodes came from, over a restart."""
+"""Known addresses of nodes survive a restart."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ async def test_a_scheduler_that_restarts_in_a_flood_lets_its_workers_in(tmp_path
     assert "strangers" in handshake_limiter.admit("10.0.0.8", now)
 
 
-async def test_it_is_written_while_the_daemon_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_addresses_are_saved_while_the_daemon_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(addresses_module, "SAVE_EVERY_S", 0.0)
     is_saved = asyncio.Event()
     loop = asyncio.get_running_loop()
@@ -93,7 +93,7 @@ async def test_it_is_written_while_the_daemon_runs(tmp_path: Path, monkeypatch: 
         await keeping
 
 
-def test_what_was_long_ago_or_is_too_much_is_not_remembered(tmp_path: Path) -> None:
+def test_old_and_surplus_addresses_are_dropped(tmp_path: Path) -> None:
     path = tmp_path / "addresses.json"
     now_s = time.time()
     kept = {"10.0.0.1": now_s - KNOWN_S - 10.0, "10.0.0.2": now_s + 1e6}  # The clock was set back meanwhile.
@@ -109,9 +109,7 @@ def test_what_was_long_ago_or_is_too_much_is_not_remembered(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("text", ["", "no", "[]", '{"hosts": {"a": "b"}}', '{"schedulers": {"a": "b"}}', "\xff"])
-def test_a_file_that_is_none_is_said_and_done_without(
-    tmp_path: Path, text: str, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_an_unreadable_file_is_logged_and_ignored(tmp_path: Path, text: str, caplog: pytest.LogCaptureFixture) -> None:
     path = tmp_path / "addresses.json"
     path.write_text(text, encoding="latin-1")
     path.chmod(0o600)
@@ -120,7 +118,7 @@ def test_a_file_that_is_none_is_said_and_done_without(
     assert [it.message for it in caplog.records] == ["the file of known addresses cannot be read"]
 
 
-async def test_a_disk_that_takes_nothing_stops_nobody(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_failed_save_does_not_stop_the_daemon(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     (tmp_path / "addresses.json").mkdir()
     with caplog.at_level(logging.INFO, "taskd"):
         await stopped(Addresses(tmp_path / "addresses.json", Net("10.0.0.1")))

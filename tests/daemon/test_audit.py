@@ -1,4 +1,4 @@
-"""Who changed what: the file, its bounds, and what is never in it."""
+"""The audit log: its lines, its size limit, and the data that it never contains."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def lines(path: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in path.read_text().splitlines()]
 
 
-def test_a_line_says_who_and_what_and_nothing_of_the_body(tmp_path: Path) -> None:
+def test_a_line_has_the_user_and_action_but_not_the_body(tmp_path: Path) -> None:
     path = tmp_path / "audit.log"
     record(AuditLog(path, 1 << 20))
     (line,) = lines(path)
@@ -59,7 +59,7 @@ def _umask() -> int:
     return mask
 
 
-def test_it_goes_on_where_it_stopped_and_keeps_one_older_file(tmp_path: Path) -> None:
+def test_the_audit_log_appends_and_keeps_one_older_file(tmp_path: Path) -> None:
     path = tmp_path / "audit.log"
     record(AuditLog(path, 1 << 20))
     size = path.stat().st_size
@@ -73,7 +73,7 @@ def test_it_goes_on_where_it_stopped_and_keeps_one_older_file(tmp_path: Path) ->
     assert sorted(file.name for file in tmp_path.iterdir()) == ["audit.log", "audit.log.1"]
 
 
-def test_a_file_that_was_moved_away_is_begun_anew_after_a_reload(tmp_path: Path) -> None:
+def test_a_moved_file_is_created_again_after_a_reload(tmp_path: Path) -> None:
     path = tmp_path / "audit.log"
     audit = AuditLog(path, 1 << 20)
     record(audit)
@@ -85,7 +85,7 @@ def test_a_file_that_was_moved_away_is_begun_anew_after_a_reload(tmp_path: Path)
     assert len(lines(path)) == 1
 
 
-def test_a_full_disk_stops_nobody_and_is_said_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_full_disk_blocks_no_request_and_is_logged_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     audit = AuditLog(tmp_path / "audit.log", 1 << 20)
     audit.close()
     audit._fd = os.open("/dev/full", os.O_WRONLY)
@@ -112,7 +112,7 @@ def test_all_but_submissions_go_to_the_log_too(tmp_path: Path, caplog: pytest.Lo
     assert not list(tmp_path.iterdir())
 
 
-def test_a_link_in_its_place_is_not_followed(tmp_path: Path) -> None:
+def test_a_symlink_in_place_of_the_file_is_not_followed(tmp_path: Path) -> None:
     (tmp_path / "audit.log").symlink_to(tmp_path / "elsewhere")
     with pytest.raises(OSError, match="symbolic"):
         AuditLog(tmp_path / "audit.log", 1 << 20)

@@ -173,7 +173,7 @@ async def test_a_request_keeps_the_id_that_names_its_tasks() -> None:
 
 
 @pytest.mark.parametrize("key", ["worker", "scheduler"])
-async def test_where_a_request_came_in_is_told_by_the_peers_key_and_not_by_the_peer(key: msg.Role) -> None:
+async def test_the_origin_of_a_request_comes_from_the_key_of_the_peer(key: msg.Role) -> None:
     async def answer(request: ApiRequest) -> ApiResponse:
         return ApiResponse(body=request.origin.encode())
 
@@ -253,7 +253,7 @@ async def test_a_request_whose_client_goes_is_abandoned() -> None:
             await asking
 
 
-async def test_requests_abandoned_before_they_begin_take_nobodys_place(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_requests_abandoned_before_they_start_free_their_slots(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(inbox_module, "CALLS_PER_PEER_MAX", 3)
     async with joined(echo) as pair:
         for _ in range(10):
@@ -366,7 +366,7 @@ async def test_many_peers_together_have_no_more_calls_than_all_may(monkeypatch: 
         assert peers.statuses[3, 2] == 201
 
 
-async def test_what_has_no_end_for_long_makes_room(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stalled_bodies_are_dropped_to_make_space(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(inbox_module, "BODIES_BYTES_MAX", 4 * CHUNK)
     monkeypatch.setattr(inbox_module, "BODY_STALE_S", 0.0)
     release = asyncio.Event()
@@ -488,7 +488,7 @@ async def test_a_silent_peer_is_not_waited_for_for_ever(monkeypatch: pytest.Monk
             await pair.ask()
 
 
-async def test_an_answer_beyond_what_was_taken_is_refused() -> None:
+async def test_an_answer_beyond_the_flow_control_window_is_refused() -> None:
     async def answer(request: ApiRequest) -> ApiResponse:
         await asyncio.Event().wait()
         raise AssertionError
@@ -506,7 +506,7 @@ async def test_an_answer_beyond_what_was_taken_is_refused() -> None:
         assert isinstance(pair.to_leader.sent[-1], msg.Abandon)
 
 
-async def test_what_belongs_to_no_call_is_left_alone() -> None:
+async def test_messages_for_unknown_calls_are_ignored() -> None:
     async with joined(echo) as pair:
         for message in (
             msg.RequestPart(7, b"x", True), msg.Response(7, 200, "", b"", True), msg.ResponsePart(7, b"x", True),

@@ -82,7 +82,7 @@ def test_files_that_make_no_sense_set_no_limit(machine):
     assert usable_memory_bytes(root) == 1024 * MIB
 
 
-def test_no_limit_is_no_size(machine):
+def test_an_unlimited_group_gives_no_memory_size(machine):
     files = {"proc/self/cgroup": "0::/\n", "proc/meminfo": "", "sys/fs/cgroup/memory.max": "max\n"}
     assert usable_memory_bytes(machine(files)) == 0
 
@@ -123,7 +123,7 @@ def test_an_unknown_distribution_has_no_label(machine):
     assert "distro" not in default_labels(machine())
 
 
-def test_what_is_found_becomes_the_offer(machine):
+def test_detected_capacity_becomes_the_offer(machine):
     root = machine({"proc/self/cgroup": "0::/\n"})
     handler = HandlerInfo("resize", b"{}")
     found = offer(Config().worker, (handler,), root)
@@ -133,7 +133,7 @@ def test_what_is_found_becomes_the_offer(machine):
     assert found.handlers == (handler,)
 
 
-def test_what_is_set_counts_over_what_is_found(machine):
+def test_settings_override_detected_capacity(machine):
     settings = load(
         Path("/dev/null"),
         {},

@@ -29,14 +29,14 @@ def shown(level: int, event: str, **fields: Any) -> str | None:
         ("waiting for the cluster key", {"path": "/k"}, ["taskd key show --role worker", "taskd key import"]),
     ],
 )
-def test_what_matters_is_a_sentence(event: str, fields: dict[str, Any], words: list[str]) -> None:
+def test_important_events_are_shown_as_sentences(event: str, fields: dict[str, Any], words: list[str]) -> None:
     text = shown(logging.INFO, event, **fields)
     assert text is not None
     assert all(word in text for word in words)
     assert all(len(line) <= 80 for line in text.splitlines())
 
 
-def test_the_rest_is_left_out_unless_something_is_wrong() -> None:
+def test_other_events_are_shown_only_as_warnings() -> None:
     assert shown(logging.INFO, "peer connected", node=7) is None
     assert shown(logging.WARNING, "peer refused", reason="has another\x1b key", before=0) == (
         "warning: peer refused (reason has another\\x1b key)"

@@ -1,4 +1,4 @@
-"""The daemon deletes only archives that nobody needs, and ends and starts the file process."""
+"""The daemon deletes only unused archives, and stops and starts the file process."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def put(directory: Path, content: bytes, age_s: float) -> str:
     return path.name
 
 
-async def test_old_archives_go_unless_a_listed_task_names_them(
+async def test_old_archives_are_deleted_unless_a_listed_task_uses_them(
     files: Files, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(files_module, "ROWS_MAX", 2)  # So the oldest task is in the last slice.

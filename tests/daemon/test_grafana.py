@@ -29,7 +29,7 @@ def labels_of(family: Metric) -> set[str]:
     return {*getattr(family, "_labelnames", ()), *(name for sample in family.samples for name in sample.labels)}
 
 
-async def test_grafana_asks_for_what_there_is(head: Shell) -> None:  # noqa: F811
+async def test_grafana_uses_only_exported_metrics(head: Shell) -> None:  # noqa: F811
     array_counts = list(NodeCollector(head, lambda: 0, list, list, hides_types=False).collect())
     exported = {family.name + suffix: labels_of(family) for family in array_counts for suffix in SUFFIXES[family.type]}
     assert {"taskd_durability", "taskd_commit_seconds_bucket"} <= exported.keys()

@@ -19,7 +19,7 @@ from taskd.daemon.https import Https
 WAIT_S = 20.0  # Never reached, unless something is broken.
 
 
-async def test_a_broken_certificate_is_said_once_and_waited_for(
+async def test_a_broken_certificate_is_logged_once_and_waited_for(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lines: asyncio.Queue[str] = asyncio.Queue()

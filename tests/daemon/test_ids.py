@@ -32,7 +32,7 @@ def test_ids_return_to_the_present_with_the_clock() -> None:
     assert int.from_bytes(source.next(NOW_S)[:6]) == int(NOW_S * 1000)
 
 
-def test_two_sources_do_not_meet() -> None:
+def test_ids_of_two_sources_do_not_collide() -> None:
     one, other = IdSource(), IdSource()
     assert not {one.next(NOW_S) for _ in range(5000)} & {other.next(NOW_S) for _ in range(5000)}
 

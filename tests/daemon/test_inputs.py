@@ -117,7 +117,7 @@ async def test_entries_of_an_array_share_a_file_for_as_long_as_one_needs_it(stag
     assert len(list(stage.directory.iterdir())) == 1
 
 
-async def test_a_slow_answer_stops_nobody_else_and_can_be_cancelled(stage: Stage) -> None:
+async def test_a_slow_answer_blocks_no_other_task_and_can_be_cancelled(stage: Stage) -> None:
     slow = stage.start(ONE, SLOW)
     await until(lambda: len(stage.asked) == 2)
     await stage.file_of(stage.start(TWO))
@@ -144,7 +144,7 @@ async def test_an_attempt_fails_if_the_results_are_too_large(stage: Stage, monke
     assert (end.outcome, "more than 11 bytes" in end.error.message) == (Outcome.SPAWN_FAILED, True)
 
 
-async def test_an_attempt_is_given_back_while_nobody_leads(stage: Stage) -> None:
+async def test_an_attempt_is_given_back_while_there_is_no_leader(stage: Stage) -> None:
     stage.has_leader = False
     end = await stage.end_of(stage.start(ONE).key)
     assert (end.outcome, end.told.started_s) == (Outcome.PREEMPTED, 0.0)
@@ -152,7 +152,7 @@ async def test_an_attempt_is_given_back_while_nobody_leads(stage: Stage) -> None
     assert (await stage.file_of(stage.start(ONE))).read_text() == "one\n"
 
 
-async def test_a_command_begins_when_its_files_are_here(stage: Stage) -> None:
+async def test_a_command_starts_when_its_files_have_arrived(stage: Stage) -> None:
     begins = [
         Begin(new_key(), TaskSpec("command", shell="ls", cwd="a", files=FilesSpec((name,), ("out*",))))
         for name in (SENT, LOST)

@@ -41,7 +41,7 @@ def without_time(stream: io.StringIO) -> str:
     return rest
 
 
-def test_text_says_when_how_grave_what_and_the_fields():
+def test_a_text_line_has_time_level_message_and_fields():
     stream = lines("text")
     log("warning", "worker lost", worker="a", open=3, reason="connection reset", after_s=2.5000001, by=None)
     assert without_time(stream) == 'warning worker lost worker=a open=3 reason="connection reset" after_s=2.5 by=None\n'

@@ -1,4 +1,4 @@
-"""What the service manager is told, over a real datagram socket."""
+"""Notifications to the service manager, over a real datagram socket."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def manager(request, tmp_path: Path) -> Iterator[tuple[socket.socket, dict[str, 
         yield channel, {"NOTIFY_SOCKET": name}
 
 
-def test_everything_is_told_as_the_manager_reads_it(manager):
+def test_notifications_have_the_format_of_the_service_manager(manager):
     channel, environ = manager
     notifier = Notifier(environ)
     before_us = time.clock_gettime_ns(time.CLOCK_MONOTONIC) // 1000
@@ -44,7 +44,7 @@ def test_everything_is_told_as_the_manager_reads_it(manager):
     assert int(monotonic) >= before_us
 
 
-def test_a_status_cannot_say_anything_else(manager):
+def test_a_status_cannot_inject_other_notifications(manager):
     channel, environ = manager
     assert Notifier(environ).status("lost\nWATCHDOG=trigger\0" + "x" * 1000)
     heard = channel.recv(4096).decode()

@@ -1,4 +1,4 @@
-"""Requests that outlive their leader: whoever leads next answers, and the client sees one answer."""
+"""Requests that outlive their leader: the next leader answers, and the client sees one answer."""
 
 from __future__ import annotations
 
@@ -115,7 +115,7 @@ async def test_the_leader_answers(cluster: Cluster) -> None:
     assert cluster.asked == [(ONE, SUBMIT)]
 
 
-async def test_where_we_lead_by_now_we_answer(cluster: Cluster) -> None:
+async def test_a_node_that_has_become_leader_answers_itself(cluster: Cluster) -> None:
     cluster.shell.follow(OWN)
     cluster.answers[OWN] = [DONE]
     assert await cluster.relay.ask(SUBMIT) is DONE
@@ -141,7 +141,7 @@ async def test_a_leader_that_leads_again_is_asked_again(cluster: Cluster, monkey
     assert cluster.order == [ONE] * 4
 
 
-async def test_an_answer_that_breaks_off_is_asked_for_once_in_a_reign(
+async def test_a_broken_answer_is_not_requested_twice_from_one_leader(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(relay_module, "LEADER_WAIT_S", 0.01)
@@ -152,7 +152,7 @@ async def test_an_answer_that_breaks_off_is_asked_for_once_in_a_reign(
 
 
 @pytest.mark.parametrize("answer", [NOT_LEADING, PeerLost(), None], ids=["not leading", "lost", "nobody"])
-async def test_patience_ends(cluster: Cluster, answer: Answer | None, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_retries_time_out(cluster: Cluster, answer: Answer | None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(relay_module, "LEADER_WAIT_S", 0.01)
     if answer is None:
         cluster.shell.follow(None)
@@ -164,7 +164,7 @@ async def test_patience_ends(cluster: Cluster, answer: Answer | None, monkeypatc
 
 
 @pytest.mark.parametrize("error", [Unavailable("the worker does not answer"), NotFound()])
-async def test_other_errors_are_answers(cluster: Cluster, error: Exception) -> None:
+async def test_other_errors_are_returned_without_a_retry(cluster: Cluster, error: Exception) -> None:
     response = error_response(error)  # type: ignore[arg-type]
     cluster.answers[ONE] = [response]
     assert await cluster.relay.ask(SUBMIT) is response
@@ -201,7 +201,7 @@ async def test_results_go_on_with_the_next_leader_each_once(cluster: Cluster, en
     assert cluster.order[-1] == TWO
 
 
-async def test_what_a_submission_took_is_said_once(cluster: Cluster) -> None:
+async def test_the_accepted_line_of_a_submission_is_sent_once(cluster: Cluster) -> None:
     accepted = b'{"ids":["x"],"durability":"replicated"}\n'
     request = ApiRequest("POST", "/v1/tasks", {"stream": "1", "wait": "30"}, CALLER, b"{}", first_id=b"f" * 16)
     cluster.answers[ONE] = [stream(accepted, PeerLost())]
@@ -222,7 +222,7 @@ async def test_an_error_of_the_next_leader_is_the_last_line(cluster: Cluster) ->
     assert await read(response) == line("a") + error_body(NotFound("there is no such task")) + b"\n"
 
 
-async def test_other_last_words_are_passed_on(cluster: Cluster) -> None:
+async def test_other_errors_at_the_end_of_a_stream_are_passed_on(cluster: Cluster) -> None:
     last = error_body(NotFound("the task is no longer there")) + b"\n"
     cluster.answers[ONE] = [stream(line("a"), last)]
     assert await read(await cluster.relay.ask(WAIT)) == line("a") + last

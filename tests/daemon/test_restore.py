@@ -60,7 +60,7 @@ def files_of(directory: Path) -> dict[str, bytes]:
     return {path.name: path.read_bytes() for path in directory.iterdir() if path.is_file()}
 
 
-async def test_it_holds_what_was_there_when_it_was_made(backup, tmp_path):
+async def test_a_backup_holds_the_state_at_the_time_it_was_made(backup, tmp_path):
     done = restore(backup, tmp_path / "new", is_forced=False, is_new_node=False)
     assert (done.node_id, done.moved_to, done.manifest.node_name) == (NODE, None, "head")
     with contextlib.closing(SQLiteStore(done.directory / "taskd.db")) as store:
@@ -76,14 +76,14 @@ async def test_it_holds_what_was_there_when_it_was_made(backup, tmp_path):
     assert (done.directory / "taskd.db").stat().st_mode & 0o777 == 0o600
 
 
-async def test_another_node_can_be_made_of_it(backup, tmp_path):
+async def test_a_backup_can_be_restored_as_another_node(backup, tmp_path):
     done = restore(backup, tmp_path / "new", is_forced=False, is_new_node=True)
     assert done.node_id == 0
     with contextlib.closing(StateDirectory(tmp_path / "new", ["scheduler"])) as state:
         assert identify(state, 0, MADE_S + 1).node_id != NODE
 
 
-async def test_what_is_there_is_moved_aside_with_its_log(backup, tmp_path):
+async def test_the_existing_database_is_moved_aside_with_its_log(backup, tmp_path):
     with contextlib.closing(await store_with(tmp_path / "state" / "scheduler" / "taskd.db", 8)) as store:
         await store.commit(commit([task_row(9)]))
         log = (tmp_path / "state" / "scheduler" / "taskd.db-wal").read_bytes()
@@ -136,7 +136,7 @@ def flip(content: bytes) -> bytes:
         (lambda content: content.replace(b"taskd.db", b"taskd.xx"), "not whole"),
     ],
 )
-async def test_what_is_damaged_changes_nothing(backup, tmp_path, spoil, says):
+async def test_a_damaged_backup_changes_nothing(backup, tmp_path, spoil, says):
     with contextlib.closing(await store_with(tmp_path / "state" / "scheduler" / "taskd.db", 8)):
         pass
     before = files_of(tmp_path / "state" / "scheduler")

@@ -1,4 +1,4 @@
-"""What a daemon tells its clients: how far each scheduler is, what is wrong, and what it may answer without leading."""
+"""What a daemon reports to clients: the lag of schedulers, problems, and answers without being leader."""
 
 from __future__ import annotations
 
@@ -192,7 +192,7 @@ async def stage() -> Stage:
 # -- How far each is ---------------------------------------------------------------------------------------------------
 
 
-async def test_the_leader_knows_how_far_all_are(stage: Stage) -> None:
+async def test_the_leader_knows_the_lag_of_all_schedulers(stage: Stage) -> None:
     stage.lead()
     stage.hire()
     for node_id in (OTHER, THIRD, 20):
@@ -223,7 +223,7 @@ async def test_the_leader_knows_how_far_all_are(stage: Stage) -> None:
     assert (nodes[OTHER].seen, nodes[30].seen) == (1000.0, 40.0)
 
 
-async def test_drained_workers_are_counted_apart_and_told_where_there_are_no_others(stage: Stage) -> None:
+async def test_drained_workers_are_counted_apart_and_reported_if_no_others_exist(stage: Stage) -> None:
     stage.lead()
     stage.hire()
     stage.hire()
@@ -274,7 +274,7 @@ async def test_a_worker_knows_who_leads() -> None:
     ]  # fmt: skip
 
 
-async def test_whoever_is_away_was_seen_when_it_was_last_noticed(stage: Stage) -> None:
+async def test_an_absent_scheduler_shows_when_it_was_last_seen(stage: Stage) -> None:
     stage.follow(OTHER)
     stage.connect(OTHER)
     stage.remember(OTHER)  # The cluster's memory of a leader says when it began to lead.
@@ -311,7 +311,7 @@ async def test_a_cluster_is_well_or_says_why_not(stage: Stage) -> None:
     assert stage.service.cluster().durability == "replicated"
 
 
-async def test_readiness_tells_the_truth(stage: Stage) -> None:
+async def test_readiness_gives_the_reason_for_not_being_ready(stage: Stage) -> None:
     ready = stage.service.ready()
     assert (ready.ready, ready.why) == (False, "they look for each other")
     stage.scheduler.is_loading = True
@@ -333,7 +333,7 @@ async def test_readiness_tells_the_truth(stage: Stage) -> None:
 # -- Reading without leading -------------------------------------------------------------------------------------------
 
 
-async def test_what_a_standby_may_answer(stage: Stage) -> None:
+async def test_a_standby_answers_reads_only_while_it_is_in_sync(stage: Stage) -> None:
     stage.follow(OTHER)
     stage.connect(OTHER)
     assert await stage.service.own_reads() is OwnReads.NOTHING
@@ -358,7 +358,7 @@ async def test_without_a_leader_one_is_waited_for_a_moment(stage: Stage, monkeyp
     assert await asking is OwnReads.ALL
 
 
-async def test_a_watch_without_leading_hears_of_what_is_decided_elsewhere(stage: Stage) -> None:
+async def test_a_watch_on_a_standby_receives_results_of_the_leader(stage: Stage) -> None:
     stage.store.tasks = {one.id: one for one in (row(1), row(2, TaskState.RUNNING))}
     watch = await stage.service.watch([(1).to_bytes(16), (2).to_bytes(16), (3).to_bytes(16)])
     assert watch.open == 1
@@ -367,7 +367,7 @@ async def test_a_watch_without_leading_hears_of_what_is_decided_elsewhere(stage:
     assert await watch.next(0) == [Change((2).to_bytes(16), TaskState.SUCCEEDED, 5.0, 0, 0, b"", "")]
 
 
-async def test_a_task_that_ends_while_the_store_is_asked_for_it_is_told_once(stage: Stage) -> None:
+async def test_a_task_that_ends_during_the_store_read_is_reported_once(stage: Stage) -> None:
     ended, running, unknown = ids = [number.to_bytes(16) for number in (1, 2, 3)]
     stage.store.tasks = {one.id: one for one in (row(1), row(2, TaskState.RUNNING))}
     stage.store.answers = asyncio.Event()
@@ -380,7 +380,7 @@ async def test_a_task_that_ends_while_the_store_is_asked_for_it_is_told_once(sta
     assert watch.open == 0, unknown
 
 
-async def test_what_ended_while_a_scheduler_was_away_is_provisional(
+async def test_results_from_the_absence_of_a_scheduler_are_provisional(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(service_module, "AWAY_CHECK_S", -1.0)
@@ -401,7 +401,7 @@ def new(*numbers: int) -> list[ev.NewTask]:
     return [ev.NewTask(number.to_bytes(16), spec, b"") for number in numbers]
 
 
-async def test_what_is_known_is_not_taken_again_and_its_copy_is_waited_for(stage: Stage) -> None:
+async def test_known_tasks_are_not_submitted_again_and_wait_for_their_copy(stage: Stage) -> None:
     stage.lead()
     stage.store.tasks = {row(1).id: row(1)}
     receipt = await stage.service.submit(new(5, 6))
@@ -417,7 +417,7 @@ async def test_what_is_known_is_not_taken_again_and_its_copy_is_waited_for(stage
     assert sent == [[5, 6], [7], []]
 
 
-async def test_ids_above_all_others_are_not_looked_for(stage: Stage) -> None:
+async def test_ids_above_the_newest_id_are_not_looked_up(stage: Stage) -> None:
     stage.lead()
     stage.shell.newest_id = (4).to_bytes(16)
     await stage.service.submit(new(5, 6))
@@ -426,7 +426,7 @@ async def test_ids_above_all_others_are_not_looked_for(stage: Stage) -> None:
     assert len(stage.store.looked_for) == 1
 
 
-async def test_a_long_list_is_written_in_parts_and_room_is_kept_for_all_of_it(
+async def test_a_long_list_is_written_in_parts_with_capacity_reserved_for_all(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(service_module, "WHOLE_TASKS", 100)
@@ -453,7 +453,7 @@ async def test_a_long_list_is_written_in_parts_and_room_is_kept_for_all_of_it(
     ("error", "text"),
     [(NoLeader(), "^No scheduler leads"), (Unavailable("no copy"), "^only the first 120 tasks .* accepted: no copy")],
 )
-async def test_a_list_that_fails_in_the_middle_gives_its_room_back_and_says_what_was_accepted(
+async def test_a_list_that_fails_midway_frees_its_capacity_and_names_accepted_tasks(
     stage: Stage, monkeypatch: pytest.MonkeyPatch, error: Exception, text: str
 ) -> None:
     monkeypatch.setattr(service_module, "WHOLE_TASKS", 100)
@@ -471,7 +471,7 @@ async def test_a_list_that_fails_in_the_middle_gives_its_room_back_and_says_what
     assert stage.told[-1] == ev.ListEnded(1)
 
 
-async def test_a_full_disk_takes_nothing_new_and_knows_what_it_has(stage: Stage) -> None:
+async def test_a_full_disk_refuses_new_tasks_and_recognises_known_ones(stage: Stage) -> None:
     stage.lead()
     stage.hire()
     stage.store.free = 0
@@ -523,7 +523,7 @@ async def test_many_schemas_of_one_type_are_left_to_the_workers(stage: Stage, co
     "schema",
     [b"", b"{", b"no", b"{}, {}", b"[]", b"true", b'"text"', b'{"a": "\xff"}', b"\xff", b"{'a': 1}", b'{"a":' * 20_000],
 )
-async def test_a_schema_that_is_none_breaks_nobodys_view_of_the_handlers(stage: Stage, schema: bytes) -> None:
+async def test_an_invalid_schema_does_not_break_the_list_of_handlers(stage: Stage, schema: bytes) -> None:
     stage.lead()
     stage.hire()
     (worker,) = stage.scheduler.registry

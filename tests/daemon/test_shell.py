@@ -1,4 +1,4 @@
-"""The shell around a real node: what it tells the node, and what follows when the disk, the clock or a bug says no."""
+"""The shell around a real node: the events that it posts, and failures of the disk, the clock and the code."""
 
 from __future__ import annotations
 
@@ -175,7 +175,7 @@ async def test_a_client_is_answered_when_the_disk_has_it(head: Shell, store: Fak
     assert await asking == Answered([], "local")
 
 
-async def test_what_comes_in_one_turn_is_one_commit(head: Shell, store: FakeStore) -> None:
+async def test_events_of_one_loop_turn_share_a_commit(head: Shell, store: FakeStore) -> None:
     before = len(store.commits)
     await asyncio.gather(*(head.ask(submitted(number)) for number in range(1, 50)))
     assert len(store.commits) == before + 1
@@ -209,7 +209,7 @@ async def test_a_client_that_goes_away_is_forgotten(head: Shell, store: FakeStor
     assert not head.exited.done()
 
 
-async def test_a_commit_waits_for_room_on_a_full_disk(
+async def test_a_commit_waits_for_space_on_a_full_disk(
     head: Shell, store: FakeStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(shell_module, "ROOM_CHECK_S", 0.001)
@@ -235,7 +235,7 @@ async def test_a_lost_store_ends_the_daemon_without_waiting_for_a_commit(head: S
     assert await head.exited == (1, "the process that writes ended with status -9")
 
 
-async def test_closing_answers_whoever_still_waits(head: Shell, store: FakeStore) -> None:
+async def test_closing_answers_all_waiting_clients(head: Shell, store: FakeStore) -> None:
     store.is_held = True
     asking = asyncio.ensure_future(head.ask(submitted(1)))
     await until(lambda: store.commits[-1][0].inserted)
@@ -286,7 +286,7 @@ async def test_an_effect_that_cannot_be_done_ends_the_daemon(
 # -- The clock ---------------------------------------------------------------------------------------------------------
 
 
-async def test_a_clock_that_was_set_is_told_to_the_node(head: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_clock_change_is_reported_to_the_node(head: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     told: list[ev.ClockRead] = []
     handle = head.node.handle
 
@@ -329,7 +329,7 @@ def told_to(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> list[ev.Event]:
 
 
 @pytest.mark.parametrize("stood_still_s", [1.2, 1.3, 600.0])
-async def test_standing_still_is_told_before_anything_else(
+async def test_a_stall_is_reported_before_any_other_event(
     head: Shell, monkeypatch: pytest.MonkeyPatch, stood_still_s: float
 ) -> None:
     told = told_to(head, monkeypatch)
@@ -344,7 +344,7 @@ async def test_standing_still_is_told_before_anything_else(
         assert stood_still_s <= told[0].duration_s < stood_still_s + 10
 
 
-async def test_standing_still_is_noticed_where_nothing_happens(head: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_stall_is_noticed_on_an_idle_node(head: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     told = told_to(head, monkeypatch)
     monkeypatch.setattr(shell_module, "CLOCK_CHECK_S", 0.001)
     real = shell_module.monotonic
@@ -353,7 +353,7 @@ async def test_standing_still_is_noticed_where_nothing_happens(head: Shell, monk
     await until(lambda: any(isinstance(event, ev.Stalled) for event in told))
 
 
-async def test_what_takes_long_before_the_loop_runs_is_no_standing_still(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_slow_startup_is_not_a_stall(monkeypatch: pytest.MonkeyPatch) -> None:
     info = msg.NodeInfo(HEAD, "head", ("scheduler",), bytes(16), 1, "1.0")
     shell = Shell(Node(info, Random(1), SchedulerSettings(), None), Subscriptions(), FakeStore(), None)  # type: ignore[arg-type]
     told = told_to(shell, monkeypatch)
@@ -376,7 +376,7 @@ async def test_a_peer_that_breaks_the_protocol_is_let_go(head: Shell, monkeypatc
     assert ended == [(7, "it lies")]
 
 
-async def test_the_newest_id_counts_what_other_schedulers_took(head: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_newest_id_includes_tasks_of_other_schedulers(head: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     def row(number: int) -> msg.TaskRow:
         return msg.TaskRow(number.to_bytes(16), 3, 0, "q", "t", "", "", 1.0, 1.0, 0.0, 1, 2, 3, 4, b"", b"")
 
@@ -388,7 +388,7 @@ async def test_the_newest_id_counts_what_other_schedulers_took(head: Shell, monk
     assert head.newest_id == (9).to_bytes(16), "what is updated is known already"
 
 
-async def test_who_leads_no_more_ends_its_streams_of_events(head: Shell) -> None:
+async def test_losing_leadership_ends_the_event_streams(head: Shell) -> None:
     stream = head.subscriptions.stream(EventFilter())
     reading = asyncio.ensure_future(anext(stream, None))
     await asyncio.sleep(0)
@@ -403,7 +403,7 @@ async def test_who_leads_no_more_ends_its_streams_of_events(head: Shell) -> None
 # -- The journal -------------------------------------------------------------------------------------------------------
 
 
-async def test_a_journal_that_fails_is_told_once_and_work_goes_on(
+async def test_a_failing_journal_is_logged_once_and_work_continues(
     worker: Shell, caplog: pytest.LogCaptureFixture
 ) -> None:
     assert isinstance(worker.journal, FakeJournal)
@@ -428,7 +428,7 @@ async def test_a_journal_that_fails_is_told_once_and_work_goes_on(
     assert said == ["the journal cannot be written", "the journal can be written again"]
 
 
-async def test_outcomes_that_nobody_takes_are_made_safe(worker: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unacknowledged_outcomes_are_synced_to_disk(worker: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     assert isinstance(worker.journal, FakeJournal)
     assert isinstance(worker.runner, FakeRunner)
     runner = worker.runner
@@ -445,7 +445,7 @@ async def test_outcomes_that_nobody_takes_are_made_safe(worker: Shell, monkeypat
 # -- Points to die at --------------------------------------------------------------------------------------------------
 
 
-async def test_points_are_passed_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_failpoints_are_hit_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
     hits: list[str] = []
     monkeypatch.setenv(failpoints.VARIABLE, "some.point")
     monkeypatch.setattr(failpoints, "hit", lambda name, **more: hits.append(name))
@@ -471,7 +471,7 @@ async def test_points_are_passed_in_order(monkeypatch: pytest.MonkeyPatch) -> No
 # -- Figures -----------------------------------------------------------------------------------------------------------
 
 
-async def test_figures_are_there_and_true(head: Shell) -> None:
+async def test_metrics_are_present_and_correct(head: Shell) -> None:
     await head.ask(submitted(1, 2, 3))
     text = NodeCollector(head, lambda: 4, list, list, hides_types=False).text().decode()
     lines = set(text.splitlines())
@@ -488,7 +488,7 @@ async def test_figures_are_there_and_true(head: Shell) -> None:
     assert any(line.startswith('taskd_queue_oldest_age_seconds{queue="default"}') for line in lines)
 
 
-async def test_the_lag_of_each_standby_is_told(head: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_lag_of_each_standby_is_reported(head: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     assert head.node.scheduler is not None
     views = [StandbyView(5, "in_sync", 2, 0.5), StandbyView(6, "catching_up", 0, 0.0)]
     monkeypatch.setattr(head.node.scheduler, "standbys", lambda now: views)

@@ -42,7 +42,7 @@ def test_words_go_before_the_command() -> None:
     assert spec_with(software, shell="a | b") == TaskSpec("command", shell="a | b")
 
 
-def test_what_is_not_there_is_not_offered(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_missing_software_is_not_offered(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     (tmp_path / "bin").mkdir()
     known = {"it": str(tmp_path), "no": ("no-such-program",), "nothing": (), "empty": f"{tmp_path}/bin"}
     there, gone = WorkerSection(software=known), WorkerSection()

@@ -67,7 +67,7 @@ def test_the_settings_name_the_directory_or_the_usual_one_is_used(tmp_path, run_
         state.close()
 
 
-def test_a_second_daemon_of_a_role_is_refused_and_told_who_has_it(tmp_path):
+def test_a_second_daemon_of_a_role_is_refused_and_the_holder_is_named(tmp_path):
     first = StateDirectory(tmp_path, ("worker",))
     with pytest.raises(AlreadyRunning) as caught:
         StateDirectory(tmp_path, BOTH)
@@ -167,7 +167,7 @@ def test_the_identity_is_made_once_and_kept(tmp_path):
     assert sorted(os.listdir(tmp_path / "worker")) == ["lock", "node.json"]
 
 
-def test_who_started_first_has_the_lower_id(tmp_path):
+def test_the_node_that_started_first_has_the_lower_id(tmp_path):
     ids = [new_identity(tmp_path / str(number), now_s=NOW_S + number * 1e-5).node_id for number in range(3)]
     assert ids == sorted(set(ids))
 
@@ -255,7 +255,7 @@ def test_a_state_directory_that_is_set_holds_the_socket(tmp_path, run_directory)
     place.close()
 
 
-def test_what_a_dead_daemon_left_is_removed(tmp_path, listener):
+def test_the_socket_of_a_dead_daemon_is_removed(tmp_path, listener):
     path = tmp_path / "taskd.sock"
     listener.bind(str(path))  # Never listened on, as if its process were gone.
     place = choose_socket(NodeSection(socket=str(path)), ("worker",))
@@ -275,7 +275,7 @@ def test_a_daemon_that_does_not_listen_yet_keeps_its_place(run_directory, listen
     assert not Path(first.path).exists()
 
 
-def test_of_two_that_start_at_once_one_has_the_place(tmp_path, listener):
+def test_only_one_of_two_simultaneous_daemons_gets_the_socket(tmp_path, listener):
     """Otherwise both would find a dead socket, and the second would remove the first one's new one."""
     settings = NodeSection(socket=str(tmp_path / "taskd.sock"))
     listener.bind(settings.socket)
@@ -291,7 +291,7 @@ def test_of_two_that_start_at_once_one_has_the_place(tmp_path, listener):
     place.close()
 
 
-def test_somebody_elses_listener_keeps_its_place(tmp_path, listener):
+def test_a_foreign_listener_keeps_its_socket(tmp_path, listener):
     path = tmp_path / "taskd.sock"
     listener.bind(str(path))
     listener.listen()
@@ -308,7 +308,7 @@ def test_a_file_in_the_way_is_not_removed(tmp_path):
     assert path.read_text() == "important"
 
 
-def test_a_place_that_cannot_be_is_refused_in_words(tmp_path):
+def test_an_impossible_socket_path_is_refused_with_a_reason(tmp_path):
     with pytest.raises(ConfigError, match=f"{tmp_path}/none/a.sock.lock cannot be used: No such file"):
         choose_socket(NodeSection(socket=f"{tmp_path}/none/a.sock"), ("worker",))
     with pytest.raises(ConfigError, match="at most 107"):

@@ -1,4 +1,4 @@
-"""Readings of the database: what is asked is what is told, a few at a time, and a failure is told too."""
+"""Database reads: a few run at a time, and each result or failure is posted as an event."""
 
 from __future__ import annotations
 
@@ -105,14 +105,14 @@ async def stage() -> AsyncIterator[Stage]:
         (fx.ReadEntries(7, b"g"), ("entries", b"g"), ev.EntriesRead(7, {20: 7}, 9)),
     ],
 )
-async def test_every_reading_is_made_and_told(stage: Stage, effect: Any, asked: Any, event: ev.Event) -> None:
+async def test_every_read_runs_and_posts_its_result(stage: Stage, effect: Any, asked: Any, event: ev.Event) -> None:
     stage.store_reader.want(effect)
     assert await stage.told.get() == event
     assert stage.store.asked == [asked]
 
 
 @pytest.mark.parametrize("error", [StoreError("the disk is gone"), Overloaded("too much")])
-async def test_a_reading_that_fails_is_told_and_the_next_is_made(stage: Stage, error: Exception) -> None:
+async def test_a_failed_read_is_reported_and_the_next_read_runs(stage: Stage, error: Exception) -> None:
     stage.store.failure = error
     stage.store_reader.want(fx.ReadIds(1, b""))
     assert await stage.told.get() == ev.ReadFailed(1, str(error))
@@ -121,7 +121,7 @@ async def test_a_reading_that_fails_is_told_and_the_next_is_made(stage: Stage, e
     assert await stage.told.get() == ev.IdsRead(2, [b"id"], b"next")
 
 
-async def test_only_a_few_are_made_at_once(stage: Stage) -> None:
+async def test_only_a_few_reads_run_at_once(stage: Stage) -> None:
     stage.store.free.clear()
     for call in range(3 * AT_ONCE_MAX):
         stage.store_reader.want(fx.ReadIds(call, b""))

@@ -1,4 +1,4 @@
-"""Who waits for what: watches, streams, and waiting for a leader."""
+"""Subscriptions: watches, event streams, and waiting for a leader."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ async def begun(watch: TaskWatch, timeout_s: float = LONG_S) -> asyncio.Task[lis
 # -- Watches -----------------------------------------------------------------------------------------------------------
 
 
-async def test_a_watch_hears_of_ends_and_of_nothing_else() -> None:
+async def test_a_watch_receives_only_final_states() -> None:
     subscriptions = Subscriptions()
     watch = watching(subscriptions, 1, 2)
     waiting = await begun(watch)
@@ -67,7 +67,7 @@ async def test_ends_between_two_calls_are_kept() -> None:
     assert [one.id for one in await waiting] == [id_of(2)]
 
 
-async def test_what_has_ended_already_is_told_at_once_and_only_once() -> None:
+async def test_an_ended_task_is_delivered_at_once_and_only_once() -> None:
     subscriptions = Subscriptions()
     watch = watching(subscriptions, 1, 2, 3)
     subscriptions.announce([change(3)])
@@ -79,7 +79,7 @@ async def test_what_has_ended_already_is_told_at_once_and_only_once() -> None:
     assert not watch.open
 
 
-async def test_a_task_named_twice_is_told_once() -> None:
+async def test_a_task_listed_twice_is_delivered_once() -> None:
     subscriptions = Subscriptions()
     watch = watching(subscriptions, 1, 1)
     subscriptions.announce([change(1)])
@@ -87,7 +87,7 @@ async def test_a_task_named_twice_is_told_once() -> None:
     assert not subscriptions._watches
 
 
-async def test_all_who_watch_one_task_hear_of_it() -> None:
+async def test_all_watches_of_a_task_are_notified() -> None:
     subscriptions = Subscriptions()
     waiting = [await begun(watching(subscriptions, 1)) for _ in range(3)]
     subscriptions.announce([change(1)])
@@ -138,7 +138,7 @@ async def test_a_stream_gets_every_change_in_order_until_it_closes() -> None:
     assert not subscriptions._streams
 
 
-async def test_a_reader_that_is_too_slow_is_cut_off_and_told_so(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_slow_reader_is_cut_off_with_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(hub_module, "UNREAD_MAX", 3)
     subscriptions = Subscriptions()
     slow = subscriptions.stream(EventFilter())
@@ -229,7 +229,7 @@ def row(number: int, state: TaskState = TaskState.SUCCEEDED) -> TaskRow:
     return TaskRow(id_of(number), state, 0, "q", "t", "", "", 1.0, 5.0, 5.0, 1, 2, 3, 4, b"", record)
 
 
-async def test_a_watch_hears_of_rows_that_a_standby_took() -> None:
+async def test_a_watch_receives_rows_that_a_standby_stored() -> None:
     subscriptions = Subscriptions()
     watch = watching(subscriptions, 1, 2)
     subscriptions.announce_rows([row(1), row(2, TaskState.RUNNING), row(3)])
@@ -237,7 +237,7 @@ async def test_a_watch_hears_of_rows_that_a_standby_took() -> None:
     assert watch.open == 1
 
 
-async def test_rows_that_nobody_watches_are_not_looked_into() -> None:
+async def test_unwatched_rows_are_not_decoded() -> None:
     subscriptions = Subscriptions()
     damaged = msgspec.structs.replace(row(1), record=b"\xc1")
     subscriptions.announce_rows([damaged])
@@ -246,7 +246,7 @@ async def test_rows_that_nobody_watches_are_not_looked_into() -> None:
     assert len(await watch.next(0)) == 1
 
 
-async def test_streams_hear_of_rows_and_of_results_that_are_superseded() -> None:
+async def test_streams_receive_rows_and_superseded_results() -> None:
     subscriptions = Subscriptions()
     got: list[EventView] = []
     reader = asyncio.ensure_future(read(subscriptions, got))
@@ -264,7 +264,7 @@ async def test_streams_hear_of_rows_and_of_results_that_are_superseded() -> None
 # -- Leaders, and the end ----------------------------------------------------------------------------------------------
 
 
-async def test_who_waits_for_a_leader_is_woken_by_a_change() -> None:
+async def test_a_wait_for_a_leader_is_woken_by_a_change() -> None:
     subscriptions = Subscriptions()
     waiting = asyncio.ensure_future(subscriptions.wait_for_leader(LONG_S))
     await asyncio.sleep(0)
@@ -284,7 +284,7 @@ async def test_waiting_for_a_leader_ends_and_leaves_nothing() -> None:
     assert not subscriptions._leader_waiters
 
 
-async def test_closing_lets_everybody_go_with_what_they_have() -> None:
+async def test_closing_ends_all_waits_with_the_results_so_far() -> None:
     subscriptions = Subscriptions()
     watches = [watching(subscriptions, 1, 2), watching(subscriptions, 2)]
     subscriptions.announce([change(1)])

@@ -38,7 +38,7 @@ def seen(world: World) -> Live:
     return digest(world.scheduler, view(world), world.utc, (3.0, 1.0), waits(world), LiveCurves(15, [], [], [], []))
 
 
-def test_a_task_that_began_and_ended_between_two_looks_is_news() -> None:
+def test_a_task_that_ran_between_two_digests_is_reported() -> None:
     world = World().cluster()
     feed = LiveFeed(SimpleNamespace(utc=lambda: world.utc), lambda: view(world), reads_own=False)
 
@@ -52,7 +52,7 @@ def test_a_task_that_began_and_ended_between_two_looks_is_news() -> None:
     assert [wakes_readers(101.0), wakes_readers(101.5)] == [True, False]
 
 
-def test_it_says_of_all_tasks_what_explain_says_of_one() -> None:
+def test_the_digest_groups_the_wait_reasons_of_explain() -> None:
     world = World().cluster(offer=offer(1))
     first, *_ = world.submit(5)
     world.end(first, took_s=10.0)
@@ -92,7 +92,7 @@ def test_tasks_of_an_array_wait_before_they_are_written() -> None:
     assert seen(world).owners[0].waiting == 4999
 
 
-def test_where_users_see_only_their_own_no_type_is_named() -> None:
+def test_restricted_visibility_hides_task_types() -> None:
     world = World().cluster()
     world.submit(type="secret-project", queue="gpu")
     (wait,) = waits(world, hides_types=True)

@@ -1,4 +1,4 @@
-"""What the service manager hears of a daemon, over a real datagram socket, and which life signs it rests on."""
+"""What a daemon reports to the service manager over a real datagram socket, and its health check."""
 
 from __future__ import annotations
 
@@ -108,7 +108,7 @@ async def test_a_daemon_that_waits_for_its_key_is_ready_and_alive(tmp_path: Path
     assert heard == ["READY=1\nSTATUS=waiting for the cluster key", "WATCHDOG=1", "WATCHDOG=1"]
 
 
-async def test_a_status_is_told_where_it_has_changed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_status_is_sent_only_when_it_changes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(manager_module, "STATUS_S", 0.001)
     looks = Looks()
     async with told(tmp_path, looks, Signs()) as (_, listener):
@@ -119,7 +119,7 @@ async def test_a_status_is_told_where_it_has_changed(tmp_path: Path, monkeypatch
         assert heard[-1] == "STATUS=scheduler: leads; 1 worker, 3 tasks running, 120 waiting"
 
 
-async def test_no_life_is_shown_while_something_stands_still(
+async def test_the_watchdog_is_not_fed_during_a_stall(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(manager_module, "UNWELL_POLL_S", 0.001)
@@ -172,7 +172,7 @@ async def test_without_a_manager_nothing_runs() -> None:
     await asyncio.wait_for(SystemdReporter(Notifier({}), Looks(), Signs(), None).run(), 20)
 
 
-def test_what_a_status_says_of_each_role() -> None:
+def test_the_status_text_of_each_role() -> None:
     worker = SimpleNamespace(running_count=1, waiting_count=7)
     own = SchedulerView(1, "a", "in_sync", 0, 0.0, True, None, None)
     standby = view(leader=2, leader_name="b", by_leader=False, tasks={}, running=0, replicas=[own])
@@ -203,7 +203,7 @@ async def answering(path: Path, answer: bytes) -> AsyncIterator[str]:
 
 
 @pytest.mark.parametrize("answer", [b"HTTP/1.1 200 OK\r\n\r\n", b"HTTP/1.1 429 Too Many Requests\r\n\r\n"])
-async def test_any_answer_of_the_socket_is_life(tmp_path: Path, answer: bytes) -> None:
+async def test_any_answer_of_the_socket_counts_as_healthy(tmp_path: Path, answer: bytes) -> None:
     async with answering(tmp_path / "s", answer) as path:
         assert await HealthCheck(path, lambda: 1.0, lambda: 1.0, 2.5).why_not() == ""
 
@@ -212,12 +212,12 @@ async def test_any_answer_of_the_socket_is_life(tmp_path: Path, answer: bytes) -
     ("commit_age_s", "silence_s", "expected"),
     [(21.0, 0.0, "a commit is under way for 21 s"), (0.0, 7.6, "a connected peer was not heard for 8 s")],
 )
-async def test_what_stands_still_is_named(tmp_path: Path, commit_age_s: float, silence_s: float, expected: str) -> None:
+async def test_the_stalled_part_is_named(tmp_path: Path, commit_age_s: float, silence_s: float, expected: str) -> None:
     async with answering(tmp_path / "s", b"HTTP/1.1 200 OK\r\n\r\n") as path:
         assert await HealthCheck(path, lambda: commit_age_s, lambda: silence_s, 2.5).why_not() == expected
 
 
-async def test_a_socket_that_is_gone_or_silent_is_no_life(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_missing_or_silent_socket_is_unhealthy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     health_check = HealthCheck(str(tmp_path / "s"), float, float, 2.5)
     assert "does not answer" in await health_check.why_not()
     async with answering(tmp_path / "s", b""):

@@ -150,7 +150,7 @@ def results(directory, *patterns, skip=None):
     return files, warnings
 
 
-def test_results_are_what_matches_and_is_new(here):
+def test_results_are_the_new_files_that_match(here):
     fill(here, {"sent": "1", "changed": "1", "out/new": "22", "private": ""})
     before = {name: state_of((here / name).stat()) for name in ("sent", "changed")}
     (here / "changed").write_text("2")
@@ -240,7 +240,7 @@ def test_a_file_that_changes_meanwhile_has_the_size_that_it_had(here, text, sent
     assert file.getvalue()[-(512 + 1024) :] == sent.ljust(512 + 1024, b"\0")
 
 
-def test_what_is_unpacked_replaces_files_and_does_not_write_into_them(here, here_fd, tmp_path):
+def test_unpacking_replaces_files_and_does_not_write_into_them(here, here_fd, tmp_path):
     fill(here, {"log": "old"})
     with (here / "log").open() as old:
         assert unpack(packed(fill(tmp_path / "new", {"log": "new"}) / "log"), here_fd) == ["log"]
@@ -279,7 +279,7 @@ def test_nothing_is_written_elsewhere(here, here_fd, name):
     assert names(here) == []  # Not even the good one, because the archive is checked first.
 
 
-def test_only_what_was_asked_for_is_written(here, here_fd):
+def test_only_requested_files_are_written(here, here_fd):
     evil = hostile(".bashrc", "result.csv", "result.csv.sh", ".ssh/authorized_keys", size=1)
     assert unpack(evil, here_fd, lambda member: matches(member.name, ["*.csv"])) == ["result.csv"]
     assert names(here) == ["result.csv"]

@@ -71,7 +71,7 @@ def test_a_second_arrival_does_not_change_the_sender_file_under_a_reader(tmp_pat
         assert parse_sender(reader.read()) == Sender(machine="lab1")
 
 
-def test_submissions_leave_room_for_results(tmp_path: Path) -> None:
+def test_submissions_leave_space_for_results(tmp_path: Path) -> None:
     store = opened(tmp_path)
     for number in range(18):
         add(store, content(number))
@@ -123,7 +123,7 @@ def test_a_full_disk_leaves_nothing_behind(tmp_path: Path, monkeypatch: pytest.M
     add(store, content(1, 18))  # All the room is free again.
 
 
-def test_what_a_dead_process_has_begun_is_removed(tmp_path: Path) -> None:
+def test_partial_files_of_a_dead_process_are_removed(tmp_path: Path) -> None:
     (tmp_path / "files").mkdir()
     arrival = Upload(opened(tmp_path).path(named(b"x")), 0.0)
     arrival.write(b"x")
@@ -132,7 +132,7 @@ def test_what_a_dead_process_has_begun_is_removed(tmp_path: Path) -> None:
     arrival.drop()
 
 
-def test_archives_that_no_task_names_go_after_an_hour(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unreferenced_archives_are_deleted_after_an_hour(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     store, now = opened(tmp_path), time.time()
     sent, used = add(store, b"sent"), add(store, b"used")
     result = add(store, b"result", is_result=True)
@@ -149,7 +149,7 @@ def test_archives_that_no_task_names_go_after_an_hour(tmp_path: Path, monkeypatc
     assert [name for name, _, _ in store.all()] == [used]
 
 
-def test_what_could_never_fit_is_not_told_to_wait(tmp_path: Path) -> None:
+def test_an_archive_that_can_never_fit_is_refused_without_a_retry(tmp_path: Path) -> None:
     store = opened(tmp_path)
     with pytest.raises(TooLarge, match="allows 20 MiB"):
         store.receive("0" * 64, 21 * MIB, is_result=True)

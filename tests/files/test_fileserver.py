@@ -69,7 +69,7 @@ def test_an_upload_is_answered_when_a_standby_has_it_too(make: Make) -> None:
     assert standby.has(CONTENT)
 
 
-def test_a_standby_gets_what_it_lacks_and_gives_it_back(make: Make) -> None:
+def test_a_standby_fetches_missing_archives_and_serves_them_back(make: Make) -> None:
     head = make(1, "scheduler")
     head.tell(head)
     assert head.ask("PUT", NAME, CONTENT, **TASK) == (200, b'{"copies": 1}')
@@ -99,7 +99,7 @@ def test_a_copy_that_fails_is_counted_and_reported(make: Make) -> None:
     head.wait_for_report("n2 lacks 1 archive")
 
 
-def test_a_worker_fetches_from_a_standby_while_nobody_leads(make: Make) -> None:
+def test_a_worker_fetches_from_a_standby_while_there_is_no_leader(make: Make) -> None:
     standby, hand = make(2, "scheduler"), make(11, "worker", key=KEY.worker_key)
     (standby.files / NAME).write_bytes(CONTENT)
     hand.tell(None, standby)
@@ -224,7 +224,7 @@ def test_a_result_stays_though_the_same_bytes_were_sent_before(make: Make) -> No
     assert (head.files / NAME).stat().st_mtime - sent_s > DAY_S
 
 
-def test_what_its_client_has_read_can_go(make: Make) -> None:
+def test_a_result_that_its_client_has_read_can_be_purged(make: Make) -> None:
     head, standby, hand = cluster(make, 2, 1)
     hand.ask("PUT", NAME, CONTENT, **TASK)
     assert hand.ask("DELETE", NAME)[0] == 200
@@ -253,7 +253,7 @@ def test_requests_for_one_archive_share_one_download(make: Make) -> None:
 # -- Attacks -----------------------------------------------------------------------------------------------------------
 
 
-def test_a_worker_key_reads_only_what_it_can_name(make: Make) -> None:
+def test_a_worker_key_reads_only_archives_whose_name_it_knows(make: Make) -> None:
     head, hand = cluster(make, 1, 1)
     head.ask("PUT", NAME, CONTENT)
     for method, name, status in (
@@ -287,7 +287,7 @@ def test_a_damaged_copy_is_not_accepted(make: Make) -> None:
     assert list(hand.files.iterdir()) == []
 
 
-def test_silent_connections_keep_nobody_out(make: Make) -> None:
+def test_silent_connections_do_not_block_clients(make: Make) -> None:
     head, hand = cluster(make, 1, 1)
     with ExitStack() as silent:
         for _ in range(HANDSHAKES_MAX + 10):

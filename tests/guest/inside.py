@@ -80,7 +80,7 @@ async def test_memory_beyond_the_limit_ends_the_task_as_out_of_memory(stage: Sta
     assert within.report.memory_peak_bytes > limit // 4
 
 
-async def test_another_end_is_not_taken_for_want_of_memory(stage: Stage) -> None:
+async def test_another_failure_is_not_reported_as_out_of_memory(stage: Stage) -> None:
     killed = await stage.run("/bin/sh", "-c", "kill -9 $$", resources={"memory": 64 * MIB * 1000})
     assert (killed.outcome, killed.report.signal) == (Outcome.SIGNAL, signal.SIGKILL)
     failed = await stage.run("/bin/sh", "-c", "exit 3", resources={"memory": 64 * MIB * 1000})

@@ -77,7 +77,7 @@ def test_a_worker_key_does_not_lead_to_the_scheduler_key(machines: tuple[Daemon,
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can become somebody else")
-def test_root_runs_commands_of_nobody_else(machines: tuple[Daemon, Daemon]) -> None:
+def test_a_root_worker_without_a_task_user_refuses_other_users(machines: tuple[Daemon, Daemon]) -> None:
     first, _ = machines
     with stranger():
         (waits,) = first.submit({"argv": ["id", "-u"]})

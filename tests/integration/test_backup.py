@@ -97,7 +97,7 @@ def test_an_old_copy_joins_a_cluster_and_brings_nothing_back(tmp_path: Path) -> 
         eventually(lambda: rows_of(first) == rows_of(second))
 
 
-def test_a_copy_does_not_lead_beside_the_node_that_it_was_made_of(fresh: Cluster, tmp_path: Path) -> None:
+def test_a_copy_does_not_lead_while_its_original_is_running(fresh: Cluster, tmp_path: Path) -> None:
     settings = {"TASKD_NETWORK_MDNS": "false"}
     node = fresh.add("node", "scheduler", env=settings).start()
     file = tmp_path / "backup.tar"

@@ -29,7 +29,7 @@ def has_ended(daemon: Daemon) -> bool:
 
 
 @pytest.mark.parametrize("point", ["journal.sync.before", "journal.sync.after"])
-def test_a_worker_dies_that_nobody_hears(pair: Replicas, point: str) -> None:
+def test_a_worker_dies_while_no_scheduler_is_running(pair: Replicas, point: str) -> None:
     """A worker has results, and there is no scheduler to take them."""
 
     def story(made: Replicas, env: dict[str, str]) -> Daemon:

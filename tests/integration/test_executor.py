@@ -190,7 +190,7 @@ def test_a_running_call_can_be_cancelled(executor, tmp_path):
         future.result()
 
 
-def test_the_rest_of_a_map_is_cancelled_when_nobody_wants_it(executor, tmp_path):
+def test_the_rest_of_an_abandoned_map_is_cancelled(executor, tmp_path):
     sleep = sleeper(tmp_path / "pid")
     values = executor.map(lambda call: call(), [int, sleep])
     assert next(values) == 0
@@ -348,7 +348,7 @@ def test_an_object_that_exits_while_it_is_pickled_ends_only_its_call(executor):
     assert executor.submit(abs, -1).result(20) == 1
 
 
-def test_a_forked_child_is_told_to_make_its_own_executor(executor):
+def test_a_forked_child_needs_its_own_executor(executor):
     assert executor.submit(abs, -1).result() == 1
     child = os.fork()
     if child == 0:

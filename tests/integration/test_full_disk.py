@@ -75,7 +75,7 @@ def says(daemon: Daemon, text: str) -> bool:
     return text in daemon.log.read_text()
 
 
-def test_results_go_on_on_a_full_disk_and_new_tasks_when_there_is_room(disk: Path, daemon: Daemon, tmp_path: Path):
+def test_a_full_disk_accepts_results_and_new_tasks_wait_for_space(disk: Path, daemon: Daemon, tmp_path: Path):
     may_end = tmp_path / "may_end"
     waits = {"type": "command", "shell": f"while [ ! -e {may_end} ]; do sleep 0.05; done"}
     running = daemon.submit(*[waits] * 5)
@@ -97,7 +97,7 @@ def test_results_go_on_on_a_full_disk_and_new_tasks_when_there_is_room(disk: Pat
     eventually(lambda: daemon.ask("POST", "/v1/tasks", TRUE)[0] == 200, 10)
 
 
-def test_a_restart_on_a_full_disk_waits_for_room(disk: Path, daemon: Daemon):
+def test_a_restart_on_a_full_disk_waits_for_space(disk: Path, daemon: Daemon):
     daemon.stop()
     fill(disk)
     daemon.start(wait=False)
@@ -121,7 +121,7 @@ def test_the_task_that_fills_the_disk_is_ended_and_others_go_on(disk: Path, daem
     eventually(lambda: daemon.ask("POST", "/v1/tasks", TRUE)[0] == 200, 10)
 
 
-def test_returned_files_wait_for_room_at_the_worker_and_at_the_user(disk: Path, daemon: Daemon, tmp_path: Path):
+def test_returned_files_wait_for_space_at_the_worker_and_at_the_user(disk: Path, daemon: Daemon, tmp_path: Path):
     may_end, back = tmp_path / "may_end", disk / "back"
     back.mkdir()
     with Client(daemon.socket) as client:

@@ -1,4 +1,4 @@
-"""The referee of the other tests: it finds nothing wrong with what is right, and finds each thing that is wrong."""
+"""The history checker of the other tests accepts a correct history and detects each kind of fault."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def _double_one(connection: apsw.Connection) -> None:
         (_double_one, True, "doubled"),
     ],
 )
-def test_a_doctored_store_is_found_out(
+def test_a_tampered_store_is_detected(
     played: tuple[History, Path], tmp_path: Path, change: Callable[[apsw.Connection], None], both: bool, found: str
 ) -> None:
     history, store = played
@@ -83,7 +83,7 @@ def test_a_doctored_store_is_found_out(
     assert found in history.check([copy] if both else [store, copy]).faults
 
 
-def test_what_ran_without_leave_is_found_out(played: tuple[History, Path], tmp_path: Path) -> None:
+def test_unauthorised_runs_are_detected(played: tuple[History, Path], tmp_path: Path) -> None:
     history, store = played
     told = History(tmp_path)
     told.submissions = history.submissions[1:]

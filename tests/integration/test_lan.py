@@ -92,7 +92,7 @@ def hosts(all_hosts: Hosts, network: Lan) -> Iterator[Hosts]:
     network.heal()
 
 
-def test_a_cut_host_hears_nobody_and_is_not_heard(hosts: Hosts, network: Lan) -> None:
+def test_a_cut_host_neither_sends_nor_receives(hosts: Hosts, network: Lan) -> None:
     network.cut(2)
     eventually(lambda: hosts.heard() == {1: {3}, 2: set(), 3: {1}})
     network.mend(2)
@@ -106,7 +106,7 @@ def test_one_direction_of_one_pair_is_cut(hosts: Hosts, network: Lan) -> None:
     eventually(lambda: hosts.heard() == EVERYBODY)
 
 
-def test_groups_hear_only_their_own(hosts: Hosts, network: Lan) -> None:
+def test_groups_reach_only_their_own_members(hosts: Hosts, network: Lan) -> None:
     network.divide([1, 2], [3])
     eventually(lambda: hosts.heard() == {1: {2}, 2: {1}, 3: set()})
     network.divide([1], [2], [3])

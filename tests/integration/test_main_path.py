@@ -44,7 +44,7 @@ def test_a_signal_is_recorded(node: Daemon) -> None:
     assert (result["state"], result["signal"]) == ("failed", 11)
 
 
-def test_a_missing_program_fails_with_words(node: Daemon) -> None:
+def test_a_missing_program_fails_with_a_message(node: Daemon) -> None:
     result = result_of(node, argv=["/no/such/program"])
     assert result["state"] == "failed"
     assert "/no/such/program" in result["error"]["message"]
@@ -136,7 +136,7 @@ def test_the_environment_of_a_task(node: Daemon) -> None:
     assert "TASKD_WORKER_HANDLERS" not in lines, "the daemon's own settings are not a task's business"
 
 
-def test_explain_tells_the_truth(node: Daemon) -> None:
+def test_explain_gives_the_real_reason(node: Daemon) -> None:
     (never,) = node.submit({"argv": ["true"], "gpus": 64})
     (unknown,) = node.submit({"type": "no_such_handler"})
     (later,) = node.submit({"argv": ["true"], "delay": "1h"})

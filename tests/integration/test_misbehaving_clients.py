@@ -1,4 +1,4 @@
-"""Clients that are slow, many, or gone in the middle: nobody else notices, and nothing is left of them."""
+"""Clients that are slow, many, or disconnect early: others are not affected, and nothing leaks."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def test_readers_that_leave_in_the_middle_leave_no_file_open(shared: Cluster, lo
     eventually(lambda: open_outputs() <= before)
 
 
-def test_half_requests_and_crowds_keep_nobody_out(shared: Cluster) -> None:
+def test_half_requests_and_crowds_do_not_block_clients(shared: Cluster) -> None:
     for daemon in shared.daemons:
         crowd = [socket.socket(socket.AF_UNIX) for _ in range(300)]
         try:
@@ -90,7 +90,7 @@ def test_half_requests_and_crowds_keep_nobody_out(shared: Cluster) -> None:
         assert daemon.is_ready()
 
 
-def test_text_that_no_task_can_have_finds_nothing_and_ends_nobody(shared: Cluster) -> None:
+def test_invalid_search_text_finds_nothing_and_ends_no_daemon(shared: Cluster) -> None:
     for daemon in shared.daemons:
         for field in ("queue", "type", "owner", "label"):
             _, listed = daemon.ask("GET", f"/v1/tasks?{field}=%00x")

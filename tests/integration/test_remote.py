@@ -110,7 +110,7 @@ def test_the_doctor_runs_no_task_with_a_read_only_token(taskd: Taskd, home: Path
     assert [found["level"] for found in json.loads(ran.stdout) if found["what"] == "tasks"] == ["note"]
 
 
-def test_the_doctor_says_what_can_be_seen_from_elsewhere(taskd: Taskd, access: Path) -> None:
+def test_the_doctor_reports_what_a_remote_client_can_check(taskd: Taskd, access: Path) -> None:
     ran = taskd("doctor", "--json", "--access", str(access))
     assert ran.returncode == 0, ran.stderr
     found = {item["what"]: item["level"] for item in json.loads(ran.stdout)}
@@ -216,7 +216,7 @@ def _names_no_leader(client: Client) -> bool:
         ("$a [", ConfigError, "access: "),
     ],
 )  # fmt: skip
-def test_a_file_that_does_not_lead_there_says_why(
+def test_a_token_file_that_does_not_work_says_why(
     script: str, error: type[TaskdError], says: str, taskd: Taskd, access: Path
 ) -> None:
     change(access, script)

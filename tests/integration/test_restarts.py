@@ -66,7 +66,7 @@ def test_a_command_outlives_its_worker_and_its_leader(tmp_path: Path) -> None:
         assert len({(process, attempt) for _, process, attempt in lines}) == 1
 
 
-def test_what_ended_without_a_worker_is_known_when_it_returns(fresh: Cluster, tmp_path: Path) -> None:
+def test_a_command_that_ended_without_its_worker_is_reported_on_return(fresh: Cluster, tmp_path: Path) -> None:
     fresh.start(1)
     head, worker, pids, go = fresh.head, fresh.daemons[1], tmp_path / "pid", tmp_path / "go"
     script = f"echo $$ > {pids}; until test -e {go}; do sleep 0.01; done; echo done; exit 3"

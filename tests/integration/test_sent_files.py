@@ -60,7 +60,7 @@ def test_results_of_an_array_come_back_and_the_newest_of_what_was_retried(shared
         assert not moved, "files that the leader has are not sent again"
 
 
-def test_only_what_the_user_asked_for_is_written(shared: Cluster, here: Path) -> None:
+def test_only_requested_files_are_written(shared: Cluster, here: Path) -> None:
     async def run() -> list[str]:
         async with AsyncClient(shared.head.socket) as client:
             command = "touch a.txt b.txt; echo 6 > data/factor"

@@ -32,7 +32,7 @@ def test_a_second_daemon_on_the_same_state_is_refused(fresh: Cluster) -> None:
     assert head.is_ready()
 
 
-def test_a_wrong_setting_is_refused_with_words(fresh: Cluster, tmp_path: Path) -> None:
+def test_a_wrong_setting_is_refused_with_a_message(fresh: Cluster, tmp_path: Path) -> None:
     config = tmp_path / "taskd.toml"
     config.write_text("[worker]\nslotz = 3\n")
     head = fresh.add("head", "scheduler", "--config", str(config)).start(wait=False)
@@ -43,7 +43,7 @@ def test_a_wrong_setting_is_refused_with_words(fresh: Cluster, tmp_path: Path) -
     head.process = None
 
 
-def test_a_port_in_use_is_refused_with_words(fresh: Cluster) -> None:
+def test_a_port_in_use_is_refused_with_a_message(fresh: Cluster) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         head = fresh.add("head", "scheduler", "--listen", f"127.0.0.1:{port}", env=ALONE).start(wait=False)
@@ -84,7 +84,7 @@ def test_at_a_terminal_it_greets_and_ends_with_the_terminal(fresh: Cluster) -> N
     assert process.wait(20) == 0
 
 
-def test_sighup_reloads_what_can_be(fresh: Cluster, tmp_path: Path) -> None:
+def test_sighup_reloads_the_reloadable_settings(fresh: Cluster, tmp_path: Path) -> None:
     config = tmp_path / "worker.toml"
     config.write_text("[worker]\nslots = 2\n")
     fresh.start(1, "--config", str(config))
@@ -103,7 +103,7 @@ def test_sighup_reloads_what_can_be(fresh: Cluster, tmp_path: Path) -> None:
     eventually(lambda: count(worker, "slots") and worker.is_ready())
 
 
-def test_strangers_at_the_peer_port_are_refused_once_and_disturb_nobody(fresh: Cluster) -> None:
+def test_strangers_at_the_peer_port_are_refused_once_and_do_no_harm(fresh: Cluster) -> None:
     port = free_port()
     head = fresh.add("head", "scheduler", "--listen", f"127.0.0.1:{port}", env=ALONE).start()
     worker_options = ("--join", f"127.0.0.1:{port}")

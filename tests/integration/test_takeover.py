@@ -54,7 +54,7 @@ def test_a_killed_leader_is_replaced_and_leads_again_when_it_is_back(build: Buil
     assert len(pids.read_text().split()) == 1, "a command that ran through both changes was not started again"
 
 
-def test_a_killed_leader_takes_nothing_with_it_that_it_answered(build: Build) -> None:
+def test_a_killed_leader_loses_no_acknowledged_task(build: Build) -> None:
     """Its own clients get errors; what it had answered before is at the standby, and runs there."""
     made = build(2, 1)
     first, second = made.schedulers
@@ -86,7 +86,7 @@ def test_an_orderly_stop_hands_over(build: Build) -> None:
         assert "Traceback" not in daemon.log.read_text()
 
 
-def test_a_standby_that_dies_is_told_of_and_waited_for(build: Build) -> None:
+def test_a_dead_standby_is_reported_and_waited_for(build: Build) -> None:
     made = build(2, 1, env={"TASKD_SCHEDULER_STANDBY_GRACE_S": "1"})
     first, second = made.schedulers
     with Load(made.history, first) as load:

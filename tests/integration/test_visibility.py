@@ -32,7 +32,7 @@ def home(tmp_path: Path) -> Iterator[Path]:
     daemon.stop()
 
 
-def test_nobody_else_sees_what_a_task_does(home: Path, taskd: Taskd) -> None:  # noqa: F811
+def test_other_users_cannot_see_what_a_task_does(home: Path, taskd: Taskd) -> None:  # noqa: F811
     ana, ben = (("--access", str(home / f"{user}.access")) for user in ("ana", "ben"))
     for user, (_, path) in (("ana", ana), ("ben", ben)):
         made = taskd("token", "create", user, "--output", path, "--config", str(home / "taskd.toml"))

@@ -119,7 +119,7 @@ async def discovering(node: NodeInfo, mesh: Listener, fingerprint: str, log: Log
             await task
 
 
-async def test_a_worker_hears_of_a_scheduler_and_of_its_leaving() -> None:
+async def test_a_worker_discovers_a_scheduler_and_its_departure() -> None:
     fingerprint = "0123456789abcdef"
     heard, unheard, log = Listener(), Listener(), Log()
     async with asyncio.timeout(WAIT_S), discovering(HAND, heard, fingerprint, log):
@@ -138,12 +138,12 @@ async def test_a_worker_hears_of_a_scheduler_and_of_its_leaving() -> None:
     assert log.lines.empty()
 
 
-async def test_a_program_beside_a_daemon_hears_it_in_time() -> None:
+async def test_a_second_program_on_the_machine_discovers_the_daemon() -> None:
     async with asyncio.timeout(WAIT_S), discovering(HEAD, Listener(7711), "0123456789abcdef", Log()):
         assert await asyncio.to_thread(hears_schedulers, ["127.0.0.1"], LISTEN_S)
 
 
-async def test_everybody_asks_again_and_again(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_discovery_queries_are_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
     """The mDNS library asks for 14 s after its start only: a link that comes up later would change nothing. Each round
     tells anew what is known."""
     monkeypatch.setattr(discovery_module, "GUARD_S", 0.01)
@@ -160,7 +160,7 @@ async def test_everybody_asks_again_and_again(monkeypatch: pytest.MonkeyPatch) -
             assert await heard.address_book.get() == (1, ["127.0.0.1:7711"])
 
 
-async def test_a_restart_on_another_port_is_told() -> None:
+async def test_a_restart_on_another_port_is_discovered() -> None:
     fingerprint = "00000000000000aa"
     heard, log = Listener(), Log()
     async with asyncio.timeout(WAIT_S), discovering(HAND, heard, fingerprint, log):
@@ -171,7 +171,7 @@ async def test_a_restart_on_another_port_is_told() -> None:
             assert await heard.address_book.get() == (1, ["127.0.0.1:7712"])
 
 
-async def test_no_failure_is_fatal_and_each_is_told_once(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_no_failure_is_fatal_and_each_is_logged_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(discovery_module, "RESCAN_S", 0.001)
     tries = 0
 

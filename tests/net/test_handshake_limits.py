@@ -1,4 +1,4 @@
-"""The gate, hints and refusals: what strangers can use up, and what they cannot."""
+"""The handshake limiter, the address book and the refusal log: what strangers can use up, and what not."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_one_address_has_a_budget_that_comes_back_slowly() -> None:
     assert admitted(handshake_limiter, "10.0.0.1", 1000, 2.0) == 2 * SOURCE_PER_S
 
 
-def test_all_strangers_together_have_one_too() -> None:
+def test_all_unknown_addresses_share_one_budget() -> None:
     handshake_limiter = HandshakeLimiter(0.0)
     assert sum(admitted(handshake_limiter, f"10.0.{number}.1", 10) for number in range(200)) == STRANGERS_BURST
     assert "strangers" in handshake_limiter.admit("10.1.0.1", 0.0)
@@ -63,7 +63,7 @@ def test_good_hellos_cost_nothing() -> None:
         handshake_limiter.greeted("10.0.0.1", 0.0)
 
 
-def test_even_a_member_cannot_come_without_end() -> None:
+def test_handshakes_of_a_member_are_limited_too() -> None:
     handshake_limiter = HandshakeLimiter(0.0)
     greeted = 0
     while not handshake_limiter.admit("10.0.0.1", 0.0):
@@ -90,7 +90,7 @@ def test_sources_are_forgotten_before_they_fill_memory(monkeypatch: pytest.Monke
         ("head.local", "head.local"),
     ],
 )
-def test_what_counts_as_one_source(host: str, source: str) -> None:
+def test_addresses_are_grouped_into_sources(host: str, source: str) -> None:
     assert source_of(host) == source
 
 
@@ -99,7 +99,7 @@ def test_what_counts_as_one_source(host: str, source: str) -> None:
 OWN, FALSE = "a" * 32, "f" * 32
 
 
-def test_where_a_node_was_met_stands_above_what_is_announced() -> None:
+def test_a_verified_address_comes_before_announced_addresses() -> None:
     address_book = AddressBook()
     address_book.add(1, OWN, ["10.0.0.1:7710"])
     address_book.met(1, OWN, "10.0.0.1:7710", 0.0)
@@ -108,7 +108,7 @@ def test_where_a_node_was_met_stands_above_what_is_announced() -> None:
     assert address_book.addresses(1, 0.0) == ("10.0.0.1:7710", "6.6.6.7:7710", "6.6.6.6:7710")
 
 
-def test_what_strangers_take_back_is_theirs() -> None:
+def test_a_withdrawn_announcement_removes_only_its_own_addresses() -> None:
     address_book = AddressBook()
     address_book.add(1, OWN, ["10.0.0.1:7710"])
     address_book.add(1, FALSE, ["6.6.6.6:7710"])
@@ -131,7 +131,7 @@ def test_names_of_one_node_are_bounded_and_its_own_stays() -> None:
     assert len(addresses) <= 1 + NAMES_MAX
 
 
-def test_announced_nodes_push_out_each_other_and_nobody_who_was_met(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_announced_nodes_evict_each_other_but_not_verified_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(hints_module, "UNMET_MAX", 3)
     address_book = AddressBook()
     address_book.met(1, OWN, "10.0.0.1:7710", 0.0)
@@ -145,7 +145,7 @@ def test_announced_nodes_push_out_each_other_and_nobody_who_was_met(monkeypatch:
 # -- The log -----------------------------------------------------------------------------------------------------------
 
 
-def test_each_source_has_one_line_a_minute_whatever_it_does(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_each_source_is_logged_at_most_once_a_minute(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(refusals_module, "LINES_MAX", 3)
     lines: list[dict[str, Any]] = []
     refusals = RefusalLog(lambda level, event, **fields: lines.append(fields))

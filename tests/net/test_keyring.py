@@ -1,4 +1,4 @@
-"""Replacing the cluster key: who talks with whom meanwhile, and who no longer does."""
+"""Replacing the cluster key: which nodes can connect during the grace period and after it."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def both(left_s: float = 3600.0) -> Keys:
         Keys(OLD, replaced=(Replaced("0" * 16), Replaced("f" * 16, b"x" * 32))).followed_by(NEW, 2e9),
     ],
 )
-def test_what_a_file_holds_comes_back(tmp_path: Path, keys: Keys) -> None:
+def test_a_key_file_round_trips(tmp_path: Path, keys: Keys) -> None:
     path = tmp_path / "cluster.key"
     keys.save(path)
     found = load_keys(path)
@@ -59,7 +59,7 @@ def test_what_a_file_holds_comes_back(tmp_path: Path, keys: Keys) -> None:
         (f"{NEW.text}\nreplaces {'0' * 16}\nprevious until 2026-01-01 {OLD.text}", "nothing else"),
     ],
 )
-def test_what_is_no_key_file_is_refused(text: str, complaint: str) -> None:
+def test_an_invalid_key_file_is_refused(text: str, complaint: str) -> None:
     with pytest.raises(ConfigError, match=complaint):
         parse_keys(text)
 
@@ -93,7 +93,7 @@ HEADS = {"old": Keys(OLD), "both": both(), "new": Keys(NEW)}
 @pytest.mark.parametrize("head_has", HEADS)
 @pytest.mark.parametrize("hand_has", HEADS)
 @pytest.mark.parametrize("role", ["worker", "scheduler"])
-async def test_who_has_which_key_talks_with_whom(peers: Peers, head_has: str, hand_has: str, role: str) -> None:
+async def test_nodes_connect_only_if_they_share_a_key(peers: Peers, head_has: str, hand_has: str, role: str) -> None:
     head = await peers.start(1, "scheduler", key=HEADS[head_has])
     keys = HEADS[hand_has] if role == "scheduler" else HEADS[hand_has].of_workers()
     hand = await peers.start(2, role, key=keys, join=[head])
@@ -158,7 +158,7 @@ async def test_a_key_without_a_grace_counts_from_the_reload_on(peers: Peers, key
         head.mesh.rotation.change(Keys(OLD))  # The file of before is none of ours any more.
 
 
-async def test_somebody_who_waits_with_a_hello_does_not_outlast_his_key(peers: Peers) -> None:
+async def test_a_half_open_connection_ends_with_its_key(peers: Peers) -> None:
     """Its handshake was right when it came."""
     head = await peers.start(1, "scheduler", key=OLD)
     hand = Node(2, "worker", key=OLD.worker_key, join=[head])
@@ -173,7 +173,7 @@ async def test_somebody_who_waits_with_a_hello_does_not_outlast_his_key(peers: P
     await hand.mesh.stop("over")
 
 
-async def test_after_the_grace_the_old_key_opens_nothing_even_for_who_does_not_ask(peers: Peers) -> None:
+async def test_after_the_grace_period_the_old_key_is_refused_by_the_server(peers: Peers) -> None:
     """Somebody with the old key passes over what the banner says."""
     head = await peers.start(1, "scheduler", key=Keys(NEW, OLD, time.time() - 1.0))
     thief = Node(2, "worker", key=OLD.worker_key, join=[head])
@@ -200,6 +200,6 @@ async def test_a_handshake_that_outlasts_the_grace_opens_nothing() -> None:
         await head.mesh.stop("over")
 
 
-def test_workers_seal_nothing() -> None:
+def test_a_worker_key_has_no_signing_secret() -> None:
     assert not hasattr(OLD.worker_key, "seal_secret")
     assert isinstance(SchedulerKey.generate().seal_secret, bytes)

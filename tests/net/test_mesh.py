@@ -1,4 +1,4 @@
-"""The mesh on loopback with real TLS: who comes in, who does not, and what becomes of connections."""
+"""The mesh on loopback with real TLS: which peers are accepted, and what becomes of connections."""
 
 from __future__ import annotations
 
@@ -153,7 +153,7 @@ async def test_a_call_comes_with_the_key_that_its_node_has_proved(peers: Peers) 
     assert head.key_roles == {2: "worker", 3: "scheduler"}
 
 
-def test_what_comes_at_once_is_taken_in_several_turns(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_burst_of_messages_is_handled_in_several_turns(monkeypatch: pytest.MonkeyPatch) -> None:
     """On uvloop, which reads on in the same turn as long as there is more."""
     turn, busy, told = 0, [], Node._on_event
 
@@ -208,7 +208,7 @@ async def test_of_two_schedulers_the_higher_id_dials(peers: Peers) -> None:
     assert len(one.ups()) == len(two.ups()) == 1
 
 
-async def test_a_scheduler_tells_where_the_others_are(peers: Peers) -> None:
+async def test_a_scheduler_sends_the_addresses_of_other_schedulers(peers: Peers) -> None:
     """So that one name in `join` is enough where multicast does not reach."""
     one = await peers.start(1, "scheduler")
     early = await peers.start(8, "worker", key=KEY.worker_key, join=[one])
@@ -236,7 +236,7 @@ async def test_a_scheduler_tells_where_the_others_are(peers: Peers) -> None:
         ("10.0.0.7:port", "10.0.0.1", False),
     ],
 )
-def test_which_told_addresses_are_dialled(address: str, teller: str, is_dialled: bool) -> None:
+def test_only_permitted_addresses_from_peers_are_dialled(address: str, teller: str, is_dialled: bool) -> None:
     assert _may_dial(address, teller) == is_dialled
 
 
@@ -330,7 +330,7 @@ async def test_two_copies_of_one_scheduler_recognise_each_other(peers: Peers) ->
         assert "a copy of this node's disk runs already" in event.text(1)
 
 
-async def test_a_node_that_is_told_to_join_itself_says_nothing(peers: Peers) -> None:
+async def test_a_node_that_joins_itself_logs_nothing(peers: Peers) -> None:
     """One taskd.toml serves all machines, so it names this one too."""
     head = await peers.start(1, "scheduler")
     dialer = Dialer(head.mesh, hints_module.AddressBook(), 1.0, Random(1))
@@ -403,7 +403,7 @@ async def test_a_peer_that_reads_too_slowly_is_given_up(peers: Peers, monkeypatc
     odd.close()
 
 
-async def test_whoever_waits_for_a_slow_reader_is_let_go_when_it_goes(peers: Peers) -> None:
+async def test_a_sender_waiting_for_a_slow_reader_is_released_on_disconnect(peers: Peers) -> None:
     head = await peers.start(1, "scheduler", peer_timeout_s=60)
     odd = await Stranger.worker(head)
     waits: list[asyncio.Task[None]] = []
@@ -463,7 +463,7 @@ async def test_older_tls_is_refused(peers: Peers) -> None:
 
 
 @pytest.mark.parametrize("data", [b"GET / HTTP/1.1\r\n\r\n", b"\x00" * 500, b"SSH-2.0-OpenSSH\r\n"])
-async def test_whoever_speaks_no_tls_is_refused(peers: Peers, data: bytes) -> None:
+async def test_a_peer_without_tls_is_refused(peers: Peers, data: bytes) -> None:
     head = await peers.start(1, "scheduler")
     stranger = await Stranger.plain(head)
     stranger.say(data)
@@ -517,7 +517,7 @@ async def test_a_worker_that_claims_to_be_a_scheduler_is_not_taken_in(peers: Pee
     stranger.close()
 
 
-async def test_what_is_put_in_before_tls_is_never_read_as_the_peers_word(peers: Peers) -> None:
+async def test_plain_text_injected_before_tls_is_never_read_as_a_message(peers: Peers) -> None:
     """Somebody on the line adds a hello to the banner, in plain text, and would hand the rest through."""
     head = await peers.start(1, "scheduler")
     hand = await peers.start(2, "worker", key=KEY.worker_key)
@@ -576,7 +576,7 @@ WRONG: dict[str, bytes] = {
 
 
 @pytest.mark.parametrize("data", WRONG.values(), ids=WRONG)
-async def test_a_member_that_breaks_the_rules_goes_and_nobody_else(peers: Peers, data: bytes) -> None:
+async def test_only_the_member_that_breaks_the_rules_is_disconnected(peers: Peers, data: bytes) -> None:
     head = await peers.start(1, "scheduler")
     hand = await peers.start(2, "worker", key=KEY.worker_key, join=[head])
     await head.until_peers(2)
@@ -595,7 +595,7 @@ async def test_a_member_that_breaks_the_rules_goes_and_nobody_else(peers: Peers,
     odd.close()
 
 
-async def test_another_cluster_on_the_same_key_is_refused_with_words(peers: Peers) -> None:
+async def test_another_cluster_on_the_same_key_is_refused_with_a_reason(peers: Peers) -> None:
     head = await peers.start(1, "scheduler")
     hand = await peers.start(2, "worker", key=KEY.worker_key, cluster="away", join=[head])
     await refused(head, "belongs to the cluster 'away', we to 'home'")
@@ -614,7 +614,7 @@ async def test_a_refusal_is_logged_once(peers: Peers) -> None:
     assert len(head.refusals()) == 1
 
 
-async def test_strangers_push_out_their_own_and_keep_nobody_away(peers: Peers, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_half_open_connections_do_not_block_peers(peers: Peers, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gate_module, "HALF_OPEN_PER_SOURCE_MAX", 3)
     head = await peers.start(1, "scheduler")
     strangers = [await Stranger.plain(head) for _ in range(5)]
@@ -648,7 +648,7 @@ async def test_hints_are_bounded(peers: Peers, monkeypatch: pytest.MonkeyPatch) 
     await until(lambda: len(asyncio.all_tasks()) <= before + 2 * 2)  # Each may be dialling.
 
 
-async def test_an_address_in_use_is_told(peers: Peers) -> None:
+async def test_an_address_in_use_is_reported(peers: Peers) -> None:
     head = await peers.start(1, "scheduler")
     with pytest.raises(ConfigError, match=f"cannot listen on {head.address}"):
         await peers.start(2, "scheduler", port=head.mesh.port)
@@ -663,5 +663,5 @@ async def test_an_address_in_use_is_told(peers: Peers) -> None:
         ("*:80", ("*", 80)),
     ],
 )
-def test_addresses(address: str, parts: tuple[str, int]) -> None:
+def test_addresses_are_split_into_host_and_port(address: str, parts: tuple[str, int]) -> None:
     assert split_address(address) == parts

@@ -1,4 +1,4 @@
-"""Keys, key files, and who is believed to be what."""
+"""Keys, key files, and the identities that certificates prove."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def test_the_worker_key_does_not_hold_the_secret() -> None:
         KEY.text.replace("scheduler", "worker"),
     ],
 )
-def test_what_is_no_key_is_refused_without_repeating_it(text: str) -> None:
+def test_an_invalid_key_is_refused_without_being_printed(text: str) -> None:
     with pytest.raises(ConfigError, match="is cut off" if "-key-v1:" in text else "not a cluster key") as caught:
         parse_key(text)
     secret = text.partition(":")[2]
@@ -147,7 +147,7 @@ def test_another_key_is_not_overwritten_unless_asked(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == [path]
 
 
-def test_a_place_that_cannot_be_written_is_told_in_words(tmp_path: Path) -> None:
+def test_an_unwritable_key_path_is_reported(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(ConfigError, match="cannot be written"):
         KEY.save(tmp_path / "file" / "cluster.key")
@@ -215,7 +215,7 @@ def test_a_certificate_says_id_and_roles(roles: tuple[str, ...]) -> None:
         ("taskd://{fingerprint}/worker/2/3", "names no node"),
     ],
 )
-def test_what_a_worker_key_can_sign_and_is_not_believed(uri: str, complaint: str) -> None:
+def test_certificates_forged_with_a_worker_key_are_refused(uri: str, complaint: str) -> None:
     certificate = worker_authority(KEY.worker_key).issue(uri.format(fingerprint=KEY.fingerprint))
     with pytest.raises(Refused, match=complaint):
         Credentials(KEY, SCHEDULER).identify(der(certificate))

@@ -85,7 +85,7 @@ def root(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[BareRoot]:
         bare.close()
 
 
-def test_it_does_everything_without_python(root):
+def test_the_binary_works_without_python(root):
     assert root.taskd("--version").stdout == f"taskd {VERSION}\n"
     daemon = BareDaemon(root, with_handlers(root))
     try:

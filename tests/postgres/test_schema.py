@@ -59,7 +59,7 @@ async def test_other_rights_are_denied(database: Server, role: str, sql: str) ->
     "task",
     ["[]", "null", "{}", '{"type": "add", "id": "x"}', '{"type": "add", "array": {"numbers": "1-9"}}', None],
 )
-async def test_what_is_not_a_task_fails_in_the_application(database: Server, task: str | None) -> None:
+async def test_an_invalid_task_fails_in_the_application(database: Server, task: str | None) -> None:
     application = await database.connect(APPLICATION)
     with pytest.raises(asyncpg.RaiseError, match='a task is an object with a "type"'):
         await application.execute("SELECT taskd_outbox.submit($1)", task)

@@ -50,7 +50,7 @@ def test_tasks_go_on_when_the_leader_dies_and_the_database_restarts(shared: Repl
     assert durable.psql("SELECT count(*), count(DISTINCT id) FROM taskd.tasks") == "200|200"
 
 
-def test_the_leader_writes_again_what_a_promoted_copy_lacks(durable: Server, tmp_path: Path) -> None:
+def test_the_leader_rewrites_commits_that_a_promoted_copy_lacks(durable: Server, tmp_path: Path) -> None:
     copy = Server(is_durable=True, copy_of=durable)
     hosts = f"postgresql://{ADMIN}@/shop?host={durable.directory},{copy.directory}"
     try:

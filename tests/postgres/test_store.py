@@ -27,10 +27,11 @@ from tests.store.test_entries import *  # noqa: F403  # the same
 
 # What only a database in a file promises: its size, its own errors, and use from several event loops.
 for _name in (
-    "test_sizes", "test_a_closed_store_refuses", "test_a_number_no_database_holds_fails",
+    "test_size_and_free_space_are_reported", "test_a_closed_store_refuses",
+    "test_a_number_too_large_for_the_database_fails",
     "test_any_query_is_answered_and_none_ends_the_store", "test_any_end_of_an_id_is_looked_for_and_none_ends_the_store",
     # Here the term is the one that leads, and rows are written whole, so that a commit can be sent again.
-    "test_a_start_gives_the_unfinished_the_nodes_and_the_term", "test_changing_a_task_that_is_not_there_fails",
+    "test_a_restart_loads_unfinished_tasks_nodes_and_the_term", "test_changing_a_task_that_is_not_there_fails",
     "test_a_failed_commit_leaves_nothing_and_the_next_one_works",
 ):  # fmt: skip
     del globals()[_name]
@@ -136,7 +137,7 @@ async def test_reads_are_answered_while_a_commit_waits_for_a_copy(server: Server
     await writing
 
 
-async def test_what_the_database_has_lost_is_written_again(server: Server, store: PostgresStore) -> None:
+async def test_commits_that_the_database_has_lost_are_written_again(server: Server, store: PostgresStore) -> None:
     await store.commit(commit([task_row(1)]))
     server.psql("CREATE TABLE taskd.old AS SELECT * FROM taskd.reign")
     await store.commit(commit([task_row(2)]))

@@ -131,7 +131,7 @@ def test_the_largest_frame_is_taken_and_one_byte_more_is_not_sent() -> None:
         (framed(encode(msg.Ping(1, 2.0))[4:] + b"\x00"), "trailing"),
     ],
 )
-def test_what_is_no_message_is_refused_with_words(frame: bytes, complaint: str) -> None:
+def test_an_invalid_message_is_refused_with_a_reason(frame: bytes, complaint: str) -> None:
     with pytest.raises(ProtocolError, match=complaint):
         FrameReader().feed(frame)
 

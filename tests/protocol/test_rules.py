@@ -1,4 +1,4 @@
-"""Who may send what, and how much of it: every pair of role and message, and every budget."""
+"""Permissions and budgets for messages: every pair of role and message, and every budget."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_the_tables_name_every_message() -> None:
 @pytest.mark.parametrize(
     ("roles", "message"), PAIRS, ids=lambda it: type(it).__name__ if isinstance(it, msg.Message) else "+".join(it)
 )
-def test_each_role_sends_what_is_its_own_and_nothing_else(roles: tuple[msg.Role, ...], message: msg.Message) -> None:
+def test_each_role_may_send_only_its_own_messages(roles: tuple[msg.Role, ...], message: msg.Message) -> None:
     session = opened(certified_roles=roles)
     may = any(role[0].upper() in TABLE[type(message).__name__] for role in roles)
     if isinstance(message, msg.Hello):
@@ -59,7 +59,7 @@ def test_the_messages_before_the_version_is_known_never_change() -> None:
     assert msg.Goodbye.__struct_fields__[0] == "reason"
 
 
-def test_what_a_node_says_of_its_roles_does_not_widen_what_its_certificate_says() -> None:
+def test_claimed_roles_do_not_exceed_the_certificate() -> None:
     session: PeerSession = opened(certified_roles=("worker",))
     with pytest.raises(ProtocolError, match="a worker may not send Claim"):
         session.receive(encode(msg.Claim(msg.Term(1, 1, 1), ())), 1.0)
@@ -84,7 +84,7 @@ def test_too_many_bytes_are_only_held_up() -> None:
     assert budget.take(1, 1.0) == 0.0
 
 
-def test_before_its_hello_nobody_is_read_much_from() -> None:
+def test_a_large_frame_before_hello_is_refused() -> None:
     session: Any = PeerSession(
         msg.NodeInfo(1, "we", ("scheduler",), b"w" * 16, 11, "1.0"), "home", 2, ("worker",), now=0.0, utc=lambda: 0.0
     )

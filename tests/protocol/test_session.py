@@ -1,4 +1,4 @@
-"""One connection's life: who is let in, who may say what, heartbeats, clocks, silence, goodbye."""
+"""The life of one connection: admission, permitted messages, heartbeats, clocks, silence, goodbye."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def test_nothing_counts_before_hello(message: Message) -> None:
         session(certified_roles=("scheduler", "worker")).receive(encode(message), 0.0)
 
 
-def test_a_peer_that_refuses_us_is_heard_before_its_hello() -> None:
+def test_a_refusal_is_accepted_before_hello() -> None:
     with pytest.raises(Refused, match="does not take us in: refused: no"):
         session().receive(encode(Goodbye("refused: no")), 0.0)
 
@@ -96,7 +96,7 @@ def test_a_peer_that_refuses_us_is_heard_before_its_hello() -> None:
         (hello(store_id=WE.store_id), "copy of our own disk"),
     ],
 )
-def test_who_may_not_come_in(greeting: bytes, complaint: str) -> None:
+def test_unacceptable_peers_are_refused(greeting: bytes, complaint: str) -> None:
     made = session()
     with pytest.raises(Refused, match=complaint):
         made.receive(greeting, 0.0)
@@ -134,7 +134,7 @@ def test_hello_must_come_in_time() -> None:
 
 @pytest.mark.parametrize("roles", [("scheduler",), ("worker",), ("scheduler", "worker")], ids=",".join)
 @pytest.mark.parametrize("message", ONE_OF_EACH, ids=lambda message: type(message).__name__)
-def test_who_may_send_what(message: Message, roles: tuple[Role, ...]) -> None:
+def test_each_role_may_send_only_its_allowed_messages(message: Message, roles: tuple[Role, ...]) -> None:
     made = opened(roles)
     kind = type(message)
     if kind is Hello:
@@ -147,7 +147,7 @@ def test_who_may_send_what(message: Message, roles: tuple[Role, ...]) -> None:
             made.receive(encode(message), 0.0)
 
 
-def test_what_a_peer_claims_does_not_widen_what_it_may_send() -> None:
+def test_claimed_roles_do_not_allow_more_messages() -> None:
     made = session(certified_roles=("worker",))
     made.receive(hello(roles=("worker", "worker")), 0.0)
     with pytest.raises(ProtocolError, match="a worker may not send HandOver"):
@@ -178,7 +178,7 @@ def test_pings_go_out_at_every_heartbeat() -> None:
     assert made.next_deadline() == 2 * HEARTBEAT_S
 
 
-def test_who_is_asked_need_not_ask() -> None:
+def test_the_node_with_the_greater_id_rarely_pings() -> None:
     """Of two nodes the one with the greater id."""
     made = session(we=msgspec.structs.replace(WE, node_id=3))
     made.receive(hello(), 0.0)
@@ -199,7 +199,7 @@ def test_who_is_asked_need_not_ask() -> None:
     assert len(sent(made)) == 1
 
 
-def test_the_node_with_the_lesser_id_always_asks() -> None:
+def test_the_node_with_the_lesser_id_always_pings() -> None:
     made = opened()
     for number in range(1, 10):
         made.receive(encode(Ping(number, 1.0)), number * HEARTBEAT_S - 0.01)
@@ -222,7 +222,7 @@ def test_round_trip_and_offset_are_those_of_the_quickest_answer() -> None:
     assert made.clock_offset_s == pytest.approx(12.95)
 
 
-def test_pongs_that_nobody_asked_for_say_nothing() -> None:
+def test_unsolicited_pongs_are_ignored() -> None:
     made = opened()
     made.receive(encode(Pong(5, 9999.0)), 0.1)
     assert made.round_trip_s is None
@@ -242,7 +242,7 @@ def test_an_old_quick_answer_is_forgotten_in_time() -> None:
     assert made.round_trip_s == pytest.approx(0.1)
 
 
-def test_a_silent_peer_is_given_up_and_anything_heard_puts_it_off() -> None:
+def test_a_silent_peer_is_given_up_and_any_message_resets_the_timer() -> None:
     made = opened()
     now = 0.0
     while now < TIMEOUT_S - HEARTBEAT_S:
@@ -257,7 +257,7 @@ def test_a_silent_peer_is_given_up_and_anything_heard_puts_it_off() -> None:
 # -- Goodbye -----------------------------------------------------------------------------------------------------------
 
 
-def test_goodbye_ends_it_and_what_follows_is_not_heard() -> None:
+def test_goodbye_ends_the_session_and_later_messages_are_ignored() -> None:
     made = opened(("scheduler",))
     assert made.receive(encode(Leading(None)) + encode(Goodbye("stopping")) + encode(Leading(None)), 0.0) == [
         Leading(None)

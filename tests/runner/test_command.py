@@ -1,4 +1,4 @@
-"""Commands as real processes, of our own user and of another one: what a task is given, and how its end is told."""
+"""Commands as real processes, of our own user and of another: what a task gets, and how its end is reported."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def place() -> Iterator[Path]:
         yield directory
 
 
-async def test_an_end_is_told_with_its_times_and_output(stage: Stage) -> None:
+async def test_an_end_is_reported_with_its_times_and_output(stage: Stage) -> None:
     end = await stage.run("sh", "-c", "echo out; echo error >&2")
     assert (end.outcome, end.report.exit_code, end.report.signal, end.report.error) == (Outcome.OK, 0, None, None)
     assert (end.report.stdout_tail, end.report.stdout_bytes) == (b"out\n", 4)
@@ -54,7 +54,7 @@ async def test_input_is_empty_or_as_given(stage: Stage) -> None:
     assert (await stage.run(shell="cat < /dev/stdin")).stdout == "", "not that of another task"
 
 
-async def test_a_task_is_its_user_and_nothing_more(stage: Stage) -> None:
+async def test_a_task_has_only_the_rights_of_its_user(stage: Stage) -> None:
     script = "id -u; id -g; id -G; umask; ulimit -c; cat /proc/self/oom_score_adj; echo $HOME $USER"
     script += "; grep -E '^(Cap...|NoNewPrivs|Sig(Blk|Ign)):' /proc/self/status; ls /proc/self/fd"
     end = await stage.run(shell=script)
@@ -160,7 +160,7 @@ async def test_programs_are_found_by_the_tasks_own_path_and_directory(stage: Sta
     assert (await stage.run("greet", env=relative, cwd=str(place))).stdout == "second\n"
 
 
-async def test_what_cannot_be_started_says_why_and_has_the_exit_code_of_a_shell(stage: Stage, place: Path) -> None:
+async def test_a_failed_start_says_why_and_has_the_exit_code_of_a_shell(stage: Stage, place: Path) -> None:
     contents = {
         "plain": b"no program\n",
         "broken": b"#!/no/such/interpreter -x\n",

@@ -46,7 +46,7 @@ def test_the_largest_directory_is_found_once_the_disk_is_nearly_full(
     assert watch.find(directories) == [], "its directory has to be removed first"
 
 
-def test_no_task_has_to_end_for_what_others_wrote(
+def test_no_task_is_ended_for_files_that_others_wrote(
     directories: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     disk_with(monkeypatch, 0)

@@ -66,14 +66,14 @@ async def test_a_command_that_exits_with_0_after_terminate_has_not_succeeded(sta
     assert (end.outcome, end.report.exit_code) == (Outcome.PREEMPTED, 0)
 
 
-async def test_stopped_task_hears_terminate(stage: Stage) -> None:
+async def test_a_stopped_task_receives_terminate(stage: Stage) -> None:
     key, (pid,) = await _start(stage, "echo $$; kill -STOP $$; exec sleep 1000", 1)
     await until(lambda: ") T " in Path(f"/proc/{pid}/stat").read_text())
     stage.kind.terminate(key)
     assert (await stage.end_of(key)).report.signal == signal.SIGTERM
 
 
-async def test_kill_takes_the_whole_family_and_no_other(stage: Stage) -> None:
+async def test_kill_ends_all_descendants_and_no_other_task(stage: Stage) -> None:
     key, pids = await _start(stage, f"{FAMILY} sleep 1000", 3)
     other, others = await _start(stage, f"{FAMILY} sleep 1000", 3)
     assert (await stage.run("true")).outcome is Outcome.OK
@@ -85,7 +85,7 @@ async def test_kill_takes_the_whole_family_and_no_other(stage: Stage) -> None:
     assert stage.processes() == []
 
 
-async def test_what_a_command_leaves_behind_is_killed_and_named_whoever_else_runs(stage: Stage) -> None:
+async def test_leftover_processes_are_killed_and_named_while_other_tasks_run(stage: Stage) -> None:
     other, others = await _start(stage, f"{HIDDEN} sleep 1000", 1)
     odd_name = (
         f'{PYTHON} -c \'open("/proc/self/comm", "wb").write(b"\\xff"); import time; time.sleep(1000)\' & echo $!;'
@@ -110,7 +110,7 @@ async def test_what_a_command_leaves_behind_is_killed_and_named_whoever_else_run
     assert stage.processes() == []
 
 
-async def test_what_a_command_leaves_behind_may_finish(stage: Stage) -> None:
+async def test_leftover_processes_may_finish(stage: Stage) -> None:
     end = await stage.run(shell="mkfifo go; (read line < go; echo late) & exec 3> go")
     assert (end.outcome, end.stdout, end.report.warnings) == (Outcome.OK, "late\n", ())
 
@@ -149,7 +149,7 @@ async def test_a_command_that_exceeds_its_time_limit_has_timed_out(
     assert stage.processes() == []
 
 
-async def test_stray_that_ends_by_itself_is_reaped(stage: Stage) -> None:
+async def test_an_orphan_that_ends_by_itself_is_reaped(stage: Stage) -> None:
     key, (pid,) = await _start(stage, f"{DAEMON} sleep 1000", 1)
     os.kill(pid, signal.SIGKILL)
     await until(lambda: not is_there(pid))
@@ -166,7 +166,7 @@ async def test_attempt_ended_before_its_process_began(stage: Stage) -> None:
     assert stage.processes() == []
 
 
-async def test_close_ends_and_tells_all(directory: Path) -> None:
+async def test_close_ends_and_reports_all_attempts(directory: Path) -> None:
     async with Stage(directory) as stage:
         keys = [stage.start(shell=f"{DAEMON} sleep 1000") for _ in range(10)]
         await stage.start_of(keys[0])

@@ -97,7 +97,7 @@ def test_limits_follow_from_what_a_task_asks_for() -> None:
     assert limits({"gpus": 1000, "cpus": 0}) is None
 
 
-def test_root_of_a_container_is_ours(kernel: Kernel) -> None:
+def test_the_root_cgroup_of_a_container_is_used(kernel: Kernel) -> None:
     cgroups = kernel.delegated()
     assert isinstance(cgroups, Cgroups)
     assert cgroups.controllers == {"cpu", "memory", "pids"}
@@ -105,7 +105,7 @@ def test_root_of_a_container_is_ours(kernel: Kernel) -> None:
     assert (kernel.root / "cgroup.subtree_control").read_text() == "+cpu +memory +pids"
 
 
-def test_delegated_unit_is_ours_and_cleared(kernel: Kernel) -> None:
+def test_a_delegated_unit_is_used_and_cleared(kernel: Kernel) -> None:
     unit = kernel.group("system.slice/taskd.service")
     assert "is not delegated" in str(kernel.delegated())
     _mark(unit)
@@ -117,7 +117,7 @@ def test_delegated_unit_is_ours_and_cleared(kernel: Kernel) -> None:
     assert kernel.last("attempt-old", "cgroup.kill") == "1"
 
 
-def test_daemon_that_was_started_anew_finds_its_unit(kernel: Kernel) -> None:
+def test_a_restarted_daemon_finds_its_unit(kernel: Kernel) -> None:
     unit = kernel.group("system.slice/taskd.service")
     _mark(unit)
     kernel.group("system.slice/taskd.service/daemon")
@@ -126,7 +126,7 @@ def test_daemon_that_was_started_anew_finds_its_unit(kernel: Kernel) -> None:
     assert cgroups.path == unit
 
 
-def test_what_is_not_ours_is_left_alone(kernel: Kernel, tmp_path: Path) -> None:
+def test_cgroups_that_are_not_delegated_are_left_alone(kernel: Kernel, tmp_path: Path) -> None:
     before = sorted(kernel.root.rglob("*"))
     (kernel.root / "cgroup.procs").write_text(f"{os.getpid()}\n1\n")
     assert "shared with other processes" in str(kernel.delegated())

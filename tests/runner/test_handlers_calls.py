@@ -1,4 +1,4 @@
-"""Handlers in real processes: what a call is given, and how its end is told."""
+"""Handlers in real processes: what a call gets, and how its end is reported."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ async def test_a_task_without_params_has_none(stage: HandlerStage) -> None:
     assert result_of(await stage.end_of(key)) is None
 
 
-async def test_times_are_told(stage: HandlerStage) -> None:
+async def test_start_and_end_times_are_reported(stage: HandlerStage) -> None:
     told = (await stage.run("noop")).told
     assert 0 < told.started_s <= told.ended_s
 
@@ -133,7 +133,7 @@ async def test_a_result_may_just_reach_the_limit(stage: HandlerStage) -> None:
     assert (await stage.run("large", size=RESULT_BYTES_MAX - 1)).error.type == "ResultTooLarge"
 
 
-async def test_an_exception_is_told_with_the_handlers_own_frames(stage: HandlerStage) -> None:
+async def test_an_exception_is_reported_with_the_frames_of_the_handler(stage: HandlerStage) -> None:
     end = await stage.run("boom", message="no luck")
     assert (end.outcome, end.error.type, end.error.message) == (Outcome.EXCEPTION, "ValueError", "no luck")
     frames = [line for line in end.error.traceback.splitlines() if line.startswith("  File ")]
@@ -155,7 +155,7 @@ async def test_an_exception_is_told_with_the_handlers_own_frames(stage: HandlerS
         ("half_a_character", "OSError"),
     ],
 )
-async def test_whatever_is_raised_costs_one_attempt(stage: HandlerStage, type: str, how: str, name: str) -> None:
+async def test_any_exception_costs_one_attempt(stage: HandlerStage, type: str, how: str, name: str) -> None:
     pids = stage.pids
     end = await stage.run(type, how=how)
     assert (end.outcome, end.error.type) == (Outcome.EXCEPTION, name)
@@ -169,7 +169,7 @@ async def test_whatever_is_raised_costs_one_attempt(stage: HandlerStage, type: s
 # -- Surroundings ------------------------------------------------------------------------------------------------------
 
 
-async def test_a_process_is_alone_and_holds_nothing_of_the_daemons(
+async def test_a_process_has_its_own_group_and_inherits_nothing_of_the_daemon(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("DATABASE_PASSWORD", "secret")
@@ -220,7 +220,7 @@ async def test_a_call_has_its_own_variables_and_directory(stage: HandlerStage) -
     assert (after["cwd"], after["env"]) == (before["cwd"], before["env"])
 
 
-async def test_a_directory_that_is_not_there_is_told(stage: HandlerStage) -> None:
+async def test_a_missing_directory_is_reported(stage: HandlerStage) -> None:
     key = new_key()
     stage.pool.start([Begin(key, TaskSpec(type="noop", cwd="/no/such/directory"))])
     end = await stage.end_of(key)
@@ -267,7 +267,7 @@ async def test_a_failed_call_has_its_output_too(stage: HandlerStage) -> None:
 # -- Modules -----------------------------------------------------------------------------------------------------------
 
 
-async def test_what_is_offered(stage: HandlerStage) -> None:
+async def test_handlers_are_offered_with_summary_and_schema(stage: HandlerStage) -> None:
     offered = {handler.type: handler for handler in stage.pool.handlers}
     assert offered.keys() >= {"noop", "add", "shout", "add_async"}
     assert offered["shout"].summary == "Say it louder."
@@ -333,7 +333,7 @@ async def test_without_handlers_there_are_no_processes(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
-async def test_both_loops(run: Callable[[Awaitable[None]], None], tmp_path: Path) -> None:
+async def test_the_pool_works_on_both_event_loops(run: Callable[[Awaitable[None]], None], tmp_path: Path) -> None:
     async def story() -> None:
         async with HandlerStage(tmp_path, processes=2) as stage:
             keys = stage.start_all(*(stage.begin("add", left=number) for number in range(500)))

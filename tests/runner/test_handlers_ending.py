@@ -1,4 +1,4 @@
-"""Handlers that crash, hang, or are to end: what it costs, and that the pool is whole again."""
+"""Handlers that crash, hang or are terminated: which calls fail, and that the pool recovers."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ async def test_a_crash_says_where(stage: HandlerStage) -> None:
     assert b"in vanish" in end.report.stderr_tail
 
 
-async def test_calls_beside_a_death_run_once(stage: HandlerStage, tmp_path: Path) -> None:
+async def test_other_calls_run_once_when_a_process_dies(stage: HandlerStage, tmp_path: Path) -> None:
     """Those before it keep their results though these were not sent yet, and those behind it begin elsewhere."""
     mark = str(tmp_path / "mark")
     # First many good ones: only calls of a type that is known to be short leave results unsent.
@@ -167,7 +167,7 @@ async def test_term_breaks_a_call_off_where_it_is(stage: HandlerStage, tmp_path:
     assert await stage.result("add", left=1) == 2
 
 
-async def test_what_ignores_term_is_killed(stage: HandlerStage, tmp_path: Path) -> None:
+async def test_a_call_that_ignores_term_is_killed(stage: HandlerStage, tmp_path: Path) -> None:
     mark = tmp_path / "mark"
     key = stage.start("stubborn", mark=str(mark))
     await until(mark.exists)
@@ -227,7 +227,7 @@ async def test_a_call_that_waits_for_a_process_never_begins(stage: HandlerStage)
     assert await stage.result("add", left=1) == 2
 
 
-async def test_a_call_that_is_to_end_does_not_begin_elsewhere(stage: HandlerStage, tmp_path: Path) -> None:
+async def test_a_terminated_call_does_not_start_in_another_process(stage: HandlerStage, tmp_path: Path) -> None:
     """Its process dies before it can answer."""
     mark = tmp_path / "mark"
     first, second, third = stage.start_all(
@@ -244,7 +244,7 @@ async def test_a_call_that_is_to_end_does_not_begin_elsewhere(stage: HandlerStag
 
 
 @pytest.mark.parametrize("end", ["terminate", "kill"])
-async def test_ends_of_calls_that_just_end_cost_nobody_else(stage: HandlerStage, end: str) -> None:
+async def test_ending_a_finishing_call_does_not_fail_other_calls(stage: HandlerStage, end: str) -> None:
     for _ in range(20):
         first, second, third = stage.start_all(*(stage.begin("noop") for _ in range(3)))
         await stage.end_of(first)
@@ -263,7 +263,7 @@ async def test_a_call_may_be_ended_while_it_begins(stage: HandlerStage, type: st
         assert (await stage.end_of(key)).outcome in ENDED
 
 
-async def test_calls_are_ended_whenever_that_is_asked(stage: HandlerStage) -> None:
+async def test_calls_can_be_ended_at_any_stage(stage: HandlerStage) -> None:
     """Before, while and after it begins, and all of them at once: each is told once, and the pool is whole."""
     begins = [stage.begin("spin") for _ in range(5)] + [stage.begin("sleep_async", mark="/dev/null") for _ in range(5)]
     keys = stage.start_all(*begins)
@@ -288,7 +288,7 @@ async def test_all_that_a_call_has_started_ends_with_it(stage: HandlerStage, tmp
     assert not any(map(is_alive, pids))
 
 
-async def test_closing_ends_everything_and_tells_of_it(tmp_path: Path) -> None:
+async def test_closing_ends_and_reports_all_calls(tmp_path: Path) -> None:
     before = own_children()
     async with HandlerStage(tmp_path, processes=2) as stage:
         keys = stage.start_all(*(stage.begin("spin") for _ in range(6)))

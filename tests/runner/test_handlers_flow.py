@@ -48,14 +48,14 @@ async def test_calls_spread_over_all_processes(tmp_path: Path) -> None:
         assert sorted(pids) == sorted(3 * list(stage.pids))
 
 
-async def test_more_than_the_sockets_hold(stage: HandlerStage) -> None:
+async def test_calls_may_exceed_the_socket_buffers(stage: HandlerStage) -> None:
     text = "x" * 500_000
     keys = stage.start_all(*(stage.begin("shout_async", text=text) for _ in range(20)))
     for key in keys:
         assert result_of(await stage.end_of(key)) == {"text": text}
 
 
-async def test_only_calls_that_run_for_a_while_are_told_as_started(stage: HandlerStage) -> None:
+async def test_only_long_calls_are_reported_as_started(stage: HandlerStage) -> None:
     quick, slow, waiting = stage.start_all(stage.begin("noop"), stage.begin("spin"), stage.begin("noop"))
     started = await stage.start_of(slow)
     assert started.started_s > 0
@@ -89,7 +89,7 @@ def _say(pipe: str, text: str) -> bool:
     return True
 
 
-async def test_what_waits_behind_a_long_call_is_taken_back(tmp_path: Path) -> None:
+async def test_calls_waiting_behind_a_long_call_are_recalled(tmp_path: Path) -> None:
     async with HandlerStage(tmp_path, processes=2) as stage:
         long = stage.begin("spin")
         keys = stage.start_all(long, *(stage.begin("add", left=number) for number in range(300)))
@@ -98,7 +98,7 @@ async def test_what_waits_behind_a_long_call_is_taken_back(tmp_path: Path) -> No
         stage.pool.kill(long.key)
 
 
-async def test_what_was_taken_back_is_not_made_twice(tmp_path: Path) -> None:
+async def test_a_recalled_call_does_not_run_twice(tmp_path: Path) -> None:
     """Not even what a process had not read yet, when it was asked for it."""
     pipes = [str(tmp_path / "first"), str(tmp_path / "second")]
     mark = tmp_path / "mark"
@@ -119,7 +119,7 @@ async def test_what_was_taken_back_is_not_made_twice(tmp_path: Path) -> None:
     assert mark.stat().st_size == 40
 
 
-async def test_what_waits_behind_long_calls_goes_to_whoever_is_free_first(tmp_path: Path) -> None:
+async def test_calls_waiting_behind_long_calls_go_to_the_first_free_process(tmp_path: Path) -> None:
     async with HandlerStage(tmp_path, processes=2) as stage:
         first, second = stage.start("spin"), stage.start("spin")
         keys = stage.start_all(*(stage.begin("add", left=number) for number in range(100)))
@@ -154,7 +154,7 @@ async def test_a_process_is_replaced_after_its_calls(tmp_path: Path) -> None:
         await stage.until_whole()
 
 
-async def test_replacing_is_not_worth_more_than_its_share(tmp_path: Path) -> None:
+async def test_replacing_processes_takes_a_bounded_share_of_time(tmp_path: Path) -> None:
     async with HandlerStage(tmp_path, calls_max=1, start_share_max=1e-9) as stage:
         pids = stage.pids
         for number in range(50):
@@ -174,7 +174,7 @@ async def test_a_process_that_takes_too_much_memory_is_replaced(tmp_path: Path) 
         await stage.until_whole()
 
 
-async def test_a_limit_that_no_process_can_keep_is_told_and_raised(tmp_path: Path) -> None:
+async def test_an_impossible_memory_limit_is_reported_and_raised(tmp_path: Path) -> None:
     async with HandlerStage(tmp_path, memory_max=1 << 20) as stage:
         (problem,) = stage.pool.problems
         assert "handler processes take" in problem

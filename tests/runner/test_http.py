@@ -249,7 +249,7 @@ async def test_proxies_of_the_environment_are_not_used(monkeypatch: pytest.Monke
     assert (await calls.run("echo")).outcome is Outcome.OK
 
 
-async def test_nobody_listens(calls: Calls) -> None:
+async def test_a_refused_connection_fails_without_showing_secrets(calls: Calls) -> None:
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
         port = unused.getsockname()[1]
@@ -265,7 +265,7 @@ async def test_header_that_cannot_be_sent(calls: Calls) -> None:
     assert (end.outcome, calls.service.requests) == (Outcome.EXCEPTION, [])
 
 
-async def test_breaking_off(calls: Calls) -> None:
+async def test_terminate_aborts_a_request(calls: Calls) -> None:
     key = calls.start("hangs")
     await calls.start_of(key)
     await calls.service.is_called.wait()
@@ -276,7 +276,7 @@ async def test_breaking_off(calls: Calls) -> None:
     calls.kind.kill(new_key())
 
 
-async def test_breaking_off_before_the_first_step(calls: Calls) -> None:
+async def test_a_kill_before_the_request_starts_sends_nothing(calls: Calls) -> None:
     key = calls.start("hangs")
     calls.kind.kill(key)
     end = await calls.end_of(key)

@@ -92,7 +92,7 @@ def test_many_questions_about_one_user_are_one_process(
     assert ask(loop, members, "daemon") == ["the user id 1 is below 1000, as those of services are"]
 
 
-def test_a_user_database_that_does_not_answer_stops_nobody(
+def test_a_user_database_that_does_not_answer_blocks_no_other_task(
     loop: Loop, members: UserLookup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(user_lookup, "check_submitter", lambda *_: signal.pause())

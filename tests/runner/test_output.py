@@ -123,7 +123,7 @@ async def test_silence_leaves_no_files_and_reads_as_nothing(stage: Stage) -> Non
     assert await _all(stage.output.stream(key.task_id, 1, "stdout", 0, follow=True)) == b""
 
 
-async def test_an_offset_from_the_end_is_returned_from_the_start(output: Output) -> None:
+async def test_a_negative_offset_is_returned_as_an_absolute_offset(output: Output) -> None:
     key = new_key()
     _say(_begin(output, key), b"0123456789")
     assert await _chunks(output.stream(key.task_id, 1, "stdout", -4)) == [(6, b""), (6, b"6789")]
@@ -145,7 +145,7 @@ async def test_long_output_keeps_its_end_and_the_offsets_show_the_gap(tmp_path: 
         assert path.stat().st_blocks * 512 <= limit + 4096
 
 
-def test_output_waits_for_room_on_a_full_disk_and_then_fails_once() -> None:
+def test_output_waits_for_space_on_a_full_disk_and_then_fails_once() -> None:
     answers = [True, True, False]
     with (
         open("/dev/full", "wb") as full,
@@ -185,7 +185,7 @@ async def test_output_of_a_killed_daemon_is_taken_in(tmp_path: Path) -> None:
     assert os.listdir(tmp_path / "running") == []
 
 
-async def test_what_attempts_wrote_is_kept_until_their_end_is_written_down(tmp_path: Path) -> None:
+async def test_output_is_kept_until_the_outcome_is_journaled(tmp_path: Path) -> None:
     """The daemon dies after the end of the first one, while the second one runs."""
     dead = Output(tmp_path)
     await dead.open([])

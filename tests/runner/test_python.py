@@ -128,7 +128,7 @@ async def test_only_tasks_of_one_kind_share_a_process(stage: PythonStage, monkey
 
 
 @pytest.mark.asyncio
-async def test_functions_run_where_their_user_stands(stage: PythonStage, directory: Path) -> None:
+async def test_functions_run_in_the_submit_directory(stage: PythonStage, directory: Path) -> None:
     here = str(directory), os.stat(directory).st_ino
     for owner, is_here in ((stage.supervisor.user, True), ("ben", False)):  # Ben may not be allowed to write there.
         [found] = await stage.values("__import__('os').getcwd()", submit_dir=here, owner=owner)
@@ -136,7 +136,7 @@ async def test_functions_run_where_their_user_stands(stage: PythonStage, directo
 
 
 @pytest.mark.asyncio
-async def test_what_ends_a_process_ends_one_task(stage: PythonStage) -> None:
+async def test_a_dying_process_ends_only_one_task(stage: PythonStage) -> None:
     script = "[print('running', flush=True), __import__('time').sleep(99)]"
     slow, other = stage.start(script), stage.start(script)
     await stage.start_of(slow)

@@ -1,4 +1,4 @@
-"""All kinds behind one face."""
+"""The runner, which passes each type of task to its own executor."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def _runner(directory: Path, diary: list[str], fails: str = "") -> Runner:
     return Runner(Output(directory), supervisor, **kinds, on_progress=lambda *_: None, secrets=secrets)
 
 
-async def test_each_type_has_its_kind(tmp_path: Path) -> None:
+async def test_each_task_type_goes_to_its_runner(tmp_path: Path) -> None:
     diary: list[str] = []
     runner = _runner(tmp_path, diary)
     await runner.open()
@@ -76,7 +76,7 @@ async def test_each_type_has_its_kind(tmp_path: Path) -> None:
     ]  # fmt: skip
 
 
-async def test_open_that_fails_leaves_nothing_open(tmp_path: Path) -> None:
+async def test_a_failed_open_leaves_nothing_open(tmp_path: Path) -> None:
     diary: list[str] = []
     before, children = set(os.listdir("/proc/self/fd")), own_children()
     with pytest.raises(OSError, match="not here"):
@@ -86,7 +86,7 @@ async def test_open_that_fails_leaves_nothing_open(tmp_path: Path) -> None:
     assert own_children() == children
 
 
-async def test_ends_of_one_turn_are_told_together() -> None:
+async def test_ends_of_one_loop_turn_are_reported_together() -> None:
     told: list[int] = []
     ends = EndBuffer(lambda _, ended: told.append(len(ended)))
     for _ in range(3):

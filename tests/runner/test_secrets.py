@@ -54,7 +54,7 @@ def vault(tmp_path: Path) -> Vault:
     return Vault(tmp_path / "secrets")
 
 
-def test_a_secret_is_for_those_who_may(vault: Vault) -> None:
+def test_a_secret_is_only_for_the_listed_users_and_types(vault: Vault) -> None:
     vault.add("key", access='users = ["alice", "bob"]\ntypes = ["command"]')
     vault.add("open", "a\nb\n\n", access='users = ["*"]')
     vault.add("closed", access=None)
@@ -85,7 +85,7 @@ def test_names_that_lead_elsewhere_are_refused(vault: Vault, name: str) -> None:
         'users = ["alice"]\ntypes = "command"', 'users = ["alice"]\nmore = 1',
     ],
 )  # fmt: skip
-def test_what_cannot_be_understood_allows_nothing(vault: Vault, text: str) -> None:
+def test_an_invalid_access_file_allows_nothing(vault: Vault, text: str) -> None:
     vault.add("key")
     (vault.path / "key.access").write_bytes(text.encode("latin-1"))
     assert "cannot be used: key.access must say" in vault.refusal("key")
@@ -112,7 +112,7 @@ def test_files_that_others_can_touch_are_refused(vault: Vault, tmp_path: Path) -
         assert "must belong to root or taskd" in vault.refusal("key")
 
 
-def test_a_secret_may_be_kept_from_those_who_have_only_the_worker_key(vault: Vault) -> None:
+def test_a_secret_can_be_denied_to_holders_of_the_worker_key(vault: Vault) -> None:
     """They can submit in the name of any user, and read the output."""
     vault.add("key", access='users = ["alice"]\norigin = "scheduler"')
     assert vault.value("key") == VALUE
@@ -123,7 +123,7 @@ def test_a_secret_may_be_kept_from_those_who_have_only_the_worker_key(vault: Vau
     assert "cannot be used" in vault.refusal("odd")
 
 
-def test_what_is_no_small_text_in_a_file_is_refused(vault: Vault, tmp_path: Path) -> None:
+def test_a_secret_that_is_not_a_small_text_file_is_refused(vault: Vault, tmp_path: Path) -> None:
     outside = vault.add("real")
     os.symlink(outside, vault.path / "link")
     os.mkfifo(vault.path / "pipe")
@@ -153,7 +153,7 @@ def begin(type: str, **spec: Any) -> Begin:
     return Begin(new_key(), TaskSpec(type, owner="alice", secrets={"KEY": "key"}, **spec))
 
 
-async def test_a_command_has_it_in_a_variable_and_nowhere_else(vault: Vault, tmp_path: Path) -> None:
+async def test_a_command_gets_a_secret_only_in_its_variable(vault: Vault, tmp_path: Path) -> None:
     vault.add("key")
     async with Stage(tmp_path) as stage:
         known = vault.secrets.into(begin("command", shell='test "$KEY" = "$WANTED"; tr "\\0" " " < /proc/$$/cmdline',
@@ -179,20 +179,20 @@ async def of_no_program(vault: Vault, stage: Stage) -> None:
     assert VALUE.encode() not in end.told.report
 
 
-async def test_a_program_that_is_not_found_tells_no_secret(vault: Vault, tmp_path: Path) -> None:
+async def test_a_missing_program_reveals_no_secret(vault: Vault, tmp_path: Path) -> None:
     async with Stage(tmp_path) as stage:
         await of_no_program(vault, stage)
 
 
 @needs_root
-async def test_nor_does_one_that_another_user_does_not_find(vault: Vault) -> None:
+async def test_a_missing_program_of_another_user_reveals_no_secret(vault: Vault) -> None:
     with open_directory() as directory:
         async with Stage(directory, user=USER) as stage:
             await of_no_program(vault, stage)
 
 
 @needs_root
-async def test_a_command_of_another_user_has_it_too(vault: Vault) -> None:
+async def test_a_command_of_another_user_gets_its_secret(vault: Vault) -> None:
     vault.add("key")
     with open_directory() as directory:
         async with Stage(directory, user=USER) as stage:
@@ -202,7 +202,7 @@ async def test_a_command_of_another_user_has_it_too(vault: Vault) -> None:
             assert (await stage.end_of(known.key)).outcome is Outcome.OK
 
 
-async def test_a_handler_asks_for_it_and_the_next_call_cannot(vault: Vault, tmp_path: Path) -> None:
+async def test_a_handler_reads_its_secret_and_the_next_call_cannot(vault: Vault, tmp_path: Path) -> None:
     vault.add("key", access='users = ["alice"]\ntypes = ["tell_secret"]')
     async with HandlerStage(tmp_path) as stage:
         known = vault.secrets.into(begin("tell_secret", params=b'{"name": "KEY"}'))
@@ -226,7 +226,7 @@ class _Kinds:
     def kill(self, key: Any) -> None: ...
 
 
-async def test_an_attempt_that_may_not_is_told_as_not_started(vault: Vault, tmp_path: Path) -> None:
+async def test_a_refused_secret_is_reported_as_a_failed_start(vault: Vault, tmp_path: Path) -> None:
     audience = Audience()
     stage = Stage(tmp_path)
     kind: TaskRunner = _Kinds()
@@ -243,7 +243,7 @@ async def test_an_attempt_that_may_not_is_told_as_not_started(vault: Vault, tmp_
     await runner.close()
 
 
-async def test_headers_have_it_where_they_refer_to_it(vault: Vault) -> None:
+async def test_secrets_are_filled_into_headers_that_refer_to_them(vault: Vault) -> None:
     seen: list[str] = []
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

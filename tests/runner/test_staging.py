@@ -171,7 +171,7 @@ async def test_only_small_results_travel_in_the_report(stage, files):
     assert [returned(end, files) for end in ends] == [["result"]] * 4
 
 
-async def test_results_wait_while_no_scheduler_answers_or_has_room(stage, files):
+async def test_results_wait_while_no_scheduler_answers_or_has_space(stage, files):
     files.refusals = [503, 507]
     end = await stage.run(shell=LARGE, files=FilesSpec(fetch=("result",)))
     waits = "".join(f"taskd: files have to wait: because of {status}\n" for status in (503, 507))

@@ -1,4 +1,4 @@
-"""Commands that run as the users who submitted them, in the directories where these stood."""
+"""Commands that run as the users who submitted them, in their submit directories."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def place(path: Path) -> dict[str, Any]:
 
 
 @needs_root
-async def test_a_command_is_its_submitter_where_that_one_stood(lab: LabStage) -> None:
+async def test_a_command_runs_as_its_submitter_in_the_submit_directory(lab: LabStage) -> None:
     home = lab.place.directory / "home"
     home.mkdir(0o700)
     os.chown(home, pwd.getpwnam(USER).pw_uid, -1)
@@ -91,13 +91,13 @@ async def test_another_directory_of_the_same_name_is_not_taken_for_it(lab: LabSt
 
 @needs_root
 @pytest.mark.parametrize("owner", ["root", "daemon", "no-such-user", "../root", "0", "65534"])
-async def test_nobody_else_is_submitter(lab: LabStage, owner: str) -> None:
+async def test_an_owner_without_a_usable_account_is_refused(lab: LabStage, owner: str) -> None:
     end = await lab.run("id", owner=owner)
     assert (end.outcome, end.error.type, end.stdout) == (Outcome.SPAWN_FAILED, "NoSuchUser", "")
 
 
 @needs_root
-async def test_the_worker_says_how_many_processes_and_root_how_many_at_most() -> None:
+async def test_the_supervisor_caps_the_process_limit_of_the_worker() -> None:
     for wanted, expected in ((200, "200"), (100_000, "16384")):
         with open_directory() as directory:
             async with LabStage(directory, processes_max=wanted) as stage:

@@ -60,7 +60,7 @@ async def test_commands_outlive_their_worker(directory: Path, user: str) -> None
     await until(lambda: not is_alive(first.supervisor.pid))
 
 
-async def test_an_end_that_nobody_has_written_down_is_told_again(directory: Path) -> None:
+async def test_an_unjournaled_outcome_is_reported_again(directory: Path) -> None:
     worker = uuid.uuid4().hex
     for _ in range(2):
         async with Stage(directory, worker=worker) as stage:

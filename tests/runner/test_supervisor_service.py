@@ -1,4 +1,4 @@
-"""The supervisor as a service of the machine: who is served, and what harms nobody else."""
+"""The supervisor as a system service: which workers it serves, and that bad input does no harm."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def _send(directory: Path, *frames: bytes) -> socket.socket:
     return connection
 
 
-async def test_it_serves_one_worker_after_the_other(service: subprocess.Popen[bytes], directory: Path) -> None:
+async def test_workers_are_served_one_after_the_other(service: subprocess.Popen[bytes], directory: Path) -> None:
     assert ((directory / "tasks.sock").stat().st_mode & 0o777, (directory / "tasks.sock").owner()) == (0o600, "daemon")
     for _ in range(2):
         with open_directory() as state:
@@ -73,7 +73,7 @@ async def test_a_named_user_is_reported_as_shared(service: subprocess.Popen[byte
                 assert stage.supervisor.shared_user == user
 
 
-async def test_when_it_is_stopped_its_tasks_end_in_order(service: subprocess.Popen[bytes], directory: Path) -> None:
+async def test_a_stopping_supervisor_ends_tasks_in_order(service: subprocess.Popen[bytes], directory: Path) -> None:
     async with Stage(directory) as stage:
         key = stage.start(shell=f"trap 'echo saved; exit 0' TERM; {DAEMON} sleep 1000 & wait")
         follower = stage.follow(key)
@@ -86,7 +86,7 @@ async def test_when_it_is_stopped_its_tasks_end_in_order(service: subprocess.Pop
     await asyncio.to_thread(service.wait, WAIT_S)
 
 
-async def test_noise_harms_nobody(service: subprocess.Popen[bytes], directory: Path) -> None:
+async def test_garbage_on_the_socket_does_no_harm(service: subprocess.Popen[bytes], directory: Path) -> None:
     async with Stage(directory) as stage:
         for noise in (b"\xff" * 64, (FRAME_BYTES_MAX + 1).to_bytes(4, "big"), b""):
             with _send(directory) as connection:

@@ -161,7 +161,7 @@ def test_the_forwarder_runs_as_a_user_who_may_submit(machine: Machine) -> None:
     assert shown(machine, "taskd-forward@shop", "Result") == "success"
 
 
-def test_a_task_runs_as_a_user_who_may_nothing(machine: Machine) -> None:
+def test_a_task_runs_as_an_unprivileged_user(machine: Machine) -> None:
     assert machine.run("taskd run -- id -un").startswith("taskd-task-")
     assert "Permission denied" in machine.fails("taskd run -- cat /var/lib/taskd/cluster.key")
     assert machine.run("taskd run -- sh -c 'echo $((6 * 7)) > made && cat made'") == "42"
@@ -169,7 +169,7 @@ def test_a_task_runs_as_a_user_who_may_nothing(machine: Machine) -> None:
     assert machine.run("cat /srv/back") == "sent"
 
 
-def test_the_group_may_use_it_and_nobody_else(machine: Machine) -> None:
+def test_only_members_of_the_group_may_use_the_service(machine: Machine) -> None:
     assert machine.run("runuser -u anna -- taskd run -- echo hello") == "hello"
     assert "group taskd" in machine.fails("runuser -u bert -- taskd run -- echo hello")
 
@@ -233,7 +233,7 @@ def test_an_http_task_connects_as_the_user_of_its_owner(machine: Machine) -> Non
     machine.run("systemctl stop service")
 
 
-def test_who_may_submit_cannot_read_secrets(machine: Machine) -> None:
+def test_submitters_cannot_read_secrets(machine: Machine) -> None:
     secrets = "/etc/taskd/secrets"
     assert machine.run(f"stat -c '%U:%G %a' {secrets}") == "taskd:taskd 700"
     machine.run(f"cd {secrets} && umask 077 && echo hunter2 > token && echo 'users = [\"root\"]' > token.access")
@@ -279,7 +279,7 @@ def test_submitters_get_no_descriptor_of_a_directory_or_file_that_serves_another
     machine.run(f"taskd cancel {task}")
 
 
-def test_a_reload_takes_what_it_can_and_refuses_what_is_wrong(machine: Machine) -> None:
+def test_a_reload_applies_valid_settings_and_refuses_wrong_ones(machine: Machine) -> None:
     machine.run(f"sed -i 's/^#slots = 0/slots = 3/; s/^#stop_grace_s = .*/stop_grace_s = 1.0/' {CONFIG}")
     machine.run("systemctl reload taskd@worker")
     assert '"slots":3' in machine.run("taskd node list --json").replace(" ", "")

@@ -74,7 +74,7 @@ def test_a_dry_run_says_every_step_and_does_none(image: Path) -> None:
 
 @needs_root
 @needs_systemd
-def test_installed_twice_and_removed_leaves_what_is_the_users(image: Path) -> None:
+def test_removal_after_two_installations_leaves_the_files_of_the_user(image: Path) -> None:
     before = tree(image)
     options = ("--root", str(image), "--program", PROGRAM)
     taskd("install", "--role", "scheduler", *options)
@@ -163,7 +163,7 @@ def test_a_purge_of_one_role_keeps_what_the_other_has(image: Path) -> None:
 
 @needs_root
 @pytest.mark.parametrize(("state", "is_kept"), [("active", True), ("activating", True), ("inactive", False)])
-def test_what_runs_without_being_enabled_is_not_purged(
+def test_a_running_service_that_is_not_enabled_is_not_purged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, state: str, is_kept: bool
 ) -> None:
     """A scheduler that `systemctl start` has started. Dry, as this is about the machine itself."""
@@ -177,7 +177,7 @@ def test_what_runs_without_being_enabled_is_not_purged(
 
 @needs_root
 @needs_systemd
-def test_what_the_systems_package_has_is_not_written_again(image: Path) -> None:
+def test_files_of_the_system_package_are_not_written_again(image: Path) -> None:
     from taskd.install.unit_files import files
 
     for file in files(["/usr/bin/taskd"], is_package=True):
@@ -203,6 +203,6 @@ def test_without_a_running_systemd_nothing_is_written(tmp_path: Path, monkeypatc
 
 
 @pytest.mark.skipif(os.geteuid() == 0, reason="root may")
-def test_who_is_not_root_is_told(image: Path) -> None:
+def test_a_user_other_than_root_gets_an_error(image: Path) -> None:
     said = taskd("install", "--role", "worker", "--root", str(image), "--program", PROGRAM, code=1)
     assert "takes root" in said[-1]

@@ -38,7 +38,7 @@ def ran(*command: str) -> subprocess.CompletedProcess[str]:
 
 
 @needs_systemd
-def test_systemd_knows_every_word(units: Path) -> None:
+def test_systemd_knows_every_directive(units: Path) -> None:
     names = [*EXPOSURE_MAX, "taskd-tasks.socket", "taskd.slice"]
     done = ran("systemd-analyze", "verify", "--man=no", *(str(units / name) for name in names))
     ours = [line for line in done.stdout.splitlines() if "taskd" in line]
@@ -47,7 +47,7 @@ def test_systemd_knows_every_word(units: Path) -> None:
 
 
 @needs_systemd
-def test_a_wrong_word_is_found(units: Path) -> None:
+def test_a_wrong_directive_is_found(units: Path) -> None:
     path = units / "taskd@.service"
     path.write_text(path.read_text().replace("[Install]", "KeepsBees=yes\n[Install]"))
     assert "KeepsBees" in ran("systemd-analyze", "verify", "--man=no", str(units / "taskd@worker.service")).stdout
@@ -55,7 +55,7 @@ def test_a_wrong_word_is_found(units: Path) -> None:
 
 @needs_systemd
 @pytest.mark.parametrize(("name", "most"), EXPOSURE_MAX.items())
-def test_exposure(units: Path, tmp_path: Path, name: str, most: float) -> None:
+def test_exposure_scores_stay_within_their_limits(units: Path, tmp_path: Path, name: str, most: float) -> None:
     command = ["systemd-analyze", f"--root={tmp_path}", "security", "--offline=true", "--no-pager"]
     done = ran(*command, f"--threshold={most * 10:.0f}", name)
     assert done.returncode == 0, done.stdout
@@ -104,7 +104,7 @@ def test_a_program_that_the_units_hide_is_refused(path: str) -> None:
         check_reachable([path, "-m", "taskd"])
 
 
-def test_other_places_are_fine() -> None:
+def test_programs_outside_hidden_directories_are_accepted() -> None:
     check_reachable(["/opt/taskd/bin/python", "-m", "taskd"])
     check_reachable(["/homestead/taskd"])
 

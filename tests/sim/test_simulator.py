@@ -19,7 +19,7 @@ SEEDS = 100
 
 
 @pytest.mark.parametrize("first", range(0, SEEDS, 10))
-def test_every_promise_holds_in_these_worlds(first: int) -> None:
+def test_every_invariant_holds_in_random_worlds(first: int) -> None:
     for seed in range(first, first + 10):
         result = run(seed)
         assert not result.invariant, f"python -m tests.sim --seed {seed} --trace: {result.text}"
@@ -33,7 +33,7 @@ def test_every_promise_holds_in_these_worlds(first: int) -> None:
         pytest.param(5591, id="a merge purges a task that counted for its queue"),
     ],
 )
-def test_worlds_that_once_broke_a_promise(seed: int) -> None:
+def test_seeds_that_once_broke_an_invariant_pass(seed: int) -> None:
     assert not run(seed).text
 
 
@@ -69,7 +69,7 @@ def test_a_scripted_case_breaks_an_invariant_only_with_its_mutant(name: str, see
 
 @pytest.mark.parametrize("side", ["before", "after"])
 @pytest.mark.parametrize(("node_id", "kind"), [(node_id, kind) for node_id, kinds in SENT.items() for kind in kinds])
-def test_a_death_at_a_send_breaks_no_promise(node_id: int, kind: type[msg.Message], side: str) -> None:
+def test_a_death_at_a_send_breaks_no_invariant(node_id: int, kind: type[msg.Message], side: str) -> None:
     result = play_death(node_id, side, kind)
     assert not result.invariant, result.text
 

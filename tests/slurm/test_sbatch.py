@@ -58,7 +58,7 @@ def test_options_become_fields_of_a_task(words, fields):
         ("-t soon", "not a time limit"),
     ],
 )
-def test_what_would_change_the_result_is_refused(words, text):
+def test_options_that_would_change_the_result_are_refused(words, text):
     with pytest.raises(InvalidRequest, match=text):
         asked(words)
 

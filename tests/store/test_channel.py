@@ -31,7 +31,7 @@ async def asked(channel: Channel, times: int = 1) -> list[asyncio.Future[wire.An
     return waiting
 
 
-async def test_answers_go_to_whom_they_belong_however_they_are_cut(ends):
+async def test_answers_reach_their_requests_however_they_are_split(ends):
     channel, theirs = ends
     waiting = await asked(channel, 3)
     answers = [wire.Counts({number: number}, b"") for number in range(3)]
@@ -41,7 +41,7 @@ async def test_answers_go_to_whom_they_belong_however_they_are_cut(ends):
     assert await asyncio.gather(*waiting) == answers
 
 
-async def test_a_request_that_cannot_be_said_takes_nobody_elses_answer(ends):
+async def test_an_unencodable_request_does_not_shift_later_answers(ends):
     channel, theirs = ends
     with pytest.raises(StoreError, match="cannot be made"):
         await channel.ask(wire.ScanIds("\ud800", b"", 1))
@@ -50,7 +50,7 @@ async def test_a_request_that_cannot_be_said_takes_nobody_elses_answer(ends):
     assert await waiting == wire.Counts({}, b"")
 
 
-async def test_an_end_is_told_to_all_who_wait_and_to_all_who_come(ends):
+async def test_a_closed_channel_fails_waiting_and_later_requests(ends):
     channel, theirs = ends
     waiting = await asked(channel, 2)
     theirs.close()
@@ -61,14 +61,14 @@ async def test_an_end_is_told_to_all_who_wait_and_to_all_who_come(ends):
         await channel.ask(wire.Count(b""))
 
 
-async def test_an_end_that_sending_meets_first(ends):
+async def test_a_closed_channel_is_noticed_while_sending(ends):
     channel, theirs = ends
     theirs.close()
     with pytest.raises(StoreError, match="it is gone"):
         await channel.ask(wire.Count(b""))
 
 
-async def test_an_end_in_the_middle_of_a_long_request(ends):
+async def test_the_channel_closes_in_the_middle_of_a_long_request(ends):
     channel, theirs = ends
     waiting = asyncio.ensure_future(channel.ask(wire.Write(None, [bytes(10 << 20)], [], [])))
     await asyncio.sleep(0)
@@ -78,7 +78,7 @@ async def test_an_end_in_the_middle_of_a_long_request(ends):
         await waiting
 
 
-async def test_too_many_are_refused(ends):
+async def test_too_many_waiting_requests_are_refused(ends):
     channel, _ = ends
     waiting = await asked(channel, WAITING_MAX)
     with pytest.raises(Overloaded):
@@ -88,7 +88,7 @@ async def test_too_many_are_refused(ends):
     assert all(isinstance(outcome, StoreError) for outcome in outcomes)
 
 
-async def test_a_failure_is_raised_where_it_was_asked(ends):
+async def test_a_failure_is_raised_in_the_caller(ends):
     channel, theirs = ends
     (waiting,) = await asked(channel)
     theirs.sendall(wire.frame(wire.Failed("the page is torn")))

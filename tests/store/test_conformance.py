@@ -56,7 +56,7 @@ async def test_a_row_comes_back_as_it_was(open_store: OpenStore):
     assert await open_store().rows([row.id]) == [row]
 
 
-async def test_an_update_changes_the_task_and_leaves_what_was_asked_for(store: Store):
+async def test_an_update_changes_the_task_and_keeps_its_spec(store: Store):
     row = task_row(1, S.QUEUED, labels={"a": "b"})
     changed = msgspec.structs.replace(
         row, state=int(S.SUCCEEDED), changed_s=2.0, finished_s=3.0, epoch=2, node_id=6, boot=7, lsn=8, record=b"new",
@@ -84,7 +84,7 @@ async def test_nodes_that_were_forgotten_are_removed_after_a_week(open_store: Op
     assert (await store.load()).nodes == [kept[0], *crowd]
 
 
-async def test_a_start_gives_the_unfinished_the_nodes_and_the_term(open_store: OpenStore):
+async def test_a_restart_loads_unfinished_tasks_nodes_and_the_term(open_store: OpenStore):
     store = open_store()
     rows = [task_row(number, state) for number, state in enumerate(S)]
     nodes = [NodeRow(3, "b", ("worker",), None, 1.5), NodeRow(2, "a", ("scheduler", "worker"), "", 2.5)]
@@ -132,13 +132,13 @@ async def test_changing_a_task_that_is_not_there_fails(store: Store):
     assert await unfinished(store) == []
 
 
-async def test_a_number_no_database_holds_fails(store: Store):
+async def test_a_number_too_large_for_the_database_fails(store: Store):
     with pytest.raises(StoreError):
         await store.commit(commit([task_row(1, lsn=1 << 63)]))
     await store.commit(commit([task_row(1)]))
 
 
-async def test_a_commit_goes_on_when_nobody_waits_for_it_any_more(store: Store):
+async def test_a_commit_continues_when_its_caller_is_cancelled(store: Store):
     asking = asyncio.ensure_future(store.commit(commit([task_row(1)])))
     await asyncio.sleep(0)  # It is on its way now.
     asking.cancel()
@@ -174,7 +174,7 @@ async def test_jobs_by_their_number(store: Store):
     assert await store.jobs(0, 5) == await store.jobs(9_999_999_999, 5) == []
 
 
-async def test_which_ids_are_taken_for_any_number_of_ids(store: Store):
+async def test_existing_ids_are_found_among_any_number_of_ids(store: Store):
     await store.commit(commit([task_row(number) for number in range(0, 2000, 2)]))
     asked = [task_id(number) for number in range(40_000)]
     assert await store.existing(asked) == {task_id(number) for number in range(0, 2000, 2)}
@@ -229,7 +229,7 @@ PAGE = [
         (Query(ended_after_s=2.1, owners=("ann", "bob")), [4, 1]),
     ],
 )
-async def test_lists(store: Store, query: Query, expected: list[int]):
+async def test_lists_match_their_query(store: Store, query: Query, expected: list[int]):
     await store.commit(commit(PAGE))
     assert numbers(await store.list(query)) == expected
 
@@ -326,7 +326,7 @@ async def test_one_step_finds_a_label_behind_many_tasks_that_have_none(store: St
     assert numbers(rows) == [1]
 
 
-async def test_what_only_looks_like_a_label_is_none(store: Store):
+async def test_an_environment_variable_is_not_matched_as_a_label(store: Store):
     pair = {"team": "red"}
     await store.commit(
         commit([task_row(1, env=pair), task_row(2, labels=pair), task_row(3, env=pair, labels={"a": "b"})])
@@ -370,7 +370,7 @@ async def test_many_readers_at_once(store: Store):
     assert [len(page) for page in pages] == list(range(1, 50))
 
 
-async def test_a_reader_that_gave_up_takes_nobody_elses_answer(store: Store):
+async def test_a_cancelled_reader_does_not_shift_later_answers(store: Store):
     await store.commit(commit([task_row(number) for number in range(10)]))
     gone = asyncio.ensure_future(store.list(Query(limit=3)))
     stays = asyncio.ensure_future(store.list(Query(limit=4)))
@@ -427,7 +427,7 @@ async def test_tasks_from_a_clock_that_was_ahead_are_not_the_newest(store: Store
     assert await store.newest("ann", WINDOW_MS, now_s - 100) is None
 
 
-async def test_sizes(store: Store):
+async def test_size_and_free_space_are_reported(store: Store):
     before = store.size_bytes()
     await store.commit(commit([task_row(number, record=bytes(100_000)) for number in range(20)]))
     assert store.size_bytes() > before + 2_000_000

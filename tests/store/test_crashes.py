@@ -1,4 +1,4 @@
-"""Whatever dies and whenever: what was answered is there afterwards, all of it, and nothing half."""
+"""After a crash at any point, every acknowledged commit is present, and no commit is partial."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ def wait_for_end(pidfd: int) -> None:
 
 @pytest.mark.parametrize("victim", ["daemon", "its process"])
 @pytest.mark.parametrize("commits", [1, 200])
-def test_what_was_acknowledged_before_a_kill_is_there_after_it(tmp_path: Path, victim: str, commits: int):
+def test_acknowledged_commits_survive_a_kill(tmp_path: Path, victim: str, commits: int):
     path = tmp_path / "taskd.db"
     daemon, writer = start(path)
     assert daemon.stdout is not None
@@ -133,7 +133,7 @@ def test_what_was_acknowledged_before_a_kill_is_there_after_it(tmp_path: Path, v
 
 
 @pytest.mark.parametrize(("point", "kept"), [("store.before_commit", 0), ("store.after_commit", 1)])
-def test_a_point_kills_the_process_and_its_daemon_there_and_nowhere_else(tmp_path: Path, point: str, kept: int):
+def test_a_failpoint_kills_the_process_and_its_daemon_only_there(tmp_path: Path, point: str, kept: int):
     path = tmp_path / "taskd.db"
     held = 0
     for count in (1, 7, 2):  # Again and again, with the same database.
@@ -161,7 +161,7 @@ def visit(**options: Any) -> subprocess.CompletedProcess[bytes]:
     ("wanted", "reached"),
     [("", "abacada"), ("a", ""), ("b", "a"), ("a:1", ""), ("a:3", "abac"), ("a:5", "abacada"), ("e", "abacada")],
 )
-def test_the_counted_hit_kills(wanted: str, reached: str):
+def test_a_failpoint_kills_at_the_configured_hit(wanted: str, reached: str):
     visitor = visit(env={**os.environ, failpoints.VARIABLE: wanted})
     assert visitor.stdout.decode() == reached
     assert visitor.returncode == (0 if reached == "abacada" else -signal.SIGKILL)
@@ -174,7 +174,7 @@ def test_without_the_variable_nothing_happens():
 
 
 @pytest.mark.parametrize("wanted", ["a:", "a:0", "a:-1", "a:x", ":1", ":", "a:1:2"])
-def test_a_mistyped_point_is_told_at_once(wanted: str):
+def test_a_mistyped_failpoint_is_reported_at_once(wanted: str):
     visitor = visit(env={**os.environ, failpoints.VARIABLE: wanted})
     assert visitor.stdout == b""
     assert b"ValueError" in visitor.stderr

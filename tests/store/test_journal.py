@@ -1,4 +1,4 @@
-"""The worker's journal: what survives a crash, a torn or damaged file, a failing disk, and being written anew."""
+"""The worker's journal: what survives a crash, a torn or damaged file, a failing disk, and compaction."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def test_a_new_journal_is_empty_and_private(path: Path):
         ([entry(term=Term(2, 3, 1)), entry(term=Term(2, 4, 1))], (Term(2, 3, 1), [], [])),
     ],
 )
-def test_what_the_next_process_finds(path: Path, entries: list[WriteJournal], expected):
+def test_the_next_process_loads_the_written_entries(path: Path, entries: list[WriteJournal], expected):
     write(path, *entries)
     assert loaded(path) == expected
     assert loaded(path) == expected  # Looking changes nothing.
@@ -150,7 +150,7 @@ def reopened(directory: Path, content: bytes) -> tuple[tuple, Path]:
     return found, path.with_name("journal.damaged")
 
 
-def test_cut_anywhere_it_loads_what_was_whole(tmp_path: Path, history: bytes):
+def test_a_truncated_journal_loads_its_complete_records(tmp_path: Path, history: bytes):
     reached = set()
     for length in range(len(history) + 1):
         found, damaged = reopened(tmp_path, history[:length])
@@ -162,7 +162,7 @@ def test_cut_anywhere_it_loads_what_was_whole(tmp_path: Path, history: bytes):
 
 @settings(max_examples=150)
 @given(data=st.data())
-def test_any_flipped_bit_costs_at_most_what_follows(tmp_path_factory, history: bytes, data: st.DataObject):
+def test_a_flipped_bit_loses_at_most_the_later_records(tmp_path_factory, history: bytes, data: st.DataObject):
     at = data.draw(st.integers(0, len(history) - 1))
     bit = data.draw(st.integers(0, 7))
     content = bytearray(history)
@@ -180,7 +180,7 @@ def test_garbage_never_raises(tmp_path_factory, content: bytes, keeps_magic: boo
     reopened(tmp_path_factory.mktemp("garbage"), MAGIC * keeps_magic + content)
 
 
-def test_damage_is_set_aside_and_told(path: Path, history: bytes):
+def test_damage_is_set_aside_and_reported(path: Path, history: bytes):
     garbage = b"\x01garbage" * 200_000
     path.write_bytes(history + garbage)
     with opened(path) as journal:
@@ -194,7 +194,7 @@ def test_damage_is_set_aside_and_told(path: Path, history: bytes):
         assert journal.damage is None
 
 
-def test_zeros_at_the_end_are_what_a_dead_machine_leaves(path: Path, history: bytes):
+def test_zeros_at_the_end_are_treated_as_a_torn_write(path: Path, history: bytes):
     path.write_bytes(history + bytes(3 << 20))
     with opened(path) as journal:
         assert journal.damage is None
@@ -262,7 +262,7 @@ def small(monkeypatch) -> int:
     return 20_000
 
 
-async def test_a_large_journal_is_written_anew(path: Path, small: int, fsyncs: list[str]):
+async def test_a_large_journal_is_compacted(path: Path, small: int, fsyncs: list[str]):
     with opened(path) as journal:
         journal.append(entry(begun=[1000, 1001], term=TERM))
         journal.append(entry(ended=[2000, 2001]))
@@ -279,7 +279,7 @@ async def test_a_large_journal_is_written_anew(path: Path, small: int, fsyncs: l
     assert loaded(path) == (TERM, [1000, 1001], [2000, 2001, 999])
 
 
-async def test_the_newest_attempt_is_remembered_when_nothing_else_of_it_is(path: Path, small: int):
+async def test_the_newest_attempt_survives_compaction(path: Path, small: int):
     with opened(path) as journal:
         journal.append(WriteJournal(None, [], [outcome(7)], [], newest=key(7)))
         journal.append(entry(acknowledged=[7]))
@@ -290,7 +290,7 @@ async def test_the_newest_attempt_is_remembered_when_nothing_else_of_it_is(path:
         assert journal.load().newest == key(7)
 
 
-async def test_what_is_appended_meanwhile_is_in_the_new_file(path: Path, small: int):
+async def test_entries_appended_during_compaction_are_kept(path: Path, small: int):
     with opened(path) as journal:
         journal.append(entry(ended=[1]))
         journal.append(entry(ended=[2], report=bytes(small)))
@@ -303,7 +303,7 @@ async def test_what_is_appended_meanwhile_is_in_the_new_file(path: Path, small: 
     assert loaded(path) == (None, [4], [3, 5])
 
 
-async def test_much_that_waits_is_not_written_anew_again_and_again(path: Path, small: int, fsyncs: list[str]):
+async def test_many_pending_outcomes_do_not_cause_repeated_compaction(path: Path, small: int, fsyncs: list[str]):
     with opened(path) as journal:
         for number in range(200):
             journal.append(entry(ended=[number], report=bytes(1000)))
@@ -312,7 +312,7 @@ async def test_much_that_waits_is_not_written_anew_again_and_again(path: Path, s
     assert loaded(path) == (None, [], list(range(200)))
 
 
-async def test_a_large_state_is_written_anew_in_several_records(path: Path, monkeypatch):
+async def test_a_large_state_is_compacted_into_several_records(path: Path, monkeypatch):
     monkeypatch.setattr(journal_module, "COMPACT_BYTES", 1 << 20)
     monkeypatch.setattr(journal_module, "RECORD_BYTES", 1 << 16)
     with opened(path) as journal:
@@ -322,7 +322,7 @@ async def test_a_large_state_is_written_anew_in_several_records(path: Path, monk
     assert loaded(path) == (None, [], [number for number in range(30) if number != 3])
 
 
-async def test_closing_while_it_is_written_anew_keeps_the_old_file(path: Path, small: int):
+async def test_closing_during_compaction_keeps_the_old_file(path: Path, small: int):
     with opened(path) as journal:
         journal.append(entry(ended=[1], report=bytes(small)))
         assert journal._work is not None
@@ -330,7 +330,7 @@ async def test_closing_while_it_is_written_anew_keeps_the_old_file(path: Path, s
     assert loaded(path) == (None, [], [1])
 
 
-async def test_a_left_over_new_file_is_of_no_importance(path: Path, small: int):
+async def test_a_leftover_compaction_file_is_ignored(path: Path, small: int):
     path.with_name("journal.new").write_bytes(b"half of it")
     with opened(path) as journal:
         journal.append(entry(ended=[1, 2], report=bytes(small)))
@@ -379,7 +379,7 @@ def faults(monkeypatch) -> Faults:
 
 
 @pytest.mark.parametrize("space_bytes", [0, 1, 11, 12, 30])
-def test_what_could_not_be_written_is_written_later(path: Path, faults: Faults, space_bytes: int):
+def test_a_failed_write_is_repeated_later(path: Path, faults: Faults, space_bytes: int):
     with opened(path) as journal:
         journal.append(entry(begun=[1, 2]))
         faults.write_bytes = space_bytes
@@ -403,7 +403,7 @@ def test_a_process_that_dies_after_a_failed_write_leaves_a_good_file(path: Path,
         assert journal.load().interrupted == [key(1)]
 
 
-async def test_a_sync_writes_first_what_could_not_be_written(path: Path, faults: Faults):
+async def test_a_sync_first_repeats_a_failed_write(path: Path, faults: Faults):
     with opened(path) as journal:
         faults.write_bytes = 0
         with pytest.raises(StoreError):
@@ -436,7 +436,7 @@ async def test_a_failed_fsync_is_never_tried_again_on_the_same_file(path: Path, 
     assert loaded(path) == (None, [], [2])
 
 
-async def test_a_full_disk_puts_off_writing_anew(path: Path, small: int, faults: Faults):
+async def test_a_full_disk_postpones_compaction(path: Path, small: int, faults: Faults):
     with opened(path) as journal:
         faults.fails = {"fsync"}
         journal.append(entry(ended=[1], report=bytes(small)))

@@ -1,4 +1,4 @@
-"""What every store must do so that schedulers can tell each other what they have."""
+"""What every store must do so that schedulers can replicate their rows."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ async def all_numbers(store: Store) -> list[int]:
 # -- What a start is told ----------------------------------------------------------------------------------------------
 
 
-async def test_a_start_is_told_how_far_each_term_has_come_and_of_the_last_purge(open_store: OpenStore):
+async def test_a_restart_loads_the_version_vector_and_the_last_purge(open_store: OpenStore):
     store = open_store()
     version_vector = [commit_id(2, 7, GREATEST, GREATEST), commit_id(1, 5, 3, 0), commit_id(1, 5, 2, 9)]
     term = Term(2, 7, GREATEST)
@@ -87,7 +87,7 @@ async def test_a_start_is_told_how_far_each_term_has_come_and_of_the_last_purge(
     assert sorted(loaded.version_vector, key=CommitId.rank) == sorted(version_vector, key=CommitId.rank)
 
 
-async def test_whether_there_are_strays_is_remembered(open_store: OpenStore):
+async def test_the_flag_for_unreplicated_rows_is_stored(open_store: OpenStore):
     store = open_store()
     assert not (await store.load()).has_strays
     await store.commit(commit(taken=[task_row(1)], has_strays=True))
@@ -111,12 +111,12 @@ async def test_whether_there_are_strays_is_remembered(open_store: OpenStore):
         ({"taken": [task_row(1, S.SUCCEEDED)], "has_strays": True}, True),
     ],
 )
-async def test_empty_is_what_never_held_all_of_a_leader(store: Store, held, is_empty: bool):
+async def test_a_store_is_empty_until_it_has_caught_up_with_a_leader(store: Store, held, is_empty: bool):
     await store.commit(commit(**held))
     assert (await store.load()).is_empty == is_empty
 
 
-async def test_how_far_a_term_has_come_never_goes_back(store: Store):
+async def test_the_version_vector_never_goes_back(store: Store):
     other = commit_id(1, 6, 1, 50)
     for lsn, expected in ((5, 5), (9, 9), (7, 9), (0, 9), (10, 10)):
         await store.commit(commit(version_vector=[commit_id(1, 5, 1, lsn), other]))
@@ -125,7 +125,7 @@ async def test_how_far_a_term_has_come_never_goes_back(store: Store):
     assert commit_id(1, 5, 1, 11) in (await store.load()).version_vector
 
 
-async def test_a_failed_commit_leaves_none_of_all_that(store: Store):
+async def test_a_failed_commit_changes_no_replication_state(store: Store):
     await store.commit(commit([task_row(1), task_row(2)]))
     before = await store.load()
     with pytest.raises(StoreError):
@@ -255,13 +255,13 @@ async def test_a_purge_has_the_last_word_in_a_commit(store: Store):
         (Purge(task_id(4), task_id(2), (), (commit_id(1, 5, 1, 6),)), [1, 2, 3, 4, 5, 6]),
     ],
 )
-async def test_what_another_lacks_although_it_saw_it_is_removed(store: Store, purge: Purge, left: list[int]):
+async def test_a_range_purge_removes_rows_that_the_leader_has_deleted(store: Store, purge: Purge, left: list[int]):
     await store.commit(commit([version(number, commit_id(1, 5, 1, number)) for number in range(1, 7)]))
     await store.commit(commit(purges=[purge]))
     assert await all_numbers(store) == left
 
 
-async def test_purges_of_all_ranges_and_the_new_seen_in_one_commit(store: Store):
+async def test_range_purges_and_the_version_vector_share_one_commit(store: Store):
     await store.commit(commit([version(number, commit_id(1, 5, GREATEST, number)) for number in range(50_000)]))
     ids = [task_id(number) for number in range(50_000)]
     version_vector = (commit_id(1, 5, GREATEST, 49_990),)
@@ -277,7 +277,7 @@ async def test_purges_of_all_ranges_and_the_new_seen_in_one_commit(store: Store)
 # -- What others lack --------------------------------------------------------------------------------------------------
 
 
-async def test_what_is_lacking_depends_on_the_term_and_its_lsn(store: Store):
+async def test_missing_rows_depend_on_the_term_and_its_lsn(store: Store):
     first, second, third = commit_id(1, 5, 1, 2), commit_id(2, 4, 1, 7), commit_id(2, 4, GREATEST, GREATEST)
     await store.commit(commit([version(1, first), version(2, second), version(3, third)]))
     assert await lacking(store) == [1, 2, 3]
@@ -288,7 +288,7 @@ async def test_what_is_lacking_depends_on_the_term_and_its_lsn(store: Store):
     assert await lacking(store, commit_id(2, 4, GREATEST, GREATEST - 1), first, second) == [3]
 
 
-def test_what_is_lacking_is_what_is_not_covered(store: Store):
+def test_missing_rows_are_those_that_the_version_vector_does_not_cover(store: Store):
     with asyncio.Runner() as runner:
         versions = [
             version(number, at)
@@ -354,7 +354,7 @@ async def test_large_rows_make_short_slices_of_the_backlog(store: Store):
     assert [row for part in parts for row in part.rows] == running
 
 
-async def test_who_waits_comes_in_brief(store: Store):
+async def test_the_backlog_returns_compact_entries(store: Store):
     due = encode(Record([], due_s=5.0))
     rows = [
         task_row(1, priority=7, spec=encode(TaskSpec("noop", priority=7))),
@@ -417,7 +417,7 @@ def task_at(number: int, begun_s: float, ended_s: float) -> TaskRow:
     return msgspec.structs.replace(row, id=id_at(begun_s, number))
 
 
-async def test_what_had_ended_before_a_time(store: Store):
+async def test_ended_before_finds_the_tasks_that_ended_before_a_time(store: Store):
     rows = [
         task_at(1, TODAY_S - 100, TODAY_S - 90),
         task_at(2, TODAY_S - 99, 0.0),
@@ -437,7 +437,7 @@ async def test_what_had_ended_before_a_time(store: Store):
     assert len((await store.ended_before(float("inf"), b""))[0]) == 4
 
 
-async def test_purging_goes_on_behind_what_had_to_stay(store: Store):
+async def test_purging_continues_after_rows_that_must_stay(store: Store):
     old = [task_at(number, TODAY_S - 1000 + number / 1000, TODAY_S - 500) for number in range(12_000)]
     rest = [task_at(number, TODAY_S - 1000 + number / 1000, 0.0) for number in range(12_000, 12_010)]
     await store.commit(commit(old + rest))
@@ -453,7 +453,7 @@ async def test_purging_goes_on_behind_what_had_to_stay(store: Store):
     assert await store.ended_before(TODAY_S - 400, b"") == (kept, None)
 
 
-async def test_old_tasks_are_found_behind_very_many_that_go_on(store: Store, monkeypatch: pytest.MonkeyPatch):
+async def test_old_tasks_are_found_behind_many_unfinished_ones(store: Store, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("taskd.store.sqlite.store.ENDED_SLICES_MAX", 1)
     going_on = [task_at(number, TODAY_S - 1000 + number / 1000, 0.0) for number in range(45_000)]
     late = task_at(50_000, TODAY_S - 900, TODAY_S - 800)

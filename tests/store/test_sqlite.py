@@ -71,7 +71,7 @@ def test_a_build_without_carray_is_refused():
         schema.check_library("3.54.1", ())
 
 
-def test_the_settings_that_promises_rest_on(path: Path):
+def test_the_durability_settings_are_in_effect(path: Path):
     identity = schema.prepare(path)
     writer = process.Writer(path, identity.writer)
     try:
@@ -286,7 +286,7 @@ def damaged(path: Path) -> Path:
     return path
 
 
-async def test_damaged_pages_are_told_clearly(damaged: Path):
+async def test_damaged_pages_are_reported(damaged: Path):
     with opened(damaged) as store:
         with pytest.raises(StoreError, match="damaged"):
             await store.backlog(b"")
@@ -300,7 +300,7 @@ async def test_damaged_pages_are_told_clearly(damaged: Path):
             await store.commit(commit([task_row(3000)]))
 
 
-async def test_a_damaged_spec_or_term_is_told_clearly(path: Path):
+async def test_a_damaged_spec_or_term_is_reported(path: Path):
     fill(path, task_row(1, spec=b"\xc1" + b"\xa6labels\xa1a\xa1b"))
     connection = apsw.Connection(os.fspath(path))
     connection.execute("INSERT INTO meta VALUES ('term', x'00')")
@@ -312,7 +312,7 @@ async def test_a_damaged_spec_or_term_is_told_clearly(path: Path):
             await store.list(Query(labels=(("a", "b"),)))
 
 
-async def test_text_that_is_none_is_told_clearly(path: Path):
+async def test_invalid_text_is_reported(path: Path):
     fill(path, task_row(1), task_row(2))
     with contextlib.closing(apsw.Connection(str(path))) as connection:
         connection.execute("UPDATE tasks SET owner = CAST(x'ff' AS TEXT) WHERE id = ?", (task_id(1),))
@@ -514,7 +514,7 @@ def searcher_of(store: SQLiteStore) -> int:
     return int(searcher)
 
 
-async def test_what_the_node_asks_for_waits_for_nobodys_searches(path: Path):
+async def test_reads_of_the_node_do_not_wait_for_searches(path: Path):
     with opened(path) as store:
         await store.commit(commit([task_row(1)]))
         assert numbers(await store.list(Query())) == [1]
@@ -535,7 +535,7 @@ async def test_what_the_node_asks_for_waits_for_nobodys_searches(path: Path):
         assert {tuple(numbers(rows)) for rows in await asyncio.gather(*waiting)} == {(1,)}
 
 
-async def test_whoever_opens_last_writes(path: Path):
+async def test_only_the_last_opener_may_write(path: Path):
     with opened(path) as old:
         await old.commit(commit([task_row(1)]))
         with opened(path) as new:
@@ -568,7 +568,7 @@ async def test_when_its_process_is_killed_commits_fail_and_reading_goes_on(path:
         assert numbers(await store.rows([task_id(1)])) == [1]
 
 
-async def test_the_end_of_its_process_is_told_without_a_commit(path: Path):
+async def test_the_end_of_the_store_process_is_reported_without_a_commit(path: Path):
     lost: asyncio.Future[str] = asyncio.get_running_loop().create_future()
     with opened(path) as store:
         store.on_lost = lambda reason: lost.done() or lost.set_result(reason)
@@ -587,7 +587,7 @@ async def test_a_store_that_is_closed_was_not_lost(path: Path):
     assert lost == []
 
 
-async def test_signals_that_mean_the_daemon_do_not_end_the_process(path: Path):
+async def test_signals_meant_for_the_daemon_do_not_end_the_process(path: Path):
     with opened(path) as store:
         await store.commit(commit([task_row(1)]))  # It runs, and has said what it ignores.
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):

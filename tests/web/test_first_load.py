@@ -8,7 +8,7 @@ import re
 from taskd.web.gateway import UI
 
 
-def test_it_is_small_and_asks_no_other_host() -> None:
+def test_the_first_load_is_small_and_uses_no_other_host() -> None:
     files = [path for path in UI.rglob("*") if path.suffix in {".html", ".css", ".js"}]
     assert len(files) > 8
     assert sum(len(gzip.compress(path.read_bytes())) for path in files) < 50_000

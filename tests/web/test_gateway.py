@@ -139,7 +139,7 @@ async def test_two_hundred_requests_at_once(lab: Dashboard) -> None:
     assert answers == [(200, {})] * 200
 
 
-async def test_pages(lab: Dashboard) -> None:
+async def test_static_files_are_served(lab: Dashboard) -> None:
     for path, kind, text in (("/", "html", PAGE), ("/lib/lit.js", "javascript", "export {};\n")):
         async with lab.browser.get(path) as answer:
             assert (answer.status, await answer.text()) == (200, text)
