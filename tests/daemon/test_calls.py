@@ -129,7 +129,7 @@ class Source:
         return ApiResponse(content_type="text/plain", stream=self)
 
 
-async def time_slicer(count: int = 50) -> None:
+async def loop_turns(count: int = 50) -> None:
     """Let everything happen that can happen without us."""
     for _ in range(count):
         await asyncio.sleep(0)
@@ -199,13 +199,13 @@ async def test_a_stream_goes_at_its_readers_pace_and_loses_nothing() -> None:
     source = Source(bytes(CHUNK // 2), 64)
     async with joined(source.answer) as pair:
         response = await pair.ask()
-        await time_slicer(500)
+        await loop_turns(500)
         assert source.given * len(source.part) <= AHEAD + CHUNK, "a reader that does not read holds up the source"
         assert response.stream is not None
         parts = []
         async for part in response.stream:
             parts.append(part)
-            await time_slicer(5)
+            await loop_turns(5)
         assert b"".join(parts) == bytes(64 * len(source.part))
     assert source.is_closed.is_set()
 
@@ -260,12 +260,12 @@ async def test_requests_abandoned_before_they_start_free_their_slots(monkeypatch
             # Request and Abandon come in one read: the task that answers is cancelled before its first step.
             pair.to_leader.is_held = True
             asking = asyncio.ensure_future(pair.ask())
-            await time_slicer(2)
+            await loop_turns(2)
             asking.cancel()
-            await time_slicer(2)
+            await loop_turns(2)
             pair.to_leader.is_held = False
             pair.to_leader.release()
-            await time_slicer(5)
+            await loop_turns(5)
             assert asking.cancelled()
         assert [type(message) for message in pair.to_leader.sent] == [msg.Request, msg.Abandon] * 10
         assert (await pair.ask()).status == 201
@@ -276,7 +276,7 @@ async def test_too_many_calls_of_one_peer_are_refused_in_words(monkeypatch: pyte
     release = asyncio.Event()
     async with joined(echo_after(release)) as pair:
         waiting = [asyncio.ensure_future(pair.ask()) for _ in range(3)]
-        await time_slicer()
+        await loop_turns()
         refused = await pair.ask()
         assert refused.status == 429
         assert b"3 calls" in refused.body
@@ -337,15 +337,15 @@ async def test_many_peers_together_hold_no_more_than_all_may(monkeypatch: pytest
         assert peers.statuses == {(node_id, 1): 429 for node_id in range(4, 10)}, "the first ones stay"
         assert peers.calls.open == 4
         peers.begin(11, 1, last=True)  # Without a body: it takes no room.
-        await time_slicer()
+        await loop_turns()
         assert peers.statuses[11, 1] == 201
         for node_id in range(4):
             peers.calls.peer_down(node_id)
         peers.begin(12, 1, bytes(4 * CHUNK), last=True)
-        await time_slicer()
+        await loop_turns()
         assert peers.statuses[12, 1] == 201, "what has gone takes no room"
         peers.begin(13, 1, bytes(4 * CHUNK), last=True)
-        await time_slicer()
+        await loop_turns()
         assert peers.statuses[13, 1] == 201, "what was answered takes no room"
         assert peers.calls.open == 0
 
@@ -359,10 +359,10 @@ async def test_many_peers_together_have_no_more_calls_than_all_may(monkeypatch: 
         assert peers.statuses == {(3, 1): 429}
         for node_id in range(3):
             peers.go_on(node_id, 1, last=True)
-        await time_slicer()
+        await loop_turns()
         assert peers.statuses == {(0, 1): 201, (1, 1): 201, (2, 1): 201, (3, 1): 429}
         peers.begin(3, 2, last=True)
-        await time_slicer()
+        await loop_turns()
         assert peers.statuses[3, 2] == 201
 
 
@@ -384,7 +384,7 @@ async def test_stalled_bodies_are_dropped_to_make_space(monkeypatch: pytest.Monk
         peers.begin(6, 1, bytes(CHUNK), last=True)
         assert peers.statuses == {(2, 1): 429, (3, 1): 429, (6, 1): 429}, "nothing is left that could make room"
         release.set()
-        await time_slicer()
+        await loop_turns()
         assert {node_id for (node_id, _), status in peers.statuses.items() if status == 201} == {1, 4, 5}
         assert peers.calls.open == 0
 
@@ -398,11 +398,11 @@ async def test_a_body_that_does_not_end_in_time_is_given_up(monkeypatch: pytest.
         peers.begin(2, 1, b"half")
         peers.go_on(2, 1, b"whole", last=True)
         peers.begin(3, 1, b"whole", last=True)
-        await time_slicer()
+        await loop_turns()
         assert peers.statuses == {(1, 1): 408}
         peers.go_on(1, 1, b"too late", last=True)
         release.set()
-        await time_slicer()
+        await loop_turns()
         assert peers.statuses == {(1, 1): 408, (2, 1): 201, (3, 1): 201}, "an answer may take as long as it likes"
         assert peers.calls.open == 0
 
@@ -423,7 +423,7 @@ async def test_a_connection_that_breaks_ends_all_calls_on_it() -> None:
     async with joined(answer) as pair:
         response = await pair.ask("/stream")
         asking = asyncio.ensure_future(pair.ask("/waits"))
-        await time_slicer()
+        await loop_turns()
         pair.break_connection()
         with pytest.raises(PeerLost, match="gone"):
             await asking
@@ -495,12 +495,12 @@ async def test_an_answer_beyond_the_flow_control_window_is_refused() -> None:
 
     async with joined(answer) as pair:
         asking = asyncio.ensure_future(pair.ask())
-        await time_slicer()
+        await loop_turns()
         pair.to_worker.send(WORKER, msg.ResponsePart(1, b"before its head", False))  # Left alone.
         pair.to_worker.send(WORKER, msg.Response(1, 200, "text/plain", b"", False))
         for _ in range(AHEAD // CHUNK + 2):
             pair.to_worker.send(WORKER, msg.ResponsePart(1, bytes(CHUNK), False))
-        await time_slicer()
+        await loop_turns()
         with pytest.raises(Unavailable, match="more than was asked for"):
             await read(await asking)
         assert isinstance(pair.to_leader.sent[-1], msg.Abandon)

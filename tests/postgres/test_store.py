@@ -45,7 +45,7 @@ class Leading(PostgresStore):
     terms = count(1, 2)  # The store takes the next epoch to end a reign.
 
     async def commit(self, commit: Commit) -> None:
-        if not hasattr(self, "dot"):
+        if not hasattr(self, "commit_id"):
             self.commit_id = CommitId(Term(next(self.terms), 5, 1), 1)
             await super().commit(Commit(0, commit_id=self.commit_id))
         self.commit_id = CommitId(self.commit_id.term, self.commit_id.lsn + 1)
