@@ -65,7 +65,7 @@ def _fields(thing: Any) -> str:
     values = []
     for field in thing.__struct_fields__:
         value = getattr(thing, field)
-        if name == "Commit" and field == "dot":
+        if name == "Commit" and field == "commit_id":
             continue  # `version_vector` has it.
         if field in ("shapes", "promised", "may_use_reserve") and not value:
             continue  # They matter only near a bound.
