@@ -1,1 +1,1 @@
-"""World 3, task processes: commands, Python handlers, HTTP calls, and what they write."""
+"""The runners of a worker: they run commands, Python handlers, functions and HTTP calls, and keep the output."""

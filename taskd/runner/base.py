@@ -1,7 +1,7 @@
-"""What every kind of runner has in common: its interface, a task's surroundings, and how progress is told.
+"""What all runners share: their interface, the environment of a task, and how results are reported.
 
-A kind (commands, handlers, HTTP calls) gets attempts to run and says when they began and how they ended. It decides
-nothing: time limits, retries and what a signal meant are the core's.
+A runner gets attempts of one kind (commands, handlers, functions, HTTP calls), and reports when they started and how
+they ended. It makes no decisions: the core handles time limits, retries and the meaning of a signal.
 """
 
 from __future__ import annotations
@@ -24,11 +24,12 @@ from taskd.supervisor.machine_check import MACHINE_ERROR
 
 OnProgress = Callable[[list[AttemptStarted], list[AttemptEnded]], None]
 
-STARTED_AFTER_S = 0.01  # An attempt that ends sooner is never told as started.
+STARTED_AFTER_S = 0.01  # An attempt that ends sooner is never reported as started.
 
-# What a task inherits from the daemon's own environment by default. The rest (secrets among it) stays here.
+# The variables that a task inherits from the daemon by default. The others may contain secrets.
 INHERITED = ("PATH", "HOME", "LANG", "LC_*", "TZ", "USER", "LOGNAME", "SHELL")
-# What changes which code a program runs, and our own: never inherited, whatever a pattern like "L*" says.
+# Never inherited, even if a pattern like "L*" matches: taskd's own variables, and variables that change which code a
+# program runs.
 NEVER_INHERITED = (
     "LD_*",
     "PYTHON*",
@@ -45,26 +46,26 @@ PATH_DEFAULT = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 class TaskRunner(Protocol):
     """Runs attempts of one kind of task. Used on one event loop, not from threads.
 
-    Made with an `on_progress`, which it calls on the event loop, never from inside `start`, `terminate` or `kill`.
-    Each attempt given to `start` is heard of exactly once as ended, whatever happens; nothing here raises for what a
-    task, its spec or the machine does.
+    The constructor takes an `on_progress` callback. The runner calls it on the event loop, never from inside `start`,
+    `terminate` or `kill`. Each attempt given to `start` is reported as ended exactly once. No method raises because of
+    a task, its spec or the machine.
     """
 
     async def open(self) -> None:
         """Get ready to run. Raises OSError where the machine does not permit it."""
 
     def start(self, begins: list[Begin]) -> None:
-        """Start these attempts now: the core has counted the slots, so nothing waits here for room."""
+        """Start these attempts now. The core has already checked that slots are free."""
 
     def terminate(self, key: AttemptKey) -> None:
         """Ask an attempt to end. If the request reaches it while it runs, its outcome is never OK, whatever it returns:
         a program that saves its state and exits with 0 has not done its work. An unknown attempt is ignored."""
 
     def kill(self, key: AttemptKey) -> None:
-        """End an attempt by force, with all that it started. One that is not running here is passed over."""
+        """Kill an attempt and all processes that it started. An unknown attempt is ignored."""
 
     async def close(self) -> None:
-        """End by force what still runs, tell of its end, and let go of everything."""
+        """Kill the attempts that still run, report their ends, and release all resources."""
 
 
 class WorkerContext(Struct, frozen=True):
@@ -76,7 +77,7 @@ class WorkerContext(Struct, frozen=True):
     runs_as_submitter: bool = False  # Commands run as the users who submitted them.
 
     def environment(self, key: AttemptKey, entry: Entry | None) -> dict[str, str]:
-        """The variables by which an attempt knows itself, and by which its processes are known."""
+        """The environment variables that identify an attempt."""
         variables = {
             "TASKD_TASK_ID": key.task_text,
             "TASKD_ATTEMPT": str(key.number),
@@ -91,7 +92,7 @@ class WorkerContext(Struct, frozen=True):
 
 
 def base_environment(inherited: Sequence[str] = INHERITED) -> dict[str, str]:
-    """The part of the daemon's environment that tasks inherit: what these patterns name, with a PATH in any case."""
+    """The daemon's environment variables that match the patterns in `inherited`. PATH is always set."""
     kept = {
         name: value
         for name, value in os.environ.items()
@@ -105,7 +106,7 @@ def base_environment(inherited: Sequence[str] = INHERITED) -> dict[str, str]:
 def ended(
     key: AttemptKey, outcome: Outcome, report: Report, started_s: float = 0.0, ended_s: float | None = None
 ) -> AttemptEnded:
-    """How an attempt ended. Times are UTC: `started_s` is 0 where it never began, `ended_s` is by default now."""
+    """The end of an attempt. Times are UTC: `started_s` is 0 if it never started, `ended_s` defaults to now."""
     return AttemptEnded(key, int(outcome), started_s, time.time() if ended_s is None else ended_s, encode(report))
 
 
@@ -120,14 +121,13 @@ def say(level: int, event: str, **fields: object) -> None:
 
 
 class EndBuffer:
-    """Gathers the ends that a kind has to tell, and tells those of one turn of the loop together."""
+    """Collects the ended attempts of a runner, and reports them in one batch per iteration of the event loop."""
 
     def __init__(self, on_progress: OnProgress) -> None:
         self._on_progress = on_progress
         self._ended: list[AttemptEnded] = []
 
     def add(self, attempt: AttemptEnded) -> None:
-        """An attempt ended."""
         if not self._ended:
             asyncio.get_running_loop().call_soon(self._flush)
         self._ended.append(attempt)
@@ -137,11 +137,11 @@ class EndBuffer:
         self.add(not_started(key, error_info(MACHINE_ERROR, f"the worker cannot make its files: {error}")))
 
     def close(self) -> None:
-        """Tell of all ends now."""
+        """Report all collected ends now."""
         self._flush()
 
     def _flush(self) -> None:
         if self._ended:
-            told = self._ended
+            batch = self._ended
             self._ended = []
-            self._on_progress([], told)
+            self._on_progress([], batch)

@@ -1,9 +1,8 @@
 """Runs `command` tasks: programs in any language, each in a session of its own.
 
 This is the worker's side: it turns a task into a request to the supervisor, and the supervisor's answer into a report.
-What a command finds is described in docs/commands.md, and done by a shim (supervisor/shim.py).
-
-Commands continue while the worker is restarted: the supervisor keeps a note of what the next worker has to know.
+A shim (supervisor/shim.py) sets up the environment that docs/commands.md describes. Commands continue while the worker
+restarts: the supervisor keeps a note with the data that the next worker needs.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ from taskd.supervisor.messages import (
 from taskd.supervisor.task_files import INPUTS_VARIABLE
 
 CLOSE_S_MAX = 15.0
-KEPT_VARIABLES = ("TASKD_RESOURCE_", INPUTS_VARIABLE)  # Beginnings of names of which the next worker has to know.
+KEPT_VARIABLES = ("TASKD_RESOURCE_", INPUTS_VARIABLE)  # Prefixes of the variables that the next worker needs.
 # Python would hold back what it prints to a pipe, and lose it when it is killed, which is when users need it most.
 DEFAULT_VARIABLES = {"PYTHONUNBUFFERED": "1"}
 NOWHERE = ("", 0)  # A directory that no machine has.
@@ -56,19 +55,19 @@ _decode_note = msgspec.msgpack.Decoder(Note).decode
 
 
 class CommandRunner:
-    """Runs commands; see `Kind` in base.py. `output` and `supervisor` are opened before it and closed after it."""
+    """Runs commands; see `TaskRunner`. `output` and `supervisor` must be opened earlier and closed later."""
 
     def __init__(
         self,
-        place: WorkerContext,
+        context: WorkerContext,
         on_progress: OnProgress,
         output: Output,
         supervisor: SupervisorClient,
         files: tuple[str, str],
     ) -> None:
         """`files` are the socket of the file process and the secret for keys of tasks."""
-        self.keeps_tasks = False  # They continue after `close`.
-        self._place = place
+        self.keeps_tasks = False  # True: commands continue after `close`.
+        self._context = context
         self._on_progress = on_progress
         self._ends = EndBuffer(on_progress)
         self._output = output
@@ -98,7 +97,7 @@ class CommandRunner:
             self._supervisor.kill(name)
 
     async def close(self) -> None:
-        """Kill what still runs, wait for its end and tell of it. Or let it continue."""
+        """Unless `keeps_tasks` is set, kill the running commands and wait for them. Then report all ends."""
         if not self.keeps_tasks:
             for capture in tuple(self._running.values()):
                 self.kill(capture.key)
@@ -110,15 +109,15 @@ class CommandRunner:
         self._ends.close()
 
     def written_down(self, attempts: list[AttemptEnded]) -> None:
-        """These ends are in the journal."""
-        captures = [capture for it in attempts if (capture := self._unwritten.pop(it.key, None)) is not None]
+        """Release the output files and the supervisor's records of attempts whose ends are now in the journal."""
+        captures = [capture for end in attempts if (capture := self._unwritten.pop(end.key, None)) is not None]
         for capture in captures:
             self._output.release(capture)
         if captures:
             self._supervisor.forget([capture.key.fence for capture in captures])
 
     def start_with_files(self, begin: Begin, stored: Sequence[int]) -> None:
-        """Start an attempt. `stored` are the open files that `spec.files.needed` names, and stay with the caller."""
+        """Start an attempt. `stored` are the open files of `spec.files.needed`; the caller closes them."""
         key = begin.key
         spec = begin.spec
         files: list[int] = []
@@ -140,7 +139,7 @@ class CommandRunner:
             is_command=True,
             note=_encode(note(key, spec)),
             limits=limits(spec.resources),
-            user=spec.owner if self._place.runs_as_submitter else "",
+            user=spec.owner if self._context.runs_as_submitter else "",
             owner=spec.owner,
             origin=spec.origin,
             timeout_s=spec.timeout_s,
@@ -151,23 +150,25 @@ class CommandRunner:
     def _command_line(self, key: AttemptKey, spec: TaskSpec) -> CommandLine:
         files = spec.files
         socket, secret = self._files
+        transfer = None
+        if files is not None:
+            access_key = task_key(secret, spec.owner, spec.origin)
+            transfer = FileTransfer(socket, access_key, files.fetch, bool(files.input))
         return CommandLine(
             argv=(SHELL, "-c", spec.shell) if spec.shell else spec.argv,
-            environment={**DEFAULT_VARIABLES, **spec.env, **spec.secrets, **self._place.environment(key, spec.entry)},
+            environment={**DEFAULT_VARIABLES, **spec.env, **spec.secrets, **self._context.environment(key, spec.entry)},
             cwd=spec.cwd,
-            submit_dir=submit_dir(spec, self._place, self._supervisor),
+            submit_dir=submit_dir(spec, self._context, self._supervisor),
             has_secret_path="PATH" in spec.secrets,
             umask=umask(spec),
             input=spec.input,
-            files=None
-            if files is None
-            else FileTransfer(socket, task_key(secret, spec.owner, spec.origin), files.fetch, bool(files.input)),
+            files=transfer,
         )
 
-    # -- Of an earlier worker ------------------------------------------------------------------------------------------
+    # -- Attempts of an earlier worker ---------------------------------------------------------------------------------
 
     def resume(self) -> list[RunningAttempt]:
-        """Look after the attempts that still run, or ended meanwhile, since an earlier worker."""
+        """Take over the attempts that an earlier worker started, including those that have ended since."""
         found = []
         for name, (kept, started_s) in held_notes(self._supervisor).items():
             self._running[name] = self._output.resumed(kept.key)
@@ -183,9 +184,9 @@ class CommandRunner:
             progress = AttemptProgress.bounded(*began.progress) if began.progress is not None else None
             self._on_progress([AttemptStarted(capture.key, began.started_s, progress)], [])
 
-    def on_ended(self, told: ProcessEnded) -> None:
+    def on_ended(self, end: ProcessEnded) -> None:
         """See ProcessOwner."""
-        self._finish(told.name, Outcome(told.outcome), decode_report(told.report), told.started_s, told.ended_s)
+        self._finish(end.name, Outcome(end.outcome), decode_report(end.report), end.started_s, end.ended_s)
 
     def on_lost(self, name: str, error: ErrorInfo) -> None:
         """See ProcessOwner."""
@@ -201,9 +202,12 @@ class CommandRunner:
             self._idle.set_result(None)
 
 
-def submit_dir(spec: TaskSpec, place: WorkerContext, supervisor: SupervisorClient) -> tuple[str, int] | None:
-    """Where a process is to start. Another user could perhaps not write there."""
-    is_same_user = place.runs_as_submitter or spec.owner == supervisor.user
+def submit_dir(spec: TaskSpec, context: WorkerContext, supervisor: SupervisorClient) -> tuple[str, int] | None:
+    """The directory in which a process starts.
+
+    NOWHERE if it runs as another user, who might not be able to write in the submitter's directory.
+    """
+    is_same_user = context.runs_as_submitter or spec.owner == supervisor.user
     return spec.submit_dir if spec.submit_dir is None or is_same_user else NOWHERE
 
 
@@ -220,12 +224,12 @@ def note(key: AttemptKey, spec: TaskSpec) -> Note:
 
 
 def held_notes(supervisor: SupervisorClient) -> dict[str, tuple[Note, float]]:
-    """The attempts of an earlier worker by name, each with its start."""
-    return {name: (_decode_note(it.note), it.started_s) for name, it in supervisor.held.items()}
+    """The attempts of an earlier worker by name, each with its start time."""
+    return {name: (_decode_note(held.note), held.started_s) for name, held in supervisor.held.items()}
 
 
 def limits(resources: dict[str, int]) -> ProcessLimits | None:
-    """From a spec's resources, which are in thousandths. None if no limit follows from them."""
+    """The limits for a spec's resources, which are in thousandths. None if the resources imply no limit."""
     memory = resources.get("memory")
     cpus = resources.get("cpus")
     pids = resources.get("pids")

@@ -1,13 +1,13 @@
 """Runs `http` tasks: calls to services, so that any language can implement a task behind a URL.
 
 The body of the request is the task's params as JSON; the JSON of a good answer is the result, any other text becomes a
-JSON string. A service that fails may say why by an answer `{"error": {"type": "...", "message": "..."}}`.
+JSON string. A service can explain a failure with `{"error": {"type": "...", "message": "..."}}`.
 
 In headers `${NAME}` stands for the secret that the task has under this name.
 
-A call goes to the host of its URL and nowhere else: no proxy from the environment, no cookies, and a redirect is
-followed only within the same origin, and only where it repeats the request as it is. How long a call may take is the
-core's to say; only the time to connect is bounded here.
+A call goes only to the host of its URL: no proxy from the environment, and no cookies. A redirect is followed only
+within the same origin, and only if it repeats the request unchanged. The core limits the duration of a call; this
+module limits only the time to connect.
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ from taskd.version import VERSION
 
 CONNECT_S_MAX = 30.0
 REDIRECTS_MAX = 5
-EXCERPT_BYTES = 1024  # Shown of it.
+EXCERPT_BYTES = 1024  # How much of an error response is shown.
 _REFERENCE = re.compile(r"\$\{([A-Za-z_][A-Za-z0-9_]*)\}")  # To a secret, in the text of a header.
-_BODYLESS = ("GET", "HEAD", "DELETE")  # These carry params only where there are some.
+_BODYLESS = ("GET", "HEAD", "DELETE")  # These methods have a body only if the task has params.
 
 
 class CallFailed(Exception):
-    """A call that did not end well: why, for the record."""
+    """A call has failed. `info` is the error for the task's record."""
 
     def __init__(self, type: str, message: str, traceback: str = "") -> None:
         self.info: ErrorInfo = error_info(type, message, traceback)
@@ -60,8 +60,8 @@ class _RunningCall(Struct):
 
     task: asyncio.Task[bytes]
     started_s: float
-    timer: asyncio.TimerHandle  # to tell that it has begun
-    broken_off_by: signal.Signals = signal.SIGTERM  # if it was
+    timer: asyncio.TimerHandle  # reports the call as started
+    cancel_signal: signal.Signals = signal.SIGTERM  # the signal to report if the call is cancelled
 
 
 class HttpCalls(Protocol):
@@ -89,7 +89,7 @@ class DirectCalls:
             cookie_jar=aiohttp.DummyCookieJar(),
             timeout=aiohttp.ClientTimeout(total=None, connect=CONNECT_S_MAX),
             trust_env=False,
-            # A result is at most 1 MiB; to what size a compressed one unfolds is not known before.
+            # A result is at most 1 MiB, and the size of a compressed response is not known in advance.
             headers={"Accept-Encoding": "identity", "User-Agent": f"taskd/{VERSION}"},
         )
 
@@ -103,7 +103,7 @@ class DirectCalls:
 
 
 class HttpRunner:
-    """Runs HTTP calls; see `Kind` in base.py. How many at once is bounded by the worker's slots."""
+    """Runs HTTP calls; see `TaskRunner`. The worker's slots limit how many run at once."""
 
     def __init__(self, on_progress: OnProgress, calls: HttpCalls) -> None:
         self._on_progress = on_progress
@@ -127,26 +127,26 @@ class HttpRunner:
             task.add_done_callback(partial(self._done, begin.key))
 
     def terminate(self, key: AttemptKey) -> None:
-        """Break the call off: there is nothing more gentle to ask a service for."""
-        self._break_off(key, signal.SIGTERM)
+        """Cancel the call. HTTP has no gentler way to stop a request."""
+        self._interrupt(key, signal.SIGTERM)
 
     def kill(self, key: AttemptKey) -> None:
-        """Break the call off."""
-        self._break_off(key, signal.SIGKILL)
+        """Cancel the call."""
+        self._interrupt(key, signal.SIGKILL)
 
     async def close(self) -> None:
-        """Break off what still runs, tell of it, and close all connections."""
+        """Cancel the running calls, report their ends, and close all connections."""
         for key in self._running:
-            self._break_off(key, signal.SIGKILL)
+            self._interrupt(key, signal.SIGKILL)
         while self._running:
             await asyncio.wait([running.task for running in self._running.values()])
         self._ends.close()
         await self._calls.close()
 
-    def _break_off(self, key: AttemptKey, number: signal.Signals) -> None:
+    def _interrupt(self, key: AttemptKey, number: signal.Signals) -> None:
         running = self._running.get(key)
         if running is not None:
-            running.broken_off_by = number
+            running.cancel_signal = number
             running.task.cancel()
 
     def _done(self, key: AttemptKey, task: asyncio.Task[bytes]) -> None:
@@ -154,7 +154,7 @@ class HttpRunner:
         running.timer.cancel()
         if task.cancelled():
             outcome = Outcome.SIGNAL
-            report = Report(signal=int(running.broken_off_by))
+            report = Report(signal=int(running.cancel_signal))
         elif (error := task.exception()) is None:
             outcome = Outcome.OK
             report = Report(result=task.result())
@@ -180,7 +180,7 @@ async def _call(session: aiohttp.ClientSession, key: AttemptKey, spec: TaskSpec)
     body = spec.params or (None if call.method.upper() in _BODYLESS else b"{}")
     try:
         return await _exchange(session, call, url, _headers(key, call, spec.secrets), body)
-    # ValueError: a header that cannot be written, a host name that cannot be one.
+    # ValueError: an invalid header or host name.
     except (aiohttp.ClientError, OSError, TimeoutError, ValueError) as error:
         raise CallFailed(type(error).__name__, f"{_named(call, url)} failed: {error}") from error
 
@@ -213,7 +213,7 @@ def _headers(key: AttemptKey, call: HttpCall, secrets: dict[str, str]) -> CIMult
 
 
 def _redirect(call: HttpCall, url: URL, response: aiohttp.ClientResponse) -> URL | None:
-    """Where to repeat the request; None where that is not asked for, or would not be the same request."""
+    """The URL to follow. None if there is no redirect, or if it would change the request or the origin."""
     repeats = response.status in (307, 308) or (response.status in (301, 302, 303) and call.method.upper() == "GET")
     location = response.headers.get("Location")
     if not repeats or location is None:
@@ -228,7 +228,7 @@ def _redirect(call: HttpCall, url: URL, response: aiohttp.ClientResponse) -> URL
 
 
 async def _result(call: HttpCall, url: URL, response: aiohttp.ClientResponse) -> bytes:
-    """A good answer as JSON; empty where it is empty."""
+    """The body of a successful response as JSON. Empty if the body is empty."""
     body = await _read(response, RESULT_BYTES_MAX + 1)
     if len(body) > RESULT_BYTES_MAX:
         problem = f"{_named(call, url)}: the answer is longer than {RESULT_BYTES_MAX} bytes"
@@ -238,7 +238,7 @@ async def _result(call: HttpCall, url: URL, response: aiohttp.ClientResponse) ->
         return b""
     try:
         msgspec.json.decode(body)
-        return msgspec.json.format(body, indent=-1)  # Without line breaks: answers have one result in a line.
+        return msgspec.json.format(body, indent=-1)  # Without line breaks, because the API sends one result per line.
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         if response.content_type == "application/json" or response.content_type.endswith("+json"):
             raise CallFailed("InvalidJson", f"{_named(call, url)}: the answer is no valid JSON: {error}") from None
@@ -252,11 +252,11 @@ async def _result(call: HttpCall, url: URL, response: aiohttp.ClientResponse) ->
 
 
 async def _failure(call: HttpCall, url: URL, response: aiohttp.ClientResponse) -> CallFailed:
-    """What an unwanted answer says."""
+    """The error for a response with an unexpected status."""
     try:
         body = await _read(response, ERROR_BYTES_MAX)
     except (aiohttp.ClientError, OSError):
-        body = b""  # It broke off: its status is what there is to tell.
+        body = b""  # The connection broke, so only the status is reported.
     try:
         fault = msgspec.json.decode(body, type=_FaultAnswer).error
         return CallFailed(fault.type or "ServiceError", fault.message, fault.traceback)
@@ -280,5 +280,5 @@ async def _read(response: aiohttp.ClientResponse, bytes_max: int) -> bytes:
 
 
 def _named(call: HttpCall, url: URL) -> str:
-    """The call in a message: no password, and no query, which may be one."""
+    """Describe the call for a message. The password is left out, and also the query, which may contain a secret."""
     return f"{call.method} {url.with_user(None).with_query(None).with_fragment(None)}"

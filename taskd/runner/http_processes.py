@@ -32,7 +32,7 @@ from taskd.supervisor.messages import CommandLine, ProcessBegan, ProcessEnded, S
 IDLE_S = 60.0
 IDLE_PROCESSES_MAX = 4  # Each takes about 40 MB. The slots of the worker limit the busy ones.
 CLOSE_S_MAX = 5.0
-PRINTED_BYTES_MAX = 4096  # Shown of what a process printed before it died.
+PRINTED_BYTES_MAX = 4096  # How much of the output of a dead process is shown.
 _TRUST_VARIABLES = ("SSL_CERT_FILE", "SSL_CERT_DIR")  # The authorities that the operator has chosen for the daemon.
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -42,8 +42,8 @@ _decode = msgspec.msgpack.Decoder(CallEnded).decode
 class CallsAsTaskUser:
     """The processes of one worker; see `HttpCalls` in http.py."""
 
-    def __init__(self, place: WorkerContext, supervisor: SupervisorClient) -> None:
-        self._place = place
+    def __init__(self, context: WorkerContext, supervisor: SupervisorClient) -> None:
+        self._context = context
         self._supervisor = supervisor
         self._processes: list[HttpProcess] = []  # oldest first
         self._started = 0
@@ -76,7 +76,7 @@ class CallsAsTaskUser:
         for process in idle[:-IDLE_PROCESSES_MAX]:
             process.stop()
         self._started += 1
-        name = f"{self._place.worker}.http.{self._started}"
+        name = f"{self._context.worker}.http.{self._started}"
         process = HttpProcess(self._supervisor, name, owner, origin, self._processes.remove)
         self._processes.append(process)
         return process

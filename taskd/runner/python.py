@@ -1,9 +1,8 @@
-"""Runs tasks of the type `python`: calls of functions that the client sends (`taskd.Executor`), in processes that are
-kept for the next ones.
+"""Runs tasks of the type `python`: calls of functions that a `taskd.Executor` sends. Processes are reused.
 
 A process serves one Executor, and has one owner, interpreter, environment and archive of modules. It makes the calls of
-one task at a time, and never has modules or secrets of somebody else in memory. There are at most as many as slots.
-What runs in them is python_program.py. Nothing is unpickled here.
+one task at a time, and never has another user's modules or secrets in memory. There is at most one process per slot.
+The processes run python_program.py. The worker itself unpickles nothing.
 """
 
 from __future__ import annotations
@@ -40,14 +39,14 @@ from taskd.supervisor.machine_check import error_type
 from taskd.supervisor.messages import CommandLine, ProcessBegan, ProcessEnded, StartProcess
 
 PROGRAM = Path(__file__).with_name("python_program.py")
-# With a namespace of its own, because the user's functions may look for names of theirs in `__main__`.
+# The program gets its own namespace, because the user's functions may look up their globals in `__main__`.
 START = 'exec(compile(open(4).read(), "taskd", "exec"), {"__name__": "taskd"})'
 VERSIONS = tuple(f"3.{minor}" for minor in range(9, 20))
 IDLE_S = 60.0
-RESERVED_IDLE_S = 5.0  # Its memory and GPUs may be given to other tasks already.
+RESERVED_IDLE_S = 5.0  # For a process with reserved memory or GPUs, which other tasks may already need.
 LEAVE_S_MAX = 5.0  # For what libraries do at exit.
 CLOSE_S_MAX = 15.0
-WATCH_S = 1.0  # Between two looks at how much a call has printed.
+WATCH_S = 1.0  # Between two checks of the size of a call's output.
 
 
 class Params(Struct, frozen=True):
@@ -70,10 +69,10 @@ class ProcessKind(Struct, frozen=True, array_like=True):
 
 
 class Answer(Struct, frozen=True):
-    """What the process says when it has made the calls of a task."""
+    """The reply of a process after it has made the calls of a task."""
 
     took: float = 0.0
-    calls: str = ""  # How they ended: pickled there, and read by the client. Empty: the process cannot be used again.
+    calls: str = ""  # The pickled outcomes, for the client. Empty: the process cannot be used again.
     error: ErrorInfo | None = None
 
 
@@ -83,11 +82,11 @@ _decode_answer = msgspec.json.Decoder(Answer).decode
 
 
 class PythonRunner:
-    """The processes of one worker; see `Kind` in base.py."""
+    """The Python processes of one worker; see `TaskRunner`."""
 
     def __init__(
         self,
-        place: WorkerContext,
+        context: WorkerContext,
         on_progress: OnProgress,
         supervisor: SupervisorClient,
         files: tuple[str, str],
@@ -98,12 +97,12 @@ class PythonRunner:
         self.pythons = _pythons(path)  # programs by version
         self.on_progress = on_progress
         self.files = files
-        self.place = place
+        self.context = context
         self.supervisor = supervisor
         self._processes_max = processes_max
         self.ends = EndBuffer(on_progress)
         self.processes: list[PythonProcess] = []
-        self._count = 0  # of those that were started
+        self._count = 0  # of processes that were started
 
     async def open(self) -> None:
         """Nothing is started before it is needed."""
@@ -114,7 +113,7 @@ class PythonRunner:
             self.start_with_files(begin, ())
 
     def start_with_files(self, begin: Begin, stored: Sequence[int]) -> None:
-        """Start an attempt. `stored` are the open files that `spec.files.needed` names, and stay with the caller."""
+        """Start an attempt. `stored` are the open files of `spec.files.needed`; the caller closes them."""
         files: list[int] = []
         try:
             for descriptor in stored:
@@ -139,11 +138,11 @@ class PythonRunner:
                 process.signal(number)
 
     def kill(self, key: AttemptKey) -> None:
-        """End it by force, with all that it has started."""
+        """Kill the process of this attempt, with its descendants."""
         self.terminate(key, signal.SIGKILL)
 
     async def close(self) -> None:
-        """End all processes by force, and tell of the attempts that they had."""
+        """Kill all processes, and report the ends of their attempts."""
         for process in self.processes:
             process.signal(signal.SIGKILL)
         if self.processes:
@@ -158,23 +157,28 @@ class PythonRunner:
         python = params.python
         program = python if "/" in python else self.pythons.get(python, f"python{python or 3}")
         environment = {**spec.env, **spec.secrets}
-        directory = submit_dir(spec, self.place, self.supervisor)
+        directory = submit_dir(spec, self.context, self.supervisor)
         line = CommandLine(
-            (program, "-c", START), environment, spec.cwd, directory, "PATH" in spec.secrets, umask(spec)
+            argv=(program, "-c", START),
+            environment=environment,
+            cwd=spec.cwd,
+            submit_dir=directory,
+            has_secret_path="PATH" in spec.secrets,
+            umask=umask(spec),
         )
-        return ProcessKind(spec.owner, spec.origin, line, spec.resources, params.executor, params.modules)
+        return ProcessKind(spec.owner, spec.origin, line, spec.resources, params.executor, modules=params.modules)
 
     def _process_for(self, kind: ProcessKind) -> PythonProcess:
         """Raises OSError."""
         staying = [process for process in self.processes if not process.is_leaving]
         free = sorted((process for process in staying if process.begin is None), key=attrgetter("started_s"))
-        for process in reversed(free):  # The one that was used last comes first.
+        for process in reversed(free):  # Prefer the most recently used process.
             if process.kind == kind:
                 return process
         if free and len(staying) >= self._processes_max:
             free[0].leave()
         self._count += 1
-        process = PythonProcess(self, f"{self.place.worker}.python.{self._count}", kind)
+        process = PythonProcess(self, f"{self.context.worker}.python.{self._count}", kind)
         self.processes.append(process)
         return process
 
@@ -187,8 +191,8 @@ class PythonProcess:
         self.kind = kind
         self.begin: Begin | None = None
         self.is_leaving = False  # It gets no more calls.
-        self._was_told_to_end = False
-        self.started_s = 0.0  # the last attempt
+        self._was_signalled = False
+        self.started_s = 0.0  # of the last attempt
         self._owner = owner
         self._name = name
         self._loop = asyncio.get_running_loop()
@@ -209,17 +213,18 @@ class PythonProcess:
             msgspec.msgpack.encode(kind.line),
             len(given),
             limits=limits(kind.resources),
-            user=kind.owner if owner.place.runs_as_submitter else "",
+            user=kind.owner if owner.context.runs_as_submitter else "",
             owner=kind.owner,
             origin=kind.origin,
         )
         owner.supervisor.start(start, self, given)
 
     def make(self, begin: Begin, files: list[int]) -> None:
-        """Make the calls of an attempt. Its open `files` are given away."""
-        self.begin, self.started_s = begin, time.time()
+        """Make the calls of an attempt. This method takes ownership of the open `files`."""
+        self.begin = begin
+        self.started_s = time.time()
         self._set_timer(STARTED_AFTER_S, partial(self._watch, [AttemptStarted(begin.key, self.started_s)]))
-        variables = self._owner.place.environment(begin.key.unsealed, begin.spec.entry)
+        variables = self._owner.context.environment(begin.key.unsealed, begin.spec.entry)
         files_socket, secret = self._owner.files
         spec = begin.spec
         task = {
@@ -231,16 +236,16 @@ class PythonProcess:
         self._channel.send(_encode_json(task), files)
 
     def signal(self, number: int) -> None:
-        """Send it a signal that ends it."""
+        """End the process with TERM or KILL."""
         self.is_leaving = True
-        self._was_told_to_end = True
+        self._was_signalled = True
         if number == signal.SIGKILL:
             self._owner.supervisor.kill(self._name)
         else:
             self._owner.supervisor.terminate(self._name)
 
     def leave(self) -> None:
-        """Let it end as soon as it is idle."""
+        """Let the process exit as soon as it is idle."""
         self.is_leaving = True
         if self.begin is None:
             self._channel.end_sending()
@@ -257,18 +262,18 @@ class PythonProcess:
         self._printed.bound()
         self._set_timer(WATCH_S, partial(self._watch, []))
 
-    # -- What it says --------------------------------------------------------------------------------------------------
+    # -- Messages from the process -------------------------------------------------------------------------------------
 
     def _on_frames(self, frames: list[bytes]) -> None:
         try:
             answer = _decode_answer(b"".join(frames))  # There is one for each task.
         except (msgspec.DecodeError, UnicodeDecodeError):
             answer = None
-        if answer is None or self.begin is None:  # A function has written to a file that is not its own.
+        if answer is None or self.begin is None:  # A function has written to our socket.
             return self.signal(signal.SIGKILL)
         result = _encode_json({"took": answer.took, "calls": answer.calls}) if answer.calls else b""
         error = answer.error and error_info(answer.error.type, answer.error.message, answer.error.traceback)
-        if self._was_told_to_end:  # The function has handled the signal, and its work is not complete.
+        if self._was_signalled:  # The function has handled the signal, and its work is not complete.
             self._finish(Outcome.PREEMPTED, Report())
         else:
             self._finish(Outcome.OK if error is None else Outcome.EXCEPTION, Report(result=result, error=error))
@@ -279,7 +284,7 @@ class PythonProcess:
         return None
 
     def _on_end(self, _reason: str) -> None:
-        self.is_leaving = True  # It is dying.
+        self.is_leaving = True  # The process is about to exit.
 
     def _finish(self, outcome: Outcome, report: Report) -> None:
         assert self.begin is not None
@@ -288,16 +293,16 @@ class PythonProcess:
         report = structs.replace(report, **self._printed.take()._asdict())
         self._owner.ends.add(ended(key, outcome, report, self.started_s))
 
-    # -- Its end -------------------------------------------------------------------------------------------------------
+    # -- Exit ----------------------------------------------------------------------------------------------------------
 
     def on_began(self, began: ProcessBegan) -> None:
         """See ProcessOwner."""
 
-    def on_ended(self, told: ProcessEnded) -> None:
+    def on_ended(self, end: ProcessEnded) -> None:
         """See ProcessOwner."""
         self._channel.read_rest()
-        outcome = Outcome(told.outcome)
-        report = decode_report(told.report)
+        outcome = Outcome(end.outcome)
+        report = decode_report(end.report)
         if outcome is not Outcome.SPAWN_FAILED:
             status = report.exit_code if report.exit_code is not None else -(report.signal or signal.SIGKILL)
             problem = error_info("ProcessEnded", f"the process of the function died: {status_words(status)}")
@@ -320,8 +325,10 @@ class PythonProcess:
 
 
 def _pythons(path: str) -> dict[str, str]:
-    """The first program in PATH for each version of Python. Version managers have scripts with these names, also for
-    versions that are not there."""
+    """The first program in PATH for each version of Python.
+
+    Scripts are skipped, because version managers install them even for versions that are missing.
+    """
     found: dict[str, str] = {}
     for directory in path.split(os.pathsep):
         for version in VERSIONS:

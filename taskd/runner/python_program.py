@@ -1,5 +1,5 @@
-"""What the processes of tasks of the type `python` run (see python.py). The interpreter is the user's, so this is one
-file for Python 3.9 and later that needs nothing but the standard library.
+"""The program that runs tasks of the type `python` (see python.py). It runs in the user's interpreter, so it is one
+file for Python 3.9 and later that needs only the standard library.
 
 The worker sends a frame of a four-byte length and JSON for each task, and gets one back. The open files of the task
 come with the frame. Functions, arguments and values are pickles, which only this process and the client read. The
@@ -57,14 +57,14 @@ class Process:
         self._id = os.getpid()
         self._is_started = False
         self._warnings = WarningRecorder()
-        self._copy_of_modules = ""  # its directory
+        self._copy_of_modules = ""  # the directory with the copy of the client's modules
         self._initial_variables: dict[str, Any] = {}
         self._variables: object = None  # the snapshot that was loaded last
-        self._variable_names: set[str] = set()  # in it
+        self._variable_names: set[str] = set()  # in that snapshot
         self._imports: dict[tuple[str, str], Any] = {}  # what the main program has from modules, by module and name
-        self._fixed_imports: set[tuple[str, str]] = set()  # those that the initializer may have changed
+        self._fixed_imports: set[tuple[str, str]] = set()  # imports that the initializer may have changed
         self._private_directory = ""  # The working directory, unless it is the user's.
-        self._expected_files: set[str] = set()  # in it
+        self._expected_files: set[str] = set()  # in the private directory
 
     def answer(self, task: dict[str, Any], files: ReceivedFiles) -> dict[str, Any]:
         """Make the calls of a task. Returns how long they took, how they ended, and the first error."""
@@ -171,7 +171,7 @@ class Process:
         return []
 
     def _describe(self, error: BaseException) -> tuple[Any, ...]:
-        """An exception as a pickle, which is empty if it cannot be one, and its type, message and traceback."""
+        """An exception as a pickle (empty if it cannot be pickled), and its type, message and traceback."""
         _add_advice(error, self._copy_of_modules)
         frames = error.__traceback__
         seen = traceback.TracebackException(type(error), error, frames and frames.tb_next)
@@ -260,14 +260,14 @@ def _dumps_or_empty(value: object) -> bytes:
 
 
 def _add_advice(error: BaseException, copy_of_modules: str) -> None:
-    """Say what to change, if the same call would have worked at the client."""
+    """Add advice to an error that the same call would not have raised at the client."""
     if isinstance(error, ModuleNotFoundError) and error.name:
         package = error.name.partition(".")[0]
         error.msg = (
             f"{package} is not installed for {sys.executable} on {socket.gethostname()}: install it there, or, if your "
             "environment is on a shared disk, use Executor(python=sys.executable)"
         )
-        error.args = (error.msg,)  # Only they are pickled.
+        error.args = (error.msg,)  # Only `args` is pickled.
     elif isinstance(error, OSError) and _is_below(error.filename, copy_of_modules):
         error.strerror = (
             f"{error.strerror}. This worker has only a read-only copy of your modules and packages: return results "
@@ -281,7 +281,7 @@ def _add_advice(error: BaseException, copy_of_modules: str) -> None:
 
 
 def _encodable(text: str) -> str:
-    """File names that are not UTF-8 have halves of characters, which JSON cannot hold."""
+    """Escape the surrogates in file names that are not UTF-8, because JSON cannot hold them."""
     return text.encode(errors="backslashreplace").decode()
 
 
@@ -299,11 +299,11 @@ class WarningRecorder:
             warnings.simplefilter("ignore", category)
 
     def begin(self) -> None:
-        """A call begins."""
+        """Start recording for a new call."""
         self._recorded = {}
 
     def end(self) -> list[tuple[Any, ...]]:
-        """The warnings of that call: each as a pickle and as text, with its file, line and module."""
+        """Stop recording. Returns each warning as a pickle and as text, with its file, line and module."""
         recorded = list(self._recorded.values()) if self._recorded else []
         self._recorded = None
         return recorded
@@ -333,7 +333,10 @@ class WarningRecorder:
 
 
 def _unpack_sent_files(files: ReceivedFiles, name: str) -> None:
-    """Into the working directory. The archive is as trusted as the functions: both are from the owner of the task."""
+    """Unpack an archive into the working directory.
+
+    It is as trusted as the functions: both are from the task's owner.
+    """
     import tarfile  # noqa: PLC0415  # Few processes need it.
 
     with open(files.descriptors[name], "rb", closefd=False) as file, tarfile.open(fileobj=file) as archive:
@@ -404,13 +407,13 @@ def _is_below(path: object, directory: str) -> bool:
 
 
 def _as_text_or_file(data: bytes, socket_path: str, key: str) -> str:
-    """The bytes in base64 or, if they are many, the name under which they were stored."""
+    """The data in base64. Large data is stored as a file instead, and its name is returned."""
     if len(data) <= INLINE_BYTES_MAX:
         return base64.b64encode(data).decode()
     name = hashlib.sha256(data).hexdigest()
     # Without http.client, because its import takes half as long as all others.
     head = f"PUT /v1/files/{name} HTTP/1.0\r\nHost: taskd\r\nContent-Length: {len(data)}\r\n"
-    while True:  # Until the daemon, a scheduler and space are there.
+    while True:  # Retry until the daemon, a scheduler and disk space are available.
         with contextlib.suppress(ConnectionError, FileNotFoundError), socket.socket(socket.AF_UNIX) as connection:
             connection.connect(socket_path)
             connection.sendall(f"{head}Authorization: Bearer {key}\r\n\r\n".encode())
@@ -429,7 +432,7 @@ def _as_text_or_file(data: bytes, socket_path: str, key: str) -> str:
 
 
 def _receive(connection: socket.socket, size: int) -> bytes:
-    """So many bytes. Raises EOFError."""
+    """Read exactly `size` bytes. Raises EOFError."""
     data = b""
     while len(data) < size:
         if not (part := connection.recv(size - len(data))):

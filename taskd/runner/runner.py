@@ -1,4 +1,4 @@
-"""All runners of a worker behind one face: gives each attempt to its kind, by the type of its task."""
+"""One interface for all runners of a worker. It passes each attempt to the runner for its task type."""
 
 from __future__ import annotations
 
@@ -20,9 +20,10 @@ Step = Callable[[Begin], Begin | ErrorInfo]
 
 
 class Runner:
-    """Runs attempts: `command`, `http` and `python` tasks by their own kinds, every other type by the handlers.
+    """Runs attempts: `command`, `http` and `python` tasks have their own runners, and all other types are handlers.
 
-    The kinds were made with the same `on_progress`, and with `output` and `supervisor` where they use them."""
+    The runners must have been created with the same `on_progress`, `output` and `supervisor`.
+    """
 
     def __init__(
         self,
@@ -44,7 +45,7 @@ class Runner:
         self._steps = steps
         self._output = output
         self._supervisor = supervisor
-        command.keeps_tasks = True  # An error must not end them.
+        command.keeps_tasks = True  # Commands must survive an error in the daemon.
         self._commands = command
         self._python = python
         self._by_type: dict[str, TaskRunner] = {"command": command, "http": http, "python": python}
@@ -66,11 +67,11 @@ class Runner:
             self._opened = opened.pop_all()
 
     def resume(self) -> list[RunningAttempt]:
-        """The attempts that still run since an earlier daemon. Their ends are reported from now on."""
+        """The running attempts of an earlier daemon. Their ends are reported from now on."""
         return self._commands.resume()
 
     def end_tasks(self) -> None:
-        """End commands when this is closed. Otherwise they continue."""
+        """Make `close` kill running commands. By default they continue."""
         self._commands.keeps_tasks = False
 
     def written_down(self, ended: list[AttemptEnded]) -> None:
@@ -78,18 +79,18 @@ class Runner:
         self._commands.written_down(ended)
 
     def start(self, begins: list[Begin]) -> None:
-        """Start these attempts; each will be heard of as ended, exactly once."""
+        """Start these attempts. Each is reported as ended exactly once."""
         ready: list[Begin] = []
         for begin in self._apply(self._steps, begins):
             spec = begin.spec
             if (spec.after or spec.files is not None) and spec.type != "http":
-                self._inputs.start([begin])  # It comes back to `start_with_inputs`.
+                self._inputs.start([begin])  # The attempt returns through `start_with_inputs`.
             else:
                 ready.append(begin)
         self._start_prepared(self._apply((self._secrets.into,), ready))
 
     def start_with_inputs(self, begin: Begin, stored: Sequence[int]) -> None:
-        """Start an attempt whose files are on this machine. `stored` are these files, and stay with the caller."""
+        """Start an attempt whose files have arrived. `stored` are these open files; the caller closes them."""
         for ready in self._apply((self._secrets.into,), [begin]):
             if ready.spec.type == "command":
                 self._commands.start_with_files(ready, stored)
@@ -106,7 +107,7 @@ class Runner:
             kind.start(its_begins)
 
     def _apply(self, steps: Sequence[Step], begins: list[Begin]) -> list[Begin]:
-        """The attempts after these steps. Those that a step refuses are ended."""
+        """Pass the attempts through these steps. An attempt that a step rejects is ended, and not returned."""
         for step in steps:
             passed = []
             for begin in begins:
@@ -119,15 +120,15 @@ class Runner:
         return begins
 
     def terminate(self, key: AttemptKey) -> None:
-        """Ask an attempt to end. One that does not run is passed over."""
-        for kind in self._kinds:  # Only one knows it: cheaper than to remember for each attempt which.
+        """Ask an attempt to end. An unknown attempt is ignored."""
+        for kind in self._kinds:  # Asking every runner is cheaper than recording the runner of each attempt.
             kind.terminate(key)
 
     def kill(self, key: AttemptKey) -> None:
-        """End an attempt by force. One that does not run is passed over."""
+        """Kill an attempt. An unknown attempt is ignored."""
         for kind in self._kinds:
             kind.kill(key)
 
     async def close(self) -> None:
-        """End by force what still runs, unless it continues, tell of it, and let go of everything."""
+        """Kill the running attempts, except commands that continue. Report their ends, and release all resources."""
         await self._opened.aclose()

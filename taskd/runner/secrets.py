@@ -1,4 +1,4 @@
-"""Secrets of a worker: small files in a directory that tasks cannot read, which tasks name and get the content of.
+"""The secrets of a worker: small files that tasks cannot read directly. A task names a secret to get its value.
 
 `NAME` holds the value, `NAME.access` says whose tasks may have it, as TOML:
 
@@ -6,8 +6,8 @@
     types = ["command", "resize"]   # types of tasks; left out: all
     origin = "scheduler"            # only tasks submitted at a node with the scheduler key; left out: all
 
-Without the second file nobody may. A task never says a value, so none is in its spec, its record, the database or a
-message between nodes; the worker puts it in place when the attempt begins, and nowhere else.
+Without the second file, no task gets the secret. A task contains only the name, so the value is never in a spec, a
+record, the database or a message between nodes. The worker inserts the value when the attempt starts.
 """
 
 from __future__ import annotations
@@ -27,7 +27,8 @@ from taskd.core.tasks.spec import ErrorInfo, TaskSpec, error_info
 VALUE_BYTES_MAX = 64 << 10
 ACCESS_SUFFIX = ".access"
 ANYBODY = "*"
-_OTHERS = 0o077  # Bits of a mode. The group counts: that of taskd's user is everybody who may submit.
+# Mode bits of group and others. The group counts, because all users who may submit are in taskd's group.
+_OTHERS = 0o077
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 
 
@@ -40,17 +41,17 @@ class _Access(Struct, forbid_unknown_fields=True):
 
 
 class SecretRefused(Exception):
-    """A task does not get a secret that it names: why, in words without the secret."""
+    """A task cannot have a secret. The message has the reason, and never the value."""
 
 
 class Secrets:
-    """The secrets in one directory. Files are read anew for each attempt: what was changed counts at once."""
+    """The secrets in one directory. The files are read for each attempt, so changes apply at once."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
 
     def into(self, begin: Begin) -> Begin | ErrorInfo:
-        """The same attempt with values in the place of the secrets' names, or why there is none."""
+        """The attempt with the names of its secrets replaced by their values, or an error."""
         if not begin.spec.secrets:
             return begin
         try:
@@ -60,7 +61,7 @@ class Secrets:
         return Begin(begin.key, structs.replace(begin.spec, secrets=values))
 
     def values(self, spec: TaskSpec) -> dict[str, str]:
-        """What the task's variables are to hold. Raises SecretRefused."""
+        """The values of the task's secret variables. Raises SecretRefused."""
         directory = self._open()
         try:
             return {variable: _value(directory, name, spec) for variable, name in spec.secrets.items()}
@@ -116,9 +117,9 @@ def _check_access(directory: int, name: str, spec: TaskSpec) -> None:
 
 
 def _read(directory: int, name: str) -> bytes | None:
-    """The content of a file that belongs where it is; None where there is none. Raises SecretRefused."""
+    """The content of a file, after checking its owner and mode. None if it does not exist. Raises SecretRefused."""
     try:
-        # No link is followed and no pipe waited for: what is there has to be a file of its own.
+        # Only a regular file is allowed: do not follow a link, and do not block on a named pipe.
         descriptor = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC, dir_fd=directory)
     except FileNotFoundError:
         return None
@@ -140,7 +141,7 @@ def _read(directory: int, name: str) -> bytes | None:
 
 
 def _check_owner(status: os.stat_result, what: str) -> None:
-    """A secret that others can read is none, and one that others can write is not to be trusted."""
+    """Raises SecretRefused if other users could read or write this file or directory."""
     if status.st_uid not in (0, os.geteuid()) or status.st_mode & _OTHERS:
         mode = "700" if stat.S_ISDIR(status.st_mode) else "600"
         raise SecretRefused(

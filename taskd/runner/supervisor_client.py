@@ -33,22 +33,24 @@ CONNECT_S_MAX = 30.0  # A machine that has just been switched on is slow.
 RETRY_S = 0.02
 LEAVE_S_MAX = 2.0
 PROBE_S = 1.0
-# A supervisor does not answer after so many times PROBE_S. They are counted, so a pause of the worker is only one.
+# A supervisor counts as silent after this many intervals of PROBE_S. Intervals are counted instead of time, so a long
+# pause of the worker counts only once.
 SILENT_PROBES_MAX = 10
 RECONNECT_S_MAX = 10.0  # A lost connection is a problem after this time.
 TICKETS_PROTOCOL = 2
-FORGET_S = 0.1  # Mostly it travels with the next start, because waking the supervisor costs more than all the rest.
+# Forget is delayed so that it can travel with the next start, because waking the supervisor is expensive.
+FORGET_S = 0.1
 SOCKET_NAME = "tasks.sock"
 
 
 class ProcessOwner(Protocol):
-    """Gets to know what becomes of a process."""
+    """Receives the events of a process."""
 
     def on_began(self, began: msg.ProcessBegan) -> None:
-        """It runs, or reports progress."""
+        """The process runs, or reports progress."""
 
     def on_ended(self, ended: msg.ProcessEnded) -> None:
-        """It has ended, with everything that it had started."""
+        """The process and its descendants have ended."""
 
     def on_lost(self, name: str, error: ErrorInfo) -> None:
         """The supervisor is gone, and the process with it."""
@@ -64,9 +66,9 @@ class SupervisorClient:
         self.version = ""  # of the supervisor
         self.pid = 0
         self.user = ""  # whom tasks run as
-        self.trouble = ""  # why it does not work at the moment, in words
-        self.no_groups_because = ""  # why it has no control groups, which hold tasks to their limits
-        self.held: dict[str, msg.HeldProcess] = {}  # what it had when the worker started
+        self.trouble = ""  # why the supervisor does not work at the moment
+        self.no_groups_because = ""  # why the supervisor has no control groups to enforce limits
+        self.held: dict[str, msg.HeldProcess] = {}  # the supervisor's processes when the worker started
         self._connect_message = connect
         self._configure_message = configure
         self._service = os.environ.get(ADDRESS_VARIABLE, "")
@@ -75,18 +77,18 @@ class SupervisorClient:
         self._channel: FrameChannel | None = None
         self._process: subprocess.Popen[bytes] | None = None
         self._owners: dict[str, ProcessOwner] = {}
-        self._early: dict[str, msg.ProcessEnded] = {}  # ends of processes that nobody has resumed yet
+        self._early: dict[str, msg.ProcessEnded] = {}  # ends that arrived before `resume` was called
         self._unsent: list[tuple[msg.SupervisorMessage, Sequence[int]]] = []  # for the next supervisor
         self._signals: dict[str, msg.SupervisorMessage] = {}  # the last one for each process, to send it again
         self._abandoned: set[str] = set()  # processes that were reported as lost, and were found again
-        self._ended: list[str] = []  # processes whose ends are written down
+        self._ended: list[str] = []  # processes whose ends are in the journal
         self._on_gpus: Callable[[msg.GpuReport], None] = lambda report: None
         self._keeper: asyncio.Task[None] | None = None
         self._lost = asyncio.Event()
         self._has_dismissed = False
         self._protocol = 0  # of the supervisor
-        self._tickets: dict[str, int] = {}  # of processes that are not known to have begun
-        self._check: asyncio.Future[list[Problem]] | None = None  # that the supervisor has not answered yet
+        self._tickets: dict[str, int] = {}  # of processes that are not known to have started
+        self._check: asyncio.Future[list[Problem]] | None = None  # the check that the supervisor has not yet answered
         self._silent_probes = 0
         self._lost_at = 0.0  # monotonic
 
@@ -116,7 +118,7 @@ class SupervisorClient:
             self._disconnect()
             what = f"the service that starts tasks ({self._service})" if self._service else "the supervisor of tasks"
             raise ConfigError(f"{what} does not answer: {_words(error)}") from None
-        self.held = {it.name: it for it in welcome.held}
+        self.held = {process.name: process for process in welcome.held}
         if self._service or self._settings.user:
             say(logging.INFO, "tasks run as another user", user=self.user)
         if why := self.no_groups_because:
@@ -126,7 +128,7 @@ class SupervisorClient:
         self._keeper = asyncio.create_task(self._keep())
 
     async def close(self) -> None:
-        """Disconnect. A supervisor of our own leaves if it has no tasks."""
+        """Disconnect. A supervisor that is not a service exits if it has no tasks."""
         if self._keeper is not None:
             self._keeper.cancel()
             await asyncio.wait([self._keeper])
@@ -146,7 +148,7 @@ class SupervisorClient:
     # -- Processes -----------------------------------------------------------------------------------------------------
 
     def start(self, message: msg.StartProcess, owner: ProcessOwner, files: Sequence[int] = ()) -> None:
-        """Start a process. The files are given away."""
+        """Start a process. This method takes ownership of the open `files`."""
         self._owners[message.name] = owner
         self._forget_ended()
         self._send_start(message, files)
@@ -171,7 +173,7 @@ class SupervisorClient:
         self._send(msgspec.structs.replace(message, has_ticket=True), [*files, theirs])
 
     def _withdraw(self, name: str) -> bool:
-        """Whether the process has not started, and now never will."""
+        """Cancel the start of a process. Returns False if the supervisor has already taken it."""
         if name in self._tickets:
             return take_ticket(self._tickets.pop(name))
         for index, (message, files) in enumerate(self._unsent):
@@ -190,7 +192,7 @@ class SupervisorClient:
             os.close(self._tickets.pop(name))
 
     def resume(self, name: str, owner: ProcessOwner) -> None:
-        """Somebody looks after a process of an earlier worker."""
+        """Send the events of an earlier worker's process to `owner`."""
         self._owners[name] = owner
         if (ended := self._early.pop(name, None)) is not None:
             self._loop.call_soon(self._on_message, msg.News(ended=(ended,)))
@@ -220,7 +222,7 @@ class SupervisorClient:
         self._send(message)
 
     def forget(self, names: Sequence[str]) -> None:
-        """The ends of these are written down."""
+        """Let the supervisor forget these processes, because their ends are in the journal."""
         if not self._ended:
             self._loop.call_later(FORGET_S, self._forget_ended)
         self._ended += names
@@ -254,7 +256,7 @@ class SupervisorClient:
                 if self._service or not isinstance(error, (EOFError, ConnectionError)):
                     raise
                 await asyncio.sleep(RETRY_S)
-                continue  # That of the worker before us was just leaving.
+                continue  # The supervisor of the previous worker was just exiting.
             if isinstance(answer, msg.Welcome):
                 is_current = answer.version == self._connect_message.version and answer.protocol == msg.PROTOCOL
                 if not (is_current or answer.held or self._has_dismissed):
@@ -397,7 +399,7 @@ class SupervisorClient:
         elif ended.name in self.held:
             self._early[ended.name] = ended
 
-    # -- Its health ----------------------------------------------------------------------------------------------------
+    # -- Health --------------------------------------------------------------------------------------------------------
 
     def problem(self) -> Problem | None:
         """The problem, if the supervisor does not answer, or has been gone for some time."""
@@ -413,7 +415,10 @@ class SupervisorClient:
         return None
 
     def check_machine(self, margin: int) -> asyncio.Future[list[Problem]]:
-        """What keeps the supervisor from starting processes; nothing if it cannot be asked. One check at a time."""
+        """Ask the supervisor what keeps it from starting processes. Only one check may run at a time.
+
+        The list is empty if the supervisor cannot be asked.
+        """
         check = self._check = self._loop.create_future()
         if self._channel is None or self._protocol < TICKETS_PROTOCOL:
             self._end_check([])
@@ -437,7 +442,7 @@ class SupervisorClient:
                 await self._connect_again()
             elif self.version != self._connect_message.version and not self._owners and not self._has_dismissed:
                 self._disconnect()
-                await self._connect_again()  # It is idle now, and replaced.
+                await self._connect_again()  # The supervisor of another version is idle now, so it is replaced.
             else:
                 self._probe()
 
@@ -456,7 +461,7 @@ class SupervisorClient:
         while self._channel is None:
             try:
                 async with asyncio.timeout(CONNECT_S_MAX):
-                    held = {it.name for it in (await self._connect()).held}
+                    held = {process.name for process in (await self._connect()).held}
             except (OSError, EOFError, ValueError, TimeoutError, ConfigError) as error:
                 self.trouble = _words(error)
                 self._lose(known)
@@ -466,10 +471,11 @@ class SupervisorClient:
         self._lost.clear()
         self._silent_probes = 0
         self._lose(known - held)
-        for name in (known & held) - self._owners.keys():  # It must not run on while its retry runs.
+        # A process reported as lost must not run together with its retry.
+        for name in (known & held) - self._owners.keys():
             self._abandoned.add(name)
             self.kill(name)
-        for signal in self._signals.values():  # It may have been on its way when the connection broke.
+        for signal in self._signals.values():  # The signal may have been in transit when the connection broke.
             self._send(signal)
         waiting = self._unsent
         self._unsent = []

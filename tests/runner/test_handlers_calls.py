@@ -16,7 +16,7 @@ import uvloop
 from taskd.core.effects import Begin
 from taskd.core.tasks.spec import ERROR_TEXT_CHARS_MAX, OUTPUT_TAIL_BYTES, RESULT_BYTES_MAX, Entry, Outcome, TaskSpec
 from taskd.protocol.messages import AttemptProgress
-from taskd.runner.handlers.messages import Advanced
+from taskd.runner.handlers.messages import ProgressReported
 from tests.runner.handler_stage import HandlerStage, result_of
 from tests.runner.stage import descendants, new_key, until
 
@@ -351,5 +351,5 @@ async def test_a_running_call_reports_progress_and_its_last_word_counts(stage: H
     calls, key = stage.calls, stage.start("report")
     assert await stage.progress_of(key) == "100% step 10 ?"
     assert stage.calls <= calls + 2, "once for its start, once for all that it said"
-    stage.pool.on_advanced(stage.children[0], Advanced("of an earlier call", AttemptProgress(0.1)))
+    stage.pool.on_progress_reported(stage.children[0], ProgressReported("of an earlier call", AttemptProgress(0.1)))
     assert stage.progress[key] == "100% step 10 ?"

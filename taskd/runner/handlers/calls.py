@@ -1,7 +1,7 @@
-"""Makes the calls of a handler process, and puts down how each ended.
+"""Makes the calls of a handler process, and records how each call ended.
 
-Whatever a handler raises or returns costs one attempt and nothing else. A plain call takes a few microseconds here;
-what is seldom needed is imported where it is needed.
+Whatever a handler raises or returns affects only its own attempt. A plain call takes a few microseconds. Modules that
+are seldom needed are imported lazily.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ from taskd.runner.output.memory_capture import MemoryCapture
 if TYPE_CHECKING:
     import asyncio
 
-FRAMES_MAX = 100  # Of a traceback: the last ones.
-_OWN_FILES = (__file__, declaring.__file__, hints.__file__)  # Which call the handler's code.
+FRAMES_MAX = 100  # A traceback keeps only its last frames.
+_OWN_FILES = (__file__, declaring.__file__, hints.__file__)  # These files call the handler's code.
 SPAWN_S_MIN = 50e-6  # A shorter call cannot have started a process, so no-op calls need no check for leftovers.
 
 _decode_list = msgspec.json.Decoder(list[msgspec.Raw]).decode
@@ -36,7 +36,7 @@ _encode_calls = msgspec.json.Encoder().encode
 
 
 class Terminated(BaseException):
-    """The task was to end: cancelled, or out of time. Raised in whatever the handler was doing."""
+    """Raised inside a handler whose task was cancelled or has timed out."""
 
     def __str__(self) -> str:
         return "the handler was told to end while it did this"
@@ -46,9 +46,10 @@ class CallRunner:
     """The handlers of this process, and the one call that is being made."""
 
     def __init__(self, handlers: dict[str, Handler], problems: list[str], printed: MemoryCapture) -> None:
-        self.running = 0  # The number of the call while code of the handler's runs.
-        self.told_to_end = 0  # The number of the last call that was asked to end while it ran.
-        self.must_leave = False  # A call was interrupted or has left something running, which must not meet another.
+        self.running = 0  # The number of the current call while handler code runs, otherwise 0.
+        self.terminated_call = 0  # The number of the last call that was asked to end while it ran.
+        # True: the process must exit, because a call was interrupted or left something running.
+        self.must_leave = False
         self.processes = LeftoverProcesses()
         self._handlers = handlers
         self._problems = problems
@@ -67,29 +68,29 @@ class CallRunner:
         if handler is None:
             return self._failed_to_start(call)
         if call.env or call.cwd or call.secrets:
-            return self._make_elsewhere(handler, call)
+            return self._make_in_environment(handler, call)
         return self._make(handler, call)
 
     def _make(self, handler: Handler, call: Call) -> tuple[Outcome, bytes]:
         enter(call.current)
         self._began_at = time.monotonic()
         self.running = call.number
-        failed = None  # the first of many calls that has
+        failed = None  # the first error in a task with many calls
         try:
             if call.many:
                 value, failed = self._call_each(handler, call.params)
             else:
                 value = self._call(handler, call.params)
             self.running = 0
-        except BaseException as error:  # SystemExit and KeyboardInterrupt, too, are the handler's affair.
+        except BaseException as error:  # SystemExit and KeyboardInterrupt also end only this call.
             self.running = 0
-            self.must_leave |= self.told_to_end == call.number
+            self.must_leave |= self.terminated_call == call.number
             return self._raised(error)
-        if self.told_to_end == call.number:  # The handler has caught the exception, and its work is not complete.
+        if self.terminated_call == call.number:  # The handler has caught the exception, and its work is not complete.
             return self._raised(Terminated())
         try:
             result = _encode_calls(value) if call.many else to_json(value, "result", is_result=True)
-        except Exception as error:  # Whatever an object does when it is looked at.
+        except Exception as error:  # Encoding can run code of the returned object.
             problem = f"the handler returned {class_name(type(value))}, which cannot be sent: {_text_of(error)}"
             return self._failed(type(error).__name__, problem)
         if len(result) > RESULT_BYTES_MAX:
@@ -98,10 +99,10 @@ class CallRunner:
         return Outcome.OK if failed is None else Outcome.EXCEPTION, self._report(result=result, error=failed)
 
     def _call(self, handler: Handler, params: bytes) -> Any:
-        # This may run code of the user's: what dataclasses do when they are made.
+        # Binding may run user code, such as `__post_init__` of a dataclass.
         arguments, keywords = handler.parameters.bind(params)
         value = handler.function(*arguments, **keywords)
-        # Also of a plain function that wraps an async one.
+        # A plain function that wraps an async function also returns a coroutine.
         return self._wait_for(value) if isinstance(value, Coroutine) else value
 
     def _call_each(self, handler: Handler, params: bytes) -> tuple[dict[str, Any], ErrorInfo | None]:
@@ -110,7 +111,7 @@ class CallRunner:
         ended: list[tuple[bool, msgspec.Raw | ErrorInfo]] = []
         failed = None
         for each in _decode_list(params):
-            if self.told_to_end == self.running:  # The last call has caught the exception.
+            if self.terminated_call == self.running:  # The last call has caught the exception.
                 raise Terminated
             try:
                 result = to_json(self._call(handler, bytes(each)), "result", is_result=True)
@@ -118,7 +119,7 @@ class CallRunner:
             except Terminated:
                 raise
             except BaseException as error:
-                if self.told_to_end == self.running:
+                if self.terminated_call == self.running:
                     raise
                 info = _error_of(error)
                 failed = failed or info
@@ -126,8 +127,8 @@ class CallRunner:
         return {"took": time.perf_counter() - began_at, "calls": ended}, failed
 
     def cancel(self, number: int) -> bool:
-        """Note, from another thread, that this call is to end. Cancels an async call, and returns whether it is one."""
-        self.told_to_end = number
+        """Mark a call as terminated, from another thread. If the call is async, cancel it and return True."""
+        self.terminated_call = number
         task = self._task
         if task is None or self.running != number:
             return False
@@ -147,7 +148,7 @@ class CallRunner:
         return encode(Report(result=result, error=error, signal=signal, warnings=warnings, **written))
 
     def _end_leftovers(self, *, has_failed: bool) -> tuple[str, ...]:
-        """Deal with what the call has left running, and return warnings. Processes end when this one leaves."""
+        """Clean up what the call left running, and return warnings. Child processes end when this process exits."""
         is_interrupted = self.must_leave
         warnings = self._end_tasks(has_failed=has_failed) if self._has_used_loop else ()
         if is_interrupted:
@@ -190,17 +191,17 @@ class CallRunner:
 
     # -- Seldom needed -------------------------------------------------------------------------------------------------
 
-    def _make_elsewhere(self, handler: Handler, call: Call) -> tuple[Outcome, bytes]:
-        """Make a call that brings variables, secrets or a working directory of its own."""
-        surroundings = _Surroundings()
+    def _make_in_environment(self, handler: Handler, call: Call) -> tuple[Outcome, bytes]:
+        """Make a call that has its own variables, secrets or working directory."""
+        environment = _CallEnvironment()
         try:
-            surroundings.enter(call.env, call.cwd, call.secrets)
+            environment.enter(call.env, call.cwd, call.secrets)
         except (OSError, ValueError) as error:
             problem = f"cannot start in {call.cwd or '.'!r}: {error}"
             ending = self._failed(type(error).__name__, problem, outcome=Outcome.SPAWN_FAILED)
         else:
             ending = self._make(handler, call)
-        self.must_leave |= not surroundings.leave()
+        self.must_leave |= not environment.leave()
         return ending
 
     def _wait_for(self, value: Coroutine[Any, Any, Any]) -> Any:
@@ -212,7 +213,7 @@ class CallRunner:
             return loop.run_until_complete(self._task)
         finally:
             self._task = None
-            value.close()  # It may never have begun.
+            value.close()  # The coroutine may never have started.
 
     def _loop(self) -> asyncio.AbstractEventLoop:
         if self._runner is None:
@@ -227,10 +228,10 @@ class CallRunner:
 
 
 async def _awaited(value: Coroutine[Any, Any, Any]) -> Any:
-    return await value  # With a frame of ours above the handler's, so that its traceback can be told from the loop's.
+    return await value  # Adds a frame of ours, which marks where the handler's traceback starts.
 
 
-class _Surroundings:
+class _CallEnvironment:
     """The variables, secrets and the working directory of one call, while it runs."""
 
     def __init__(self) -> None:
@@ -238,7 +239,7 @@ class _Surroundings:
         self._before: dict[str, str | None] = {}
 
     def enter(self, env: dict[str, str], cwd: str, secrets: dict[str, str]) -> None:
-        """Raises OSError, ValueError; `leave` is called all the same."""
+        """Raises OSError or ValueError. Call `leave` even then."""
         enter_secrets(secrets)
         self._home = os.open(".", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
         for name, value in env.items():
@@ -248,7 +249,7 @@ class _Surroundings:
             os.chdir(cwd)
 
     def leave(self) -> bool:
-        """Whether all is as it was before."""
+        """Restore the previous state. Returns False if the working directory cannot be restored."""
         enter_secrets({})
         for name, value in self._before.items():
             if value is not None:
@@ -287,7 +288,10 @@ def _error_of(error: BaseException) -> ErrorInfo:
 
 
 def _traceback_of(error: BaseException) -> str:
-    """The traceback from the handler's first frame on: what is above it, event loop and all, ends with one of ours."""
+    """The traceback from the handler's first frame on.
+
+    Frames up to our last frame, such as the event loop's, are cut.
+    """
     import traceback  # noqa: PLC0415
 
     frames = frame = error.__traceback__
@@ -297,7 +301,7 @@ def _traceback_of(error: BaseException) -> str:
         frame = frame.tb_next
     try:
         return "".join(traceback.format_exception(type(error), error, frames, limit=-FRAMES_MAX))
-    except Exception:  # An exception of the user's that cannot say what it is.
+    except Exception:  # The user's exception cannot be formatted.
         return ""
 
 

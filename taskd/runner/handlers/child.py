@@ -1,4 +1,4 @@
-"""One handler process as the pool sees it: how it is started, what it was given, what it says, and its end."""
+"""One handler process as the pool sees it: its start, its calls, its messages and its exit."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ from taskd.ipc.frames import FrameStream
 from taskd.ipc.loop import FrameChannel
 from taskd.runner.handlers.messages import (
     PACKET_BYTES_MAX,
-    Advanced,
     Call,
     Done,
+    ProgressReported,
     Ready,
+    RecycleRequested,
     Setup,
     TakeBack,
     Taken,
     Terminate,
-    Tired,
     ToProcess,
     decode_done,
     decode_ready,
@@ -38,9 +38,9 @@ from taskd.runner.output.memory_capture import WrittenOutput, read_written
 from taskd.runner.supervisor_client import SupervisorClient
 from taskd.supervisor.messages import ProcessBegan, ProcessEnded
 
-FRAME_CALLS_BYTES = 256 << 10  # Of params in one frame, unless a single call has more: the first can begin early.
-LEAVE_S_MAX = 5.0  # For what handlers do at exit, when a process is no longer needed.
-LAST_WORDS_BYTES = 2000
+FRAME_CALLS_BYTES = 256 << 10  # Larger batches of calls are split into frames, so that the first call can start early.
+LEAVE_S_MAX = 5.0  # Time for exit hooks of handlers, when a process is no longer needed.
+STDERR_TAIL_BYTES = 2000
 # The memory of a call is checked after every tenth of its age, because most calls are short, and at least this often.
 MEMORY_CHECK_SHARE = 0.1
 MEMORY_CHECK_S_MAX = 1.0
@@ -52,25 +52,25 @@ def memory_limit(spec: TaskSpec) -> int:
 
 
 class ChildOwner(Protocol):
-    """Hears of a process what the pool has to know."""
+    """Receives the events of a handler process. The pool implements this."""
 
     def on_ready(self, child: Child, ready: Ready) -> None:
-        """It has loaded its modules."""
+        """The process has loaded its modules."""
 
     def on_done(self, child: Child, done: list[Done]) -> None:
-        """Calls have ended; some may have been told before."""
+        """Calls have ended. Some of them may already have been reported."""
 
     def on_taken(self, child: Child, begins: list[Begin]) -> None:
-        """These calls have not begun there and never will."""
+        """The process has returned these calls, and will never start them."""
 
-    def on_tired(self, child: Child, is_urgent: bool) -> None:
-        """It wants to be replaced."""
+    def on_recycle_requested(self, child: Child, is_urgent: bool) -> None:
+        """The process asks to be replaced."""
 
-    def on_advanced(self, child: Child, message: Advanced) -> None:
+    def on_progress_reported(self, child: Child, message: ProgressReported) -> None:
         """A call reports progress."""
 
     def on_exit(self, child: Child) -> None:
-        """Nothing of it is left. `outstanding` has what it leaves behind."""
+        """The process and its descendants have ended. `child.outstanding` has the unfinished calls."""
 
 
 class Child:
@@ -79,21 +79,21 @@ class Child:
     def __init__(
         self, owner: ChildOwner, supervisor: SupervisorClient, environment: Mapping[str, str], mark: str, setup: Setup
     ) -> None:
-        """`mark` is its name for the supervisor. Raises OSError."""
-        self.outstanding: dict[int, Begin] = {}  # in the order given: the first one runs
+        """`mark` is the name by which the supervisor knows the process. Raises OSError."""
+        self.outstanding: dict[int, Begin] = {}  # by call number, in the order sent; the first call is running
         self.is_ready = False
         self.pid = 0  # not known before it is ready
-        self.is_proved = False  # It has ended a call.
-        self.is_tired = False
+        self.is_proved = False  # True after the process has completed a call.
+        self.wants_recycling = False
         self.is_leaving = False  # gets no more calls
-        self.is_stuck = False  # its call has been running for a while: see the pool
-        self.told_as_started = 0  # the number of the last call that was
+        self.is_stuck = False  # Its current call has run for at least STUCK_S (pool.py).
+        self.reported_as_started = 0  # the number of the last call that was reported as started
         self.killed_for: int | None = None  # the number of the call that had to be ended
-        # Known at its end: how it ended, the step of loading that it was taking, and its last words on stderr.
+        # Set at exit: how the process ended, the loading step that it was in, and the end of its stderr.
         self.outcome = Outcome.LOST
         self.report = Report()
         self.step = ""
-        self.last_words = ""
+        self.stderr_tail = ""
         self.started_at = time.monotonic()
         self.setup = setup
         self._owner = owner
@@ -110,19 +110,19 @@ class Child:
 
     @property
     def status(self) -> int:
-        """Its exit code, or minus its signal."""
+        """The exit code, or the negative signal number."""
         code = self.report.exit_code
         return code if code is not None else -(self.report.signal or signal.SIGKILL)
 
     @property
     def takes_calls(self) -> bool:
-        """Whether it may be given calls."""
+        """Whether the process accepts new calls."""
         return self.is_ready and not self.is_leaving
 
-    # -- What it is told -----------------------------------------------------------------------------------------------
+    # -- Messages to the process ---------------------------------------------------------------------------------------
 
     def send(self, begins: list[Begin]) -> None:
-        """Give it calls to make, after those that it has."""
+        """Queue calls in the process."""
         calls: list[Call] = []
         size = 0
         for begin in begins:
@@ -130,9 +130,21 @@ class Child:
             self.outstanding[self._last] = begin
             spec = begin.spec
             key = begin.key.unsealed
-            surroundings = spec.env, spec.cwd, spec.secrets, spec.entry, spec.many
             memory_bytes = memory_limit(spec) if spec.resources else 0
-            calls.append(Call(self._last, spec.type, spec.params, key, *surroundings, memory_bytes))
+            # Positional arguments, because this runs for every call.
+            call = Call(
+                self._last,
+                spec.type,
+                spec.params,
+                key,
+                spec.env,
+                spec.cwd,
+                spec.secrets,
+                spec.entry,
+                spec.many,
+                memory_bytes,
+            )
+            calls.append(call)
             size += len(spec.params)
             if size > FRAME_CALLS_BYTES:
                 self._channel.send(encode(calls))
@@ -142,15 +154,15 @@ class Child:
             self._channel.send(encode(calls))
 
     def take_back(self) -> None:
-        """Ask for all calls that it has not begun."""
-        self._tell(TakeBack(self._last))
+        """Ask the process to return all calls that it has not started."""
+        self._send_control(TakeBack(self._last))
 
     def terminate(self, number: int) -> None:
         """Ask a call to end."""
-        self._tell(Terminate(number))
+        self._send_control(Terminate(number))
 
     def kill(self, number: int | None = None) -> None:
-        """End the process and its group by force, for the sake of a call, or for no call's."""
+        """Kill the process and its group. `number` is the call that has to end, if there is one."""
         if self.killed_for is None:
             self.killed_for = number or 0
         self._process.kill()
@@ -163,7 +175,7 @@ class Child:
             self._process.check_memory(limit_bytes)
 
     def leave(self) -> None:
-        """Let it finish what it has, and then end."""
+        """Let the process finish its calls and then exit."""
         if not self.is_leaving:
             self.is_leaving = True
             self._channel.end_sending()
@@ -171,14 +183,14 @@ class Child:
             self._leave_timer = self._loop.call_later(LEAVE_S_MAX, self.kill)
 
     def written(self) -> WrittenOutput:
-        """What the call that it has begun last has printed."""
+        """The output of the call that started last."""
         return read_written(self._process.stdout_fd, self._process.stderr_fd, *self.page.output_from)
 
-    def _tell(self, message: ToProcess) -> None:
-        with contextlib.suppress(OSError):  # Full, so it does not listen; or dead, which is told by itself.
+    def _send_control(self, message: ToProcess) -> None:
+        with contextlib.suppress(OSError):  # The process does not read, or it is dead and the supervisor reports that.
             self._control.send(encode(message))
 
-    # -- What it says --------------------------------------------------------------------------------------------------
+    # -- Messages from the process -------------------------------------------------------------------------------------
 
     def _on_frames(self, frames: list[bytes]) -> None:
         try:
@@ -191,12 +203,12 @@ class Child:
                     self.pid = ready.pid
                     self._owner.on_ready(self, ready)
         except (msgspec.DecodeError, ValueError):
-            # A handler has written to descriptors that are not its own: nothing it says can be believed.
+            # A handler has written to our socket, so no further message can be trusted.
             self._channel.close()
             self.kill(self.page.begun)
 
     def _on_control(self) -> bool:
-        """Take in a message, if there is one. Returns whether there was."""
+        """Handle one control message. Returns False if none was waiting."""
         try:
             packet = self._control.recv(PACKET_BYTES_MAX)
         except BlockingIOError:
@@ -213,11 +225,11 @@ class Child:
             return True
         if isinstance(message, Taken):
             self._on_taken(message)
-        elif isinstance(message, Tired):
-            self.is_tired = True
-            self._owner.on_tired(self, message.is_urgent)
+        elif isinstance(message, RecycleRequested):
+            self.wants_recycling = True
+            self._owner.on_recycle_requested(self, message.is_urgent)
         else:
-            self._owner.on_advanced(self, message)
+            self._owner.on_progress_reported(self, message)
         return True
 
     def _on_taken(self, taken: Taken) -> None:
@@ -226,7 +238,7 @@ class Child:
         if begins:
             self._owner.on_taken(self, begins)
 
-    # -- Its end -------------------------------------------------------------------------------------------------------
+    # -- Exit ----------------------------------------------------------------------------------------------------------
 
     def on_began(self, began: ProcessBegan) -> None:
         """See ProcessOwner."""
@@ -240,17 +252,17 @@ class Child:
         self._on_exit(Outcome.LOST, Report(error=error))
 
     def _on_exit(self, outcome: Outcome, report: Report) -> None:
-        """Nothing of it is left: hear its last words."""
+        """The process is gone: read its remaining messages, results and output."""
         self.outcome = outcome
         self.report = report
         self._channel.read_rest()
         while self._on_control():
             pass
-        if results := self.page.results():  # What it has not sent any more.
+        if results := self.page.results():  # Results that the process did not send before it died.
             self._owner.on_done(self, results)
         self.step = self.page.step
-        words = self.written().stderr_tail[-LAST_WORDS_BYTES:].decode(errors="replace").strip()
-        self.last_words = report.error.message if report.error is not None else words
+        words = self.written().stderr_tail[-STDERR_TAIL_BYTES:].decode(errors="replace").strip()
+        self.stderr_tail = report.error.message if report.error is not None else words
         self._owner.on_exit(self)
         if self._leave_timer is not None:
             self._leave_timer.cancel()

@@ -28,7 +28,7 @@ _HELPER_MODULES = (b"multiprocessing.resource_tracker", b"multiprocessing.forkse
 
 
 class LeftoverProcesses:
-    """The processes that calls have started. Those that exist when this is made belong to the modules."""
+    """The processes that calls have started. Processes that exist at construction belong to the modules."""
 
     def __init__(self) -> None:
         self._pid = os.getpid()
@@ -37,7 +37,7 @@ class LeftoverProcesses:
         self._reaped_usage = resource.getrusage(resource.RUSAGE_CHILDREN)
 
     def names(self) -> list[str]:
-        """The names of those that still run after SETTLE_S."""
+        """The names of the leftover processes that still run after SETTLE_S."""
         if not self._may_exist():
             return []
         give_up_at = time.monotonic() + SETTLE_S
@@ -46,7 +46,7 @@ class LeftoverProcesses:
         return [process_tree.name_of(pid) for pid in pids]
 
     def terminate(self) -> None:
-        """Send TERM to them and to their descendants."""
+        """Send TERM to the leftover processes and their descendants."""
         pids = self._find()
         below = [descendant for pid in pids for descendant in process_tree.descendants(pid)]
         process_tree.signal_groups(pids + below, signal.SIGTERM)
@@ -86,7 +86,7 @@ class LeftoverTasks:
         self._kept: set[asyncio.Task[Any]] = set()
 
     def find(self, *, has_failed: bool) -> set[asyncio.Task[Any]]:
-        """Those that still run after SETTLE_S, apart from those that were kept earlier."""
+        """The tasks that still run after SETTLE_S, except those passed to `keep`."""
         if has_failed:  # Async generators that only the traceback had are closed by new tasks.
             self._loop.run_until_complete(self._asyncio.sleep(0))
         if tasks := self._asyncio.all_tasks(self._loop) - self._kept:
@@ -140,7 +140,7 @@ def tasks_warning(tasks: set[asyncio.Task[Any]], *, are_kept: bool) -> str:
 
 
 def terminate_descendants() -> None:
-    """Send TERM to all processes that this one has started. The shim kills those that stay."""
+    """Send TERM to all descendants of this process. The shim kills any that survive."""
     process_tree.signal_groups(process_tree.descendants(), signal.SIGTERM)
 
 

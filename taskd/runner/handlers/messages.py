@@ -1,11 +1,11 @@
-"""What the pool and a handler process say to each other. Both run the same code, so there are no versions.
+"""The messages between the pool and a handler process. Both run the same code, so there are no versions.
 
-Two sockets join them. On the *stream*, frames of a four-byte length and msgpack go down as Setup, then lists of Call,
-and come up as Ready, then lists of Done; the pool's end of file means "finish what you have, then leave". On the
-*control* socket each packet is one message, and is answered even while a call runs. What a process has done and not yet
-said is in memory that both share (shared_memory.py).
+Two sockets connect them. The *stream* carries frames of a four-byte length and msgpack. The pool sends Setup, then
+lists of Call; the process sends Ready, then lists of Done. End of file from the pool means "finish your calls, then
+exit". On the *control* socket each packet is one message, which is answered even while a call runs. Results that are
+not yet sent are in shared memory (shared_memory.py).
 
-Calls are numbered from 1 as they are sent to a process, and begun in that order.
+The calls of a process are numbered from 1, and start in that order.
 """
 
 from __future__ import annotations
@@ -22,18 +22,18 @@ PACKET_BYTES_MAX = 4096  # Of the control socket.
 
 
 class Setup(Struct, array_like=True, frozen=True):
-    """The first word to a process: what to load, from where, and when it is worn out."""
+    """The first message to a process: what to load, from where, and when to ask for replacement."""
 
     modules: tuple[str, ...]
     path: tuple[str, ...]
-    skipped: tuple[str, ...]  # Steps of loading that took earlier processes down.
+    skipped: tuple[str, ...]  # Loading steps that crashed earlier processes or took too long.
     calls_max: int
     memory_bytes_max: int  # 0: no limit
-    start_share_max: float  # It is not replaced for its calls while starting took more than this share of its life.
+    start_share_max: float  # `calls_max` applies only once the start-up took at most this share of the process's life.
 
 
 class Ready(Struct, array_like=True, frozen=True):
-    """The first word of a process: what it can run, and what could not be loaded, in words, and its id."""
+    """The first message from a process: its handlers, its loading errors and its process id."""
 
     handlers: tuple[HandlerInfo, ...]
     problems: tuple[str, ...]
@@ -51,11 +51,11 @@ class Call(Struct, array_like=True, frozen=True, gc=False):
     cwd: str
     secrets: dict[str, str]
     entry: Entry | None = None
-    many: bool = False  # `params` are a list of those of several calls.
+    many: bool = False  # True: `params` is a list with the params of several calls.
     memory_bytes: int = 0  # its limit. 0: none
 
     def current(self) -> Current:
-        """What the handler may know of it."""
+        """The information about this call that the handler can read."""
         index, item = (self.entry.number, self.entry.item) if self.entry is not None else (None, "")
         inputs_file = self.env.get(INPUTS_VARIABLE, "")
         return Current(self.key.task_text, self.key.number, self.key.fence, index, item, inputs_file)
@@ -76,33 +76,37 @@ class Control(Struct, array_like=True, frozen=True, tag=str.lower):
 
 
 class TakeBack(Control, frozen=True):
-    """Give back every call up to number `last` that has not begun, also those that are still on their way."""
+    """Return all calls up to number `last` that have not started, including calls that are still in transit."""
 
     last: int
 
 
 class Terminate(Control, frozen=True):
-    """End this call if it runs: an async one is cancelled, any other gets an exception. The process ends afterwards.
-    If the call has not begun, drop it."""
+    """End this call. If it has not started, drop it.
+
+    A running async call is cancelled, any other running call gets an exception. The process exits afterwards.
+    """
 
     number: int
 
 
 class Taken(Control, frozen=True):
-    """The answer to TakeBack, and to Terminate for a call that has not begun: from `first` to `last` no call has begun,
-    or ever will here."""
+    """The process has not started the calls from `first` to `last`, and never will.
+
+    This answers TakeBack, and Terminate for a call that has not started.
+    """
 
     first: int
     last: int
 
 
-class Tired(Control, frozen=True):
-    """The process is worn out: replace it; at once if it takes too much memory or is about to end."""
+class RecycleRequested(Control, frozen=True, tag="tired"):
+    """The process asks to be replaced. This is urgent if it uses too much memory or is about to exit."""
 
     is_urgent: bool
 
 
-class Advanced(Control, frozen=True):
+class ProgressReported(Control, frozen=True, tag="advanced"):
     """The call with this fence reports progress."""
 
     fence: str
@@ -110,12 +114,12 @@ class Advanced(Control, frozen=True):
 
 
 ToProcess = TakeBack | Terminate
-ToPool = Taken | Tired | Advanced
+ToPool = Taken | RecycleRequested | ProgressReported
 
 encode = msgspec.msgpack.Encoder().encode
 decode_setup = msgspec.msgpack.Decoder(Setup).decode
 decode_ready = msgspec.msgpack.Decoder(Ready).decode
 decode_calls = msgspec.msgpack.Decoder(list[Call]).decode
 decode_done = msgspec.msgpack.Decoder(list[Done]).decode
-decode_to_process: msgspec.msgpack.Decoder[TakeBack | Terminate] = msgspec.msgpack.Decoder(ToProcess)
-decode_to_pool: msgspec.msgpack.Decoder[Taken | Tired | Advanced] = msgspec.msgpack.Decoder(ToPool)
+decode_to_process: msgspec.msgpack.Decoder[ToProcess] = msgspec.msgpack.Decoder(ToProcess)
+decode_to_pool: msgspec.msgpack.Decoder[ToPool] = msgspec.msgpack.Decoder(ToPool)

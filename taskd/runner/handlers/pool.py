@@ -1,15 +1,17 @@
-"""Runs handlers: Python functions of the user's, in a pool of persistent processes, so that none of them ever runs in
-the daemon.
+"""Runs handlers (the user's Python functions) in a pool of persistent processes, never in the daemon.
 
-Each process makes one call at a time. Where more calls come than there are processes, they wait in the processes, so
-that short ones follow each other without waking the daemon; they are taken back from a process whose call turns out to
-be long while another idles. A process that dies costs the one call that it was making an attempt: what had ended is
-known (shared_memory.py), what had not begun is begun elsewhere, and another process takes its place.
+Each process makes one call at a time. Further calls are queued inside the processes, so that short calls follow each
+other without waking the daemon. If a call turns out to be long while another process is idle, the pool takes the queued
+calls back. When a process dies, only its current call loses an attempt: finished results are in shared memory
+(shared_memory.py), queued calls go to other processes, and a new process is started.
 
-What a handler can do wrong, and what becomes of its call: it raises, or returns what is no JSON: `exception`. It ends
-its process: `exit_nonzero`. It crashes it: `signal`, with the traceback in stderr. It exceeds its `--memory`: `oom`. It
-does not end: TERM interrupts it where it is, or cancels an async one, and then the process ends. KILL ends the process
-at once. It leaves something running: see leftovers.py.
+The outcome of a call whose handler misbehaves:
+- It raises, or returns a value that is not JSON: `exception`.
+- It exits the process: `exit_nonzero`.
+- It crashes the process: `signal`, with the traceback in stderr.
+- It exceeds its `--memory`: `oom`.
+- It does not end: TERM interrupts or cancels the call, and then the process exits. KILL ends the process at once.
+- It leaves something running: see leftovers.py.
 """
 
 from __future__ import annotations
@@ -34,33 +36,33 @@ from taskd.runner.base import (
     say,
 )
 from taskd.runner.handlers.child import Child, memory_limit
-from taskd.runner.handlers.messages import Advanced, Done, Ready, Setup
+from taskd.runner.handlers.messages import Done, ProgressReported, Ready, Setup
 from taskd.runner.handlers.process_manager import ProcessManager, end_of, status_words
 from taskd.runner.supervisor_client import SupervisorClient
 from taskd.supervisor.machine_check import MACHINE_ERROR
 from taskd.supervisor.shim import out_of_memory
 
-CHECK_S = STARTED_AFTER_S  # Between two looks at what processes do, while they do anything.
-STUCK_S = 0.05  # A call that runs for so long is no reason to keep others waiting behind it.
-STUCK_LOAD = 1000  # What it weighs, in calls, where a process is chosen.
+CHECK_S = STARTED_AFTER_S  # Between two checks of busy processes.
+STUCK_S = 0.05  # Queued calls should not wait behind a call that has run for this long.
+STUCK_LOAD = 1000  # When a process is chosen, a stuck call counts as this many calls.
 START_SHARE_MAX = 0.01
-# For one step of loading, such as the import of a module. What takes longer than the first is left out until the others
-# are offered, and then has the second.
+# Time limits for one loading step, such as the import of a module. A step that exceeds the first limit is skipped until
+# the other handlers are available. Then it is tried again with the second limit.
 LOAD_S_FIRST = 10.0
 LOAD_S_MAX = 60.0
 
 
 class HandlerPool:
-    """The handlers of one worker; see `Kind` in base.py. There are none before `load`.
+    """The handlers of one worker; see `TaskRunner`. No handlers are available before `load`.
 
-    `modules` are imported by each process, after the directories of `path` were put before its search path. A process
-    is replaced after `calls_max` calls, but not while starting it took more than `start_share_max` of its life, so that
-    replacing costs little however short the calls are; and when it takes more than `memory_max` bytes (0: no limit).
+    Each process puts the directories of `path` at the front of `sys.path`, and imports `modules`. A process is replaced
+    when it uses more than `memory_max` bytes (0: no limit). It is also replaced after `calls_max` calls, but only once
+    its start-up took at most `start_share_max` of its life. So replacement stays cheap for short calls.
     """
 
     def __init__(
         self,
-        place: WorkerContext,
+        context: WorkerContext,
         on_progress: OnProgress,
         supervisor: SupervisorClient,
         *,
@@ -71,18 +73,18 @@ class HandlerPool:
         memory_max: int = 1 << 30,
         start_share_max: float = START_SHARE_MAX,
     ) -> None:
-        self._place = place
+        self._context = context
         self._on_progress = on_progress
         self._ends = EndBuffer(on_progress)
         self._supervisor = supervisor
         setup = Setup(tuple(modules), tuple(path), (), calls_max, memory_max, start_share_max)
         self._process_manager = ProcessManager(self._start_child, setup, processes)
         self._children_started = 0
-        self._waiting: list[Begin] = []  # for a process that takes calls
-        self._unwanted: dict[AttemptKey, bool] = {}  # calls of processes that are to end, and whether by force
+        self._waiting: list[Begin] = []  # calls that wait until a process is ready
+        self._unwanted: dict[AttemptKey, bool] = {}  # calls in processes that have to end; True: by KILL
         self._checker: asyncio.TimerHandle | None = None
         self._is_loading = True
-        self._is_stopping = False  # No more calls begin.
+        self._is_stopping = False  # True: no more calls start.
         self._is_closing = False
 
     @property
@@ -92,17 +94,19 @@ class HandlerPool:
 
     @property
     def problems(self) -> tuple[str, ...]:
-        """What could not be loaded, and why; logged, too."""
+        """What could not be loaded, and why. These problems are also logged."""
         return tuple(self._process_manager.problems)
 
     async def open(self) -> None:
         """Get ready to load. Raises OSError."""
         self._loop = asyncio.get_running_loop()
-        self._environment = {"TASKD_SOCKET": self._place.socket}
+        self._environment = {"TASKD_SOCKET": self._context.socket}
 
     async def load(self, on_loaded: Callable[[], object]) -> None:
-        """Load the modules, in processes. Those that cannot be loaded are left out, and logged. `on_loaded` is called
-        when there are handlers, and again when there are those of modules that take long."""
+        """Load the modules in handler processes. Modules that cannot be loaded are skipped and logged.
+
+        `on_loaded` is called when handlers are available, and again when slow modules have added more.
+        """
         is_complete = False
         for step_s in (LOAD_S_FIRST, LOAD_S_MAX):
             known = self.problems
@@ -122,7 +126,7 @@ class HandlerPool:
         self._end_hopeless()
 
     def stop_starting(self) -> None:
-        """Give back all calls that have not begun, now and later. Those that run continue."""
+        """Give back all calls that have not started, now and later. Running calls continue."""
         self._is_stopping = True
         self._start_waiting()
         for child in self._process_manager.children:
@@ -134,14 +138,14 @@ class HandlerPool:
         waiting = self._waiting
         self._waiting = []
         for begin in waiting:
-            self._end_unbegun(begin)
+            self._end_unstarted(begin)
 
     def try_again(self) -> None:
         """Start the processes that are missing now, because the machine works again."""
         self._process_manager.try_again()
 
     async def close(self) -> None:
-        """End by force what still runs, tell of it, and let go of everything."""
+        """Kill the calls that still run, report their ends, and release all resources."""
         self._is_closing = True
         self.stop_starting()
         await self._process_manager.close()
@@ -156,10 +160,10 @@ class HandlerPool:
     # -- Calls ---------------------------------------------------------------------------------------------------------
 
     def start(self, begins: list[Begin]) -> None:
-        """Make these calls, or have them wait their turn: only when it begins is an attempt told as started."""
+        """Queue these calls in the least loaded processes. An attempt is reported as started only when it runs."""
         if self._is_stopping:
             for begin in begins:
-                self._end_unbegun(begin)
+                self._end_unstarted(begin)
             return
         children = [child for child in self._process_manager.children if child.takes_calls]
         if not children:
@@ -168,50 +172,50 @@ class HandlerPool:
             return
         if self._checker is None:
             self._checker = self._loop.call_later(CHECK_S, self._check)
-        lots: dict[Child, list[Begin]] = {child: [] for child in children}
+        batches: dict[Child, list[Begin]] = {child: [] for child in children}
         loads = [
-            (len(child.outstanding) + child.is_stuck * STUCK_LOAD, place, lots[child])
-            for place, child in enumerate(children)
+            (len(child.outstanding) + (STUCK_LOAD if child.is_stuck else 0), index, batches[child])
+            for index, child in enumerate(children)
         ]
         heapify(loads)
         for begin in begins:
-            load, place, lot = loads[0]
-            lot.append(begin)
-            heapreplace(loads, (load + 1, place, lot))
-        for child, lot in lots.items():
-            if lot:
-                child.send(lot)
+            load, index, batch = loads[0]
+            batch.append(begin)
+            heapreplace(loads, (load + 1, index, batch))
+        for child, batch in batches.items():
+            if batch:
+                child.send(batch)
 
     def terminate(self, key: AttemptKey) -> None:
-        """Break a call off. One that has not begun never will."""
-        self._break_off(key, by_force=False)
+        """Interrupt a call. A queued call is dropped."""
+        self._interrupt(key, by_force=False)
 
     def kill(self, key: AttemptKey) -> None:
-        """End a call's process by force, with all that it has started. One that has not begun never will."""
-        self._break_off(key, by_force=True)
+        """Kill the process of a call, with its descendants. A queued call is dropped."""
+        self._interrupt(key, by_force=True)
 
-    def _break_off(self, key: AttemptKey, *, by_force: bool) -> None:
+    def _interrupt(self, key: AttemptKey, *, by_force: bool) -> None:
         for child in self._process_manager.children:
             for number, begin in child.outstanding.items():
                 if begin.key == key:
                     self._unwanted[key] = by_force or self._unwanted.get(key, False)
                     if by_force and child.page.begun == number:
                         child.kill(number)
-                    else:  # It may begin before the process hears of it, so `_check` looks again.
+                    else:  # The call may start before the process gets this message, so `_check` tries again.
                         child.terminate(number)
                     return
         for begin in self._waiting:
             if begin.key == key:
                 self._waiting.remove(begin)
-                self._end_unbegun(begin)
+                self._end_unstarted(begin)
                 return
 
     def _start_again(self, begins: list[Begin]) -> None:
-        """Calls that a process has given back or left behind, unbegun."""
+        """Queue calls again that a process has returned, or had not started when it died."""
         wanted: list[Begin] = []
         for begin in begins:
             if begin.key in self._unwanted:
-                self._end_unbegun(begin)
+                self._end_unstarted(begin)
             else:
                 wanted.append(begin)
         if wanted:
@@ -223,27 +227,27 @@ class HandlerPool:
             self._waiting = []
             self.start(begins)
 
-    # -- What processes say --------------------------------------------------------------------------------------------
+    # -- Events of processes -------------------------------------------------------------------------------------------
 
     def on_done(self, child: Child, done: list[Done]) -> None:
         """Calls have ended."""
         child.is_proved = True
         outstanding = child.outstanding
-        tell = self._ends.add
+        add_end = self._ends.add
         unwanted = self._unwanted
-        for it in done:
-            begin = outstanding.pop(it.number, None)
+        for call in done:
+            begin = outstanding.pop(call.number, None)
             if begin is not None:
                 if unwanted:
                     unwanted.pop(begin.key, None)
-                tell(AttemptEnded(begin.key, it.outcome, it.started_s, it.ended_s, it.report))
+                add_end(AttemptEnded(begin.key, call.outcome, call.started_s, call.ended_s, call.report))
         if child.is_leaving and not outstanding:
             child.leave()
 
     def on_ready(self, child: Child, ready: Ready) -> None:
         """A process can be given calls."""
         self._process_manager.on_ready(child, ready)
-        if not child.is_leaving and {it.type for it in ready.handlers} != {it.type for it in self.handlers}:
+        if not child.is_leaving and {info.type for info in ready.handlers} != {info.type for info in self.handlers}:
             why = "; ".join(ready.problems) or "modules have changed: restart the worker"
             say(logging.WARNING, "a new handler process has different handlers", reason=why)
         self._start_waiting()
@@ -254,22 +258,22 @@ class HandlerPool:
         if child.is_leaving and not child.outstanding:
             child.leave()
 
-    def on_tired(self, child: Child, is_urgent: bool) -> None:
+    def on_recycle_requested(self, child: Child, is_urgent: bool) -> None:
         """A process wants to be replaced."""
-        self._process_manager.on_tired(child, is_urgent)
+        self._process_manager.on_recycle_requested(child, is_urgent)
 
-    def on_advanced(self, child: Child, message: Advanced) -> None:
+    def on_progress_reported(self, child: Child, message: ProgressReported) -> None:
         """A call reports progress. It may have ended since."""
         begin = child.outstanding.get(child.page.begun)
         if begin is not None and begin.key.fence == message.fence:
             self._on_progress([AttemptStarted(begin.key, child.page.started_s, message.progress)], [])
 
     def on_exit(self, child: Child) -> None:
-        """A process is gone: the call that it was making has ended with it, those behind it go to others."""
+        """A process is gone. Its current call ends, and its queued calls go to other processes."""
         begun = child.page.begun
         culprit = child.outstanding.pop(begun, None)
         if culprit is not None:
-            child.is_proved = True  # It is the call that took it down.
+            child.is_proved = True  # The call ended the process, so this is not a failed start.
             self._unwanted.pop(culprit.key, None)
             self._ends.add(self._ended_with(child, begun, culprit))
         elif child.is_leaving and child.status in (-signal.SIGALRM, -signal.SIGKILL):
@@ -298,18 +302,18 @@ class HandlerPool:
             lost = error_info("ProcessKilled", "its process was ended for the sake of a call that had just ended")
             return ended(begin.key, Outcome.LOST, Report(error=lost, **written), started_s)
         if outcome is Outcome.OK:
-            outcome = Outcome.EXIT_NONZERO  # Whatever it says, it returned nothing.
+            outcome = Outcome.EXIT_NONZERO  # The exit code is 0, but the handler did not return.
         if outcome not in (Outcome.LOST, Outcome.OOM):
             error = error_info("ProcessEnded", f"the process that ran the handler died: {status_words(child.status)}")
         report = Report(exit_code=child.report.exit_code, signal=child.report.signal, error=error, **written)
         return ended(begin.key, outcome, report, started_s)
 
-    def _end_unbegun(self, begin: Begin) -> None:
+    def _end_unstarted(self, begin: Begin) -> None:
         self._unwanted.pop(begin.key, None)
         self._ends.add(ended(begin.key, Outcome.PREEMPTED, Report()))
 
     def _end_hopeless(self) -> None:
-        """Where no process can be started, whoever waits for one is told."""
+        """Fail the waiting calls if no process can be started for them."""
         if not self.handlers:
             if self._is_loading:
                 return
@@ -324,11 +328,13 @@ class HandlerPool:
         for begin in waiting:
             self._ends.add(not_started(begin.key, error_info(kind, why)))
 
-    # -- Looking after -------------------------------------------------------------------------------------------------
+    # -- Monitoring ----------------------------------------------------------------------------------------------------
 
     def _check(self) -> None:
-        """While calls run: report those that have begun, keep their memory limits, take back what waits behind long
-        ones, and end what would not end."""
+        """Runs periodically while processes have calls.
+
+        Reports started calls, checks memory limits, takes back calls that wait behind a long call, and repeats kills.
+        """
         now_s = time.time()
         has_idle = any(child.takes_calls and not child.outstanding for child in self._process_manager.children)
         started: list[AttemptStarted] = []
@@ -339,10 +345,10 @@ class HandlerPool:
             is_busy |= bool(child.outstanding)
             child.is_stuck = False
             if begin is None:
-                continue  # Nothing was begun that is not known to have ended.
+                continue  # No call is running in this process.
             began_s = child.page.started_s
-            if number != child.told_as_started and now_s - began_s >= STARTED_AFTER_S:
-                child.told_as_started = number
+            if number != child.reported_as_started and now_s - began_s >= STARTED_AFTER_S:
+                child.reported_as_started = number
                 started.append(AttemptStarted(begin.key, began_s))
             if limit_bytes := memory_limit(begin.spec):
                 child.check_memory(limit_bytes, now_s - began_s)
@@ -359,5 +365,5 @@ class HandlerPool:
 
     def _start_child(self, setup: Setup) -> Child:
         self._children_started += 1
-        mark = f"{self._place.worker}.{self._children_started}"
+        mark = f"{self._context.worker}.{self._children_started}"
         return Child(self, self._supervisor, self._environment, mark, setup)

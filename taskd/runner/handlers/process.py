@@ -1,11 +1,11 @@
-"""A process that runs handlers: reads calls, makes them one after the other, and sends results many at a time.
+"""A handler process: reads calls, makes them one after the other, and sends the results in batches.
 
-The main thread reads the stream and makes the calls, so that handlers run where Python, signals and libraries expect
-code to run. A second thread, the watcher, answers the control socket while a call runs, sends results that a slow call
-would hold up, and keeps what handlers print within its bounds. It sleeps while the process idles.
+The main thread reads the stream and makes the calls, because signals and many libraries need the main thread. A second
+thread, the watcher, answers the control socket while a call runs, sends results that a slow call would delay, and
+limits the size of the output. The watcher sleeps while the process is idle.
 
-A result is sent when nothing is left to do, when FLUSH_S have passed since the last ones, before a call of a type that
-is not known to be short, and by the watcher otherwise. In the meantime it is safe in the page (shared_memory.py).
+Results are sent when no call is left, FLUSH_S after the previous batch, before a call whose type is not known to be
+short, and otherwise by the watcher. Until then they are safe in the shared page (shared_memory.py).
 """
 
 from __future__ import annotations
@@ -35,15 +35,15 @@ from taskd.runner.handlers.calls import CallRunner, Terminated
 from taskd.runner.handlers.leftovers import terminate_descendants
 from taskd.runner.handlers.messages import (
     PACKET_BYTES_MAX,
-    Advanced,
     Call,
     Control,
     Done,
+    ProgressReported,
     Ready,
+    RecycleRequested,
     Setup,
     TakeBack,
     Taken,
-    Tired,
     decode_calls,
     decode_setup,
     decode_to_process,
@@ -52,17 +52,17 @@ from taskd.runner.handlers.messages import (
 from taskd.runner.handlers.shared_memory import SharedPage
 from taskd.runner.output.memory_capture import MemoryCapture
 
-FLUSH_S = 0.002  # Between two lots of results: waking the daemon costs as much as ten short calls.
+FLUSH_S = 0.002  # Between two batches of results: waking the daemon costs as much as ten short calls.
 SHORT_S = 0.0005  # Calls of types that take longer than this never keep results waiting.
-UNKNOWN_S = 0.01  # What a type is taken for before its first calls.
-TICK_S = 0.003  # Of the watcher: a call that is still the same one after so long holds up results.
+UNKNOWN_S = 0.01  # The assumed duration of a type before its first calls.
+TICK_S = 0.003  # The watcher's interval. A call that runs for a whole tick counts as slow.
 TICKS_AWAKE = 30  # The watcher goes to sleep when nothing has happened for so many ticks.
-TICKS_PRINTED = 30  # Between two looks at how much a call has printed.
+TICKS_PRINTED = 30  # Between two checks of the size of a call's output.
 TICKS_PROGRESS = 330  # Between two reports of progress: a second.
-TERMINATE_TRIES = 5  # To meet a call that is about to begin.
-WORN_S = 0.1  # Between two looks at the memory that the process takes.
+TERMINATE_TRIES = 5  # The watcher waits this many ticks for a call that is about to start.
+MEMORY_CHECK_S = 0.1  # Between two checks of the memory that the process uses.
 EXIT_S = 2  # For atexit hooks and threads that are not daemons, when the process ends without being asked by the pool.
-LEFT_STATUS = 70  # A handler forked, and its child came back to where only the parent belongs.
+LEFT_STATUS = 70  # The exit code of a child that a handler forked, if that child returns from the handler.
 _STATM = "/proc/self/statm"
 
 
@@ -74,12 +74,12 @@ class HandlerProcess:
         self._stream = stream
         self._control = control
         self._page = page
-        self._calls: deque[Call] = deque()  # not begun
-        # The main thread puts calls in while it holds `_taking`, the watcher takes them out; `popleft` needs no lock.
+        self._calls: deque[Call] = deque()  # not yet started
+        # The main thread adds calls and the watcher removes calls under this lock. `popleft` needs no lock.
         self._taking = threading.Lock()
         self._read = 0  # The number of the last call that was read.
-        self._taken = 0  # Calls up to this number were given back, those not read yet too.
-        self._dropped: set[int] = set()  # Not read yet, and not to be made.
+        self._taken = 0  # Calls up to this number were given back, including unread calls.
+        self._dropped: set[int] = set()  # Calls that were terminated before they were read.
         self._flushing = threading.Lock()
         self._flushed_s = 0.0
         self._usual_s: dict[str, float] = {}  # How long calls take, by type.
@@ -91,7 +91,7 @@ class HandlerProcess:
         self._terminated = 0  # The number of the call that TERM is meant for.
 
     def run(self) -> None:
-        """Until the pool closes the stream. Raises SystemExit if this process has to be replaced."""
+        """Serve until the pool closes the stream. Raises SystemExit if this process has to be replaced."""
         bodies = self._read_frames()
         for body in bodies:
             self._prepare(decode_setup(body))
@@ -119,7 +119,7 @@ class HandlerProcess:
         self._printed = MemoryCapture()
         self._caller = CallRunner(loaded, problems, self._printed)
         self._printed.take()  # What modules printed while they were loaded belongs to no call.
-        # All this lives as long as the process: no need to look through it again and again.
+        # The loaded objects live as long as the process, so the garbage collector can skip them.
         gc.collect()
         gc.freeze()
         started_s = time.monotonic() - self._began_at
@@ -128,8 +128,9 @@ class HandlerProcess:
         self._old_at = self._began_at + started_s / setup.start_share_max
         self._statm_fd = os.open(_STATM, os.O_RDONLY | os.O_CLOEXEC)
         self._page_bytes = os.sysconf("SC_PAGE_SIZE")
-        self._worn_look_s = 0.0
-        self._is_tired = self._is_urgent = False
+        self._recycling_checked_s = 0.0
+        self._wants_recycling = False
+        self._is_urgent = False
         self._loaded_bytes = self._private_bytes()
         self._memory_bytes_max = setup.memory_bytes_max
         if setup.memory_bytes_max and (memory_bytes := self._memory_bytes()) >= setup.memory_bytes_max:
@@ -141,9 +142,14 @@ class HandlerProcess:
         self._page.enter("")
         handlers = tuple(
             HandlerInfo(
-                it.type, it.parameters.schema, encodable(it.summary), encodable(it.version), it.retries, it.timeout_s
+                handler.type,
+                handler.parameters.schema,
+                encodable(handler.summary),
+                encodable(handler.version),
+                handler.retries,
+                timeout_s=handler.timeout_s,
             )
-            for _, it in sorted(loaded.items())
+            for _, handler in sorted(loaded.items())
         )
         self._stream.sendall(framed(encode(Ready(handlers, tuple(map(encodable, problems)), os.getpid()))))
 
@@ -198,14 +204,18 @@ class HandlerProcess:
                 self._flush(ended_s)
 
     def _leave(self, last_result: bytes = b"") -> NoReturn:
-        """End this process. The pool finds `last_result` in the page when all processes are dead, and not before."""
+        """Exit without sending `last_result`.
+
+        The pool reads that result from shared memory after this process and its descendants have died, so the call ends
+        only when they are gone.
+        """
         with self._flushing:
             if self._page.has_results:
                 self._send_results()
             self._is_leaving = True
             if last_result:
                 self._page.add(last_result)
-        self._tell(Tired(True))
+        self._send_control(RecycleRequested(True))
         self._caller.processes.terminate()
         raise SystemExit(0)
 
@@ -220,13 +230,13 @@ class HandlerProcess:
                 self._page.add(item)  # An empty page has room for the longest report.
 
     def _flush(self, now_s: float) -> None:
-        """Send what has ended; by the main thread, between calls."""
+        """Send the pending results. Called by the main thread, between calls."""
         with self._flushing:
             self._flushed_s = now_s
             if self._page.has_results:
                 self._send_results()
-        if self._calls_made >= self._calls_max or not 0 <= now_s - self._worn_look_s < WORN_S:
-            self._look_for_wear(now_s)
+        if self._calls_made >= self._calls_max or not 0 <= now_s - self._recycling_checked_s < MEMORY_CHECK_S:
+            self._check_recycling(now_s)
 
     def _send_results(self) -> None:
         try:
@@ -235,14 +245,15 @@ class HandlerProcess:
             os._exit(0)  # The pool is gone.
         self._page.forget()
 
-    def _look_for_wear(self, now_s: float) -> None:
-        self._worn_look_s = now_s
+    def _check_recycling(self, now_s: float) -> None:
+        self._recycling_checked_s = now_s
         if not self._is_urgent and self._memory_bytes_max and self._memory_bytes() > self._memory_bytes_max:
-            self._is_tired = self._is_urgent = True
-            self._tell(Tired(True))
-        elif not self._is_tired and self._calls_made >= self._calls_max and time.monotonic() >= self._old_at:
-            self._is_tired = True
-            self._tell(Tired(False))
+            self._wants_recycling = True
+            self._is_urgent = True
+            self._send_control(RecycleRequested(True))
+        elif not self._wants_recycling and self._calls_made >= self._calls_max and time.monotonic() >= self._old_at:
+            self._wants_recycling = True
+            self._send_control(RecycleRequested(False))
 
     def _memory_bytes(self) -> int:
         return int(os.pread(self._statm_fd, 200, 0).split()[1]) * self._page_bytes
@@ -252,7 +263,7 @@ class HandlerProcess:
         _, resident, shared, *_ = os.pread(self._statm_fd, 200, 0).split()
         return (int(resident) - int(shared)) * self._page_bytes
 
-    def _tell(self, message: Control) -> None:
+    def _send_control(self, message: Control) -> None:
         try:
             self._control.send(encode(message))
         except OSError:
@@ -261,19 +272,19 @@ class HandlerProcess:
     # -- Signals, forks ------------------------------------------------------------------------------------------------
 
     def _on_term(self, number: int, frame: FrameType | None) -> None:
-        """In the main thread: from the watcher, for one call, or from outside, for whatever is going on."""
+        """Handle TERM in the main thread. The watcher sends it for one call; a TERM from outside ends any call."""
         wanted = self._terminated
         self._terminated = 0
         running = self._caller.running
         if wanted and wanted != running:
-            return  # It has ended in the meantime.
+            return  # That call has already ended.
         if not running:
             raise SystemExit(0)
-        self._caller.told_to_end = running
+        self._caller.terminated_call = running
         raise Terminated
 
     def _on_fork(self) -> None:
-        """In a child that a handler has forked: it is not the process that the pool knows."""
+        """Disconnect a child that a handler has forked from the pool."""
         self._is_forked = True
         self._stream.close()
         self._control.close()
@@ -285,24 +296,28 @@ class HandlerProcess:
         poll = select.poll()
         poll.register(self._control, select.POLLIN)
         poll.register(self._kick_fd, select.POLLIN)
-        begun = ticks = quiet_ticks = 0
+        begun = 0
+        ticks = 0
+        quiet_ticks = 0
         while True:
             for descriptor, _ in poll.poll(None if self._watcher_sleeps else TICK_S * 1000):
                 if descriptor == self._kick_fd:
                     os.eventfd_read(self._kick_fd)
-                elif not self._obey():
+                elif not self._handle_control():
                     return
             if not self._is_busy:
                 quiet_ticks += 1
                 if quiet_ticks > TICKS_AWAKE:
                     self._watcher_sleeps = True
-                    if self._is_busy:  # Since just now: then nobody kicks.
+                    if self._is_busy:  # The main thread has just become busy, and may not wake us.
                         self._watcher_sleeps = False
                 continue
             quiet_ticks = 0
-            begun, before = self._page.begun, begun
-            if begun == before:  # For the length of a tick: it holds others up.
-                self._watch_slow_call(ticks := ticks + 1)
+            before = begun
+            begun = self._page.begun
+            if begun == before:  # The same call has run for a whole tick.
+                ticks += 1
+                self._watch_slow_call(ticks)
 
     def _watch_slow_call(self, tick: int) -> None:
         if self._page.has_results:
@@ -314,16 +329,16 @@ class HandlerProcess:
         if tick % TICKS_PROGRESS == 0:
             with contextlib.suppress(IndexError):
                 fence, fraction, text = take_progress()
-                self._tell(Advanced(fence, AttemptProgress.bounded(fraction, text)))
+                self._send_control(ProgressReported(fence, AttemptProgress.bounded(fraction, text)))
 
-    def _obey(self) -> bool:
-        """Do what the pool wants; False when it is gone."""
+    def _handle_control(self) -> bool:
+        """Handle one message from the pool. Returns False if the pool is gone."""
         packet = self._control.recv(PACKET_BYTES_MAX)
         if not packet:
             return False
         message = decode_to_process.decode(packet)
         if isinstance(message, TakeBack):
-            self._tell(self._give_back(message.last))
+            self._send_control(self._give_back(message.last))
         else:
             self._terminate(message.number)
         return True
@@ -333,7 +348,7 @@ class HandlerProcess:
             self._taken = last
             first = self._read + 1
             try:
-                while True:  # From the right: the main thread goes on taking from the left.
+                while True:  # From the right, because the main thread keeps taking calls from the left.
                     first = self._calls.pop().number
             except IndexError:
                 return Taken(first, last)
@@ -350,7 +365,7 @@ class HandlerProcess:
                 except ValueError:  # The main thread was quicker.
                     waiting = []
         if is_unread or waiting:
-            self._tell(Taken(number, number))
+            self._send_control(Taken(number, number))
             return
         for _ in range(TERMINATE_TRIES):
             if self._caller.running == number:
@@ -359,8 +374,8 @@ class HandlerProcess:
                     signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
                 return
             if self._page.begun > number:
-                return  # It has ended.
-            time.sleep(TICK_S)  # It has just been taken from the queue, or it is the last one that ended.
+                return  # The call has ended.
+            time.sleep(TICK_S)  # The call is about to start, or was the last to end.
 
 
 def main(arguments: list[str]) -> None:

@@ -1,6 +1,4 @@
-"""Keeps the right number of handler processes: starts them, replaces those that are worn out, and waits between starts
-that fail.
-"""
+"""Keeps the right number of handler processes: starts them, recycles them, and backs off after failed starts."""
 
 from __future__ import annotations
 
@@ -18,11 +16,12 @@ from taskd.runner.handlers.child import Child
 from taskd.runner.handlers.messages import Ready, Setup
 from taskd.supervisor.machine_check import MACHINE_ERROR
 
-SKIPPED_MAX = 100  # Steps of loading that take processes down: beyond this there is nothing to be saved.
-BACKOFF_S_MIN, BACKOFF_S_MAX = 0.1, 30.0  # Between starts that fail.
-FAILURES_MAX = 3  # Failed starts in a row from which on nothing is expected of the next one.
-PROVED_S = 10.0  # A process that lived for so long, or ended a call, was started well.
-LEAVE_S_MAX = 2.0  # When all is closed: for what idle processes do at exit.
+SKIPPED_MAX = 100  # Loading is given up after this many skipped steps.
+BACKOFF_S_MIN = 0.1  # Between starts that fail.
+BACKOFF_S_MAX = 30.0
+FAILURES_MAX = 3  # After this many failed starts in a row, waiting calls fail.
+PROVED_S = 10.0  # A start counts as successful if the process lived this long, or completed a call.
+LEAVE_S_MAX = 2.0  # Time for the exit hooks of idle processes when the pool closes.
 CLOSE_S_MAX = 15.0
 LOAD_AGAIN_S = 2.0  # While the machine cannot start the process that loads the modules.
 
@@ -34,16 +33,16 @@ class ProcessManager:
         self.children: list[Child] = []
         self.handlers: tuple[HandlerInfo, ...] = ()
         self.problems: list[str] = []  # what could not be loaded, and why
-        self._too_slow: set[str] = set()  # those of the problems that more time may solve
-        self.last_failure = ""  # of a start, in words
-        self.is_machine_at_fault = False  # for that failure
+        self._too_slow: set[str] = set()  # the problems that a longer time limit may solve
+        self.last_failure = ""  # why the last start failed
+        self.is_machine_at_fault = False  # whether the machine caused that failure
         self._start_child = start_child
         self._setup = setup
         self._broken: tuple[str, ...] = ()  # steps of loading that end the process
-        self._loader: Child | None = None  # the process from which we learn what there is to run
+        self._loader: Child | None = None  # the process that finds out which handlers exist
         self._count = count
         self._failures = 0  # of starts, in a row
-        self._is_filling = False  # Not while it opens, and not when it closes.
+        self._is_filling = False  # Whether missing processes are started. False before loading and after `close`.
         self._filler: asyncio.Handle | None = None
         self._changed = asyncio.Event()
 
@@ -55,9 +54,11 @@ class ProcessManager:
     # -- Opening and closing -------------------------------------------------------------------------------------------
 
     async def load(self, step_s: float) -> bool:
-        """Have a process load all modules, and learn from it what there is to run; then start others like it, in the
-        place of those that there are. A step of loading that ends the process is left out for good, one that takes
-        longer than `step_s` for this time. Returns whether there was none of the latter. Raises OSError."""
+        """Load all modules in one process to find the handlers. Then replace the other processes with new ones.
+
+        A loading step that ends the process is skipped from now on. A step that takes longer than `step_s` seconds is
+        skipped in this call only. Returns True if no step was too slow. Raises OSError.
+        """
         self._loop = asyncio.get_running_loop()
         slow: tuple[str, ...] = ()
         self.problems = [problem for problem in self.problems if problem not in self._too_slow]  # They get another try.
@@ -66,12 +67,12 @@ class ProcessManager:
             self._loader = child = self._start_child(msgspec.structs.replace(self._setup, skipped=skipped))
             self.children.append(child)
             is_in_time = await self._settles(child, step_s)
-            if self._loader is None:  # It is ready.
+            if self._loader is None:  # The loader is ready.
                 break
             child.kill()
-            await self._in_time(CLOSE_S_MAX, partial(self._is_settled, child))
+            await self._wait_until(CLOSE_S_MAX, partial(self._is_settled, child))
             self._loader = None
-            if _is_machine_at_fault(child):  # This says nothing about the modules.
+            if _is_machine_at_fault(child):  # The modules are not the cause.
                 await asyncio.sleep(LOAD_AGAIN_S)
                 continue
             step = child.step
@@ -86,13 +87,13 @@ class ProcessManager:
             else:
                 slow += (step,)
             if self._is_filling and {*self._broken, *slow} == {*self._setup.skipped}:
-                break  # Processes like the next one are there already.
+                break  # The running processes already skip exactly these steps.
         if not self.handlers:
-            await self.close()  # Nothing to run, so nothing that takes memory.
+            await self.close()  # Without handlers, processes would only waste memory.
         return is_in_time and not slow
 
     async def close(self) -> None:
-        """Let idle processes end by themselves, the others by force. Returns when all are gone."""
+        """Let idle processes exit, and kill the others. Returns when all are gone, or after a time limit."""
         self._is_filling = False
         if self._filler is not None:
             self._filler.cancel()
@@ -101,16 +102,16 @@ class ProcessManager:
                 child.kill()
             else:
                 child.leave()
-        if not await self._in_time(LEAVE_S_MAX, lambda: not self.children):
+        if not await self._wait_until(LEAVE_S_MAX, lambda: not self.children):
             for child in self.children:
                 child.kill()
-            await self._in_time(CLOSE_S_MAX, lambda: not self.children)
+            await self._wait_until(CLOSE_S_MAX, lambda: not self.children)
 
     async def _settles(self, child: Child, step_s: float) -> bool:
-        """Wait until it is ready or gone; False where a step of loading takes longer than this."""
+        """Wait until the process is ready or gone. Returns False if a loading step takes longer than `step_s`."""
         step = ""
         began_at = time.monotonic()
-        while not await self._in_time(step_s / 10, partial(self._is_settled, child)):
+        while not await self._wait_until(step_s / 10, partial(self._is_settled, child)):
             if child.page.step != step:
                 step = child.page.step
                 began_at = time.monotonic()
@@ -121,19 +122,19 @@ class ProcessManager:
     def _is_settled(self, child: Child) -> bool:
         return child.is_ready or child not in self.children
 
-    async def _in_time(self, timeout_s: float, is_so: Callable[[], bool]) -> bool:
-        """Wait until what processes do makes it so; whether it is."""
+    async def _wait_until(self, timeout_s: float, condition: Callable[[], bool]) -> bool:
+        """Wait until the condition is true or the time is up, and return the condition."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
-                while not is_so():
+                while not condition():
                     self._changed.clear()
                     await self._changed.wait()
-        return is_so()
+        return condition()
 
-    # -- What becomes of processes -------------------------------------------------------------------------------------
+    # -- Events of processes -------------------------------------------------------------------------------------------
 
     def on_ready(self, child: Child, ready: Ready) -> None:
-        """It can be given calls."""
+        """A process can be given calls."""
         self._changed.set()
         if child is self._loader:
             self._loader = None
@@ -143,29 +144,29 @@ class ProcessManager:
                 self._replace_others(child)
             return
         able = [other for other in self.children if other.takes_calls]
-        tired = next((other for other in able if other.is_tired), None)
-        if tired is not None and len(able) > self._count:
-            tired.leave()
+        replaced = next((other for other in able if other.wants_recycling), None)
+        if replaced is not None and len(able) > self._count:
+            replaced.leave()
 
     def _replace_others(self, child: Child) -> None:
-        """Have only processes with the modules of this one."""
+        """Replace all other processes with processes that have the setup of `child`."""
         self._setup = child.setup
         for other in self.children:
             if other is not child:
-                other.is_proved = True  # It does not end by itself.
+                other.is_proved = True  # We end this process, so its exit is not a failed start.
                 other.leave()
         self._is_filling = True
         self._fill()
 
-    def on_tired(self, child: Child, is_urgent: bool) -> None:
-        """It wants to be replaced: by one that is ready, or, where it takes too much memory, at once."""
+    def on_recycle_requested(self, child: Child, is_urgent: bool) -> None:
+        """Start a replacement. The old process works until the new process is ready, unless `is_urgent` is set."""
         if is_urgent:
             child.leave()
             child.take_back()
         self._fill()
 
     def on_exit(self, child: Child) -> None:
-        """It is gone."""
+        """Replace a process that has ended, with a delay if it ended early."""
         self.children.remove(child)
         self._changed.set()
         if not self._is_filling or child is self._loader:
@@ -184,12 +185,13 @@ class ProcessManager:
         self._fill_again()
 
     def _fill(self) -> None:
-        """Start what is missing, one in a turn of the loop: each stops it for a millisecond."""
+        """Start missing processes, one per iteration of the event loop, because each start blocks for a millisecond."""
         if not self._is_filling or self._filler is not None:
             return
         staying = [child for child in self.children if not child.is_leaving and child is not self._loader]
-        # A tired one works on until its successor is ready.
-        if len(staying) >= self._count + any(child.is_tired for child in staying):
+        # A process that wants recycling keeps working until its successor is ready.
+        successors = 1 if any(child.wants_recycling for child in staying) else 0
+        if len(staying) >= self._count + successors:
             return
         try:
             self.children.append(self._start_child(self._setup))
@@ -217,13 +219,13 @@ def _is_machine_at_fault(child: Child) -> bool:
 
 
 def end_of(child: Child) -> str:
-    """How a process ended, and its last words."""
-    words = child.last_words
+    """How a process ended, and the end of its stderr."""
+    words = child.stderr_tail
     return f"{status_words(child.status)}{': ' if words else ''}{words}"
 
 
 def status_words(status: int) -> str:
-    """How a process ended: its exit code, or minus its signal, in words."""
+    """Describe an exit code, or a negative signal number."""
     if status >= 0:
         return f"it ended with exit code {status}"
     try:

@@ -1,10 +1,10 @@
-"""Memory that the pool shares with one handler process: what the process does, and what it has done and not yet said.
+"""Memory that the pool shares with one handler process: the current call, and the results that are not yet sent.
 
-A process collects results and sends them together. If it died with results in hand, calls that had ended would be run
-again, and nobody could tell which call took it down. So it keeps them here, where they outlive it: the pool then knows
-every result, and the one call that was running, exactly. It costs a call a copy and a few stores.
+A process sends its results in batches. If unsent results died with the process, finished calls would run again, and the
+pool could not know which call crashed it. Shared memory outlives the process, so the pool knows every result and the
+call that was running. The cost per call is one copy and a few stores.
 
-The process alone writes. The pool reads all of it after the process has died, and only `begun` while it lives.
+Only the process writes. The pool reads the results only after the process has died.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ _BEGUN, _STARTED, _RESULTS, _STEP, _STDOUT, _STDERR = range(6)
 _WORDS = 8
 _ARRAY_HEAD = 5  # msgpack: 0xdd and a count of four bytes.
 _ITEMS = _WORDS * 8 + HEAD_BYTES + _ARRAY_HEAD  # Results begin here, after room for the head of their frame.
-_LENGTH_BITS = 32  # Count and length of the results stand in one word, so that they change together.
+_LENGTH_BITS = 32  # Count and length of the results share one word, so that they change together.
 _LENGTH_MASK = (1 << _LENGTH_BITS) - 1
 
 
 class SharedPage:
-    """One page. `descriptor` is of its memfd, and is not needed any more afterwards."""
+    """The shared memory of one process. `descriptor` is its memfd, which the caller may close afterwards."""
 
     def __init__(self, descriptor: int) -> None:
         self._memory = mmap.mmap(descriptor, PAGE_BYTES)
@@ -43,7 +43,7 @@ class SharedPage:
         descriptor = os.memfd_create("taskd-handler-page", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
         try:
             os.ftruncate(descriptor, PAGE_BYTES)
-            # A handler has this descriptor: were the file cut off, reading it here would end the daemon (SIGBUS).
+            # A handler could truncate the file, and then reading it would crash the daemon (SIGBUS).
             fcntl.fcntl(descriptor, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL)
         except OSError:
             os.close(descriptor)
@@ -51,7 +51,7 @@ class SharedPage:
         return descriptor
 
     def close(self) -> None:
-        """Let go of the memory."""
+        """Unmap the memory."""
         self._words.release()
         self._times.release()
         self._view.release()
@@ -60,13 +60,13 @@ class SharedPage:
     # -- Written by the process ----------------------------------------------------------------------------------------
 
     def enter(self, step: str) -> None:
-        """About to take a step of loading; empty: loading is over."""
+        """Record the loading step that starts now. Empty means that loading is over."""
         text = step.encode(errors="replace")[:1024]
         self._memory[_ITEMS : _ITEMS + len(text)] = text
         self._words[_STEP] = len(text)
 
     def begin(self, number: int, started_s: float, stdout_from: int, stderr_from: int) -> None:
-        """About to make a call, whose output begins at these offsets."""
+        """Record the call that starts now, and the offsets at which its output starts."""
         words = self._words
         self._times[_STARTED] = started_s
         words[_STDOUT] = stdout_from
@@ -74,7 +74,7 @@ class SharedPage:
         words[_BEGUN] = number
 
     def add(self, item: bytes) -> bool:
-        """Keep one more result (the msgpack of a Done); False where there is no room until they are sent."""
+        """Add a result (the msgpack of a Done). Returns False if the page is full."""
         results = self._words[_RESULTS]
         start = _ITEMS + (results & _LENGTH_MASK)
         stop = start + len(item)
@@ -98,7 +98,7 @@ class SharedPage:
         return self._view[start : _ITEMS + length]
 
     def forget(self) -> None:
-        """All results were sent."""
+        """Clear the results after they were sent."""
         self._words[_RESULTS] = 0
 
     # -- Read by the pool ----------------------------------------------------------------------------------------------
@@ -110,21 +110,21 @@ class SharedPage:
 
     @property
     def begun(self) -> int:
-        """The number of the call that was begun last."""
+        """The number of the call that started last."""
         return self._words[_BEGUN]
 
     @property
     def started_s(self) -> float:
-        """When that was."""
+        """When the last call started (UTC)."""
         return self._times[_STARTED]
 
     @property
     def output_from(self) -> tuple[int, int]:
-        """Where its output begins in stdout and stderr."""
+        """The offsets in stdout and stderr at which the output of the last call starts."""
         return self._words[_STDOUT], self._words[_STDERR]
 
     def results(self) -> list[Done]:
-        """What the process had not sent; nothing where it wrote over its own memory."""
+        """The results that the process did not send. Empty if the process has corrupted them."""
         try:
             return decode_done(self.frame()[HEAD_BYTES:]) if self.has_results else []
         except (msgspec.DecodeError, OverflowError, ValueError):

@@ -1,4 +1,4 @@
-"""Starts handler processes through the supervisor, and holds what joins them to the worker."""
+"""Starts handler processes through the supervisor, and holds the worker's ends of their connections."""
 
 from __future__ import annotations
 
@@ -15,14 +15,16 @@ from taskd.runner.output.memory_capture import make_file
 from taskd.runner.supervisor_client import ProcessOwner, SupervisorClient
 from taskd.supervisor.messages import CommandLine, StartProcess
 
-_FILES = (3, 4, 5)  # The numbers that the process finds its files at, after its streams.
+_FILES = (3, 4, 5)  # The descriptors of the stream, the control socket and the page in the new process.
 _encode = msgspec.msgpack.Encoder().encode
 
 
 class Spawned:
-    """A handler process, and the worker's ends of what joins them: the stream and the control socket (messages.py),
-    neither blocking, the page (shared_memory.py), and the files that it writes its stdout and stderr to. Raises
-    OSError."""
+    """A handler process, and the worker's ends of its connections. Raises OSError.
+
+    The connections are the stream and the control socket (messages.py), which do not block, the shared page
+    (shared_memory.py), and the files for stdout and stderr.
+    """
 
     def __init__(
         self, supervisor: SupervisorClient, environment: Mapping[str, str], mark: str, owner: ProcessOwner
@@ -52,19 +54,19 @@ class Spawned:
         supervisor.start(StartProcess(self._name, _encode(line), len(given)), owner, given)
 
     def kill(self) -> None:
-        """End it by force, with everything that it has started."""
+        """Kill the process and its descendants."""
         self._supervisor.kill(self._name)
 
     def check_memory(self, limit_bytes: int) -> None:
-        """Have it killed if it uses more memory than this now, together with everything that it has started."""
+        """Kill the process and its descendants if together they use more than `limit_bytes` now."""
         self._supervisor.check_memory(self._name, limit_bytes)
 
     def close(self) -> None:
-        """Let go of everything. When it has ended."""
+        """Close the connections, after the process has ended."""
         self._ours.close()
 
 
 def own(stack: ExitStack, descriptor: int) -> int:
-    """Have a stack close a file."""
+    """Close `descriptor` when `stack` exits."""
     stack.callback(os.close, descriptor)
     return descriptor

@@ -23,7 +23,7 @@ class Capture:
     def __init__(self, directory: str, key: AttemptKey) -> None:
         self.key = key
         self.paths = {stream: f"{directory}/{key.fence}.{stream}" for stream in STREAMS}
-        self.keeps_short = False  # Its report may be dropped from the record of the task.
+        self.keeps_short = False  # True: keep even short output, because the task's record may drop this report.
         self.sizes: dict[Stream, int] = {}  # known when the attempt has ended
         self.ended = asyncio.Event()
 
@@ -75,7 +75,7 @@ def first_kept(descriptor: int, size: int) -> int:
 
 
 def _size_and_tail(path: str) -> tuple[int, bytes]:
-    """The tail is empty if the disk does not return it."""
+    """The size and the tail of a file. The tail is empty if the file cannot be read."""
     size = 0
     tail = b""
     with contextlib.suppress(OSError):

@@ -1,6 +1,7 @@
-"""What handlers print: stdout and stderr of a handler process are two files in memory, and each call has a stretch of
-them. So nothing is copied while it is written, what C code and child processes write is there too, and so is what a
-process said last before it died.
+"""Captures what handlers print. The stdout and stderr of a handler process are two files in memory.
+
+Each call owns a range of these files, so nothing is copied during the call. The files also get the output of C code and
+child processes, and the last output of a process that crashes.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from typing import NamedTuple
 from taskd.core.tasks.spec import OUTPUT_TAIL_BYTES
 from taskd.linux import drop_before
 
-KEPT_BYTES_MAX = 1 << 20  # Of one stream: beyond this, and outside the tail, what was written goes.
+KEPT_BYTES_MAX = 1 << 20  # Per stream. Beyond this size, everything except the tail is dropped.
 STDOUT = 1
 STDERR = 2
 
@@ -38,8 +39,8 @@ def make_file(name: str) -> int:
 
 def read_written(stdout_fd: int, stderr_fd: int, stdout_from: int, stderr_from: int) -> WrittenOutput:
     """What was written to these files from these offsets on."""
-    stdout_bytes, stdout_tail = _stretch(stdout_fd, stdout_from)
-    stderr_bytes, stderr_tail = _stretch(stderr_fd, stderr_from)
+    stdout_bytes, stdout_tail = _size_and_tail(stdout_fd, stdout_from)
+    stderr_bytes, stderr_tail = _size_and_tail(stderr_fd, stderr_from)
     return WrittenOutput(stdout_bytes, stderr_bytes, stdout_tail, stderr_tail)
 
 
@@ -47,16 +48,18 @@ class MemoryCapture:
     """The streams of a process, by default of this one."""
 
     def __init__(self, *descriptors: int) -> None:
-        self.stdout_from = self.stderr_from = 0  # Where the output of the next call begins.
+        # The offsets at which the output of the next call starts.
+        self.stdout_from = 0
+        self.stderr_from = 0
         self._stdout_fd, self._stderr_fd = descriptors or (STDOUT, STDERR)
         self._own = () if descriptors else (sys.stdout, sys.stderr)
         for stream in self._own:
             if isinstance(stream, TextIOWrapper):
-                # By lines: so the last words of a process that dies are there.
+                # Line buffering keeps the last output of a process that crashes.
                 stream.reconfigure(encoding="utf-8", errors="backslashreplace", line_buffering=True)
 
     def take(self) -> WrittenOutput:
-        """What was written since the last time."""
+        """The output since the previous call of this method."""
         stdout_fd = self._stdout_fd
         stderr_fd = self._stderr_fd
         try:
@@ -64,16 +67,17 @@ class MemoryCapture:
                 stream.flush()
             stdout_to = os.lseek(stdout_fd, 0, os.SEEK_END)
             stderr_to = os.lseek(stderr_fd, 0, os.SEEK_END)
-        except Exception:  # A handler has closed or replaced them: its loss.
+        except Exception:  # A handler has closed or replaced the streams, so its output is lost.
             return WrittenOutput()
         if stdout_to == self.stdout_from and stderr_to == self.stderr_from:
             return WrittenOutput()
         written = read_written(stdout_fd, stderr_fd, self.stdout_from, self.stderr_from)
-        self.stdout_from, self.stderr_from = _trimmed(stdout_fd, stdout_to), _trimmed(stderr_fd, stderr_to)
+        self.stdout_from = _trimmed(stdout_fd, stdout_to)
+        self.stderr_from = _trimmed(stderr_fd, stderr_to)
         return written
 
     def bound(self) -> None:
-        """Keep a call that prints without end from filling the memory; to be called now and then while one runs."""
+        """Drop old output, so that a call cannot fill the memory. Call this periodically while a call runs."""
         for descriptor, start in ((self._stdout_fd, self.stdout_from), (self._stderr_fd, self.stderr_from)):
             with contextlib.suppress(OSError):
                 size = os.lseek(descriptor, 0, os.SEEK_END)
@@ -81,11 +85,11 @@ class MemoryCapture:
                     drop_before(descriptor, size - OUTPUT_TAIL_BYTES)
 
 
-def _stretch(descriptor: int, start: int) -> tuple[int, bytes]:
-    """How many bytes there are from `start` on, and the last of them."""
+def _size_and_tail(descriptor: int, start: int) -> tuple[int, bytes]:
+    """The number of bytes from `start` on, and their tail."""
     try:
         size = os.lseek(descriptor, 0, os.SEEK_END)
-        if size < start:  # Somebody has cut it off.
+        if size < start:  # The file was truncated.
             start = 0
         tail_from = max(start, size - OUTPUT_TAIL_BYTES)
         return size - start, os.pread(descriptor, size - tail_from, tail_from)
@@ -94,7 +98,7 @@ def _stretch(descriptor: int, start: int) -> tuple[int, bytes]:
 
 
 def _trimmed(descriptor: int, size: int) -> int:
-    """Empty the file where it has grown, between two calls; where the next call's output begins."""
+    """Empty a large file between two calls. Returns the offset at which the output of the next call starts."""
     if size <= KEPT_BYTES_MAX:
         return size
     with contextlib.suppress(OSError):

@@ -15,7 +15,7 @@ from taskd.runner.output.capture import Capture, attempt_of, first_kept
 from taskd.runner.output.retention import STREAMS, OutputRetention, Stream
 
 CHUNK_BYTES = 64 << 10
-# How long a reader who follows waits before it looks again: short after news, longer in a lull.
+# The polling interval while a reader follows the output. It grows while no output arrives.
 POLL_S_MIN = 0.01
 POLL_S_MAX = 0.1
 
@@ -29,7 +29,7 @@ class Output:
         self._captures: dict[tuple[bytes, int], Capture] = {}  # by task id and number of the attempt
 
     async def open(self, held: Collection[AttemptKey]) -> None:
-        """Get ready. `held` are the attempts that continue since an earlier daemon. Raises OSError."""
+        """Get ready. `held` are the attempts of an earlier daemon that continue. Raises OSError."""
         await asyncio.to_thread(self._archive_others, {key.fence for key in held})
 
     def _archive_others(self, held: set[str]) -> None:
@@ -61,7 +61,7 @@ class Output:
         key = capture.key.task_id, capture.key.number
         for stream in STREAMS:
             if not capture.is_in_report(stream):
-                with contextlib.suppress(OSError):  # A full disk. Readers are told how much is missing.
+                with contextlib.suppress(OSError):  # The disk is full. Readers can see how much is missing.
                     self.archive.keep(capture.paths[stream], *key, stream)
             capture.remove(stream)
         if self._captures.get(key) is capture:  # Two leaders can give the same number to different attempts.

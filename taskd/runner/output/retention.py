@@ -1,7 +1,7 @@
-"""Long outputs of ended attempts, kept on the worker for a time and up to a size. The report of an attempt has all of a
-short one.
+"""Keeps long outputs of ended attempts on the worker, up to an age and a total size.
 
-The modification time of a file is the end of its attempt.
+Short outputs are stored completely in the report of their attempt. The modification time of a file is the end of its
+attempt.
 """
 
 from __future__ import annotations
@@ -21,17 +21,17 @@ class OutputRetention:
         self._directory = directory
 
     def path(self, task_id: bytes, number: int, stream: Stream) -> str:
-        """Where an output is, if it is here."""
+        """The path of an output. The file may not exist."""
         return f"{self._directory}/{task_id.hex()}.{number}.{stream}"
 
     def keep(self, path: str, task_id: bytes, number: int, stream: Stream) -> None:
-        """Move this file in. Raises OSError."""
+        """Move a file into the directory. Raises OSError."""
         os.makedirs(self._directory, 0o700, exist_ok=True)
         os.utime(path)
         os.rename(path, self.path(task_id, number, stream))
 
     def sweep(self, now_s: float, age_max_s: float, bytes_max: int) -> None:
-        """Remove what ended more than `age_max_s` ago, then the oldest until `bytes_max` of disk is not exceeded."""
+        """Remove files older than `age_max_s`, then the oldest files until at most `bytes_max` of disk is used."""
         found = []
         for path in self._directory.glob("*"):
             status = path.stat()
