@@ -8,14 +8,14 @@ from collections.abc import Callable
 
 
 class AsyncioWatcher:
-    """See Watcher. To be made while the event loop runs."""
+    """See Watcher in loop.py. Must be created while the event loop runs."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self.call_soon = self._loop.call_soon
 
     def watch(self, descriptor: int, on_ready: Callable[[int], None], events: int = select.EPOLLIN) -> None:
-        """Call `on_ready` with what is ready, again and again. A second call for a descriptor changes both."""
+        """Call `on_ready` whenever the descriptor is ready. A second call replaces the callback and the events."""
         self._loop.add_reader(descriptor, on_ready, select.EPOLLIN)
         if events & select.EPOLLOUT:
             self._loop.add_writer(descriptor, on_ready, select.EPOLLOUT)
@@ -23,6 +23,6 @@ class AsyncioWatcher:
             self._loop.remove_writer(descriptor)
 
     def forget(self, descriptor: int) -> None:
-        """Stop to watch it."""
+        """Stop watching a descriptor."""
         self._loop.remove_reader(descriptor)
         self._loop.remove_writer(descriptor)

@@ -1,4 +1,4 @@
-"""One end of a Unix stream socket with frames, and open files next to them. It never waits, and needs no event loop.
+"""One end of a Unix stream socket that carries frames and open files. It never blocks, and needs no event loop.
 
 Open files arrive with the first byte of their frame, so they are here when the frame is complete. Only the size of a
 frame is limited: both ends trust each other to read.
@@ -22,8 +22,11 @@ _CREDENTIALS = struct.Struct("iII")
 
 
 class FrameStream:
-    """One end. Its owner calls `receive` when the socket is readable, and `flush` after `send` and when the socket is
-    writable while `is_behind`."""
+    """One end of a connection.
+
+    Its owner calls `receive` when the socket is readable. It calls `flush` after `send`, and when the socket becomes
+    writable while `is_behind` is true.
+    """
 
     def __init__(self, connection: socket.socket) -> None:
         connection.setblocking(False)
@@ -49,8 +52,7 @@ class FrameStream:
         return bool(self._unsent)
 
     def send(self, body: bytes, descriptors: Sequence[int] = ()) -> None:
-        """Queue a frame for `flush`. The descriptors are given away: they are closed when they are sent, or when the
-        stream is closed."""
+        """Queue a frame for `flush`. The stream closes the descriptors after sending them, or when it is closed."""
         if self._socket.fileno() < 0:
             close_all(descriptors)
             return
@@ -84,8 +86,10 @@ class FrameStream:
                 unsent.appendleft((memoryview(data)[sent:], ()))
 
     def receive(self) -> list[bytes] | None:
-        """The frames that are complete now. None if nothing has arrived. Raises EOFError at the end, and for an
-        impossible frame."""
+        """The frames that are complete now, or None if nothing has arrived.
+
+        Raises EOFError at the end of the stream, and for a frame that is too large.
+        """
         try:
             data, ancillary, flags, _ = self._socket.recvmsg(
                 READ_BYTES, socket.CMSG_SPACE(_DESCRIPTORS_AT_ONCE * array.array("i").itemsize), socket.MSG_CMSG_CLOEXEC
@@ -101,7 +105,7 @@ class FrameStream:
                 found = array.array("i")
                 found.frombytes(content[: len(content) - len(content) % found.itemsize])
                 self._descriptors.extend(found)
-        if flags & socket.MSG_CTRUNC:  # Out of descriptors. Nobody can tell which frames lost theirs.
+        if flags & socket.MSG_CTRUNC:  # Out of descriptors, and it is unknown which frames lost theirs.
             data = b""
         if not data:
             raise EOFError
@@ -115,11 +119,11 @@ class FrameStream:
         return [self._descriptors.popleft() for _ in range(count)]
 
     def end_sending(self) -> None:
-        """Let the other end see the end of this stream. It can still send."""
+        """Shut down the sending direction. The peer can still send."""
         self._socket.shutdown(socket.SHUT_WR)
 
     def close(self) -> None:
-        """Close the socket and all files that nobody has taken."""
+        """Close the socket, and all descriptors that were not yet sent or taken."""
         self._socket.close()
         close_all(self._descriptors)
         self._descriptors.clear()
@@ -134,7 +138,7 @@ def framed(body: bytes) -> bytes:
 
 
 def take_frames(received: bytearray) -> list[bytes]:
-    """Take the bodies of all complete frames out of these bytes. Raises EOFError for an impossible one."""
+    """Remove all complete frames from `received`, and return their bodies. Raises EOFError if a frame is too large."""
     frames = []
     start = 0
     while len(received) - start >= HEAD_BYTES:
@@ -150,6 +154,6 @@ def take_frames(received: bytearray) -> list[bytes]:
 
 
 def close_all(descriptors: Iterable[int]) -> None:
-    """Close files that nobody needs."""
+    """Close these descriptors."""
     for descriptor in descriptors:
         os.close(descriptor)

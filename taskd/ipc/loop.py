@@ -31,7 +31,7 @@ class Timer:
 
 
 class Loop:
-    """Calls functions when descriptors are ready and when time has come, in one thread."""
+    """Calls functions when descriptors are ready and when timers expire, in one thread."""
 
     def __init__(self) -> None:
         self._epoll = select.epoll()
@@ -43,7 +43,7 @@ class Loop:
         self._has_wakeup = False
 
     def watch(self, descriptor: int, on_ready: Callable[[int], None], events: int = select.EPOLLIN) -> None:
-        """Call `on_ready` with what is ready, again and again. A second call for a descriptor changes both."""
+        """Call `on_ready` whenever the descriptor is ready. A second call replaces the callback and the events."""
         if descriptor in self._watched:
             self._epoll.modify(descriptor, events)
         else:
@@ -51,7 +51,7 @@ class Loop:
         self._watched[descriptor] = on_ready
 
     def forget(self, descriptor: int) -> None:
-        """Stop to watch it. Before it is closed, because a process that is being started may hold a copy of it."""
+        """Stop watching a descriptor. Call this before closing it, because a forked process may hold a copy."""
         del self._watched[descriptor]
         self._epoll.unregister(descriptor)
 
@@ -117,7 +117,7 @@ def _discard(descriptor: int) -> None:
 def _make(call: Callable[..., None], *arguments: int) -> None:
     try:
         call(*arguments)
-    except Exception:  # A fault in the care for one task must not end all others.
+    except Exception:  # An error in the handling of one task must not end all other tasks.
         traceback.print_exc()
 
 
@@ -132,7 +132,7 @@ class Watcher(Protocol):
 
 
 class FrameChannel:
-    """A stream on a loop: frames that are sent in one turn leave together at its end."""
+    """A FrameStream on an event loop. The frames of one turn of the loop are sent together at its end."""
 
     def __init__(
         self,
@@ -141,8 +141,7 @@ class FrameChannel:
         on_frames: Callable[[list[bytes]], None],
         on_end: Callable[[str], None],
     ) -> None:
-        """`on_end` is called once, with the reason, when the other end is gone or breaks the rules. The channel is
-        closed then."""
+        """`on_end` gets the reason when the peer is gone or violates the protocol. The channel is then closed."""
         self.stream = stream
         self._loop = loop
         self._on_frames = on_frames
@@ -158,23 +157,23 @@ class FrameChannel:
         return self.stream.fileno() >= 0
 
     def send(self, body: bytes, descriptors: Sequence[int] = ()) -> None:
-        """Send a frame at the end of this turn. The descriptors are given away."""
+        """Send a frame at the end of this turn. This method takes ownership of the descriptors."""
         self.stream.send(body, descriptors)
         self._flush_soon()
 
     def end_sending(self) -> None:
-        """Let the other end see the end of this stream after all that was sent. It can still send."""
+        """Shut down the sending direction after all queued frames. The peer can still send."""
         self._is_ending = True
         self._flush_soon()
 
     def read_rest(self) -> None:
-        """Take in what a process sent before it ended. Its children may still hold the other end open."""
+        """Read what a process sent before it ended. Does not wait, because its children may keep the socket open."""
         with contextlib.suppress(EOFError):
             while self.stream.fileno() >= 0 and (frames := self.stream.receive()) is not None:
                 self._on_frames(frames)
 
     def close(self) -> None:
-        """Send what can be sent at once, and close it without a call of `on_end`."""
+        """Send what can be sent at once, and close the channel without calling `on_end`."""
         if self.stream.fileno() >= 0:
             with contextlib.suppress(OSError):
                 self.stream.flush()

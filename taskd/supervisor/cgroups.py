@@ -1,9 +1,9 @@
 """Control groups (cgroup v2) for tasks that ask for cpus, memory or a number of processes, where they are delegated.
 
-`memory` becomes memory.max (without swap, the whole task killed together), `pids` pids.max; `cpus` becomes a
-cpu.weight, so that a busy machine shares by what was asked for, and unless cpus are shared a cpu.max as well: more is
-not to be had then even from idle processors. A task that asks for nothing gets no group, because its start would cost
-twice as much. Its shim finds all its processes without one.
+`memory` becomes memory.max (without swap; the whole task is killed together), and `pids` becomes pids.max. `cpus`
+becomes cpu.weight, so that a busy machine is shared in proportion to the requests. Unless cpus are shared, it also
+becomes cpu.max, which applies even when processors are idle. A task without requests gets no group, because a group
+doubles the cost of its start. The shim finds all processes of a task without a group.
 
 The first process joins its group before it becomes the command, and the shim stays outside. Joining from outside
 would race with the first children of the command.
@@ -19,7 +19,8 @@ from pathlib import Path
 from taskd.supervisor.messages import ProcessLimits
 
 CONTROLLERS = ("cpu", "memory", "pids")
-_CPU_PERIOD_US, _CPU_QUOTA_US_MIN = 100_000, 1000  # The kernel's own period, and the least quota that it takes.
+_CPU_PERIOD_US = 100_000  # The kernel's default.
+_CPU_QUOTA_US_MIN = 1000  # The smallest quota that the kernel accepts.
 _DAEMON_LEAF = "daemon"
 _PREFIX = "attempt-"
 
@@ -36,16 +37,17 @@ class Group:
         return os.open(self.path / "cgroup.procs", os.O_WRONLY | os.O_CLOEXEC)
 
     def kill(self) -> None:
-        """Kill every process in it."""
-        with contextlib.suppress(OSError):  # Gone, or a kernel before 5.14: then signals have to do.
+        """Kill every process in the group."""
+        # The group is gone, or the kernel is older than 5.14 and signals must suffice.
+        with contextlib.suppress(OSError):
             _write(self.path / "cgroup.kill", "1")
 
     def was_out_of_memory(self) -> bool:
-        """Whether the kernel killed something in it for want of memory."""
+        """Whether the kernel's OOM killer has killed a process in the group."""
         return _fields(self.path / "memory.events").get("oom_kill", 0) > 0
 
     def memory_peak_bytes(self) -> int:
-        """0 where it is not known: a kernel before 5.19, or no memory controller."""
+        """The peak memory use. 0 if unknown: a kernel before 5.19, or no memory controller."""
         try:
             return int((self.path / "memory.peak").read_text())
         except (OSError, ValueError):
@@ -56,8 +58,8 @@ class Group:
         return _fields(self.path / "cpu.stat").get("usage_usec", 0) / 1e6
 
     def remove(self) -> None:
-        """After it is empty."""
-        with contextlib.suppress(OSError):  # What cannot be removed now is at the next start.
+        """Remove the group, which must be empty."""
+        with contextlib.suppress(OSError):  # The next supervisor removes groups that are left.
             os.rmdir(self.path)
 
 
@@ -104,11 +106,12 @@ def delegated(
     root: Path = Path("/sys/fs/cgroup"),
     membership: Path = Path("/proc/self/cgroup"),
 ) -> Cgroups | str:
-    """The part of the tree that this process may manage, made ready: the process moves to a leaf of its own, so that
-    controllers can be enabled beside it. Or, in words, why there is none.
+    """Prepare and return the part of the cgroup tree that this process may manage, or the reason why there is none.
 
-    Ours is a group which is marked as delegated (by systemd, `Delegate=yes`) or the root of a container's own view of
-    the tree, which we may write to and in which no other process lives."""
+    The process moves to its own leaf, so that controllers can be enabled for sibling groups. A group is usable if it is
+    writable, has no other processes, and is either marked as delegated (`Delegate=yes` in systemd) or the root of a
+    container's view of the tree.
+    """
     pid = os.getpid()
     try:
         lines = membership.read_text().splitlines()
@@ -118,7 +121,7 @@ def delegated(
     if own is None or not (root / "cgroup.controllers").exists():
         return "no cgroup v2 at " + str(root)
     path = root / own.strip("/")
-    if path.name == _DAEMON_LEAF:  # A daemon before this one moved there, and we were started in its place.
+    if path.name == _DAEMON_LEAF:  # An earlier daemon moved to the leaf, and we were started in its place.
         path = path.parent
     if not (path / "cgroup.type").exists():
         return "the root of the machine's control groups is not ours to manage"
@@ -148,7 +151,7 @@ def _is_marked_delegated(path: Path) -> bool:
 
 
 def _write(path: Path, text: str) -> None:
-    """Into a file that the kernel has made: never creates one."""
+    """Write to an existing file of the kernel. Never creates a file."""
     fd = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
     try:
         os.write(fd, text.encode())
@@ -157,7 +160,7 @@ def _write(path: Path, text: str) -> None:
 
 
 def _fields(path: Path) -> dict[str, int]:
-    """A file of lines `name number`; empty where it cannot be read."""
+    """Parse a file of lines `name number`. Empty if it cannot be read."""
     try:
         return {name: int(value) for name, value in (line.split() for line in path.read_text().splitlines())}
     except (OSError, ValueError):

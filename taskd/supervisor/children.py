@@ -67,7 +67,7 @@ class ChildProcesses:
         timer = self._loop.call_later(time_max_s, lambda: os.kill(pid, signal.SIGKILL))
 
     def kill_tree(self, pid: int, on_done: Callable[[bool], None]) -> None:
-        """Kill a forked child, unless it has ended, and all orphans. Its `on_exit` is no longer called.
+        """Kill a forked child, unless it has ended, and all orphans. The child's `on_exit` is no longer called.
 
         `on_done` is called with True when all of them are gone, or with False after KILL_S_MAX.
         """

@@ -12,7 +12,7 @@ from taskd.core.tasks.spec import error_info
 from taskd.supervisor.machine_check import error_type
 from taskd.supervisor.messages import CommandLine
 
-# A shim keeps these descriptors for the files that a process inherits, so that none of its own has such a number.
+# A shim reserves these descriptors for the files that a process inherits, so that its own files get other numbers.
 INHERITED_DESCRIPTORS = range(3, 9)
 CD_FAILED_STATUS = 1  # as after `cd DIRECTORY && COMMAND`
 SETUP_FAILED_STATUS = 125  # as env(1) and timeout(1) report their own failures

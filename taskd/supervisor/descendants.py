@@ -11,7 +11,7 @@ from taskd.supervisor import process_tree
 
 
 class Descendants:
-    """The first process of an attempt, and everything that it starts. Until `add_first`, there is none."""
+    """The first process of an attempt, and all processes that it starts. Empty until `add_first` is called."""
 
     def __init__(self) -> None:
         self.first_pid = 0
@@ -42,7 +42,7 @@ class Descendants:
                 self.ended_s = time.time()
 
     def terminate(self) -> None:
-        """Send TERM to all, and CONT, because a stopped process would not receive it."""
+        """Send TERM to all processes, and also CONT, because a stopped process would not handle TERM."""
         pids = process_tree.descendants()
         process_tree.signal_groups(pids, signal.SIGTERM)
         process_tree.signal_groups(pids, signal.SIGCONT)
@@ -53,11 +53,11 @@ class Descendants:
         process_tree.signal_groups(process_tree.descendants(), signal.SIGKILL)
 
     def names(self) -> list[str]:
-        """The names of those that are left."""
+        """The names of the remaining processes."""
         return [name for pid in process_tree.descendants() if (name := process_tree.name_of(pid))]
 
     def exceed(self, memory_bytes: int) -> bool:
-        """Whether together they use more memory than this."""
+        """Whether the processes together use more than `memory_bytes`."""
         pids = process_tree.descendants()
         if sum(map(process_tree.resident_bytes, pids)) <= memory_bytes:
             return False  # The exact figure takes 10 ms for each GiB, and can only be smaller.

@@ -1,4 +1,4 @@
-"""Finds the task that has to end because it fills the disk, before it harms other tasks or a scheduler beside them."""
+"""Finds the task that fills the disk, so that it can be ended before it harms other tasks or a local scheduler."""
 
 from __future__ import annotations
 
@@ -12,39 +12,41 @@ from operator import itemgetter
 from taskd.core.tasks.spec import ErrorInfo, error_info
 from taskd.values import format_size
 
-# With less than this free a disk is nearly full, and a directory with less is not what fills it.
-CROWDED_BYTES = 16 << 20
-PART_OF_DISK = 64  # Of a small disk it is this part.
-PAUSE_S = 5.0  # For a directory to be removed, before another task has to end.
-ENTRIES_MAX = 10_000  # Looked at in all directories together: some 30 ms.
+# A disk with less free space is nearly full. A directory smaller than this is not blamed.
+NEARLY_FULL_BYTES = 16 << 20
+PART_OF_DISK = 64  # On a small disk, the threshold is the disk's size divided by this number.
+PAUSE_S = 5.0  # Time to remove the directory of an ended task, before another task is ended.
+ENTRIES_MAX = 10_000  # How many entries are examined in all directories together. That takes about 30 ms.
 DEPTH_MAX = 50
 
 
 class DiskGuard:
-    """Looks after the disk below one directory, where the private directories of attempts are."""
+    """Watches the disk of the directory that contains the private directories of attempts."""
 
     def __init__(self, directory: str) -> None:
         self._directory = directory
-        self._look_at = 0.0
+        self._check_at = 0.0
 
     def find(self, directories: Mapping[str, str]) -> list[tuple[str, ErrorInfo]]:
-        """The attempt that has to end, and why; mostly none. To be called often, with the private directories of all
-        running attempts."""
+        """The name of the attempt that has to end, with its error. The list is usually empty.
+
+        Call this often. `directories` has the private directory of each running attempt, by name.
+        """
         now = time.monotonic()
-        if not directories or now < self._look_at:
+        if not directories or now < self._check_at:
             return []
         try:
             disk = os.statvfs(self._directory)
         except OSError:
             return []
-        crowded_bytes = min(CROWDED_BYTES, disk.f_blocks * disk.f_frsize // PART_OF_DISK)
-        if disk.f_bavail * disk.f_frsize >= crowded_bytes:
+        nearly_full_bytes = min(NEARLY_FULL_BYTES, disk.f_blocks * disk.f_frsize // PART_OF_DISK)
+        if disk.f_bavail * disk.f_frsize >= nearly_full_bytes:
             return []
-        self._look_at = now + PAUSE_S
+        self._check_at = now + PAUSE_S
         entries_max = ENTRIES_MAX // len(directories) + 1
         sizes = ((sum(islice(_sizes(path), entries_max)), name) for name, path in directories.items())
         size_bytes, name = max(sizes, key=itemgetter(0))
-        if size_bytes < crowded_bytes:
+        if size_bytes < nearly_full_bytes:
             return []
         size = format_size(size_bytes)
         why = f"the worker's disk is nearly full, and this task had written more than any other: {size}"
@@ -52,8 +54,10 @@ class DiskGuard:
 
 
 def _sizes(name: str, parent: int | None = None, depth: int = 0) -> Iterator[int]:
-    """What each file below a directory takes on the disk. Its task may change it meanwhile: no link is followed, and
-    nothing but directories is opened."""
+    """The disk usage of each file below a directory, in bytes.
+
+    The task may change the tree meanwhile, so no link is followed and only directories are opened.
+    """
     flags = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
     with contextlib.suppress(OSError):
         directory = os.open(name, flags, dir_fd=parent)

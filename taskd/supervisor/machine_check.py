@@ -1,7 +1,7 @@
 """Checks whether this machine has what a task needs to start: a disk, file descriptors and processes.
 
-The checks try the real thing, so they find every limit, whoever has set it. The worker, the supervisor and shims use
-them, each with its own rights and limits. `margin` multiplies what has to be free.
+The checks really use each resource, so they find every kind of limit. The worker, the supervisor and shims run them,
+each with its own rights and limits. `margin` multiplies the amount that has to be free.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from taskd.supervisor.users import TaskIdentity
 from taskd.supervisor.workdirs import Workdirs
 from taskd.values import format_size
 
-# The type of the error of an attempt that has not started because of the machine. The worker gives it back.
+# The error type of an attempt that could not start because of the machine. The worker gives such an attempt back.
 MACHINE_ERROR = "MachineError"
 
 FREE_BYTES_MIN = 1 << 20
@@ -48,7 +48,7 @@ def error_type(error: Exception) -> str:
 
 
 def check_space(place: str | int, name: str, margin: int = 1) -> Problem | None:
-    """Whether the disk of a path or an open file is full. `name` is its path for people. Raises OSError."""
+    """The problem, if the disk of a path or an open file is full. `name` is the path to show. Raises OSError."""
     disk = os.statvfs(place)
     free_blocks = disk.f_bfree if os.geteuid() == 0 else disk.f_bavail
     free_bytes = free_blocks * disk.f_frsize
@@ -64,7 +64,7 @@ def check_space(place: str | int, name: str, margin: int = 1) -> Problem | None:
 
 
 def check_disk(directory: str, name: str, margin: int) -> Problem | None:
-    """Whether a file can be written in a directory. `name` is its path for people. Blocks if the disk hangs."""
+    """The problem, if no file can be written in a directory. `name` is the path to show. Blocks if the disk hangs."""
     path = f"{directory}/.write-test"
     try:
         if problem := check_space(directory, name, margin):
@@ -97,7 +97,7 @@ def disk_problem(name: str, error: OSError) -> Problem | None:
 
 
 def check_descriptors(who: str, margin: int) -> Problem | None:
-    """Whether this process can open some more files. `who` is its name for people."""
+    """The problem, if this process cannot open some more files. `who` is the process name to show."""
     opened: list[int] = []
     try:
         for _ in range(margin * FREE_DESCRIPTORS_MIN):
@@ -116,8 +116,11 @@ def check_descriptors(who: str, margin: int) -> Problem | None:
 
 
 def check_processes(who: str, pid: int, margin: int) -> Problem | None:
-    """Whether this process can start some more. It tries threads, which are cheaper and count for the same limits.
-    `who` and `pid` name the process whose limits these are."""
+    """The problem, if this process cannot start some more processes.
+
+    The check starts threads, which are cheaper and count for the same limits. `who` and `pid` name the process whose
+    limits these are.
+    """
     may_end = threading.Event()
     started: list[threading.Thread] = []
     try:

@@ -1,4 +1,4 @@
-"""The program `supervisor`: listens for the worker, and leaves when nobody needs it any more.
+"""The program `supervisor`: listens for the worker, and exits when it is no longer needed.
 
 As a service it gets a listening socket from the service manager and runs as root. A worker that has no such service
 starts one for itself, in a session of its own, so that Ctrl-C in a terminal reaches the worker alone.
@@ -35,21 +35,21 @@ from taskd.version import VERSION
 
 LISTEN_FD = 3  # The first file descriptor that the service manager passes.
 BACKLOG = 16
-IDLE_S_MAX = 60.0  # Without a worker, tasks and ends.
-LOOK_S = 1.0
+IDLE_S_MAX = 60.0  # The supervisor exits after this time without a worker, tasks or unrecorded ends.
+CHECK_S = 1.0
 COLLECT_S = 30.0
-STOP_LOOK_S = 0.01
-STOP_S_MAX = STOP_GRACE_S + 10.0  # Including the time that the worker gets to write down the last ends.
-SUBMITTER = "@submitter"  # The worker's task_user, if tasks run as those who submitted them.
+STOP_POLL_S = 0.01
+STOP_S_MAX = STOP_GRACE_S + 10.0  # Includes the time that the worker gets to record the last ends.
+SUBMITTER = "@submitter"  # The worker's task_user, if tasks run as their submitters.
 
 
 class SupervisorSettings(Struct, frozen=True):
-    """What root, or the worker that starts the supervisor, has decided."""
+    """The settings from root, or from the worker that starts the supervisor."""
 
     directory: str
     user: str = ""  # that tasks run as. Empty: the supervisor's own
     allowed_uid: int = 0  # may connect, besides root and the supervisor's own user
-    submitters: str = ""  # a group
+    submitters: str = ""  # the group whose members' tasks may run as their submitters
     processes_max: int = 16_384
     socket: str = ""
 
@@ -64,12 +64,12 @@ class SupervisorServer:
         self._loop = Loop()
         self._channel: FrameChannel | None = None  # to the worker that was welcomed last
         self._identity = TaskIdentity.named(settings.user) if settings.user else TaskIdentity.own()
-        _require_way(settings.directory, self._identity)
+        _require_access(settings.directory, self._identity)
         found = delegated()
         self._no_groups_because = found if isinstance(found, str) else ""
         self._supervisor = Supervisor(
             self._loop,
-            self._tell,
+            self._send,
             f"{settings.directory}/tasks",
             self._identity,
             _owner_users(settings, self._identity),
@@ -81,12 +81,12 @@ class SupervisorServer:
         self._needed_at = time.monotonic()
 
     def run(self) -> None:
-        """Serve until nobody needs this process."""
+        """Serve until this process is no longer needed."""
         self._listener.setblocking(False)
         self._listen()
         for number in (signal.SIGTERM, signal.SIGINT):
             self._loop.on_signal(number, self._stop)
-        self._look()
+        self._check_needed()
         self._collect_garbage()
         gc.freeze()  # Forked processes share this memory as long as nobody writes to it.
         self._loop.run()
@@ -99,11 +99,11 @@ class SupervisorServer:
         linux.release_free_memory()
         self._loop.call_later(COLLECT_S, self._collect_garbage)
 
-    def _tell(self, message: msg.SupervisorMessage) -> None:
+    def _send(self, message: msg.SupervisorMessage) -> None:
         if self._channel is None:
             return
         is_progress = isinstance(message, msg.News) and any(began.progress for began in message.began)
-        if not (is_progress and self._channel.is_full):  # For a worker that does not read, it would pile up.
+        if not (is_progress and self._channel.is_full):  # Progress would pile up if the worker does not read.
             self._channel.send(msg.encode(message))
 
     def _stop(self) -> None:
@@ -112,24 +112,24 @@ class SupervisorServer:
         self._leave_when_done()
 
     def _leave_when_done(self) -> None:
-        """A worker that is connected writes the ends down first, or it would call these attempts lost."""
+        """Stop once a connected worker has recorded all ends. Otherwise it would report these attempts as lost."""
         if self._supervisor.is_idle or (self._channel is None and not self._supervisor.has_processes):
             self._loop.stop()
         else:
-            self._loop.call_later(STOP_LOOK_S, self._leave_when_done)
+            self._loop.call_later(STOP_POLL_S, self._leave_when_done)
 
-    def _look(self) -> None:
+    def _check_needed(self) -> None:
         now = time.monotonic()
         if self._channel is not None or not self._supervisor.is_idle:
             self._needed_at = now
-        # Without its socket no worker could find it.
+        # Without the socket file, no worker could find this supervisor.
         is_lost = bool(self._settings.socket) and not os.path.exists(self._settings.socket)
         if now - self._needed_at > IDLE_S_MAX:
             self._loop.stop()
         elif is_lost and self._channel is None:
             self._stop()
         else:
-            self._loop.call_later(LOOK_S, self._look)
+            self._loop.call_later(CHECK_S, self._check_needed)
 
     # -- Workers -------------------------------------------------------------------------------------------------------
 
@@ -140,10 +140,10 @@ class SupervisorServer:
         try:
             connection, _ = self._listener.accept()
         except (BlockingIOError, ConnectionError):
-            return  # It is gone already.
+            return  # The peer has already disconnected.
         except OSError:  # Too many open files. Without a pause, this process would take a whole processor.
             self._loop.forget(self._listener.fileno())
-            self._loop.call_later(LOOK_S, self._listen)
+            self._loop.call_later(CHECK_S, self._listen)
             return
         stream = FrameStream(connection)
         if stream.peer_uid not in (0, self._settings.allowed_uid, os.geteuid()):
@@ -161,14 +161,14 @@ class SupervisorServer:
         if isinstance(message, msg.Connect):
             self._welcome(channel, message)
         elif message is None or channel is not self._channel:
-            return  # Of a newer worker, or of one that another has replaced.
+            return  # An unknown message of a newer worker, or a message of a replaced worker.
         elif isinstance(message, msg.Leave):
             if self._supervisor.is_idle:
                 self._loop.stop()
         elif isinstance(message, msg.Probe):
-            self._tell(msg.Alive())
+            self._send(msg.Alive())
         elif isinstance(message, msg.CheckMachine):
-            self._supervisor.check_machine(message.margin, lambda found: self._tell(msg.MachineChecked(found)))
+            self._supervisor.check_machine(message.margin, lambda found: self._send(msg.MachineChecked(found)))
         elif isinstance(message, msg.Configure):
             self._supervisor.on_configure(message)
         elif isinstance(message, msg.StartProcess):
@@ -207,7 +207,7 @@ class SupervisorServer:
             submitters=self._settings.submitters,
             protocol=msg.PROTOCOL,
         )
-        self._tell(welcome)
+        self._send(welcome)
         self._supervisor.on_connect(message)
 
     def _why_not(self, message: msg.Connect) -> str:
@@ -231,8 +231,7 @@ class SupervisorServer:
 
 
 def become(settings: SupervisorSettings) -> NoReturn:
-    """Replace this process by a supervisor: a program without the modules of the command line, because it forks
-    often."""
+    """Replace this process with a supervisor. The new program lacks the CLI's modules, which would slow its forks."""
     command = subprograms.command("supervisor", msgspec.json.encode(settings).decode())
     os.execve(command[0], command, subprograms.environment(os.environ))  # noqa: S606
 
@@ -285,8 +284,8 @@ def _owner_users(settings: SupervisorSettings, task_user: TaskIdentity) -> Owner
     return users if users.exist else None
 
 
-def _require_way(directory: str, identity: TaskIdentity) -> None:
-    """Raises ConfigError if this user cannot come to the directory."""
+def _require_access(directory: str, identity: TaskIdentity) -> None:
+    """Raises ConfigError if this user cannot reach the directory."""
     for above in (Path(directory), *Path(directory).parents):
         status = above.stat()
         if identity.uid not in (0, status.st_uid) and not status.st_mode & 0o001:

@@ -145,7 +145,7 @@ class CheckMachine(SupervisorMessage, frozen=True):
 
 
 class HeldProcess(SupervisorValue, frozen=True):
-    """An attempt that runs, or whose end no worker has written down yet."""
+    """An attempt that is running, or whose end is not yet in a worker's journal."""
 
     name: str
     note: bytes
@@ -161,7 +161,7 @@ class Welcome(SupervisorMessage, frozen=True):
     no_groups_because: str = ""  # why there are no control groups. Empty: there are
     held: tuple[HeldProcess, ...] = ()
     killed: int = 0  # processes of an earlier supervisor that were ended
-    submitters: str = ""  # the group whose members' tasks run as themselves. Empty: nobody's do
+    submitters: str = ""  # the group whose members' tasks run as their submitters. Empty: none
     protocol: int = 0
 
 
@@ -184,13 +184,13 @@ class ProcessEnded(SupervisorValue, frozen=True):
 
     name: str
     outcome: int  # an Outcome
-    started_s: float  # 0: it never began
+    started_s: float  # 0: it never started
     ended_s: float
     report: bytes  # msgpack of a Report without the output
 
 
 class News(SupervisorMessage, frozen=True):
-    """What happened."""
+    """Processes that have started, reported progress or ended."""
 
     began: tuple[ProcessBegan, ...] = ()
     ended: tuple[ProcessEnded, ...] = ()

@@ -29,16 +29,16 @@ class OutputCopier:
     Args:
         file: The descriptor to append to. It stays with the caller.
         bytes_max: If the file holds more, its older half is dropped. Offsets stay the same.
-        wait_for_room: Called while the disk is full. It waits a moment, and returns False to give up.
+        wait_for_space: Called while the disk is full. It waits a moment, and returns False to give up.
     """
 
-    def __init__(self, file: int, bytes_max: int, wait_for_room: Callable[[], bool]) -> None:
+    def __init__(self, file: int, bytes_max: int, wait_for_space: Callable[[], bool]) -> None:
         # The write end stays open here too. The shim waits for the end of processes, not for the end of the pipe.
         self._read_end, self.write_end = os.pipe2(os.O_CLOEXEC)
         os.set_blocking(self._read_end, False)
         self._file = file
         self._bytes_max = bytes_max
-        self._wait_for_room = wait_for_room
+        self._wait_for_space = wait_for_space
         self._size = 0
         self._dropped = 0
         self._has_failed = False
@@ -87,7 +87,7 @@ class OutputCopier:
                 written = os.write(self._file, data)
             except OSError as error:
                 is_full = error.errno in (errno.ENOSPC, errno.EDQUOT)
-                if not is_full or time.monotonic() > give_up_at or not self._wait_for_room():
+                if not is_full or time.monotonic() > give_up_at or not self._wait_for_space():
                     raise
             else:
                 self._size += written

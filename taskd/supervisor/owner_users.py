@@ -15,7 +15,7 @@ class OwnerUsers:
     """The users of the pool that exist on this machine.
 
     Args:
-        groups: What each has in addition to its own group.
+        groups: The supplementary groups of each user.
     """
 
     def __init__(self, leases: Leases, groups: tuple[int, ...]) -> None:

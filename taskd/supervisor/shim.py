@@ -1,4 +1,4 @@
-"""A shim: the process that looks after one attempt at a time, from its directory to its report.
+"""A shim: the process that manages one attempt at a time, from creating its directory to sending its report.
 
 The supervisor forks it, and it becomes the user of the task. It is a child sub-reaper, so all processes of the attempt
 stay its descendants, and it has no others. It may block: if a file system hangs, only this attempt waits.
@@ -95,8 +95,8 @@ class ShimAttempt:
         self._check_at = time.monotonic() + CHECK_S
 
         self._signal = 0  # the last one that was meant to end the command while it ran
-        self._must_hurry = False  # The supervisor has asked for KILL, or is gone.
-        self._ends_as: Outcome | None = None  # whatever the exit code is
+        self._must_hurry = False  # True: the supervisor has asked for KILL, or is gone.
+        self._ends_as: Outcome | None = None  # overrides the outcome that follows from the exit code
         self._error: ErrorInfo | None = None
         self._warnings: list[str] = []
         self._notices: set[str] = set()  # that were written to stderr
@@ -195,14 +195,17 @@ class ShimAttempt:
         if self._signal:
             raise Interrupted
         self.processes.add_first(command.start_process(line, environment, [stdin, *files], self._cgroup))
-        os.chdir("/")  # A file system cannot be unmounted while we stand in it.
+        os.chdir("/")  # A file system cannot be unmounted while it has our working directory.
 
     def _wait_for_command(self) -> None:
         self._wait_while(lambda: self.processes.status is None)
         self._timeout_at = math.inf
 
     def _wait_for_leftovers(self) -> None:
-        """After TERM they get the whole grace period: a shell dies at once, while its program saves a checkpoint."""
+        """Wait for remaining processes.
+
+        After TERM they get the whole grace period, because a shell dies at once while its program saves a checkpoint.
+        """
         wait_s = max(LEFTOVERS_S, self._start.grace_s) if self._signal == signal.SIGTERM else LEFTOVERS_S
         if self._signal != signal.SIGKILL:
             until = min(time.monotonic() + wait_s, self._kill_at)
@@ -227,7 +230,7 @@ class ShimAttempt:
             self._write_output(output.copy_rest)
 
     def _explain_failure(self) -> None:
-        """Many programs exit without a message when they cannot write."""
+        """Report a full disk as the cause, because many programs exit without a message when they cannot write."""
         has_failed_by_itself = self._start.is_command and self.processes.status and not self._signal
         if has_failed_by_itself and (why := self._why_no_space()):
             self._fail(error_info("DiskFull", f"the command failed, and {why}"))
@@ -292,7 +295,7 @@ class ShimAttempt:
         """Wait for an event, and do everything that is due."""
         readable = self._supervisor.wait(timeout_s, self._outputs)
         self.processes.reap()
-        self._obey_supervisor()
+        self._handle_messages()
         for output in readable:
             self._write_output(output.copy)
         now = time.monotonic()
@@ -306,7 +309,7 @@ class ShimAttempt:
             self._check()
             self._check_at = time.monotonic() + CHECK_S
 
-    def _obey_supervisor(self) -> None:
+    def _handle_messages(self) -> None:
         while self._supervisor.received:
             message = self._supervisor.received.popleft()
             if isinstance(message, msg.KillProcess):
@@ -316,7 +319,7 @@ class ShimAttempt:
             else:
                 self._send_signal(signal.SIGTERM)
         if self._supervisor.is_closed:
-            self._must_hurry = True  # The worker calls this attempt lost, so it will run elsewhere.
+            self._must_hurry = True  # The worker reports this attempt as lost, so it will run elsewhere.
         if self._must_hurry:
             self._send_signal(signal.SIGKILL)
 
@@ -325,7 +328,7 @@ class ShimAttempt:
         if not self._must_hurry:
             self._supervisor.wait(RETRY_S)
             self.processes.reap()
-            self._obey_supervisor()
+            self._handle_messages()
         return not self._must_hurry
 
     def _wait_for_files(self, reason: str) -> None:
@@ -349,7 +352,7 @@ class ShimAttempt:
             self._send_signal(signal.SIGTERM)
 
     def _check(self) -> None:
-        """Once a second: pass on the progress, and keep the memory limit."""
+        """Once a second: forward the progress, and enforce the memory limit."""
         if not self.processes.are_alive:
             return
         # The command must not wait for a supervisor that does not read.

@@ -13,7 +13,7 @@ class Assign(SupervisorMessage, frozen=True):
 
     start: StartProcess
     has_cgroup: bool
-    memory_bytes: int | None  # a limit that the shim has to keep, because no control group does
+    memory_bytes: int | None  # a limit that the shim has to enforce, because no control group does
 
 
 class ProgressRead(SupervisorMessage, frozen=True):

@@ -1,5 +1,8 @@
-"""The supervisor's shims: forks them, and keeps idle ones for a few seconds, because a fork costs as much as five short
-commands. A shim, and its directory, only ever serves one owner."""
+"""The supervisor's pool of shims.
+
+Idle shims are kept for a few seconds, because a fork costs as much as five short commands. A shim and its directory
+serve only one owner.
+"""
 
 from __future__ import annotations
 
@@ -37,10 +40,10 @@ class ShimKey(Struct, frozen=True):
 
 
 class ShimListener(Protocol):
-    """Follows one assignment. After AssignmentEnded or `on_shim_lost` nothing more is called."""
+    """Receives the events of one assignment. Nothing is called after AssignmentEnded or `on_shim_lost`."""
 
     def on_shim_message(self, message: shim_msg.FromShim) -> None:
-        """The shim reports something."""
+        """Handle a message from the shim."""
 
     def on_shim_lost(self, how: str) -> None:
         """The shim has died or was stopped. `how` is a phrase such as "received signal 9 (Killed)"."""
@@ -58,7 +61,7 @@ class ShimHandle:
         self.idle_since = 0.0  # monotonic
 
     def send(self, message: shim_msg.ToShim, files: Sequence[int] = ()) -> None:
-        """Send a message. The files are given away."""
+        """Send a message. This method takes ownership of the open `files`."""
         self.channel.send(msg.encode(message), files)
 
 
@@ -69,7 +72,7 @@ class ShimPool:
         self._loop = loop
         self._children = children
         self._workdirs = workdirs
-        self._idle: list[ShimHandle] = []  # the one that has been idle longest first
+        self._idle: list[ShimHandle] = []  # longest idle first
 
     def acquire(self, key: ShimKey, listener: ShimListener) -> ShimHandle:
         """An idle or a new shim for one assignment. Raises OSError."""
@@ -82,7 +85,7 @@ class ShimPool:
         return handle
 
     def destroy(self, handle: ShimHandle, on_done: Callable[[bool], None]) -> None:
-        """Kill a shim and what it leaves, and remove its directory. `on_done` gets whether all processes are gone."""
+        """Kill a shim and its orphans, and remove its directory. `on_done` gets whether all processes are gone."""
         handle.listener = None
         handle.channel.close()
         if handle in self._idle:
@@ -95,7 +98,7 @@ class ShimPool:
         self._children.kill_tree(handle.pid, on_killed)
 
     def retire_idle(self, idle_s_max: float = IDLE_S_MAX) -> None:
-        """Let the shims exit that have been idle for longer, and those that are too many."""
+        """Let shims exit that have been idle for more than `idle_s_max`, or that exceed IDLE_MAX."""
         oldest = time.monotonic() - idle_s_max
         while self._idle and (self._idle[0].idle_since <= oldest or len(self._idle) > IDLE_MAX):
             handle = self._idle.pop(0)

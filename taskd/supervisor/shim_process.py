@@ -1,4 +1,4 @@
-"""The process of a shim: what it becomes after the fork, and its connection to the supervisor."""
+"""The process of a shim: its setup after the fork, and its connection to the supervisor."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from taskd.supervisor.users import TaskIdentity
 SHIM_NAME = "taskd-shim"
 OOM_SCORE = 500  # From -1000 to 1000. With 500, the kernel kills a task before any daemon.
 OPEN_FILES = 1024  # The usual soft limit. Programs that need more ask for it, and old ones break with more.
-# What programs send to their parent, and people to all processes of a user. KILL and STOP cannot be caught.
+# Signals that programs send to their parent, or people send to all processes of a user. KILL and STOP cannot be caught.
 _HARMLESS_SIGNALS = (
     *(signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGTSTP),
     *(signal.SIGALRM, signal.SIGUSR1, signal.SIGUSR2),
@@ -83,7 +83,7 @@ class SupervisorConnection:
         return None
 
     def wait(self, timeout_s: float | None, outputs: Sequence[OutputCopier] = ()) -> list[OutputCopier]:
-        """Wait for a message, for the end of a child, or for output. Returns the outputs that have something."""
+        """Wait for a message, for the end of a child, or for output. Returns the outputs that are readable."""
         sources = [self._wakeup, *(output.fileno() for output in outputs)]
         if not self.is_closed:
             sources.append(self._stream.fileno())

@@ -23,12 +23,12 @@ from taskd.supervisor.machine_check import MACHINE_ERROR
 from taskd.supervisor.shim import out_of_memory
 from taskd.supervisor.shim_pool import ShimHandle, ShimKey, ShimPool
 
-# A shim that has not reported the end this long after its command had to be killed hangs, and is killed itself.
+# A shim counts as hung, and is killed, if it has not reported the end this long after its command was due to be killed.
 OVERDUE_S = 5.0
 
 
 class SupervisedProcess:
-    """See the module. `on_end` is called exactly once, and the files are closed or given to the shim."""
+    """One process of a task. `on_end` is called exactly once. The `files` are closed or passed to the shim."""
 
     def __init__(
         self,
@@ -49,15 +49,15 @@ class SupervisedProcess:
         self._timeout_overdue_at = math.inf  # monotonic
         self._kill_overdue_at = math.inf
         self._is_preempted = False
-        self._error: ErrorInfo | None = None  # why the supervisor has killed it
-        self._is_ending = False  # The shim no longer decides how it ends.
+        self._error: ErrorInfo | None = None  # why the supervisor has killed the process
+        self._is_ending = False  # True: the shim no longer decides the outcome.
 
     def held(self) -> msg.HeldProcess:
-        """What a new worker has to know about it."""
+        """What a new worker has to know about this attempt."""
         return msg.HeldProcess(self.start.name, self.start.note, self.started_s)
 
     def begin(self, key: ShimKey, cgroups: Cgroups | None) -> None:
-        """Make its control group, and give it to a shim. Does nothing if it was ended in the meantime."""
+        """Make the control group, and assign the process to a shim. Does nothing if it has already been ended."""
         if self._is_ending:
             return
         start = self.start
@@ -81,27 +81,27 @@ class SupervisedProcess:
             self.start = replace(start, command=b"")  # Shims that are forked later need no copy of its secrets.
 
     def refuse(self, error: ErrorInfo) -> None:
-        """It cannot be started."""
+        """End with SPAWN_FAILED, because the process cannot be started."""
         self._abort(Outcome.SPAWN_FAILED, Report(error=error))
 
     def announce(self) -> None:
-        """Report to the worker that it has begun, unless it has already ended."""
+        """Report the start to the worker, unless the process has already ended."""
         if self.started_s and not self._is_ending:
             self._on_began(msg.ProcessBegan(self.start.name, self.started_s))
 
-    # -- Ending it -----------------------------------------------------------------------------------------------------
+    # -- Signals and limits --------------------------------------------------------------------------------------------
 
     def terminate(self) -> None:
-        """Have TERM sent to all its processes."""
+        """Send TERM to the process and its descendants."""
         self._signal(msg.TerminateProcess(self.start.name))
 
     def preempt(self) -> None:
-        """The same, because the supervisor stops. Unless it has already succeeded, it is to run again."""
+        """Send TERM because the supervisor stops. The attempt runs again unless it has already succeeded."""
         self._is_preempted = True
         self.terminate()
 
     def kill(self, error: ErrorInfo | None = None) -> None:
-        """Have all its processes killed. `error` is the reason for the report, if the worker has not asked for this."""
+        """Kill the process and its descendants. `error` is the reason to report if the worker did not ask for this."""
         self._error = self._error or error
         self._kill_overdue_at = min(self._kill_overdue_at, time.monotonic() + OVERDUE_S)
         self._signal(msg.KillProcess(self.start.name))
@@ -158,7 +158,7 @@ class SupervisedProcess:
             self._abort(Outcome.EXCEPTION, Report(error=problem))
 
     def _abort(self, outcome: Outcome, report: Report) -> None:
-        """End it without the help of a shim."""
+        """End the attempt without the help of a shim."""
         if self._is_ending:
             return
         self._is_ending = True

@@ -1,7 +1,7 @@
-"""The supervisor: has the processes of one worker's tasks started by shims, and outlives that worker.
+"""The supervisor: starts the processes of one worker's tasks through shims, and outlives that worker.
 
-It has one list of attempts, which is the truth about what runs on this machine. An end stays in the list until a worker
-has written it down. What follows from an end is up to the worker and its leader.
+Its list of attempts is the authoritative record of what runs on this machine. An ended attempt stays in the list until
+a worker has recorded it in its journal. The worker and its leader decide what follows from an end.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class Supervisor:
     """The processes of one worker. Raises OSError.
 
     Args:
-        tell: Sends news to the worker, if one is connected.
+        send: Sends a message to the worker, if one is connected.
         directory: Where the private directories of tasks are made.
         task_user: The user of handlers, and of all tasks if the worker names it or there is no pool.
         owner_users: The pool.
@@ -58,7 +58,7 @@ class Supervisor:
     def __init__(
         self,
         loop: Loop,
-        tell: Callable[[msg.News | msg.GpuReport], None],
+        send: Callable[[msg.News | msg.GpuReport], None],
         directory: str,
         task_user: TaskIdentity,
         owner_users: OwnerUsers | None,
@@ -69,7 +69,7 @@ class Supervisor:
     ) -> None:
         children = ChildProcesses(loop)
         self._loop = loop
-        self._tell = tell
+        self._send = send
         self._task_user = task_user
         self._owner_users = owner_users
         self._is_user_named = False  # by the settings of the worker
@@ -79,7 +79,7 @@ class Supervisor:
         workdirs = Workdirs(children, directory)
         self._shims = ShimPool(loop, children, workdirs)
         self._check = SupervisorCheck(children, workdirs, directory, task_user)
-        self._gpus = GpuQueries(children, task_user, processes_max, tell)
+        self._gpus = GpuQueries(children, task_user, processes_max, send)
         self._disk_guard = DiskGuard(directory)
         self._common = ProcessEnvironment({}, msg.Configure(processes_max=processes_max))
         self._processes: dict[str, SupervisedProcess] = {}
@@ -96,7 +96,7 @@ class Supervisor:
 
     @property
     def is_idle(self) -> bool:
-        """Whether nothing runs, and every end is written down."""
+        """Whether nothing runs, and the worker has recorded every end."""
         return not self._processes and not self._ended
 
     @property
@@ -108,14 +108,14 @@ class Supervisor:
     # -- Workers come and go -------------------------------------------------------------------------------------------
 
     def on_connect(self, message: msg.Connect) -> None:
-        """A worker has been welcomed. It gets the ends that no worker has written down."""
+        """Send a new worker the ends that no worker has recorded."""
         self._common = replace(self._common, variables={**message.environment, "TASKD_WORKER": message.worker})
         self._is_user_named = bool(message.user)
         for ended in self._ended.values():
-            self._tell(msg.News(ended=(ended.end,)))
+            self._send(msg.News(ended=(ended.end,)))
 
     def on_disconnect(self) -> None:
-        """Kill the processes of handlers and functions, because nobody would take their results."""
+        """Kill the processes of handlers and functions, because no worker would read their results."""
         for process in list(self._processes.values()):
             if not process.start.is_command:
                 process.kill()
@@ -143,7 +143,7 @@ class Supervisor:
     # -- Requests of the worker ----------------------------------------------------------------------------------------
 
     def on_configure(self, message: msg.Configure) -> None:
-        """Take the settings for processes that start from now on. A worker can only make them stricter than ours."""
+        """Apply settings to processes that start from now on. A worker can only make our limits stricter."""
         processes_max = max(1, min(message.processes_max, self._processes_max))  # -1 would mean no limit
         settings = replace(message, processes_max=processes_max, nice=max(0, min(message.nice, NICE_MAX)))
         self._common = replace(self._common, settings=settings)
@@ -208,13 +208,13 @@ class Supervisor:
     # -- Processes -----------------------------------------------------------------------------------------------------
 
     def _on_began(self, began: msg.ProcessBegan) -> None:
-        self._tell(msg.News(began=(began,)))
+        self._send(msg.News(began=(began,)))
 
     def _on_end(self, process: SupervisedProcess, end: msg.ProcessEnded) -> None:
         del self._processes[end.name]
         if process.start.is_command:
             self._ended[end.name] = _Ended(process.held(), end)
-        self._tell(msg.News(ended=(end,)))
+        self._send(msg.News(ended=(end,)))
 
     def _monitor(self) -> None:
         """Several times a second: look for overdue shims, idle shims, and a task that fills the disk."""
@@ -223,6 +223,8 @@ class Supervisor:
         for process in list(self._processes.values()):
             process.check_deadlines(now)
         self._shims.retire_idle()
-        directories = {name: it.shim.directory for name, it in self._processes.items() if it.shim is not None}
+        directories = {
+            name: process.shim.directory for name, process in self._processes.items() if process.shim is not None
+        }
         for name, error in self._disk_guard.find(directories):
             self._processes[name].kill(error)

@@ -1,7 +1,7 @@
 """The directory of an attempt, and the small files by which a command returns a result, progress and an error.
 
-The task made these files, so they can be anything. No link is followed, no pipe is waited for, and no large
-file is read to its end.
+The task made these files, so they are not trusted: the reader follows no link, does not block on a pipe, and reads only
+a bounded part.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from taskd.protocol.messages import AttemptProgress
 
 INPUTS_VARIABLE = "TASKD_INPUTS"  # Has the path of a file with the results of the tasks that this one waited for.
 ERROR_BYTES_MAX = 64 << 10  # The rest of an error is not read.
-PROGRESS_BYTES_MAX = 4096  # Of the end of the file, with its last line.
+PROGRESS_BYTES_MAX = 4096  # Only the end of the progress file is read.
 
 
 class Fault(msgspec.Struct):
-    """An error as a task says it."""
+    """An error as a task reports it in JSON."""
 
     type: str = ""
     message: str = ""
@@ -68,7 +68,7 @@ class AttemptDirectory:
 
 
 def _result(path: str) -> tuple[bytes, ErrorInfo | None]:
-    """JSON without line breaks, because answers have one result in a line; or what is wrong with it."""
+    """The result as JSON, or an error. Line breaks are removed, because the API sends one result per line."""
     if not os.path.lexists(path):
         return b"", None
     try:
@@ -88,8 +88,7 @@ def _result(path: str) -> tuple[bytes, ErrorInfo | None]:
 
 
 def _error(text: bytes) -> ErrorInfo | None:
-    """A JSON object {"type", "message", "traceback"}, each a text and none of them needed, or else plain text, which is
-    the message."""
+    """Parse an error file: a JSON object with the optional strings "type", "message" and "traceback", or plain text."""
     if not text:
         return None
     try:
@@ -100,7 +99,7 @@ def _error(text: bytes) -> ErrorInfo | None:
 
 
 def _progress(text: bytes) -> AttemptProgress:
-    """Of a last line such as "0.4 epoch 3", "3/10" or "40%". Without such a number all of it is text."""
+    """Parse the last line, such as "0.4 epoch 3", "3/10" or "40%". Without such a number, the whole line is text."""
     line = " ".join(text.splitlines()[-1].decode(errors="replace").split())
     first, _, rest = line.partition(" ")
     done, _, total = first.partition("/")

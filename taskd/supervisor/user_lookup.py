@@ -1,5 +1,7 @@
-"""Finds the users who submitted tasks. Another process asks, because a server that does not answer would stop this
-one."""
+"""Looks up the users who submitted tasks.
+
+A helper process does the lookup, because a directory server that does not answer would block the supervisor.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,7 @@ from taskd.supervisor.users import TaskIdentity, check_submitter
 
 ANSWER_S_MAX = 5.0
 REMEMBERED_S = 60.0
-REFUSAL_REMEMBERED_S = 5.0  # Somebody may be adding the user to the group at this moment.
+REFUSAL_REMEMBERED_S = 5.0  # Short, because an administrator may be adding the user to the group right now.
 
 OnFound = Callable[[TaskIdentity | str | OSError], None]
 
@@ -65,7 +67,7 @@ class UserLookup:
             os.close(write_fd)
 
     def _fail(self, name: str, error: OSError) -> None:
-        """The machine cannot ask now. This says nothing about the user, so it is not remembered."""
+        """Report that the lookup could not be started. The error is not about the user, so it is not cached."""
         for on_found in self._asking.pop(name):
             on_found(error)
 
@@ -77,7 +79,7 @@ class UserLookup:
 
 
 def _answer(pipe: int, name: str, group: str) -> None:
-    """In the new process."""
+    """Look up the user and write the answer to the pipe. Runs in the helper process."""
     answer: TaskIdentity | str
     try:
         answer = check_submitter(name, group)

@@ -1,7 +1,7 @@
 """The user that a task runs as, and how a new process becomes that user.
 
-The supervisor itself never is another user, not even for a moment, because any task of that user could then kill it. So
-a process is forked first. It loses its capabilities with the change and can never gain any: `no_new_privs` is set.
+The supervisor itself never switches to another user, because any task of that user could then kill it. So it forks
+first. The new process loses its capabilities with the switch, and `no_new_privs` keeps it from gaining any.
 """
 
 from __future__ import annotations
@@ -55,8 +55,11 @@ class TaskIdentity(Struct, frozen=True):
         return {"HOME": self.home, "USER": self.name, "LOGNAME": self.name, "SHELL": self.shell}
 
     def become(self, processes_max: int) -> None:
-        """Be this user for good, without capabilities. All processes and threads of the user together are limited from
-        now on. Does nothing where the process is this user already: then its tasks may use sudo. Raises OSError."""
+        """Switch to this user permanently, and drop all capabilities. Raises OSError.
+
+        `processes_max` limits all processes and threads of the user together. Nothing changes if the process already
+        runs as this user, so such tasks may use sudo.
+        """
         if os.getresuid() == (self.uid, self.uid, self.uid):
             return
         assert self.uid != 0, self.name
@@ -67,7 +70,7 @@ class TaskIdentity(Struct, frozen=True):
         os.setresgid(self.gid, self.gid, self.gid)
         os.setresuid(self.uid, self.uid, self.uid)
         linux.prctl(linux.PR_SET_NO_NEW_PRIVS, 1)
-        # The kernel has cleared all but the inheritable ones, unless somebody asked it to keep them.
+        # The kernel keeps the inheritable capabilities, and the others too if it was asked to keep them.
         linux.drop_capabilities()
 
 
@@ -103,7 +106,7 @@ def _look_up(name: str) -> TaskIdentity:
         entry = pwd.getpwnam(name)
     except (KeyError, ValueError):  # The name has a NUL.
         entry = None
-    if entry is None or entry.pw_name != name:  # Some directories take "ALICE" for "alice".
+    if entry is None or entry.pw_name != name:  # Some directory services match "ALICE" to "alice".
         raise ValueError("there is no such user on this machine")
     groups = tuple(os.getgrouplist(name, entry.pw_gid))
     if entry.pw_uid == 0:
