@@ -54,7 +54,9 @@ def tail(manifest: Manifest) -> bytes:
 
 def _member(name: str, size: int, made_s: float) -> bytes:
     info = tarfile.TarInfo(name)
-    info.size, info.mtime, info.mode = size, int(made_s), 0o600
+    info.size = size
+    info.mtime = int(made_s)
+    info.mode = 0o600
     return info.tobuf(tarfile.GNU_FORMAT)
 
 

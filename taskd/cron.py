@@ -19,8 +19,11 @@ EXAMPLE = "'30 2 * * *' is 02:30 every night: minute, hour, day, month, day of t
 
 
 def next_after(pattern: str, zone: str, moment_s: float) -> float | None:
-    """The first time after a moment, both UTC. A time of day that does not exist is at the end of the gap, and one that
-    comes twice is the first one. None if there is none, or if this version knows neither pattern nor zone."""
+    """The first matching time after `moment_s`, both in UTC seconds.
+
+    A time of day that a clock change skips moves to the end of the gap. A time that occurs twice matches the first time
+    only. Returns None if no time matches, or if this version does not understand the pattern or the zone.
+    """
     try:
         return find_next(pattern, zone, moment_s)
     except ValueError:
@@ -28,7 +31,7 @@ def next_after(pattern: str, zone: str, moment_s: float) -> float | None:
 
 
 def find_next(pattern: str, zone: str, moment_s: float) -> float:
-    """The same. Raises ValueError if there is none."""
+    """Like `next_after`, but raises ValueError instead of returning None."""
     start = datetime.fromtimestamp(moment_s, find_zone(zone))
     fields = pattern.split()
     if pattern in INSTEAD:
@@ -39,7 +42,7 @@ def find_next(pattern: str, zone: str, moment_s: float) -> float:
     if "*" in fields[1] or "/" in fields[1]:
         fields.insert(0, "0")  # With seconds, cronsim goes by elapsed time.
     else:
-        fields[0] = fields[0].replace("*", "0-59")  # With a star here, it would too.
+        fields[0] = fields[0].replace("*", "0-59")  # A star in the minutes would also make cronsim use elapsed time.
     try:
         moments = (found.timestamp() for found in CronSim(" ".join(fields), start))
         return next(found_s for found_s in moments if found_s > moment_s)
@@ -50,8 +53,11 @@ def find_next(pattern: str, zone: str, moment_s: float) -> float:
 
 @lru_cache
 def find_zone(name: str) -> ZoneInfo:
-    """A time zone by its name. Not from the files of the system, because two leaders with different ones would start
-    the same run at different times. Raises ValueError."""
+    """A time zone by its name. Raises ValueError.
+
+    The zone comes from the tzdata package. With the system's files, two leaders could start the same run at different
+    times.
+    """
     data = files("tzdata")
     zones = data.joinpath("zones").read_text().split()
     if name not in zones:

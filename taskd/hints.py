@@ -29,7 +29,7 @@ class UnusableHint(Exception):
 
 
 class InvalidParams(Exception):
-    """They do not fit the handler."""
+    """The params do not fit the handler."""
 
 
 class Parameters:
@@ -54,7 +54,7 @@ class Parameters:
             self._decode = decoder_for(kind)
         schema = schema_for(kind)
         _allow_combined_flags(schema, readers)
-        # msgspec drops unknown fields of dataclasses and TypedDicts silently. So these get the check of the leader.
+        # msgspec silently drops unknown fields of dataclasses and TypedDicts, so these also get the leader's check.
         needs_check = _close_objects(schema, keeps_root_open=self._extra is not None)
         text = msgspec.json.encode(schema)
         self._checker = Checker(text) if needs_check else None

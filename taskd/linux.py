@@ -21,7 +21,7 @@ _KCMP_NUMBERS = {"x86_64": 312, "aarch64": 272, "riscv64": 272, "armv7l": 378, "
 _KCMP = _KCMP_NUMBERS.get(os.uname().machine)
 
 _libc = ctypes.CDLL(None, use_errno=True)
-# By this name it takes 64-bit offsets wherever it exists; elsewhere (musl) the plain name does.
+# In glibc only fallocate64 always takes 64-bit offsets. In musl the plain name does.
 _fallocate = getattr(_libc, "fallocate64", None) or _libc.fallocate
 _fallocate.argtypes = (ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64)
 

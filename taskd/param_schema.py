@@ -1,8 +1,8 @@
-"""Whether params fit a handler: the JSON Schema that its worker advertises, made into a check that costs a microsecond.
+"""Checks whether params fit a handler. The JSON Schema from the worker becomes a check that costs a microsecond.
 
-The schema comes from another machine, so it is data: its size and depth are bounded, none of its names becomes a name
-in our code, its patterns are never run, and what is not understood is passed over. A check is never stricter than the
-handler: where a schema says something that cannot be said here, anything fits, and the worker checks again.
+The schema comes from another machine, so it is not trusted: its size and depth are bounded, its names never become
+identifiers, its patterns are never run, and unknown keywords are ignored. The check is never stricter than the handler.
+A part of a schema that msgspec cannot express accepts any value, and the worker checks again.
 """
 
 from __future__ import annotations
@@ -17,16 +17,17 @@ from msgspec import UNSET, Meta, UnsetType
 
 SCHEMA_BYTES_MAX = 1 << 16
 DEPTH_MAX = 32
-ROUNDS_MAX = 3  # Of what contains itself.
+ROUNDS_MAX = 3  # How many levels of a recursive definition are checked.
 NODES_MAX = 2000  # Parts of a schema that are looked at.
-OBJECTS_MAX = 200  # Of those with named fields: each becomes a class, and a class takes 50 microseconds to make.
+OBJECTS_MAX = 200  # Objects with named fields. Each becomes a class, which takes 50 microseconds to make.
 VALUES_MAX = 1000  # Of an enumeration.
 SHOWN_NAMES_MAX = 20  # Known names in the message about an unknown one.
 
 _NOTHING = b"{}"  # What a task without params is called with.
-_INT_MIN, _INT_MAX = -(1 << 63), (1 << 63) - 1  # What msgspec takes as bounds.
+_INT_MIN = -(1 << 63)  # The range of bounds that msgspec accepts.
+_INT_MAX = (1 << 63) - 1
 
-# The error texts of msgspec that are said better.
+# The error messages of msgspec that we reword.
 _PLACE = re.compile(r"(.*?)(?: - at (`key` in )?`\$?(.*)`)?", re.DOTALL)
 _MISSING = re.compile(r"Object missing required field `(.*)`", re.DOTALL)
 _UNKNOWN = re.compile(r"Object contains unknown field `(.*)`", re.DOTALL)
@@ -48,11 +49,13 @@ class Checker:
                 self._decode = msgspec.json.Decoder(wanted).decode
                 self._names = builder.property_names(root)
         except (msgspec.DecodeError, TypeError, ValueError, RecursionError):
-            pass  # No JSON, or a mixture of types that msgspec does not take.
+            pass  # Invalid JSON, or a union that msgspec does not support.
 
     def check(self, params: bytes) -> str | None:
-        """None where params (JSON text; empty counts as {}) fit, else what is wrong, e.g. "params.width: expected
-        `int`, got `str`"."""
+        """None if the params fit. Otherwise a message such as "params.width: expected `int`, got `str`".
+
+        `params` is JSON text. Empty text counts as {}.
+        """
         if self._decode is None:
             return None
         try:
@@ -63,11 +66,11 @@ class Checker:
 
 
 def wrong_params(error: Exception, names: tuple[str, ...] | None = None) -> str:
-    """What msgspec found wrong with params, as people read it. `names` are the ones that a handler knows."""
+    """Reword an error of msgspec about params. `names` are the parameters that the handler knows."""
     if isinstance(error, RecursionError):
         return "params: nested too deeply"
     if not isinstance(error, msgspec.ValidationError):  # No JSON at all.
-        # Versions of msgspec say this in different words, not all of them for people.
+        # The wording differs between versions of msgspec, and is not always readable.
         return "params: no valid UTF-8" if "utf-8" in str(error).lower() else f"params: {error}"
     found = _PLACE.fullmatch(str(error))
     assert found is not None  # The pattern matches any text.
@@ -91,8 +94,12 @@ def _known(names: tuple[str, ...] | None) -> str:
 
 _SCALARS: dict[str, Any] = {"string": str, "integer": int, "number": float, "boolean": bool, "null": None}
 _NUMBER_BOUNDS = {
-    "minimum": "ge", "maximum": "le", "exclusiveMinimum": "gt", "exclusiveMaximum": "lt", "multipleOf": "multiple_of",
-}  # fmt: skip
+    "minimum": "ge",
+    "maximum": "le",
+    "exclusiveMinimum": "gt",
+    "exclusiveMaximum": "lt",
+    "multipleOf": "multiple_of",
+}
 _DEFINITIONS = "#/$defs/"
 
 
@@ -107,13 +114,13 @@ class _Builder:
         self._objects = 0
 
     def property_names(self, root: dict[str, Any]) -> tuple[str, ...] | None:
-        """The names of the params at the top, where they have some."""
+        """The names of the top-level params, or None if the schema lists no properties."""
         schema, _ = self._resolved(root)
         properties = schema.get("properties")
         return tuple(properties) if isinstance(properties, dict) else None
 
     def type_of(self, schema: Any, depth: int) -> Any:
-        """The type that takes all that the schema takes; Any where that cannot be said."""
+        """A type that accepts every value that the schema accepts. Any if no narrower type is possible."""
         self._nodes += 1
         if depth > DEPTH_MAX or self._nodes > NODES_MAX or not isinstance(schema, dict):
             return Any
@@ -121,7 +128,7 @@ class _Builder:
         if not name:
             return self._plain_type_of(schema, depth)
         if self._open[name] >= ROUNDS_MAX:
-            return Any  # It contains itself: some rounds are checked here, the worker checks them all.
+            return Any  # A recursive definition. The worker checks the deeper levels.
         self._open[name] += 1
         try:
             return self._plain_type_of(schema, depth)
@@ -129,7 +136,7 @@ class _Builder:
             self._open[name] -= 1
 
     def _resolved(self, schema: dict[str, Any]) -> tuple[dict[str, Any], str]:
-        """A schema, or the definition that it refers to and its name. One that leads nowhere says nothing."""
+        """The schema itself, or the definition that it refers to and its name. A broken reference gives {}."""
         reference = schema.get("$ref")
         if reference is None:
             return schema, ""
@@ -192,7 +199,7 @@ class _Builder:
     def _array(self, schema: dict[str, Any], depth: int) -> Any:
         bounds = _length_bounds(schema, "minItems", "maxItems")
         if schema.get("uniqueItems"):
-            bounds.pop("max_length", None)  # A handler's set counts equal ones once.
+            bounds.pop("max_length", None)  # A set in the handler counts equal items once.
         prefix = schema.get("prefixItems")
         if not isinstance(prefix, list):
             item: Any = self.type_of(schema.get("items"), depth + 1)
@@ -214,12 +221,12 @@ class _Builder:
         wanted: Any = Union[tuple(kinds)]  # noqa: UP007  # made at run time
         if _is_possible(wanted):
             return wanted
-        # Two of one kind, such as two lists: of those only the kind is checked.
+        # msgspec cannot distinguish two types of one kind, such as two lists. So only the kind is checked.
         wanted = Union[tuple(map(_widened, kinds))]  # noqa: UP007
         return wanted if _is_possible(wanted) else Any
 
     def _tagged(self, schema: dict[str, Any], parts: list[Any], depth: int) -> list[Any] | None:
-        """The alternatives where all are objects that one of their fields tells apart, else None."""
+        """The alternatives of a tagged union, in which one field identifies each object. None for other unions."""
         discriminator = schema.get("discriminator")
         field = discriminator.get("propertyName") if isinstance(discriminator, dict) else None
         if not isinstance(field, str):
@@ -237,7 +244,7 @@ class _Builder:
 
 
 def _literal(values: Any) -> Any:
-    """One of these values; Any where not all of them are text, whole numbers or null."""
+    """A Literal of these values. Any unless all of them are text, integers or null."""
     if not isinstance(values, list) or not 0 < len(values) <= VALUES_MAX:
         return Any
     if not all(value is None or type(value) is str or _is_int(value) for value in values):
@@ -246,7 +253,7 @@ def _literal(values: Any) -> Any:
 
 
 def _widened(kind: Any) -> Any:
-    """The kind of JSON value that a type takes, without what it says of it."""
+    """The plain JSON type that a type belongs to, without its constraints."""
     try:
         example = msgspec.json.schema(kind)
     except TypeError:
@@ -275,7 +282,7 @@ def _number_bounds(schema: dict[str, Any]) -> dict[str, Any]:
         bound = schema.get(key)
         if _is_int(bound) or (type(bound) is float and not is_whole):
             bounds[ours] = bound
-    # Of two lower bounds msgspec takes one only; and a multiple of nothing is nothing.
+    # msgspec accepts only one lower and one upper bound, and `multiple_of` must be positive.
     if "ge" in bounds:
         bounds.pop("gt", None)
     if "le" in bounds:

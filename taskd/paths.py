@@ -42,7 +42,9 @@ SYSTEM = Places("/etc/taskd", "/var/lib/taskd", "/run/taskd")
 
 def places(environ: Mapping[str, str] | None = None, is_root: bool | None = None) -> Places:
     """The directories of the current user. Tests pass other arguments."""
-    if os.geteuid() == 0 if is_root is None else is_root:
+    if is_root is None:
+        is_root = os.geteuid() == 0
+    if is_root:
         return SYSTEM
     environ = os.environ if environ is None else environ
     state = _xdg(environ, "XDG_STATE_HOME") or _home(environ, ".local/state")
@@ -84,7 +86,7 @@ def secrets_directory() -> str:
 
 
 def cache_directory() -> str:
-    """The directory for what the commands of this user remember, and can do without."""
+    """The directory for data that this user's commands cache."""
     return f"{_xdg(os.environ, 'XDG_CACHE_HOME') or _home(os.environ, '.cache')}/taskd"
 
 
@@ -101,7 +103,7 @@ def checked_socket_path(path: str) -> str:
 
 
 def files_socket(socket: str) -> str:
-    """The socket for files of tasks, beside the daemon's socket: files.sock for taskd.sock."""
+    """The socket for files of tasks, next to the daemon's socket: files.sock for taskd.sock."""
     directory, name = os.path.split(socket)
     return f"{directory}/files{name.removeprefix('taskd')}"
 
@@ -110,9 +112,9 @@ def socket_candidates(explicit: str | None = None, environ: Mapping[str, str] | 
     """The sockets that a client tries, in this order: only the given one (`explicit`, else TASKD_SOCKET), or those of
     the user's own daemons and then of the system's. Raises ConfigError for a path that cannot be a socket."""
     environ = os.environ if environ is None else environ
-    told = explicit or environ.get(SOCKET_VARIABLE)
-    if told:
-        return [checked_socket_path(told)]
+    given = explicit or environ.get(SOCKET_VARIABLE)
+    if given:
+        return [checked_socket_path(given)]
     # Programs started by cron, su and sudo have no XDG_RUNTIME_DIR, but the user's daemon may have one.
     of_session = f"/run/user/{os.geteuid()}/taskd"
     directories = dict.fromkeys((places(environ).runtime, of_session, SYSTEM.runtime))

@@ -74,7 +74,7 @@ def save_private(path: Path, text: str, force: bool, mode: int = 0o600) -> None:
 
 
 def sync_directory(directory: Path) -> None:
-    """Make the names of new files in it durable, and that others were removed. Raises OSError."""
+    """Make the creation and removal of files in a directory durable. Raises OSError."""
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)
@@ -93,7 +93,7 @@ def _give(file: int, directory: Path) -> None:
 
 
 def try_lock(path: Path) -> int | None:
-    """An open file that holds the lock, and names our process and machine; None if another holds it. Raises OSError.
+    """Lock a file, and write our process id and host name into it. Returns None if it is locked. Raises OSError.
 
     Only the owner can open the file. A lock on the directory could be taken by everybody who can list it. The file is
     never removed, because then two processes could hold a lock with the same name.

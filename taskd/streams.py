@@ -30,7 +30,7 @@ def prepare_standard_streams() -> None:
 
     Python's own streams lose bytes: with PYTHONUNBUFFERED after a short write, and on a pipe that does not block.
     """
-    if sys.stdout is None:  # It was closed. Writing shall fail, and no socket shall get its number.
+    if sys.stdout is None:  # stdout was closed. Writes must fail, and no socket may get its descriptor.
         _open_null_device(1, os.O_RDONLY)
     if sys.stderr is None:
         _open_null_device(2, os.O_WRONLY)
@@ -44,7 +44,7 @@ def discard(stream: TextIO) -> None:
 
 
 def unescaped(stream: TextIO) -> TextIO:
-    """The same file for our own control sequences. The caller must have cleaned all text from others."""
+    """A stream to the same file that does not escape. The caller must escape all text from other users."""
     stream.flush()
     return io.TextIOWrapper(_writer(stream.fileno()), encoding=stream.encoding, errors=stream.errors)
 
@@ -104,7 +104,7 @@ class _EscapingStream(io.TextIOWrapper):
 
 
 class _BlockingFile(io.FileIO):
-    """Waits for room, although another process may have set O_NONBLOCK on the same pipe."""
+    """Blocks while the pipe is full, even if another process has set O_NONBLOCK on it."""
 
     def write(self, data: Any, /) -> int:
         while True:

@@ -79,9 +79,11 @@ def take_loader_variables(environ: MutableMapping[str, str]) -> None:
 
 
 def stand_in_for_loader(environ: MutableMapping[str, str]) -> None:
-    """In the one-file form, the loader stays as our parent and removes the unpacked files at the end. It passes signals
-    on. But if it were killed, this process would continue without it, and the service manager expects signs of life
-    from the loader, not from us."""
+    """Tie this process to the loader of the one-file executable.
+
+    The loader stays as our parent, forwards signals, and removes the unpacked files at the end. If it is killed, this
+    process must stop too. And the service manager's watchdog names the loader, so we put our own process id there.
+    """
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGTERM, 0, 0, 0)
     if environ.get("WATCHDOG_PID") == str(os.getppid()):
         environ["WATCHDOG_PID"] = str(os.getpid())
@@ -96,7 +98,8 @@ def main() -> None:
     from importlib import import_module  # noqa: PLC0415  # imported after the environment is in order
     from multiprocessing import freeze_support, util  # noqa: PLC0415
 
-    util.spawnv_passfds = _spawn  # type: ignore[assignment]  # the same, for keywords that nobody uses
+    # The signatures differ only in the names of parameters, which no caller uses as keywords.
+    util.spawnv_passfds = _spawn  # type: ignore[assignment]
     # As after `python -c`. Otherwise such processes would look for a file with this name, which does not exist.
     vars(sys.modules["__main__"]).pop("__file__", None)
     freeze_support()  # Processes that handlers start with `multiprocessing` end here.
@@ -110,7 +113,7 @@ def main() -> None:
 
 
 def _spawn(path: bytes, args: list[bytes | str], passfds: Sequence[int]) -> int:
-    """Set how `multiprocessing` starts processes, so that they find the unpacked modules."""
+    """Start a process for `multiprocessing`, with the variables that it needs to find the unpacked modules."""
     # A duplicate in the same place is inherited. Everything else is closed as usual.
     inherited = [(os.POSIX_SPAWN_DUP2, fd, fd) for fd in passfds]
     return os.posix_spawn(path, args, environment(os.environ), file_actions=inherited)

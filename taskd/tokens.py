@@ -1,5 +1,5 @@
 """Tokens for the API over HTTPS. Each stands for one user. The daemon's file has only the SHA-256 of each token.
-Because tokens have 256 random bits, nobody can compute them from that.
+Tokens have 256 random bits, so they cannot be computed from their digests.
 """
 
 from __future__ import annotations

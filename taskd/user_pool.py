@@ -42,7 +42,7 @@ class Leases:
             return None
 
     def all(self) -> dict[str, Lease]:
-        """By user."""
+        """All leases, by user."""
         return {user: lease for user in NAMES if (lease := self.of(user)) is not None}
 
     def is_free(self, user: str) -> bool:

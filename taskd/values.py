@@ -43,7 +43,10 @@ def duration_s(text: str) -> float:
 
 def format_duration(seconds: float) -> str:
     """A duration for people, with at most two units: "1h30m", "2d4h", "12s", "1.5s", "250ms", "0s"."""
-    sign, seconds = ("-", -seconds) if seconds < 0 else ("", seconds)
+    sign = ""
+    if seconds < 0:
+        sign = "-"
+        seconds = -seconds
     if seconds < 1:
         milliseconds = round(seconds * 1000)
         if milliseconds == 0:
@@ -93,7 +96,12 @@ def format_size(size: int) -> str:
         amount /= 1024
         if abs(amount) < 999.5 or prefix == "P":
             break
-    digits = f"{amount:.2f}" if abs(amount) < 9.995 else f"{amount:.1f}" if abs(amount) < 99.95 else f"{amount:.0f}"
+    if abs(amount) < 9.995:
+        digits = f"{amount:.2f}"
+    elif abs(amount) < 99.95:
+        digits = f"{amount:.1f}"
+    else:
+        digits = f"{amount:.0f}"
     if "." in digits:
         digits = digits.rstrip("0").rstrip(".")
     return f"{digits}{prefix}iB"

@@ -1,1 +1,1 @@
-"""Clients: HTTP and JSON on the Unix socket, and over HTTPS."""
+"""The API for clients: HTTP and JSON on the Unix socket, and over HTTPS."""

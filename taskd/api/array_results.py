@@ -1,5 +1,7 @@
-"""How the entries of an array ended. An array and all that repeat entries of it are one chain, in which each number has
-one newest result."""
+"""The results of the entries of an array.
+
+An array and the arrays that retry its entries form a chain. In a chain, each number has one newest result.
+"""
 
 from __future__ import annotations
 
@@ -34,13 +36,15 @@ class Link(Struct, frozen=True):
 
     @property
     def absent(self) -> TaskState:
-        """The state of entries without a row: an array that has ended gets no more."""
+        """The state of entries without a row. An array that has ended creates no more rows."""
         return CANCELLED if self.state >= SUCCEEDED else QUEUED
 
 
 async def results(request: ApiRequest, service: Service) -> ApiResponse:
-    """The newest results of an array and all that repeat it, in the order of their numbers; for another task, how it
-    ended. Waits for nothing: the state shows whether an entry has ended."""
+    """The newest result of each entry of an array, including retries, in the order of their numbers.
+
+    For any other task, its result. This request does not wait: the state shows whether an entry has ended.
+    """
     row = await find_row(request, service)
     if not is_array(row.id):
         return ApiResponse(content_type=LINES, body=encode_lines([result_of_row(row, service, request.caller)]))
@@ -94,7 +98,7 @@ class Chains:
         return self._known[array]
 
     async def states(self, chain: list[Link], numbers: Iterable[int]) -> AsyncIterator[tuple[int, Link, int]]:
-        """These numbers, each with the array that has its newest result, and the state of that."""
+        """Each of these numbers, with the array that has its newest result, and the state of that result."""
         left = iter(numbers)
         while part := dict(newest(chain, number) for number in islice(left, STATES_AT_ONCE)):
             states = await self._service.states(list(part))
@@ -102,7 +106,10 @@ class Chains:
                 yield number_of(entry), link, states.get(entry, link.absent)
 
     async def upstreams(self, row: TaskRow) -> list[bytes]:
-        """What to wait for instead of a task that may have been retried. The first one has all results."""
+        """The ids to wait for in place of a task that may have been retried.
+
+        The first id gives access to all results.
+        """
         spec = decode_spec(row.spec)
         if spec.entry is not None:
             return [newest(await self.of(spec.entry.array), spec.entry.number)[0]]
@@ -125,7 +132,7 @@ class Chains:
 
 
 def conditions(upstreams: Iterable[tuple[list[bytes], bool]]) -> tuple[Condition, ...]:
-    """What a task waits for: `upstreams` as above, each with `is_any`."""
+    """The conditions of a task. Each item is a list from `Chains.upstreams`, with its `is_any`."""
     after: dict[bytes, Condition] = {}
     for ids, is_any in upstreams:
         for place, task_id in enumerate(ids):

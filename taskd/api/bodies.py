@@ -53,7 +53,7 @@ def decode(decoder: msgspec.json.Decoder[_Answer], body: bytes | msgspec.Raw) ->
 
 
 def decode_part(decoder: msgspec.json.Decoder[_Answer], part: msgspec.Raw) -> _Answer:
-    """Decode one of a list, of which `decode` has checked the UTF-8. Raises InvalidRequest as it does."""
+    """Decode one item of a list whose UTF-8 `decode` has already checked. Raises InvalidRequest."""
     try:
         return decoder.decode(part)
     except (msgspec.DecodeError, RecursionError):
@@ -68,7 +68,7 @@ def refuse_duplicates(pairs: list[tuple[str, object]]) -> None:
 
 
 class _Counted(Struct, gc=False):
-    """An object in a list. Nothing of it is kept."""
+    """Counts the objects in a list without keeping their fields."""
 
     left: ClassVar[int] = 0  # how many more are allowed
 
@@ -121,12 +121,12 @@ def _invalid(text: str) -> InvalidRequest:
     assert found is not None, text
     message = found["message"]
     path = (found["path"] or "").removeprefix(".")
-    metadata = NAMED_FIELD.fullmatch(message)
+    named_field = NAMED_FIELD.fullmatch(message)
     message = in_words(message)
     if found["key"]:
         message += " (of its keys)"
-    if metadata is not None:
-        path = f"{path}.{metadata['name']}" if path else metadata["name"]
+    if named_field is not None:
+        path = f"{path}.{named_field['name']}" if path else named_field["name"]
     return InvalidRequest(message, field=path or None)
 
 

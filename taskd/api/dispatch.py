@@ -30,8 +30,8 @@ async def dispatch(request: ApiRequest, service: Service, *, is_relayed: bool = 
     """Answer a request. Raises nothing except cancellation. A stream in the answer raises TaskdError if it breaks.
 
     A request from another node (`is_relayed`) is not relayed again, because nodes that disagree about the leader would
-    send it round for ever. The other node is told that we do not lead, and asks the next leader. Requests that each
-    node answers for itself are refused.
+    pass it around for ever. If we do not lead, the other node gets NoLeader and asks the next leader. Relayed requests
+    for routes that each node answers itself are refused.
     """
     try:
         route, argument = find_route(request.method, request.path)
@@ -75,7 +75,7 @@ async def _of_the_leader(route: Route, request: ApiRequest, service: Service) ->
     if route.makes_tasks:
         request = replace(request, first_id=service.new_task_id())
     if route.resumes == "events":
-        return await service.relay(request)  # We lead now, but perhaps not until the reader has everything.
+        return await service.relay(request)  # We may lead now, but the stream must survive a change of leaders.
     try:
         if service.leads or await _is_known_here(route, request, service):
             return await _answer(route, request, service)
@@ -122,7 +122,7 @@ def _check(route: Route, request: ApiRequest, *, is_relayed: bool) -> None:
     if is_relayed and not request.caller.user:  # Rows and processes without an owner belong to the cluster itself.
         raise Forbidden("a request must name its user")
     if is_relayed and not (route.by_leader or route.by_node_for_nodes):
-        # A node never sends this to another node. Whoever does has a key and wants more than the key allows.
+        # A correct node never relays this request, so the sender is trying to exceed the rights of its key.
         raise Forbidden(f"{route.path} is only for clients of this node: use its own socket")
     if route.changes and not request.caller.may_change:
         role = "admin" if route.needs_admin else "user"

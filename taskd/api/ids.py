@@ -77,8 +77,7 @@ class RequestIds:
 
 
 def run_ids(digest: bytes, at_s: float) -> RequestIds:
-    """The ids for the tasks of a run of a schedule. Only schedulers can compute the digest, so nobody can take the ids
-    of tomorrow's run."""
+    """The ids for the tasks of a scheduled run. Only schedulers know the digest, so users cannot take future ids."""
     bits = bytes((_VERSION_7 | digest[0] & 0xF, digest[1], _VARIANT | digest[2] & 0x3F))
     return RequestIds(round(at_s * 1000).to_bytes(6) + bits + digest[3:10], at_s)
 
@@ -90,8 +89,10 @@ class KeyedIds:
     """
 
     def __init__(self, digest: bytes, now_s: float) -> None:
-        """`digest`: of user and key. Only schedulers can compute it, so nobody can use an id before its time, not even
-        with the ids of another window."""
+        """`digest` is a hash of the user and the key.
+
+        Only schedulers can compute it, so a user cannot predict an id, even from the ids of another window.
+        """
         self._digest = digest
         self._window = int(now_s * 1000) // KEY_WINDOW_MS
         self._first = self._first_of(self._window)

@@ -29,17 +29,17 @@ class Route(Struct, frozen=True):
     parameters: tuple[Parameter, ...] = ()
     body: object = None
     body_may_be_empty: bool = False
-    by_leader: bool = True  # else by the node that is asked, and only for its own clients
-    # By the node that is asked, for other nodes too. Only for answers that need no trust in what a node says about its
-    # users.
+    by_leader: bool = True  # False: the node that is asked answers, and only for its own clients
+    # The node that is asked also answers other nodes. Only for answers that do not depend on what a node claims about
+    # its users.
     by_node_for_nodes: bool = False
     makes_tasks: bool = False
-    changes: bool = False  # something, so it goes into the audit file
+    changes: bool = False  # The request changes something, so it goes into the audit file.
     gives_all: bool = False  # returns everything that the cluster keeps, so it goes into the audit file too
     # Set if the request only reads tasks. Returns their ids, or None for any tasks. A standby may know enough to
     # answer.
     reads: Callable[[ApiRequest], list[bytes] | None] | None = None
-    # What to do if a stream breaks: ask the next leader again. Of `results` each line is passed on once; `events`
+    # If set, a broken stream continues with the next leader. For `results`, each line is passed on only once. `events`
     # continue from that moment.
     resumes: Literal["", "results", "events"] = ""
     needs_admin: bool = False

@@ -30,7 +30,9 @@ JOBS_SHOWN = 10  # Of those that have the same number.
 _JOB_NUMBER = re.compile(r"[0-9]{9,10}")
 _ENDING = re.compile(r"[0-9a-f-]{4,36}")
 _FORMS = "give a task's id, at least the last 4 characters of it, or `last` for your newest"
-_STATE_WORDS = {state.word: tuple(int(it) for it in TaskState if it.word == state.word) for state in TaskState} | {
+_STATE_WORDS = {
+    state.word: tuple(int(same) for same in TaskState if same.word == state.word) for state in TaskState
+} | {
     "unfinished": tuple(int(state) for state in TaskState if not state.is_final),
     "finished": tuple(int(state) for state in TaskState if state.is_final),
 }
@@ -77,9 +79,9 @@ def check_owner(row: TaskRow, request: ApiRequest) -> None:
 
 async def _find_each(text: str, request: ApiRequest, service: Service, field: str) -> list[bytes]:
     """The ids for a text: of a task, of an entry of an array (`ID.17`), or of several (`ID.1-20`)."""
-    text, commit_id, numbers = text.partition(".")
-    task_id = await _find_task(text, request, service, field, only_arrays=bool(commit_id))
-    if not commit_id:
+    text, dot, numbers = text.partition(".")
+    task_id = await _find_task(text, request, service, field, only_arrays=bool(dot))
+    if not dot:
         return [task_id]
     first, last = read_range(numbers, field)
     if last - first >= ENTRIES_NAMED_MAX:
@@ -147,10 +149,10 @@ def find_states(words: Iterable[str], field: str) -> tuple[int, ...]:
     """The states with these names. Raises InvalidRequest."""
     states: set[int] = set()
     for word in words:
-        metadata = _STATE_WORDS.get(word)
-        if metadata is None:
+        matching = _STATE_WORDS.get(word)
+        if matching is None:
             raise InvalidRequest(f"{word!r} is not a state: {', '.join(_STATE_WORDS)} are", field=field)
-        states.update(metadata)
+        states.update(matching)
     return tuple(sorted(states))
 
 

@@ -58,13 +58,13 @@ class ApiRequest(Struct, frozen=True):
     # when it is sent again.
     first_id: bytes = b""
     source: str = ""  # for the audit file: the process at our socket, or the node that relayed the request
-    # "worker": relayed by a node that has only the worker key, so that only its word says who the caller is.
+    # "worker": relayed by a node that has only the worker key, so the identity of the caller is unverified.
     origin: Role = "scheduler"
     relayed_by: int | None = None  # the id of that node, whichever key it has
 
     @property
     def may_use_reserve(self) -> bool:
-        """Whether the caller is an administrator for certain. A worker key can say that of anybody."""
+        """Whether the caller is a verified administrator. A node with a worker key could claim this for any user."""
         return self.caller.is_admin and self.origin == "scheduler"
 
 
@@ -101,14 +101,14 @@ class OwnReads(Enum):
 
     NOTHING = 0
     SETTLED = 1  # tasks that have ended: this node is in sync with the leader, and these tasks no longer change
-    ALL = 2  # everything that it has, because nobody leads
+    ALL = 2  # everything that the node has, because no scheduler leads
 
 
 class Service(Protocol):
     """The daemon, as the API sees it."""
 
     time_slicer: TimeSlicer
-    reads_own: bool  # Users only see what is theirs ([api] read).
+    reads_own: bool  # Users see only their own tasks ([api] read).
 
     @property
     def leads(self) -> bool:
@@ -133,18 +133,20 @@ class Service(Protocol):
     # it.
 
     def handler(self, type: str) -> tuple[HandlerDefaults, ParamsCheck | None]:
-        """The defaults of this type of handler (the most patient ones, if workers differ), and the check for params,
-        which raises InvalidRequest(field="params...") if no handler accepts them. None: there is nothing to check, for
-        example because no such handler is known."""
+        """The defaults of a type of handler, and the check for its params.
+
+        If workers differ, the most generous defaults apply. The check raises InvalidRequest(field="params...") if no
+        handler accepts the params. It is None if nothing can be checked, for example because no such handler is known.
+        """
 
     @property
     def metadata(self) -> MetadataRows:
-        """Settings of queues, and schedules and how far they are."""
+        """The settings of queues, and the schedules with their watermarks."""
 
     async def set_metadata(
         self, kind: MetadataKind, owner: str, name: str, value: bytes, *, may_use_reserve: bool = False
     ) -> None:
-        """Replace one of these durably. Without a value it is deleted. Raises DiskFull, NoLeader."""
+        """Replace a metadata row durably. An empty value deletes it. Raises DiskFull, NoLeader."""
 
     @property
     def node_id(self) -> int:
@@ -187,7 +189,7 @@ class Service(Protocol):
         """The progress that a running task has reported, if it is a task of this user (empty: of anybody)."""
 
     async def count(self, array: TaskRow) -> dict[str, int]:
-        """The same for an array that may have ended."""
+        """Like `progress`, for an array that may have ended."""
 
     def digests(self, text: str) -> list[bytes]:
         """Hashes of a text that only schedulers can compute: with the current cluster key, and with the previous
@@ -271,7 +273,7 @@ class Service(Protocol):
         """Delete files of one owner. Raises Unavailable, StoreError, Overloaded."""
 
     def live(self, caller: Caller, /) -> AsyncIterator[bytes]:
-        """The digest of the cluster as JSON (schema/live.py), at most twice a second, as long as this node leads."""
+        """The digest of the cluster as JSON (schema/live.py), at most twice a second, while this node leads."""
 
     # The following are called under the same conditions as `rows`.
 
@@ -285,16 +287,16 @@ class Service(Protocol):
 
 
 class MetadataRows(Protocol):
-    """What users have named, as core/disk/metadata.py has it in memory."""
+    """The metadata rows that core/disk/metadata.py keeps in memory."""
 
     def of(self, kind: MetadataKind) -> Iterator[MetadataRow]:
-        """Those of one kind."""
+        """All rows of one kind."""
 
     def get(self, kind: MetadataKind, owner: str, name: str) -> MetadataRow | None:
-        """One of them."""
+        """One row, or None."""
 
     def watermark(self, owner: str, name: str) -> float:
-        """The number of a mark; 0 without one."""
+        """The value of a watermark; 0 if it does not exist."""
 
 
 class Watch(Protocol):

@@ -159,9 +159,11 @@ def command_text(spec: TaskSpec) -> str:
 
 
 def task_detail(row: TaskRow, service: Service, caller: Caller) -> TaskDetail:
-    """A task with all its fields. Only its owner and administrators see the values of its variables, which may contain
-    passwords, and the names of its files, because whoever knows a name can read them. The params of a function are such
-    names."""
+    """A task with all its fields.
+
+    Only its owner and administrators see the values of its variables, which may contain passwords. The same holds for
+    the names of its files, because a name is enough to read a file. The params of a function contain such names.
+    """
     spec = decode_spec(row.spec)
     record = decode_record(row.record)
     if spec.owner != caller.user and not caller.is_admin:
@@ -175,7 +177,7 @@ def task_detail(row: TaskRow, service: Service, caller: Caller) -> TaskDetail:
     is_waiting = row.state in _WAITING_FOR_A_TIME
     return TaskDetail(
         **_common(row, spec, record, service),
-        **_wishes(spec),
+        **_spec_fields(spec),
         due=record.due_s if is_waiting and record.due_s else None,
         signal=report.signal,
         error=_error(report.error),
@@ -196,24 +198,24 @@ def planned(task: NewTask, service: Service) -> TaskDetail:
         spec.priority,
         spec.queue,
         spec.type,
-        spec.name,
-        spec.owner,
-        spec.submitted_s,
-        spec.submitted_s,
-        0.0,
-        0,
-        0,
-        0,
-        0,
-        b"",
-        b"",
+        name=spec.name,
+        owner=spec.owner,
+        submitted_s=spec.submitted_s,
+        changed_s=spec.submitted_s,
+        finished_s=0.0,
+        epoch=0,
+        node_id=0,
+        boot=0,
+        lsn=0,
+        spec=b"",
+        record=b"",
     )
     common = _common(row, spec, Record([], due_s=spec.not_before_s), service)
     common["id"] = ""
-    return TaskDetail(**common, **_wishes(spec), due=spec.not_before_s or None)
+    return TaskDetail(**common, **_spec_fields(spec), due=spec.not_before_s or None)
 
 
-def _wishes(spec: TaskSpec) -> dict[str, Any]:
+def _spec_fields(spec: TaskSpec) -> dict[str, Any]:
     backoff = spec.backoff
     http = spec.http
     return {
@@ -301,11 +303,11 @@ def change_of(row: TaskRow) -> Change:
         row.changed_s,
         last.number,
         last.worker,
-        last.report,
-        reason,
-        record.decided_by,
-        row.name,
-        row.owner,
+        report=last.report,
+        reason=reason,
+        decided_by=record.decided_by,
+        name=row.name,
+        owner=row.owner,
     )
 
 
@@ -333,6 +335,7 @@ def _result(change: Change, row: TaskRow | None, service: Service, caller: Calle
         files = replace(files, name="", data=None)
     if not reason and change.state == TaskState.FAILED and report.exit_code:
         reason = report.error.message if report.error is not None else last_line(report.stderr_tail)
+    # Positional arguments, because a stream may have 100,000 results.
     return TaskResult(
         id_text(change.id),
         _WORDS[change.state],

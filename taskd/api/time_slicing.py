@@ -1,7 +1,6 @@
 """Splits long work on the event loop into steps of a few milliseconds, in fair shares.
 
-A list of 100,000 tasks takes seconds to check and to write. Other users who submit a task meanwhile wait for one step
-only.
+A list of 100,000 tasks takes seconds to check and to write. Meanwhile other users wait for one step at most.
 """
 
 from __future__ import annotations
@@ -15,8 +14,8 @@ from typing import TypeVar, cast
 
 STEP_S = 0.001
 FEW = 50  # So few items take less than a step together, and need not wait for their turn.
-# Of lists of tasks as JSON. In memory they take about ten times as much. A user can have one long list in progress, or
-# several short ones.
+# Limits for lists of tasks, in bytes of JSON. In memory they take about ten times as much. A user can have one long
+# list in progress, or several short lists.
 LISTS_BYTES_MAX = 32 << 20
 USER_LISTS_BYTES_MAX = 512 << 10
 
@@ -29,7 +28,7 @@ class TimeSlicer:
 
     def __init__(self) -> None:
         self.lists = FairShare(LISTS_BYTES_MAX, USER_LISTS_BYTES_MAX)  # For submissions, until they are durable.
-        self._turn = asyncio.Lock()  # The one that has waited longest is next.
+        self._turn = asyncio.Lock()  # Fair: the longest waiter is next.
         self._shared: dict[object, tuple[float, asyncio.Task[object]]] = {}
 
     async def each(self, do: Callable[[Item], Result], items: Sequence[Item]) -> list[Result]:
@@ -54,7 +53,7 @@ class TimeSlicer:
             await asyncio.sleep(0)
 
     async def shared(self, key: object, age_s: float, make: Callable[[], Coroutine[None, None, Result]]) -> Result:
-        """What `make` returns, or what it returned or will return for a request that came less than `age_s` ago."""
+        """The result of `make`, shared by all requests with the same key that arrive within `age_s` of the first."""
         now_s = perf_counter()
         self._shared = {key: kept for key, kept in self._shared.items() if kept[0] > now_s}
         if key not in self._shared:
@@ -63,8 +62,10 @@ class TimeSlicer:
 
 
 class FairShare:
-    """A limited amount that users share. Requests wait in line, but a user does not wait behind another user's line. A
-    request that is larger than a share, or than everything, is granted to a user who holds nothing."""
+    """A limited amount that users share. Requests are queued, but a user at their own limit does not block others.
+
+    A request that is larger than a share, or than the whole amount, is granted to a user who holds nothing.
+    """
 
     def __init__(self, size: int, share: int) -> None:
         self._size = size

@@ -18,7 +18,7 @@ TOO_LATE = "its array ended before its turn"
 
 
 async def rows_of(ids: list[bytes], service: Service) -> list[TaskRow]:
-    """The rows of those tasks that exist. Entries that have none yet get one, made from that of their array."""
+    """The rows of the tasks that exist. An unwritten entry gets a row that is derived from its array's row."""
     rows = await service.rows(ids)
     if len(rows) < len(ids):
         known = {row.id for row in rows}
@@ -31,27 +31,32 @@ async def rows_of(ids: list[bytes], service: Service) -> list[TaskRow]:
 
 def _row_to_come(entry: bytes, array: TaskRow, spec: TaskSpec) -> TaskRow:
     is_over = array.state >= SUCCEEDED
-    state = CANCELLED if is_over else QUEUED if array.state == OPEN else array.state
+    if is_over:
+        state: int = CANCELLED
+    elif array.state == OPEN:
+        state = QUEUED
+    else:
+        state = array.state
     record = encode(Record([], reason=TOO_LATE if is_over else ""))
     return replace(array, id=entry, state=int(state), name=spec.name, spec=encode(spec), record=record, retried_as=b"")
 
 
 async def _arrays_of(ids: list[bytes], service: Service) -> list[tuple[TaskRow, TaskSpec, list[bytes]]]:
-    """The arrays of those ids that can be entries, each with these entries."""
-    families: dict[bytes, list[bytes]] = defaultdict(list)
+    """The arrays that these ids belong to, each with its spec and with the ids that are its entries."""
+    by_prefix: dict[bytes, list[bytes]] = defaultdict(list)
     for task_id in filter(is_entry, ids):
-        families[array_prefix(task_id)].append(task_id)
+        by_prefix[array_prefix(task_id)].append(task_id)
     arrays = []
-    for prefix, family in families.items():
+    for prefix, entries in by_prefix.items():
         for row in await service.list(Query(before=prefix + b"\xff\xff\xff\xff", limit=1)):
             spec = decode_spec(row.spec)
             if row.id.startswith(prefix) and (array := spec.array) is not None:
-                arrays.append((row, spec, [entry for entry in family if has_number(array, number_of(entry))]))
+                arrays.append((row, spec, [entry for entry in entries if has_number(array, number_of(entry))]))
     return arrays
 
 
 async def explain_to_come(entry: bytes, service: Service) -> Explanation | None:
-    """Why an entry that has no row yet waits; None if it does not."""
+    """Why an unwritten entry waits. None if it does not wait."""
     for array, spec, _ in await _arrays_of([entry], service):
         why = await service.explain(array.id)
         count = service.progress(array.id)

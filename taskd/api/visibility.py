@@ -1,7 +1,7 @@
 """`[api] read = "own"`: what users see of other people's tasks.
 
-`visible` decides, and every answer is made from what it returns: lists, results, output, events, and the file with the
-results that a task waited for. So a new route hides what it should without knowing of this.
+Every answer is made from what `visible` returns: lists, results, output, events, and the file with the results that a
+task waited for. So a new route hides the right fields without any code of its own.
 """
 
 from __future__ import annotations
@@ -24,9 +24,11 @@ from taskd.store.base import Query
 
 
 def visible(row: TaskRow, user: str) -> TaskRow:
-    """A task as this user may see it. Of another user's task there remain its id, state, queue, owner, times, resources
-    and newest worker, the numbers of an array, and the number of a Slurm job. It has no type, and all other tasks have
-    one."""
+    """A task as this user may see it.
+
+    Another user's task keeps only its id, state, queue, owner, times, resources, newest worker, array numbers and Slurm
+    job number. Its type is empty, which marks it as hidden.
+    """
     if row.owner == user:
         return row
     spec = decode_spec(row.spec)
@@ -66,19 +68,21 @@ def seen_by(caller: Caller, service: Service) -> Service:
 
 
 class _OwnView:
-    """The service with other people's tasks hidden. `Service` says what the methods do. What a user may do with it is
-    named here, so that nothing new gets past `visible`."""
+    """A Service that hides other users' tasks.
+
+    Each allowed method is listed explicitly, so that a new method of the service cannot bypass `visible`.
+    """
 
     def __init__(self, service: Service, user: str) -> None:
         self._service = service
         self._user = user
         self.time_slicer = service.time_slicer
         self.reads_own = True
-        # Requests, which the other node answers for this user.
+        # For relayed requests, the other node applies this user's view.
         self.relay = service.relay
         self.own_reads = service.own_reads
         self.audit = service.audit
-        # Changes. Handlers look at the owner first.
+        # Changes. The endpoints check the owner first.
         self.submit = service.submit
         self.cancel = service.cancel
         self.set_metadata = service.set_metadata
@@ -88,7 +92,9 @@ class _OwnView:
         self.need_files = service.need_files
         self.archive = service.archive
         self.backup = service.backup
-        self.file_store, self.free_files = service.file_store, service.free_files  # Only for administrators.
+        # Only for administrators.
+        self.file_store = service.file_store
+        self.free_files = service.free_files
         # Ids and states, which everybody may know.
         self.new_task_id = service.new_task_id
         self.digests = service.digests
@@ -120,14 +126,16 @@ class _OwnView:
 
     @property
     def metadata(self) -> MetadataRows:
-        """See Service. Handlers look at the owner first."""
+        """See Service. The endpoints check the owner first."""
         return self._service.metadata
 
     async def has_ended(self, access: Access, /) -> bool:
         return await self._service.has_ended(access)
 
     def nodes(self) -> list[NodeView]:
-        return [replace(node, tasks=[self._visible_task(it) for it in node.tasks]) for node in self._service.nodes()]
+        return [
+            replace(node, tasks=[self._visible_task(task) for task in node.tasks]) for node in self._service.nodes()
+        ]
 
     def _visible_task(self, task: NodeTask) -> NodeTask:
         return task if task.owner == self._user else NodeTask(task.id, task.owner, "", "")
@@ -162,10 +170,10 @@ class _OwnView:
     async def events(self, wanted: EventFilter) -> AsyncIterator[list[EventView]]:
         async with aclosing(cast(Any, self._service.events(wanted))) as found:
             async for events in found:
-                yield [it if it.owner in ("", self._user) else replace(it, detail="") for it in events]
+                yield [event if event.owner in ("", self._user) else replace(event, detail="") for event in events]
 
     def _possible(self, query: Query) -> Query | None:
-        """What is hidden cannot be searched for."""
+        """Restrict a search by hidden fields to the user's own tasks. None if nothing can match."""
         if query.names or query.labels or query.types:
             if query.owners and self._user not in query.owners:
                 return None
@@ -193,8 +201,8 @@ class _OwnWatch:
 
     async def next(self, timeout_s: float) -> list[Change]:
         return [
-            it if it.owner == self._user else replace(it, report=b"", reason="", name="")
-            for it in await self._watch.next(timeout_s)
+            change if change.owner == self._user else replace(change, report=b"", reason="", name="")
+            for change in await self._watch.next(timeout_s)
         ]
 
     @property

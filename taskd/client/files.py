@@ -28,7 +28,7 @@ from taskd.client.models import UNFINISHED, Result, TaskDetail, decode_detail, d
 from taskd.client.request import HttpRequest
 from taskd.client.transport import Transport
 from taskd.errors import Conflict, Forbidden, InvalidRequest, ProtocolError
-from taskd.files.archive import HashingWriter, Sink, decompress, unpack, write
+from taskd.files.archive import NAME_PATTERN, HashingWriter, Sink, decompress, unpack, write
 from taskd.files.patterns import for_any_entry, matches
 from taskd.paths import files_socket
 
@@ -44,7 +44,7 @@ RESEND_PAUSE_S = 0.5  # Times the earlier sendings. Uploads go to a former leade
 Packer = Callable[[Sink], object]  # Writes an archive, or an input.
 OnBytes = Callable[[int, int], object]  # Gets how many bytes of an archive were moved, and its size.
 
-_INPUT = re.compile(rb'"input_file":"([0-9a-f]{64})"')
+_INPUT = re.compile(f'"input_file":"({NAME_PATTERN})"'.encode())
 
 
 class TaskFiles:
@@ -107,7 +107,7 @@ class TaskFiles:
                 _remember_patterns(call.body, answer)
             return answer
         except ApiError as error:
-            names = re.findall("[0-9a-f]{64}", error.message)
+            names = re.findall(NAME_PATTERN, error.message)
             if error.code != "files_missing" or not tries_left or not self._archives.keys() >= set(names):
                 raise
         self.is_sending = True

@@ -34,6 +34,7 @@ from taskd.daemon.logs import log
 from taskd.daemon.relay.outputs import error_of
 from taskd.daemon.shell import Shell, monotonic
 from taskd.errors import DiskFull, FilesMissing, Overloaded, StoreError, TooLarge, Unavailable
+from taskd.files.archive import NAME_PATTERN
 from taskd.fileserver.blob_store import RELEASED_S, ArchiveStore
 from taskd.fileserver.main import MESSAGE_BYTES_MAX, Setup, sender_headers, sender_of
 from taskd.fileserver.replication import Comparison
@@ -59,7 +60,7 @@ ROWS_MAX = 1000  # That are read at a time.
 COUNTS_AT_ONCE = 4  # Requests for the copies of one submission. The process limits our connections.
 IDLE_S = 300.0  # Archives that were used more recently are not freed: their task or result may not be written yet.
 _UNFINISHED = tuple(set(TaskState) - FINAL)
-_NAMES = re.compile(rb"[0-9a-f]{64}")
+_NAMES = re.compile(NAME_PATTERN.encode())
 
 
 class Files:

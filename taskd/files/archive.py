@@ -24,8 +24,9 @@ from typing import BinaryIO, Protocol
 from taskd.errors import InvalidRequest, ProtocolError
 from taskd.files.patterns import matches, may_contain_match
 
+NAME_PATTERN = "[0-9a-f]{64}"  # The name of an archive, as a regular expression.
 NAMES_MAX = 100_000  # Of files and directories in one archive.
-DEPTH_MAX = 200  # Of directories in each other.
+DEPTH_MAX = 200  # Of nested directories.
 PATH_BYTES_MAX = 4096  # Linux accepts no longer ones.
 INLINE_BYTES_MAX = 64 << 10  # An archive up to this size may travel inside the report of its attempt, compressed.
 GZIP = 16 + 15  # The `wbits` with which zlib reads and writes the format of gzip.
@@ -33,7 +34,7 @@ READ_BYTES = 256 << 10
 NS_PER_S = 10**9
 EXTENSION_BYTES_MAX = 16 << 10  # Of a pax header, or of a long name of GNU tar.
 TIME_S_MAX = 1 << 33  # A later time of a file would be an error.
-OURS = ".taskd-"  # A file has such a name until it is complete.
+OURS = ".taskd-"  # The prefix of a file's temporary name, until the file is complete.
 PAX_KEYS_MAX = 100  # For one member.
 
 _GNU_KEYS = {tarfile.GNUTYPE_LONGNAME: "path", tarfile.GNUTYPE_LONGLINK: "linkpath"}  # as pax calls them
@@ -41,7 +42,8 @@ _PAX_RECORD = re.compile(rb"([0-9]{1,8}) ([^=]+)=")
 _NUMBER = re.compile(r"-?[0-9]{1,20}(\.[0-9]{0,30})?")
 
 State = tuple[int, int, int, int]
-Found = tuple[str, str, str, os.stat_result]  # Its name is that of the tree and that below it; its path; its status.
+# The name of the tree, the name inside the tree, the path, and the status.
+Found = tuple[str, str, str, os.stat_result]
 OnProblem = Callable[[Exception], object]
 
 
@@ -52,7 +54,7 @@ class Sink(Protocol):
 
 
 class HashingWriter:
-    """Passes bytes on to a file, if there is one. Knows the name and the size of the archive that they are."""
+    """Computes the name and the size of an archive, and passes its bytes on to a file, if one is given."""
 
     def __init__(self, file: Sink | None = None) -> None:
         self.bytes = 0
@@ -77,7 +79,8 @@ class HashingWriter:
 
 def write(paths: Sequence[str], file: Sink) -> None:
     """Write the archive of files and directories. Each arrives under its last name; `.` is what the directory contains.
-    A Tally finds its name. Files may change later, so compare the name again. Raises InvalidRequest, OSError."""
+    A HashingWriter computes its name. Files may change, so compare the name again when the archive is written again.
+    Raises InvalidRequest, OSError."""
     tops = sorted((os.path.basename(path.rstrip("/")), path) for path in paths)
     trees = (tree(os.path.realpath(path, strict=True), _raise, "" if top in (".", "..") else top) for top, path in tops)
     _pack(chain.from_iterable(trees), file, _raise)
@@ -124,7 +127,8 @@ def _results(
             continue
         inner = f"{path}/{entry}"
         try:
-            # By its text. The links in /proc/self/fd would otherwise lead to files that the task cannot reach.
+            # Resolve the text of the link. Otherwise a link in /proc/self/fd could lead to files that the task cannot
+            # reach.
             inner = os.path.realpath(inner, strict=True) if os.path.islink(inner) else inner
             status = os.lstat(inner)
             if not stat.S_ISDIR(status.st_mode):
@@ -155,7 +159,7 @@ def state_of(status: os.stat_result) -> State:
 
 
 def tree(path: str, on_problem: OnProblem, top: str = "", name: str = "") -> Iterator[Found]:
-    """A file, or a directory and what is below it except for what belongs to one machine, in the order of names."""
+    """Walk a file or directory in the order of names. Virtual environments, .git and __pycache__ are skipped."""
     status = os.lstat(path)
     if stat.S_IFMT(status.st_mode) in (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK):
         yield top, name, path, status
@@ -198,10 +202,12 @@ def _pack(found: Iterable[Found], file: Sink, on_problem: OnProblem) -> int:
 
 def _add(info: tarfile.TarInfo, name: str, path: str, status: os.stat_result, file: Sink) -> None:
     if stat.S_ISLNK(status.st_mode):
-        info.type, info.linkname = tarfile.SYMTYPE, os.readlink(path)
+        info.type = tarfile.SYMTYPE
+        info.linkname = os.readlink(path)
         if _leads_out(name, info.linkname):
             raise InvalidRequest(f"{path!r} is a link that leads out of the directory: replace it by a copy")
-    elif stat.S_ISDIR(status.st_mode):  # Without its time, which changes with files that stay here.
+    elif stat.S_ISDIR(status.st_mode):
+        # Without its modification time, which also changes with files that are not packed.
         info.type = tarfile.DIRTYPE
         info.mode = 0o755
     else:
@@ -269,7 +275,7 @@ def unpack(
                 written.append(member.name)
         for _ in content:
             pass
-    for link in links:  # Last, so that no file of this archive meets one.
+    for link in links:  # Links come last, so that no file of this archive is written through one of them.
         with _place(directory_fd, link.name, follows_links) as (name, parent_fd):
             os.symlink(link.linkname, name, dir_fd=parent_fd)
         written.append(link.name)
@@ -278,8 +284,10 @@ def unpack(
 
 @contextlib.contextmanager
 def _place(directory_fd: int, path: str, follows_links: bool) -> Iterator[tuple[str, int]]:
-    """Where to make a new file: a name, and the open directory that it is in. It is renamed when it is complete. Makes
-    missing directories."""
+    """Yield a temporary name and an open directory for a new file, and rename the file to `path` afterwards.
+
+    Missing directories are created.
+    """
     *parents, last = path.split("/")
     name = f"{OURS}{os.urandom(8).hex()}"
     flags = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC | (0 if follows_links else os.O_NOFOLLOW)

@@ -1,4 +1,4 @@
-"""The keys with which tasks use files.sock. Their users may have no other right to it."""
+"""The keys with which tasks use files.sock. The user of a task may have no other access to this socket."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 
 class TaskRights(NamedTuple):
-    """What the holder of a key may do: store results, which count for `owner`. Its worker reads for it."""
+    """A key allows storing results, which are charged to `owner`. It does not allow reading: the worker does that."""
 
     owner: str
     origin: str

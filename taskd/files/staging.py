@@ -22,11 +22,11 @@ from taskd.files.archive import GZIP, INLINE_BYTES_MAX, HashingWriter, Sink, Sta
 
 BUSY = (429, 503, 507)  # The same request can succeed later.
 COMPRESSED_BYTES_MAX = 4096  # Of an archive in a report: no more than its file would take on a disk.
-SPARE_BYTES = 32 << 20  # Large files leave this on the disk. With less, the worker ends the task with the most files.
+SPARE_BYTES = 32 << 20  # Large files must leave this much free. With less, the disk guard may end the largest task.
 
 
 class FileTransfer(Struct, array_like=True, frozen=True):
-    """How the files of a command travel. It gets them as open files: archives, and then perhaps its input."""
+    """How the files of a command are transferred. The shim gets them open: first the archives, then any input."""
 
     socket: str  # of this machine's file process, for the results
     key: str  # for that socket
@@ -71,7 +71,7 @@ class Staging:
         """Return the files that match the patterns; None if there are none.
 
         A small archive becomes part of the report. A larger one is in the file store when this returns. It is packed
-        twice, for its name and then for sending, so that it needs no room on this disk.
+        twice, first to compute its name and then for sending, so that it needs no space on this disk.
         """
         archive = _SmallCopy()
         count = self._pack(archive, warn)
@@ -88,14 +88,14 @@ class Staging:
         return pack_results(self._directory, self._transfer.fetch, self._sent, file, warn)
 
     def _open(self, descriptor: int) -> BinaryIO:
-        """A stored file for reading, as soon as the disk has room for a copy."""
+        """Open a stored file for reading, as soon as the disk has space for a copy."""
         size = os.fstat(descriptor).st_size
         while (disk := os.statvfs(self._directory)).f_bavail * disk.f_frsize < size + min(size, SPARE_BYTES):
             self._wait("the disk of this worker is nearly full")
         return open(descriptor, "rb", closefd=False)
 
     def _store(self, archive: HashingWriter) -> None:
-        """Waits while the daemon, a scheduler or space is missing."""
+        """Upload the results. Retries while the daemon, a scheduler or disk space is unavailable."""
         while True:
             status = 503
             text = b""

@@ -1,8 +1,8 @@
 """A directory of archives, each named by the SHA-256 of its bytes. A scheduler stores what tasks need and return; a
 worker caches what it fetched, and removes the oldest first.
 
-The modification time of an archive is the time of its last use. One that no task has named so far gets a time that is
-so old that it has an hour left. On a scheduler, the file NAME.sender says who is charged for the archive NAME.
+The modification time of an archive is the time of its last use. An archive that no task has named so far is backdated,
+so that it expires in an hour. On a scheduler, the file NAME.sender records who is charged for the archive NAME.
 """
 
 from __future__ import annotations
@@ -27,20 +27,20 @@ import msgspec
 from taskd.api.schema.cluster import FileStore, OwnerFiles
 from taskd.config.settings import Config
 from taskd.errors import Conflict, DiskFull, TooLarge
-from taskd.files.archive import HashingWriter
+from taskd.files.archive import NAME_PATTERN, HashingWriter
 from taskd.private_files import sync_directory
 
-NAME = re.compile(r"[0-9a-f]{64}")
+NAME = re.compile(NAME_PATTERN)
 UNNAMED_S = 3600.0
 FOR_EVER_S = 3660 * 86_400.0  # If finished tasks are never deleted, their archives are not either.
-RELEASED_S = 0.0  # The time of an archive that its client has given up.
-USER_SHARE = 0.75  # For one user, of what the others leave. So there is always room for the next one.
+RELEASED_S = 0.0  # The time of last use of an archive that its client has released.
+USER_SHARE = 0.75  # One user's share of the space that the others leave, so the next user always finds space.
 USERS_SENT_SHARE = 0.85  # Of the store, for what all users send. Administrators can send more.
-SENT_SHARE = 0.9  # Of the store. The rest is for results, so that finished work has room when submissions fill it.
+SENT_SHARE = 0.9  # Of the store. The rest is for results, so that they fit even when submissions fill it.
 SOURCE_SHARE = 0.25  # Of the store, for one machine that has only a worker key.
 FILE_BYTES = 4096  # What a file takes in addition to its content, so that the number of archives is bounded too.
 SENDER_SUFFIX = ".sender"
-RECOUNT_S = 5.0  # How often we look for what the daemon has purged, if there is no room.
+RECOUNT_S = 5.0  # How often a full store checks which archives the daemon has purged.
 OWNERS_SHOWN_MAX = 1000  # A worker key can invent any number of them.
 FREE_ADVICE = (
     "Wait until old files are deleted, or ask an administrator to raise files_max or to delete files: "
@@ -50,7 +50,7 @@ _NEW_FILE = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
 
 
 class Sender(NamedTuple):
-    """Who is charged for an archive. Without a user that is unknown. `machine` is set for the origin `worker`."""
+    """Who is charged for an archive. An empty `user` means unknown. `machine` is set for the origin `worker`."""
 
     user: str = ""
     is_admin: bool = False
@@ -79,7 +79,7 @@ def parse_sender(text: str | bytes) -> Sender:
 
 
 class ArchiveStore:
-    """The file process writes to it. The daemon next to it looks, renews and purges."""
+    """The archives of one node. The file process adds archives. The daemon reads, renews and purges them."""
 
     def __init__(self, directory: Path, config: Config, *, is_cache: bool = False) -> None:
         self._directory = directory
@@ -88,7 +88,7 @@ class ArchiveStore:
         self._keep_s = config.scheduler.finished_age_max or FOR_EVER_S
         self._is_cache = is_cache
         self.count_max = self._bytes_max // FILE_BYTES
-        self._sizes: dict[str, tuple[int, Sender]] = {}  # by file name: what it takes, and who has sent it
+        self._sizes: dict[str, tuple[int, Sender]] = {}  # by file name: the size on disk, and the sender
         # Bytes by (machine, user), in which None stands for all.
         self._taken: Counter[tuple[str | None, str | None]] = Counter()
         self._counted_at = 0.0
@@ -104,7 +104,7 @@ class ArchiveStore:
             self._note(name, size + FILE_BYTES, self.sender(name))
 
     def path(self, name: str) -> Path:
-        """Where an archive is, if it is here."""
+        """The path of an archive. The file may not exist."""
         assert NAME.fullmatch(name), name
         return self._directory / name
 
@@ -127,7 +127,7 @@ class ArchiveStore:
         return sorted(found, key=lambda archive: archive[1])
 
     def renew(self, name: str, used_s: float = inf) -> bool:
-        """Note that an archive is in use, or was at that time. Returns False if it is not here."""
+        """Set the time of last use, by default to now. Returns False if the archive is not in this store."""
         path = self.path(name)
         used_s = min(used_s, time.time())
         try:
@@ -137,7 +137,7 @@ class ArchiveStore:
         return True
 
     def release(self, name: str) -> None:
-        """Let an archive go at the next purge, unless an unfinished task names it."""
+        """Let the next purge remove an archive, unless an unfinished task names it."""
         self.renew(name, RELEASED_S)
 
     def extend(self, name: str) -> None:
@@ -145,7 +145,7 @@ class ArchiveStore:
         self.renew(name, self._hour_left_s())
 
     def is_idle(self, name: str, idle_s: float) -> bool:
-        """Whether an archive is here, and was not used for so many seconds."""
+        """Whether an archive exists and has not been used for `idle_s` seconds."""
         try:
             return self.path(name).stat().st_mtime < time.time() - idle_s
         except FileNotFoundError:
@@ -160,11 +160,11 @@ class ArchiveStore:
         return used_s < time.time() - self._keep_s
 
     def expired(self) -> dict[str, float]:
-        """Those archives, with their times."""
+        """The expired archives, with their times of last use."""
         return {name: used_s for name, used_s, _ in self.all() if self.is_expired(used_s)}
 
     def purge(self, name: str) -> None:
-        """Remove an expired archive, unless somebody has renewed it meanwhile."""
+        """Remove an expired archive, unless it was renewed meanwhile."""
         path = self.path(name)
         if path.exists() and self.is_expired(path.stat().st_mtime):
             path.with_suffix(SENDER_SUFFIX).unlink(missing_ok=True)
@@ -183,42 +183,42 @@ class ArchiveStore:
             senders[sender.user].add(sender)
         owners = []
         for user, size in sizes.most_common(OWNERS_SHOWN_MAX):
-            room = max(min(self._room(sender, is_result=False).values()) for sender in senders[user])
-            owners.append(OwnerFiles(user, size, size + max(int(room), 0)))
+            free_bytes = max(min(self._free_bytes(sender, is_result=False).values()) for sender in senders[user])
+            owners.append(OwnerFiles(user, size, size + max(int(free_bytes), 0)))
         return FileStore(sizes.total(), self._bytes_max, owners)
 
-    # -- Arrival -------------------------------------------------------------------------------------------------------
+    # -- Uploads -------------------------------------------------------------------------------------------------------
 
     def receive(self, name: str, size: int, *, sender: Sender = NO_SENDER, is_result: bool = False) -> Upload:
-        """Begin to take in a new archive. `is_result`: a task returns it.
+        """Start the upload of a new archive. `is_result` is true if a task returns the archive.
 
         Raises DiskFull, OSError, and TooLarge if it would not even fit into an empty store.
         """
-        self._make_room(size + FILE_BYTES, sender, is_result)
+        self._make_space(size + FILE_BYTES, sender, is_result)
         used_s = time.time() if is_result or self._is_cache else self._hour_left_s()
         return self._begin(name, size + FILE_BYTES, sender, used_s)
 
     def receive_copy(self, name: str, size: int, sender: Sender, used_s: float | None) -> Upload:
-        """The same for an archive from another scheduler, which has already checked the sender's share."""
-        self._make_room(size + FILE_BYTES, NO_SENDER, is_result=True)
+        """Like `receive`, for an archive from another scheduler, which has already checked the sender's share."""
+        self._make_space(size + FILE_BYTES, NO_SENDER, is_result=True)
         return self._begin(name, size + FILE_BYTES, sender, time.time() if used_s is None else used_s)
 
-    def _make_room(self, size: int, sender: Sender, is_result: bool) -> None:
+    def _make_space(self, size: int, sender: Sender, is_result: bool) -> None:
         disk = os.statvfs(self._directory.parent)
         free = disk.f_bavail * disk.f_frsize - self._free_min_bytes
         if self._is_cache:
             self._evict(size, free)
         else:
-            self._check_room(size, free, sender, is_result)
+            self._check_space(size, free, sender, is_result)
 
     def _begin(self, name: str, size: int, sender: Sender, used_s: float) -> Upload:
         self._directory.mkdir(mode=0o700, exist_ok=True)
         with _explained():
-            arrival = Upload(self.path(name), used_s, sender)
-        self._note(arrival.temporary.name, size, sender)
-        return arrival
+            upload = Upload(self.path(name), used_s, sender)
+        self._note(upload.temporary.name, size, sender)
+        return upload
 
-    def _check_room(self, size: int, free: int, sender: Sender, is_result: bool) -> None:
+    def _check_space(self, size: int, free: int, sender: Sender, is_result: bool) -> None:
         user_share = USER_SHARE if sender.is_limited else 1.0
         machine_share = SOURCE_SHARE if sender.machine else 1.0
         size_max = int(self._bytes_max * min(_share_of_all(sender, is_result), user_share) * machine_share)
@@ -229,14 +229,14 @@ class ArchiveStore:
             )
         if free < size:
             raise self._nearly_full()
-        if size > min(self._room(sender, is_result).values()) and time.monotonic() - self._counted_at > RECOUNT_S:
+        if size > min(self._free_bytes(sender, is_result).values()) and time.monotonic() - self._counted_at > RECOUNT_S:
             self._recount()
-        for part, room in self._room(sender, is_result).items():
-            if size > room:
+        for part, free_bytes in self._free_bytes(sender, is_result).items():
+            if size > free_bytes:
                 raise self._full(part, FREE_ADVICE)
 
-    def _room(self, sender: Sender, is_result: bool) -> dict[str, float]:
-        """The bytes that each bound leaves to this sender, by the words for that bound in a refusal.
+    def _free_bytes(self, sender: Sender, is_result: bool) -> dict[str, float]:
+        """The bytes that each limit leaves to this sender. The keys describe the limits for an error message.
 
         The shares apply to the whole store, and again to the part of it that one machine may use.
         """
@@ -245,18 +245,21 @@ class ArchiveStore:
         parts: dict[str | None, float] = {None: self._bytes_max}
         if sender.machine:
             parts[sender.machine] = self._bytes_max * SOURCE_SHARE
-        room = {}
+        free_bytes = {}
         for machine, bytes_max in parts.items():
             taken = self._taken[machine, None]
             own = self._taken[machine, sender.user]
             whole = f"a quarter of it, the most for {machine}," if machine else "it"
             where = f" in the quarter for {machine}" if machine else ""
-            room[whole] = bytes_max * share - taken
-            room[f"the share of {sender.user}{where}"] = user_share * (bytes_max - taken + own) - own
-        return room
+            free_bytes[whole] = bytes_max * share - taken
+            free_bytes[f"the share of {sender.user}{where}"] = user_share * (bytes_max - taken + own) - own
+        return free_bytes
 
     def _evict(self, size: int, free: int) -> None:
-        """Make room in a cache. It shrinks if the disk is nearly full, because tasks unpack the files on that disk."""
+        """Free space in a cache.
+
+        It shrinks if the disk is nearly full, because tasks unpack their files on that disk.
+        """
         free += self._taken[None, None] - size
         limit = min(self._bytes_max, free)
         if free < size:
@@ -274,7 +277,7 @@ class ArchiveStore:
     def _recount(self) -> None:
         self._counted_at = time.monotonic()
         for gone in self._sizes.keys() - {path.name for path in self._directory.glob("*")}:
-            if NAME.fullmatch(gone):  # One that is arriving may just have got its name.
+            if NAME.fullmatch(gone):  # Skip temporary names: an upload may just have been renamed.
                 self._forget(gone)
 
     def _setting(self) -> str:
@@ -286,11 +289,11 @@ class ArchiveStore:
     def _nearly_full(self) -> DiskFull:
         return DiskFull(f"the disk of {self._directory} on {os.uname().nodename} is nearly full: make room there")
 
-    def end(self, arrival: Upload) -> None:
-        """It is here, or was given up."""
-        size, sender = self._forget(arrival.temporary.name)
-        if arrival.is_kept:
-            self._note(arrival.path.name, size, sender)
+    def end(self, upload: Upload) -> None:
+        """Update the counts after an upload was kept or dropped."""
+        size, sender = self._forget(upload.temporary.name)
+        if upload.is_kept:
+            self._note(upload.path.name, size, sender)
 
     def _note(self, name: str, size: int, sender: Sender) -> None:
         self._forget(name)
@@ -310,7 +313,7 @@ class ArchiveStore:
 
 
 class Upload:
-    """An archive that is arriving. It gets its name when it is complete and on disk. For threads."""
+    """An archive that is arriving. It gets its name when it is complete and on disk. Thread-safe."""
 
     def __init__(self, path: Path, used_s: float, sender: Sender = NO_SENDER) -> None:
         self.path = path
@@ -320,18 +323,18 @@ class Upload:
         self._sender = sender
         # Private, whatever the umask is: a task could open its descriptor again through /proc, for writing.
         self._file = open(os.open(self.temporary, _NEW_FILE, 0o600), "wb")  # noqa: SIM115  # `drop` closes it
-        self._tally = HashingWriter(self._file)
-        self._lock = threading.Lock()  # A request that is cancelled drops it while a thread still writes.
+        self._writer = HashingWriter(self._file)
+        self._lock = threading.Lock()  # A cancelled request may call `drop` while a thread still writes.
 
     def write(self, part: bytes) -> None:
         """Add bytes. Raises DiskFull, OSError."""
         with self._lock, _explained():
-            self._tally.write(part)
+            self._writer.write(part)
 
     def keep(self) -> None:
         """Make it durable under its name. Raises Conflict if the bytes are not those of the name, DiskFull, OSError."""
         with self._lock, _explained():
-            if self._tally.name != self.path.name:
+            if self._writer.name != self.path.name:
                 raise Conflict(f"these are not the bytes of {self.path.name}: send the files again")
             self._file.flush()
             os.fsync(self._file)
@@ -355,10 +358,10 @@ class Upload:
             temporary.unlink(missing_ok=True)
 
     def drop(self) -> None:
-        """Let go of it, and remove it if it was not kept."""
+        """Close the file, and remove it unless it was kept."""
         with self._lock:
             self.temporary.unlink(missing_ok=True)
-            with contextlib.suppress(OSError):  # Of a full disk.
+            with contextlib.suppress(OSError):  # The disk may be full.
                 self._file.close()
 
 

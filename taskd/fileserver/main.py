@@ -51,7 +51,7 @@ NICE = 10
 IDLE_S = 75.0  # For the head of a request.
 LINGER_S = 600.0  # For a body that we refuse. Simple clients read the answer only when they have sent everything.
 CONNECTIONS_MAX = 250  # Of one machine, or of one local user. Another file process opens at most CALLS_MAX.
-UPLOADS_MAX = 8  # Of one user at a time, to the leader. Slow ones must not use up the connections of all.
+UPLOADS_MAX = 8  # Per user, to the leader. Slow uploads must not use up the connections of all users.
 FROM_WORKERS = "tasks that were submitted on workers"  # They count as one machine with a worker key.
 COUNT_COPIES_S = 5.0  # A submission waits this long for copies of its files.
 USER_CHARS_MAX = 256  # A worker key can invent names, and they are stored.
@@ -65,7 +65,7 @@ _RESULT_HEADER = "X-Taskd-Result"  # A task sends this archive.
 
 
 class Setup(Struct, frozen=True):
-    """What the daemon tells the process first."""
+    """The first message from the daemon."""
 
     node: NodeInfo
     keys: str  # the content of the key file
@@ -77,7 +77,7 @@ class Setup(Struct, frozen=True):
 class FilesConnection(web.RequestHandler):
     """One connection, and who is at the other end."""
 
-    def __init__(self, home: FileProcess, http: web.Server) -> None:
+    def __init__(self, process: FileProcess, http: web.Server) -> None:
         options: dict[str, Any] = {"access_log": None}
         super().__init__(
             http,
@@ -93,7 +93,7 @@ class FilesConnection(web.RequestHandler):
         self.is_scheduler = False
         self.has_worker_key = False  # and no other
         self.caller: Caller | None = None  # a user of this machine who may use the API
-        self._home = home
+        self._file_process = process
         self._tls: ssl.SSLObject | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -103,38 +103,38 @@ class FilesConnection(web.RequestHandler):
         try:
             self._identify(transport.get_extra_info("socket"), transport.get_extra_info("ssl_object"))
         except Forbidden:
-            pass  # It may have the key of a task.
+            pass  # The peer may still have the key of a task.
         except (Refused, OSError):
             transport.abort()
-        self._home.connections[self.source] += 1
-        if self._home.connections[self.source] > CONNECTIONS_MAX:
+        self._file_process.connections[self.source] += 1
+        if self._file_process.connections[self.source] > CONNECTIONS_MAX:
             transport.abort()
 
     def _identify(self, peer: socket.socket, tls: ssl.SSLObject | None) -> None:
         if tls is None:
             self.source = unix_auth.source_of(peer).partition("uid")[2]
-            self.caller = self._home.authenticator.admit(peer)
+            self.caller = self._file_process.authenticator.admit(peer)
         else:
             self._tls = tls
             self.source = source_of(plain_host(peer.getpeername()[0]))
-            self.node_id, roles, key_role = self._home.ring.of(tls.context).identify(tls.getpeercert(True))
+            self.node_id, roles, key_role = self._file_process.ring.of(tls.context).identify(tls.getpeercert(True))
             self.is_scheduler = "scheduler" in roles
             self.has_worker_key = key_role == "worker"
-            # For a reader that stops.
+            # Disconnect a peer that stops reading.
             peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, round(replication.SILENCE_S * 1000))
 
     def check_key(self) -> None:
         """Raises Forbidden if the grace period of the peer's cluster key has ended since it has connected."""
         try:
             if self._tls is not None:
-                self._home.ring.of(self._tls.context)
+                self._file_process.ring.of(self._tls.context)
         except Refused:
             raise Forbidden("this cluster key is no longer accepted") from None
 
     def connection_lost(self, exc: BaseException | None) -> None:
         """It is closed."""
         super().connection_lost(exc)
-        self._home.connections -= Counter((self.source,))
+        self._file_process.connections -= Counter((self.source,))
 
 
 class FileProcess:
@@ -193,10 +193,10 @@ class FileProcess:
             if request.method != "PUT":
                 raise Forbidden("a task may only store its results")
         if client.is_scheduler and not name and request.method == "GET":
-            if client.node_id == self._others.cluster.leader:  # It asks often if we lack something.
+            if client.node_id == self._others.cluster.leader:  # The leader asks often if we lack an archive.
                 self._copies.compare_now.set()
             return web.Response(body=await self._copies.listing())
-        # The daemon is an administrator, except when it speaks for a user.
+        # The daemon is an administrator, except when it acts for a user.
         is_local_admin = client.caller is not None and client.caller.is_admin and USER_HEADER not in request.headers
         if is_local_admin and not name and request.method == "GET":
             return web.Response(body=msgspec.json.encode(self._store.usage()), content_type="application/json")
@@ -221,7 +221,7 @@ class FileProcess:
     async def _get(
         self, request: web.BaseRequest, client: FilesConnection, name: str, used_s: float | None
     ) -> web.StreamResponse:
-        if request.method == "GET" and not client.is_scheduler:  # A scheduler asks each of us itself.
+        if request.method == "GET" and not client.is_scheduler:  # A scheduler asks each other scheduler itself.
             await self._copies.fetch(name)
         if used_s is not None:
             self._store.renew(name, used_s)
@@ -240,20 +240,20 @@ class FileProcess:
             async with self._uploads.setdefault(sender.user, asyncio.Semaphore(UPLOADS_MAX)):
                 return await self._pass_on(request, name, sender, is_result)
         if is_result:
-            self._store.renew(name)  # The same bytes may have come before, and be about to go.
+            self._store.renew(name)  # The same archive may have arrived earlier, and be about to expire.
         size = _size_of(request)
         if not self._store.path(name).exists():
-            arrival = self._store.receive(name, size, sender=sender, is_result=is_result)
+            upload = self._store.receive(name, size, sender=sender, is_result=is_result)
             accept_body(request)
-            await self._copies.fill(arrival, request.content)
+            await self._copies.fill(upload, request.content)
         return web.json_response({"copies": await self._copies.copy(name)})
 
     async def _put_copy(self, request: web.BaseRequest, name: str, used_s: float) -> web.Response:
         if not self._store.path(name).exists():
             sender = parse_sender(request.headers.get(replication.SENDER_HEADER, ""))
-            arrival = self._store.receive_copy(name, _size_of(request), sender, used_s)
+            upload = self._store.receive_copy(name, _size_of(request), sender, used_s)
             accept_body(request)
-            await self._copies.fill(arrival, request.content)
+            await self._copies.fill(upload, request.content)
         return web.Response()
 
     async def _pass_on(self, request: web.BaseRequest, name: str, sender: Sender, is_result: bool) -> web.Response:
@@ -274,7 +274,7 @@ class FileProcess:
             return web.Response(status=response.status, body=body, content_type="application/json")
 
     async def _delete(self, client: FilesConnection, name: str) -> web.Response:
-        """Only tasks that have not ended need this archive."""
+        """Release an archive. It is kept only as long as unfinished tasks need it."""
         if self._others.is_led_from_here:
             await self._copies.release(name)
             return web.Response()
@@ -285,7 +285,7 @@ class FileProcess:
         return web.Response()
 
     async def _count_copies(self, name: str) -> web.Response:
-        """A new task needs this archive."""
+        """Renew an archive that a new task needs, replicate it, and answer with the number of its copies."""
         await self._copies.fetch(name)
         self._store.renew(name)
         count = 1
@@ -300,7 +300,7 @@ def sender_of(caller: Caller) -> Sender:
 
 
 def sender_headers(sender: Sender) -> dict[str, str]:
-    """The headers of a request that is made for somebody else."""
+    """The headers of a request that is made on behalf of `sender`."""
     headers = {USER_HEADER: quote(sender.user)}
     if sender.is_admin:
         headers[_ADMIN_HEADER] = "1"
@@ -310,7 +310,10 @@ def sender_headers(sender: Sender) -> dict[str, str]:
 
 
 def _sender(request: web.BaseRequest, client: FilesConnection, task: TaskRights | None) -> Sender:
-    """Administrators and other nodes are believed if they speak for a user. A worker key makes no administrator."""
+    """Who is charged for an upload.
+
+    Administrators and other nodes may act for a user. A node with a worker key cannot act for an administrator.
+    """
     if task is not None:
         return Sender(task.owner, machine=FROM_WORKERS if task.origin == "worker" else "")
     caller = client.caller
@@ -333,12 +336,12 @@ async def _serve(control: socket.socket, local: socket.socket, remote: socket.so
     setup = msgspec.msgpack.decode(control.recv(MESSAGE_BYTES_MAX), type=Setup)
     control.setblocking(False)
     await FileProcess(setup).serve(control, local, remote)
-    os._exit(0)  # At once, because the next daemon needs the socket and the port. What is half written is removed then.
+    os._exit(0)  # Exit at once, because the next daemon needs the socket and the port. It removes partial files.
 
 
 def main(arguments: list[str]) -> None:
     """The descriptors of the control socket, of files.sock and, on a scheduler, of the file port."""
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, signal.SIG_IGN)  # For the daemon, which closes the control socket when it is done.
+        signal.signal(number, signal.SIG_IGN)  # The daemon handles these, and then closes the control socket.
     os.nice(NICE)
     asyncio.run(_serve(*(socket.socket(fileno=int(fd)) for fd in arguments)))

@@ -19,7 +19,7 @@ from taskd.errors import Conflict, NoLeader, NotFound, TaskdError, TooSlow, Unav
 from taskd.fileserver.blob_store import NAME, RELEASED_S, ArchiveStore, Upload, parse_sender
 from taskd.fileserver.schedulers import CONNECT_S, Cluster, FilesPort, OtherSchedulers
 
-SILENCE_S = 60.0  # Then a transfer without any progress is given up.
+SILENCE_S = 60.0  # A transfer without progress is given up after this time.
 COPY_BYTES_PER_S_MIN = 1 << 20  # A slower standby has to fetch the archive later.
 RELEASE_S = 5.0  # A slower standby learns from the next comparison that an archive was released.
 COMPARE_S = 60.0
@@ -47,7 +47,7 @@ class Copies:
         self._downloads: dict[str, asyncio.Task[None]] = {}
         self._copying: dict[str, asyncio.Task[int]] = {}
 
-    async def fill(self, arrival: Upload, content: aiohttp.StreamReader) -> None:
+    async def fill(self, upload: Upload, content: aiohttp.StreamReader) -> None:
         """Receive an archive. Raises TaskdError, OSError, aiohttp.ClientError."""
         try:
             while True:
@@ -55,26 +55,26 @@ class Copies:
                     part = await content.readany()
                 if not part:
                     break
-                await asyncio.to_thread(arrival.write, part)
-            await asyncio.to_thread(arrival.keep)
+                await asyncio.to_thread(upload.write, part)
+            await asyncio.to_thread(upload.keep)
         except TimeoutError:
             raise TooSlow from None
         finally:
-            await asyncio.shield(self._end(arrival))  # Otherwise a client that leaves now would not be charged.
+            await asyncio.shield(self._end(upload))  # Otherwise a client that leaves now would not be charged.
 
-    async def _end(self, arrival: Upload) -> None:
-        await asyncio.to_thread(arrival.drop)
-        self._store.end(arrival)
+    async def _end(self, upload: Upload) -> None:
+        await asyncio.to_thread(upload.drop)
+        self._store.end(upload)
 
     # -- One archive ---------------------------------------------------------------------------------------------------
 
     async def fetch(self, name: str, used_s: float | None = None) -> None:
-        """Have this archive here, from any scheduler. Raises TaskdError."""
+        """Download an archive from any scheduler, unless this node has it. Raises TaskdError."""
         if not self._store.path(name).exists():
             await _shared(self._downloads, name, lambda: self._download(name, used_s))
 
     async def copy(self, name: str) -> int:
-        """Have this archive on all connected schedulers, as far as that works. Returns the number of its copies."""
+        """Try to copy an archive to all connected schedulers. Returns the number of its copies."""
         return await _shared(self._copying, name, lambda: self._copy(name))
 
     async def release(self, name: str) -> None:
@@ -102,8 +102,8 @@ class Copies:
                     if response.status == HTTPStatus.OK:
                         size = response.content_length or 0
                         sender = parse_sender(response.headers.get(SENDER_HEADER, ""))
-                        arrival = self._store.receive_copy(name, size, sender, used_s)
-                        return await self.fill(arrival, response.content)
+                        upload = self._store.receive_copy(name, size, sender, used_s)
+                        return await self.fill(upload, response.content)
                     if response.status != HTTPStatus.NOT_FOUND:
                         problem = Unavailable(f"{port.name} does not send the files {name}: {response.status}")
             except (Unavailable, Conflict) as error:  # Conflict: its copy is damaged.
@@ -165,7 +165,7 @@ class Copies:
 
     async def _compare(self, port: FilesPort, lacking: dict[str, float]) -> str:
         """Add to `lacking` what only that scheduler has, with its time of last use. Returns the difference in words."""
-        # Ours first. Otherwise an archive that arrives in between would seem to be missing there.
+        # List ours first. Otherwise an archive that arrives in between would seem to be missing there.
         ours = {name: used_s for name, used_s, _ in await asyncio.to_thread(self._store.all)}
         on_their_way = set(self._copying)
         try:
@@ -184,7 +184,7 @@ class Copies:
         return f"the leader still has to fetch {_archives(len(only_theirs))} from {port.name}" if only_theirs else ""
 
     def _wanted(self, used_by_name: dict[str, float]) -> set[str]:
-        """Without those that are about to be deleted."""
+        """The names of the archives that have not expired."""
         return {name for name, used_s in used_by_name.items() if not self._store.is_expired(used_s)}
 
     async def _listing_of(self, port: FilesPort) -> dict[str, float]:
@@ -214,7 +214,7 @@ def _archives(count: int) -> str:
 async def _shared(
     running: dict[str, asyncio.Task[_Result]], name: str, work: Callable[[], Coroutine[Any, Any, _Result]]
 ) -> _Result:
-    """Do the work once for all who ask at the same time. It continues if they leave."""
+    """Run `work` once for all concurrent callers with the same name. It continues if they are cancelled."""
     if name not in running:
         running[name] = asyncio.create_task(work())
         running[name].add_done_callback(lambda _: running.pop(name))

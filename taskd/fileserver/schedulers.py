@@ -36,7 +36,7 @@ class Cluster(Struct, frozen=True):
 
 
 class OtherSchedulers:
-    """Keeps one HTTP session for each."""
+    """Keeps one HTTP session for each of the other schedulers."""
 
     def __init__(self, own_id: int, ring: KeyRing) -> None:
         self.cluster = Cluster(None, ())
@@ -58,7 +58,7 @@ class OtherSchedulers:
         raise NoLeader
 
     async def change(self, cluster: Cluster) -> None:
-        """Transfers with a scheduler that is gone fail now, and not when TCP gives up."""
+        """Apply a new view of the cluster. Transfers with a scheduler that is gone fail now, not when TCP gives up."""
         self.cluster = cluster
         for lost in self._sessions.keys() - {port.node_id for port in cluster.schedulers}:
             session = self._sessions.pop(lost)

@@ -16,13 +16,14 @@ from taskd.client import submission
 from taskd.client.errors import TaskdError
 from taskd.client.files import TaskFiles
 from taskd.client.models import Result
+from taskd.files.archive import NAME_PATTERN
 from taskd.futures.batches import PickledCall
 from taskd.futures.blobs import Blob, BlobCache
 from taskd.futures.module_upload import OwnModules
 from taskd.futures.outcomes import Outcomes
 from taskd.futures.serialization import ARGUMENTS_BYTES_MAX, PROTOCOL, Pickled
 
-FILE_NAME = re.compile("[0-9a-f]{64}")  # A pickle in base64 begins with a "g", so it is never such a name.
+FILE_NAME = re.compile(NAME_PATTERN)  # A pickle in base64 begins with a "g", so it is never such a name.
 DOWNLOADS_MAX = 3  # Of one result, because a change of leaders breaks a download off.
 
 

@@ -67,9 +67,9 @@ class Installation:
         if has_units or self._is_package():
             self._disable(*map(unit, roles))
         else:
-            self._tell("keep", "nothing: the service is not installed")
+            self._report("keep", "nothing: the service is not installed")
         if others:
-            self._tell("keep", f"the units, which {unit(others[0])} needs")
+            self._report("keep", f"the units, which {unit(others[0])} needs")
             return
         if has_units:
             forwards = (self._root / _UNITS).glob("*.wants/taskd-forward@*.service")
@@ -80,13 +80,13 @@ class Installation:
         if is_purge and kept:
             for role in roles:
                 self._drop(f"{STATE[0]}/{role}")
-            self._tell("keep", f"/{STATE[0]} and /{CONFIG}, with the state of a {kept[0]}: purge that role too")
+            self._report("keep", f"/{STATE[0]} and /{CONFIG}, with the state of a {kept[0]}: purge that role too")
         elif is_purge:
             for path in (str(Path(CONFIG).parent), *STATE, "run/taskd"):
                 self._drop(path)
-            self._tell("keep", f"the users {', '.join(USERS)}: a file somewhere may still be theirs")
+            self._report("keep", f"the users {', '.join(USERS)}: a file somewhere may still be theirs")
         else:
-            self._tell("keep", f"/{CONFIG} and /{STATE[0]}; --purge removes them")
+            self._report("keep", f"/{CONFIG} and /{STATE[0]}; --purge removes them")
 
     def _check_permitted(self) -> None:
         if os.geteuid() != 0 and not self._is_dry:
@@ -96,7 +96,7 @@ class Installation:
 
     # -- Steps ---------------------------------------------------------------------------------------------------------
 
-    def _tell(self, verb: str, what: str) -> None:
+    def _report(self, verb: str, what: str) -> None:
         self._say(f"{verb:8} {what}")
 
     def _put(self, file: File) -> bool:
@@ -111,7 +111,7 @@ class Installation:
         else:
             kept = "unchanged" if there == file.text else ""
         if kept:
-            self._tell("keep", f"/{file.path}: {kept}")
+            self._report("keep", f"/{file.path}: {kept}")
             return False
         if not self._is_dry:
             temporary = path.with_name(f".{path.name}.new")
@@ -122,7 +122,7 @@ class Installation:
                 temporary.replace(path)
             except OSError as error:
                 raise StepFailed(f"{path} cannot be written: {error.strerror}") from None
-        self._tell("write" if there is None else "replace", f"/{file.path}")
+        self._report("write" if there is None else "replace", f"/{file.path}")
         return True
 
     def _drop(self, name: str) -> bool:
@@ -136,7 +136,7 @@ class Installation:
             path.unlink()
             if path.parent.suffix == ".d" and "@" in path.parent.name and not any(path.parent.iterdir()):
                 path.parent.rmdir()
-        self._tell("remove", f"/{name}")
+        self._report("remove", f"/{name}")
         return True
 
     def _disable(self, *units: str) -> None:
@@ -144,7 +144,7 @@ class Installation:
         self._run("systemctl", *root, "disable", "--quiet", *units)
 
     def _run(self, *command: str) -> None:
-        self._tell("run", " ".join(command))
+        self._report("run", " ".join(command))
         if not self._is_dry:
             done = _run(*command)
             if done.returncode != 0:
@@ -166,7 +166,7 @@ class Installation:
 
 
 def _run(*command: str) -> subprocess.CompletedProcess[str]:
-    """Raises StepFailed if it cannot start or does not end."""
+    """Run a command. Raises StepFailed if it cannot start or does not end."""
     try:
         return subprocess.run(command, capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S, check=False)
     except FileNotFoundError:

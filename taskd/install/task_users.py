@@ -15,7 +15,7 @@ TEMPORARY = ("/tmp", "/var/tmp", "/dev/shm")  # noqa: S108  # The private ones o
 
 
 def free_user(name: str) -> None:
-    """End its lease, and delete its home and its temporary files. Raises TaskdError, OSError."""
+    """End the lease of a user, and delete its home and its temporary files. Raises TaskdError, OSError."""
     leases = Leases()
     if name not in NAMES or leases.is_free(name):
         raise NotFound(f"{name} is not a lent user: see `taskd service users`")
@@ -36,7 +36,7 @@ def free_user(name: str) -> None:
 
 
 def _processes_of(uid: int) -> list[int]:
-    """Those that can still do anything, so without zombies."""
+    """The processes of a user, without zombies."""
     found = []
     for pid in filter(str.isdigit, os.listdir("/proc")):
         with contextlib.suppress(OSError), open(f"/proc/{pid}/status", "rb") as file:

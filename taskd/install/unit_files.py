@@ -22,7 +22,7 @@ NEEDRESTART = "etc/needrestart/conf.d/taskd.conf"
 STATE = ("var/lib/taskd", "var/lib/taskd-tasks", "var/cache/taskd")
 PROGRAM = "/usr/bin/taskd"
 
-# Where a service differs from a daemon that somebody starts by hand.
+# The settings in which a service differs from a daemon that is started by hand.
 SETTINGS = {
     "key_file": '"/var/lib/taskd/cluster.key"',
 }
@@ -89,7 +89,7 @@ def check_trusted(paths: Iterable[Path]) -> None:
                 status = part.stat()
             except OSError:
                 continue
-            # The administrator decides which group may write. In a sticky directory nobody can replace root's files.
+            # The administrator decides which group may write. In a sticky directory only root can replace root's files.
             is_for_all = status.st_mode & stat.S_IWOTH and not status.st_mode & stat.S_ISVTX
             if status.st_uid != 0 or is_for_all:
                 raise ConfigError(

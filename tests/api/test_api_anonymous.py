@@ -12,20 +12,20 @@ from taskd.api.server.rate_limits import AnonymousConnections
 
 
 def test_the_loudest_address_loses_the_one_that_waits_longest() -> None:
-    strangers: AnonymousConnections[str] = AnonymousConnections(4)
+    anonymous: AnonymousConnections[str] = AnonymousConnections(4)
     for guest in ("b1", "a1", "a2", "a3"):
-        assert not strangers.is_full
-        strangers.add(guest, guest[0])
-    assert strangers.is_full
-    assert strangers.show_out() == "a1"
-    assert not strangers.is_full
-    strangers.remove("a2")
-    strangers.remove("a2")
-    strangers.add("b2", "b")
-    assert strangers.show_out() == "b1"
-    assert {strangers.show_out(), strangers.show_out()} == {"a3", "b2"}
+        assert not anonymous.is_full
+        anonymous.add(guest, guest[0])
+    assert anonymous.is_full
+    assert anonymous.evict() == "a1"
+    assert not anonymous.is_full
+    anonymous.remove("a2")
+    anonymous.remove("a2")
+    anonymous.add("b2", "b")
+    assert anonymous.evict() == "b1"
+    assert {anonymous.evict(), anonymous.evict()} == {"a3", "b2"}
     with pytest.raises(ValueError, match="empty"):
-        strangers.show_out()
+        anonymous.evict()
 
 
 def test_daemons_that_start_at_once_make_one_certificate(tmp_path: Path) -> None:

@@ -45,7 +45,7 @@ TASK = Words("task", "Events of these tasks only")
 _read_view = msgspec.json.Decoder(ClusterView).decode
 _drain_request = msgspec.json.Decoder(DrainRequest)
 _pause_request = msgspec.json.Decoder(PauseRequest)
-_POINTER = ApiIndex("taskd", VERSION, "/openapi.json", "/v1/cluster", "/v1/tasks")
+_INDEX = ApiIndex("taskd", VERSION, "/openapi.json", "/v1/cluster", "/v1/tasks")
 
 
 # -- Nodes -------------------------------------------------------------------------------------------------------------
@@ -78,17 +78,17 @@ async def resume(request: ApiRequest, service: Service) -> ApiResponse:
 
 async def forget(request: ApiRequest, service: Service) -> ApiResponse:
     """Forget a node that is away. The answer is what was known about it."""
-    view = _find_node(request.argument, service, lambda view: not _is_here(view))
+    view = _find_node(request.argument, service, lambda view: not _is_connected(view))
     await service.forget(view.node_id)
     return answer(view, did=f"forgot {view.name}")
 
 
-def _is_here(view: NodeView) -> bool:
+def _is_connected(view: NodeView) -> bool:
     return view.state not in ("lost", "stopped")
 
 
 def _find_worker(request: ApiRequest, service: Service) -> NodeView:
-    return _find_node(request.argument, service, lambda view: "worker" in view.roles, _is_here)
+    return _find_node(request.argument, service, lambda view: "worker" in view.roles, _is_connected)
 
 
 def _find_node(text: str, service: Service, *likely: Callable[[NodeView], bool]) -> NodeView:
@@ -98,7 +98,7 @@ def _find_node(text: str, service: Service, *likely: Callable[[NodeView], bool])
     found = [view for view in views if str(view.node_id) == text] or [view for view in views if view.name == text]
     if not found:
         raise NotFound(f"there is no node {text}", field="id")
-    for is_likely in likely or (_is_here,):
+    for is_likely in likely or (_is_connected,):
         found = [view for view in found if is_likely(view)] or found
     if len(found) > 1:
         ids = ", ".join(f"{view.node_id} ({'+'.join(view.roles)})" for view in found)
@@ -210,7 +210,12 @@ async def _set_pause(request: ApiRequest, service: Service, wanted: PauseRequest
             "that [worker] pause_group names"
         )
     own = await service.set_pause(request.caller.user, wanted)
-    did = "resumed" if wanted is None else "paused and stopped" if wanted.stop else "paused"
+    if wanted is None:
+        did = "resumed"
+    elif wanted.stop:
+        did = "paused and stopped"
+    else:
+        did = "paused"
     return answer(own, did=f"{did} {own.name}")
 
 
@@ -233,5 +238,5 @@ async def backup(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 async def root(request: ApiRequest, service: Service) -> ApiResponse:
-    """Where to find what."""
-    return answer(_POINTER)
+    """The paths of the main parts of the API."""
+    return answer(_INDEX)

@@ -1,4 +1,4 @@
-"""What screens ask for that show the cluster now: the digest, failures by cause, and an array at a glance."""
+"""The endpoints for live screens: the digest of the cluster, failures by cause, and the map of an array."""
 
 from __future__ import annotations
 
@@ -26,13 +26,18 @@ from taskd.store.base import DOCTOR_ID_START, Query
 FAILURES_MAX = 1000
 FAILURES_AT_ONCE = 100  # Rows in memory: each may have some MiB of params and output.
 FAILURES_AGE_S = 86_400.0
-SHARED_S = 3.0  # All who look within this time get the same answer.
-UNWELL = (int(TaskState.FAILED), int(TaskState.TIMED_OUT), int(TaskState.EXPIRED))
+SHARED_S = 3.0  # All requests within this time get the same answer.
+FAILED_STATES = (int(TaskState.FAILED), int(TaskState.TIMED_OUT), int(TaskState.EXPIRED))
 CELLS_MAX = 10_000  # In one answer.
 LETTERS = {
-    TaskState.RUNNING: "r", TaskState.CANCELLING: "r", TaskState.SUCCEEDED: "s", TaskState.FAILED: "f",
-    TaskState.TIMED_OUT: "f", TaskState.EXPIRED: "f", TaskState.CANCELLED: "c",
-}  # fmt: skip
+    TaskState.RUNNING: "r",
+    TaskState.CANCELLING: "r",
+    TaskState.SUCCEEDED: "s",
+    TaskState.FAILED: "f",
+    TaskState.TIMED_OUT: "f",
+    TaskState.EXPIRED: "f",
+    TaskState.CANCELLED: "c",
+}
 
 FIRST = WholeNumber("first", "The number of the first entry that is shown", 0, NUMBER_MAX, 0)
 
@@ -40,7 +45,7 @@ _NUMBER = re.compile(r"0x[0-9a-f]+|[0-9]+")
 
 
 async def me(request: ApiRequest, service: Service) -> ApiResponse:
-    """Who asks, and what they may do."""
+    """The caller's user name and rights."""
     caller = request.caller
     return answer(Me(caller.user, caller.is_admin, caller.may_change))
 
@@ -64,7 +69,7 @@ async def _failures(service: Service) -> ApiResponse:
     groups: dict[tuple[str, ...], list[TaskView]] = {}
     since_s = service.now_s() - FAILURES_AGE_S
     seen = 0
-    query = Query(states=UNWELL, skips_retried=True, with_entries=True, limit=FAILURES_AT_ONCE)
+    query = Query(states=FAILED_STATES, skips_retried=True, with_entries=True, limit=FAILURES_AT_ONCE)
     chains = Chains(service)
     before: bytes | None = b""
     while before is not None and seen < FAILURES_MAX:
@@ -95,7 +100,7 @@ async def _is_retried_entry(row: TaskRow, chains: Chains) -> bool:
 
 
 def _cause(view: TaskView) -> tuple[str, ...]:
-    """What failures have in common that are shown as one. Numbers in messages differ between tasks."""
+    """The key by which failures are grouped. Numbers in messages are masked, because they differ between tasks."""
     program = view.command.partition(" ")[0] if view.type == "command" else ""
     return view.owner, view.type, program, view.state, str(view.exit_code), _NUMBER.sub("#", view.reason)
 

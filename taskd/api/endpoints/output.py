@@ -32,8 +32,8 @@ from taskd.protocol.messages import id_text
 StreamName = Literal["stdout", "stderr"]
 
 # There is no event when a task starts, so its row is read again: soon at first, then more rarely.
-LOOK_AGAIN_S_MIN = 0.02
-LOOK_AGAIN_S_MAX = 0.5
+POLL_S_MIN = 0.02
+POLL_S_MAX = 0.5
 _MAY_LEAVE_NOTHING = frozenset({Outcome.LOST, Outcome.PREEMPTED})
 PARTS_WAITING_MAX = 8  # Of both streams together, for a reader that is slower than the task.
 
@@ -72,7 +72,7 @@ async def output(request: ApiRequest, service: Service) -> ApiResponse:
         raise NotFound(f"the task has no attempt {number}; it has had {len(record.attempts)}", field="attempt")
     newest = _find(record, number)
     wanted = [_WantedOutput(row.id, name, number, offset) for name in _STREAMS if stream in (name, "both")]
-    sources = [_followed(it, service) if follow else _rest(it, newest, offset, (), service) for it in wanted]
+    sources = [_followed(each, service) if follow else _rest(each, newest, offset, (), service) for each in wanted]
     if not AS_LINES.read(query) and stream != "both":
         return ApiResponse(content_type="text/plain; charset=utf-8", stream=_bytes(sources[0]))
     return ApiResponse(content_type=LINES, stream=_lines(_merged(*sources)) if follow else _lines(*sources))
@@ -183,12 +183,12 @@ async def _followed(wanted: _WantedOutput, service: Service) -> _Parts:
     number = wanted.number
     offset = wanted.offset
     is_whole = False  # everything that the attempt wrote was passed on
-    pause_s = LOOK_AGAIN_S_MIN
+    pause_s = POLL_S_MIN
     with closing(await watch_all([wanted.task_id], service)) as watch:
         yield OutputPart(wanted.stream, b"", 0)
         while True:
             was_open = watch.open > 0  # Read before the row, so the row includes everything that has ended by then.
-            state, attempt = await _look(wanted, number, service)
+            state, attempt = await _read_state(wanted, number, service)
             if attempt is not None and attempt.outcome is not None:
                 if not is_whole or attempt.report:  # The report shows whether really everything has come.
                     async with aclosing(_rest(wanted, attempt, offset, _MAY_LEAVE_NOTHING, service)) as parts:
@@ -199,7 +199,7 @@ async def _followed(wanted: _WantedOutput, service: Service) -> _Parts:
                 number = attempt.number + 1
                 offset = 0
                 is_whole = False
-                pause_s = LOOK_AGAIN_S_MIN
+                pause_s = POLL_S_MIN
                 continue
             if state.is_final:
                 return
@@ -212,16 +212,16 @@ async def _followed(wanted: _WantedOutput, service: Service) -> _Parts:
                 with suppress(Unavailable, NotFound):
                     async with aclosing(reader.parts(follow=True)) as parts:
                         async for part in parts:
-                            pause_s = LOOK_AGAIN_S_MIN
+                            pause_s = POLL_S_MIN
                             yield part
                     # The end of the stream means the end of the attempt, unless the attempt has not started there.
                     is_whole = reader.is_known
                 offset = reader.offset
             await watch.next(pause_s)
-            pause_s = min(pause_s * 2, LOOK_AGAIN_S_MAX)
+            pause_s = min(pause_s * 2, POLL_S_MAX)
 
 
-async def _look(wanted: _WantedOutput, number: int | None, service: Service) -> tuple[TaskState, Attempt | None]:
+async def _read_state(wanted: _WantedOutput, number: int | None, service: Service) -> tuple[TaskState, Attempt | None]:
     """The state of the task, and its attempt with this number (None: the newest one), if it exists."""
     rows = await service.rows([wanted.task_id])
     if not rows:
@@ -241,7 +241,7 @@ def _find(record: Record, number: int | None) -> Attempt | None:
 
 
 async def _merged(*sources: _Parts) -> _Parts:
-    """All at the same time, until each has ended or one breaks."""
+    """Interleave the parts of all sources, until each has ended or one fails."""
     queue: asyncio.Queue[OutputPart | Exception | None] = asyncio.Queue(PARTS_WAITING_MAX)
 
     async def pump(source: _Parts) -> None:

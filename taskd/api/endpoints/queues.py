@@ -1,4 +1,4 @@
-"""Queues and limits: what decides which task is next."""
+"""The endpoints for queues and limits, which decide which task runs next."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ async def queue(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 async def set_queue(request: ApiRequest, service: Service) -> ApiResponse:
-    """Go by these settings of a queue from now on."""
+    """Replace the settings of a queue."""
     name = request.argument
     settings = encode(decode(_queue_request, request.body))
     check_name(name, "id")

@@ -40,7 +40,7 @@ async def retry(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 async def retry_selected(request: ApiRequest, service: Service) -> ApiResponse:
-    """Submit the finished tasks of a selection again, each as a new task, but those of one array as one array."""
+    """Retry the finished tasks of a selection. Each becomes a new task, but entries of one array become one array."""
     found: list[TaskRow] = []
     size = 0
     cursor = None
@@ -61,7 +61,7 @@ async def retry_selected(request: ApiRequest, service: Service) -> ApiResponse:
 async def _repeat(rows: list[TaskRow], request: ApiRequest, service: Service, *, are_named: bool) -> list[bytes]:
     """Submit these tasks again, which are given newest first. Returns the new ids. Raises Conflict if the user has
     named the tasks (`are_named`) and nothing is left to run."""
-    # One request of a user at a time: the next one must see what runs again already.
+    # One request per user at a time, because the next request must see which tasks were already retried.
     async with service.time_slicer.lists.hold(request.caller.user, USER_LISTS_BYTES_MAX):
         made = await _already_made(request, service)
         repeats = _Repeats(request, service, made)
@@ -71,14 +71,17 @@ async def _repeat(rows: list[TaskRow], request: ApiRequest, service: Service, *,
         earlier = len(made) - len(repeats.new)
         new = await repeats.link()
         if new:
-            tasks = await service.time_slicer.each(lambda it: NewTask(*it, encode(it[1])), new)
+            tasks = await service.time_slicer.each(lambda pair: NewTask(*pair, encode(pair[1])), new)
             await service.submit(tasks, may_use_reserve=request.may_use_reserve)
     return [*list(made.values())[:earlier], *(task_id for task_id, _ in new)]
 
 
 class _Repeats:
-    """The new tasks of one request. If it is answered again, more tasks may be selected by then: tasks that were
-    already made keep their ids, others get the next ids. `made`: the new ids by the old ones."""
+    """The new tasks of one retry request. `made` maps old ids to new ids.
+
+    If the request is answered a second time, more tasks may be selected by then. Tasks that were already made keep
+    their ids, and the others get the next ids.
+    """
 
     def __init__(self, request: ApiRequest, service: Service, made: dict[bytes, bytes]) -> None:
         self.new: dict[bytes, TaskSpec] = {}
@@ -90,10 +93,10 @@ class _Repeats:
         self._chains = Chains(service)
 
     async def collect(self, rows: list[TaskRow], *, are_named: bool) -> str:
-        """Add what is to run again. If nothing is left of an array, returns why."""
+        """Add the tasks to run again. If an array has nothing left to retry, returns the reason."""
         wanted: dict[bytes, set[int] | None] = {}  # numbers, by the newest array of their chain; None: all
         upstreams: set[bytes] = set()
-        for row in rows:  # It grows: what is left of an array runs again before a task that waits for it.
+        for row in rows:  # The list grows: an unsuccessful array is retried before a task that waits for it.
             await asyncio.sleep(0)
             spec = decode_spec(row.spec)
             if spec.entry is not None:
@@ -104,7 +107,7 @@ class _Repeats:
                 wanted[(await self._chains.of(row.id))[0].id] = None
             elif row.id not in self._made:
                 self._add(row.id, spec)
-            arrays = {it.id for it in spec.after if is_array(it.id) and not it.is_any} - upstreams
+            arrays = {after.id for after in spec.after if is_array(after.id) and not after.is_any} - upstreams
             upstreams |= arrays
             found = [one for one in await self._service.rows(list(arrays)) if one.owner == row.owner] if arrays else []
             rows += [one for one in found if one.retried_as or one.state in FINAL - {SUCCEEDED}]
@@ -132,7 +135,8 @@ class _Repeats:
             text = f"the tasks that did not succeed are in {len(ranges):,} places, more than {RANGES_MAX:,}"
             raise TooLarge(f"{text}: retry some by their numbers first, such as ID.1-10000")
         wanted = set().union(*(range((first - 1) // BLOCK_ITEMS, -(-last // BLOCK_ITEMS)) for first, last in ranges))
-        blocks = enumerate(zip(*(link.array.items for link in chain), strict=True))  # Each has those that it needed.
+        # Each array has only the blocks it needed.
+        blocks = enumerate(zip(*(link.array.items for link in chain), strict=True))
         items = tuple(max(same) if place in wanted else b"" for place, same in blocks)
         array = replace(chain[0].array, numbers=tuple(ranges), items=items)
         spec = chain[0].spec
@@ -141,7 +145,8 @@ class _Repeats:
 
     def _add(self, old: bytes, spec: TaskSpec, array: ArraySpec | None = None) -> bytes:
         task_id = self._ids.id(len(self._made))
-        self._made[old] = new = task_id if array is None else array_ids(task_id, self._service)[0]
+        new = task_id if array is None else array_ids(task_id, self._service)[0]
+        self._made[old] = new
         self.new[new] = replace(
             spec,
             submitted_s=self._now_s,
@@ -163,8 +168,8 @@ class _Repeats:
             for upstream in {condition.id for condition in spec.after} - found.keys():
                 rows = await rows_of([upstream], self._service)
                 newest = await self._chains.upstreams(rows[0]) if rows else [upstream]
-                found[upstream] = [it if is_array(it) else self._made.get(it, it) for it in newest]
-            self.new[task_id] = replace(spec, after=conditions((found[it.id], it.is_any) for it in spec.after))
+                found[upstream] = [old if is_array(old) else self._made.get(old, old) for old in newest]
+            self.new[task_id] = replace(spec, after=conditions((found[after.id], after.is_any) for after in spec.after))
         upstreams = {task_id: [condition.id for condition in spec.after] for task_id, spec in self.new.items()}
         order = TopologicalSorter(upstreams).static_order()
         return [(task_id, self.new[task_id]) for task_id in order if task_id in self.new]

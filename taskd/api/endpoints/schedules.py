@@ -39,7 +39,7 @@ _log = logging.getLogger("taskd.api")
 
 
 async def list_schedules(request: ApiRequest, service: Service) -> ApiResponse:
-    """Those of the caller; for administrators, those of all users."""
+    """The caller's schedules. Administrators get the schedules of all users."""
     caller = request.caller
     rows = [row for row in service.metadata.of("schedule") if caller.is_admin or row.owner == caller.user]
     rows.sort(key=lambda row: (row.name, row.owner))
@@ -92,7 +92,7 @@ async def delete_schedule(request: ApiRequest, service: Service) -> ApiResponse:
 async def run_schedule(request: ApiRequest, service: Service) -> ApiResponse:
     """Start a run now. Its moment is that of the request, so a request that is relayed again makes the same tasks."""
     row = _find(request, service)
-    RequestIds(request.first_id, service.now_s())  # It checks the time in it.
+    RequestIds(request.first_id, service.now_s())  # Rejects an id from a clock that is far ahead.
     schedule = decode_schedule(row.value)
     if reason := schedule.paused_because or await _why_access_ended(schedule.access, service):
         if not schedule.paused_because:
@@ -153,9 +153,9 @@ async def _schedule(asked: ScheduleRequest, owner: str, request: ApiRequest, ser
         " ".join(asked.cron.split()),
         every_s,
         asked.zone,
-        asked.missed,
-        asked.overlap,
-        asked.paused,
+        missed=asked.missed,
+        overlap=asked.overlap,
+        paused=asked.paused,
         origin=request.origin,
     )
 
@@ -173,7 +173,7 @@ async def _require_lasting_access(request: ApiRequest, service: Service) -> None
 
 
 def _access_of(request: ApiRequest, service: Service) -> Access:
-    """How this request was let in, without the key."""
+    """The node, user and token through which this request was accepted. The key is not set."""
     node_id = service.node_id if request.relayed_by is None else request.relayed_by
     return Access(node_id, request.caller.user, request.caller.token)
 
@@ -195,7 +195,7 @@ def _with_rights(
     is_owner = request.caller.user == owner  # A change by an administrator does not prolong the access of the owner.
     if is_owner and not _are_same_tasks(before.tasks, schedule.tasks):
         return replace(schedule, access=access)
-    # A thief may have written these tasks, so they still end with the token or the key that brought them.
+    # These tasks may come from a stolen token or key, so they must still end when that token or key ends.
     is_first_token = is_owner and bool(access.token) and not before.access.token
     kept = access if is_first_token else before.access
     return replace(schedule, access=replace(kept, key=before.access.key or access.key))
@@ -218,18 +218,23 @@ async def _view(row: MetadataRow, service: Service) -> ScheduleView:
     dealt_s = max(service.metadata.watermark(row.owner, watermark_name("dealt", row)), schedule.since_s)
     last_s = _last_s(row, schedule, service)
     states = await _states(row, schedule, last_s, service) if last_s else {}
-    # One that has not ended, else the worst.
+    # An unfinished state if there is one, otherwise the worst final state.
     state = max(states.values(), key=lambda state: (state < SUCCEEDED, state), default=None)
-    mark = service.metadata.get("mark", row.owner, watermark_name("dealt", row))  # None if that moment ran.
-    skipped, reason = (mark.number, mark.value.decode()) if mark and mark.number > last_s else (None, "")
+    # None if that run was started.
+    watermark = service.metadata.get("mark", row.owner, watermark_name("dealt", row))
+    skipped = None
+    reason = ""
+    if watermark and watermark.number > last_s:
+        skipped = watermark.number
+        reason = watermark.value.decode()
     return ScheduleView(
         schedule.tasks,
         schedule.cron,
         schedule.every_s,
         schedule.zone,
         schedule.missed,
-        schedule.overlap,
-        schedule.paused,
+        overlap=schedule.overlap,
+        paused=schedule.paused,
         name=row.name,
         owner=row.owner,
         next=None if schedule.paused else schedule.next_after(dealt_s, next_after),
@@ -308,7 +313,7 @@ def _submission(body: bytes, owner: str, origin: Role) -> ApiRequest:
 
 
 def _ids(row: MetadataRow, at_s: float, service: Service) -> list[Callable[[int], bytes]]:
-    """The ids for the tasks of a run, then those that they have if the cluster key was replaced since."""
+    """The functions that make the task ids of a run: one for the current cluster key, then one for the previous key."""
     return [run_ids(digest, at_s).id for digest in service.digests(f"{row.owner}\0{row.name}\0{at_s:.3f}")]
 
 

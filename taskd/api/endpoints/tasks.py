@@ -93,8 +93,8 @@ async def submit(request: ApiRequest, service: Service) -> ApiResponse:
         known = receipt.known
 
         def is_older(place: int) -> bool:
-            # If a leader accepted tasks but could not answer any more, their ids are known now. For the client they are
-            # new.
+            # A leader may have accepted these tasks and failed before it answered. Then their ids are known now, but
+            # for the client the tasks are new.
             task_id = tasks[place].id
             own = made.id(place)
             return task_id in known and task_id not in (array_ids(own, service) if is_array(task_id) else (own,))
@@ -148,7 +148,7 @@ async def list_tasks(request: ApiRequest, service: Service) -> ApiResponse:
     )
     if (ended_within_s := ENDED_WITHIN.read(request.query)) is not None:
         query = replace(query, ended_after_s=service.now_s() - ended_within_s)
-    if tick := TICK.read(request.query):  # Its search goes on if the caller hangs up, so it has to be short.
+    if tick := TICK.read(request.query):  # The shared search continues if the caller disconnects, so it must be short.
         key = (query, limit, tick, viewer(request.caller, service))
         return await service.time_slicer.shared(key, 2 * TICK_S, lambda: _page(query, limit, TICK_S, service))
     return await _page(query, limit, PATIENCE.read(request.query), service)
@@ -238,7 +238,7 @@ async def cancel_selected(request: ApiRequest, service: Service) -> ApiResponse:
             except TaskdError:
                 if not done:
                     raise
-                break  # The caller is told what was done so far. Continuing from the cursor will show the error.
+                break  # The answer lists what was done so far. Continuing from the cursor shows the error.
             seen += len(rows)
             cursor = rows[-1].id
             if seen >= SELECTED_MAX:

@@ -127,8 +127,8 @@ async def waited(
                 raise TooLarge("the results together are too large for one answer: ask for them as a stream")
         if not watch.open and len(changes) < len(ids):
             raise Stopping()
-    await asyncio.sleep(0)  # Going through 100,000 takes some 10 ms each time.
-    ended = [changes[it] for it in ids if it in changes]
+    await asyncio.sleep(0)  # One pass over 100,000 ids takes about 10 ms.
+    ended = [changes[task_id] for task_id in ids if task_id in changes]
     results: list[TaskResult] = []
     for start in range(0, len(ended), RESULTS_AT_ONCE):
         results += await results_of(ended[start : start + RESULTS_AT_ONCE], service, caller)
@@ -150,7 +150,7 @@ async def lines(
     clock = asyncio.get_running_loop().time
     next_s = 0.0
     watched = [task_id for task_id in ids if is_array(task_id) or len(ids) == 1][:COUNTED_MAX]
-    told: dict[bytes, dict[str, int] | ProgressView | None] = {}
+    sent: dict[bytes, dict[str, int] | ProgressView | None] = {}
     with closing(await watch_all(ids, service)) as watch:
         first = await _first(watch, ids, service)
         yield head
@@ -160,11 +160,15 @@ async def lines(
                 yield encode_lines(await results_of(changes[start : start + RESULTS_AT_ONCE], service, caller))
                 await asyncio.sleep(0)
             if watched and clock() >= next_s:
-                known = {it: service.progress(it) if is_array(it) else service.reported(it) for it in watched}
-                news = [it for it, progress in known.items() if progress not in (None, told.get(it))]
-                for it in news:
-                    yield encode_lines([{"id": id_text(it), "count" if is_array(it) else "progress": known[it]}])
-                told = known
+                known = {
+                    task_id: service.progress(task_id) if is_array(task_id) else service.reported(task_id)
+                    for task_id in watched
+                }
+                changed = [task_id for task_id, progress in known.items() if progress not in (None, sent.get(task_id))]
+                for task_id in changed:
+                    field = "count" if is_array(task_id) else "progress"
+                    yield encode_lines([{"id": id_text(task_id), field: known[task_id]}])
+                sent = known
                 next_s = clock() + COUNT_S
         if missing and not watch.open:
             yield error_line(Stopping("this daemon is stopping; ask again for the tasks that are missing here"))
@@ -187,8 +191,10 @@ async def _first(watch: Watch, ids: list[bytes], service: Service) -> list[Chang
 async def _ended(
     watch: Watch, wait_s: float | None, first: list[Change] | None = None, pause_s: float = WAIT_S_MAX
 ) -> AsyncIterator[list[Change]]:
-    """`first`, then tasks as they end, until all have, the time is up (None: no limit), or the daemon stops. After
-    `pause_s` without any, an empty list."""
+    """Yield `first`, then batches of tasks as they end. An empty batch follows each `pause_s` without an end.
+
+    Stops when all tasks have ended, `wait_s` is over (None: no limit), or the daemon stops.
+    """
     if first is not None:
         yield first
     clock = asyncio.get_running_loop().time

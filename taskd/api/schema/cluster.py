@@ -18,11 +18,28 @@ Replication = Literal["leading", "in_sync", "catching_up", "away"]
 WHY_PROBLEMS_MAX = 5
 GAP = "gap"
 EVENT_KINDS = (
-    *(f"task.{state.word}" for state in TaskState), "task.progress", "task.superseded", "node.up", "node.lost",
-    "node.stopped", "node.drained", "node.resumed", "node.forgotten", "leader.changed", "standby.in_sync",
-    "standby.behind", "standby.gone", "schedule.skipped", "schedule.failed", "setting.replaced",
-    "durability.replicated", "durability.local", "problem.began", "problem.ended", GAP,
-)  # fmt: skip
+    *(f"task.{state.word}" for state in TaskState),
+    "task.progress",
+    "task.superseded",
+    "node.up",
+    "node.lost",
+    "node.stopped",
+    "node.drained",
+    "node.resumed",
+    "node.forgotten",
+    "leader.changed",
+    "standby.in_sync",
+    "standby.behind",
+    "standby.gone",
+    "schedule.skipped",
+    "schedule.failed",
+    "setting.replaced",
+    "durability.replicated",
+    "durability.local",
+    "problem.began",
+    "problem.ended",
+    GAP,
+)
 
 
 class GpuView(Wire, frozen=True, omit_defaults=False):
@@ -80,7 +97,7 @@ class NodeView(Wire, frozen=True, omit_defaults=False):
     round_trip_s: float | None
     drain_reason: str
     seen: float
-    # For schedulers: the state of their copy of the tasks. Null if the node that answers does not know it.
+    # For schedulers: the state of their copy of the tasks. Null if the answering node does not know it.
     replication: Replication | None = None
     lag_commits: int | None = None
     lag_s: float | None = None
@@ -130,9 +147,11 @@ class SchedulerView(Wire, frozen=True, omit_defaults=False, forbid_unknown_field
 
 
 class SupervisorView(Wire, frozen=True, omit_defaults=False):
-    """The process that runs the tasks of a worker, and continues when the worker restarts. `no_limits_because`:
-    why tasks can take more than they reserved. `shared_user`: the user that
-    runs the tasks of all owners, if `[worker] task_user` keeps the service from giving each owner a user."""
+    """The process that runs the tasks of a worker, and continues when the worker restarts.
+
+    `no_limits_because`: why tasks can use more than they reserved. `shared_user`: the user that runs the tasks of all
+    owners, if `[worker] task_user` keeps the service from giving each owner a user.
+    """
 
     version: str
     no_limits_because: str
@@ -309,7 +328,7 @@ class NoContent(Wire, frozen=True):
 
 
 class ApiIndex(Wire, frozen=True, omit_defaults=False):
-    """The answer at the root path: where to find what."""
+    """The answer at the root path: the paths of the main parts of the API."""
 
     name: str
     version: str

@@ -4,13 +4,23 @@ from __future__ import annotations
 
 import re
 
+from taskd.files.archive import NAME_PATTERN
+
 _TYPES = {
-    "str": "text", "int": "a whole number", "float": "a number", "bool": "true or false", "null": "null",
-    "array": "a list", "object": "an object", "bytes": "text in base64",
-}  # fmt: skip
-_PATTERNS = {  # those of tasks.py
-    "^https?://": "begin with http:// or https://", "^[0-9a-f]{64}$": "be a SHA-256", "^/": "be an absolute path",
-}  # fmt: skip
+    "str": "text",
+    "int": "a whole number",
+    "float": "a number",
+    "bool": "true or false",
+    "null": "null",
+    "array": "a list",
+    "object": "an object",
+    "bytes": "text in base64",
+}
+_PATTERNS = {  # the patterns in tasks.py
+    "^https?://": "begin with http:// or https://",
+    f"^{NAME_PATTERN}$": "be a SHA-256",
+    "^/": "be an absolute path",
+}
 _UNITS = {"str": "characters", "array": "items", "object": "entries"}
 _BOUNDS = {">=": "at least", "<=": "at most", ">": "more than", "<": "less than"}
 

@@ -69,7 +69,7 @@ class Live(Wire, frozen=True, omit_defaults=False):
 
     `tasks`: unfinished tasks by state. `ended` and `failed`: tasks a second, lately. `slots` and `reserved`: what
     tasks have asked for, and what there is. `used`: what all programs really use of the machines, and what these have.
-    `disks`: on how many a task is before it counts as accepted.
+    `disks`: how many disks must have a task before it counts as accepted.
     """
 
     at: float
@@ -123,7 +123,7 @@ class ArrayMap(Wire, frozen=True, omit_defaults=False):
 
 
 class Me(Wire, frozen=True, omit_defaults=False):
-    """Who asks, and what they may do. `may_change`: not only read."""
+    """The caller's user name and rights. `may_change` is false if the caller may only read."""
 
     user: str
     is_admin: bool

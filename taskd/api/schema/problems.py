@@ -33,4 +33,4 @@ class ProblemView(Wire, frozen=True, omit_defaults=False, forbid_unknown_fields=
 
 def visible_problems(problems: Iterable[ProblemView], user: str, *, is_admin: bool) -> tuple[ProblemView, ...]:
     """The problems without the details that this user may not read."""
-    return tuple(it if is_admin or it.owner == user else replace(it, detail="") for it in problems)
+    return tuple(problem if is_admin or problem.owner == user else replace(problem, detail="") for problem in problems)

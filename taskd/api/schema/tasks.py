@@ -14,6 +14,7 @@ from msgspec import Meta
 from taskd.api.schema.problems import ProblemView
 from taskd.api.schema.wire import Wire
 from taskd.core.tasks.spec import PRIORITY_MAX, RETRIES_MAX, ReturnedFiles
+from taskd.files.archive import NAME_PATTERN
 
 FILES_MAX = 56  # In `send`. A worker passes them on as open files, at most 64 at once.
 
@@ -22,6 +23,7 @@ Duration = Annotated[float, Meta(ge=0, le=10 * 366 * 86400)] | Annotated[str, Me
 Size = Annotated[int, Meta(ge=0, le=1 << 50)] | Annotated[str, Meta(max_length=64)]
 Instant = Annotated[float, Meta(ge=0, le=1e11)] | Annotated[str, Meta(max_length=64)]
 Amount = Annotated[float, Meta(ge=0, le=1_000_000)]
+ArchiveName = Annotated[str, Meta(pattern=f"^{NAME_PATTERN}$")]
 
 
 # -- Requests ----------------------------------------------------------------------------------------------------------
@@ -59,8 +61,11 @@ class ArrayRequest(Wire, frozen=True):
 
 
 class SubmitDirectory(Wire, frozen=True):
-    """Where the user stands. A command without `cwd`, `send` and `fetch` starts there if it runs as this user, on a
-    worker where this path has the same inode number."""
+    """The submitter's working directory.
+
+    A command without `cwd`, `send` and `fetch` starts there if it runs as this user, on a worker where this path has
+    the same inode number.
+    """
 
     path: Annotated[str, Meta(max_length=4096, pattern="^/")]
     inode: Annotated[int, Meta(ge=1)]
@@ -91,23 +96,23 @@ class Submission(Wire, frozen=True):
     deadline: Duration = 0.0  # from submission: the task must have started by then
     timeout: Duration | msgspec.UnsetType = msgspec.UNSET  # 0: none; missing: as the handler says, or none
     grace: Duration = 5.0
-    retries: Annotated[int, Meta(ge=0, le=RETRIES_MAX)] | msgspec.UnsetType = msgspec.UNSET  # missing: the same
+    # Missing: as the handler says, or 0.
+    retries: Annotated[int, Meta(ge=0, le=RETRIES_MAX)] | msgspec.UnsetType = msgspec.UNSET
     backoff: BackoffRequest = BackoffRequest()
     on_lost: Literal["retry", "fail"] = "retry"
     env: dict[Name, str] = {}
-    secrets: Annotated[
-        dict[Name, Name], Meta(max_length=32)
-    ] = {}  # variable (or ${VARIABLE} in headers): name of the secret
+    # By variable (or ${VARIABLE} in headers): the name of the secret.
+    secrets: Annotated[dict[Name, Name], Meta(max_length=32)] = {}
     cwd: Annotated[str, Meta(max_length=4096)] = ""
     submit_dir: SubmitDirectory | None = None
     umask: Annotated[int, Meta(ge=0, le=0o777)] | None = None  # of a command or function; null: 18, which is 0o022
     # Of a command: names of archives that are unpacked where it starts, and patterns of the files that it returns.
     # Of a function: all files that its params name.
-    send: Annotated[tuple[Annotated[str, Meta(pattern="^[0-9a-f]{64}$")], ...], Meta(max_length=FILES_MAX)] = ()
+    send: Annotated[tuple[ArchiveName, ...], Meta(max_length=FILES_MAX)] = ()
     fetch: Annotated[tuple[Annotated[str, Meta(min_length=1, max_length=255)], ...], Meta(max_length=100)] = ()
     # Standard input of a command: up to 1 MiB as base64, or the name of a file that was stored in the same way.
     input: bytes = b""
-    input_file: Annotated[str, Meta(pattern="^[0-9a-f]{64}$")] = ""
+    input_file: ArchiveName = ""
     software: Name = ""  # what workers have under this name ([worker.software]), to run the command with
     labels: Annotated[dict[Name, Name], Meta(max_length=64)] = {}
     # Tasks that must have succeeded before, or ended (`any:ID`). `@name` is an earlier task of the same list.
@@ -213,7 +218,7 @@ class TaskResult(Wire, frozen=True, omit_defaults=False):
 
 
 class ProgressView(Wire, frozen=True, omit_defaults=False):
-    """What a running task says about its progress: the part that is done, from 0 to 1, and a text."""
+    """The progress that a running task reports: the fraction that is done, from 0 to 1, and a text."""
 
     fraction: float | None
     text: str
@@ -284,7 +289,7 @@ class TaskDetail(TaskView, frozen=True):
     send: list[str] = []  # names only for the owner and administrators
     fetch: list[str] = []
     input_bytes: int = 0
-    input_file: str = ""  # only for them too
+    input_file: str = ""  # only for the owner and administrators
     software: str = ""
     limits: list[str] = []
 

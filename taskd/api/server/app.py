@@ -42,9 +42,9 @@ IDLE_TIMEOUT_S = 75.0  # For the head of a request, from the start of the connec
 LINE_BYTES_MAX = 8190  # Of the first line of a request, and of one header.
 LINGER_S = 2.0  # How long to read the rest of a refused body, so that the client sees the reason.
 CONNECTIONS_MAX = 512  # Half of what a process may usually open. The rest is for peers, files and tasks.
-USER_CONNECTIONS_MAX = 256  # Of one user who is not an administrator, so that nobody keeps the others out.
-# TLS connections that have not shown a token. The other half is for those that have.
-STRANGERS_MAX = USER_CONNECTIONS_MAX
+USER_CONNECTIONS_MAX = 256  # Per user, except administrators, so that one user cannot lock out the others.
+# TLS connections that have not shown a token. The other half is for authenticated connections.
+ANONYMOUS_MAX = USER_CONNECTIONS_MAX
 GRACE_S = 5.0
 
 _HEADERS_OF_ALL = {"Server": "taskd"}  # Hides names and versions of libraries.
@@ -71,14 +71,14 @@ async def serve(
     listener, mode = open_socket(path, mode, group)
     server = ApiServer(service, UnixAuthenticator(group, mode, pause_group), body_bytes_max, user_limits)
     server.file = path
-    # Listen again, because asyncio's backlog of a hundred would refuse a crowd.
+    # Pass the backlog again, because asyncio's default of 100 would refuse a burst of connections.
     loop = asyncio.get_running_loop()
     server.listeners.append(await loop.create_unix_server(server.http, sock=listener, backlog=BACKLOG))
     return server
 
 
 class ApiServer:
-    """The connections of one entrance. See serve() and daemon/https.py."""
+    """The connections of one way into the API: the Unix socket or HTTPS. See serve() and daemon/https.py."""
 
     def __init__(
         self,
@@ -127,17 +127,17 @@ class ApiServer:
                 if response.stream is None:
                     return _whole(response, request)
                 if self._service.leads:
-                    # Not needed any more. A relayed request keeps its own, because it may have to be sent again.
+                    # Release the memory of the body. A relayed request keeps it, because it may have to be sent again.
                     await held.aclose()
                 self._streams.add(scope)
                 return await _send_stream(request, response, response.stream, self.http.entrance)
         except TimeoutError:
             if scope in self._streams:
                 raise ConnectionResetError("the daemon is stopping") from None
-            return _last_words(Unavailable("this daemon is stopping; ask again"), request)
+            return _closing_error(Unavailable("this daemon is stopping; ask again"), request)
         except TaskdError as error:
             # The rest of the body may still arrive, so the start of the next request cannot be found.
-            return _last_words(error, request)
+            return _closing_error(error, request)
         finally:
             self._requests.discard(scope)
             self._streams.discard(scope)
@@ -154,7 +154,7 @@ class ApiServer:
         if caller is None:
             assert isinstance(self.http.entrance, TokenAuthenticator)
             caller, source = self.http.entrance.authenticate(_authorization(request), source)
-            self.http.strangers.remove(connection)
+            self.http.anonymous.remove(connection)
         # Administrators have no limit, so that they get through when others send too much.
         if not caller.is_admin and not self._user_limits.take(caller.user, time.monotonic()):
             raise RateLimited
@@ -165,7 +165,7 @@ class ApiServer:
 
 
 def _authorization(request: web.BaseRequest) -> str | None:
-    """The credentials of a request. If there are several, none is valid: somebody may have added one."""
+    """The credentials of a request. If there are several, none is valid, because a third party may have added one."""
     return ", ".join(request.headers.getall("Authorization", ())) or None
 
 
@@ -179,7 +179,7 @@ def _whole(response: ApiResponse, request: web.BaseRequest) -> web.Response:
     return web.Response(body=response.body, status=response.status, headers=headers)
 
 
-def _last_words(error: TaskdError, request: web.BaseRequest) -> web.Response:
+def _closing_error(error: TaskdError, request: web.BaseRequest) -> web.Response:
     """An error after which the connection is closed."""
     response = _whole(error_response(error), request)
     response.force_close()
@@ -227,7 +227,7 @@ class _Http(web.Server):
         super().__init__(handler, handler_cancellation=True)
         self.entrance = entrance
         self.by_user: Counter[str] = Counter()  # connections by user, or by address if the user is unknown
-        self.strangers: AnonymousConnections[_Connection] = AnonymousConnections(STRANGERS_MAX)
+        self.anonymous: AnonymousConnections[_Connection] = AnonymousConnections(ANONYMOUS_MAX)
 
     def __call__(self) -> web.RequestHandler:
         return _Connection(self)
@@ -278,19 +278,19 @@ class _Connection(web.RequestHandler):
             self.transport.write(_REFUSED)
             self.force_close()
         elif caller is None and self.refusal is None:
-            if http.strangers.is_full:
-                http.strangers.show_out().abort()
-            http.strangers.add(self, self.source)
+            if http.anonymous.is_full:
+                http.anonymous.evict().abort()
+            http.anonymous.add(self, self.source)
 
     def abort(self) -> None:
-        """Close at once, without the TLS goodbye: a silent client would keep the connection open that long."""
+        """Close at once, without the TLS shutdown, which a silent client could delay."""
         if self.transport is not None:
             self.transport.abort()
 
     def connection_lost(self, exc: BaseException | None) -> None:
         """The connection is closed."""
         super().connection_lost(exc)
-        self._http.strangers.remove(self)
+        self._http.anonymous.remove(self)
         if self._user:
             self._http.by_user -= Counter((self._user,))
 
@@ -306,9 +306,9 @@ class _Connection(web.RequestHandler):
             raise ConnectionError("the answer was broken off") from exc
         if status >= 500:
             _log.error("request failed: path=%s", request.path, exc_info=exc)
-            return _last_words(TaskdError(), request)
+            return _closing_error(TaskdError(), request)
         reason = " ".join((message or "").split())[:200]
-        return _last_words(InvalidRequest(f"this is not valid HTTP: {reason}"), request)
+        return _closing_error(InvalidRequest(f"this is not valid HTTP: {reason}"), request)
 
 
 def _refusal() -> bytes:

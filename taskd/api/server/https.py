@@ -35,7 +35,7 @@ class TlsListener:
         self._listener = listener
         self._context = context
         self._protocol = protocol
-        self._shaking: AnonymousConnections[asyncio.Task[None]] = AnonymousConnections(HANDSHAKES_MAX)
+        self._handshakes: AnonymousConnections[asyncio.Task[None]] = AnonymousConnections(HANDSHAKES_MAX)
         self._tasks: set[asyncio.Task[None]] = set()
         self._accepting = asyncio.get_running_loop().create_task(self._accept())
 
@@ -58,22 +58,22 @@ class TlsListener:
     async def _accept(self) -> None:
         loop = asyncio.get_running_loop()
         while True:
-            if self._shaking.is_full:
+            if self._handshakes.is_full:
                 await asyncio.sleep(PAUSE_S)
-                if self._shaking.is_full:
-                    self._shaking.show_out().cancel()
+                if self._handshakes.is_full:
+                    self._handshakes.evict().cancel()
             try:
                 end, address = await loop.sock_accept(self._listener)
             except OSError:
                 await asyncio.sleep(TROUBLE_PAUSE_S)
                 continue
             task = loop.create_task(self._open(end))
-            self._shaking.add(task, plain_host(address[0]))
+            self._handshakes.add(task, plain_host(address[0]))
             self._tasks.add(task)
             task.add_done_callback(self._forget)
 
     def _forget(self, task: asyncio.Task[None]) -> None:
-        self._shaking.remove(task)
+        self._handshakes.remove(task)
         self._tasks.discard(task)
 
     async def _open(self, end: socket.socket) -> None:

@@ -1,5 +1,6 @@
-"""Limits of users and addresses: the rate of requests, the memory for large bodies, and connections without a known
-caller. So a program in a loop only slows down its own user.
+"""Limits per user and address: the rate of requests, the memory for large bodies, and anonymous connections.
+
+With these limits, a program in a loop slows down only its own user.
 """
 
 from __future__ import annotations
@@ -11,11 +12,12 @@ from taskd.api.time_slicing import FairShare
 
 BURST_S = 2.0  # Seconds at the full rate that can be used at once.
 USERS_KEPT = 1024
-# Of large bodies, from their first bytes until the request is answered. What is too much waits with the client.
+# Memory for large bodies, from their first bytes until the request is answered. Further bodies are not read until
+# memory is free.
 BODIES_BYTES_MAX = 256 << 20
 USER_BODIES_BYTES_MAX = 64 << 20
 
-Guest = TypeVar("Guest")
+Connection = TypeVar("Connection")
 
 
 class RateLimit:
@@ -35,7 +37,7 @@ class RateLimit:
         left, at = self._left.pop(user, (self._burst, now))
         left = min(self._burst, left + (now - at) * self._per_s)
         if len(self._left) >= USERS_KEPT:
-            # The user who was silent for longest. This bucket is full, or nearly full.
+            # Drop the least recently used bucket, which is full or nearly full.
             del self._left[next(iter(self._left))]
         self._left[user] = (left - 1.0 if left >= 1.0 else left, now)
         return left >= 1.0
@@ -49,31 +51,34 @@ class UserLimits(RateLimit):
         self.bodies = FairShare(BODIES_BYTES_MAX, USER_BODIES_BYTES_MAX)
 
 
-class AnonymousConnections(Generic[Guest]):
-    """Connections whose caller is not known so far, at most `at_most` (1 or more). If there are too many, the address
-    with the most of them loses its oldest one, so a crowd that only waits keeps out nobody else."""
+class AnonymousConnections(Generic[Connection]):
+    """Connections whose caller is not yet known, at most `at_most` (1 or more).
+
+    If there are too many, the address with the most connections loses its oldest. So idle connections from one address
+    cannot lock out other addresses.
+    """
 
     def __init__(self, at_most: int) -> None:
         self._at_most = at_most
-        self._addresses: dict[Guest, str] = {}  # in order of arrival
+        self._addresses: dict[Connection, str] = {}  # in order of arrival
 
     @property
     def is_full(self) -> bool:
         """Whether one more would be too many."""
         return len(self._addresses) >= self._at_most
 
-    def add(self, guest: Guest, address: str) -> None:
+    def add(self, connection: Connection, address: str) -> None:
         """Add a connection."""
-        self._addresses[guest] = address
+        self._addresses[connection] = address
 
-    def remove(self, guest: Guest) -> None:
-        """It is closed, or its caller is known. Can be called more than once."""
-        self._addresses.pop(guest, None)
+    def remove(self, connection: Connection) -> None:
+        """Remove a connection that is closed or authenticated. Can be called more than once."""
+        self._addresses.pop(connection, None)
 
-    def show_out(self) -> Guest:
-        """Remove the connection that has to go and return it. Raises ValueError if there is none."""
+    def evict(self) -> Connection:
+        """Remove and return the oldest connection of the busiest address. Raises ValueError if there is none."""
         counts = Counter(self._addresses.values())
-        loudest = max(counts, key=counts.__getitem__)
-        guest = next(guest for guest, address in self._addresses.items() if address == loudest)
-        self.remove(guest)
-        return guest
+        busiest = max(counts, key=counts.__getitem__)
+        connection = next(connection for connection, address in self._addresses.items() if address == busiest)
+        self.remove(connection)
+        return connection

@@ -78,16 +78,16 @@ async def read_body(
     return b"".join(parts)
 
 
-async def _enter(held: AsyncExitStack, room: AbstractAsyncContextManager[None]) -> None:
+async def _enter(held: AsyncExitStack, reservation: AbstractAsyncContextManager[None]) -> None:
     try:
         async with asyncio.timeout(BODY_TIMEOUT_S):
-            await held.enter_async_context(room)
+            await held.enter_async_context(reservation)
     except TimeoutError:
         raise Overloaded("too many large requests at the same time; try again later") from None
 
 
 def accept_body(request: web.BaseRequest) -> None:
-    """Tell a client that asks first to send the body."""
+    """Send "100 Continue" if the client expects it."""
     if request.headers.get("Expect", "").lower() == "100-continue" and request.transport is not None:
         request.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
 

@@ -31,13 +31,15 @@ class TokenAuthenticator:
         self._guesses = RateLimit(GUESSES_PER_S, GUESSES_BURST)  # by address
 
     def greet(self, transport: asyncio.BaseTransport) -> tuple[None, str]:
-        """The address of a new connection, which identifies nobody."""
+        """No caller, because only a token identifies one, and the address of a new connection."""
         peer = transport.get_extra_info("peername")
         return None, plain_host(peer[0]) if peer else "unknown"
 
     def authenticate(self, authorization: str | None, address: str) -> tuple[Caller, str]:
-        """The caller with this Authorization header, also for the audit file. Raises Unauthorized, and Overloaded after
-        too many wrong tokens from this address."""
+        """The caller with this Authorization header, and its description for the audit file.
+
+        Raises Unauthorized, and Overloaded after too many wrong tokens from this address.
+        """
         token, why = self._find(authorization)
         if token is not None:
             may_change = token.role != "read-only"
@@ -82,5 +84,5 @@ class TokenAuthenticator:
         except ConfigError as error:
             self._tokens = {}
             self._complain(f"tokens cannot be checked: {error.message}")
-            return  # And checked again at the next request.
+            return  # The next request tries again.
         self._version = version

@@ -78,7 +78,8 @@ async def new_array(task: NewTask, asked: ArrayRequest, check: ParamsCheck | Non
 
 def shell_code(argv: Sequence[str]) -> Iterator[str]:
     """The arguments that a shell anywhere in a command runs as code: the first operand after its option -c."""
-    is_in_options = has_option_c = False
+    is_in_options = False
+    has_option_c = False
     previous = ""
     for word in argv:
         takes_value = _TAKES_VALUE.fullmatch(previous) is not None
@@ -132,11 +133,12 @@ def read_range(text: str, field: str = "array.numbers") -> tuple[int, int]:
 async def _read_items(asked: ArrayRequest, task: NewTask) -> ArraySpec:
     is_command = task.spec.type == "command"
     opening, what = (b'"', "text") if is_command else (b"{", "an object")
-    # Once for $TASKD_ITEM, or for the params.
-    room = (ENTRY_BYTES_MAX - len(task.spec_bytes)) // (1 + sum(part.count("{}") for part in task.spec.argv))
+    # An item counts once for $TASKD_ITEM or the params, and once for each `{}` in the command.
+    item_bytes_max = (ENTRY_BYTES_MAX - len(task.spec_bytes)) // (1 + sum(part.count("{}") for part in task.spec.argv))
     field = "array.packed" if asked.packed else "array.items"
     blocks: list[bytes] = []
-    size = count = 0
+    size = 0
+    count = 0
     for block, items in _blocks(asked):
         size += len(block)
         if count % BLOCK_ITEMS or not 0 < len(items) <= BLOCK_ITEMS:
@@ -146,8 +148,8 @@ async def _read_items(asked: ArrayRequest, task: NewTask) -> ArraySpec:
             raise TooLarge(f"{text}: make several arrays", field=field)
         for item in map(bytes, items):
             count += 1
-            if not item.startswith(opening) or len(item) > room or b"\\u0000" in item:
-                text = f"item {count} must be {what} of at most {room} bytes, without NUL characters"
+            if not item.startswith(opening) or len(item) > item_bytes_max or b"\\u0000" in item:
+                text = f"item {count} must be {what} of at most {item_bytes_max} bytes, without NUL characters"
                 raise InvalidRequest(text, field=field)
         blocks.append(block)
         await asyncio.sleep(0)

@@ -28,8 +28,11 @@ async def complete(
     request: ApiRequest,
     service: Service,
 ) -> None:
-    """Make the arrays and add the conditions. `linked`: what needs this, by place; `own_ids`: the places of tasks whose
-    ids the client chose. Raises InvalidRequest, TooLarge, NotFound, Ambiguous."""
+    """Make the arrays and add the conditions. Raises InvalidRequest, TooLarge, NotFound, Ambiguous.
+
+    `linked` has the arrays and the tasks with `after`, by their index in the submission. `own_ids` has the indexes of
+    the tasks whose ids the client chose.
+    """
     names: dict[str, int] = {}  # of the tasks so far, with the place of the last one
     found: dict[str, list[bytes]] = {}  # other tasks
     chains = Chains(service)

@@ -83,7 +83,12 @@ def directory_of(task: Submission, files: FilesSpec | None) -> str:
 def files_of(task: Submission) -> FilesSpec:
     """The files of a command. Raises InvalidRequest."""
     if task.type != "command" and (task.fetch or task.input_file or task.type != "python"):
-        field = "send" if task.send else "fetch" if task.fetch else "input_file"
+        if task.send:
+            field = "send"
+        elif task.fetch:
+            field = "fetch"
+        else:
+            field = "input_file"
         raise InvalidRequest("only commands have files", field=field)
     if task.input and task.input_file:
         raise InvalidRequest("give either `input` or `input_file`, not both", field="input_file")
@@ -94,7 +99,7 @@ def files_of(task: Submission) -> FilesSpec:
 
 
 def submit_dir_of(task: Submission, directory: SubmitDirectory) -> tuple[str, int] | None:
-    """Where the user stands, if the command is to start there. Raises InvalidRequest."""
+    """The submitter's working directory, if the command is to start there. Raises InvalidRequest."""
     if "\0" in directory.path:
         raise InvalidRequest("a NUL character cannot be part of a path", field="submit_dir.path")
     if directory.inode >= 1 << 64:

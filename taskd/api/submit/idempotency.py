@@ -17,15 +17,33 @@ ROWS_AT_ONCE = 100  # In memory, and read in less than a millisecond.
 # What a client asked for. Times are left out because they depend on the moment of submission. Defaults of handlers are
 # left out because the workers may have changed since, and `after` because `last` means another task by now.
 _content = attrgetter(
-    "type", "name", "queue", "priority", "argv", "shell", "http", "params", "env", "cwd", "resources", "constraints",
-    "on_lost", "labels", "secrets", "array", "files", "input", "software", "limits",
-)  # fmt: skip
+    "type",
+    "name",
+    "queue",
+    "priority",
+    "argv",
+    "shell",
+    "http",
+    "params",
+    "env",
+    "cwd",
+    "resources",
+    "constraints",
+    "on_lost",
+    "labels",
+    "secrets",
+    "array",
+    "files",
+    "input",
+    "software",
+    "limits",
+)
 
 
 async def ids_of_key(user: str, key: str, body: bytes, service: Service) -> tuple[Callable[[int], bytes], bool]:
     """The ids for the tasks of a submission, and whether its key was used before. After a change of the cluster key,
     the ids of the previous key are looked up too."""
-    may_be_array = b'"array"' in body  # The first task, which has another id then.
+    may_be_array = b'"array"' in body  # If the first task is an array, it has another id.
     found = [KeyedIds(digest, service.now_s()) for digest in service.digests(f"{user}\0{key}")]
     for ids in found:
         firsts = {first: first for first in ids.candidates()}
