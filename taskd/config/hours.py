@@ -1,6 +1,6 @@
 """When a worker takes tasks: ranges such as "Mon-Fri 19:00-07:00" in the local time of its machine.
 
-Computed with the time that a clock on the wall shows, so 19:00 is 19:00 on both sides of a change to summer time.
+Ranges use wall-clock time, so 19:00 is 19:00 both before and after a change to summer time.
 """
 
 from __future__ import annotations
@@ -18,8 +18,10 @@ _WEEK_MINUTES = 7 * _DAY_MINUTES
 
 
 def minutes_closed(hours: Iterable[str], local: datetime) -> int:
-    """How many minutes after the local time `local` the next range begins; 0 while one is open. A range over midnight
-    belongs to the day on which it begins."""
+    """The minutes from the local time `local` until the next range begins; 0 during a range.
+
+    A range that crosses midnight belongs to the day on which it begins.
+    """
     minute = local.weekday() * _DAY_MINUTES + local.hour * 60 + local.minute
     wait = _WEEK_MINUTES
     for text in hours:

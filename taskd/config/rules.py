@@ -1,4 +1,4 @@
-"""The kinds of values that settings have: how each is read, its bounds, and what is allowed in words.
+"""The kinds of values that settings have: how each kind is parsed, its bounds, and its description for errors.
 
 Text values (environment, flags) look like TOML without quotes. Lists are separated by commas; tables are lists of
 name=value.
@@ -17,16 +17,19 @@ from msgspec import Struct
 from taskd.values import duration_s, format_duration, format_size, size_bytes
 
 PATH_BYTES_MAX = 4095  # PATH_MAX of Linux, without its closing zero.
-# Part of every cluster key: if somebody gives a key instead of the path of its file, it must not be shown.
+# Part of every cluster key. If a user gives a key instead of the path of its file, errors must not show the key.
 KEY_MARK = "-key-v1:"
 _SWITCH = {**dict.fromkeys(("true", "yes", "on", "1"), True), **dict.fromkeys(("false", "no", "off", "0"), False)}
 _ADDRESS = re.compile(r"(?:\[(?P<ip6>[0-9A-Fa-f:.]+(?:%[\w.-]+)?)\]|(?P<host>[^\s:\[\]/]*))(?::(?P<port>[0-9]{1,5}))?")
 
 
 class Rule(Struct, frozen=True):
-    """One kind of value. `allowed` ends a sentence that starts with "must be". `read` converts a value from TOML, and
-    `from_text` makes such a value of text from the environment or the command line. Both raise ValueError if it does
-    not fit. The text of the error, if any, is added to `allowed`."""
+    """One kind of value.
+
+    `allowed` ends a sentence that starts with "must be". `read` converts a value from TOML. `from_text` converts text
+    from the environment or the command line into a TOML value. Both functions raise ValueError for an invalid value.
+    The text of that error, if any, is appended to `allowed`.
+    """
 
     allowed: str
     read: Callable[[Any], Any]
@@ -71,13 +74,13 @@ def size(least: int, most: int) -> Rule:
 def _within(
     least: float, most: float, kind: type[float], allowed: str, parse: Callable[[str], float], *, has_unit: bool = False
 ) -> Rule:
-    """A number. With `has_unit`, it can be text in TOML too."""
+    """A rule for a number within bounds. With `has_unit`, the TOML value can also be text, such as "7d"."""
 
     def from_text(text: str) -> float:
         try:
             return parse(text)
         except ValueError:
-            raise ValueError from None  # `allowed` says everything.
+            raise ValueError from None  # `allowed` is explanation enough.
 
     def read(value: Any) -> Any:
         found = from_text(value) if has_unit and isinstance(value, str) else value
@@ -101,7 +104,7 @@ def word(*words: str) -> Rule:
 
 
 def text(form: str, what: str) -> Rule:
-    """Text that matches the regular expression `form` as a whole. `what` says the same in words."""
+    """Text that matches the regular expression `form` as a whole. `what` describes the form to users."""
 
     def read(value: object) -> str:
         if not isinstance(value, str) or re.fullmatch(form, value) is None:
@@ -172,7 +175,7 @@ def address(port_default: int, *, is_listen: bool = False) -> Rule:
 
 
 def list_of(item: Rule, most: int = 64, *, has_order: bool = False) -> Rule:
-    """A list without duplicates, unless it `has_order`, as the words of a command."""
+    """A list from which duplicates are removed. With `has_order` they are kept, as for the words of a command."""
 
     def read(value: object) -> tuple[Any, ...]:
         if not isinstance(value, list | tuple):

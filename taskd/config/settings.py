@@ -1,4 +1,4 @@
-"""Every setting: its key, type, bounds and default. config/taskd.toml says what each is for. Later sources win:
+"""Every setting: its key, type, bounds and default. config/taskd.toml explains each setting. Later sources win:
 defaults, /etc/taskd/taskd.toml, TASKD_* variables, flags.
 
 Each field below is one key. Values are ready for use: sizes in bytes, durations in seconds, absolute paths, addresses

@@ -15,7 +15,7 @@ from taskd.config.rules import KEY_MARK, Rule, did_you_mean
 from taskd.errors import ConfigError
 
 FILE_BYTES_MAX = 1 << 20  # A larger file is probably not a configuration file.
-LINE_DOTS_MAX = 2000  # The parser needs memory for the square of the parts of a key; 256 addresses have 768.
+LINE_DOTS_MAX = 2000  # The parser's memory grows with the square of a key's parts. 256 addresses have 768 dots.
 SHOWN_CHARS_MAX = 80  # Of a wrong value in an error.
 # Variables of clients, tasks and tests. They are not settings, but a daemon may inherit them.
 OTHER_VARIABLES = frozenset({
@@ -27,7 +27,7 @@ PROBLEMS_MAX = 20  # Problems shown at once. More of them would not help.
 
 
 class Sources:
-    """Values by key (`section.name`) and all problems found. A later source replaces values of an earlier one."""
+    """Values by key (`section.name`) and all problems found. A later source replaces values of an earlier source."""
 
     def __init__(self, settings: Mapping[str, Rule]) -> None:
         self._settings = settings
@@ -73,7 +73,7 @@ class Sources:
 
     def read_environment(self, environ: Mapping[str, str]) -> None:
         """Read all variables TASKD_<SECTION>_<NAME>. Tasks and clients have other TASKD_* variables, which are ignored.
-        One that looks like a misspelt setting is a problem."""
+        A variable that looks like a misspelt setting is reported as a problem."""
         for variable, text in sorted(environ.items()):
             if not variable.startswith("TASKD_") or variable in OTHER_VARIABLES:
                 continue
@@ -160,7 +160,7 @@ class Sources:
 
 
 def without_password(url: str) -> str:
-    """A URL for people to read. It need not be valid, because errors show it too."""
+    """The URL with its password hidden. The URL need not be valid, because error messages show it too."""
     url = re.sub(r"(password=)[^&]*", r"\1***", url, flags=re.IGNORECASE)
     return re.sub(r"^([^:]*://[^:]*:).*@", r"\1***@", url, flags=re.DOTALL)
 

@@ -1,4 +1,4 @@
-"""What a scheduler has in every reign, and one reign: a term, and an end after which nothing of it goes on."""
+"""The state that a scheduler keeps across all terms, and the state of one term in which this scheduler leads."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from taskd.protocol.messages import NodeInfo, TaskRow, Term
 
 
 class SchedulerContext:
-    """What all parts of a scheduler use, whoever leads."""
+    """The objects that all parts of a scheduler share, whether this scheduler leads or not."""
 
     def __init__(
         self,
@@ -33,29 +33,31 @@ class SchedulerContext:
         next_after: NextAfter,
     ) -> None:
         self.node = node
-        self.settings = settings  # as they are now
+        self.settings = settings  # replaced when the configuration is reloaded
         self.is_shared = settings.is_shared
         self.random = random
         self.utc = utc  # turns the monotonic `now` into UTC
         self.next_after = next_after
-        self.connected: dict[int, NodeInfo] = {}  # the nodes that we have a connection to, as they are now
+        self.connected: dict[int, NodeInfo] = {}  # the current information about each connected node
         self.outbox = Outbox(is_shared=settings.is_shared)
         self.reads = Reads(self.outbox)
         self.nodes = KnownNodes(self.outbox)
         self.metadata = MetadataTable(self.outbox)
         self.sender = PageSender(self.outbox, self.reads, self.nodes, self.metadata)
         self.flaps = Flaps()
-        self.seal = Signer(b"")  # of schedulers that have a secret: with that
+        self.seal = Signer(b"")  # The daemon sets the real secrets at start-up, if the cluster has a key.
         self.stats = Stats()
 
 
-Have = Callable[[list[bytes], Callable[[dict[bytes, TaskRow], float], None], float], None]  # See Leader.have.
+# The type of Leader.ensure_loaded.
+Have = Callable[[list[bytes], Callable[[dict[bytes, TaskRow], float], None], float], None]
 
 
 class LeaderContext:
-    """Begins with a claim. It is over when the claim fails or another scheduler leads.
+    """One term of this scheduler. It starts with a claim, and is over when the claim fails or another scheduler leads.
 
-    Callbacks go through `after_commit` and `read`, which drop them once the reign is over."""
+    Callbacks go through `after_commit` and `read`, which drop them once the term is over.
+    """
 
     def __init__(self, term: Term, common: SchedulerContext) -> None:
         self.term = term
@@ -69,7 +71,7 @@ class LeaderContext:
         return self.common.settings
 
     def after_commit(self, go_on: Callable[[float], None]) -> None:
-        """Go on when everything written so far is durable."""
+        """Call `go_on` when everything written so far is durable."""
 
         def durable(now: float) -> None:
             if not self.is_over:
@@ -78,7 +80,7 @@ class LeaderContext:
         self.outbox.after_durable(Continue(durable))
 
     def read(self, make: ReadEffect, then: Callable[[Any, float], None]) -> None:
-        """Have something read; what is durable now is in the answer."""
+        """Request a read, and call `then` with the answer. The answer includes everything that is durable now."""
 
         def answered(event: Any, now: float) -> None:
             if not self.is_over:
@@ -93,13 +95,16 @@ class LeaderContext:
         now: float,
         but: Container[bytes] = (),
     ) -> None:
-        """Have tasks read, except those that are in `but`; `then` gets the rows that exist, by id. Each is as it is on
-        the disk now: a task that changes meanwhile is read again, and so is one that leaves `but`."""
+        """Read the tasks with these ids, except the tasks in `but`, and call `then` with the existing rows, by id.
+
+        The rows are current when `then` is called: the read is repeated if a task changes or leaves `but` meanwhile.
+        """
         read: dict[bytes, TaskRow | None] = {}
 
         def go_on(now: float) -> None:
             is_outdated = self.outbox.is_outdated
-            # All are read again, because changes are only remembered while one read is in progress.
+            # If any row is stale, read all rows again: changes are tracked only during a read, so older rows cannot be
+            # trusted.
             wanted = [id for id in ids if id not in but]
             if all(id in read and not is_outdated(id, read[id]) for id in wanted):
                 then({id: row for id, row in read.items() if row is not None and id not in but}, now)

@@ -1,4 +1,4 @@
-"""What has to happen at a certain time. Changing or clearing a deadline is cheap."""
+"""A priority queue of deadlines, in which moving or clearing a deadline is cheap."""
 
 from __future__ import annotations
 
@@ -19,11 +19,13 @@ def earliest(*times: float | None) -> float | None:
     return least
 
 
-GARBAGE_MIN = 64  # Cleared and moved entries stay in the heap until they come up, or outnumber the others and these.
+# Stale entries stay in the heap until they reach the top, or until they outnumber the live entries by more than this
+# number.
+GARBAGE_MIN = 64
 
 
 class Deadlines(Generic[Key]):
-    """At most one deadline for each key. All times are of one clock, which the caller chooses."""
+    """At most one deadline for each key. All times use the same clock, which the caller chooses."""
 
     def __init__(self) -> None:
         self._entries: dict[Key, tuple[float, int, Key]] = {}
@@ -61,12 +63,12 @@ class Deadlines(Generic[Key]):
         return heap[0][0] if heap else None
 
     def latest(self, count: int) -> list[tuple[Key, float]]:
-        """The keys that are due last, with their times, at most so many."""
+        """The `count` keys that are due last, with their deadlines."""
         entries = sorted(self._entries.values(), key=lambda entry: entry[:2])
         return [(key, due) for due, _, key in entries[max(0, len(entries) - count) :]]
 
     def pop_due(self, now: float, count_max: float = inf) -> list[Key]:
-        """Remove and return the keys that are due, earliest first, at most so many."""
+        """Remove and return up to `count_max` keys that are due, earliest first."""
         keys: list[Key] = []
         while len(keys) < count_max and (due := self.next()) is not None and due <= now:
             key = heappop(self._heap)[2]

@@ -1,4 +1,4 @@
-"""What to do, imperative: everything that a Node asks of its shell. Obeyed in order."""
+"""The effects: everything that a Node asks its shell to do. The shell carries them out in order."""
 
 from __future__ import annotations
 
@@ -14,22 +14,25 @@ class Effect(Struct, frozen=True):
 
 
 class Send(Effect, frozen=True):
-    """Send a message to a peer; dropped where the peer is gone, which the core hears as PeerDown."""
+    """Send a message to a peer. If the peer is gone, the message is dropped, and the core receives PeerDown."""
 
     node_id: int
     message: Message
 
 
 class Disconnect(Effect, frozen=True):
-    """End the connection to a peer that breaks the protocol; the core hears of it as PeerDown."""
+    """Close the connection to a peer that breaks the protocol. The core then receives PeerDown."""
 
     node_id: int
     reason: str
 
 
 class Purge(Struct, frozen=True):
-    """Remove what another scheduler does not have any more: tasks above `after`, up to `until` (empty: no bound), not
-    among `present`, whose last change is covered by `version_vector`."""
+    """Remove the tasks that another scheduler has purged.
+
+    A task is removed if its id is above `after` and at most `until` (empty: no bound), the id is not in `present`, and
+    `version_vector` covers its last change.
+    """
 
     after: bytes
     until: bytes
@@ -38,28 +41,28 @@ class Purge(Struct, frozen=True):
 
 
 class Commit(Effect, frozen=True):
-    """Make this durable, all or none; answer Committed or CommitFailed. One is in flight at a time."""
+    """Write these changes in one transaction; answer Committed or CommitFailed. One commit is in flight at a time."""
 
     seq: int
-    term: Term | None = None  # the greatest term this node has seen, where it changed
+    term: Term | None = None  # the greatest term that this node has seen; None if unchanged
     inserted: list[TaskRow] = []
     updated: list[TaskRow] = []
     nodes: list[NodeRow] = []
-    # Rows of other schedulers: each is taken where the task is new here or its dot ranks above that of ours.
+    # Rows from other schedulers. A row is written if its task is new, or its commit id ranks above the stored row's.
     taken: list[TaskRow] = []
     purged: list[bytes] = []
     purges: list[Purge] = []
-    version_vector: list[CommitId] = []  # of each term that has advanced, the greatest lsn; never lower than before
-    last_purge: CommitId | None = None  # where it changed
-    has_strays: bool | None = None  # where it changed: whether rows are held that `version_vector` does not cover
+    version_vector: list[CommitId] = []  # the last lsn of each term that has advanced; never lower than before
+    last_purge: CommitId | None = None  # None if unchanged
+    has_strays: bool | None = None  # whether rows exist that the version vector does not cover; None if unchanged
     metadata: list[MetadataRow] = []
-    # What names this commit; None: it has no decisions of ours. In a shared store the first one of a term takes the
-    # lead, later ones are written while that term leads, and those without a dot are not written.
+    # None if this commit contains no decisions of this scheduler. In a shared store, the first commit of a term takes
+    # the lead, later commits are written only while that term leads, and commits without an id are not written.
     commit_id: CommitId | None = None
 
 
 class Read(Effect, frozen=True):
-    """Read the database. The answer has the same number."""
+    """Read the database. The answer carries the same `call` number."""
 
     call: int
 
@@ -75,15 +78,17 @@ class ReadBacklog(Read, frozen=True):
 
 
 class ReadLacking(Read, frozen=True):
-    """Read tasks by id, above `after`, whose last change `version_vector` does not cover; answer RowsRead: at most
-    about 500 rows or 1 MiB, none where a part of the table had none."""
+    """Read tasks by id, above `after`, whose last change `version_vector` does not cover; answer RowsRead.
+
+    An answer has at most about 500 rows or 1 MiB. It is empty if the scanned part of the table has no such tasks.
+    """
 
     version_vector: tuple[CommitId, ...]
     after: bytes
 
 
 class ReadRows(Read, frozen=True):
-    """Read these tasks, of any number; answer RowsRead, without those that do not exist."""
+    """Read any number of tasks; answer RowsRead, which omits tasks that do not exist."""
 
     ids: list[bytes]
 
@@ -95,7 +100,7 @@ class ReadIds(Read, frozen=True):
 
 
 class ReadStates(Read, frozen=True):
-    """Read the states of these tasks, of any number; answer StatesRead, without those that do not exist."""
+    """Read the states of any number of tasks; answer StatesRead, which omits tasks that do not exist."""
 
     ids: list[bytes]
 
@@ -107,19 +112,24 @@ class ReadEntries(Read, frozen=True):
 
 
 class ReadOld(Read, frozen=True):
-    """Read the ids of tasks above `after` that had ended before `before_s` (UTC), at most 5,000; answer IdsRead. Go on
-    from its `after` even without ids. None ends the pass; the next one starts with b"" and finds again what was kept.
+    """Read up to 5,000 ids, above `after`, of tasks that ended before `before_s` (UTC); answer IdsRead.
 
-    Entries are left out until their array, if there is one, has ended before `before_s` too; an array is left out while
-    any of its entries has a row, so that a later pass finds it."""
+    The caller continues from the answer's `after`, even if the answer has no ids. None ends the pass. The next pass
+    starts with b"" and again finds the tasks that were kept.
+
+    An entry is omitted until its array, if the array exists, has also ended before `before_s`. An array is omitted
+    while any of its entries has a row, so that a later pass finds the array.
+    """
 
     before_s: float
     after: bytes = b""
 
 
 class Reply(Effect, frozen=True):
-    """Answer a client's call: a value, or the error it gets. Where it `promises` to keep something, `durability` says
-    how: "local", or "replicated" where a standby has it too."""
+    """Answer a client's call with a value or an error.
+
+    If the reply `promises` that something is stored, `durability` is "local", or "replicated" if a standby has a copy.
+    """
 
     call: int
     answer: object
@@ -128,7 +138,7 @@ class Reply(Effect, frozen=True):
 
 
 class Change(Struct, frozen=True, gc=False):
-    """A task came to a new state. Final ones carry what waiters want to know."""
+    """A task has changed its state. A change to a final state includes the result, for waiting clients."""
 
     id: bytes
     state: TaskState
@@ -143,21 +153,23 @@ class Change(Struct, frozen=True, gc=False):
 
 
 class Announce(Effect, frozen=True):
-    """Tell waiters and event streams; only ever after the change is durable."""
+    """Notify waiting clients and event streams. Emitted only after the changes are durable."""
 
     changes: list[Change]
 
 
 class AnnounceRows(Effect, frozen=True):
-    """A standby took these rows, which are durable: tell waiters and event streams. Nothing is decoded unless someone
-    watches."""
+    """Notify waiting clients and event streams of rows that a standby has made durable.
+
+    The rows are decoded only if a client is subscribed.
+    """
 
     rows: list[TaskRow]
 
 
 class Superseded(Effect, frozen=True):
-    """Tell event streams that another leader's result of a task, decided while the cluster was divided, has taken the
-    place of the one that was told before."""
+    """Notify event streams that a task's announced result was replaced by a result that another leader decided during a
+    network partition."""
 
     id: bytes
     before: TaskState
@@ -165,8 +177,11 @@ class Superseded(Effect, frozen=True):
 
 
 class AnnounceNode(Effect, frozen=True):
-    """Tell event streams of a node, or of a task there: kind is e.g. "node.up", "leader.changed", "task.progress".
-    `owner`: the user whom the detail is about, if any."""
+    """Notify event streams about a node, or about a task on that node.
+
+    Examples of `kind`: "node.up", "leader.changed", "task.progress". `owner` is the user that `detail` is about, if
+    any.
+    """
 
     kind: str
     node_id: int
@@ -183,7 +198,7 @@ class Begin(Struct, frozen=True, gc=False):
 
 
 class Start(Effect, frozen=True):
-    """Start these attempts; each will be heard of in Progressed."""
+    """Start these attempts. The shell reports each of them in Progressed."""
 
     attempts: list[Begin]
 
@@ -201,8 +216,8 @@ class Kill(Effect, frozen=True):
 
 
 class WriteJournal(Effect, frozen=True):
-    """Write down at a worker what must outlive its process: attempts begun, outcomes, acknowledgements, the term
-    with its leader's seal, the newest attempt that was given to it."""
+    """Record what must survive a restart of the worker: started attempts, outcomes, acknowledgements, the term with its
+    leader's signature (`proof`), and the newest attempt that the worker has received."""
 
     term: Term | None
     begun: list[AttemptKey]
@@ -213,17 +228,19 @@ class WriteJournal(Effect, frozen=True):
 
 
 class StartRun(Effect, frozen=True):
-    """Submit the tasks of a schedule, as its owner; answer Submitted or RunLeftOut. Asked for again until then."""
+    """Submit the tasks of a schedule as its owner; answer Submitted or RunLeftOut. Repeated until it is answered."""
 
     run: ScheduledRun
 
 
 class Forged(Effect, frozen=True):
-    """A worker has named attempts that no leader gave it, `key` and perhaps others, `count` in all: note it in the log
-    and in the audit. Nothing else comes of it."""
+    """Record in the log and the audit log that a worker has reported `count` attempts that no leader assigned to it.
+
+    `key` is one of these attempts. They have no other effect.
+    """
 
     node_id: int
-    message: str  # its class
+    message: str  # the name of the message's class
     key: AttemptKey
     count: int
 
@@ -237,14 +254,14 @@ class Log(Effect, frozen=True):
 
 
 class Follow(Effect, frozen=True):
-    """Relay clients' calls to this leader from now on; None: there is no leader."""
+    """Relay clients' calls to this leader from now on. None means that no leader is known."""
 
     leader: int | None
     term: Term | None
 
 
 class Exit(Effect, frozen=True):
-    """End the process: going on would break a promise. Or, with status 0: everything is done, in good order."""
+    """End the process, because continuing would break a guarantee. Status 0 means an orderly stop."""
 
     status: int
     reason: str

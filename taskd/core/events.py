@@ -1,4 +1,4 @@
-"""What happened, past tense: everything that a Node is told. The shell makes these; the core decides what follows."""
+"""The events: everything that a Node receives. The shell creates them, and the core decides what follows."""
 
 from __future__ import annotations
 
@@ -23,11 +23,7 @@ class Event(Struct, frozen=True):
 
 
 class Loaded(Event, frozen=True):
-    """A scheduler's database was opened at start. `term`: the greatest seen. `version_vector`: how much of each term's
-    commits it holds, the greatest lsn of each. `purged`: its last commit that purged tasks. `is_empty`: it never held
-    all that a leader held, or was restored from a backup and has known no leader since. `has_strays`: it may hold rows
-    that `version_vector` does not cover. `newest_id`: the greatest id of a task, which says nothing of entries (see
-    tasks/arrays.py)."""
+    """A scheduler's database was opened at start-up."""
 
     term: msg.Term | None
     version_vector: list[msg.CommitId]
@@ -40,7 +36,7 @@ class Loaded(Event, frozen=True):
 
 
 class ReadDone(Event, frozen=True):
-    """What was read for an effect of the same number."""
+    """The answer to the Read effect with the same `call` number."""
 
     call: int
 
@@ -52,22 +48,21 @@ class Reloaded(ReadDone, frozen=True):
 
 
 class BacklogRead(ReadDone, frozen=True):
-    """The answer to ReadBacklog: unfinished tasks, and where to go on (`after`); None: that was all."""
+    """The answer to ReadBacklog: unfinished tasks. The next read continues at `after`; None means the end."""
 
     backlog: Backlog
     after: bytes | None = None
 
 
 class RowsRead(ReadDone, frozen=True):
-    """The answer to ReadLacking or ReadRows: durable rows, and where to go on (`after`); None: that was
-    all."""
+    """The answer to ReadLacking or ReadRows: durable rows. The next read continues at `after`; None means the end."""
 
     rows: list[msg.TaskRow]
     after: bytes | None = None
 
 
 class IdsRead(ReadDone, frozen=True):
-    """The answer to ReadIds or ReadOld: ids, ascending, and where to go on (`after`); None: that was all."""
+    """The answer to ReadIds or ReadOld: ascending ids. The next read continues at `after`; None means the end."""
 
     ids: list[bytes]
     after: bytes | None = None
@@ -80,14 +75,14 @@ class StatesRead(ReadDone, frozen=True):
 
 
 class EntriesRead(ReadDone, frozen=True):
-    """The answer to ReadEntries: how many entries there are by state, and the greatest number; None: no entry."""
+    """The answer to ReadEntries: the number of entries in each state, and the greatest entry number, if any."""
 
     counts: dict[int, int]
     last: int | None
 
 
 class ReadFailed(Event, frozen=True):
-    """A reading could not be made."""
+    """A read of the database has failed."""
 
     call: int
     reason: str
@@ -100,8 +95,11 @@ class SpaceChanged(Event, frozen=True):
 
 
 class RunningAttempt(Struct, frozen=True):
-    """An attempt that a supervisor has kept while its worker was away. `started_s`: UTC, 0 where it is about to start.
-    Of the spec, there is what the worker needs: type, resources and times."""
+    """An attempt that the supervisor kept running while its worker was down.
+
+    `started_s` is UTC, or 0 if the attempt is about to start. `spec` has only the fields that the worker needs: type,
+    resources and times.
+    """
 
     key: msg.AttemptKey
     spec: TaskSpec
@@ -109,11 +107,11 @@ class RunningAttempt(Struct, frozen=True):
 
 
 class JournalLoaded(Event, frozen=True):
-    """A worker's journal was read at start: the greatest term obeyed and its leader's seal, attempts that the last
-    process left open, outcomes that no leader has acknowledged, and the newest attempt it was given.
+    """A worker's journal was read at start-up: the greatest term obeyed and its leader's signature, attempts that the
+    previous process left open, outcomes that no leader has acknowledged, and the newest attempt received.
 
-    `held`: everything that the supervisor still has, also attempts that have ended meanwhile. Their ends follow in
-    Progressed. An open attempt that is not held is dead."""
+    `held` lists all attempts that the supervisor still has, including attempts that have ended meanwhile. Their
+    outcomes follow in Progressed. An open attempt that is not in `held` is dead."""
 
     term: msg.Term | None
     interrupted: list[msg.AttemptKey]
@@ -130,22 +128,24 @@ class Committed(Event, frozen=True):
 
 
 class CommitFailed(Event, frozen=True):
-    """The commit `seq` is not known to be durable: nothing may follow from it."""
+    """The commit `seq` may not be durable, so the effects that wait for it must not happen."""
 
     seq: int
     reason: str
 
 
 class Fenced(Event, frozen=True):
-    """A commit was not written, because another scheduler leads by now, under this term."""
+    """A commit was not written, because another scheduler now leads under `term`."""
 
     commit: Commit
     term: msg.Term
 
 
 class LeaderSeen(Event, frozen=True):
-    """The shared database has a new sign of life of the scheduler that leads under this term. None: the database does
-    not answer. `is_copied`: what is written there is on two disks."""
+    """The shared database has a new heartbeat from the leader of `term`.
+
+    `term` is None if the database does not answer. `is_copied` is whether the database writes to two disks.
+    """
 
     term: msg.Term | None
     is_copied: bool = False
@@ -155,13 +155,13 @@ class LeaderSeen(Event, frozen=True):
 
 
 class PeerUp(Event, frozen=True):
-    """An authenticated connection to `node` is open and its hello was good."""
+    """An authenticated connection to `node` is open, and the node's Hello was accepted."""
 
     node: msg.NodeInfo
 
 
 class PeerDown(Event, frozen=True):
-    """The connection is gone. `is_orderly`: the peer said Goodbye."""
+    """The connection to a node is closed. `is_orderly` is whether the peer sent Goodbye."""
 
     node_id: int
     reason: str
@@ -169,22 +169,21 @@ class PeerDown(Event, frozen=True):
 
 
 class Received(Event, frozen=True):
-    """Messages from a peer, in order, none of the session's own (Hello, Ping, Pong, Goodbye) and no relayed calls."""
+    """Messages from a peer, in order. Session messages (Hello, Ping, Pong, Goodbye) and relayed calls are excluded."""
 
     node_id: int
     messages: list[msg.Message]
 
 
 class Collided(Event, frozen=True):
-    """A live node has our node id, and is not us: its own store says so, or (`is_copy`) it has our store, and another
-    process has opened that."""
+    """Another live node has our node id. That node has a different store, or (`is_copy`) a copy of our store."""
 
     name: str
     address: str
     is_copy: bool = False
 
     def text(self, node_id: int) -> str:
-        """What to tell the operator of this node."""
+        """The error message for the operator of this node."""
         if self.is_copy:
             return (
                 f"a copy of this node's disk runs already, as {self.name} at {self.address}: stop one of the two, or "
@@ -197,7 +196,7 @@ class Collided(Event, frozen=True):
 
 
 class Progressed(Event, frozen=True):
-    """Attempts that the runners began, then attempts that ended. `started` leaves out those that ended at once."""
+    """Attempts that the runners have started, and attempts that ended. `started` omits attempts that ended at once."""
 
     started: list[msg.AttemptStarted]
     ended: list[msg.AttemptEnded]
@@ -215,11 +214,12 @@ class NewTask(Struct, frozen=True, gc=False):
 
 
 class Submitted(Event, frozen=True):
-    """A client wants tasks run: all are taken or none. Answered by Reply(call, list of ids taken earlier).
+    """A client submits tasks: all are accepted or none. Answered by Reply(call, ids that were accepted earlier).
 
-    A long list comes in parts, which have the same `list_id`. `rest`: what the parts after this one need. The whole
-    list is checked with its first part, and the leader then keeps room for the rest. `run`: the tasks are this run of
-    a schedule. `may_use_reserve`: see shares.py."""
+    A long list comes in parts with the same `list_id`. `rest` is the demand of the remaining parts: the leader checks
+    the whole list with its first part, and then reserves capacity for the rest. `run` is set if the tasks are a run of
+    a schedule. For `may_use_reserve`, see shares.py.
+    """
 
     call: int
     tasks: list[NewTask]
@@ -236,7 +236,7 @@ class ListEnded(Event, frozen=True):
 
 
 class RunLeftOut(Event, frozen=True):
-    """A run of a schedule is not to start: the last one has not ended ("skipped"), or its tasks are not valid
+    """A run of a schedule does not start: the previous run has not ended ("skipped"), or its tasks are invalid
     ("failed")."""
 
     run: ScheduledRun
@@ -245,14 +245,14 @@ class RunLeftOut(Event, frozen=True):
 
 
 class CancelRequested(Event, frozen=True):
-    """A client wants these tasks cancelled. Unknown or finished ids are passed over."""
+    """A client asks to cancel these tasks. Unknown and finished tasks are ignored."""
 
     call: int
     ids: list[bytes]
 
 
 class MetadataChangeRequested(Event, frozen=True):
-    """A queue or a schedule is to have this value, which is JSON. Empty: it is to be deleted."""
+    """A client sets a queue or a schedule to `value`, which is JSON. An empty value deletes the queue or schedule."""
 
     call: int
     kind: msg.MetadataKind
@@ -263,7 +263,7 @@ class MetadataChangeRequested(Event, frozen=True):
 
 
 class DrainRequested(Event, frozen=True):
-    """A node is to finish what it runs and get nothing new (`reason`), or to be used again (None)."""
+    """A client asks to drain a node, which then gets no new tasks. A `reason` of None ends the drain."""
 
     call: int
     node_id: int
@@ -271,7 +271,7 @@ class DrainRequested(Event, frozen=True):
 
 
 class ForgetRequested(Event, frozen=True):
-    """A node that is away is not to be remembered any more."""
+    """A client asks to forget a node that is not connected."""
 
     call: int
     node_id: int
@@ -287,34 +287,36 @@ class SettingsChanged(Event, frozen=True):
 
 
 class KeysChanged(Event, frozen=True):
-    """The cluster key is being replaced: see Seal for these secrets."""
+    """The cluster key is being replaced. Signer describes these secrets."""
 
     secrets: tuple[bytes, ...]
     replaced: tuple[bytes, ...] = ()
 
 
 class OfferChanged(Event, frozen=True):
-    """What this worker offers has changed. `ends_running`: what runs here is to run elsewhere."""
+    """This worker's offer has changed. With `ends_running`, its running tasks are stopped and run elsewhere."""
 
     offer: msg.Offer
     ends_running: bool = False
 
 
 class UsageMeasured(Event, frozen=True):
-    """What is really used of this worker's machine. The core only passes it on."""
+    """The measured resource usage of this worker's machine. The core only forwards it to the leader."""
 
     usage: msg.Usage
 
 
 class ClockRead(Event, frozen=True):
-    """What to add to the monotonic `now` to get UTC; told at start and whenever the clock was set."""
+    """The offset from the monotonic `now` to UTC. Posted at start-up and whenever the clock was set."""
 
     utc_offset_s: float
 
 
 class Stalled(Event, frozen=True):
-    """This process stood still, or the whole machine, for so long that others may have gone on without it. Told before
-    anything else that happened meanwhile."""
+    """This process or its machine was paused for so long that other nodes may have continued without it.
+
+    Posted before any other event that happened during the pause.
+    """
 
     duration_s: float
 
@@ -324,9 +326,11 @@ class Ticked(Event, frozen=True):
 
 
 class StopRequested(Event, frozen=True):
-    """Stop in good order: give back what has not begun. Commands get TERM, and KILL after `grace_s`. All other tasks
-    may finish within `grace_s`, and are interrupted then. `keeps_tasks`: the node starts again at once, and commands
-    run on meanwhile."""
+    """Stop in an orderly way, and return the attempts that have not started.
+
+    Commands get TERM, and KILL after `grace_s`. All other tasks may finish within `grace_s`, and are then interrupted.
+    With `keeps_tasks` the node restarts at once, and commands keep running meanwhile.
+    """
 
     grace_s: float
     keeps_tasks: bool = False

@@ -1,8 +1,8 @@
 """One daemon's roles together: handle(event, now), then take_effects(now) once a turn, and next_deadline(now).
 
-What a role does with an event or a message is in its tables ON_EVENT and ON_MESSAGE, at the end of scheduler.py,
-election/leadership.py and worker/worker.py. A node that is scheduler and worker at once talks to itself with the same
-messages, without a network.
+The tables ON_EVENT and ON_MESSAGE list how a role handles each event and message. They are at the end of scheduler.py,
+election/leadership.py and worker/worker.py. A node that is both scheduler and worker sends the same messages to itself,
+without a network.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ from taskd.core.worker import worker
 from taskd.core.worker.worker import Worker
 from taskd.protocol import messages as msg
 
-ROUNDS_MAX = 1000  # A node's messages to itself in one turn; more would be an endless loop of our own making.
+ROUNDS_MAX = 1000  # Rounds of a node's messages to itself in one turn. More rounds mean a bug: an endless loop.
 
-Table = Mapping[Any, Callable[..., None]]  # the function for each type
+Table = Mapping[Any, Callable[..., None]]  # the handler for each type of event or message
 
 
 class Node:
-    """The pure daemon. `now` is monotonic seconds, never going back, counting suspend."""
+    """The daemon without I/O. `now` is monotonic seconds, including the time that the machine was suspended."""
 
     def __init__(
         self,
@@ -43,12 +43,16 @@ class Node:
         is_founder: bool = False,
         next_after: NextAfter = lambda pattern, zone, moment_s: None,
     ) -> None:
-        """`is_founder`: this process has just made the cluster's key, so that no other node can have its tasks.
-        `next_after` knows cron patterns and time zones."""
+        """Create the scheduler role if `scheduler_settings` is given, and the worker role if `offer` is given.
+
+        Args:
+            is_founder: This process has just created the cluster key, so no other node can have the cluster's tasks.
+            next_after: Computes the next time of a cron pattern in a time zone.
+        """
         self.info = info
         self.scheduler: Scheduler | None = None
         self.worker: Worker | None = None
-        self._parts: list[tuple[Any, Table, Table]] = []  # with what each does with events, and with messages
+        self._parts: list[tuple[Any, Table, Table]] = []  # each part with its ON_EVENT and ON_MESSAGE
         if scheduler_settings is not None:
             common = SchedulerContext(info, scheduler_settings, random, self.utc, next_after)
             self.scheduler = Scheduler(common, is_founder=is_founder)
@@ -67,7 +71,7 @@ class Node:
         return now + self._utc_offset_s
 
     def handle(self, event: ev.Event, now: float) -> None:
-        """Take in what happened. What follows from it is returned by take_effects."""
+        """Process an event. The resulting effects are returned by take_effects."""
         if isinstance(event, ev.Received):
             for message in event.messages:
                 self._hear(event.node_id, message, now)
@@ -86,7 +90,7 @@ class Node:
                 do(part, sender, message, now)
 
     def take_effects(self, now: float) -> list[Effect]:
-        """What is to be done now, in order. Call it at the end of each turn that had events."""
+        """Return the effects to carry out now, in order. Call this at the end of each turn that had events."""
         done: list[Effect] = []
         for _ in range(ROUNDS_MAX):
             effects = self.worker.end_turn(now) if self.worker is not None else []
@@ -102,7 +106,7 @@ class Node:
                     is_settled = False
                 else:
                     done.append(effect)
-            # Another round would find nothing and cost as much as the first one. The simulator checks that.
+            # Another round would find nothing, and cost as much as the first round. The simulator checks this.
             if is_settled:
                 break
         else:

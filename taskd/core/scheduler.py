@@ -1,7 +1,7 @@
-"""The scheduler role of one node: hears everything, and hands it to the part that decides.
+"""The scheduler role of one node: receives all events and messages, and passes each to the part that decides.
 
-Who leads is decided in election/leadership.py. While we do, leader/leader.py decides about tasks; while another
-scheduler does, replication/standby.py keeps a copy.
+election/leadership.py decides which scheduler leads. While this scheduler leads, leader/leader.py decides about tasks.
+While another scheduler leads, replication/standby.py keeps a copy.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class Scheduler:
 
     @property
     def leader(self) -> Leader | None:
-        """What decides, while we lead."""
+        """The Leader object while this scheduler leads, otherwise None."""
         return self.leadership.leader
 
     @property
@@ -72,7 +72,7 @@ class Scheduler:
 
     @property
     def is_in_sync(self) -> bool:
-        """Whether we hold everything that the leader has: as its standby, or as the leader."""
+        """Whether this scheduler is the leader, or a standby that has all of the leader's commits."""
         return self.leads or (self._standby.stage is Stage.IN_SYNC and self.election.followed is not None)
 
     @property
@@ -86,7 +86,7 @@ class Scheduler:
         return self.leader.registry if self.leader is not None else self._no_registry
 
     def gives_up_s(self, task: Task) -> float | None:
-        """When the open attempt of a task counts as lost whose worker is away, UTC."""
+        """When a task's open attempt counts as lost if its worker stays disconnected, UTC."""
         return self.leader.gives_up_s(task) if self.leader is not None else None
 
     def standbys(self, now: float) -> list[StandbyView]:
@@ -94,17 +94,17 @@ class Scheduler:
 
     @property
     def durability(self) -> str:
-        """Of what is accepted now."""
+        """The durability of a task that is accepted now: "replicated" or "local"."""
         is_copied = self.leader is not None and bool(self.leader.standbys.in_sync)
         return "replicated" if (self.outbox.is_store_copied if self.outbox.is_shared else is_copied) else "local"
 
     @property
     def lacks_copies(self) -> bool:
-        """Whether tasks are refused because `min_replicas` asks for a copy that no standby would keep."""
+        """Whether tasks are refused because `min_replicas` requires a copy and no standby would keep it."""
         return self.settings.min_replicas > 0 and self.leader is not None and not self.leader.standbys.is_promising
 
     def away(self, now: float) -> list[msg.NodeRow]:
-        """Other schedulers that the cluster has had lately and that do not hold a copy of everything now."""
+        """Other schedulers that were recently part of the cluster and are not in sync now."""
         if self.leader is not None:
             return self.leader.standbys.away(now)
         return self.nodes.away(self.utc(now), (self.node.node_id,))
@@ -120,14 +120,14 @@ class Scheduler:
         return found
 
     def progress(self, array: bytes) -> Progress | None:
-        """How far an array is; None if it is not open, or if we do not lead."""
+        """The progress of an array. None if the array is not open, or if we do not lead."""
         return self.leader.arrays.progress(array) if self.leader is not None else None
 
     def is_provisional(self, row: msg.TaskRow, now: float) -> bool:
         """Whether a result may still be superseded: a scheduler was away when it was decided, and still is."""
         return is_doubtful(row.finished_s, decode_record(row.record).decided_by, self.away(now))
 
-    # -- What happened -------------------------------------------------------------------------------------------------
+    # -- Start-up and configuration ------------------------------------------------------------------------------------
 
     def on_loaded(self, event: ev.Loaded, now: float) -> None:
         self.election.greatest = event.term
@@ -146,7 +146,7 @@ class Scheduler:
             self.leader.on_settings_changed()
 
     def on_keys_changed(self, event: ev.KeysChanged, now: float) -> None:
-        """Terms are sealed anew: the nodes that keep the seal of ours get the new one."""
+        """Use the new secrets. A leader sends the new signature of its term to all nodes."""
         self.seal.change(event.secrets, event.replaced)
         if self.leads:
             self.leadership.tell_all(now)
@@ -157,7 +157,7 @@ class Scheduler:
         leadership = self.leadership
         if leadership.quiesce:
             if isinstance(event, ev.Submitted):
-                # Which of the tasks are new may have changed by then: the caller finds that out again.
+                # By the end of the wait, other tasks may be new. The caller checks that again when it retries.
                 leadership.quiesce.defer(lambda now: self.outbox.at_once(Reply(event.call, NoLeader())))
             else:
                 leadership.quiesce.defer(lambda now: self.on_client(event, now))
@@ -180,20 +180,19 @@ class Scheduler:
             self.leader.admission.end_list(event.list_id)
 
     def on_run_left_out(self, event: ev.RunLeftOut, now: float) -> None:
-        """A run of a schedule is not to start."""
         self.leadership.ask_leader(
             lambda leader, now: leader.schedules.leave_out(event.run, event.kind, event.reason, now), now
         )
 
     def on_worker(self, sender: int, message: msg.Message, now: float) -> None:
-        """A worker that has registered says something."""
+        """Pass a message from a registered worker to the leader."""
         do = ON_WORKER[type(message)]
         self.leadership.ask_leader(lambda leader, now: do(leader, sender, message, now), now)
 
-    # -- Copies --------------------------------------------------------------------------------------------------------
+    # -- Replication ---------------------------------------------------------------------------------------------------
 
     def on_page(self, sender: int, message: msg.Page, now: float) -> None:
-        """Rows that we lack: as a claimer, as a leader, or as a standby."""
+        """Receive rows that we lack, as a candidate, a leader or a standby."""
         claim = self.leadership.claim
         leader = self.leader
         if self._refuses(sender, message):
@@ -208,7 +207,7 @@ class Scheduler:
                 self.election.found_data(now)
 
     def _refuses(self, sender: int, message: msg.Page | msg.Replicate) -> bool:
-        """Whether another scheduler's rows cannot be: then nothing is taken from it, and it has to begin anew."""
+        """Return whether the message has invalid rows. If so, disconnect the sender, which then has to start again."""
         problem = misfit(message.rows, message.nodes)
         if problem:
             self.outbox.at_once(Log("error", "rows refused", {"peer": sender, "reason": problem}))
@@ -238,20 +237,20 @@ class Scheduler:
         self._common.reads.answered(event, now)
 
     def on_read_failed(self, event: ev.ReadFailed, now: float) -> None:
-        """Our own disk cannot be read: nothing can be decided."""
+        """Exit, because a scheduler cannot decide anything without reading its database."""
         self.outbox.at_once(Exit(1, f"reading the database failed: {event.reason}"))
 
     def on_space_changed(self, event: ev.SpaceChanged, now: float) -> None:
         self.outbox.is_disk_low = event.is_low
 
     def on_committed(self, event: ev.Committed, now: float) -> None:
-        """A commit is durable: do what waited for it."""
+        """Release the effects that waited for this commit."""
         if self.leader is not None:
             self.leader.standbys.committed()
         self.outbox.at_once(*self.outbox.committed(event.seq))
 
     def on_commit_failed(self, event: ev.CommitFailed, now: float) -> None:
-        """The disk failed us: what waits must not happen, and clients are told. The next process reads the truth."""
+        """Drop the waiting effects, send errors to their clients, and exit. The next process reads what was written."""
         error = Stopping("the scheduler could not write to its disk; whether the call took effect is not known")
         for effect in self.outbox.drop():
             if isinstance(effect, Reply):
@@ -266,7 +265,7 @@ class Scheduler:
         self.outbox.fenced(event.commit.seq)
 
     def on_leader_seen(self, event: ev.LeaderSeen, now: float) -> None:
-        """A shared database shows who leads, also if we cannot hear that scheduler."""
+        """A shared database shows which scheduler leads, even if we have no connection to that scheduler."""
         self.outbox.is_store_copied = event.is_copied
         self.election.show_sign(event.term, now)
         if event.term is not None:
@@ -275,7 +274,7 @@ class Scheduler:
     # -- Turns ---------------------------------------------------------------------------------------------------------
 
     def end_turn(self, now: float) -> list[Effect]:
-        """At the end of a turn: what is to be done."""
+        """Finish the turn, and return its effects."""
         leadership = self.leadership
         leadership.consider(now)
         leader = leadership.leader
@@ -307,7 +306,7 @@ class Scheduler:
 
     @property
     def has_stopped(self) -> bool:
-        """Whether nothing is left to do after a wish to stop."""
+        """Whether nothing is left to do after StopRequested."""
         return self.outbox.is_durable if self.leader is None else self.outbox.is_idle and not self.leadership.quiesce
 
 

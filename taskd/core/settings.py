@@ -1,14 +1,14 @@
-"""What an operator may set of the leader; the defaults and the reasons are in config/taskd.toml."""
+"""The scheduler settings that an operator can change. config/taskd.toml has the defaults and their reasons."""
 
 from __future__ import annotations
 
 from msgspec import Struct
 
 STANDBY_GRACE_S = 2.5
-# After a connection to a node broke: a redial takes 0.05 s and more. If it comes through, the node is not dead.
+# How long to wait for a node to reconnect after its connection broke. A redial takes at least 0.05 s.
 LOST_WAIT_S = 0.15
 PURGE_S = 60.0
-PURGE_MIN_S = 1.0  # Where finished tasks are kept for seconds only.
+PURGE_MIN_S = 1.0  # Applies if finished tasks are kept for only seconds.
 
 
 class SchedulerSettings(Struct, frozen=True):
@@ -22,31 +22,34 @@ class SchedulerSettings(Struct, frozen=True):
     prefetch_max: int = 512
     crash_limit: int = 3
     min_replicas: int = 0
-    standby_grace_s: float = 0.0  # 0: as the two properties say
+    standby_grace_s: float = 0.0  # 0: the defaults of `copy_wait_s` and `lost_standby_wait_s`
     hand_over_after_s: float = 10.0
     empty_wait_s: float = 10.0
     finished_age_max_s: float = 7 * 86_400.0
     trust_workers_about_users: bool = False
     fair_share: bool = True
-    window: int = 8192  # tasks that wait in memory, of each shape; the others are on the disk alone
+    window: int = 8192  # waiting tasks in memory for each scheduling class; the others are only on disk
     is_shared: bool = False  # all schedulers have the same database
 
     @property
     def copy_wait_s(self) -> float:
-        """How long promises wait for a standby that is connected, or expected."""
+        """How long replies wait for a standby that is connected or expected."""
         return self.standby_grace_s or STANDBY_GRACE_S
 
     @property
     def lost_standby_wait_s(self) -> float:
-        """How long they wait for one whose connection broke. Its process is probably dead, and all clients wait. With
-        `min_replicas` the alternative is an error."""
+        """How long replies wait for a standby whose connection broke.
+
+        The default is short, because the standby's process is probably dead and all clients are waiting. With
+        `min_replicas` the wait is longer, because the alternative is an error.
+        """
         return self.copy_wait_s if self.standby_grace_s or self.min_replicas else LOST_WAIT_S
 
     @property
     def purge_wait_s(self) -> float:
-        """Between two looks for finished tasks that are old enough to be removed."""
+        """The time between two searches for finished tasks that are old enough to be removed."""
         return min(PURGE_S, max(PURGE_MIN_S, self.finished_age_max_s / 10))
 
     def may_be_purged(self, finished_s: float, now_s: float) -> bool:
-        """Whether a task that ended then may be removed at any moment, so that nothing is to be written about it."""
+        """Whether a task that ended at `finished_s` may be removed at any moment. Such a task must not be written."""
         return bool(self.finished_age_max_s) and finished_s <= now_s - self.finished_age_max_s

@@ -1,17 +1,17 @@
-"""How much one owner may take of something that all owners share. The same rule holds for everything that is bounded.
+"""How much of a shared resource one owner may use. The same rule applies to every bounded resource.
 
 The reasons: docs/decisions/0058-bounds-for-each-owner.md.
 """
 
 from __future__ import annotations
 
-RESERVE_PARTS = 10  # One part in so many is for administrators.
+RESERVE_PARTS = 10  # One tenth of each bound is reserved for administrators.
 
 
 def share(bound: int, of_others: int, *, may_use_reserve: bool) -> int:
-    """How much an owner may have in all: half of what other owners and the reserve leave of `bound`.
+    """An owner's total limit: half of what remains of `bound` after other owners' usage and the reserve.
 
-    With the reserve it is everything that other owners leave.
+    With `may_use_reserve`, the limit is everything that other owners do not use.
     """
     if may_use_reserve:
         return max(0, bound - of_others)

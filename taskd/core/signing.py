@@ -1,10 +1,10 @@
-"""Proofs that only schedulers can make. Workers keep them and return them.
+"""Signatures that only schedulers can make. Workers store them and send them back.
 
-A worker key is on the machine of every worker. With it alone, an attacker could name terms that never existed and
-report results of tasks that another worker runs. So a leader seals its term and each attempt that it hands out, and
-schedulers believe a worker only what is sealed.
+Every worker's machine has the worker key. Without signatures, an attacker with that key could report terms that never
+existed, and results of tasks that another worker runs. So a leader signs its term and each attempt that it assigns, and
+schedulers accept only signed terms and attempts from workers.
 
-The same secrets name the tasks of an Idempotency-Key: nobody else can compute the ids that a key stands for.
+The same secrets derive the task ids for an Idempotency-Key, so that only schedulers can compute these ids.
 """
 
 from __future__ import annotations
@@ -17,44 +17,48 @@ from struct import Struct
 from taskd.protocol.messages import AttemptKey, Term
 
 SIGNATURE_BYTES = 16
-# In one message: to see that an attempt is made up takes several microseconds, and a message has room for 600,000.
+# Forged attempts that are checked in one message. A check takes several microseconds, and a message can hold 600,000
+# attempts.
 FORGED_MAX = 500
-NAMED_WITH = 2  # Ids are looked up by the current key and the one before it: an Idempotency-Key counts for a day.
+NAMED_WITH = 2  # Ids are looked up with the current and the previous key, because an Idempotency-Key lasts a day.
 _pack_term = Struct(">QQQ").pack
-_pack = Struct("32s16sQQ").pack  # One block of BLAKE2s, which makes the seal of an attempt as cheap as it can be.
+_pack = Struct("32s16sQQ").pack  # One block of BLAKE2s, so that signing an attempt is as cheap as possible.
 
 
 class Signer:
-    """Makes proofs with the first of its secrets, that of the current cluster key. `secrets` belong to the keys that
-    are accepted, `replaced` to those before them, the latest first. A term counts only while its key is accepted, an
-    attempt with any of them: tasks run for weeks."""
+    """Signs with the first secret, which belongs to the current cluster key.
+
+    `secrets` belong to the accepted keys, and `replaced` to earlier keys, the latest first. A term's signature is valid
+    only while its key is accepted. An attempt's signature is also valid with a replaced key, because tasks can run for
+    weeks.
+    """
 
     def __init__(self, *secrets: bytes) -> None:
         self.change(secrets)
 
     def change(self, secrets: tuple[bytes, ...], replaced: tuple[bytes, ...] = ()) -> None:
-        """The cluster key has been replaced, or the time of the previous one is over. Secrets have up to 64 bytes."""
+        """Use new secrets, of up to 64 bytes each: the cluster key was replaced, or the previous key has expired."""
         self._secrets = secrets
         self._all = (*secrets, *replaced)
-        self._term: Term | None = None  # whose attempts were sealed last
-        self._term_key = b""  # and what they are sealed with
+        self._term: Term | None = None  # the term of the attempt that was signed last
+        self._term_key = b""  # the cached key that signs the attempts of that term
 
     def of(self, term: Term) -> bytes:
-        """The proof that a scheduler leads, or led, in this term."""
+        """The signature which proves that a scheduler leads, or led, in this term."""
         return _sealed(term, self._secrets[0])
 
     def holds(self, term: Term, proof: bytes) -> bool:
-        """Whether a scheduler has made this proof."""
+        """Whether `proof` is a valid signature of `term`."""
         return any(hmac.compare_digest(_sealed(term, secret), proof) for secret in self._secrets)
 
     def of_attempt(self, task_id: bytes, number: int, term: Term, lsn: int) -> bytes:
-        """The proof that a leader has handed out this attempt."""
+        """The signature which proves that a leader has assigned this attempt."""
         if term is not self._term:
             self._term, self._term_key = term, _term_key(term, self._secrets[0])
         return blake2s(_pack(self._term_key, task_id, number, lsn)).digest()[:SIGNATURE_BYTES]
 
     def holds_attempt(self, key: AttemptKey) -> bool:
-        """Whether a leader has handed out the attempt that a worker names."""
+        """Whether the attempt has a valid signature."""
         for secret in self._all:
             made = blake2s(_pack(_term_key(key.term, secret), key.task_id, key.number, key.lsn)).digest()[
                 :SIGNATURE_BYTES
@@ -64,8 +68,7 @@ class Signer:
         return False
 
     def genuine(self, keys: Iterable[AttemptKey]) -> Iterator[AttemptKey]:
-        """Those of the attempts in a worker's message that leaders have handed out. What follows after FORGED_MAX
-        others is not looked at, and left out."""
+        """Yield the keys that have a valid signature. After FORGED_MAX invalid keys, all remaining keys are skipped."""
         forged = 0
         for key in keys:
             if self.holds_attempt(key):
@@ -76,8 +79,8 @@ class Signer:
                     return
 
     def digests(self, text: str) -> list[bytes]:
-        """Numbers that follow from a text and that only schedulers can compute: by the current cluster key, and by the
-        one before it."""
+        """Keyed hashes of `text` that only schedulers can compute: with the current cluster key and the previous
+        key."""
         return [
             blake2b(text.encode(), digest_size=SIGNATURE_BYTES, key=secret, person=b"taskd ids").digest()
             for secret in self._all[:NAMED_WITH]

@@ -1,4 +1,4 @@
-"""What the leader counts. Plain numbers, so that counting costs one addition."""
+"""The leader's counters. They are plain numbers, so that counting costs one addition."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ SECONDS_BOUNDS = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.
 
 
 class Histogram:
-    """Counts of observations by upper bound, and their sum; the last count is of those above every bound."""
+    """Counts of observations by upper bound, and their sum. The last count is for values above every bound."""
 
     __slots__ = ("bounds", "counts", "sum")
 
@@ -28,7 +28,7 @@ class Histogram:
 
 
 class Stats:
-    """Since the start of the process."""
+    """Counters since the start of the process."""
 
     def __init__(self) -> None:
         self.submitted: Counter[tuple[str, str]] = Counter()  # (type, queue)

@@ -1,7 +1,7 @@
-"""Accepts connections at a limited rate. Connections that the gate refuses are closed before they cost anything.
+"""Accepts connections at a limited rate. Connections that the HandshakeLimiter refuses are closed at once.
 
-The sockets are accepted here, because asyncio's server first makes a transport and a protocol for each one. In a flood
-the kernel keeps waiting connections and then drops them; none of them reaches the event loop.
+This file accepts sockets itself, because asyncio's server first makes a transport and a protocol for each socket. In a
+flood the kernel queues waiting connections and then drops them, so they never reach the event loop.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from taskd.net.handshake_limits import Bucket
 
 BACKLOG = 1024
 ACCEPTS_A_TURN = 8  # Few, because clients that submit tasks meanwhile wait for several turns of the loop.
-ACCEPTS_PER_S, ACCEPTS_BURST = 4000.0, 400.0  # Some 20 µs each if the gate refuses them.
-PAUSE_S = 0.005  # Pause after the time above is used up.
+ACCEPTS_PER_S, ACCEPTS_BURST = 4000.0, 400.0  # Each takes about 20 µs if it is refused.
+PAUSE_S = 0.005  # Pause when the rate above is exceeded.
 TROUBLE_PAUSE_S = 0.5  # Pause when this process cannot open more files or has no memory.
 # SO_LINGER: closing sends a reset, so that the kernel keeps nothing of the connection.
 _RESET = struct.pack("ii", 1, 0)
@@ -27,8 +27,11 @@ _TROUBLES = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 
 
 class Acceptor:
-    """One listening socket. `admit` gets each address and returns why it is refused, or nothing. `take` gets the
-    accepted sockets with their addresses."""
+    """One listening socket.
+
+    `admit` gets the host and port of each connection, and returns whether to accept it. `take` gets the accepted
+    sockets. `trouble` gets the error if this process is out of file descriptors or memory.
+    """
 
     def __init__(
         self,

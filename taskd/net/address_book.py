@@ -1,6 +1,6 @@
 """Remembers where schedulers may be: from mDNS, from other schedulers, and from earlier connections. Pure.
 
-Anybody on the LAN can announce anything under any name. So announcements never replace an address where a node was
+Any machine on the LAN can announce anything under any name. So announcements never replace an address where a node was
 really reached, each name has its own addresses, and only the latest unknown nodes are kept.
 """
 
@@ -17,13 +17,14 @@ MET_MAX = 1000
 NAMES_MAX = 4  # Announcements of one node id.
 ADDRESSES_MAX = 16  # Of one announcement.
 MET_KEPT_S = 86_400.0  # How long an address is tried again after a restart.
-MET_S = 600.0  # How long a node is looked for after its last connection, even if nobody announces it.
+MET_S = 600.0  # How long a node is dialled after its last connection, even without an announcement.
 
 
 class _Hint(Struct):
     """What is known about one node id."""
 
-    named: dict[str, tuple[tuple[str, ...], float]] = {}  # By announcement, oldest first: addresses, and their end.
+    # By announcement, oldest first: its addresses and their expiry time.
+    named: dict[str, tuple[tuple[str, ...], float]] = {}
     met_at: float | None = None
     met_name: str = ""  # the name under which this node announces itself
     met_where: str = ""
@@ -37,8 +38,7 @@ class AddressBook:
         self._unmet: OrderedDict[int, _Hint] = OrderedDict()
 
     def add(self, node_id: int, name: str, addresses: Sequence[str], until: float = inf) -> int | None:
-        """Add an announcement of a node. Only the latest unknown nodes are kept; returns the id of one that was
-        dropped."""
+        """Add an announcement of a node. Only the latest unknown nodes are kept; returns the id of a dropped node."""
         dropped: int | None = None
         hint = self._met.get(node_id)
         if hint is None:
@@ -53,7 +53,7 @@ class AddressBook:
         return dropped
 
     def remove(self, node_id: int, name: str) -> None:
-        """Remove an announcement. Anybody can do that, too."""
+        """Remove an announcement. Like announcements, removals are not authenticated."""
         hint = self._met.get(node_id) or self._unmet.get(node_id)
         if hint is not None:
             hint.named.pop(name, None)
@@ -71,7 +71,7 @@ class AddressBook:
             self._met.popitem(last=False)
 
     def seen(self, node_id: int, now: float) -> None:
-        """A connected node has just gone."""
+        """Record the time at which a connected node has disconnected."""
         hint = self._met.get(node_id)
         if hint is not None:
             hint.met_at = now
@@ -89,8 +89,8 @@ class AddressBook:
         return node_id in self._met
 
     def addresses(self, node_id: int, now: float) -> tuple[str, ...]:
-        """Where to look for a node: first where it was reached, then its own announcement, then the others. Empty: stop
-        looking."""
+        """The addresses to dial for a node: first where it was reached, then those of its own announcement, then those
+        of other announcements. An empty result means that dialling should stop."""
         hint = self._met.get(node_id) or self._unmet.get(node_id)
         if hint is not None:
             for name in [name for name, (_, until) in hint.named.items() if until < now]:

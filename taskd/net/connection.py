@@ -18,8 +18,8 @@ from taskd.protocol.frames import encode
 from taskd.protocol.messages import Goodbye, Message, NodeInfo, Problem, Role
 from taskd.protocol.session import Mismatch, PeerSession, State
 
-# Sent in plain text before TLS starts, with the public fingerprints of the accepted keys. It shows clients that belong
-# to something else. And on uvloop, handshake bytes that arrive before `start_tls` is called would be lost.
+# Sent in plain text before TLS starts, with the public fingerprints of the accepted keys. The banner exposes clients of
+# other protocols. It is also needed on uvloop, which loses handshake bytes that arrive before `start_tls` is called.
 BANNER = b"taskd1 "
 BANNER_BYTES_MAX = 64
 HANDSHAKE_TIMEOUT_S = 5.0
@@ -27,12 +27,12 @@ CLOSE_S = 1.0
 GOODBYE_CHARS_MAX = 1000
 STEP_S = 0.01  # After so much work, a peer's next messages wait for the next turn of the event loop.
 BUFFERED_BYTES_MAX = 64 << 20  # Unsent data for a slow peer. Beyond this limit the connection is closed.
-BUFFERED_BYTES_HIGH = 1 << 20  # From here on, bodies of relayed calls wait.
+BUFFERED_BYTES_HIGH = 1 << 20  # Above this limit, bodies of relayed calls wait.
 _UNKNOWN_KEY_NAME = "CALLBACK_FAILED"  # OpenSSL's reason if a client asks for a key that the keyring lacks.
 
 
 class MeshContext(Protocol):
-    """The mesh, as its parts see it: settings that all connections share, and what it is told."""
+    """The mesh as its parts see it: the settings that all connections share, and their callbacks."""
 
     node: NodeInfo
     cluster: str
@@ -54,8 +54,7 @@ class MeshContext(Protocol):
 
 
 def monotonic() -> float:
-    """Seconds on a clock that also counts suspend, so that a laptop that wakes up knows that its peers have given up on
-    it."""
+    """Monotonic seconds that include suspend, so that a laptop that wakes up knows that its peers have dropped it."""
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
@@ -69,7 +68,7 @@ class Connection(asyncio.Protocol):
         self.session: PeerSession | None = None
         self.fingerprint = ""  # of the cluster key that both sides use
         self.key_role: Role = "worker"  # the role whose key the peer has proved to have
-        self.files_port = 0  # of a scheduler, as it says
+        self.files_port = 0  # as reported by a scheduler
         self.problems: tuple[Problem, ...] = ()  # that the peer has reported
         self.heard_at = 0.0
         self.greeted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -128,7 +127,7 @@ class Connection(asyncio.Protocol):
             self._transport.pause_reading()  # Until TLS can read.
 
     async def secure(self) -> None:
-        """Exchange banner and TLS, then start the session. Never raises: the node is told about errors."""
+        """Exchange the banner, do the TLS handshake, and start the session. Never raises: errors go to the mesh."""
         assert self._transport is not None
         if self._reason is not None:
             return
@@ -188,7 +187,7 @@ class Connection(asyncio.Protocol):
             try:
                 credentials = ring.to_dial(offered)
             except Refused:
-                # The handshake will fail. But it shows the scheduler that a node with another key wants to join.
+                # The handshake will fail, but it shows the scheduler that a node with another key wants to join.
                 self._has_other_key = True
                 credentials = ring.current
             return credentials.client, server_name(credentials)
@@ -210,8 +209,8 @@ class Connection(asyncio.Protocol):
             self.close("sent too much before its hello", is_refusal=True)
 
     def _receive_plain(self) -> None:
-        """Before TLS, read only the banner. An attacker in the middle could have added more bytes, which must never be
-        read as if the peer had sent them."""
+        """Before TLS, accept only the banner. A man in the middle could have added more bytes, which must never be read
+        as if the peer had sent them."""
         if not self.is_dialled or self._banner.done():
             self.close("does not wait for its turn, as a node of ours would", is_refusal=True)
         elif not (self._early.startswith(BANNER) or BANNER.startswith(self._early)):
@@ -231,7 +230,7 @@ class Connection(asyncio.Protocol):
         try:
             messages = session.receive(data, self.heard_at) if data else []
         except (ProtocolError, Refused) as error:
-            self._send_own()  # Our hello, if it is still unsent. With it the peer finds the same reason.
+            self._send_own()  # Our hello, if still unsent, lets the peer detect the same mismatch.
             if session.is_itself:  # Not a refusal: if all machines share one taskd.toml, it also names this machine.
                 self._flush()
                 self.close(error.message)
@@ -280,7 +279,7 @@ class Connection(asyncio.Protocol):
         due = self.session.next_deadline()
         if self._timer is not None:
             if due >= self._timer_at:
-                return  # It checks the time again when it fires. Moving the timer with every message would cost more.
+                return  # The timer checks the deadline when it fires. Moving it for every message would cost more.
             self._timer.cancel()
         self._timer_at = due
         self._timer = self._loop.call_later(max(0.0, due - monotonic()), self._on_timer)
@@ -310,7 +309,7 @@ class Connection(asyncio.Protocol):
             self._queue(frame)
 
     def probe(self) -> int:
-        """Ask the peer whether it is alive. When it is, `answered` of the session reaches the returned number."""
+        """Send a ping, and return its number. The session's `answered` reaches this number when the peer replies."""
         assert self.session is not None
         number = self.session.probe(monotonic())
         self._send_own()
@@ -357,18 +356,17 @@ class Connection(asyncio.Protocol):
     # -- Closing -------------------------------------------------------------------------------------------------------
 
     def goodbye(self, reason: str, taken_by: str = "", *, is_copy: bool = False) -> None:
-        """Tell the peer that we close the connection, and close it. `taken_by`: another node that uses its node id.
-        `is_copy`: that node also has a copy of its disk."""
+        """Send Goodbye and close the connection. See Goodbye for `taken_by` and `is_copy`."""
         if self.session is not None and self.session.state is State.OPEN and self._reason is None:
             self._queue(encode(Goodbye(reason, taken_by, is_copy)))
             self._flush()
         self.close(reason)
 
     def close(self, reason: str, is_refusal: bool = False) -> None:
-        """Close at once. The node is told once, with the first reason."""
+        """Close at once. The mesh is notified once, with the first reason."""
         if self._reason is not None:
             return
-        if self.is_dialled and self.mismatch == "other_key":  # However the scheduler has ended the handshake.
+        if self.is_dialled and self.mismatch == "other_key":  # Regardless of how the scheduler ended the handshake.
             reason = "has another cluster key"
             is_refusal = True
         self._reason = (reason, is_refusal)
@@ -381,7 +379,7 @@ class Connection(asyncio.Protocol):
                 self._transport.abort()  # Nothing was promised to an unknown peer.
             else:
                 self._transport.close()
-                # If the peer does not read, what is not sent soon will never be sent.
+                # A peer that does not read must not keep the connection open.
                 self._loop.call_later(CLOSE_S, self._transport.abort)
         self._mesh.connection_lost(self, reason, is_refusal)
         if not self.ended.done():
@@ -395,7 +393,7 @@ class Connection(asyncio.Protocol):
     def _give_up_banner(self, reason: str) -> None:
         if not self._banner.done():
             self._banner.set_exception(Refused(reason))
-            self._banner.exception()  # Perhaps nobody is waiting for it.
+            self._banner.exception()  # Mark it as retrieved: the future may have no waiter.
 
 
 def _tls_words(error: ssl.SSLError) -> str:

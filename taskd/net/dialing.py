@@ -1,7 +1,7 @@
-"""Connects to other nodes. Each target is tried for ever, all its addresses a moment apart, with growing pauses.
+"""Connects to other nodes. Each target is retried for ever with backoff, and its addresses are tried a moment apart.
 
 A target is an address from the settings, or the id of a node that discovery found or that was connected before. Nodes
-that were never connected are tried rarely and with a limit, because anybody on the LAN can announce addresses.
+that were never connected are dialled rarely and rate-limited, because any machine on the LAN can announce addresses.
 """
 
 from __future__ import annotations
@@ -106,8 +106,8 @@ class Dialer:
         return self._redial_max_s
 
     async def dial_any(self, addresses: Sequence[str], wanted: int | None) -> Connection | None:
-        """Try the addresses a moment apart. Returns a connection to the first one that answers as a node of our
-        cluster, and as the wanted node."""
+        """Try the addresses a moment apart. Return the first connection to a node of our cluster that has the id
+        `wanted` (None: any id)."""
         attempts: list[asyncio.Task[Connection | None]] = []
         try:
             for address in addresses:
@@ -147,8 +147,8 @@ class Dialer:
             self._itself.add(address)
         if connection.ended.done() or connection.peer is None:
             return None
-        # Another node of our cluster may be there, whatever was announced. Keep it, and go on looking for the wanted
-        # one.
+        # The address may belong to another node of our cluster. Keep that connection, and continue to look for the
+        # wanted node.
         return connection if wanted in (None, connection.peer.node_id) else None
 
 

@@ -1,9 +1,9 @@
 """Finds schedulers by mDNS. Schedulers announce `_taskd._tcp.local.`, and every node listens.
 
-Announcements are not trusted. They are only hints which addresses to try, and everything about them is limited. If
-somebody floods the LAN with announcements, listening pauses for a while. Announcements contain no secret, and no error
-here is fatal: it is logged once, and everything is tried again slowly. mDNS reports a killed scheduler only after an
-hour, so the mesh reconnects by itself. A restart with the same name and another port changes the record.
+Announcements are not trusted. They are only hints which addresses to try, and their number and size are limited. If the
+LAN is flooded with announcements, listening pauses for a while. Announcements contain no secret. No mDNS error is
+fatal: the error is logged once, and discovery is retried slowly. mDNS reports a killed scheduler only after an hour, so
+the mesh reconnects by itself. A restart with the same name and another port changes the record.
 
 Schedulers announce themselves only at their start, and the mDNS library asks at 0, 1, 5 and 14 s and never again. The
 network may come up later, so every node asks again from time to time.
@@ -39,10 +39,10 @@ from taskd.protocol.messages import NodeInfo
 SERVICE = "_taskd._tcp.local."
 RESCAN_S = 10.0
 RETRY_S_MAX = 60.0
-ASK_S_MIN, ASK_S_MAX = 30.0, 60.0  # Pause between two rounds of questions, chosen at random so that nodes take turns.
-ASK_ALONE_S = 15.0  # The same while no leader is connected. A round takes 14 s.
+ASK_S_MIN, ASK_S_MAX = 30.0, 60.0  # Pause between two rounds of queries, random so that nodes do not query together.
+ASK_ALONE_S = 15.0  # The pause while no leader is connected. A round takes 14 s.
 RESOLVE_TIMEOUT_MS = 3000
-RESOLVING_MAX = 64  # Names that are being looked up. Anybody on the LAN can announce any number.
+RESOLVING_MAX = 64  # Names that are being looked up. Any machine on the LAN can announce any number.
 NAMES_MAX = 256  # Announcements that are remembered.
 ADDRESSES_PER_NAME_MAX = 8
 GUARD_S = 1.0
@@ -54,7 +54,7 @@ _VIRTUAL = re.compile(r"(docker|veth|br-|virbr|vnet|cni|flannel|cali|podman|lxc|
 
 
 class HintTaker(Protocol):
-    """The part that wants to know where schedulers may be."""
+    """The mesh as discovery sees it: the receiver of hints about where schedulers may be."""
 
     port: int
     hosts: tuple[str, ...]
@@ -103,8 +103,8 @@ def _own_addresses(adapters: Adapters | None) -> Iterator[tuple[str, str, int]]:
 
 
 def may_dial(address: str, ours: Iterable[Network]) -> bool:
-    """Whether to connect to an announced address: a private one, or one in our networks. Otherwise anybody could make
-    all nodes of a LAN connect to services on the Internet, or to our own."""
+    """Whether to connect to an announced address: only if it is private or in our networks. Otherwise an attacker could
+    make all nodes of a LAN connect to services on the Internet, or on their own machines."""
     ip = ipaddress.ip_address(address.partition("%")[0])
     if ip.is_unspecified or ip.is_multicast or ip.is_reserved:
         return False
@@ -125,7 +125,7 @@ def hears_schedulers(addresses: Sequence[str], listen_s: float) -> bool:
 
 
 class Discovery:
-    """Announces this node if it is a scheduler, and tells the mesh about others."""
+    """Announces this node if it is a scheduler, and reports other schedulers to the mesh."""
 
     def __init__(
         self,
@@ -196,7 +196,7 @@ class Discovery:
                 await zeroconf.async_close()
 
     async def _ask(self, zeroconf: Zeroconf) -> None:
-        """Start a round of questions. Known schedulers are reported again, so that they are tried at once."""
+        """Start a round of queries. Known schedulers are reported again, so that they are dialled at once."""
         before = self._browser
         self._browser = AsyncServiceBrowser(zeroconf, SERVICE, handlers=[self._on_change])
         if before is not None:
@@ -255,7 +255,7 @@ class Discovery:
         if len(self._resolving) >= RESOLVING_MAX or (
             name not in self._ids_by_name and len(self._ids_by_name) >= NAMES_MAX
         ):
-            return  # It is reported again when its record is refreshed.
+            return  # The name is reported again when its record is refreshed.
         task = asyncio.get_running_loop().create_task(self._resolve(zeroconf, name))
         self._resolving.add(task)
         task.add_done_callback(self._resolving.discard)
@@ -272,8 +272,7 @@ class Discovery:
         if not set(clusters) & set(self._fingerprints()):
             address = next(iter(info.parsed_addresses(IPVersion.All)), "?")
             self._mesh.add_stranger(address)
-            # For a person who starts a second cluster by mistake: logged once, and not if a worker already has a
-            # leader.
+            # For a user who starts a second cluster by mistake. Logged once, and not on a worker that has a leader.
             if not self._has_other and ("scheduler" in self._node.roles or not self._has_leader()):
                 self._has_other = True
                 is_here = address in lan_addresses(self._interfaces)

@@ -1,9 +1,9 @@
-"""Decides who may start a TLS handshake on the peer port. Pure: addresses and `now` in, a word out.
+"""Decides which addresses may start a TLS handshake on the peer port. Pure: no I/O, no clock.
 
-A handshake costs milliseconds of CPU time, and everybody who can reach the port can ask for one. So every address has a
-budget of failed handshakes, and all unknown addresses share another one. Connections above the budget are closed before
-anything is read. A handshake that ends in a valid hello costs nothing, so many workers of one machine can connect at
-once. Addresses of known nodes have their own budget, so a flood from elsewhere does not keep them out.
+A handshake costs milliseconds of CPU time, and any machine that can reach the port can ask for one. So every address
+has a budget of failed handshakes, and all unknown addresses also share a common budget. Connections above the budget
+are closed before anything is read. A handshake that ends in a valid hello costs nothing, so many workers of one machine
+can connect at once. Addresses of known nodes have their own budget, so a flood from elsewhere does not keep them out.
 """
 
 from __future__ import annotations
@@ -33,13 +33,13 @@ class Bucket:
         self._at = now
 
     def has(self, now: float) -> bool:
-        """Whether there is a token."""
+        """Whether a token is available."""
         self._left = min(self._burst, self._left + (now - self._at) * self._rate)
         self._at = now
         return self._left >= 1.0
 
     def take(self, now: float) -> bool:
-        """Take a token, if there is one."""
+        """Take a token. Return False if none is available."""
         if not self.has(now):
             return False
         self._left -= 1.0
@@ -86,7 +86,7 @@ class HandshakeLimiter:
         self.saw(host, now)
 
     def saw(self, host: str, now: float) -> None:
-        """A node of our cluster is at this address."""
+        """Record that a node of our cluster is at this address."""
         self._known[host] = now
         self._known.move_to_end(host)
         if len(self._known) > SOURCES_MAX:
@@ -111,7 +111,8 @@ def _bucket(buckets: OrderedDict[str, Bucket], source: str, rate: float, burst: 
     bucket = buckets.get(source)
     if bucket is None:
         if len(buckets) >= SOURCES_MAX:
-            # It was unused for longest, so its budget is full again, or all unknown addresses are waiting.
+            # Drop the least recently used bucket. It is full again by now, or else the common budget is holding back
+            # all unknown addresses.
             buckets.popitem(last=False)
         bucket = buckets[source] = Bucket(rate, burst, now)
     else:

@@ -4,11 +4,11 @@
     previous until 2026-01-31T12:00:00Z taskd-scheduler-key-v1:…
     replaces 0123456789abcdef:… fedcba9876543210:…
 
-While both keys are accepted, nodes with the new key and nodes with only the old key can talk. The side that accepts a
-connection sends the public fingerprints of its keys in plain text, and the other side takes its first key that is among
-them. For keys that are no longer accepted, the file keeps the fingerprint, so that a daemon that still runs with one of
-them recognises the file of its own cluster. Schedulers also keep the seal secret, because tasks run for weeks and their
-attempts are sealed with the key of the day when they started.
+While both keys are accepted, nodes with the new key and nodes with only the old key can connect. The side that accepts
+a connection sends the public fingerprints of its keys in plain text, and the other side takes its first key that is
+among them. For keys that are no longer accepted, the file keeps the fingerprint, so that a daemon that still runs with
+such a key recognises the file of its own cluster. Schedulers also keep the signing secret, because tasks run for weeks,
+and an attempt is signed with the key that was current when it started.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from taskd.values import format_instant, instant_s
 _PREVIOUS = "previous until "
 _REPLACES = "replaces "
 _REPLACED = re.compile(r"([0-9a-f]{16})(?::([A-Za-z0-9_-]{43}))?")
-REPLACED_MAX = 8  # The latest ones. A daemon that misses more changes needs a restart.
+REPLACED_MAX = 8  # The latest replaced keys are kept. A daemon that misses more changes needs a restart.
 _SNI = ".taskd"  # The server name in a handshake is a fingerprint and this suffix.
 
 
@@ -60,7 +60,7 @@ class Keys(Struct, frozen=True):
 
     @property
     def role(self) -> Role:
-        """The role that needs such a key. With that of a scheduler, a machine can also be a worker."""
+        """The role that needs such a key. With a scheduler key, a machine can also be a worker."""
         return "scheduler" if isinstance(self.current, SchedulerKey) else "worker"
 
     @property
@@ -106,13 +106,13 @@ class Keys(Struct, frozen=True):
         return (self.current,)
 
     def seal_secrets(self, now_s: float) -> tuple[tuple[bytes, ...], tuple[bytes, ...]]:
-        """The seal secrets of accepted and of replaced keys. A worker has none."""
+        """The signing secrets of the accepted keys, and those of the replaced keys. A worker has none."""
         secrets = tuple(key.seal_secret for key in self._all if key.seal_secret)
         count = len(self.valid(now_s))
         return secrets[:count], secrets[count:]
 
     def of_workers(self) -> Keys:
-        """The same for machines that are only workers."""
+        """The corresponding key file for machines that are only workers."""
         previous = self.previous
         old = _of_workers(previous) if previous is not None else None
         replaced = tuple(Replaced(key.fingerprint) for key in self.replaced)
@@ -198,12 +198,12 @@ class KeyRing:
 
     @property
     def seal_secrets(self) -> tuple[tuple[bytes, ...], tuple[bytes, ...]]:
-        """See Keys."""
+        """The current value of Keys.signing_secrets."""
         return self.keys.seal_secrets(self._utc())
 
     @property
     def ends_in_s(self) -> float | None:
-        """How long the previous key is still accepted. None: there is none."""
+        """How long the previous key is still accepted. None if no previous key is accepted."""
         if self.keys.previous is None:
             return None
         left_s = self.keys.until_s - self._utc()

@@ -1,8 +1,8 @@
-"""All connections of one node: who may connect, one connection for each pair of nodes, and their messages.
+"""All connections of one node: admission of peers, one connection for each pair of nodes, and their messages.
 
-Workers connect to every scheduler that they hear of. Of two schedulers, the one with the higher node id connects.
-Discovery gives only hints; certificates prove who is there. handshake_limits.py limits unknown clients on the listening
-port.
+Workers connect to every scheduler that they discover. Of two schedulers, the scheduler with the higher node id
+connects. Discovery gives only hints; certificates prove a node's identity. handshake_limits.py limits unknown clients
+on the listening port.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ Log = Callable[..., None]
 
 
 class PeerView(Struct, frozen=True):
-    """A connected peer. Offsets are its clock minus ours."""
+    """A connected peer. `clock_offset_s` is the peer's clock minus ours."""
 
     node: msg.NodeInfo
     address: str
@@ -112,11 +112,11 @@ class Mesh:
         # Peers that were asked whether they are alive, and the number of the ping.
         self._probes: dict[int, tuple[Connection, int]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
-        self._twins: set[tuple[str, ...]] = set()  # the addresses of each
+        self._twins: set[tuple[str, ...]] = set()  # the addresses of each node that announces our node id
         self.is_restarting = False  # This node comes back at once.
         self._is_stopping = False
 
-    # -- Life ----------------------------------------------------------------------------------------------------------
+    # -- Starting and stopping -----------------------------------------------------------------------------------------
 
     async def start(self) -> None:
         """Listen if this node is a scheduler, and connect to the addresses from the settings. Raises ConfigError."""
@@ -127,7 +127,7 @@ class Mesh:
         for address in self._join:
             self._dialer.start(address)
         for node_id, address in self.address_book.where_met(monotonic()).items():
-            if address not in self._join:  # From an earlier process.
+            if address not in self._join:  # Also dial schedulers that we knew before the restart.
                 self._dialer.start(node_id)
 
     def _start_listening(self) -> None:
@@ -149,7 +149,7 @@ class Mesh:
             self._log("info", "listening", address=address_text(*listening.getsockname()[:2]))
 
     async def stop(self, reason: str) -> None:
-        """Say goodbye to all peers and close everything."""
+        """Send Goodbye to all peers and close everything."""
         self._is_stopping = True
         self.rotation.stop()
         for acceptor in self._acceptors:
@@ -159,7 +159,7 @@ class Mesh:
         await self._dialer.stop()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         for connection in (*self._half_open, *list(self._open.values())):
-            if self.is_restarting:  # After a goodbye, other workers would get the tasks that continue here.
+            if self.is_restarting:  # After a Goodbye, the tasks that keep running would go to other workers.
                 connection.close("restarting")
             else:
                 connection.goodbye(reason)
@@ -174,7 +174,7 @@ class Mesh:
         """All connections that use a cluster key, also before their hello."""
         return [connection for connection in (*self._open.values(), *self._half_open) if connection.fingerprint]
 
-    # -- Use -----------------------------------------------------------------------------------------------------------
+    # -- Sending and status --------------------------------------------------------------------------------------------
 
     def send(self, node_id: int, message: msg.Message) -> bool:
         """Send to a connected peer, together with everything else of this turn. Returns False if it is not
@@ -220,7 +220,7 @@ class Mesh:
         return views
 
     def report(self, problems: tuple[msg.Problem, ...]) -> None:
-        """Send this node's problems to all schedulers, if they have changed, and to those that connect later."""
+        """Send this node's problems to all schedulers if they have changed, and to schedulers that connect later."""
         if problems != self._reported:
             self._reported = problems
             for connection in self._open.values():
@@ -236,14 +236,14 @@ class Mesh:
         return self._refused_nodes.problems(monotonic())
 
     def silence_s(self) -> float:
-        """For how long the most silent connected peer has sent nothing. 0 without peers."""
+        """The longest time for which a connected peer has sent nothing. 0 without peers."""
         return max((monotonic() - connection.heard_at for connection in self._open.values()), default=0.0)
 
     # -- Connecting ----------------------------------------------------------------------------------------------------
 
     def add_hint(self, node_id: int, addresses: Sequence[str], name: str = "", until: float = inf) -> None:
-        """A scheduler may be at these addresses, according to an announcement with this name. Connect to it, if that is
-        our part."""
+        """Record that a scheduler may be at these addresses, according to the announcement `name`. Dial that scheduler,
+        unless it is the side that dials."""
         if node_id == self.node.node_id or self._is_stopping:
             return
         if "scheduler" in self.node.roles and node_id > self.node.node_id:
@@ -329,8 +329,8 @@ class Mesh:
         await connection.secure()
 
     def _make_room(self, host: str) -> None:
-        """Make room for one more connection without a hello. The source with the most of them loses its oldest one, so
-        an attacker only pushes out its own."""
+        """Make space for one more connection without a hello. The source with the most such connections loses its
+        oldest, so an attacker only pushes out its own connections."""
         accepted = [other for other in self._half_open if not other.is_dialled]
         source = source_of(host)
         mine = [other for other in accepted if source_of(other.host) == source]
@@ -377,8 +377,9 @@ class Mesh:
         self._on_event(PeerUp(node))
 
     def _may_replace(self, connection: Connection, node: msg.NodeInfo, now: float) -> bool:
-        """Whether this connection becomes the connection to its node. An existing one is replaced only if it is dead.
-        If it is alive, the new one is a duplicate, another node with the same id, or a copy of its disk."""
+        """Whether this connection becomes the connection to its node. An existing connection is replaced only if it is
+        dead. Otherwise the new connection is a duplicate, or comes from another node with the same id or from a copied
+        disk."""
         old = self._open.get(node.node_id)
         if old is None or old.peer is None:
             return True
@@ -405,9 +406,11 @@ class Mesh:
         return False
 
     def _tell_restart_from_copy(self, connection: Connection, node: msg.NodeInfo, old: Connection, now: float) -> None:
-        """Another process of a connected node connects. If the node has restarted, its old process is dead, although
-        data may still arrive. So the old connection is asked for an answer, and the new process tries again in a
-        moment."""
+        """Decide whether a second process of a connected node is a restart or runs from a copied disk.
+
+        After a restart the old process is dead, although its data may still arrive. So the old connection gets a ping,
+        and the new process retries in a moment. An answer to the ping proves that the new process is a copy.
+        """
         asked, number = self._probes.get(node.node_id, (None, 0))
         assert old.session is not None
         if asked is old and old.session.answered >= number:
@@ -430,7 +433,7 @@ class Mesh:
         connection.goodbye("an earlier process of this node is connected: it is asked whether it lives")
 
     def connection_received(self, connection: Connection, messages: list[msg.Message]) -> None:
-        """Messages have arrived. Calls go to their own receiver, everything else to the node."""
+        """Dispatch messages: relayed calls go to `on_call`, and messages for the core to `on_event`."""
         assert connection.peer is not None
         node_id = connection.peer.node_id
         if self._open.get(node_id) is not connection:
@@ -471,7 +474,7 @@ class Mesh:
             self._on_event(PeerDown(node.node_id, reason, is_orderly))
 
         session = connection.session
-        # Only believed from a scheduler, because it can end a node that is starting.
+        # Only accepted from a scheduler, because this report can end a node that is starting.
         is_believed = session is not None and "scheduler" in session.certified_roles
         if session is not None and session.taken_by and is_believed and not self._is_stopping:
             self._on_event(Collided(session.taken_by, connection.address, session.is_copy))

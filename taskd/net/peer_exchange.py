@@ -1,7 +1,7 @@
-"""Schedulers tell their peers where other schedulers listen. So a node that has found one scheduler finds all of them,
-also on a LAN without multicast.
+"""Schedulers send their peers the addresses of other schedulers. So a node that has found one scheduler finds all of
+them, even on a LAN without multicast.
 
-Like those of mDNS, these addresses are only hints where to connect.
+Like addresses from mDNS, these addresses are only hints where to connect.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class PeerExchange:
         self._places: dict[int, str] = {}
 
     async def keep_telling(self) -> None:
-        """Send the hints to all peers again and again, because they expire. Runs until cancelled."""
+        """Resend the hints to all peers periodically, because hints expire. Runs until cancelled."""
         while True:
             await asyncio.sleep(TELL_S)
             self._tell(self._connections.values())
@@ -40,12 +40,12 @@ class PeerExchange:
         self._tell([connection])
 
     def down(self, node_id: int) -> None:
-        """A peer is gone. Others are not told, because they may still reach it."""
+        """A peer is gone. Other peers are not notified, because they may still reach it."""
         del self._connections[node_id]
         self._places.pop(node_id, None)
 
     def heard(self, connection: Connection, message: Schedulers) -> None:
-        """A scheduler has sent where it and others listen."""
+        """A scheduler has sent its port and the addresses of other schedulers."""
         assert connection.peer is not None
         node_id = connection.peer.node_id
         place = address_text(connection.host, message.port)
@@ -66,8 +66,8 @@ class PeerExchange:
 
 
 def _may_dial(address: str, teller: str) -> bool:
-    """Keep private addresses. Keep public and loopback ones only if the peer that sent them has such an address
-    itself."""
+    """Whether to dial an address from a peer: private addresses always, public and loopback addresses only if the peer
+    itself has such an address."""
     try:
         ip = ipaddress.ip_address(split_address(address)[0])
         theirs = ipaddress.ip_address(teller)

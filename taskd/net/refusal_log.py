@@ -17,11 +17,11 @@ class RefusalLog:
     def __init__(self, log: Callable[..., None]) -> None:
         self.count = 0
         self._log = log
-        # When it was last logged, and how many since.
+        # For each source: when it was last logged, and the number of refusals since then.
         self._sources: OrderedDict[str, tuple[float, int]] = OrderedDict()
         self._minute_begun = 0.0
         self._lines = 0
-        self._unsaid = 0  # of sources that got no line
+        self._unsaid = 0  # refusals that were not logged because of LINES_MAX
 
     def note(self, source: str, address: str, reason: str, now: float) -> None:
         """A connection was refused. Each `source` gets one line per minute; `address` and `reason` are its text."""
@@ -30,7 +30,7 @@ class RefusalLog:
         self.say(source, now, "warning", "peer refused", address=address, reason=reason, **advice)
 
     def say(self, source: str, now: float, level: str, event: str, **fields: object) -> None:
-        """Log a line about something that a source does, unless it had one within the last minute."""
+        """Log a line about `source`, unless a line about it was logged within the last minute."""
         logged_at, count = self._sources.pop(source, (now - LOGGED_S, 0))
         if now - logged_at < LOGGED_S:
             self._sources[source] = (logged_at, count + 1)

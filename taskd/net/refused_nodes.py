@@ -42,7 +42,7 @@ class RefusedNodes:
             del by_host[next(iter(by_host))]
 
     def connected(self, host: str) -> None:
-        """A node at this host has connected, so its key and version are right now."""
+        """Forget the refusals of a host that has connected, because its key and version now match."""
         for cause, by_host in self._by_cause.items():
             if cause != "same_id":  # One of two nodes with the same id always gets its connection.
                 by_host.pop(host, None)

@@ -1,6 +1,5 @@
-"""Replaces the cluster key of a running node. Connections whose key is still accepted stay open, and new ones use an
-accepted key.
-"""
+"""Replaces the cluster key of a running node. Connections stay open while their key is accepted, and new connections
+use an accepted key."""
 
 from __future__ import annotations
 
@@ -13,12 +12,12 @@ from taskd.net.keyring import KeyRing, Keys
 from taskd.protocol.messages import NodeInfo
 
 GRACE_CHECK_S = 60.0  # The clock may be changed while we wait.
-CLOSE_EVERY_S = 0.05  # Time to close all connections that use an expired key.
-CLOSE_WITHIN_S = 1.0  # The same if an operator ended its time early, because it may be stolen.
+CLOSE_EVERY_S = 0.05  # The pause between closing two connections that use an expired key.
+CLOSE_WITHIN_S = 1.0  # The time to close all of them if an operator revoked the key, which may be stolen.
 
 
 class Rotation:
-    """The keys of one node, and the end of the previous key. `on_keys` gets the seal secrets."""
+    """The keys of one node, and the expiry of the previous key. `on_keys` gets the signing secrets."""
 
     def __init__(
         self, keys: Keys, node: NodeInfo, connections: Callable[[], Iterable[Connection]], log: Callable[..., None]
@@ -31,7 +30,7 @@ class Rotation:
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
-        """Wait for the end of the previous key."""
+        """Start a timer for the expiry of the previous key."""
         self.stop()
         left_s = self.ring.ends_in_s
         if left_s is not None:
@@ -44,14 +43,18 @@ class Rotation:
             self._timer = None
 
     def change(self, keys: Keys) -> bool:
-        """Use the content of the key file from now on. Returns whether it has changed. Connections stay open, except
-        those that use a key that is no longer accepted. Raises ConfigError for keys that do not follow one of ours,
-        because they would move this node to another cluster."""
+        """Use the content of the key file from now on. Return whether it has changed.
+
+        Connections stay open, unless their key is no longer accepted.
+
+        Raises:
+            ConfigError: The keys do not descend from any of our keys, so they would move this node to another cluster.
+        """
         if keys.text == self.ring.keys.text:
             return False
         if not set(self.ring.fingerprints) & set(keys.lineage):
             raise ConfigError("the key file has the key of another cluster: restart taskd to join it")
-        had = self.ring.keys.fingerprints  # Including those of a key that has just expired and was not removed so far.
+        had = self.ring.keys.fingerprints  # Includes a key that has just expired but was not yet removed.
         ring = self.ring = KeyRing(keys, self._node)
         self.on_keys(*ring.seal_secrets)
         if set(had) - set(ring.fingerprints):

@@ -36,7 +36,7 @@ _AUTHORITY_BEGIN = datetime(2020, 1, 1, tzinfo=UTC)
 _AUTHORITY_END = datetime(2120, 1, 1, tzinfo=UTC)
 # A node issues itself a new certificate at each start. Clocks of machines without a battery may be years behind.
 _LEAF_DAYS = 3650
-# With a cluster key, somebody can sign certificates that OpenSSL accepts but that contain nonsense.
+# The holder of a cluster key can sign certificates that OpenSSL accepts but that contain nonsense.
 _CERTIFICATE_ERRORS = (
     x509.ExtensionNotFound, x509.DuplicateExtension, x509.UnsupportedGeneralNameType, x509.InvalidVersion
 )  # fmt: skip
@@ -142,7 +142,7 @@ class SchedulerKey:
 
     @property
     def authority(self) -> Authority:
-        """Signs schedulers."""
+        """The authority that signs the certificates of schedulers."""
         return Authority(_derive(self.secret, b"scheduler authority"), "scheduler")
 
     @property
@@ -153,8 +153,8 @@ class SchedulerKey:
 
     @property
     def seal_secret(self) -> bytes:
-        """The secret with which schedulers seal terms and attempts and make some task ids (core/signing.py). No worker
-        has it."""
+        """The secret with which schedulers sign terms and attempts, and derive some task ids (core/signing.py). Workers
+        do not have this secret."""
         return _derive(self.secret, b"term seal")
 
     @property
@@ -209,7 +209,7 @@ def base64_text(raw: bytes) -> str:
 
 
 def parse_base64(text: str) -> bytes:
-    """The reverse. Raises ValueError."""
+    """Decode the result of base64_text. Raises ValueError."""
     return base64.urlsafe_b64decode(text + "=" * (-len(text) % 4))
 
 
@@ -226,8 +226,8 @@ class Credentials:
         worker_key = key.worker_key if isinstance(key, SchedulerKey) else key
         worker_authority = Authority(_derive(worker_key.secret, b"worker authority"), "worker")
         trusted = worker_key.scheduler_certificate
-        # A worker with the scheduler key proves that it has it. What it says about users is then trusted like a
-        # scheduler's word.
+        # A worker that has the scheduler key proves this with its certificate. Its statements about users are then
+        # trusted like a scheduler's.
         pem = (key.authority if isinstance(key, SchedulerKey) else worker_authority).issue(uri)
         if "scheduler" in node.roles:
             # Workers never listen, and schedulers connect only to schedulers. So worker certificates are valid only on

@@ -1,1 +1,1 @@
-"""What nodes say to each other: messages, frames, and the life of one connection. Pure: no I/O, no clock."""
+"""The protocol between nodes: messages, frames, and the session of one connection. Pure: no I/O, no clock."""

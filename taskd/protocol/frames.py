@@ -29,7 +29,7 @@ class FrameReader:
     """Takes bytes in pieces of any size and returns the messages that are complete."""
 
     def __init__(self, first_bytes_max: int = FRAME_BYTES_MAX) -> None:
-        """`first_bytes_max`: limit for the first frame, because its sender is not known yet."""
+        """`first_bytes_max` limits the first frame, whose sender is not known yet."""
         self._bytes_max = first_bytes_max
         self._buffer = bytearray()
         self._needed = _HEAD_BYTES  # bytes needed for the next step; until then nothing is parsed

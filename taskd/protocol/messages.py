@@ -1,8 +1,8 @@
-"""Every message between nodes: one tagged Struct each, and who may send it.
+"""Every message between nodes, each a tagged Struct, and the roles that may send it.
 
-They are encoded as msgpack arrays `[tag, field, ...]`. Schemas are closed: an unknown tag, a missing or extra field, or
-a wrong type closes the connection. Task ids are 16 bytes (UUIDv7), times are UTC seconds since 1970, sizes are bytes.
-TaskSpec, Record, Outcome and Report travel inside as msgpack; they are in core/tasks/spec.py.
+Messages are encoded as msgpack arrays `[tag, field, ...]`. Schemas are closed: an unknown tag, a missing or extra
+field, or a wrong type closes the connection. Task ids are 16 bytes (UUIDv7), times are UTC seconds since 1970, sizes
+are bytes. TaskSpec, Record, Outcome and Report (core/tasks/spec.py) are nested in messages as msgpack.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ PROTOCOL_VERSION = 6  # Nodes with another version are refused: see "Versions" i
 TaskId = Annotated[bytes, Meta(min_length=16, max_length=16)]
 StoreId = Annotated[bytes, Meta(min_length=16, max_length=16)]
 Unsigned = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
-# No cluster changes its leader that often: a higher number is damage or an attack.
+# No cluster changes its leader that often: a higher number is corruption or an attack.
 Epoch = Annotated[int, Meta(ge=0, le=(1 << 48) - 1)]
 # UTC seconds until the year 5138. NaN or a far-off time would crash the code that formats it as a date.
 Moment = Annotated[float, Meta(ge=0, le=1e11)]
@@ -28,17 +28,18 @@ Name = Annotated[str, Meta(max_length=255)]
 # No control characters, line breaks, or marks that change the direction of text. This is not str.isprintable, which
 # depends on the version of Python: all nodes must agree.
 _PRINTABLE = r"\A[^\x00-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\ud800-\udfff]*\Z"
-# Where a name enters the cluster. Stored rows have Name, because one old row must not stop replication for ever.
+# For names that enter the cluster. Stored rows use Name, because one old row must not stop replication for ever.
 PrintableName = Annotated[str, Meta(max_length=255, pattern=_PRINTABLE)]
 Text = Annotated[str, Meta(max_length=4096)]
 Role = Literal["scheduler", "worker"]
 
 CHUNK_BYTES_MAX = 1 << 20  # Of one part of a relayed body: small enough that heartbeats fit between two parts.
 SCHEDULERS_TOLD_MAX = 32
-# At one worker, running or waiting, and in each list of its messages: no event loop is busy with them for 50 ms.
+# Attempts on one worker, running or waiting, and in each list of its messages. An event loop handles this many in less
+# than 50 ms.
 ATTEMPTS_MAX = 2000
 GPUS_MAX = 64  # In the Usage of one worker.
-PROGRESS_CHARS_MAX = 200  # What a task says about its progress fits into a line.
+PROGRESS_CHARS_MAX = 200  # A task's progress text fits on one line.
 NODE_PROBLEMS_MAX = 20
 PROBLEM_CHARS_MAX = 1000
 FORGOTTEN_S = 7 * 86_400.0
@@ -70,7 +71,7 @@ def is_printable(name: str) -> bool:
 
 
 class Term(Part, frozen=True):
-    """The time of one leader. A higher epoch is greater; then the lower node id. `boot` makes it unique."""
+    """The period of one leader. A higher epoch ranks higher, then a lower node id. `boot` makes the term unique."""
 
     epoch: Epoch
     node_id: Unsigned
@@ -84,8 +85,8 @@ class Term(Part, frozen=True):
 class AttemptKey(Part, frozen=True):
     """Identifies one attempt of one task, for ever. `lsn` counts the commits of its term.
 
-    `seal` proves that the leader of this term handed out the attempt (core/signing.py). Only schedulers and the worker
-    of the attempt know it. It is not part of the fencing token, and neither tasks nor the API see it.
+    `signature` proves that the leader of this term assigned the attempt (core/signing.py). Only schedulers and the
+    attempt's worker know the signature. It is not part of the fencing token, and neither tasks nor the API see it.
     """
 
     task_id: TaskId
@@ -96,7 +97,7 @@ class AttemptKey(Part, frozen=True):
 
     @property
     def unsealed(self) -> AttemptKey:
-        """The same key without the proof, for processes that run users' code."""
+        """The same key without the signature, for processes that run users' code."""
         return AttemptKey(self.task_id, self.number, self.term, self.lsn)
 
     @property
@@ -111,14 +112,16 @@ class AttemptKey(Part, frozen=True):
 
     @property
     def fence(self) -> str:
-        """The fencing token as text: epoch.node.boot.lsn.number.task. No two attempts have the same one. The task is
-        part of it because one commit can place several tasks."""
+        """The fencing token as text: epoch.node.boot.lsn.number.task. Each attempt has a different token.
+
+        The token includes the task, because one commit can assign several tasks.
+        """
         term = self.term
         return f"{term.epoch}.{term.node_id}.{term.boot}.{self.lsn}.{self.number}.{self.task_id.hex()}"
 
 
 class CommitId(Part, frozen=True):
-    """Identifies one commit of one leader: number `lsn` of its term. A row has the dot of its last change."""
+    """Identifies one commit of one leader: number `lsn` of its term. A row has the commit id of its last change."""
 
     term: Term
     lsn: Unsigned
@@ -141,7 +144,7 @@ class TaskRow(Part, frozen=True):
     submitted_s: float
     changed_s: float
     finished_s: float  # 0 while it has not finished
-    # The dot of this row's last change.
+    # The commit id of this row's last change.
     epoch: Epoch
     node_id: Unsigned
     boot: Unsigned
@@ -171,33 +174,36 @@ class NodeRow(Part, frozen=True):
     roles: tuple[Role, ...]
     drain_reason: Text | None  # None: not drained
     seen_s: float
-    has_stopped: bool = False  # it is away because somebody stopped it
+    has_stopped: bool = False  # the node is disconnected because it was stopped on purpose
 
 
 MetadataKind = Literal["queue", "schedule", "mark"]
 
 
 class MetadataRow(Part, frozen=True):
-    """Something small that users have named: a queue or a schedule, where the row with the greater dot wins; or a mark,
-    where the greater number wins. A row without a value means that it was deleted at `changed_s`. Every scheduler
-    removes such rows after FORGOTTEN_S."""
+    """A queue, a schedule, or a watermark (kind "mark").
+
+    Of two versions of a queue or schedule, the greater commit id wins; of two watermarks, the greater number. An empty
+    value, or a watermark's infinite number, means that the row was deleted at `changed_s`. Every scheduler removes
+    deleted rows after FORGOTTEN_S.
+    """
 
     kind: MetadataKind
     owner: Name  # empty: the cluster
     name: Name
-    value: Annotated[bytes, Meta(max_length=METADATA_BYTES_MAX)]  # JSON; of a mark: text
+    value: Annotated[bytes, Meta(max_length=METADATA_BYTES_MAX)]  # JSON; text for a watermark
     number: float
     changed_s: float
     commit_id: CommitId
 
     @property
     def key(self) -> tuple[str, str, str]:
-        """Identifies it."""
+        """The row's primary key."""
         return (self.kind, self.owner, self.name)
 
 
 class NodeInfo(Part, frozen=True):
-    """What a node says about itself. `node_id` and `roles` must match its certificate."""
+    """A node's description of itself. `node_id` and `roles` must match its certificate."""
 
     node_id: Unsigned
     name: PrintableName
@@ -227,7 +233,8 @@ class Offer(Part, frozen=True):
     labels: Annotated[dict[PrintableName, PrintableName], Meta(max_length=1000)]
     types: Annotated[tuple[PrintableName, ...], Meta(max_length=100)]  # Built-in types: command, http.
     handlers: Annotated[tuple[HandlerInfo, ...], Meta(max_length=4096)] = ()
-    closed: Text = ""  # Why it takes no tasks now, after "is": "paused by alice until 17:30". Slots are 0 then.
+    # Why the worker takes no tasks now, to follow "is": "paused by alice until 17:30". `slots` is then 0.
+    closed: Text = ""
     withheld_gpus: Unsigned = 0  # In use outside taskd, and therefore not in `capacity`.
 
     @property
@@ -245,7 +252,7 @@ ProblemWords = Annotated[str, Meta(max_length=PROBLEM_CHARS_MAX)]
 
 
 class Problem(Part, frozen=True):
-    """Something that is wrong now, and that a person should repair. `advice` says what to type.
+    """A current fault that a person should repair. `advice` has the command to type.
 
     `kind` and `subject` identify the problem while its text changes. `subject` is the module, path or machine that the
     problem is about, if a node can have several problems of this kind. `since_s` is set by daemon/status/problems.py.
@@ -273,11 +280,12 @@ class Problem(Part, frozen=True):
 
 def _one_line(text: str, chars_max: int) -> str:
     text = " ".join(text[: 4 * chars_max].split())[:chars_max]
-    return text.encode(errors="replace").decode()  # Half characters cannot be sent.
+    return text.encode(errors="replace").decode()  # Lone surrogates cannot be encoded as UTF-8.
 
 
 class GpuUsage(Part, frozen=True):
-    """One GPU of a worker. `name` is what CUDA_VISIBLE_DEVICES calls it. None or empty: the driver does not know."""
+    """One GPU of a worker. `name` is its name in CUDA_VISIBLE_DEVICES. Values that the driver lacks are None or
+    empty."""
 
     name: PrintableName
     model: PrintableName
@@ -295,19 +303,19 @@ class Assignment(Part, frozen=True):
 
 
 class AttemptProgress(Part, frozen=True):
-    """What a task says about its progress: the part that is done, if it gave a number, and some words."""
+    """The progress that a task reports: the fraction that is done, if known, and a short text."""
 
     fraction: Annotated[float, Meta(ge=0, le=1)] | None
     text: Annotated[str, Meta(max_length=PROGRESS_CHARS_MAX)] = ""
 
     @classmethod
     def bounded(cls, fraction: float | None, text: str) -> AttemptProgress:
-        """For any number and any text."""
+        """Clamp `fraction` and shorten `text`, so that other nodes accept them."""
         return cls(None if fraction is None else min(1.0, max(0.0, fraction)), _one_line(text, PROGRESS_CHARS_MAX))
 
     @property
     def line(self) -> str:
-        """For people: "40% epoch 3"."""
+        """The progress as users see it: "40% epoch 3"."""
         return self.text if self.fraction is None else f"{self.fraction:.0%} {self.text}".rstrip()
 
 
@@ -355,8 +363,11 @@ class Pong(Message, frozen=True):
 
 
 class Goodbye(Message, frozen=True):
-    """The sender is about to close the connection in good order. `taken_by`: the name of another node that already uses
-    the receiver's node id. `is_copy`: that node also has the same store id, so one of them runs from a copied disk."""
+    """The sender is about to close the connection in an orderly way.
+
+    `taken_by` is the name of another node that already uses the receiver's node id. `is_copy` means that this other
+    node also has the same store id, so one of the two runs from a copied disk.
+    """
 
     reason: Text
     taken_by: PrintableName = ""
@@ -377,7 +388,7 @@ class Request(Message, frozen=True):
     last: bool
     first_id: Annotated[bytes, Meta(max_length=16)] = b""
     token: Annotated[str, Meta(max_length=16)] = ""  # The id of the user's token, if the request came over HTTPS.
-    has_worker_origin: bool = False  # even if the sender has the scheduler key
+    has_worker_origin: bool = False  # treat the request as a worker's, even if the sender has the scheduler key
 
 
 class RequestPart(Message, frozen=True):
@@ -407,8 +418,8 @@ class ResponsePart(Message, frozen=True):
 
 
 class Taken(Message, frozen=True):
-    """This many more bytes of an answer were read, so as many more may be sent. The answering node keeps at most
-    ANSWER_BYTES_AHEAD_MAX in transit, so a slow reader delays only its own answer."""
+    """The caller has read `size_bytes` more of an answer, so that many more bytes may be sent. The answering node keeps
+    at most ANSWER_BYTES_AHEAD_MAX in transit, so a slow reader delays only its own answer."""
 
     call: Unsigned
     size_bytes: Unsigned
@@ -426,10 +437,10 @@ class Abandon(Message, frozen=True):
 
 
 class Leading(Message, frozen=True):
-    """Which leader the sender follows: itself with its own term, another node, or none. Sent to every scheduler, and by
-    schedulers to every worker, when a connection opens and at each change. `may_lead`: the sender is a scheduler that
-    would lead if it had the lowest id. `proof`: the leader's seal of its term. Workers pass it on, and are not believed
-    without it. `files_port`: where the sender takes and gives files of tasks; 0: nowhere."""
+    """Which leader the sender follows: itself with its own term, another node, or none.
+
+    Sent to every scheduler, and by schedulers to every worker, when a connection opens and at each change.
+    """
 
     term: Term | None
     may_lead: bool = False
@@ -452,9 +463,9 @@ class SchedulerPlace(Part, frozen=True):
 
 
 class Schedulers(Message, frozen=True):
-    """The port on which a scheduler listens, and the addresses of the schedulers that it is connected to. These are
-    only hints where to connect; certificates prove who is there. Sent when a connection opens, at each change, and
-    every minute."""
+    """The port on which a scheduler listens, and the addresses of the schedulers that it is connected to. The addresses
+    are only hints; certificates prove a node's identity. Sent when a connection opens, at each change, and every
+    minute."""
 
     port: Annotated[int, Meta(ge=0, le=65_535)]
     others: Annotated[tuple[SchedulerPlace, ...], Meta(max_length=SCHEDULERS_TOLD_MAX)]
@@ -481,9 +492,11 @@ class Denied(Message, frozen=True):
 
 
 class Attach(Message, frozen=True):
-    """A standby follows the leader of `term` from now on, and has the commits `version_vector`. `has_strays`: it also
-    has rows that the leader may not know. The answer is Wanted if the leader lacks something, then Pages, and then
-    Replicate with every commit."""
+    """A standby follows the leader of `term` from now on, and has the commits in `version_vector`.
+
+    `has_strays` means that the standby also has unreplicated rows, which the leader may lack. The answer is Wanted if
+    the leader lacks any rows, then Pages, and then Replicate for every commit.
+    """
 
     term: Term
     version_vector: tuple[CommitId, ...]
@@ -491,17 +504,21 @@ class Attach(Message, frozen=True):
 
 
 class Wanted(Message, frozen=True):
-    """The leader lacks what its standby has beyond `version_vector`. The answer is Pages."""
+    """The leader requests the standby's rows that `version_vector` does not cover. The answer is Pages."""
 
     term: Term
     version_vector: tuple[CommitId, ...]
 
 
 class Page(Message, frozen=True):
-    """Rows that the receiver lacks, in answer to Claim, Attach or Wanted of `term`. `version_vector` is what the sender
-    had when it began to answer. Each page is answered by PageTaken before the next one is sent. `present`, unless None,
-    lists all task ids that the sender has above `after` and up to `until` (empty: no limit). Other tasks that the
-    receiver has in this range were purged, unless the sender's `version_vector` does not cover them."""
+    """Rows that the receiver lacks, in answer to a Claim, Attach or Wanted of `term`.
+
+    `version_vector` is the sender's at the start of its answer. Each page is answered by PageTaken before the next page
+    is sent.
+
+    `present`, unless None, lists all task ids that the sender has above `after` and up to `until` (empty: no limit).
+    Other tasks that the receiver has in this range were purged, if `version_vector` covers them.
+    """
 
     term: Term
     number: Unsigned
@@ -512,7 +529,7 @@ class Page(Message, frozen=True):
     present: tuple[TaskId, ...] | None = None
     after: Annotated[bytes, Meta(max_length=16)] = b""
     until: Annotated[bytes, Meta(max_length=16)] = b""
-    metadata: tuple[MetadataRow, ...] = ()  # all of them, in the last pages
+    metadata: tuple[MetadataRow, ...] = ()  # the last pages carry all metadata rows
 
 
 class PageTaken(Message, frozen=True):
@@ -523,8 +540,10 @@ class PageTaken(Message, frozen=True):
 
 
 class Replicate(Message, frozen=True):
-    """The commit `lsn` of `term`, or one part of it; the last part completes it. From then on the leader's data also
-    cover the commits `version_vector` of other terms."""
+    """The commit `lsn` of `term`, or one part of it; the last part completes the commit.
+
+    `version_vector` lists the commits of other terms that the leader has merged with this commit.
+    """
 
     term: Term
     lsn: Unsigned
@@ -537,7 +556,7 @@ class Replicate(Message, frozen=True):
 
 
 class Replicated(Message, frozen=True):
-    """Every commit of `term` up to `lsn` is durable at the sender, and everything from before the term."""
+    """Every commit of `term` up to `lsn` is durable at the sender, and so is the leader's data from earlier terms."""
 
     term: Term
     lsn: Unsigned
@@ -558,10 +577,12 @@ Attempts = Annotated[tuple[Item, ...], Meta(max_length=ATTEMPTS_MAX)]
 
 
 class Register(Message, frozen=True):
-    """The whole state of a worker, as its first message to a leader: what it offers, which attempts it still has
-    (waiting or running), and the greatest term it has obeyed, with its leader's seal. Outcomes that were not
-    acknowledged follow as Finished. `newest` is the last attempt that any leader gave it, so that a new leader knows
-    how far others got."""
+    """A worker's first message to a leader, with its whole state: its offer, its waiting and running attempts (`held`),
+    and the greatest term that it has obeyed, with that leader's signature (`proof`).
+
+    Unacknowledged outcomes follow as Finished. `newest` is the last attempt that the worker received from any leader,
+    so that a new leader knows how far earlier leaders got.
+    """
 
     offer: Offer
     held: Attempts[AttemptKey]
@@ -573,15 +594,15 @@ class Register(Message, frozen=True):
 
 class Inventory(Message, frozen=True):
     """Every attempt that a worker has (waiting, running or not acknowledged) after `runs_seen` Run messages of this
-    registration. Any other attempt that the leader expects there was lost."""
+    registration. Any other attempt that the leader expects on this worker was lost."""
 
     runs_seen: Unsigned
     keys: Attempts[AttemptKey]
 
 
 class Started(Message, frozen=True):
-    """Attempts that started and are still running a moment later. Short ones are only reported by Finished. Those that
-    report progress are sent again, in at most one message a second."""
+    """Attempts that started and are still running a moment later. Short attempts are only reported by Finished.
+    Attempts that report progress are sent again, in at most one message a second."""
 
     attempts: Attempts[AttemptStarted]
 
@@ -599,8 +620,8 @@ class Offering(Message, frozen=True):
 
 
 class Usage(Message, frozen=True):
-    """What all programs use of a worker's whole machine. It is only shown: no decision depends on it. Sent after
-    Registered, at each large change, and every minute."""
+    """The resource usage of a worker's whole machine, by all programs. It is only displayed: no decision depends on it.
+    Sent after Registered, at each large change, and every minute."""
 
     cpus: Annotated[int, Meta(ge=0, le=1_000_000)]
     cpu_load: Fraction
@@ -620,7 +641,7 @@ class Registered(Message, frozen=True):
 
 
 class Run(Message, frozen=True):
-    """Attempts to run, most important first. The worker sorts those that have to wait by priority, then age."""
+    """Attempts to run, most important first. The worker queues them in this order."""
 
     term: Term
     assignments: tuple[Assignment, ...]
@@ -634,7 +655,7 @@ class Cancel(Message, frozen=True):
 
 
 class Recall(Message, frozen=True):
-    """Return these attempts if they have not started. Finished reports the returned ones as preempted."""
+    """Return these attempts if they have not started. Finished reports the returned attempts as preempted."""
 
     term: Term
     keys: tuple[AttemptKey, ...]
@@ -682,5 +703,5 @@ MESSAGES_PER_S_MAX = {kind: per_s for _, per_s, kinds in _RULES for kind in kind
 Any: object = Union[tuple(MAY_SEND)]  # noqa: UP007  # not an annotation
 
 AT_ONCE: frozenset[type[Message]] = frozenset({Leading, Denied, Attach, Wanted, Page, Replicate, HandOver})
-"""What schedulers send without waiting for their disk, because it promises nothing that is not durable yet. All other
+"""The messages that schedulers send without waiting for their disk, because they depend only on durable data. All other
 messages of schedulers wait (core/disk/outbox.py), so a forgotten entry makes taskd slow, not wrong."""

@@ -18,10 +18,10 @@ from taskd.protocol import messages as msg
 from taskd.protocol.frames import FrameReader, encode
 
 HELLO_TIMEOUT_S = 5.0
-LATE_HEARTBEATS = 1.5  # After this many without a question, the peer is late.
-# At the latest after this many, a node sends a ping of its own, to measure the round trip and the peer's clock.
+LATE_HEARTBEATS = 1.5  # After this many heartbeat intervals without a ping, the peer is late.
+# After at most this many intervals, a node sends its own ping, to measure the round trip and the peer's clock.
 MEASURE_HEARTBEATS = 8
-PING_MOMENTS = 2  # In each heartbeat interval.
+PING_MOMENTS = 2  # Pings are due at this many moments in each heartbeat interval.
 WINDOW_S = 1.0
 GREETING_BYTES_MAX = 64 << 10  # For everything up to and including the Hello.
 BYTES_PER_S_MAX = 256 << 20  # From one peer. Anything beyond is read in the next second.
@@ -42,9 +42,11 @@ class State(Enum):
 
 
 class Budget:
-    """What one peer has sent in this second. Even a node with the cluster key is only one of many. Limits on messages
-    are far above what a healthy node sends; a node that exceeds them is disconnected before it slows down the others.
-    Large data is only delayed."""
+    """Rate limits for one peer, per second. They also apply to nodes that have the cluster key.
+
+    The limits on messages are far above what a healthy node sends. A node that exceeds them is disconnected before it
+    slows down other nodes. A node that sends too many bytes is only delayed.
+    """
 
     __slots__ = ("_begun", "_bytes", "_counts")
 
@@ -88,7 +90,7 @@ class PeerSession:
         self.state = State.GREETING
         self.peer: msg.NodeInfo | None = None
         self.goodbye: str | None = None
-        self.taken_by = ""  # the name of another node that has our node id: the peer itself, or one that it knows
+        self.taken_by = ""  # the name of another node that has our node id: the peer itself, or a node that it knows
         self.is_copy = False  # that node runs from a copy of our disk
         self.mismatch: Mismatch | None = None  # why the peer's hello was refused
         self.is_itself = False  # the peer is this same process
@@ -121,7 +123,7 @@ class PeerSession:
         return frames
 
     def receive(self, data: bytes, now: float) -> list[msg.Message]:
-        """The messages for other parts in this data. Raises ProtocolError, Refused."""
+        """Return the messages in `data` that are not for the session itself. Raises ProtocolError, Refused."""
         self._heard = now
         received: list[msg.Message] = []
         self.rest_s = self._budget.take(len(data), now)
@@ -190,9 +192,11 @@ class PeerSession:
             raise ProtocolError("a second Hello")
 
     def _spare_ping(self, now: float) -> None:
-        """The peer sent a ping. Our answer shows that we are alive as well as a ping would, so only one of the two
-        nodes needs to send pings. The other one still does when it hears nothing, and now and then to measure the round
-        trip."""
+        """Postpone our next ping, because the peer has sent a ping.
+
+        Our Pong also shows that we are alive, so only the node with the lower id needs to send pings. The other node
+        still sends a ping when it receives none, and occasionally to measure the round trip.
+        """
         assert self.peer is not None
         if self._node.node_id > self.peer.node_id and now < self._pinged + MEASURE_HEARTBEATS * self._heartbeat_s:
             self._ping_due = max(self._ping_due, now + LATE_HEARTBEATS * self._heartbeat_s)
@@ -223,7 +227,7 @@ class PeerSession:
         self._ping_due = floor((now + self._heartbeat_s) / step_s) * step_s
 
     def probe(self, now: float) -> int:
-        """Ask the peer at once whether it is alive. When it is, `answered` reaches the returned number."""
+        """Send a ping at once, and return its number. `answered` reaches this number when the peer replies."""
         self._ping(now)
         return self._ping_number
 

@@ -1,8 +1,9 @@
-"""What users have named: queues, schedules, and marks of how far these have come. Written down and copied like nodes.
-The counter of Slurm jobs is a mark too.
+"""The metadata: queues, schedules, and watermarks. These rows are stored and replicated like the rows of nodes.
 
-All of it is in memory, because there is little of it: at most NAMED_BYTES_MAX for each row, and TOTAL_BYTES_MAX in all.
-Each owner has a share of that. Deleted rows count until they are forgotten.
+A watermark (kind "mark") is a number that only grows, such as the progress of a schedule or the counter of Slurm jobs.
+
+All metadata is in memory, because it is small: at most NAMED_BYTES_MAX for each row, and TOTAL_BYTES_MAX in total. Each
+owner has a share of the total. Deleted rows count until they are forgotten.
 """
 
 from __future__ import annotations
@@ -19,26 +20,26 @@ from taskd.errors import DiskFull
 from taskd.protocol.messages import FORGOTTEN_S, CommitId, MetadataKind, MetadataRow
 
 TOTAL_BYTES_MAX = 8 << 20
-ROW_BYTES = 256  # What a row counts in addition to its owner, name and value.
-SCHEDULE_BYTES = 4 << 10  # What a schedule counts in addition: for its marks, and for the work of starting its runs.
+ROW_BYTES = 256  # The size charged for a row in addition to its owner, name and value.
+SCHEDULE_BYTES = 4 << 10  # The extra size charged for a schedule: for its watermarks, and for starting its runs.
 
 MetadataKey = tuple[str, str, str]  # kind, owner and name
 
 
 class MetadataTable:
-    """Rows as they are on the disk or on their way there."""
+    """The metadata rows that are on disk or are being written."""
 
     def __init__(self, outbox: Outbox) -> None:
         self._outbox = outbox
         self._rows: dict[MetadataKey, MetadataRow] = {}
         self._bytes: Counter[str] = Counter()  # by owner
         self._deleted: Deadlines[MetadataKey] = Deadlines()  # when they were deleted, UTC
-        self.version = 0  # changes with every queue and schedule
-        self._before: dict[MetadataKey, MetadataRow | None] = {}  # what our next commit replaces
-        self._commit_id: CommitId | None = None  # of that commit
+        self.version = 0  # incremented whenever a queue or a schedule changes
+        self._before: dict[MetadataKey, MetadataRow | None] = {}  # the rows that our next commit replaces
+        self._commit_id: CommitId | None = None  # the commit that `_before` belongs to
 
     def load(self, rows: Iterable[MetadataRow]) -> None:
-        """What the disk holds at start."""
+        """Replace all rows with the rows that were read from disk."""
         for key in list(self._rows):
             self._remove(key)
         for row in rows:
@@ -46,32 +47,35 @@ class MetadataTable:
         self.version += 1
 
     def rows(self) -> tuple[MetadataRow, ...]:
-        """All of them, also those that were deleted lately."""
+        """All rows, including recently deleted rows."""
         return tuple(self._rows.values())
 
     def row(self, key: MetadataKey) -> MetadataRow | None:
-        """One of them, also if it was deleted lately."""
+        """The row with this key, even if it was recently deleted."""
         return self._rows.get(key)
 
     def of(self, kind: MetadataKind) -> Iterator[MetadataRow]:
-        """Those of one kind that exist."""
+        """The rows of one kind that are not deleted."""
         return (row for row in self._rows.values() if row.kind == kind and row.value)
 
     def get(self, kind: MetadataKind, owner: str, name: str) -> MetadataRow | None:
-        """One of them, if it exists."""
+        """The row with this key; None if it is missing or deleted."""
         row = self._rows.get((kind, owner, name))
         return row if row is not None and row.value else None
 
     def watermark(self, owner: str, name: str) -> float:
-        """The number of a mark; 0 without one."""
+        """The number of a watermark; 0 if the watermark does not exist."""
         row = self._rows.get(("mark", owner, name))
         return row.number if row is not None else 0.0
 
     def change(
         self, kind: MetadataKind, owner: str, name: str, value: bytes, now_s: float, *, may_use_reserve: bool = False
     ) -> None:
-        """Write one with the next commit of ours. Without a value it is deleted, which always works if it exists.
-        Raises DiskFull."""
+        """Write a row with our next commit. An empty value deletes the row, which always succeeds if the row exists.
+
+        Raises:
+            DiskFull: The row does not fit into its owner's share.
+        """
         self._forget_deleted(now_s)
         before = self._rows.get((kind, owner, name))
         if value or before is None:
@@ -88,11 +92,11 @@ class MetadataTable:
                 self.mark(owner, mark, inf, now_s)
 
     def _check_room(self, row: MetadataRow, before: MetadataRow | None, *, may_use_reserve: bool) -> None:
-        """Raises DiskFull if the owner's share has no room for this row instead of the one before it."""
+        """Raise DiskFull if replacing `before` with `row` would exceed the owner's share."""
         more = _counted_bytes(row)
         if before is not None:
             more -= _counted_bytes(before)
-            if before.kind == "schedule" and before.value:  # Its two marks stay as deleted rows.
+            if before.kind == "schedule" and before.value:  # The old schedule's two watermarks stay as deleted rows.
                 more += 2 * (ROW_BYTES + len(row.owner) + len(watermark_name("dealt", before)))
         own = self._bytes[row.owner]
         most = share(TOTAL_BYTES_MAX, self._bytes.total() - own, may_use_reserve=may_use_reserve)
@@ -104,7 +108,7 @@ class MetadataTable:
             )
 
     def mark(self, owner: str, name: str, number: float, now_s: float, value: bytes = b"") -> None:
-        """Set a mark with the next commit of ours. It never goes back. Infinite: it is needed no more."""
+        """Raise a watermark with our next commit. A lower number is ignored. Infinity deletes the watermark."""
         if number > self.watermark(owner, name):
             self._decide("mark", owner, name, value, number, now_s)
 
@@ -117,7 +121,8 @@ class MetadataTable:
         self._write(row)
 
     def take_back(self) -> None:
-        """We lead no more: what the next commit was to change is as it was, because the outbox drops its tasks, too."""
+        """Undo the changes of our next commit when we stop leading, because the outbox also drops that commit's
+        tasks."""
         for key, row in self._before.items() if self._commit_id == self._outbox.commit_id else ():
             if key in self._rows and self._rows[key].commit_id == self._commit_id:
                 self._remove(key)
@@ -126,7 +131,7 @@ class MetadataTable:
                     self._write(row)
 
     def learn(self, rows: Iterable[MetadataRow]) -> list[MetadataRow]:
-        """Take in what another scheduler has, where it wins. Returns rows of ours that were lost by that."""
+        """Merge another scheduler's rows. Return our queues and schedules that these rows have replaced."""
         lost = []
         for row in rows:
             before = self._rows.get(row.key)
@@ -165,12 +170,12 @@ class MetadataTable:
 
 
 def row_bytes(row: MetadataRow) -> int:
-    """About what a row takes in memory. In a message it takes less, unless its names are far from ASCII."""
+    """The approximate size of a row in memory. A message needs less, unless the names are mostly non-ASCII."""
     return ROW_BYTES + len(row.owner) + len(row.name) + len(row.value)
 
 
 def _counted_bytes(row: MetadataRow) -> int:
-    """What a row counts in its owner's share. Marks that are in use cannot be refused, so their schedule pays ahead."""
+    """The size charged to a row's owner. Live watermarks cannot be refused, so their schedule is charged in advance."""
     if _is_deleted(row) or row.kind == "queue":
         return row_bytes(row)
     return row_bytes(row) + SCHEDULE_BYTES if row.kind == "schedule" else 0
@@ -181,4 +186,4 @@ def _is_deleted(row: MetadataRow) -> bool:
 
 
 def _wins(row: MetadataRow, other: MetadataRow) -> bool:
-    return (row.number, row.commit_id.rank()) > (other.number, other.commit_id.rank())  # Only marks have a number.
+    return (row.number, row.commit_id.rank()) > (other.number, other.commit_id.rank())  # Only watermarks have a number.

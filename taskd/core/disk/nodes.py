@@ -1,4 +1,4 @@
-"""What the cluster remembers of its nodes, those that are away included; written down and copied like tasks."""
+"""The nodes that the cluster knows, including disconnected nodes. Their rows are stored and replicated like tasks."""
 
 from __future__ import annotations
 
@@ -11,19 +11,20 @@ from msgspec.structs import replace
 from taskd.core.disk.outbox import Outbox
 from taskd.protocol.messages import FORGOTTEN_MAX, FORGOTTEN_S, NodeInfo, NodeRow
 
-AWAY_MAX_S = 7 * 86_400.0  # A scheduler that was not here for so long is taken for given up.
+AWAY_MAX_S = 7 * 86_400.0  # A scheduler that has been out of sync for this long is no longer waited for.
 
 
 class KnownNodes(Mapping[int, NodeRow]):
-    """Node rows by node id, as they are on the disk or on their way there.
+    """The node rows that are on disk or are being written, by node id.
 
-    Rows of nodes that were forgotten are kept for a while, so that no scheduler that was away meanwhile brings those
-    nodes back. The store removes them by the same rule."""
+    The row of a forgotten node is kept for a while, so that a scheduler that was away does not bring the node back. The
+    store removes such rows by the same rule.
+    """
 
     def __init__(self, outbox: Outbox) -> None:
         self._outbox = outbox
         self._rows: dict[int, NodeRow] = {}
-        self._forgotten: OrderedDict[int, float] = OrderedDict()  # when, the oldest first
+        self._forgotten: OrderedDict[int, float] = OrderedDict()  # when each node was forgotten, oldest first
 
     def __getitem__(self, node_id: int) -> NodeRow:
         return self._rows[node_id]
@@ -35,12 +36,12 @@ class KnownNodes(Mapping[int, NodeRow]):
         return len(self._rows)
 
     def load(self, rows: list[NodeRow]) -> None:
-        """What the disk holds at start."""
+        """Replace all rows with the rows that were read from disk."""
         self._rows = {row.node_id: row for row in rows}
         self._forgotten.update(sorted(((row.node_id, row.seen_s) for row in rows if not row.roles), key=itemgetter(1)))
 
     def write(self, row: NodeRow) -> None:
-        """Remember this; nothing is written where nothing has changed."""
+        """Store a row, unless it is unchanged."""
         if self._rows.get(row.node_id) != row:
             self._rows[row.node_id] = row
             self._outbox.node(row)
@@ -56,15 +57,19 @@ class KnownNodes(Mapping[int, NodeRow]):
             del self._rows[node_id]
 
     def forget(self, node_id: int, now_s: float) -> None:
-        """Keep no more than the name, which attempts of old tasks are shown with."""
+        """Keep only the node's name, which is still shown with the attempts of old tasks."""
         old = self._rows.get(node_id)
         self.write(NodeRow(node_id, old.name if old is not None else str(node_id), (), None, now_s))
 
     def write_worker(self, row: NodeRow, *, is_connected: bool) -> None:
-        """Remember a worker. Of one that is not here only what it was before is known of its roles; and of one that is
-        a scheduler as well, it counts when it last was in sync."""
+        """Store a worker's row.
+
+        A disconnected worker keeps its stored roles. A worker that is also a scheduler keeps its `seen_s`, which is the
+        time when it was last in sync.
+        """
         old = self._rows.get(row.node_id)
-        if old is not None and not old.roles:  # It is back. The clock of who forgot it may be ahead of ours.
+        # A forgotten node is back. The leader that forgot the node may have had a clock that is ahead of ours.
+        if old is not None and not old.roles:
             row = replace(row, seen_s=max(row.seen_s, old.seen_s + 1.0))
         elif old is not None:
             roles = row.roles if is_connected else old.roles
@@ -73,13 +78,13 @@ class KnownNodes(Mapping[int, NodeRow]):
         self.write(row)
 
     def write_scheduler(self, node: NodeInfo, seen_s: float) -> None:
-        """Remember a scheduler: `seen_s` is when it last held everything, 0 for never."""
+        """Store a scheduler's row. `seen_s` is when the scheduler was last in sync, or 0 for never."""
         old = self._rows.get(node.node_id)
         drain_reason = old.drain_reason if old is not None else None
         self.write(NodeRow(node.node_id, node.name, node.roles, drain_reason, seen_s))
 
     def learn(self, row: NodeRow) -> bool:
-        """What another leader remembered counts where it is newer; whether it was."""
+        """Store a row from another leader if it is newer than our row. Return whether the row was stored."""
         old = self._rows.get(row.node_id)
         if old is not None and old.seen_s >= row.seen_s:
             return False
@@ -90,15 +95,15 @@ class KnownNodes(Mapping[int, NodeRow]):
         return (row for row in self._rows.values() if "worker" in row.roles)
 
     def schedulers(self, now_s: float) -> Iterator[NodeRow]:
-        """Those that have not been given up."""
+        """The schedulers that were in sync within the last AWAY_MAX_S."""
         return (row for row in self._rows.values() if "scheduler" in row.roles and row.seen_s > now_s - AWAY_MAX_S)
 
     def away(self, now_s: float, here: Container[int]) -> list[NodeRow]:
-        """Those schedulers without the ones that are here, if they may know something that others do not."""
+        """The schedulers not in `present`, which may have commits that we lack. Empty with a shared database."""
         return [] if self._outbox.is_shared else [row for row in self.schedulers(now_s) if row.node_id not in here]
 
 
 def is_doubtful(ended_s: float, decided_by: int, away: Iterable[NodeRow]) -> bool:
-    """Whether another end of a task may still come to light: its own was decided after a scheduler that is away had
-    last held everything, and by another one than that."""
+    """Whether a task's result may still be superseded: a scheduler in `away` was last in sync before the task ended,
+    and did not decide the result itself."""
     return any(other.seen_s < ended_s and other.node_id != decided_by for other in away)

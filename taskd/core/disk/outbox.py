@@ -1,8 +1,11 @@
-"""Group commit: effects wait behind the rows they promise, and a leader's also behind a standby's copy of them.
+"""Group commit: an effect waits until the rows that it depends on are durable, and on a leader also replicated.
 
-While one commit is in flight, the next collects: idle, a commit holds one step; busy, it holds all that came meanwhile.
-The one ordering rule of taskd lives here: no effect leaves before the rows of its own and of all earlier steps are
-durable, here and, while a standby is in sync, at one of those too. Commits go on while earlier ones wait for standbys.
+While one commit is in flight, the next commit collects changes. So a commit holds one step when the scheduler is idle,
+and many steps when it is busy.
+
+This file enforces the one ordering rule of taskd: no effect leaves before the rows of its own step and of all earlier
+steps are durable on this node and, while any standby is in sync, on a standby too. New commits continue while earlier
+commits wait for a standby.
 """
 
 from __future__ import annotations
@@ -23,33 +26,36 @@ NO_COPY = "no standby keeps a copy, and min_replicas asks for one: submit again 
 
 
 class Continue(Effect, frozen=True):
-    """Go on inside the core: never leaves the node. `go_on` is told the time."""
+    """Call `go_on` with the current time. The Node handles this effect itself, so the shell never sees it."""
 
     go_on: Callable[[float], None]
 
 
 class Outbox:
-    """Rows not yet durable, and the effects that wait for them. `version_vector` counts what is durable,
-    `recent_changes` names it."""
+    """The rows that are not yet durable, and the effects that wait for them.
+
+    `version_vector` has the commits that are durable, and `recent_changes` the tasks that recent commits have changed.
+    """
 
     def __init__(self, *, is_shared: bool = False) -> None:
-        self.is_shared = is_shared  # Others write to the same database while we do not lead.
-        self.is_store_copied = False  # What is written to the shared database is on two disks.
+        self.is_shared = is_shared  # Other schedulers write to the same database while we do not lead.
+        self.is_store_copied = False  # The shared database writes to two disks.
         self.term = NO_TERM  # under which our own rows are written
-        self.lsn = 0  # of the commit that is collecting, 1 and up; 0 while we do not lead
+        self.lsn = 0  # of the open commit, from 1; 0 while we do not lead
         self.version_vector = VersionVector()
         self.recent_changes = RecentChanges(self.version_vector)
         self.last_purge: CommitId | None = None
-        self.has_strays = False  # rows are held, or on their way to the disk, that `version_vector` does not cover
-        self._has_old_strays = False  # since before this process began: `recent_changes` does not know them
-        self.needs_copy = False  # a standby is in sync, or was a moment ago: effects wait for its word
+        # Strays are unreplicated rows: rows on disk, or being written, that `version_vector` does not cover.
+        self.has_strays = False
+        self._has_old_strays = False  # unreplicated rows from before this process, which `recent_changes` lacks
+        self.needs_copy = False  # a standby is in sync, or was a moment ago: effects wait for its acknowledgement
         self.is_disk_low = False  # there is not enough free space for new tasks
-        self.refuses_local = False  # what no standby has is not promised
+        self.refuses_local = False  # a reply that would promise local durability becomes an error
         self._seq = 0
-        self._copied_lsn = 0  # of our term, at a standby
+        self._copied_lsn = 0  # the last commit of our term that a standby has acknowledged
         self._open = _Batch()
         self._in_flight: _Batch | None = None
-        self._waiting: deque[_Batch] = deque()  # durable here, no standby has said so yet
+        self._waiting: deque[_Batch] = deque()  # durable on this node, not yet acknowledged by a standby
         self._is_broken = False  # a commit failed: this process decides nothing any more
         self._at_once: list[Effect] = []
 
@@ -58,7 +64,7 @@ class Outbox:
     def load(
         self, version_vector: Iterable[CommitId], last_purge: CommitId | None, *, has_strays: bool = False
     ) -> None:
-        """What the disk holds at start."""
+        """Set the state that was read from disk at start-up."""
         self.version_vector = VersionVector(version_vector)
         self.recent_changes = RecentChanges(self.version_vector)
         self.last_purge = last_purge
@@ -71,7 +77,7 @@ class Outbox:
         self._copied_lsn = 0
         self.needs_copy = False
         self._open.greatest = term
-        if self.is_shared:  # What we remember of nodes and settings may be old.
+        if self.is_shared:  # Our nodes and metadata may be older than those in the database.
             self._open.nodes = {}
             self._open.metadata = {}
 
@@ -80,8 +86,10 @@ class Outbox:
         self._open.greatest = term
 
     def resign(self) -> list[Effect]:
-        """Lead no more: rows that are not on their way to the disk yet are dropped, and so is everything that waits for
-        a copy. Returns what was not done, so that clients can be told. A commit in flight goes on."""
+        """Stop leading: drop the task rows of the open commit, and all effects that wait for our commits.
+
+        A commit in flight continues. Returns the dropped effects, so that their clients can be notified.
+        """
         dropped: list[Effect] = []
         for batch in (*self._waiting, *((self._in_flight,) if self._in_flight is not None else ()), self._open):
             if batch.lsn or batch is self._open:
@@ -93,7 +101,7 @@ class Outbox:
         self._open.greatest = before.greatest
         self._open.nodes = before.nodes
         self._open.metadata = before.metadata
-        if before.has_strays is not None:  # What was to make up for them is dropped.
+        if before.has_strays is not None:  # The changes that would have covered the unreplicated rows are dropped.
             self.has_strays = self._open.has_strays = True
         self.term = NO_TERM
         self.lsn = 0
@@ -108,7 +116,7 @@ class Outbox:
         self._in_flight = None
 
     def reload(self, version_vector: Iterable[CommitId]) -> None:
-        """We take the lead of a shared database, which has these commits by now."""
+        """Set the version vector that was read from a shared database when we took the lead."""
         self.version_vector = VersionVector(version_vector)
 
     # -- Writing -------------------------------------------------------------------------------------------------------
@@ -117,32 +125,33 @@ class Outbox:
         self._open.inserted[task.id] = task
 
     def update(self, task: Task) -> None:
-        """Write a task that has changed; its state when the commit leaves is what counts."""
+        """Write a task that has changed. The row gets the state that the task has when the commit is sent to the
+        disk."""
         if task.id not in self._open.inserted:
             self._open.updated[task.id] = task
 
     def amend(self, task: Task) -> None:
-        """Write something new about a task that ended earlier. It is not announced."""
+        """Write new information about a task that ended earlier. The change is not announced."""
         self._open.updated[task.id] = task
         self._open.amended.add(task.id)
 
     def node(self, row: NodeRow) -> None:
-        """Write what is to be remembered of a node."""
+        """Write a node's row."""
         self._open.nodes[row.node_id] = row
 
     def name(self, row: MetadataRow) -> None:
-        """Write something that users have named."""
+        """Write a metadata row."""
         self._open.metadata[row.key] = row
 
     def forget_name(self, key: tuple[str, str, str]) -> None:
-        """Do not write it."""
+        """Remove a metadata row from the open commit."""
         self._open.metadata.pop(key, None)
 
     def purge(self, ids: list[bytes]) -> None:
         self._open.purged += ids
 
     def take(self, rows: Iterable[TaskRow]) -> None:
-        """Write rows of another scheduler, each unless we have it as new or newer."""
+        """Write rows from another scheduler. The store skips a row unless it is newer than the stored row."""
         self._open.taken += rows
 
     def follow_purge(self, purge: Purge) -> None:
@@ -150,23 +159,25 @@ class Outbox:
         self._open.purges.append(purge)
 
     def see(self, commit_ids: Iterable[CommitId]) -> None:
-        """With the next commit we hold everything that these cover."""
+        """Advance the version vector to these commit ids with the next commit."""
         version_vector = self._open.version_vector
         for commit_id in commit_ids:
             if commit_id.lsn > max(self.version_vector.lsn_of(commit_id.term), version_vector.get(commit_id.term, 0)):
                 version_vector[commit_id.term] = commit_id.lsn
 
     def expect_strays(self, *, has_strays: bool) -> None:
-        """Whether we hold rows, from the next commit on, that `version_vector` does not cover: some came and others did
-        not."""
+        """Record with the next commit whether we have unreplicated rows, which `version_vector` does not cover.
+
+        Such rows exist when only a part of another scheduler's rows has arrived.
+        """
         if has_strays != self.has_strays:
             self.has_strays = self._open.has_strays = has_strays
 
     def remember_purge(self, commit_id: CommitId) -> None:
-        """The last purge that was followed."""
+        """Record the last purge that we have applied."""
         self._open.last_purge = commit_id
 
-    # -- Doing ---------------------------------------------------------------------------------------------------------
+    # -- Effects -------------------------------------------------------------------------------------------------------
 
     def send(self, node_id: int, message: Message) -> None:
         """Send a message: at once if AT_ONCE lists it, otherwise when everything written so far is durable."""
@@ -174,24 +185,24 @@ class Outbox:
         do(Send(node_id, message))
 
     def after_durable(self, effect: Effect) -> None:
-        """Do this when everything written so far is durable."""
+        """Release `effect` when everything written so far is durable."""
         self._open.effects.append(effect)
 
     def at_once(self, *effects: Effect) -> None:
-        """Do these without waiting: they promise nothing that is not durable."""
+        """Release these effects without waiting. They must not depend on anything that is not yet durable."""
         self._at_once += effects
 
     def take_at_once(self) -> list[Effect]:
-        """What is to be done before anything that release() returns now."""
+        """Return the effects that do not wait. They must be carried out before the effects of release()."""
         effects = self._at_once
         self._at_once = []
         return effects
 
-    # -- Asking --------------------------------------------------------------------------------------------------------
+    # -- Queries -------------------------------------------------------------------------------------------------------
 
     @property
     def commit_id(self) -> CommitId:
-        """The commit that is collecting."""
+        """The id of the open commit, which is collecting changes."""
         return CommitId(self.term, self.lsn)
 
     def __contains__(self, task_id: bytes) -> bool:
@@ -205,23 +216,23 @@ class Outbox:
 
     @property
     def is_idle(self) -> bool:
-        """Whether nothing waits to become durable, here or at a standby."""
+        """Whether nothing waits to become durable, on this node or on a standby."""
         return self.is_durable and not self._waiting
 
     @property
     def is_durable(self) -> bool:
-        """Whether nothing waits to become durable here."""
+        """Whether nothing waits to become durable on this node."""
         return self._in_flight is None and not self._open.has_rows
 
     @property
     def lag(self) -> int:
-        """Commits that are durable here and at no standby yet."""
+        """The number of commits that are durable on this node, but not yet on a standby."""
         return len(self._waiting)
 
     # -- The disk ------------------------------------------------------------------------------------------------------
 
     def release(self) -> list[Effect]:
-        """What may be done now: effects that wait for nothing, or the next commit."""
+        """Return the next commit, or else the effects that have nothing to wait for."""
         if self._in_flight is not None or self._is_broken:
             return []
         if self._open.has_rows:
@@ -229,13 +240,13 @@ class Outbox:
         effects = self._open.effects
         self._open.effects = []
         if effects and self._waiting:
-            self._waiting[-1].effects += effects  # Behind what came first.
+            self._waiting[-1].effects += effects  # Keep the order: earlier effects are still waiting.
             return []
-        # They promise nothing but what has left before, with our last commit.
+        # These effects depend only on earlier commits, so they have the durability of our last commit.
         return self._answered(effects, is_copied=0 < self.lsn - 1 <= self._copied_lsn) if effects else effects
 
     def committed(self, seq: int) -> list[Effect]:
-        """The commit in flight is durable here: what waited for it, unless that waits for a copy too."""
+        """The commit in flight is durable. Return the effects that waited for it, unless they also wait for a copy."""
         batch = self._in_flight
         assert batch is not None
         assert seq == self._seq, (seq, self._seq)
@@ -252,12 +263,12 @@ class Outbox:
         return self._take_released()
 
     def copied(self, lsn: int) -> list[Effect]:
-        """A standby in sync holds everything up to `lsn` of our term: what waited for that."""
+        """A standby has acknowledged our term up to `lsn`. Return the effects that waited for these commits."""
         self._copied_lsn = max(self._copied_lsn, lsn)
         return self._take_released()
 
     def do_without_copies(self) -> list[Effect]:
-        """No standby is in sync any more: what waited for one."""
+        """Stop waiting for standbys, because none is in sync. Return the effects that waited for a copy."""
         self.needs_copy = False
         return self._take_released()
 
@@ -270,7 +281,7 @@ class Outbox:
         return released
 
     def _answered(self, effects: list[Effect], is_copied: bool) -> list[Effect]:
-        """The effects, replies telling how durable is what they promise."""
+        """Return the effects, with the durability filled in for each reply that promises something."""
         is_copied |= self.is_store_copied
         durability = "replicated" if is_copied else "local"
         return [
@@ -283,8 +294,10 @@ class Outbox:
         ]
 
     def drop(self) -> list[Effect]:
-        """A commit failed: nothing that waits may be done any more, and nothing that would come after it. Returns what
-        was not done, so that clients can be told."""
+        """Drop all waiting effects and release none in future, because a commit has failed.
+
+        Returns the dropped effects, so that their clients can be notified.
+        """
         self._is_broken = True
         batches = (*self._waiting, *((self._in_flight,) if self._in_flight is not None else ()), self._open)
         dropped = [effect for batch in batches for effect in batch.effects]
@@ -310,7 +323,7 @@ class Outbox:
         updated = [task.row(commit_id) for task in batch.updated.values()]
         changes = [change_of(task) for task in changed if task.id not in batch.amended]
         self.recent_changes.note(commit_id, [*batch.inserted, *batch.updated])
-        # Pages may have been overtaken by the commits they were read before.
+        # A page's version vector may be older than the commits that have arrived since the page was read.
         batch.version_vector = {
             term: lsn for term, lsn in batch.version_vector.items() if lsn > self.version_vector.lsn_of(term)
         }
@@ -345,7 +358,10 @@ class Outbox:
 
 
 class _Batch:
-    """What one commit holds, and what waits for it. Not a struct, because every task reads its fields several times."""
+    """One commit's changes, and the effects that wait for them.
+
+    Not a Struct, because the fields are read several times for every task.
+    """
 
     __slots__ = (
         "amended",
@@ -365,12 +381,12 @@ class _Batch:
     )
 
     def __init__(self) -> None:
-        self.lsn = 0  # of our term; 0: it holds no decisions of ours
+        self.lsn = 0  # in our term; 0 if the batch has no decisions of ours
         self.effects: list[Effect] = []
         self.greatest: Term | None = None
         self.inserted: dict[bytes, Task] = {}
         self.updated: dict[bytes, Task] = {}
-        self.amended: set[bytes] = set()  # those of the updated ones whose state has not changed
+        self.amended: set[bytes] = set()  # the tasks in `updated` whose state has not changed
         self.nodes: dict[int, NodeRow] = {}
         self.metadata: dict[tuple[str, str, str], MetadataRow] = {}
         self.taken: list[TaskRow] = []
@@ -403,7 +419,7 @@ class _Batch:
 
 
 def change_of(task: Task) -> Change:
-    """What waiters and streams are told of a task."""
+    """Build the state-change event for waiting clients and event streams."""
     record = task.record
     spec = task.spec
     attempt = deciding_attempt(record) or NO_ATTEMPT

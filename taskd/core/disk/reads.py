@@ -1,4 +1,4 @@
-"""Reads of our own disk that the core has asked for. Each answer goes to the part that asked."""
+"""The database reads that the core has requested. Each answer goes to the part that requested the read."""
 
 from __future__ import annotations
 
@@ -11,14 +11,16 @@ from taskd.core.effects import Read
 from taskd.core.events import ReadDone
 
 ReadEffect = Callable[[int], Read]  # makes the effect for a call number
-Then = Callable[[Any, float], None]  # is told the answer, and the time
+Then = Callable[[Any, float], None]  # is called with the answer and the time
 
-AT_ONCE_MAX = 64  # Asked for and not answered. The shell makes a few at a time and does not need to hold more.
+AT_ONCE_MAX = 64  # Reads in progress. The shell runs only a few at a time, so it does not need to queue more.
 
 
 class Reads:
-    """Readings under way, by call number. More than may be said at once wait here, first come, first served: behind
-    each is a client, a worker or a scheduler that waits for it, and those are bounded where they come in."""
+    """The reads in progress, by call number. Reads beyond AT_ONCE_MAX wait in a FIFO queue.
+
+    The queue needs no bound: a client, a worker or a scheduler waits for each read, and their numbers are bounded.
+    """
 
     def __init__(self, outbox: Outbox) -> None:
         self._outbox = outbox
@@ -27,7 +29,7 @@ class Reads:
         self._count = 0
 
     def ask(self, make: ReadEffect, then: Then) -> None:
-        """Have something read; what is durable now is in the answer."""
+        """Request a read, and call `then` with the answer. The answer includes everything that is durable now."""
         self._waiting.append((make, then))
         self._say_on()
 

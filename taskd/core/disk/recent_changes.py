@@ -1,4 +1,4 @@
-"""Which tasks changed last, so that a peer that lacks only a little is served without looking through the table."""
+"""The tasks that changed most recently, so that a peer that is slightly behind is served without a table scan."""
 
 from __future__ import annotations
 
@@ -13,20 +13,23 @@ IDS_MAX = 50_000
 
 
 class RecentChanges:
-    """The last change of each task that changed lately. Everything up to `version_vector`, where it begins, counts as
-    forgotten; beyond `ids_max` tasks the oldest changes are, except those since the oldest read in progress began."""
+    """The last change of each recently changed task. Changes up to the initial `version_vector` are unknown.
+
+    Beyond `ids_max` tasks the oldest changes are forgotten, except changes since the start of the oldest read in
+    progress.
+    """
 
     def __init__(self, version_vector: VersionVector, ids_max: int = IDS_MAX) -> None:
         self.ids_max = ids_max
-        self._floor = VersionVector(version_vector.commit_ids())  # of each term: up to there it knows nothing
-        # In the order of the changes. A plain dict would look for its oldest entry among all that were taken out.
-        # With each, the number of reads that had begun before it.
+        self._floor = VersionVector(version_vector.commit_ids())  # changes up to these commits are unknown
+        # Each task's last commit, and the number of reads that had started before it; oldest change first. An
+        # OrderedDict, because a plain dict scans all deleted slots to find its oldest entry.
         self._last: OrderedDict[bytes, tuple[CommitId, int]] = OrderedDict()
         self._reads = 0
         self._reading: dict[int, None] = {}  # in progress, oldest first
 
     def begin_read(self) -> int:
-        """Forget no change from now on, until end_read gets the number that this returns."""
+        """Keep all changes from now on, until end_read is called with the returned number."""
         self._reads += 1
         self._reading[self._reads] = None
         return self._reads
@@ -36,7 +39,7 @@ class RecentChanges:
 
     @contextmanager
     def reading(self) -> Iterator[None]:
-        """Forget no change meanwhile."""
+        """Keep all changes that happen during the `with` block."""
         number = self.begin_read()
         try:
             yield
@@ -44,7 +47,7 @@ class RecentChanges:
             self.end_read(number)
 
     def note(self, commit_id: CommitId, ids: Iterable[bytes]) -> None:
-        """Tasks have changed with this commit, or rows of it have come from elsewhere."""
+        """Record that the commit `commit_id`, ours or another scheduler's, has changed these tasks."""
         last = self._last
         change = (commit_id, self._reads)
         for task_id in ids:
@@ -65,12 +68,12 @@ class RecentChanges:
             self._last.pop(task_id, None)
 
     def forget_all(self) -> None:
-        """Tasks were purged, and it is not known here which."""
+        """Forget all changes, for example after a purge of tasks whose ids are unknown."""
         self.forget_before(commit_id for commit_id, _ in self._last.values())
         self._last.clear()
 
     def forget_before(self, commit_ids: Iterable[CommitId]) -> None:
-        """Up to these commits there may be rows of which nothing is known here."""
+        """Record that the changes up to these commits may be incomplete."""
         for commit_id in commit_ids:
             self._floor.advance(commit_id)
 
@@ -80,8 +83,10 @@ class RecentChanges:
         return last is not None and (row is None or row.commit_id.rank() < last[0].rank())
 
     def beyond(self, theirs: VersionVector, ours: VersionVector) -> list[bytes] | None:
-        """The tasks whose last change `theirs` does not cover and `ours` does; None where that goes further back than
-        what is remembered."""
+        """The tasks whose last change is covered by `ours` but not by `theirs`.
+
+        Returns None if some of these changes may have been forgotten.
+        """
         lacking: set[Term] = set()
         for commit_id in ours.commit_ids():
             known = theirs.lsn_of(commit_id.term)

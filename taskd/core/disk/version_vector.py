@@ -1,7 +1,7 @@
-"""How many of each term's commits a scheduler holds: the greatest lsn up to which nothing is missing.
+"""The commits that a scheduler has: for each term, the greatest lsn up to which no commit is missing.
 
-A version vector over terms instead of nodes (Parker et al., "Detection of Mutual Inconsistency in Distributed Systems",
-IEEE TSE 1983): what it covers is known here, or was known and has been removed since.
+This is a version vector over terms instead of nodes (Parker et al., "Detection of Mutual Inconsistency in Distributed
+Systems", IEEE TSE 1983). A change that the vector covers is stored on this node, or was stored and then purged.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from taskd.protocol.messages import CommitId, Term
 
 
 class VersionVector:
-    """Term -> greatest contiguous lsn, from 1; 0 where nothing of the term is held. It only grows."""
+    """Maps each term to its greatest contiguous lsn, or to 0 if no commit of the term is stored. It only grows."""
 
     __slots__ = ("_lsns",)
 
@@ -22,20 +22,20 @@ class VersionVector:
             self.advance(commit_id)
 
     def lsn_of(self, term: Term) -> int:
-        """Up to which commit of this term nothing is missing."""
+        """The lsn up to which no commit of this term is missing."""
         return self._lsns.get(term, 0)
 
     def covers(self, commit_id: CommitId) -> bool:
-        """Whether this commit is among what is held."""
+        """Whether the vector includes this commit."""
         return commit_id.lsn <= self._lsns.get(commit_id.term, 0)
 
     def advance(self, commit_id: CommitId) -> None:
-        """Everything of its term up to this commit is held."""
+        """Include this commit and all earlier commits of its term."""
         if commit_id.lsn > self._lsns.get(commit_id.term, 0):
             self._lsns[commit_id.term] = commit_id.lsn
 
     def commit_ids(self) -> tuple[CommitId, ...]:
-        """The greatest commit of each term, oldest term first: what travels and is stored."""
+        """The last commit of each term, oldest term first. This is the form used on the wire and on disk."""
         return tuple(sorted((CommitId(term, lsn) for term, lsn in self._lsns.items()), key=CommitId.rank))
 
     def __repr__(self) -> str:

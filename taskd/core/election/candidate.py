@@ -1,11 +1,11 @@
-"""A claim to lead: the term made durable, everything that live schedulers have collected, the tasks loaded.
+"""A claim to lead: make the term durable, collect the rows of all live schedulers, and load the tasks.
 
     term durable ─▶ Claim to every live scheduler ─▶ their pages merged ─▶ strays taken in ─▶ tasks loaded ─▶ won
     in a shared database: term durable ─▶ everything loaded ─▶ won
 
-Each scheduler that answers has written the term down first and decides nothing below it any more. So whatever any live
-standby acknowledged to the leader before is here when the new one begins to decide. A scheduler that dies on the way is
-left out: what it alone knew comes back with it.
+A scheduler stores the new term before it answers, and then decides nothing in a lower term. So the new leader starts
+with everything that any live standby has acknowledged to the previous leader. A scheduler that dies during the claim is
+skipped. Rows that only this scheduler has are merged when it returns.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from taskd.core.replication.merger import Merger
 from taskd.core.tasks.backlog import Backlog
 from taskd.protocol import messages as msg
 
-LOADED_AT_ONCE = 500  # Groups of tasks with the same shape and priority. Each takes some 20 µs.
+LOADED_AT_ONCE = 500  # Groups of tasks with the same scheduling class and priority. Each group takes about 20 µs.
 
 
 class Candidate:
-    """One attempt to lead. `won` is called with the leader that is to begin."""
+    """One attempt to become leader. On success, `won` is called with the new Leader."""
 
     def __init__(self, context: LeaderContext, won: Callable[[Leader, float], None]) -> None:
         self.term = context.term
@@ -36,11 +36,11 @@ class Candidate:
         self.merger = Merger(context, self._leader.worker_expiry.learn)
         self._won = won
         self._had_strays = False
-        # Schedulers that have not given everything yet. We are one of them until our term is durable.
+        # Schedulers that have not yet sent all their pages. Our own id is included until our term is durable.
         self._missing = {self.term.node_id: None}
 
     def start(self, others: list[int]) -> None:
-        """Make the term durable, and ask the others."""
+        """Make the term durable, and send the claim to the other schedulers."""
         self._had_strays = self._outbox.has_strays
         self._outbox.begin(self.term)
         self._context.after_commit(partial(self._granted, self.term.node_id))
@@ -50,7 +50,7 @@ class Candidate:
             self.ask(node_id)
 
     def ask(self, node_id: int) -> None:
-        """Ask a scheduler for what we lack; one that has just come, too."""
+        """Ask a scheduler for the rows that we lack. Also called for a scheduler that connects during the claim."""
         if self.is_loading or self._outbox.is_shared:
             return
         self._missing[node_id] = None
@@ -58,7 +58,7 @@ class Candidate:
         self._outbox.send(node_id, msg.Claim(self.term, self._outbox.version_vector.commit_ids()))
 
     def gone(self, node_id: int, now: float) -> None:
-        """A scheduler is gone: go on without it."""
+        """Continue without a scheduler that has disconnected."""
         self.merger.forget(node_id)
         self._granted(node_id, now)
 
@@ -73,11 +73,11 @@ class Candidate:
                 self._context.read(ReadAll, self._reloaded)
                 return
             if not self._had_strays and not self.merger.leaves_strays:
-                self._outbox.expect_strays(has_strays=False)  # All that was given was given whole.
+                self._outbox.expect_strays(has_strays=False)  # Every scheduler's pages arrived completely.
             self._context.after_commit(lambda now: self._take_in_strays(b""))
 
     def _reloaded(self, event: Reloaded, now: float) -> None:
-        """What others have written to the shared database since we read it last."""
+        """Load what other schedulers have written to the shared database since our last read."""
         common = self._context.common
         loaded = event.loaded
         self._outbox.reload(loaded.version_vector)
@@ -87,7 +87,7 @@ class Candidate:
         self._load(b"")
 
     def _take_in_strays(self, after: bytes) -> None:
-        """Make rows that came without what belongs to them decisions of our own, so that standbys learn of them."""
+        """Write the unreplicated rows again as commits of our own term, so that the standbys receive them."""
         if self._outbox.has_strays:
             version_vector = self._outbox.version_vector.commit_ids()
             self._context.read(lambda call: ReadLacking(call, version_vector, after), self._found_strays)
@@ -109,10 +109,10 @@ class Candidate:
         self._take_in(event.backlog.parts(LOADED_AT_ONCE), event.after, now)
 
     def _take_in(self, parts: list[Backlog], after: bytes | None, now: float) -> None:
-        """Take in the parts of one page, each in a turn of its own."""
+        """Load the parts of one page, each part in a separate turn."""
         self._leader.load(parts[0], now)
         if parts[1:]:
-            # A read of nothing ends this turn. Its answer begins another one.
+            # An empty read ends this turn, and its answer starts the next turn.
             self._context.read(lambda call: ReadRows(call, []), lambda _, now: self._take_in(parts[1:], after, now))
         elif after is not None:
             self._load(after)

@@ -1,7 +1,7 @@
-"""Who should lead: the live scheduler with the lowest node id, if no leader is heard of any more.
+"""Decides which scheduler should lead: the live scheduler with the lowest node id, once no node reports a leader.
 
-The low id says who should lead; terms say what is valid: every reign has its own, greater than all before it.
-This file knows which nodes are there and what they say; candidate.py carries a claim through.
+The node id only selects the candidate. Terms decide what is valid: each new leader has a term that is greater than all
+earlier terms. This file tracks the connected nodes and the leaders that they report. candidate.py carries out a claim.
 """
 
 from __future__ import annotations
@@ -14,20 +14,20 @@ from taskd.core.epochs import is_absurd
 from taskd.core.settings import LOST_WAIT_S
 from taskd.protocol.messages import Leading, NodeInfo, Term
 
-JOIN_S = 0.6  # Long enough to hear of a scheduler on the LAN: discovery takes about 0.1 s, a handshake 0.02 s.
+JOIN_S = 0.6  # Long enough to find a scheduler on the LAN: discovery takes about 0.1 s, a handshake 0.02 s.
 DENIED_WAIT_S = 0.2
-GRANT_S = 60.0  # A claimer that neither leads nor takes any rows for so long is not waited for any longer.
-SIGN_S = 2.0  # In a shared database, a leader shows twice a second that it lives.
-SPEAK_WAIT_S = 2.0  # How long we wait for a new peer to say whom it follows.
+GRANT_S = 60.0  # We stop waiting for a candidate that neither leads nor takes any rows for this long.
+SIGN_S = 2.0  # The timeout for a leader's heartbeat in a shared database, which is written twice a second.
+SPEAK_WAIT_S = 2.0  # How long we wait for a new peer to report which leader it follows.
 
 
 class _Peer(Struct, eq=False):
-    """A connected node, and what it said last."""
+    """A connected node, and the content of its last Leading message."""
 
     info: NodeInfo
     speaks_until: float
     has_spoken: bool = False
-    says: Term | None = None  # whom it follows
+    says: Term | None = None  # the term of the leader that the peer follows
     may_lead: bool = False
 
     @property
@@ -36,31 +36,31 @@ class _Peer(Struct, eq=False):
 
 
 class Election:
-    """One scheduler's view of the others and of who leads."""
+    """One scheduler's view of the other nodes and of the current leader."""
 
     def __init__(self, node: NodeInfo) -> None:
         self.node = node
         self.greatest: Term | None = None  # the greatest term seen, durable or about to be
         self.followed: Term | None = None  # of the leader that we are connected to
-        self.granted: Term | None = None  # whose claim we answered; it has not begun to lead yet
+        self.granted: Term | None = None  # of a candidate whose claim we answered, and that does not lead yet
         self._granted_until = 0.0
         self._peers: dict[int, _Peer] = {}
-        self._joined_at: float | None = None  # until then we only look around
+        self._joined_at: float | None = None  # until this time we only look for other nodes
         self._wait_until = 0.0  # a leader may come back, or the scheduler that denied us may lead
-        self._lost_at = -SIGN_S  # the connection to a leader broke
+        self._lost_at = -SIGN_S  # when the connection to a leader last broke
 
     # -- Time ----------------------------------------------------------------------------------------------------------
 
     def join(self, now: float, wait_s: float = JOIN_S) -> None:
-        """Look for others first: after a start, and after standing still."""
+        """Look for other nodes for `wait_s` before any claim. Called at start-up and after the process was paused."""
         self._joined_at = now + wait_s
 
     def found_data(self, now: float) -> None:
-        """We hold what a leader held: an empty disk is no reason to wait any more."""
+        """Stop the wait for data that an empty disk causes, because we are now in sync with a leader."""
         self._joined_at = now if self._joined_at is None else min(self._joined_at, now)
 
     def next_deadline(self, now: float) -> float | None:
-        """When may_claim may change by itself. Later only events can change it."""
+        """The next time when may_claim can change without an event, or None."""
         due = [time for time in (self._joined_at, self._wait_until) if time is not None and time > now]
         if self.granted is not None and self._granted_until > now:
             due.append(self._granted_until)
@@ -74,7 +74,7 @@ class Election:
             self._peers[node.node_id] = _Peer(node, now + SPEAK_WAIT_S)
 
     def peer_down(self, node_id: int, now: float, is_orderly: bool) -> None:
-        """A connection is gone. A leader that is gone without a word may be back in a moment."""
+        """Remove a peer. If a leader or candidate disconnected without Goodbye, wait a moment for it to reconnect."""
         self._peers.pop(node_id, None)
         if self.followed is not None and self.followed.node_id == node_id:
             self._lost_at = now
@@ -94,18 +94,21 @@ class Election:
         return (self._peers[node_id].info for node_id in sorted(self._peers) if self._peers[node_id].is_scheduler)
 
     def may_lead(self, node_id: int) -> bool:
-        """Whether a connected node says that it would lead if it were the lowest."""
+        """Whether a connected node has reported that it is willing to lead."""
         peer = self._peers.get(node_id)
         return peer is not None and peer.may_lead
 
     def heard(self, sender: int, message: Leading, *, is_proven: bool) -> None:
-        """A node said whom it follows. A worker's word counts where its leader's seal proves it. Raises ValueError for
-        a term that cannot be, or is not proven: then it has said nothing."""
+        """Record which leader a node follows. A worker's report counts only with that leader's signature.
+
+        Raises:
+            ValueError: The term is impossible or not proven. The node then counts as following no leader.
+        """
         peer = self._peers.get(sender)
         if peer is None:
             return
         term = message.term
-        # Whatever is wrong with it, it is not waited for.
+        # Stop waiting for this peer, even if its message is invalid.
         peer.has_spoken = True
         peer.says = None
         peer.may_lead = message.may_lead
@@ -123,8 +126,13 @@ class Election:
             self.granted = None
 
     def learn(self, term: Term) -> None:
-        """A scheduler has named a term, itself or through a worker. Raises ValueError for one that cannot be. Who has
-        never heard of any believes it, however long the others have been at it."""
+        """Record a term that a scheduler has reported, directly or through a worker.
+
+        A node that knows no term accepts any epoch up to EPOCH_MAX, so that it can join an old cluster.
+
+        Raises:
+            ValueError: The epoch is impossibly high.
+        """
         known = self.greatest.epoch if self.greatest is not None else None
         if is_absurd(term.epoch, known):
             raise ValueError(f"epoch {term.epoch} is too far above {known or 0}")
@@ -134,7 +142,7 @@ class Election:
                 self.followed = None
 
     def grant(self, term: Term, now: float) -> None:
-        """Wait for who claims under this term; told again while it takes rows."""
+        """Wait for the candidate of this term. Called again for each page that the candidate takes."""
         self.followed = None
         self.granted = term
         self._granted_until = now + GRANT_S
@@ -143,14 +151,14 @@ class Election:
         """Whether a greater term is known."""
         return self.greatest is not None and term.rank() < self.greatest.rank()
 
-    # -- We ------------------------------------------------------------------------------------------------------------
+    # -- Our own claim -------------------------------------------------------------------------------------------------
 
     def is_ready(self, now: float) -> bool:
-        """Whether we have looked around for long enough."""
+        """Whether we have looked for other nodes long enough."""
         return self._joined_at is not None and now >= self._joined_at
 
     def may_claim(self, now: float) -> bool:
-        """Whether to claim now: no node leads or hears a leader, and no scheduler with a lower id would claim."""
+        """Whether to claim now: no node leads or follows a leader, and no scheduler with a lower id would claim."""
         if self.followed is not None:
             return False
         if self.granted is not None and now < self._granted_until:
@@ -161,13 +169,13 @@ class Election:
 
     def _is_in_the_way(self, peer: _Peer, now: float) -> bool:
         if not peer.has_spoken:
-            return now < peer.speaks_until  # It is about to say whom it follows.
+            return now < peer.speaks_until  # The peer is about to report its leader.
         if peer.says is not None and peer.says.node_id != self.node.node_id:
             return True
         return peer.is_scheduler and peer.may_lead and peer.info.node_id < self.node.node_id
 
     def why_not(self, now: float) -> str:
-        """Why there is no leader, as far as we know, in words."""
+        """Explain to a user why no leader is known."""
         if self._joined_at is not None and self._joined_at - now > JOIN_S:
             left_s = self._joined_at - now
             why = "this scheduler's disk is empty or was restored"
@@ -180,14 +188,16 @@ class Election:
         return "no scheduler leads: they are about to agree on one"
 
     def next_term(self) -> Term:
-        """A term of our own above all that were seen."""
+        """Create a term of our own that is greater than all known terms."""
         epoch = self.greatest.epoch + 1 if self.greatest is not None else 1
         self.greatest = Term(epoch, self.node.node_id, self.node.boot)
         return self.greatest
 
     def show_sign(self, term: Term | None, now: float) -> None:
-        """Whoever leads under this term lives, according to the shared database. None: it does not answer. After a
-        connection broke, the last sign is older than that."""
+        """Postpone our claim: the shared database has a heartbeat of `term`, or (None) does not answer.
+
+        A heartbeat that arrives just after the leader's connection broke is ignored, because it was written earlier.
+        """
         is_old = now < self._lost_at + SIGN_S / 2
         if term is None or (term.node_id != self.node.node_id and not is_old):
             self._wait_until = max(self._wait_until, now + SIGN_S)

@@ -1,7 +1,6 @@
-"""Who decides: this scheduler itself, another one that it follows as a standby, or none yet.
+"""Moves a scheduler between its states: following, claiming, leading, handing over and stepping down.
 
-Who should lead is decided in election.py, a claim is carried through in candidate.py, and a reign is leader/leader.py.
-This file takes the scheduler from one to the next: following, claiming, leading, handing over, stepping down.
+election.py decides which scheduler should lead, candidate.py carries out a claim, and leader/leader.py runs one term.
 """
 
 from __future__ import annotations
@@ -26,12 +25,12 @@ from taskd.protocol import messages as msg
 
 
 class Leadership:
-    """One scheduler's part in it."""
+    """Whether this scheduler leads, claims or follows, and the transitions between these states."""
 
     def __init__(self, common: SchedulerContext, standby: Standby) -> None:
         self.election = Election(common.node)
-        self.leader: Leader | None = None  # while we decide
-        self.claim: Candidate | None = None  # while we are about to
+        self.leader: Leader | None = None  # set while we lead
+        self.claim: Candidate | None = None  # set while we claim
         self.quiesce = Quiesce()
         self.is_stopping = False
         self.files_port = 0  # set before the first connection
@@ -43,12 +42,13 @@ class Leadership:
         self._seal = common.seal
         self._sender = common.sender
         self._standby = standby
-        self._owed: tuple[int, msg.Claim] | None = None  # a claim that we answer once everything of ours is durable
+        self._owed: tuple[int, msg.Claim] | None = None  # a claim that we answer once all our rows are durable
         self._told: tuple[msg.Term | None, bool] = (None, False)
-        self._liars: dict[int, None] = {}  # connected, and logged because they named a term that cannot be
+        self._liars: dict[int, None] = {}  # connected peers whose invalid term was already logged
 
     def ask_leader(self, do: Callable[[Leader, float], None], now: float) -> None:
-        """Have the leader do something, later if it may not decide at the moment; nothing if we do not lead."""
+        """Call `do` with the leader. The call is deferred while the leader is quiesced, and dropped if we do not
+        lead."""
         if self.quiesce:
             self.quiesce.defer(partial(self.ask_leader, do))
         elif self.leader is not None:
@@ -57,7 +57,7 @@ class Leadership:
     # -- Peers ---------------------------------------------------------------------------------------------------------
 
     def on_peer_up(self, event: ev.PeerUp, now: float) -> None:
-        """A node is connected: tell it whom we follow."""
+        """Register a connected node, and send it the term that we follow."""
         node = event.node
         self._connected[node.node_id] = node
         self.election.peer_up(node, now)
@@ -71,7 +71,7 @@ class Leadership:
                 self.claim.ask(node.node_id)
 
     def on_journal_loaded(self, event: ev.JournalLoaded, now: float) -> None:
-        """The worker of this node is ready: it is a peer like any other."""
+        """Treat this node's own worker, which is now ready, like any other peer."""
         self.on_peer_up(ev.PeerUp(self._node), now)
 
     def on_peer_down(self, event: ev.PeerDown, now: float) -> None:
@@ -97,25 +97,25 @@ class Leadership:
         self.ask_leader(lambda leader, now: leader.on_peer_down(event, now), now)
 
     def on_collided(self, event: ev.Collided, now: float) -> None:
-        """Another live node has our id. The younger of the two gives way: the one that is still looking around."""
+        """Another live node has our id. The newer node exits: the node that is still looking for other nodes."""
         reason = event.text(self._node.node_id)
         if self._followed is None and not self.election.is_ready(now):
             self._outbox.at_once(Exit(1, reason))
         else:
             self._log("error", "two nodes have the same id", other=event.name, address=event.address, reason=reason)
 
-    # -- Whom we follow ------------------------------------------------------------------------------------------------
+    # -- The leader that we follow -------------------------------------------------------------------------------------
 
     def on_leading(self, sender: int, message: msg.Leading, now: float) -> None:
-        """A node says whom it follows."""
+        """A node reports which leader it follows."""
         term = message.term
         followed = self.election.followed
-        # The greatest one that we know needs no proof.
+        # The greatest term that we already know needs no signature.
         is_proven = term is not None and (term == self.election.greatest or self._seal.holds(term, message.proof))
         if not self._learn(sender, lambda: self.election.heard(sender, message, is_proven=is_proven), now):
             return
         if term is not None and term.node_id == sender and self.election.is_stale(term):
-            # It has to hear why it is not obeyed.
+            # Let the stale leader know why we do not follow it.
             self._outbox.send(sender, msg.Denied(term, self.election.greatest, self.election.followed))
         if self.election.followed is not None and self.election.followed != followed:
             self._drop_claim()
@@ -132,19 +132,19 @@ class Leadership:
         return self._followed, self.election.is_ready(now) and not self.is_stopping
 
     def _leading(self, now: float) -> msg.Leading:
-        """The message that tells others whom we follow."""
+        """The message that reports which leader we follow."""
         term, may_lead = self._standing(now)
         seal = self._seal.of(self.leader.term) if self.leader is not None else b""
         return msg.Leading(term, may_lead, seal, self.files_port)
 
     def tell_all(self, now: float) -> None:
-        """Tell every node whom we follow."""
+        """Send every connected node the term that we follow."""
         leading = self._leading(now)
         for node_id in self._connected:
             self._outbox.send(node_id, leading)
 
     def _tell_news(self, now: float) -> None:
-        """Tell them when that has changed."""
+        """Notify the shell and all nodes if our leader, or our willingness to lead, has changed."""
         standing = self._standing(now)
         if standing == self._told:
             return
@@ -155,27 +155,29 @@ class Leadership:
         self.tell_all(now)
 
     def on_register(self, sender: int, message: msg.Register, now: float) -> None:
-        """A worker wants to work for us. It has obeyed a term that we may not know."""
+        """Register a worker. Its message names the greatest term that it has obeyed, which may be new to us."""
         term = message.term
 
         def learn() -> None:
             if term is not None:
                 greatest = self.election.greatest
-                is_news = greatest is None or term.rank() > greatest.rank()  # Others need no proof.
+                is_news = greatest is None or term.rank() > greatest.rank()  # Only a new term needs a signature.
                 if is_news and sender != self._node.node_id and not self._seal.holds(term, message.proof):
                     raise ValueError(f"a worker has obeyed term {term.epoch}, and shows no seal of it")
                 self.election.learn(term)
 
         if not self._learn(sender, learn, now):
             return
-        if self.leader is None or term not in (None, self.leader.term):  # It has not heard of this reign yet.
+        if self.leader is None or term not in (None, self.leader.term):  # The worker does not know our term yet.
             self._outbox.send(sender, self._leading(now))
             return
         self.ask_leader(lambda leader, now: leader.on_register(sender, message, now), now)
 
     def _learn(self, sender: int, learn: Callable[[], None], now: float) -> bool:
-        """A node names a term. If it is the greatest that we know of, write it down, and obey it. False for one that
-        cannot be: that is logged once for each connection, and nothing else comes of it."""
+        """Call `learn`, which records a term from a node. If the term is the greatest so far, store it and obey it.
+
+        Returns False for an invalid term, which is logged once for each connection and has no other effect.
+        """
         before = self.election.greatest
         try:
             learn()
@@ -196,7 +198,7 @@ class Leadership:
     # -- Claims --------------------------------------------------------------------------------------------------------
 
     def consider(self, now: float) -> None:
-        """At the end of a turn: claim or hand over if it is time, and answer a claim."""
+        """At the end of a turn, start a claim or a hand-over if one is due, and answer another scheduler's claim."""
         if self.leader is not None:
             successor = self.leader.standbys.hand_over_to(now) if not self.quiesce else None
             if successor is not None and self.election.may_lead(successor):
@@ -215,13 +217,13 @@ class Leadership:
         self.claim.start([node.node_id for node in self.election.schedulers()])
 
     def _won(self, leader: Leader, now: float) -> None:
-        """Our claim is complete: decide from now on."""
+        """Start leading, because our claim is complete."""
         self.claim = None
         self.leader = leader
         self._common.stats.leader_changes += 1
         self._log("info", "leading", epoch=leader.term.epoch, tasks=len(leader.task_cache))
         self._outbox.at_once(AnnounceNode("leader.changed", self._node.node_id, f"term {leader.term.epoch}"))
-        # One that led for a moment only may have lacked something itself.
+        # A previous leader that led only for a moment may itself have lacked some commits.
         since = self._standby.in_sync_since
         is_behind = since is None or now < since + self._common.settings.restart_grace_s
         is_behind &= not self._common.is_shared
@@ -232,7 +234,7 @@ class Leadership:
             self.claim.close()
             self.claim = None
             self._resign()
-            # Those that granted it need not wait for us any more.
+            # Force a new Leading message, so that the schedulers that granted the claim stop waiting for us.
             self._told = (None, not self._told[1])
 
     def _resign(self) -> None:
@@ -244,16 +246,17 @@ class Leadership:
                 self._outbox.at_once(effect)
 
     def _step_down(self, reason: str, now: float) -> None:
-        """Decide no more. What is not durable yet was promised to nobody; clients ask the next leader again."""
+        """Stop leading. Changes that are not yet durable were never promised, and clients retry with the next
+        leader."""
         assert self.leader is not None
         self._log("warning", "stepping down", reason=reason, epoch=self.leader.term.epoch)
         self.leader.close()
         self.leader = None
         self._resign()
-        self.quiesce.end(now)  # There is no leader any more, which is the answer to everything that waited.
+        self.quiesce.end(now)  # The deferred calls now find that we do not lead.
 
     def on_claim(self, sender: int, message: msg.Claim, now: float) -> None:
-        """Another scheduler wants to lead: obey its term, and give it what it lacks."""
+        """Another scheduler wants to lead: obey its term, and send it the rows that it lacks."""
         if message.term.node_id != sender:
             self._outbox.at_once(Disconnect(sender, "it claims in another's name"))
             return
@@ -266,13 +269,13 @@ class Leadership:
         self._owed = (sender, message)
 
     def on_page_taken(self, sender: int, message: msg.PageTaken, now: float) -> None:
-        """A page of ours is durable over there."""
+        """The receiver has made one of our pages durable."""
         if message.term == self.election.granted and sender == message.term.node_id:
             self.election.grant(message.term, now)
         self._sender.taken(sender, message)
 
     def on_denied(self, sender: int, message: msg.Denied, now: float) -> None:
-        """Our term is not the greatest, or a node hears a leader."""
+        """Our term was refused: a greater term exists, or the sender follows another leader."""
         greatest = message.greatest
         if greatest is not None and not self._learn(sender, lambda: self.election.learn(greatest), now):
             return
@@ -281,31 +284,31 @@ class Leadership:
         self.election.denied(now)
 
     def obey(self, term: msg.Term, now: float) -> None:
-        """A shared database names the term that leads."""
+        """Obey the term that leads according to the shared database."""
         self._learn(self._node.node_id, lambda: self.election.learn(term), now)
 
     def give_up(self, term: msg.Term, now: float) -> None:
-        """A shared database takes no more commits of this term."""
+        """Stop leading or claiming under `term`, because the shared database refuses its commits."""
         if self.leader is not None and self.leader.term == term:
             self._step_down("the database has forgotten this term", now)
         elif self.claim is not None and self.claim.term == term:
             self._drop_claim()
 
-    # -- Pauses --------------------------------------------------------------------------------------------------------
+    # -- Pauses and hand-overs -----------------------------------------------------------------------------------------
 
     def on_stalled(self, event: ev.Stalled, now: float) -> None:
-        """We stood still: others may have gone on without us. Look around before deciding anything."""
+        """This process was paused, and another scheduler may lead by now. Look for other nodes before deciding."""
         leads = self.leader is not None
         self._log("warning", "this process was paused", seconds=round(event.duration_s, 1), leads=leads)
         if not leads:
-            self._drop_claim()  # Those that we asked may have restarted meanwhile, and not remember.
+            self._drop_claim()  # The schedulers that we asked may have restarted, and forgotten our claim.
             self.election.join(now)
         elif self._nodes.away(self._common.utc(now), (self._node.node_id,)):
-            # One that hands over does not go on before that either: its heir may lead by now.
+            # A leader that is handing over also waits this long, because its successor may lead by now.
             self.quiesce.begin(self.quiesce.why or QuiesceReason.LOOKING_AROUND, now + JOIN_S)
 
     def on_stop_requested(self, event: ev.StopRequested, now: float) -> None:
-        """Begin nothing new, and hand over."""
+        """Start nothing new, and hand over to another scheduler."""
         self.is_stopping = True
         self._drop_claim()
         if self.leader is not None:
@@ -314,12 +317,12 @@ class Leadership:
                 self.quiesce.begin(QuiesceReason.AWAITING_SUCCESSOR, now + SUCCESSOR_WAIT_S)
 
     def _hand_over(self, successor: int, now: float) -> None:
-        """Let a standby lead in our place: decide nothing new, and tell it once it has everything."""
+        """Start a hand-over: decide nothing new, and notify the successor once it has all commits."""
         self._log("info", "handing over", to=successor)
         self.quiesce.begin(QuiesceReason.FINISHING, now + HAND_OVER_S, successor)
 
     def end_turn(self, now: float) -> None:
-        """At the very end of a turn: go on handing over, and tell others whom we follow."""
+        """As the last step of a turn, continue a hand-over, and report a change of leaders to the other nodes."""
         if self.leader is not None:
             standbys = self.leader.standbys
             if self.quiesce.why is QuiesceReason.AWAITING_SUCCESSOR:
@@ -351,8 +354,10 @@ class Leadership:
         self._outbox.after_durable(Continue(claim))
 
     def _go_on(self, now: float) -> None:
-        """We have looked around, or the heir did not take over: lead on. An heir that was told to claim may have taken
-        the next term: then lead under one that it cannot have taken."""
+        """Continue leading after a quiesce has timed out: the wait after a pause is over, or the hand-over failed.
+
+        A successor that was asked to claim may have taken the next term. In that case, skip that term and claim again.
+        """
         was_told = self.quiesce.why is QuiesceReason.HANDING_OVER
         if self.quiesce.successor is not None and self.leader is not None:
             self.leader.standbys.put_off(self.quiesce.successor, now)
@@ -364,7 +369,7 @@ class Leadership:
             self.quiesce.end(now)
 
     def next_deadline(self, now: float) -> float | None:
-        """When tick has something to do, or consider may decide otherwise; monotonic."""
+        """When on_ticked has something to do, or `consider` may decide differently; monotonic."""
         return earliest(self.election.next_deadline(now), self.quiesce.until)
 
     def on_ticked(self, event: ev.Ticked, now: float) -> None:

@@ -1,6 +1,6 @@
-"""A leader that may not decide at the moment: it looks around after standing still, or hands over to another.
+"""A period in which the leader must not decide: after its process was paused, or during a hand-over.
 
-What comes meanwhile waits here. It is done when the leader goes on, or answered by the next one.
+Requests are deferred meanwhile. They are handled when the leader continues, or are retried with the next leader.
 """
 
 from __future__ import annotations
@@ -8,9 +8,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from enum import Enum
 
-HAND_OVER_S = 1.0  # To let everything become durable, and again for the other to claim; then the leader goes on.
+# The time to make everything durable, and again for the successor to claim. Then the leader continues.
+HAND_OVER_S = 1.0
 
-SUCCESSOR_WAIT_S = 5.0  # A leader that stops waits so long for a standby that is connected and not in sync yet.
+SUCCESSOR_WAIT_S = 5.0  # How long a stopping leader waits for a standby that is connected but not yet in sync.
 
 
 class QuiesceReason(Enum):
@@ -23,7 +24,7 @@ class QuiesceReason(Enum):
 
 
 class Quiesce:
-    """At most one at a time."""
+    """The leader's current quiesce, with the calls that it defers. False if the leader is not quiesced."""
 
     def __init__(self) -> None:
         self.why: QuiesceReason | None = None
@@ -35,7 +36,7 @@ class Quiesce:
         return self.why is not None
 
     def begin(self, why: QuiesceReason, until: float, successor: int | None = None) -> None:
-        """Decide nothing from now on, or go on to the next step of a hand-over."""
+        """Start a quiesce, or move to the next step of a hand-over."""
         self.why = why
         self.until = until
         self.successor = successor if successor is not None else self.successor
@@ -44,7 +45,7 @@ class Quiesce:
         self._deferred.append(event)
 
     def end(self, now: float) -> None:
-        """Do what has waited."""
+        """End the quiesce, and make the deferred calls."""
         deferred = self._deferred
         self._deferred = []
         self.why = self.successor = self.until = None

@@ -1,4 +1,4 @@
-"""How often each scheduler was lost lately: one that dies again and again waits longer before it leads."""
+"""How often each scheduler was lost recently. A scheduler that keeps failing waits longer before it leads again."""
 
 from __future__ import annotations
 
@@ -7,8 +7,11 @@ WAIT_MAX_S = 600.0
 
 
 class Flaps:
-    """The times at which each scheduler was lost, monotonic. They outlive reigns: who leads, dies and comes back in
-    turns is a standby of another reign each time."""
+    """The monotonic times at which each scheduler was lost.
+
+    The times are kept across terms, because a scheduler that repeatedly leads, dies and returns is a standby in a
+    different term each time.
+    """
 
     def __init__(self) -> None:
         self._times: dict[int, list[float]] = {}
@@ -19,7 +22,10 @@ class Flaps:
         self._times[node_id] = [*times, now]
 
     def wait_s(self, node_id: int, well_since: float, base_s: float) -> float:
-        """For how long a scheduler that has been well since then stays a standby: `base_s`, doubled each time that it
-        was lost again within an hour, at most ten minutes or `base_s`."""
+        """How long a scheduler that has been in sync since `well_since` stays a standby.
+
+        The wait is `base_s`, doubled for each further loss within an hour. The limit is ten minutes or `base_s`,
+        whichever is longer.
+        """
         again = sum(1 for time in self._times.get(node_id, ()) if time > well_since - KEPT_S) - 1
         return min(base_s * 2.0 ** min(max(again, 0), 30), max(WAIT_MAX_S, base_s))

@@ -1,9 +1,9 @@
-"""The join of two versions of one task, made by leaders that did not know of each other.
+"""The rules for merging two versions of a task, written by leaders that did not know of each other.
 
-A task is a product of parts, and each part has a join of its own: attempts by their token, further along wins; the wish
-to cancel, or; the decision, the greatest by rank and then by the commit that made it. So histories can be joined in any
-order, and again, with the same result. (Shapiro, Preguiça, Baquero, Zawirski: "Conflict-free Replicated Data Types",
-SSS 2011.)
+Each part of a task has its own rule. Attempts are matched by their token, and the more advanced version wins. A request
+to cancel is kept if either version has it. Of two results the higher rank wins, and then the later commit. So versions
+can be merged in any order, and repeatedly, with the same result: the merge is a CRDT join. (Shapiro, Preguiça, Baquero,
+Zawirski: "Conflict-free Replicated Data Types", SSS 2011.)
 """
 
 from __future__ import annotations
@@ -22,8 +22,11 @@ _Token = tuple[int, tuple[int, int, int], int]
 
 
 def join(mine: TaskRow, theirs: TaskRow, commit_id: CommitId) -> TaskRow:
-    """What two rows of one task come to, as changed by the commit `commit_id`. Raises msgspec.DecodeError where one is
-    damaged."""
+    """Merge two rows of one task into a row of the commit `commit_id`.
+
+    Raises:
+        msgspec.DecodeError: One of the rows is damaged.
+    """
     one = decode_record(mine.record)
     other = decode_record(theirs.record)
     attempts = _join_attempts(one.attempts, other.attempts)
@@ -37,7 +40,7 @@ def join(mine: TaskRow, theirs: TaskRow, commit_id: CommitId) -> TaskRow:
     if final:
         row, winner = max(final, key=lambda it: _decision_rank(*it))
         attempts = _closed_but(attempts, None)
-        if winner.attempts:  # The one that speaks for the task is the last.
+        if winner.attempts:  # The attempt whose outcome is the task's result must be last in the list.
             token = _token(winner.attempts[-1])
             attempts.sort(key=lambda attempt: (_token(attempt) == token, _token(attempt)))
         record = Record(attempts, cancel_wanted, 0.0, winner.reason, accepted, winner.decided)
@@ -74,13 +77,13 @@ def _open_state(record: Record, current: Attempt | None, further: int) -> TaskSt
         return TaskState.RUNNING if current.started_s else TaskState.ASSIGNED
     if record.due_s:
         return TaskState.RETRYING if record.attempts else TaskState.SCHEDULED
-    # Neither has an attempt: one may wait for other tasks still, or both are arrays.
+    # Without attempts, one version may still wait for other tasks, or the task is an array.
     return TaskState.QUEUED if record.attempts else TaskState(further)
 
 
 def _decision_rank(row: TaskRow, record: Record) -> tuple[object, ...]:
     decided = record.decided or _NEVER
-    # The rest makes the order total where nothing else tells two decisions apart.
+    # The last three fields only break ties, to make the order total.
     return _RANK[TaskState(row.state)], decided.rank(), row.state, row.finished_s, record.reason
 
 
@@ -108,7 +111,7 @@ def _join_attempt(one: Attempt, other: Attempt) -> Attempt:
 
 
 def _progress(attempt: Attempt) -> tuple[object, ...]:
-    """How far an attempt is: what its worker said of its end counts above what a leader assumed."""
+    """A sort key for versions of an attempt. An outcome that the worker reported ranks above a leader's LOST."""
     outcome = attempt.outcome
     if outcome is None:
         return 0, 0, 0.0, b"", ""
@@ -117,8 +120,10 @@ def _progress(attempt: Attempt) -> tuple[object, ...]:
 
 
 def _closed_but(attempts: list[Attempt], current: Attempt | None) -> list[Attempt]:
-    """The attempts, all open ones but `current` given up. All that is written is known in every version of them, so
-    that it does not matter in which join it is done."""
+    """Return the attempts, with all open attempts except `current` marked as lost.
+
+    The new values depend only on what every version of an attempt has, so the order of merges does not matter.
+    """
     return [
         attempt
         if attempt.outcome is not None or attempt is current

@@ -1,8 +1,8 @@
-"""Takes in the rows that another scheduler has and we lack: while we claim, and while we lead.
+"""Merges the rows that another scheduler has and we lack, while we claim and while we lead.
 
-Histories are joined, never overwritten. A row that the other one made knowing ours replaces it; where each knows
-something that the other does not, both are joined; one that we lack although we have seen how it was accepted was
-purged and stays away. Pages are taken one at a time, so that each is compared with everything that came before.
+A row that was written with knowledge of our row replaces our row. Concurrent rows are merged by merge_rules.py. If we
+lack a task although our version vector covers its acceptance, we have purged the task, and its row is ignored. Pages
+are processed one at a time, so that each page is compared with the result of all earlier pages.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from taskd.protocol.messages import CommitId, NodeRow, Page, PageTaken, TaskRow,
 
 
 class _Source(Struct, eq=False):
-    """Another scheduler that gives us its pages."""
+    """Another scheduler that sends us pages."""
 
     node_id: int
     term: Term
@@ -33,7 +33,7 @@ class _Source(Struct, eq=False):
 
 
 class Merger:
-    """Pages that come in from others, each sender's until its last one."""
+    """Receives pages from other schedulers, until each sender's last page is durable."""
 
     def __init__(
         self, context: LeaderContext, learn_node: Callable[[NodeRow], None], reconciler: Reconciler | None = None
@@ -41,12 +41,12 @@ class Merger:
         self._context = context
         self._outbox = context.outbox
         self._learn_node = learn_node
-        # Where the rows go while we lead. None: we do not lead yet, and they go to the disk as they are.
+        # Receives the rows while we lead. None during a claim, when the rows go directly to the disk.
         self._reconciler = reconciler
         self._sources: dict[int, _Source] = {}
         self._pages: deque[tuple[_Source, Page]] = deque()
-        self._is_busy = False  # with a page
-        self.leaves_strays = False  # some of the rows that were taken came without what belongs to them
+        self._is_busy = False  # a page is being processed
+        self.leaves_strays = False  # some rows that we took are not covered by a version vector
 
     @property
     def is_busy(self) -> bool:
@@ -54,18 +54,18 @@ class Merger:
         return bool(self._sources)
 
     def expect(self, sender: int, term: Term, on_done: Callable[[float], None]) -> None:
-        """Take pages of `term` from `sender`; when the last is durable, `on_done` is told."""
+        """Accept pages of `term` from `sender`, and call `on_done` when the last page is durable."""
         self._sources[sender] = _Source(sender, term, on_done)
 
     def forget(self, sender: int) -> None:
-        """It is gone: what it gave stays, the rest does not come."""
+        """Stop expecting pages from `sender`. The rows that were already merged stay."""
         source = self._sources.pop(sender, None)
         if source is not None:
             self.leaves_strays = True
             self._pages = deque(it for it in self._pages if it[0] is not source)
 
     def page(self, sender: int, page: Page, now: float) -> None:
-        """A page came. One that was not expected is passed over."""
+        """Queue a page that has arrived. An unexpected page is ignored."""
         source = self._sources.get(sender)
         if source is not None and (source.term, source.number) == (page.term, page.number):
             source.number += 1
@@ -99,7 +99,7 @@ class Merger:
             )
         if reconciler is None and page.rows:
             if any(not theirs.covers(row.commit_id) for row in page.rows):
-                self.leaves_strays = True  # Of the other one, already.
+                self.leaves_strays = True  # These rows were already unreplicated at the sender.
             if self.leaves_strays or not page.is_last:
                 self._outbox.expect_strays(has_strays=True)
         if page.present is not None:
@@ -108,21 +108,22 @@ class Merger:
             self._end(source, page, now)
 
     def _is_given_up(self, source: _Source) -> bool:
-        """Whether the scheduler is gone since; it may have come again, and begun anew."""
+        """Whether the sender has disconnected since this page arrived. The sender may have started a new stream."""
         return self._sources.get(source.node_id) is not source
 
     def _drop_page(self, now: float) -> None:
-        """We have gone on without its sender. Its rows must not be written now, because the tasks may be in memory."""
+        """Skip a page of a sender that we gave up. Its rows must not be written now: the tasks may be in memory."""
         self._is_busy = False
         self._next(now)
 
     def _follow_purges(self, source: _Source, page: Page, now: float) -> None:
-        """The sender has named all its tasks in a range: what it once had of ours and lacks now, it has purged."""
+        """Apply the sender's purges. The page lists all its tasks in a range: a task that it once had is purged if
+        missing."""
         outbox = self._outbox
         reconciler = self._reconciler
         present = frozenset(page.present or ())
         theirs = VersionVector(page.version_vector)
-        after: bytes | None = page.after  # where to go on; None: at the end of the range
+        after: bytes | None = page.after  # where to continue; None at the end of the range
 
         def look(now: float) -> None:
             assert after is not None
@@ -142,7 +143,7 @@ class Merger:
             if self._is_given_up(source):
                 self._drop_page(now)
                 return
-            changed: list[bytes] = []  # while they were read
+            changed: list[bytes] = []  # tasks that changed during the read
             for row in event.rows:
                 if not _was_purged(row, theirs):
                     continue
@@ -159,13 +160,13 @@ class Merger:
             else:
                 outbox.remember_purge(
                     outbox.commit_id
-                )  # Also if nothing is left of it here: others may have missed it.
+                )
                 self._end(source, page, now)
 
-        self._context.after_commit(look)  # Everything of ours first: only what is durable can be read.
+        self._context.after_commit(look)  # Commit our changes first, because reads see only durable rows.
 
     def _end(self, source: _Source, page: Page, now: float) -> None:
-        """A page is taken."""
+        """Acknowledge a page that has been merged, and continue with the next page."""
         if page.is_last:
             self._outbox.see(page.version_vector)
         self._outbox.send(source.node_id, PageTaken(page.term, page.number))
@@ -187,14 +188,14 @@ class Merger:
             if accepted is None or not self._outbox.version_vector.covers(accepted):
                 self._write(row, None, now)
         elif mine.commit_id == row.commit_id or self._outbox.version_vector.covers(row.commit_id):
-            pass  # Ours knows theirs.
+            pass  # Our row already includes their change.
         elif self._reconciler is None and theirs.covers(mine.commit_id):
             self._write(row, mine, now)
         else:
-            # Written even where it says what ours says: all stores are to hold the same row in the end.
+            # Written even if the content equals our row's, because all stores must end up with the same row.
             joined = join(mine, row, self._outbox.commit_id)
             if mine.finished_s and row.finished_s and _decided(mine) == _decided(joined) != _decided(row):
-                self._supersede(row, mine)  # Whoever follows its leader hears that here.
+                self._supersede(row, mine)  # Our result wins. Notify clients that saw the other leader's result.
             self._write(joined, mine, now)
 
     def _write(self, row: TaskRow, mine: TaskRow | None, now: float) -> None:
@@ -214,8 +215,12 @@ class Merger:
 
 
 def _was_purged(row: TaskRow, theirs: VersionVector) -> bool:
-    """Whether a scheduler that lacks this task has purged it. It has if it knows the last change. An unfinished task
-    has ended there too if it knows the acceptance and all attempts: here the task has only become ready since."""
+    """Whether a scheduler that lacks this task has purged it.
+
+    This is the case if its version vector covers the task's last change. For an unfinished task, covering the
+    acceptance and all attempts is enough: the task has ended on that scheduler, and our only later change made the task
+    ready.
+    """
     if theirs.covers(row.commit_id):
         return True
     record = decode_record(row.record)

@@ -1,8 +1,8 @@
-"""Gives another scheduler the rows that it lacks, page by page: to a claimer, to a leader, to a standby.
+"""Sends another scheduler (a candidate, a leader or a standby) the rows that it lacks, page by page.
 
-What the other lacks is what its `version_vector` does not cover, strays of ours included: nobody else may have them.
-Where this is little, memory knows which tasks; otherwise the whole table is looked through. A page leaves when the one
-before is durable over there, so that nothing piles up.
+The receiver lacks the rows that its version vector does not cover. These include our unreplicated rows, which may exist
+on no other node. If few rows are missing, RecentChanges knows their ids; otherwise the whole table is scanned. A page
+is sent only when the previous page is durable at the receiver, so that pages do not pile up.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from taskd.core.events import IdsRead, RowsRead
 from taskd.protocol.messages import CommitId, MetadataRow, NodeRow, Page, PageTaken, TaskRow, Term
 
 PAGE_ROWS = 500
-PAGE_BYTES = 1 << 20  # Of specs and records, unless a single row is larger: far below a frame.
+PAGE_BYTES = 1 << 20  # Of specs and records, unless a single row is larger. Far below the size limit of a frame.
 
 
 class PageSender:
-    """All streams of pages that go out, one a receiver."""
+    """All outgoing streams of pages, one for each receiver."""
 
     def __init__(self, outbox: Outbox, reads: Reads, nodes: Mapping[int, NodeRow], metadata: MetadataTable) -> None:
         self._outbox = outbox
@@ -36,8 +36,10 @@ class PageSender:
         self._streams: dict[int, _Stream] = {}
 
     def start(self, receiver: int, term: Term, theirs: VersionVector) -> None:
-        """Begin to give `receiver` what it lacks, in answer to its message of `term`; and where it may have missed that
-        tasks were purged, which ones are still there. Everything of ours must be durable."""
+        """Start sending `receiver` the rows that it lacks, in answer to its message of `term`.
+
+        If the receiver may have missed a purge, it also gets the ids of all our tasks. All our rows must be durable.
+        """
         last_purge = self._outbox.last_purge
         must_sweep = last_purge is not None and not theirs.covers(last_purge)
         ours = self._outbox.version_vector
@@ -46,12 +48,15 @@ class PageSender:
         self._go_on(stream)
 
     def stop(self, receiver: int) -> None:
-        """It is gone, or wants nothing any more."""
+        """Stop the stream, because the receiver has disconnected or no longer needs the pages."""
         self._streams.pop(receiver, None)
 
     def taken(self, receiver: int, message: PageTaken) -> None:
-        """A page is durable over there: send the next. Said twice (of an earlier connection, too, where pages have the
-        same numbers), it counts once: of two readings under way the second would drop what the first has brought."""
+        """Send the next page, because the previous page is durable at the receiver.
+
+        A duplicate acknowledgement is ignored. It can come from an earlier connection, whose pages had the same
+        numbers. Otherwise two reads would be in progress, and the second would overwrite the rows of the first.
+        """
         stream = self._streams.get(receiver)
         if stream is None or not stream.is_sent or (stream.term, stream.number) != (message.term, message.number):
             return
@@ -59,7 +64,7 @@ class PageSender:
         self._go_on(stream)
 
     def given(self, receiver: int) -> int:
-        """How many tasks it was given so far; 0 where nothing is on its way to it."""
+        """The number of tasks sent to `receiver` so far; 0 if it has no stream."""
         stream = self._streams.get(receiver)
         return stream.given if stream is not None else 0
 
@@ -86,7 +91,7 @@ class PageSender:
                 self._streams.pop(stream.receiver, None)
 
     def _take_metadata(self, stream: _Stream) -> tuple[MetadataRow, ...]:
-        """The next page of queues, schedules and marks. They come after all tasks, as they are at this moment."""
+        """The next page of metadata rows, with their current values. Metadata is sent after all tasks."""
         if stream.metadata is None:
             stream.metadata = deque(row.key for row in self._metadata.rows())
         rows: list[MetadataRow] = []
@@ -144,14 +149,14 @@ class _Stream(Struct, eq=False):
     theirs: VersionVector
     ours: tuple[CommitId, ...]
     must_sweep: bool
-    ids: list[bytes] | None  # to be read; None: look through the table
+    ids: list[bytes] | None  # tasks still to be read; None: scan the table
     number: int = 0
-    is_sent: bool = False  # the page of that number, and not yet taken
-    given: int = 0  # tasks
+    is_sent: bool = False  # page `number` was sent and is not yet acknowledged
+    given: int = 0  # the number of tasks sent
     rows: list[TaskRow] = []  # read, not sent yet
-    after: bytes | None = b""  # where to go on looking; None: at the end
-    swept: bytes = b""  # up to there the ids were told
-    metadata: deque[MetadataKey] | None = None  # to be sent; None until all tasks are
+    after: bytes | None = b""  # where the table scan continues; None at the end
+    swept: bytes = b""  # the ids up to this id were sent
+    metadata: deque[MetadataKey] | None = None  # still to be sent; None until all tasks are sent
 
     def take_rows(self) -> tuple[TaskRow, ...]:
         """The rows of the next page."""

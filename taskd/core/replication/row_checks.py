@@ -18,7 +18,7 @@ _WITH_ATTEMPT = frozenset({TaskState.ASSIGNED, TaskState.RUNNING, TaskState.CANC
 
 
 def misfit(rows: Iterable[TaskRow], nodes: Iterable[NodeRow]) -> str:
-    """What is wrong with the first of these rows that cannot be; empty where all can."""
+    """Describe the problem of the first invalid row. Return an empty string if all rows are valid."""
     for node in nodes:
         if not isfinite(node.seen_s):
             return f"node {node.node_id}: the time it was seen is no number"

@@ -1,10 +1,10 @@
-"""The standby: follows one leader, writes down every commit of it, and says so.
+"""The standby: follows one leader, and stores and acknowledges each of the leader's commits.
 
     ATTACHING ──first page──▶ CATCHING_UP ──last page durable──▶ IN_SYNC
 
-Rows arrive in pages (what was missed) and as commits (what happens now), in any order: of two versions of a task the
-newer dot wins. Only after the last page does the standby's `version_vector` advance: until then it has holes, and rows
-that came all the same are strays, which the next leader asks for before anything else.
+Rows arrive in any order, in pages (missed changes) and in commits (current changes). Of two versions of a task, the
+version with the newer commit id wins. The standby's version vector advances only after the last page, because commits
+are missing until then. Rows that arrive earlier are unreplicated rows ("strays"), which the next leader requests first.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from taskd.protocol import messages as msg
 
 
 class Stage(Enum):
-    """How far we are."""
+    """The stage of replication, as the standby sees it."""
 
     IDLE = "idle"
     ATTACHING = "attaching"
@@ -41,15 +41,15 @@ class Standby:
         self._nodes = nodes
         self._metadata = metadata
         self._page_number = 1  # expected next
-        self._streamed_lsn = 0  # of the leader's term: the last commit that came whole
+        self._streamed_lsn = 0  # the last commit of the leader's term that arrived completely
         self._swept = False
-        self._is_in_parts = False  # the last commit came in part
-        # While we catch up: what pages that were read before do not know of.
+        self._is_in_parts = False  # only a part of the last commit has arrived
+        # Changes that arrive while we catch up. Pages that were read earlier do not include them.
         self._seen_meanwhile: list[msg.CommitId] = []
         self._purged_meanwhile: set[bytes] = set()
 
     def follow(self, term: msg.Term, now: float) -> None:
-        """Copy this leader from now on. The term is on its way to the disk."""
+        """Replicate the leader of `term` from now on. The caller has already added the term to the outbox."""
         if self.term == term and self.stage is not Stage.IDLE:
             return
         self.leave()
@@ -78,7 +78,7 @@ class Standby:
         self._outbox.after_durable(Continue(durable))
 
     def leave(self) -> None:
-        """Follow no leader any more."""
+        """Stop following the leader."""
         if self.term is not None:
             self._sender.stop(self.term.node_id)
         self.term = None
@@ -97,7 +97,7 @@ class Standby:
     # -- What the leader has -------------------------------------------------------------------------------------------
 
     def page(self, sender: int, page: msg.Page, now: float) -> None:
-        """Rows that we missed."""
+        """Store a page of rows that we missed."""
         if not self._is_of_leader(sender, page.term) or self.stage is Stage.IN_SYNC:
             return
         if page.number != self._page_number:
@@ -133,13 +133,13 @@ class Standby:
         outbox.after_durable(Log("info", "caught up with the leader", {"leader": sender, "lsn": self._streamed_lsn}))
 
     def replicate(self, sender: int, message: msg.Replicate, now: float) -> None:
-        """A commit of the leader, or a part of it."""
+        """Store a commit of the leader, or a part of a commit."""
         if not self._is_of_leader(sender, message.term):
             return
         outbox = self._outbox
         if self._streamed_lsn and message.lsn not in (self._streamed_lsn, self._streamed_lsn + 1):
             if message.lsn > self._streamed_lsn:
-                # One is missing, which an unbroken connection does not do: begin again rather than have a hole.
+                # A commit is missing, which cannot happen on an intact connection. Start again, to avoid a gap.
                 outbox.at_once(Log("error", "a commit of the leader is missing", {"lsn": self._streamed_lsn + 1}))
                 self._attach()
             return
@@ -169,7 +169,7 @@ class Standby:
             self._seen_meanwhile += message.version_vector
 
     def _answer(self, message: msg.PageTaken | msg.Replicated) -> None:
-        """Tell the leader when all this is durable, unless we follow another one by then."""
+        """Send `message` when everything so far is durable, unless we follow another leader by then."""
 
         def durable(now: float) -> None:
             if self.term == message.term:

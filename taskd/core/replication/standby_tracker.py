@@ -1,9 +1,9 @@
-"""The leader's standbys: brings each up to date, streams every commit to them, and knows who holds a copy.
+"""The leader's standbys: brings each standby up to date, streams every commit to it, and tracks acknowledgements.
 
     MERGING ──it gave what we lacked──▶ CATCHING_UP ──its first word after the last page──▶ IN_SYNC
 
-While one is in sync, nothing is promised that no standby has. When the last is gone, promises wait a moment for it to
-come back, and then do without, which is said in every answer.
+While any standby is in sync, replies wait until a standby has their commit. When the last standby is gone, replies wait
+a moment for it to return. After that they no longer wait, and each reply reports local durability.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from taskd.core.replication.page_sender import PAGE_BYTES
 from taskd.protocol import messages as msg
 
 PUT_OFF_S = 10.0
-EVERYTHING = 1 << 63  # What a scheduler has that reads the same database.
+EVERYTHING = 1 << 63  # The lsn that counts as acknowledged by a scheduler that shares our database.
 PART_ROWS = 2000
 
 
 class StandbyStage(Enum):
-    """How far a standby is, as the leader sees it."""
+    """The stage of replication, as the leader sees it."""
 
     MERGING = "merging"
     CATCHING_UP = "catching_up"
@@ -43,7 +43,7 @@ class StandbyView(Struct, frozen=True):
     stage: str
     lag_commits: int
     lag_s: float
-    given: int = 0  # tasks, to one that catches up
+    given: int = 0  # tasks sent so far, while the standby catches up
 
 
 class _Attached(Struct, eq=False):
@@ -51,15 +51,15 @@ class _Attached(Struct, eq=False):
 
     info: msg.NodeInfo
     version_vector: VersionVector
-    since: float  # it has been in this stage
+    since: float  # when the standby entered this stage
     stage: StandbyStage = StandbyStage.MERGING
     acknowledged: int = 0
     behind_since: float | None = None
-    may_lead_at: float = 0.0  # not before, though it has been well for long enough
+    may_lead_at: float = 0.0  # no hand-over before this time, even if the standby has been in sync long enough
 
 
 class StandbyTracker:
-    """All attached standbys of one reign. `merged` is called when one has sent everything that we lacked."""
+    """All attached standbys of one term. `merged` is called when a standby has sent all rows that we lacked."""
 
     def __init__(self, context: LeaderContext, merger: Merger, merged: Callable[[float], None]) -> None:
         self._context = context
@@ -70,16 +70,18 @@ class StandbyTracker:
         self._nodes = context.common.nodes
         self._merged = merged
         self._standbys: dict[int, _Attached] = {}
-        self._expected: set[int] = set()  # to follow us, from the start of our reign
-        self._in_flight: Commit | None = None  # with `last_lsn`
-        self.last_lsn = 0  # streamed
-        self._progress_at = 0.0  # when a standby last brought us on, or had nothing to do
-        self._alone_at: float | None = None  # From then on promises are kept without a standby.
-        self._is_told = False  # that there are copies
+        self._expected: set[int] = set()  # standbys expected to follow us since we became leader
+        self._in_flight: Commit | None = None  # the commit `last_lsn`, until it is durable on this node
+        self.last_lsn = 0  # of the last commit that was streamed
+        self._progress_at = 0.0  # when a standby last acknowledged a commit, or had nothing to acknowledge
+        self._alone_at: float | None = None  # From this time on, replies no longer wait for a standby.
+        self._is_told = False  # "durability.replicated" was announced, and still applies
 
     def expect(self, node_ids: Iterable[int], now: float) -> None:
-        """Others are connected that are about to follow us: what is promised waits a moment for them, so that a change
-        of leaders is no gap in the copies."""
+        """Let replies wait a moment for these connected schedulers, which are about to follow us.
+
+        Without the wait, the first commits after a change of leaders would have no copy.
+        """
         if self._outbox.is_shared:
             return
         self._expected = set(node_ids)
@@ -91,10 +93,10 @@ class StandbyTracker:
         """Other schedulers are known, but none is connected. If that lasts, log that there is no copy."""
         self._alone_at = now + self._context.settings.copy_wait_s
 
-    # -- Attached ones ------------------------------------------------------------------------------------------------
+    # -- Attached standbys ---------------------------------------------------------------------------------------------
 
     def attach(self, node: msg.NodeInfo, message: msg.Attach, now: float) -> None:
-        """A scheduler follows us: first take what we lack, then give what it lacks."""
+        """A scheduler follows us: first merge the rows that we lack, then send the rows that it lacks."""
         node_id = node.node_id
         self._sender.stop(node_id)
         self._merger.forget(node_id)
@@ -118,7 +120,7 @@ class StandbyTracker:
         standby = self._standbys[node_id]
         standby.stage = StandbyStage.CATCHING_UP
         standby.since = now
-        # Pages do not contain the commit on its way to the disk, and it was streamed before this standby came.
+        # Pages do not contain the commit in flight, and that commit was streamed before this standby attached.
         if self._in_flight is not None:
             for part in _parts(self._term, self._in_flight, self.last_lsn):
                 self._outbox.send(node_id, part)
@@ -129,7 +131,7 @@ class StandbyTracker:
         self._expected.discard(node_id)
         if standby is None:
             if not self._expected and not self._is_told:
-                self._check_copies(now, 0.0)  # Nobody else is to come.
+                self._check_copies(now, 0.0)  # No other standby is expected.
             return
         self._sender.stop(node_id)
         self._merger.forget(node_id)
@@ -141,18 +143,18 @@ class StandbyTracker:
 
     @property
     def is_promising(self) -> bool:
-        """Whether what is accepted now will have a copy: one is in sync, or about to be at the start of our reign."""
+        """Whether a task accepted now will have a copy: a standby is in sync, or is expected early in our term."""
         if self._outbox.is_shared:
             return self._outbox.is_store_copied
         return bool(self.in_sync) or (self._outbox.needs_copy and not self._is_told)
 
     @property
     def in_sync(self) -> list[int]:
-        """Node ids of those that hold everything, lowest first."""
+        """The node ids of the standbys that are in sync, lowest first."""
         return sorted(node_id for node_id, standby in self._standbys.items() if standby.stage is StandbyStage.IN_SYNC)
 
     def away(self, now: float) -> list[msg.NodeRow]:
-        """Schedulers that the cluster has had lately and that do not hold a copy of everything now."""
+        """Schedulers that were recently part of the cluster and are not in sync now."""
         return self._nodes.away(self._context.utc(now), (self._term.node_id, *self.in_sync))
 
     def is_all_here(self, now: float) -> bool:
@@ -179,7 +181,7 @@ class StandbyTracker:
     # -- The stream ----------------------------------------------------------------------------------------------------
 
     def stream(self, commit: Commit, lsn: int, now: float) -> None:
-        """A commit of ours is on its way to the disk: have the standbys write it at the same time."""
+        """Send a commit to the standbys, so that they write it while our own disk does."""
         self._in_flight = commit
         self.last_lsn = lsn
         if self._stalls_at == inf:
@@ -195,11 +197,11 @@ class StandbyTracker:
                 standby.behind_since = now
 
     def committed(self) -> None:
-        """The commit on its way to the disk has arrived: pages that begin now show it."""
+        """The commit in flight is durable, so pages that are read from now on contain it."""
         self._in_flight = None
 
     def replicated(self, sender: int, message: msg.Replicated, now: float) -> None:
-        """A standby holds everything up to a commit: do what waited for that."""
+        """A standby has acknowledged the commits up to an lsn. Release the effects that waited for them."""
         standby = self._standbys.get(sender)
         if standby is None or message.term != self._term or standby.stage is StandbyStage.MERGING:
             return
@@ -223,7 +225,7 @@ class StandbyTracker:
     # -- Durability ----------------------------------------------------------------------------------------------------
 
     def _check_copies(self, now: float, wait_max_s: float = inf) -> None:
-        """Whether promises wait for standbys: while one is in sync, and a moment longer."""
+        """Update whether replies wait for standbys. They wait while a standby is in sync, and a moment longer."""
         self._outbox.refuses_local = self._context.settings.min_replicas > 0
         if self._outbox.is_shared:
             return
@@ -260,7 +262,7 @@ class StandbyTracker:
 
     @property
     def _stalls_at(self) -> float:
-        """When the standby in sync that is behind for longest counts as gone."""
+        """The earliest time at which a standby that is in sync, but behind, counts as stalled."""
         return min(map(self._stall_of, self._standbys.values()), default=inf)
 
     def _stall_of(self, standby: _Attached) -> float:
@@ -277,7 +279,7 @@ class StandbyTracker:
     # -- Hand-over -----------------------------------------------------------------------------------------------------
 
     def hand_over_to(self, now: float) -> int | None:
-        """A standby with a lower id that has been well for long enough; None: there is none."""
+        """A standby with a lower id than ours that has been in sync long enough to lead, or None."""
         for node_id in self.in_sync:
             if node_id < self._term.node_id and now >= self._well_at(node_id):
                 return node_id
@@ -291,7 +293,7 @@ class StandbyTracker:
         return max(standby.since + wait_s, standby.may_lead_at)
 
     def put_off(self, node_id: int, now: float) -> None:
-        """A hand-over has failed: do not stop for this standby again at once."""
+        """Postpone the next hand-over to this standby, because a hand-over has failed."""
         if node_id in self._standbys:
             self._standbys[node_id].may_lead_at = now + PUT_OFF_S
 
@@ -303,7 +305,7 @@ class StandbyTracker:
 
 
 def _parts(term: msg.Term, commit: Commit, lsn: int) -> list[msg.Replicate]:
-    """A commit as messages, each far below a frame."""
+    """Split a commit into messages that are far below the size limit of a frame."""
     rows = [*commit.inserted, *commit.updated]
     parts: list[msg.Replicate] = []
     start = size = 0

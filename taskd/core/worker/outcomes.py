@@ -1,7 +1,7 @@
 """When a worker reports outcomes to the leader, and in which messages.
 
-While it has enough to run, it reports them in batches: nothing stands still meanwhile, and a batch costs the leader and
-the worker a fraction of single messages.
+While the worker has enough attempts to run, it reports outcomes in batches. No slot is idle meanwhile, and a batch
+costs the leader and the worker much less than single messages.
 """
 
 from __future__ import annotations
@@ -10,13 +10,14 @@ from collections.abc import Iterator
 
 from taskd.protocol.messages import ATTEMPTS_MAX, AttemptEnded, Finished
 
-TELL_S = 0.02  # The least time between two messages.
-TELL_FACTOR = 2  # Enough to begin is so many times what has ended since, and one for each slot.
+TELL_S = 0.02  # The minimum time between two batches.
+# Outcomes are batched while more attempts wait than this factor times the unreported outcomes, plus one for each slot.
+TELL_FACTOR = 2
 FINISHED_BYTES_MAX = 4 << 20  # Of reports in one message, well below a frame.
 
 
 class OutcomeBatch:
-    """Outcomes that the leader has not heard of."""
+    """Outcomes that have not yet been reported to the leader."""
 
     def __init__(self) -> None:
         self._untold: list[AttemptEnded] = []
@@ -26,15 +27,15 @@ class OutcomeBatch:
         self._untold += ended
 
     def hurry(self, now: float) -> None:
-        """The leader waits for one of them."""
+        """Make the batch due now, because the leader is waiting for one of its outcomes."""
         self._told_at = now - TELL_S
 
     def forget(self) -> None:
-        """All outcomes are reported in another way."""
+        """Empty the batch, because the caller reports all outcomes itself."""
         self._untold = []
 
     def due(self, waiting: int, slots: int) -> float | None:
-        """When to report, given how many attempts wait to start here. None if there is nothing to report."""
+        """When to report, given how many attempts wait to start on this worker. None if the batch is empty."""
         if not self._untold:
             return None
         is_enough = waiting > TELL_FACTOR * len(self._untold) + slots

@@ -1,4 +1,4 @@
-"""What a worker has room for: attempts that wait, in order, and which of them fit next to those that run."""
+"""A worker's run queue: the waiting attempts in order, and which of them fit next to the running attempts."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from msgspec import Struct
 from taskd.core.tasks.spec import TaskSpec
 from taskd.protocol.messages import AttemptKey, Offer
 
-SHORT_CALL_S = 0.005  # Handler calls shorter than this share a slot: waking a process costs more than many of them,
-SHARED_WORK_S = 0.01  # so each process has about so much work of theirs at once,
-PARTS = 256  # and at most so many calls: the parts of a slot.
-SCANNED_MAX = 64  # Waiting attempts looked at in one go for one that fits.
+SHORT_CALL_S = 0.005  # Shorter handler calls share a slot, because waking a process costs more than many such calls.
+SHARED_WORK_S = 0.01  # Each process gets about this much work in short calls at a time.
+PARTS = 256  # A shared slot has this many parts, so a process gets at most this many short calls.
+SCANNED_MAX = 64  # The search for an attempt that fits stops after this many attempts that do not fit.
 
 
 class Allocation(Struct, frozen=True, gc=False):
-    """What a running attempt takes: amounts, and a slot of its own or, sharing one with other short calls, `parts`."""
+    """The resources of a running attempt: `amounts`, and either a whole slot or `parts` of a shared slot."""
 
     amounts: dict[str, int]
     parts: int  # 0: a slot of its own
@@ -30,10 +30,10 @@ class RunQueue:
     def __init__(self, offer: Offer) -> None:
         self.change(offer)
         self._waiting: deque[AttemptKey] = deque()
-        self._specs: dict[AttemptKey, TaskSpec] = {}  # of those waiting
+        self._specs: dict[AttemptKey, TaskSpec] = {}  # of the waiting attempts
         self._used: Counter[str] = Counter()
-        self._short_count = self._short_parts = 0  # among the running
-        self._mean_s: dict[str, float] = {}  # of handler types: how long calls take
+        self._short_count = self._short_parts = 0  # the running short calls, and their parts of slots
+        self._mean_s: dict[str, float] = {}  # the moving average of the call duration, by handler type
 
     def change(self, offer: Offer) -> None:
         self.offer = offer
@@ -81,10 +81,13 @@ class RunQueue:
             self._mean_s[type] = mean_s + (duration_s - mean_s) * 0.1
 
     def take_fitting(self, running: int) -> list[tuple[AttemptKey, TaskSpec, Allocation]]:
-        """Take waiting attempts that fit beside `running` others, in order. One that does not fit lets smaller ones
-        behind it pass: the leader sends no more than fits, so that it does not wait long."""
+        """Take the waiting attempts that fit next to `running` other attempts, in order.
+
+        Smaller attempts may pass an attempt that does not fit. That attempt does not wait long, because the leader
+        sends no more than fits.
+        """
         begins: list[tuple[AttemptKey, TaskSpec, Allocation]] = []
-        if len(self._waiting) > SCANNED_MAX + 2 * len(self._specs):  # Mostly given back.
+        if len(self._waiting) > SCANNED_MAX + 2 * len(self._specs):  # Most keys belong to discarded attempts.
             self._waiting = deque(self._specs)
         aside: list[AttemptKey] = []
         waiting = self._waiting
@@ -116,19 +119,19 @@ class RunQueue:
         return begins
 
     def _parts(self, type: str) -> int:
-        """How many parts of a shared slot a call takes; 0 for whatever has a slot of its own."""
+        """How many parts of a shared slot a call takes; 0 for an attempt that takes a whole slot."""
         mean_s = self._mean_s.get(type, 1.0)
         if mean_s >= SHORT_CALL_S or type not in self._handler_types:
             return 0
         return ceil(mean_s * (PARTS / SHARED_WORK_S)) or 1
 
     def _has_slot(self, parts: int, running: int) -> bool:
-        """Whether a slot is free, or so many parts of one that is shared."""
+        """Whether `parts` of a shared slot are free, or a whole slot if `parts` is 0."""
         others = running - self._short_count + (not parts)
         return others + -(-(self._short_parts + parts) // PARTS) <= self.offer.slots
 
     def could_run(self, spec: TaskSpec) -> bool:
-        """Whether it could run here on an idle machine. The offer may have changed while the task was on its way."""
+        """Whether the task could run if this worker were idle. The offer may have changed since the task was sent."""
         offer = self.offer
         is_known = spec.type in offer.types or spec.type in self._handler_types
         return (
@@ -138,10 +141,10 @@ class RunQueue:
         )
 
     def _amounts(self, spec: TaskSpec, *, is_short: bool) -> dict[str, int]:
-        """What an attempt takes; short calls queue behind each other in their processes and take nothing more."""
+        """The resources that an attempt takes. Short calls queue inside their processes, and take none by default."""
         if is_short and not spec.resources:
             return {}
         amounts = {name: amount for name, amount in spec.resources.items() if amount > 0}
-        if "cpus" not in amounts and self.offer.slots:  # A closed worker has none, and resumes what it ran.
+        if "cpus" not in amounts and self.offer.slots:  # A closed worker has no slots, but resumes its attempts.
             amounts["cpus"] = self.offer.capacity.get("cpus", 0) // self.offer.slots
         return amounts

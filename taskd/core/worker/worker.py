@@ -1,6 +1,7 @@
-"""The worker: keeps what it was given in order, starts what fits, and holds every outcome until a leader has it.
+"""The worker: queues the attempts that it receives, starts those that fit, and keeps outcomes until acknowledged.
 
-It obeys one leader at a time, the one with the greatest term it has seen, and goes on working while there is none.
+The worker obeys one leader at a time: the leader with the greatest term that it has seen. Without a leader, the worker
+continues to run its attempts.
 """
 
 from __future__ import annotations
@@ -24,8 +25,8 @@ from taskd.protocol.messages import NOTHING_OFFERED
 
 INVENTORY_S = 10.0
 PROGRESS_S = 1.0  # Between two messages about the progress of tasks.
-# How long a stopping worker waits, after its tasks have had their grace, for a leader to take the last outcomes: those
-# that it does not take are in the journal.
+# How long a stopping worker waits, after the grace period, for a leader to acknowledge the last outcomes.
+# Unacknowledged outcomes stay in the journal.
 STOP_ACKNOWLEDGED_S = 5.0
 INTERRUPTED_S = 2.0  # From TERM to KILL for a call that has not finished in the grace period of a stop.
 # How long a restart waits, after the grace period, for interrupted calls. They end with the worker in any case.
@@ -37,10 +38,11 @@ class _Running(Struct, eq=False):
 
     spec: TaskSpec
     allocation: Allocation
-    begun: float  # monotonic; given to the runner
+    begun: float  # monotonic; when the attempt was passed to the runner
     started_s: float = 0.0
     progress: msg.AttemptProgress | None = None
-    ends_as: Outcome | None = None  # because we end it. Runners report OK only if it had ended before the signal.
+    # The outcome to report if we stop the attempt. Runners report OK only if the attempt ended before the signal.
+    ends_as: Outcome | None = None
 
 
 class Worker:
@@ -54,7 +56,7 @@ class Worker:
         self.term: msg.Term | None = None  # the greatest obeyed
         self.leader: int | None = None
         self.is_stopping = False
-        self._keeps_tasks = False  # when it stops
+        self._keeps_tasks = False  # commands keep running during the stop, which is a restart
         self._registered = False
         self._schedulers: dict[int, None] = {}  # connected ones
         self._unacknowledged_before: dict[msg.AttemptKey, None] = {}  # when the last inventory was sent
@@ -63,12 +65,12 @@ class Worker:
         self._unacknowledged: dict[msg.AttemptKey, msg.AttemptEnded] = {}
         self._usage: msg.Usage | None = None
         self._runs_seen = 0
-        self._newest: msg.AttemptKey | None = None  # of those that any leader gave us
+        self._newest: msg.AttemptKey | None = None  # the last attempt that any leader has sent us
         self._limits: Deadlines[tuple[str, msg.AttemptKey]] = Deadlines()  # by kind: timeout, stop, grace (after TERM)
         self._timers: Deadlines[str] = Deadlines()
         self._unreported: dict[msg.AttemptKey, None] = {}
-        self._has_progress = False  # that the leader has not heard of
-        self._proof = b""  # the leader's seal of our term: without it no scheduler believes us that there is one
+        self._has_progress = False  # some progress has not yet been sent to the leader
+        self._proof = b""  # the leader's signature of our term, which schedulers require from workers
         self._effects: list[Effect] = []
         self._ended: list[msg.AttemptEnded] = []  # in this turn
         self._batch = OutcomeBatch()
@@ -77,8 +79,8 @@ class Worker:
     # -- The leader ----------------------------------------------------------------------------------------------------
 
     def on_journal_loaded(self, event: ev.JournalLoaded, now: float) -> None:
-        """What the last process of this worker left: commands run on, other attempts are lost, outcomes are still
-        owed."""
+        """Restore the previous process's state: commands keep running, other attempts are lost, and unacknowledged
+        outcomes must still be reported."""
         self.term = event.term
         self._proof = event.proof
         self._newest = event.newest
@@ -93,14 +95,15 @@ class Worker:
                 self._end(msg.AttemptEnded(key, Outcome.LOST, 0.0, self.utc(now), report))
 
     def on_leading(self, sender: int, message: msg.Leading, now: float) -> None:
-        """A scheduler says whom it follows. Only a leader itself is believed, and only with no lesser term."""
+        """A scheduler reports which leader it follows. Accepted only from the leader itself, unless its term is
+        stale."""
         term = message.term
         if term is None or term.node_id != sender:
             if self.leader == sender:
                 self._lose_leader()
             return
         if self.term is not None and term.rank() < self.term.rank():
-            # It has to hear why it is not obeyed: its disk may be new or restored, and its epoch of long ago.
+            # Let the scheduler know why we do not obey it. Its disk may be new or restored, with a very old epoch.
             self._log("warning", "term refused: this worker follows a newer leader", peer=sender, epoch=term.epoch)
             self._effects.append(Send(sender, msg.Register(NOTHING_OFFERED, (), (), self.term, self._proof)))
             return
@@ -113,7 +116,7 @@ class Worker:
                 self._proof = message.proof
                 self._effects.append(WriteJournal(term, [], [], [], self._proof))
                 self._tell_schedulers()
-            return  # Said twice. A second Register could cross with what the first one has brought on its way.
+            return  # A duplicate. A second Register could cross the attempts sent in answer to the first Register.
         self.term = term
         self.leader = sender
         self._proof = message.proof
@@ -124,13 +127,13 @@ class Worker:
         self._tell_schedulers()
         held = (*self._running, *self._run_queue)
         owed = tuple(self._unacknowledged)[: msg.ATTEMPTS_MAX]
-        for key in held[msg.ATTEMPTS_MAX :]:  # Two leaders that do not know of each other can give it so many.
-            self._run_queue.discard(key)  # What it does not name runs elsewhere.
+        for key in held[msg.ATTEMPTS_MAX :]:  # Two leaders that do not know of each other can send us this many.
+            self._run_queue.discard(key)  # The leader runs attempts that Register omits on another worker.
         held = held[: msg.ATTEMPTS_MAX]
         self._effects.append(Send(sender, msg.Register(self._offered, held, owed, term, self._proof, self._newest)))
 
     def on_registered(self, sender: int, message: msg.Registered, now: float) -> None:
-        """The leader has taken us in: tell it what it missed."""
+        """The leader has accepted our registration: send it the starts, usage and outcomes that it missed."""
         if sender != self.leader or message.term != self.term:
             return
         self._registered = True
@@ -143,15 +146,15 @@ class Worker:
         self._timers.set("inventory", now + INVENTORY_S)
 
     def on_peer_up(self, event: ev.PeerUp, now: float) -> None:
-        """A scheduler is connected: it hears whom we follow, and says whom it follows."""
+        """Send a newly connected scheduler the term that we follow."""
         if "scheduler" in event.node.roles and "scheduler" not in self.node.roles:
             self._schedulers[event.node.node_id] = None
             self._effects.append(Send(event.node.node_id, self._standing))
 
     def on_collided(self, event: ev.Collided, now: float) -> None:
-        """Another live node has our id; schedulers have taken it in before us."""
+        """Another live node has our id, and the schedulers accepted that node first."""
         if "scheduler" in self.node.roles:
-            return  # That role decides.
+            return  # The scheduler role handles the collision.
         reason = event.text(self.node.node_id)
         if self.leader is None:
             self._effects.append(Exit(1, reason))
@@ -159,7 +162,7 @@ class Worker:
             self._log("error", "two nodes have the same id", other=event.name, address=event.address, reason=reason)
 
     def on_peer_down(self, event: ev.PeerDown, now: float) -> None:
-        """A connection is gone; without the leader work goes on, and outcomes wait."""
+        """A connection is closed. Without a leader, attempts keep running and their outcomes wait."""
         self._schedulers.pop(event.node_id, None)
         if event.node_id == self.leader:
             self._lose_leader()
@@ -172,8 +175,10 @@ class Worker:
         self._tell_schedulers()
 
     def _tell_schedulers(self) -> None:
-        """Say whom we follow: a scheduler that cannot hear the leader learns from us that there is one. A node that is
-        a scheduler too speaks as that alone."""
+        """Report which leader we follow, so that a scheduler that cannot reach the leader knows that a leader exists.
+
+        On a node with both roles, only the scheduler role reports this.
+        """
         for node_id in self._schedulers:
             self._effects.append(Send(node_id, self._standing))
 
@@ -190,21 +195,21 @@ class Worker:
     def _obeys(self, sender: int, term: msg.Term) -> bool:
         return sender == self.leader and term == self.term
 
-    # -- The leader's wishes -------------------------------------------------------------------------------------------
+    # -- The leader's requests -----------------------------------------------------------------------------------------
 
     def on_run(self, sender: int, message: msg.Run, now: float) -> None:
-        """Attempts to run. One that is known already is passed over: the message was sent again."""
+        """Queue attempts. A known attempt is ignored, because the message is then a duplicate."""
         if not self._obeys(sender, message.term):
             return
         self._runs_seen += 1
         for assignment in message.assignments:
-            key = self._newest = assignment.key  # Leaders count upwards.
+            key = self._newest = assignment.key  # Leaders send attempts in ascending order.
             if key in self._run_queue or key in self._running or key in self._unacknowledged:
                 continue
             try:
                 spec = decode_spec(assignment.spec)
             except (msgspec.DecodeError, UnicodeDecodeError) as error:
-                # Of a newer scheduler, or damaged: another worker may be able to.
+                # The spec is damaged or comes from a newer scheduler. Another worker may be able to read it.
                 text = ErrorInfo("UnreadableTask", f"this worker cannot read what it is to run: {error}")
                 self._end(msg.AttemptEnded(key, Outcome.SPAWN_FAILED, 0.0, self.utc(now), encode(Report(error=text))))
                 continue
@@ -221,10 +226,10 @@ class Worker:
             if key in self._running:
                 self._terminate(key, now, self._running[key].spec.grace_s)
             elif key not in self._unacknowledged:
-                self._give_back(key, now)  # Waiting, or never seen: either way it does not run and never will.
+                self._give_back(key, now)  # The attempt is waiting or unknown. In both cases it will never run.
 
     def on_recall(self, sender: int, message: msg.Recall, now: float) -> None:
-        """Give back what has not begun."""
+        """Give back the attempts that have not started."""
         if not self._obeys(sender, message.term):
             return
         for key in message.keys:
@@ -232,7 +237,7 @@ class Worker:
                 self._give_back(key, now)
 
     def _give_back(self, key: msg.AttemptKey, now: float) -> None:
-        """End an attempt that has not begun: an outcome like any other, so that it is not lost on the way."""
+        """End an attempt that has not started. It gets a normal outcome, which is resent until it is acknowledged."""
         self._run_queue.discard(key)
         self._batch.hurry(now)
         self._end(msg.AttemptEnded(key, Outcome.PREEMPTED, 0.0, self.utc(now)))
@@ -287,7 +292,7 @@ class Worker:
         self._ended.append(ended)
 
     def _terminate(self, key: msg.AttemptKey, now: float, grace_s: float) -> None:
-        """TERM now, unless that was sent already; KILL when the grace is over, this one or an earlier one."""
+        """Send TERM, unless it was already sent. Send KILL after `grace_s`, or when an earlier grace period ends."""
         due = self._limits.get(("grace", key))
         if due is None:
             self._effects.append(Terminate(key))
@@ -303,7 +308,7 @@ class Worker:
     # -- The node ------------------------------------------------------------------------------------------------------
 
     def on_offer_changed(self, event: ev.OfferChanged, now: float) -> None:
-        """The configuration or the handlers have changed. What waits goes back: it may not fit any more."""
+        """Use a new offer. All waiting attempts are given back, because they may no longer fit."""
         self.offer = event.offer
         self._run_queue.change(event.offer)
         if self.leader is not None and not self.is_stopping:
@@ -314,7 +319,7 @@ class Worker:
             self._preempt(key, now, running.spec.grace_s)
 
     def on_usage_measured(self, event: ev.UsageMeasured, now: float) -> None:
-        """Pass it on to the leader, and keep it for the next one."""
+        """Send the usage to the leader, and keep it for the next leader."""
         self._usage = event.usage
         self._send_usage()
 
@@ -323,8 +328,11 @@ class Worker:
             self._effects.append(Send(self.leader, self._usage))
 
     def on_stop_requested(self, event: ev.StopRequested, now: float) -> None:
-        """Give back what waits, end commands, and let calls finish within the grace period. The end follows when the
-        last outcome is acknowledged or time is up. A restart keeps commands, and does not wait for acknowledgements."""
+        """Give back waiting attempts, end commands, and let calls finish within the grace period.
+
+        The worker has stopped when the last outcome is acknowledged or the time is up. A restart keeps commands
+        running, and does not wait for acknowledgements.
+        """
         if self.is_stopping and (event.keeps_tasks or not self._keeps_tasks):
             return
         self.is_stopping = True
@@ -358,7 +366,7 @@ class Worker:
 
     @property
     def has_stopped(self) -> bool:
-        """Whether nothing is left to do after StopWanted."""
+        """Whether nothing is left to do after StopRequested."""
         is_time_up = self._timers.get("stop") is None
         if self._keeps_tasks:
             return is_time_up or all(map(self._survives, self._running.values()))
@@ -379,7 +387,7 @@ class Worker:
         return len(self._unacknowledged)
 
     def next_deadline(self) -> float | None:
-        """When tick has something to do, monotonic."""
+        """When on_ticked has something to do, monotonic."""
         return earliest(self._limits.next(), self._timers.next())
 
     def on_ticked(self, event: ev.Ticked, now: float) -> None:
@@ -397,13 +405,14 @@ class Worker:
         for timer in self._timers.pop_due(now):
             if timer == "inventory" and self.leader is not None:
                 keys = (*self._running, *self._run_queue, *self._unacknowledged)
-                if len(keys) <= msg.ATTEMPTS_MAX:  # An incomplete one would say that the others are lost.
+                if len(keys) <= msg.ATTEMPTS_MAX:  # The leader would count attempts that are omitted as lost.
                     self._effects.append(Send(self.leader, msg.Inventory(self._runs_seen, keys)))
                 self._timers.set("inventory", now + INVENTORY_S)
                 self._send_again()
 
     def _send_again(self) -> None:
-        """Outcomes that the leader has left unanswered for so long: it may know by now what they belong to."""
+        """Resend outcomes that were already unacknowledged at the last inventory. The leader may know their tasks
+        now."""
         before = self._unacknowledged_before
         unacknowledged = self._unacknowledged
         again = [ended for key, ended in unacknowledged.items() if key in before]
@@ -449,7 +458,7 @@ class Worker:
         return effects
 
     def _tell_outcomes(self, now: float) -> None:
-        """Send what has ended, or wait for more of it."""
+        """Send the batch of outcomes if it is due. Otherwise set a timer for it."""
         due = self._batch.due(len(self._run_queue), self.offer.slots)
         if due is not None and now < due:
             self._timers.set("outcomes", due)
