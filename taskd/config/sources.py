@@ -134,7 +134,7 @@ class Sources:
         """The setting that an unknown key was probably meant to be."""
         own = [_name(known) for known in self._settings if _section(known) == _section(key)]
         meant = did_you_mean(_name(key), own)
-        elsewhere = self._homes(_name(key))
+        elsewhere = self._sections_with(_name(key))
         if not meant and elsewhere:
             return f"it belongs in [{elsewhere[0]}]"
         return meant or "there are " + ", ".join(own)
@@ -143,18 +143,18 @@ class Sources:
         """The setting that a variable with a wrong or missing section was probably meant to be. Empty if none is
         similar."""
         bare = f"{section}_{name}".rstrip("_")
-        if homes := self._homes(bare):
-            return f"did you mean TASKD_{homes[0].upper()}_{bare.upper()}?"
+        if sections := self._sections_with(bare):
+            return f"did you mean TASKD_{sections[0].upper()}_{bare.upper()}?"
         return did_you_mean(section, self._sections).replace("did you mean", "did you mean the section") if name else ""
 
     def _unknown_section(self, section: str) -> str:
-        homes = self._homes(section)
-        if homes:
-            return f"{section} belongs in a section: write it below [{homes[0]}]"
+        sections = self._sections_with(section)
+        if sections:
+            return f"{section} belongs in a section: write it below [{sections[0]}]"
         hint = did_you_mean(section, self._sections) or "there are " + ", ".join(self._sections)
         return f"[{_printable(section)}]: there is no such section; {hint}"
 
-    def _homes(self, name: str) -> list[str]:
+    def _sections_with(self, name: str) -> list[str]:
         """The sections that have a key with this name."""
         return [_section(key) for key in self._settings if _name(key) == name]
 

@@ -23,7 +23,17 @@ class Event(Struct, frozen=True):
 
 
 class Loaded(Event, frozen=True):
-    """A scheduler's database was opened at start-up."""
+    """A scheduler's database was opened at start-up.
+
+    Attributes:
+        term: The greatest term that the scheduler has seen.
+        version_vector: The last commit of each term that the database has.
+        purged: The last commit that purged tasks.
+        is_empty: The scheduler was never in sync with a leader, or was restored from a backup and has not known a
+            leader since.
+        has_strays: The database may have unreplicated rows, which `version_vector` does not cover.
+        newest_id: The greatest id of a task. Entries of arrays are not considered (see tasks/arrays.py).
+    """
 
     term: msg.Term | None
     version_vector: list[msg.CommitId]

@@ -74,20 +74,20 @@ class Node:
         """Process an event. The resulting effects are returned by take_effects."""
         if isinstance(event, ev.Received):
             for message in event.messages:
-                self._hear(event.node_id, message, now)
+                self._dispatch(event.node_id, message, now)
             return
         if isinstance(event, ev.ClockRead):
             self._utc_offset_s = event.utc_offset_s
         elif isinstance(event, ev.StopRequested):
             self._is_stopping = True
         for part, on_event, _ in self._parts:
-            if (do := on_event.get(type(event))) is not None:
-                do(part, event, now)
+            if (handler := on_event.get(type(event))) is not None:
+                handler(part, event, now)
 
-    def _hear(self, sender: int, message: msg.Message, now: float) -> None:
+    def _dispatch(self, sender: int, message: msg.Message, now: float) -> None:
         for part, _, on_message in self._parts:
-            if (do := on_message.get(type(message))) is not None:
-                do(part, sender, message, now)
+            if (handler := on_message.get(type(message))) is not None:
+                handler(part, sender, message, now)
 
     def take_effects(self, now: float) -> list[Effect]:
         """Return the effects to carry out now, in order. Call this at the end of each turn that had events."""
@@ -99,7 +99,7 @@ class Node:
             is_settled = True
             for effect in effects:
                 if type(effect) is Send and effect.node_id == self.info.node_id:
-                    self._hear(effect.node_id, effect.message, now)
+                    self._dispatch(effect.node_id, effect.message, now)
                     is_settled = False
                 elif type(effect) is Continue:
                     effect.go_on(now)

@@ -15,13 +15,13 @@ from taskd.core.deadlines import earliest
 from taskd.core.disk.nodes import is_doubtful
 from taskd.core.disk.outbox import NO_TERM
 from taskd.core.effects import Commit, Disconnect, Effect, Exit, Log, Reply
-from taskd.core.election.election import JOIN_S, SIGN_S
+from taskd.core.election.election import HEARTBEAT_TIMEOUT_S, JOIN_S
 from taskd.core.election.leadership import Leadership
 from taskd.core.leader.arrays import Progress
 from taskd.core.leader.leader import ON_CLIENT, ON_WORKER, Leader
 from taskd.core.leader.task_cache import TaskCache
 from taskd.core.leader.worker_registry import WorkerRegistry
-from taskd.core.replication.row_checks import misfit
+from taskd.core.replication.row_checks import first_problem
 from taskd.core.replication.standby import Stage, Standby
 from taskd.core.replication.standby_tracker import StandbyView
 from taskd.core.settings import SchedulerSettings
@@ -30,7 +30,7 @@ from taskd.core.tasks.task import Task
 from taskd.errors import NoLeader, Stopping, Unavailable
 from taskd.protocol import messages as msg
 
-Wish = ev.Submitted | ev.CancelRequested | ev.DrainRequested | ev.ForgetRequested | ev.MetadataChangeRequested
+ClientRequest = ev.Submitted | ev.CancelRequested | ev.DrainRequested | ev.ForgetRequested | ev.MetadataChangeRequested
 
 
 class Scheduler:
@@ -95,8 +95,11 @@ class Scheduler:
     @property
     def durability(self) -> str:
         """The durability of a task that is accepted now: "replicated" or "local"."""
-        is_copied = self.leader is not None and bool(self.leader.standbys.in_sync)
-        return "replicated" if (self.outbox.is_store_copied if self.outbox.is_shared else is_copied) else "local"
+        if self.outbox.is_shared:
+            is_copied = self.outbox.is_store_copied
+        else:
+            is_copied = self.leader is not None and bool(self.leader.standbys.in_sync)
+        return "replicated" if is_copied else "local"
 
     @property
     def lacks_copies(self) -> bool:
@@ -136,7 +139,7 @@ class Scheduler:
         self.metadata.load(event.metadata)
         waits = event.is_empty and not self._is_founder
         if self._common.is_shared:
-            self.election.join(now, SIGN_S)
+            self.election.join(now, HEARTBEAT_TIMEOUT_S)
         else:
             self.election.join(now, max(JOIN_S, self.settings.empty_wait_s) if waits else JOIN_S)
 
@@ -149,11 +152,11 @@ class Scheduler:
         """Use the new secrets. A leader sends the new signature of its term to all nodes."""
         self.seal.change(event.secrets, event.replaced)
         if self.leads:
-            self.leadership.tell_all(now)
+            self.leadership.broadcast_leading(now)
 
     # -- Clients and workers -------------------------------------------------------------------------------------------
 
-    def on_client(self, event: Wish, now: float) -> None:
+    def on_client(self, event: ClientRequest, now: float) -> None:
         leadership = self.leadership
         if leadership.quiesce:
             if isinstance(event, ev.Submitted):
@@ -186,8 +189,8 @@ class Scheduler:
 
     def on_worker(self, sender: int, message: msg.Message, now: float) -> None:
         """Pass a message from a registered worker to the leader."""
-        do = ON_WORKER[type(message)]
-        self.leadership.ask_leader(lambda leader, now: do(leader, sender, message, now), now)
+        handler = ON_WORKER[type(message)]
+        self.leadership.ask_leader(lambda leader, now: handler(leader, sender, message, now), now)
 
     # -- Replication ---------------------------------------------------------------------------------------------------
 
@@ -208,7 +211,7 @@ class Scheduler:
 
     def _refuses(self, sender: int, message: msg.Page | msg.Replicate) -> bool:
         """Return whether the message has invalid rows. If so, disconnect the sender, which then has to start again."""
-        problem = misfit(message.rows, message.nodes)
+        problem = first_problem(message.rows, message.nodes)
         if problem:
             self.outbox.at_once(Log("error", "rows refused", {"peer": sender, "reason": problem}))
             self.outbox.at_once(Disconnect(sender, problem))
@@ -267,7 +270,7 @@ class Scheduler:
     def on_leader_seen(self, event: ev.LeaderSeen, now: float) -> None:
         """A shared database shows which scheduler leads, even if we have no connection to that scheduler."""
         self.outbox.is_store_copied = event.is_copied
-        self.election.show_sign(event.term, now)
+        self.election.on_heartbeat(event.term, now)
         if event.term is not None:
             self.leadership.obey(event.term, now)
 
@@ -307,7 +310,9 @@ class Scheduler:
     @property
     def has_stopped(self) -> bool:
         """Whether nothing is left to do after StopRequested."""
-        return self.outbox.is_durable if self.leader is None else self.outbox.is_idle and not self.leadership.quiesce
+        if self.leader is None:
+            return self.outbox.is_durable
+        return self.outbox.is_idle and not self.leadership.quiesce
 
 
 ON_EVENT: dict[type[ev.Event], Callable[[Scheduler, Any, float], None]] = {

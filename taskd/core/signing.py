@@ -20,7 +20,7 @@ SIGNATURE_BYTES = 16
 # Forged attempts that are checked in one message. A check takes several microseconds, and a message can hold 600,000
 # attempts.
 FORGED_MAX = 500
-NAMED_WITH = 2  # Ids are looked up with the current and the previous key, because an Idempotency-Key lasts a day.
+ID_KEYS = 2  # Ids are looked up with the current and the previous key, because an Idempotency-Key lasts a day.
 _pack_term = Struct(">QQQ").pack
 _pack = Struct("32s16sQQ").pack  # One block of BLAKE2s, so that signing an attempt is as cheap as possible.
 
@@ -45,25 +45,25 @@ class Signer:
 
     def of(self, term: Term) -> bytes:
         """The signature which proves that a scheduler leads, or led, in this term."""
-        return _sealed(term, self._secrets[0])
+        return _sign_term(term, self._secrets[0])
 
     def holds(self, term: Term, proof: bytes) -> bool:
         """Whether `proof` is a valid signature of `term`."""
-        return any(hmac.compare_digest(_sealed(term, secret), proof) for secret in self._secrets)
+        return any(hmac.compare_digest(_sign_term(term, secret), proof) for secret in self._secrets)
 
     def of_attempt(self, task_id: bytes, number: int, term: Term, lsn: int) -> bytes:
         """The signature which proves that a leader has assigned this attempt."""
         if term is not self._term:
-            self._term, self._term_key = term, _term_key(term, self._secrets[0])
+            self._term = term
+            self._term_key = _term_key(term, self._secrets[0])
         return blake2s(_pack(self._term_key, task_id, number, lsn)).digest()[:SIGNATURE_BYTES]
 
     def holds_attempt(self, key: AttemptKey) -> bool:
         """Whether the attempt has a valid signature."""
         for secret in self._all:
-            made = blake2s(_pack(_term_key(key.term, secret), key.task_id, key.number, key.lsn)).digest()[
-                :SIGNATURE_BYTES
-            ]
-            if hmac.compare_digest(made, key.seal):
+            block = _pack(_term_key(key.term, secret), key.task_id, key.number, key.lsn)
+            expected = blake2s(block).digest()[:SIGNATURE_BYTES]
+            if hmac.compare_digest(expected, key.seal):
                 return True
         return False
 
@@ -83,7 +83,7 @@ class Signer:
         key."""
         return [
             blake2b(text.encode(), digest_size=SIGNATURE_BYTES, key=secret, person=b"taskd ids").digest()
-            for secret in self._all[:NAMED_WITH]
+            for secret in self._all[:ID_KEYS]
         ]
 
     def key_ids(self) -> list[str]:
@@ -91,13 +91,13 @@ class Signer:
         return [blake2b(digest_size=8, key=secret, person=b"taskd key id").hexdigest() for secret in self._secrets]
 
 
-def _sealed(term: Term, secret: bytes) -> bytes:
-    return blake2b(_words(term), digest_size=SIGNATURE_BYTES, key=secret, person=b"taskd term").digest()
+def _sign_term(term: Term, secret: bytes) -> bytes:
+    return blake2b(_term_bytes(term), digest_size=SIGNATURE_BYTES, key=secret, person=b"taskd term").digest()
 
 
 def _term_key(term: Term, secret: bytes) -> bytes:
-    return blake2b(_words(term), digest_size=32, key=secret, person=b"taskd attempts").digest()
+    return blake2b(_term_bytes(term), digest_size=32, key=secret, person=b"taskd attempts").digest()
 
 
-def _words(term: Term) -> bytes:
+def _term_bytes(term: Term) -> bytes:
     return _pack_term(term.epoch, term.node_id, term.boot)

@@ -18,7 +18,8 @@ from taskd.net.handshake_limits import Bucket
 
 BACKLOG = 1024
 ACCEPTS_A_TURN = 8  # Few, because clients that submit tasks meanwhile wait for several turns of the loop.
-ACCEPTS_PER_S, ACCEPTS_BURST = 4000.0, 400.0  # Each takes about 20 µs if it is refused.
+ACCEPTS_PER_S = 4000.0  # Each takes about 20 µs if it is refused.
+ACCEPTS_BURST = 400.0
 PAUSE_S = 0.005  # Pause when the rate above is exceeded.
 TROUBLE_PAUSE_S = 0.5  # Pause when this process cannot open more files or has no memory.
 # SO_LINGER: closing sends a reset, so that the kernel keeps nothing of the connection.

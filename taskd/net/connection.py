@@ -157,7 +157,7 @@ class Connection(asyncio.Protocol):
             self.close("did not finish the handshake in time", is_refusal=True)
         except ssl.SSLError as error:
             self._has_other_key |= error.reason == _UNKNOWN_KEY_NAME
-            self.close(_tls_words(error), is_refusal=True)
+            self.close(_tls_reason(error), is_refusal=True)
         except (ProtocolError, Refused) as error:
             self.close(error.message, is_refusal=True)
         except OSError:
@@ -396,7 +396,7 @@ class Connection(asyncio.Protocol):
             self._banner.exception()  # Mark it as retrieved: the future may have no waiter.
 
 
-def _tls_words(error: ssl.SSLError) -> str:
+def _tls_reason(error: ssl.SSLError) -> str:
     """The reason for a failed handshake, in words."""
     reason = error.reason or str(error)
     words: dict[str, str] = {

@@ -23,7 +23,8 @@ REDIAL_OFTEN_S = 10.0  # After a peer was lost: a restarted node is back within 
 REDIAL_OFTEN_MAX_S = 0.3
 UNMET_REDIAL_MAX_S = 30.0  # A scheduler that starts announces itself, and is then tried at once.
 ITSELF_REDIAL_S = 60.0  # An address that leads to ourselves may belong to another machine later.
-UNMET_PER_S, UNMET_BURST = 10.0, 100.0  # Limit for connections to nodes that were never connected, all together.
+UNMET_PER_S = 10.0  # Limit for connections to nodes that were never connected, all together.
+UNMET_BURST = 100.0
 
 
 class Dialer:

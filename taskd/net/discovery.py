@@ -39,7 +39,8 @@ from taskd.protocol.messages import NodeInfo
 SERVICE = "_taskd._tcp.local."
 RESCAN_S = 10.0
 RETRY_S_MAX = 60.0
-ASK_S_MIN, ASK_S_MAX = 30.0, 60.0  # Pause between two rounds of queries, random so that nodes do not query together.
+ASK_S_MIN = 30.0
+ASK_S_MAX = 60.0  # Pause between two rounds of queries, random so that nodes do not query together.
 ASK_ALONE_S = 15.0  # The pause while no leader is connected. A round takes 14 s.
 RESOLVE_TIMEOUT_MS = 3000
 RESOLVING_MAX = 64  # Names that are being looked up. Any machine on the LAN can announce any number.
@@ -48,8 +49,8 @@ ADDRESSES_PER_NAME_MAX = 8
 GUARD_S = 1.0
 HEARD_PER_S_MAX = 1000  # New or changed records. A LAN full of printers has some hundreds in all.
 HEARD_KEPT_MAX = 20_000  # Names of any service that the mDNS library remembers.
+_NAME = re.compile(r"[0-9a-f]{32}")  # A store id.
 # Bridges and tunnels of containers and virtual machines. No other machine of the LAN is behind them.
-_NAME = re.compile(r"[0-9a-f]{32}")
 _VIRTUAL = re.compile(r"(docker|veth|br-|virbr|vnet|cni|flannel|cali|podman|lxc|lxd|kube|vmnet|vboxnet|tap|zt)")
 
 
@@ -205,21 +206,22 @@ class Discovery:
     async def _until_changed(self, zeroconf: Zeroconf, addresses: list[str]) -> None:
         """Return when the machine's addresses or the cluster key have changed. Raises OSError if there are too many
         announcements."""
-        heard = _Heard()
+        records = _RecordCounter()
         fingerprints = self._fingerprints()
-        zeroconf.add_listener(heard, None)
+        zeroconf.add_listener(records, None)
         looked_at = asked_at = asyncio.get_running_loop().time()
         ask_s = uniform(ASK_S_MIN, ASK_S_MAX)  # noqa: S311  # not a secret
         while True:
             await asyncio.sleep(GUARD_S)
-            if heard.count > HEARD_PER_S_MAX * GUARD_S or len(zeroconf.cache.names()) > HEARD_KEPT_MAX:
+            if records.count > HEARD_PER_S_MAX * GUARD_S or len(zeroconf.cache.names()) > HEARD_KEPT_MAX:
                 raise OSError("the LAN is flooded with mDNS announcements: none are heard for a while")
-            heard.count = 0
+            records.count = 0
             if self._fingerprints() != fingerprints:
                 return
             now = asyncio.get_running_loop().time()
             if now - asked_at >= (ask_s if self._has_leader() else ASK_ALONE_S):
-                asked_at, ask_s = now, uniform(ASK_S_MIN, ASK_S_MAX)  # noqa: S311
+                asked_at = now
+                ask_s = uniform(ASK_S_MIN, ASK_S_MAX)  # noqa: S311
                 await self._ask(zeroconf)
             if now - looked_at >= RESCAN_S:
                 looked_at = now
@@ -299,7 +301,7 @@ class Discovery:
         self._mesh.add_hint(node_id, texts, _label(name))
 
 
-class _Heard(RecordUpdateListener):
+class _RecordCounter(RecordUpdateListener):
     """Counts new and changed records of everything that is announced on the LAN."""
 
     def __init__(self) -> None:

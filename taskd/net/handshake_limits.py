@@ -13,10 +13,14 @@ from collections import OrderedDict
 
 HALF_OPEN_MAX = 128  # Accepted connections without a hello so far, all together.
 HALF_OPEN_PER_SOURCE_MAX = 32
-STRANGERS_PER_S, STRANGERS_BURST = 40.0, 160.0  # Handshakes of all unknown addresses together: about a tenth of a CPU.
-SOURCE_PER_S, SOURCE_BURST = 10.0, 40.0  # Of one unknown address.
-KNOWN_PER_S, KNOWN_BURST = 20.0, 100.0  # Of one address of a known node.
-GREETED_PER_S, GREETED_BURST = 50.0, 2000.0  # Valid hellos of one address that are refunded.
+STRANGERS_PER_S = 40.0  # Handshakes of all unknown addresses together: about a tenth of a CPU.
+STRANGERS_BURST = 160.0
+SOURCE_PER_S = 10.0  # Of one unknown address.
+SOURCE_BURST = 40.0
+KNOWN_PER_S = 20.0  # Of one address of a known node.
+KNOWN_BURST = 100.0
+GREETED_PER_S = 50.0  # Valid hellos of one address that are refunded.
+GREETED_BURST = 2000.0
 KNOWN_S = 86_400.0  # How long an address is known after a node was last seen there.
 SOURCES_MAX = 4096  # Addresses of each kind that are remembered.
 IPV6_PREFIX = 64  # One machine can use any number of addresses in such a network.
@@ -98,7 +102,7 @@ class HandshakeLimiter:
 
     def remember(self, known: dict[str, float], now: float) -> None:
         """Restore what `known` returned in an earlier process. To be called before listening."""
-        for host, ago_s in sorted(known.items(), key=lambda one: -one[1]):
+        for host, ago_s in sorted(known.items(), key=lambda item: -item[1]):
             self.saw(host, now - ago_s)
 
     def is_known(self, host: str, now: float) -> bool:

@@ -153,7 +153,7 @@ def parse_keys(text: str) -> Keys:
 
 def _parse_replaced(line: str) -> tuple[Replaced, ...]:
     found = [_REPLACED.fullmatch(word) for word in line.removeprefix(_REPLACES).split()]
-    replaced = tuple(Replaced(it[1], parse_base64(it[2] or "")) for it in found if it is not None)
+    replaced = tuple(Replaced(match[1], parse_base64(match[2] or "")) for match in found if match is not None)
     if len(found) > REPLACED_MAX or len(replaced) < len(found):
         raise ConfigError(f"after {_REPLACES.strip()!r} there are at most {REPLACED_MAX} fingerprints of earlier keys")
     return replaced

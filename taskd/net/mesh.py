@@ -122,7 +122,7 @@ class Mesh:
         """Listen if this node is a scheduler, and connect to the addresses from the settings. Raises ConfigError."""
         if "scheduler" in self.node.roles:
             self._start_listening()
-            self._keep(self._peer_exchange.keep_telling())
+            self._keep(self._peer_exchange.keep_sending())
         self.rotation.start()
         for address in self._join:
             self._dialer.start(address)
@@ -207,14 +207,14 @@ class Mesh:
             assert session.peer is not None
             views.append(
                 PeerView(
-                    session.peer,
-                    connection.address,
-                    connection.fingerprint,
-                    session.round_trip_s,
-                    session.clock_offset_s,
-                    connection.buffered_bytes,
-                    connection.files_port,
-                    connection.problems,
+                    node=session.peer,
+                    address=connection.address,
+                    fingerprint=connection.fingerprint,
+                    round_trip_s=session.round_trip_s,
+                    clock_offset_s=session.clock_offset_s,
+                    buffered_bytes=connection.buffered_bytes,
+                    files_port=connection.files_port,
+                    problems=connection.problems,
                 )
             )
         return views
@@ -324,11 +324,11 @@ class Mesh:
         except BaseException:
             end.close()
             raise
-        self._make_room(connection.host)
+        self._limit_half_open(connection.host)
         self._half_open[connection] = None
         await connection.secure()
 
-    def _make_room(self, host: str) -> None:
+    def _limit_half_open(self, host: str) -> None:
         """Make space for one more connection without a hello. The source with the most such connections loses its
         oldest, so an attacker only pushes out its own connections."""
         accepted = [other for other in self._half_open if not other.is_dialled]
@@ -402,10 +402,10 @@ class Mesh:
         elif old.peer.boot == node.boot:
             connection.goodbye("there is a connection already")
         else:
-            self._tell_restart_from_copy(connection, node, old, now)
+            self._check_restart_or_copy(connection, node, old, now)
         return False
 
-    def _tell_restart_from_copy(self, connection: Connection, node: msg.NodeInfo, old: Connection, now: float) -> None:
+    def _check_restart_or_copy(self, connection: Connection, node: msg.NodeInfo, old: Connection, now: float) -> None:
         """Decide whether a second process of a connected node is a restart or runs from a copied disk.
 
         After a restart the old process is dead, although its data may still arrive. So the old connection gets a ping,
@@ -443,7 +443,7 @@ class Mesh:
             if isinstance(message, _CALLS):
                 self._on_call(node_id, message, connection.key_role)
             elif isinstance(message, msg.Schedulers):
-                self._peer_exchange.heard(connection, message)
+                self._peer_exchange.on_schedulers(connection, message)
             elif isinstance(message, msg.Problems):
                 connection.problems = message.problems
             else:

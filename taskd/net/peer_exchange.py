@@ -12,11 +12,11 @@ from collections.abc import Iterable
 
 from taskd.net.connection import Connection, MeshContext, address_text, monotonic
 from taskd.net.dialing import split_address
-from taskd.protocol.messages import SCHEDULERS_TOLD_MAX, SchedulerPlace, Schedulers
+from taskd.protocol.messages import SCHEDULER_HINTS_MAX, SchedulerPlace, Schedulers
 
-TELL_S = 60.0
-TOLD_S = 600.0  # A hint expires after this time unless it is repeated: many schedulers may be gone by then.
-TOLD = "told by a scheduler"  # The name of these hints. Hints from mDNS have the name of their record.
+RESEND_S = 60.0
+HINT_LIFETIME_S = 600.0  # A hint expires after this time unless it is repeated: many schedulers may be gone by then.
+HINT_NAME = "told by a scheduler"  # The name of these hints. Hints from mDNS have the name of their record.
 
 
 class PeerExchange:
@@ -27,50 +27,50 @@ class PeerExchange:
         self._connections: dict[int, Connection] = {}
         self._places: dict[int, str] = {}
 
-    async def keep_telling(self) -> None:
+    async def keep_sending(self) -> None:
         """Resend the hints to all peers periodically, because hints expire. Runs until cancelled."""
         while True:
-            await asyncio.sleep(TELL_S)
-            self._tell(self._connections.values())
+            await asyncio.sleep(RESEND_S)
+            self._send(self._connections.values())
 
     def up(self, connection: Connection) -> None:
         """A peer has connected."""
         assert connection.peer is not None
         self._connections[connection.peer.node_id] = connection
-        self._tell([connection])
+        self._send([connection])
 
     def down(self, node_id: int) -> None:
         """A peer is gone. Other peers are not notified, because they may still reach it."""
         del self._connections[node_id]
         self._places.pop(node_id, None)
 
-    def heard(self, connection: Connection, message: Schedulers) -> None:
+    def on_schedulers(self, connection: Connection, message: Schedulers) -> None:
         """A scheduler has sent its port and the addresses of other schedulers."""
         assert connection.peer is not None
         node_id = connection.peer.node_id
         place = address_text(connection.host, message.port)
         if message.port and self._places.get(node_id) != place:
             self._places[node_id] = place
-            self._tell(self._connections.values())
+            self._send(self._connections.values())
         for other in message.others:
             if _may_dial(other.address, connection.host):
-                self._mesh.add_hint(other.node_id, [other.address], TOLD, monotonic() + TOLD_S)
+                self._mesh.add_hint(other.node_id, [other.address], HINT_NAME, monotonic() + HINT_LIFETIME_S)
 
-    def _tell(self, connections: Iterable[Connection]) -> None:
+    def _send(self, connections: Iterable[Connection]) -> None:
         if "scheduler" not in self._mesh.node.roles:
             return
-        places = [SchedulerPlace(node_id, place) for node_id, place in self._places.items()][-SCHEDULERS_TOLD_MAX:]
+        places = [SchedulerPlace(node_id, place) for node_id, place in self._places.items()][-SCHEDULER_HINTS_MAX:]
         message = Schedulers(self._mesh.port, tuple(places))
         for connection in connections:
             connection.send(message)
 
 
-def _may_dial(address: str, teller: str) -> bool:
+def _may_dial(address: str, sender_host: str) -> bool:
     """Whether to dial an address from a peer: private addresses always, public and loopback addresses only if the peer
     itself has such an address."""
     try:
         ip = ipaddress.ip_address(split_address(address)[0])
-        theirs = ipaddress.ip_address(teller)
+        theirs = ipaddress.ip_address(sender_host)
     except ValueError:
         return False
     if ip.is_loopback or ip.is_global:

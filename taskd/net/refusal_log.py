@@ -21,7 +21,7 @@ class RefusalLog:
         self._sources: OrderedDict[str, tuple[float, int]] = OrderedDict()
         self._minute_begun = 0.0
         self._lines = 0
-        self._unsaid = 0  # refusals that were not logged because of LINES_MAX
+        self._unlogged = 0  # refusals that were not logged because of LINES_MAX
 
     def note(self, source: str, address: str, reason: str, now: float) -> None:
         """A connection was refused. Each `source` gets one line per minute; `address` and `reason` are its text."""
@@ -41,10 +41,10 @@ class RefusalLog:
         if len(self._sources) >= SOURCES_MAX:
             self._sources.popitem(last=False)
         if self._lines >= LINES_MAX:
-            self._unsaid += 1 + count
+            self._unlogged += 1 + count
             return
         self._lines += 1
         self._sources[source] = (now, 0)
-        others = {"others": self._unsaid} if self._unsaid else {}
-        self._unsaid = 0
+        others = {"others": self._unlogged} if self._unlogged else {}
+        self._unlogged = 0
         self._log(level, event, **fields, before=count, **others)

@@ -38,8 +38,11 @@ _AUTHORITY_END = datetime(2120, 1, 1, tzinfo=UTC)
 _LEAF_DAYS = 3650
 # The holder of a cluster key can sign certificates that OpenSSL accepts but that contain nonsense.
 _CERTIFICATE_ERRORS = (
-    x509.ExtensionNotFound, x509.DuplicateExtension, x509.UnsupportedGeneralNameType, x509.InvalidVersion
-)  # fmt: skip
+    x509.ExtensionNotFound,
+    x509.DuplicateExtension,
+    x509.UnsupportedGeneralNameType,
+    x509.InvalidVersion,
+)
 
 
 def _derive(secret: bytes, purpose: bytes) -> bytes:

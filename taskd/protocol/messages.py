@@ -34,7 +34,7 @@ Text = Annotated[str, Meta(max_length=4096)]
 Role = Literal["scheduler", "worker"]
 
 CHUNK_BYTES_MAX = 1 << 20  # Of one part of a relayed body: small enough that heartbeats fit between two parts.
-SCHEDULERS_TOLD_MAX = 32
+SCHEDULER_HINTS_MAX = 32
 # Attempts on one worker, running or waiting, and in each list of its messages. An event loop handles this many in less
 # than 50 ms.
 ATTEMPTS_MAX = 2000
@@ -440,6 +440,11 @@ class Leading(Message, frozen=True):
     """Which leader the sender follows: itself with its own term, another node, or none.
 
     Sent to every scheduler, and by schedulers to every worker, when a connection opens and at each change.
+
+    Attributes:
+        may_lead: The sender is a scheduler that would lead if it had the lowest id.
+        proof: The leader's signature of its term. Workers pass it on, and their report is ignored without it.
+        files_port: The port of the sender's file server; 0 if it has none.
     """
 
     term: Term | None
@@ -468,7 +473,7 @@ class Schedulers(Message, frozen=True):
     minute."""
 
     port: Annotated[int, Meta(ge=0, le=65_535)]
-    others: Annotated[tuple[SchedulerPlace, ...], Meta(max_length=SCHEDULERS_TOLD_MAX)]
+    others: Annotated[tuple[SchedulerPlace, ...], Meta(max_length=SCHEDULER_HINTS_MAX)]
 
 
 # -- Between schedulers ------------------------------------------------------------------------------------------------

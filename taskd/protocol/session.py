@@ -48,21 +48,21 @@ class Budget:
     slows down other nodes. A node that sends too many bytes is only delayed.
     """
 
-    __slots__ = ("_begun", "_bytes", "_counts")
+    __slots__ = ("_bytes", "_counts", "_window_start")
 
     def __init__(self, now: float) -> None:
-        self._begun = now
+        self._window_start = now
         self._bytes = 0
         self._counts: dict[type[msg.Message], int] = {}
 
     def take(self, size_bytes: int, now: float) -> float:
         """Count received bytes. Returns for how many seconds to stop reading."""
-        if now - self._begun >= WINDOW_S:
-            self._begun = now
+        if now - self._window_start >= WINDOW_S:
+            self._window_start = now
             self._bytes = 0
             self._counts.clear()
         self._bytes += size_bytes
-        return self._begun + WINDOW_S - now if self._bytes > BYTES_PER_S_MAX else 0.0
+        return self._window_start + WINDOW_S - now if self._bytes > BYTES_PER_S_MAX else 0.0
 
     def spend(self, kind: type[msg.Message]) -> None:
         """Count a message. Raises ProtocolError if it exceeds the limit."""
@@ -107,7 +107,7 @@ class PeerSession:
         self._reader = FrameReader(GREETING_BYTES_MAX)
         self._budget = Budget(now)
         self.rest_s = 0.0  # stop reading for this long: the peer has sent too much in this second
-        self._heard = now
+        self._received_at = now
         self._hello_due = now + HELLO_TIMEOUT_S
         self._ping_due = now + heartbeat_s
         self._ping_number = 0
@@ -124,7 +124,7 @@ class PeerSession:
 
     def receive(self, data: bytes, now: float) -> list[msg.Message]:
         """Return the messages in `data` that are not for the session itself. Raises ProtocolError, Refused."""
-        self._heard = now
+        self._received_at = now
         received: list[msg.Message] = []
         self.rest_s = self._budget.take(len(data), now)
         spend = self._budget.spend
@@ -235,14 +235,14 @@ class PeerSession:
         """When to call on_deadline."""
         if self.state is State.GREETING:
             return self._hello_due
-        return min(self._ping_due, self._heard + self._timeout_s)
+        return min(self._ping_due, self._received_at + self._timeout_s)
 
     def on_deadline(self, now: float) -> None:
         """Send a heartbeat, or give up on the peer. Raises ProtocolError if it was silent for too long."""
         if self.state is State.GREETING and now >= self._hello_due:
             raise ProtocolError(f"no hello within {HELLO_TIMEOUT_S:g} s")
         if self.state is State.OPEN:
-            if now >= self._heard + self._timeout_s:
-                raise ProtocolError(f"silent for {now - self._heard:.1f} s")
+            if now >= self._received_at + self._timeout_s:
+                raise ProtocolError(f"silent for {now - self._received_at:.1f} s")
             if now >= self._ping_due:
                 self._ping(now)

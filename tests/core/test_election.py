@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from taskd.core.election.election import DENIED_WAIT_S, GRANT_S, JOIN_S, LOST_WAIT_S, SPEAK_WAIT_S, Election
+from taskd.core.election.election import DENIED_WAIT_S, GRANT_S, JOIN_S, LOST_WAIT_S, REPORT_WAIT_S, Election
 from taskd.core.epochs import EPOCH_JUMP_MAX, EPOCH_MAX, EPOCH_TOP
 from taskd.protocol.messages import Leading, Role, Term
 from tests.core.world import info
@@ -26,7 +26,7 @@ def meet(
 ) -> None:
     """A node comes and says whom it follows."""
     election.peer_up(info(node_id, role), 100.0)
-    election.heard(node_id, Leading(says, may_lead and role == "scheduler"), is_proven=True)
+    election.on_leading(node_id, Leading(says, may_lead and role == "scheduler"), is_proven=True)
 
 
 def test_nobody_claims_before_it_has_looked_around(election: Election) -> None:
@@ -81,7 +81,7 @@ def test_a_lower_worker_is_not_waited_for(election: Election) -> None:
 def test_a_peer_is_heard_out_first(election: Election) -> None:
     election.peer_up(info(9, "worker"), LATER)
     assert not election.may_claim(LATER)
-    election.heard(9, Leading(None), is_proven=True)
+    election.on_leading(9, Leading(None), is_proven=True)
     assert election.may_claim(LATER)
 
 
@@ -89,7 +89,7 @@ def test_a_peer_is_heard_out_first(election: Election) -> None:
 def test_while_a_peer_hears_a_leader_nobody_claims(election: Election, role: Role) -> None:
     meet(election, 9, Term(3, 1, 1), role=role)
     assert not election.may_claim(LATER)
-    election.heard(9, Leading(Term(2, 5, 1)), is_proven=True)
+    election.on_leading(9, Leading(Term(2, 5, 1)), is_proven=True)
     assert election.may_claim(LATER), "it hears us"
 
 
@@ -114,7 +114,7 @@ def test_what_a_leader_no_longer_says_no_longer_holds(election: Election) -> Non
     meet(election, 9, Term(1, 9, 1))
     meet(election, 8)
     assert election.followed is not None
-    election.heard(9, Leading(None, may_lead=True), is_proven=True)
+    election.on_leading(9, Leading(None, may_lead=True), is_proven=True)
     assert election.followed is None
 
 
@@ -129,7 +129,7 @@ def test_a_leader_of_a_lesser_term_is_not_followed(election: Election) -> None:
     meet(election, 9, Term(4, 9, 1))
     assert election.followed is None
     assert election.is_stale(Term(4, 9, 1))
-    election.heard(9, Leading(Term(5, 9, 1), may_lead=True), is_proven=True)
+    election.on_leading(9, Leading(Term(5, 9, 1), may_lead=True), is_proven=True)
     assert election.followed == Term(5, 9, 1)
 
 
@@ -143,7 +143,7 @@ def test_whose_claim_was_granted_is_given_time(election: Election) -> None:
     meet(election, 9)
     election.grant(Term(4, 9, 1), LATER)
     assert not election.may_claim(LATER)
-    election.heard(9, Leading(None, may_lead=True), is_proven=True)
+    election.on_leading(9, Leading(None, may_lead=True), is_proven=True)
     assert election.may_claim(LATER), "it gave up"
 
 
@@ -166,17 +166,17 @@ def test_an_epoch_far_above_all_seen_is_refused(election: Election) -> None:
     election.greatest = Term(10, 9, 1)
     meet(election, 9)
     with pytest.raises(ValueError, match="too far above"):
-        election.heard(9, Leading(Term(10 + EPOCH_JUMP_MAX + 1, 9, 1)), is_proven=True)
+        election.on_leading(9, Leading(Term(10 + EPOCH_JUMP_MAX + 1, 9, 1)), is_proven=True)
     assert election.followed is None
-    election.heard(9, Leading(Term(10 + EPOCH_JUMP_MAX, 9, 1)), is_proven=True)
+    election.on_leading(9, Leading(Term(10 + EPOCH_JUMP_MAX, 9, 1)), is_proven=True)
     assert election.followed is not None
 
 
 def test_who_has_never_heard_of_any_epoch_believes_what_can_be(election: Election) -> None:
     meet(election, 9)
     with pytest.raises(ValueError, match="too far above"):
-        election.heard(9, Leading(Term(EPOCH_MAX + 1, 9, 1)), is_proven=True)
-    election.heard(9, Leading(Term(EPOCH_MAX - 9, 9, 1)), is_proven=True)
+        election.on_leading(9, Leading(Term(EPOCH_MAX + 1, 9, 1)), is_proven=True)
+    election.on_leading(9, Leading(Term(EPOCH_MAX - 9, 9, 1)), is_proven=True)
     assert election.followed is not None
 
 
@@ -184,20 +184,20 @@ def test_there_is_always_a_term_above(election: Election) -> None:
     election.greatest = Term(EPOCH_TOP - 1, 9, 1)
     meet(election, 9)
     with pytest.raises(ValueError, match="too far above"):
-        election.heard(9, Leading(Term(EPOCH_TOP + 1, 9, 1)), is_proven=True)
+        election.on_leading(9, Leading(Term(EPOCH_TOP + 1, 9, 1)), is_proven=True)
     assert msgspec.convert(msgspec.to_builtins(election.next_term()), Term).epoch == EPOCH_TOP
 
 
 def test_a_worker_without_a_seal_neither_raises_the_epoch_nor_stands_in_the_way(election: Election) -> None:
     election.peer_up(info(11, "worker"), LATER)
     with pytest.raises(ValueError, match="no seal"):
-        election.heard(11, Leading(Term(3, 1, 1)), is_proven=False)
+        election.on_leading(11, Leading(Term(3, 1, 1)), is_proven=False)
     assert election.greatest is None
     assert election.may_claim(LATER)
 
 
 def test_who_says_nothing_is_waited_for_no_longer_than_a_moment(election: Election) -> None:
     election.peer_up(info(11, "worker"), LATER)
-    assert not election.may_claim(LATER + SPEAK_WAIT_S - 0.01)
-    assert election.next_deadline(LATER) == LATER + SPEAK_WAIT_S
-    assert election.may_claim(LATER + SPEAK_WAIT_S)
+    assert not election.may_claim(LATER + REPORT_WAIT_S - 0.01)
+    assert election.next_deadline(LATER) == LATER + REPORT_WAIT_S
+    assert election.may_claim(LATER + REPORT_WAIT_S)

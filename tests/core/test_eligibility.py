@@ -9,7 +9,7 @@ from msgspec import structs
 
 from taskd.core import effects as fx
 from taskd.core import events as ev
-from taskd.core.replication.row_checks import misfit
+from taskd.core.replication.row_checks import first_problem
 from taskd.core.tasks.spec import Attempt, Outcome, Record, TaskSpec, TaskState, decode_spec, encode
 from taskd.protocol import messages as msg
 from taskd.protocol.messages import TaskRow
@@ -64,17 +64,17 @@ BAD: dict[str, tuple[Callable[[TaskRow], TaskRow], str]] = {
 
 
 def test_what_a_scheduler_writes_is_fit(row: TaskRow) -> None:
-    assert misfit([row, structs.replace(row, state=int(TaskState.ASSIGNED), record=OPEN)], []) == ""
+    assert first_problem([row, structs.replace(row, state=int(TaskState.ASSIGNED), record=OPEN)], []) == ""
 
 
 @pytest.mark.parametrize("name", BAD)
 def test_what_cannot_be_is_named(row: TaskRow, name: str) -> None:
     spoil, why = BAD[name]
-    assert why in misfit([row, spoil(row)], [])
+    assert why in first_problem([row, spoil(row)], [])
 
 
 def test_a_node_that_was_seen_at_no_time_is_none() -> None:
-    assert "node 7" in misfit([], [msg.NodeRow(7, "seven", ("worker",), None, NAN)])
+    assert "node 7" in first_problem([], [msg.NodeRow(7, "seven", ("worker",), None, NAN)])
 
 
 @pytest.mark.parametrize("name", BAD)

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from taskd.core import effects as fx
 from taskd.core import events as ev
 from taskd.core.tasks.spec import Outcome, TaskSpec, decode_report, encode, units
-from taskd.core.worker.outcomes import FINISHED_BYTES_MAX, TELL_S
+from taskd.core.worker.outcomes import FINISHED_BYTES_MAX, REPORT_S
 from taskd.core.worker.run_queue import SCANNED_MAX
 from taskd.core.worker.worker import (
     INTERRUPTED_S,
@@ -312,11 +312,11 @@ def test_outcomes_are_told_together_while_there_is_enough_to_begin(bench: Bench)
     assert told(effects) == []
     assert [ended.key for journal in of(fx.WriteJournal, effects) for ended in journal.ended] == [second]  # type: ignore[attr-defined]
     bench.progress(ended={third: Outcome.OK}, now=NOW + 0.002)
-    assert bench.worker.next_deadline() == NOW + TELL_S
-    bench.worker.on_ticked(ev.Ticked(), NOW + TELL_S)
-    assert told(bench.settle(NOW + TELL_S)) == [second, third]
-    bench.worker.on_ticked(ev.Ticked(), NOW + 2 * TELL_S)
-    assert told(bench.settle(NOW + 2 * TELL_S)) == []
+    assert bench.worker.next_deadline() == NOW + REPORT_S
+    bench.worker.on_ticked(ev.Ticked(), NOW + REPORT_S)
+    assert told(bench.settle(NOW + REPORT_S)) == [second, third]
+    bench.worker.on_ticked(ev.Ticked(), NOW + 2 * REPORT_S)
+    assert told(bench.settle(NOW + 2 * REPORT_S)) == []
 
 
 def test_outcomes_are_told_at_once_when_little_is_left_to_begin(bench: Bench) -> None:
@@ -343,8 +343,8 @@ def test_outcomes_that_were_held_back_are_told_once_to_the_next_leader(bench: Be
     assert told(bench.progress(ended={keys[1]: Outcome.OK})) == []
     bench.worker.on_peer_down(ev.PeerDown(1, "gone", False), NOW)
     assert told(bench.register(msg.Term(4, 2, 9), 2)) == [keys[0], keys[1]]
-    bench.worker.on_ticked(ev.Ticked(), NOW + TELL_S)
-    assert told(bench.settle(NOW + TELL_S)) == []
+    bench.worker.on_ticked(ev.Ticked(), NOW + REPORT_S)
+    assert told(bench.settle(NOW + REPORT_S)) == []
 
 
 def test_large_reports_go_in_several_messages() -> None:

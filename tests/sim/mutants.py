@@ -177,7 +177,7 @@ def forgets_changes_during_a_read(patch: Patch) -> None:
 @plant
 def deposes_leaders_that_it_cannot_hear(patch: Patch) -> None:
     """A scheduler takes the lead of a shared database although that shows that the leader lives."""
-    patch.set(Election, "show_sign", _nothing)
+    patch.set(Election, "on_heartbeat", _nothing)
 
 
 @plant
@@ -556,8 +556,8 @@ def claims_over_a_lower_id(patch: Patch) -> None:
     """Whoever is first leads."""
     patch.set(
         Election, "_is_in_the_way",
-        lambda election, peer, now: (not peer.has_spoken and now < peer.speaks_until)
-        or (peer.says is not None and peer.says.node_id != election.node.node_id),
+        lambda election, peer, now: (not peer.has_reported and now < peer.report_due)
+        or (peer.follows is not None and peer.follows.node_id != election.node.node_id),
     )  # fmt: skip
 
 

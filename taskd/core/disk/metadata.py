@@ -2,7 +2,7 @@
 
 A watermark (kind "mark") is a number that only grows, such as the progress of a schedule or the counter of Slurm jobs.
 
-All metadata is in memory, because it is small: at most NAMED_BYTES_MAX for each row, and TOTAL_BYTES_MAX in total. Each
+All metadata is in memory, because it is small: at most METADATA_BYTES_MAX for each row, and TOTAL_BYTES_MAX in total. Each
 owner has a share of the total. Deleted rows count until they are forgotten.
 """
 
@@ -80,7 +80,7 @@ class MetadataTable:
         before = self._rows.get((kind, owner, name))
         if value or before is None:
             row = MetadataRow(kind, owner, name, value, 0.0, now_s, self._outbox.commit_id)
-            self._check_room(row, before, may_use_reserve=may_use_reserve)
+            self._check_share(row, before, may_use_reserve=may_use_reserve)
         self._decide(kind, owner, name, value, 0.0, now_s)
         if (
             kind == "schedule"
@@ -88,10 +88,10 @@ class MetadataTable:
             and before.value
             and before.commit_id != self._rows[before.key].commit_id
         ):
-            for mark in (watermark_name("dealt", before), watermark_name("ran", before)):
-                self.mark(owner, mark, inf, now_s)
+            for watermark in (watermark_name("dealt", before), watermark_name("ran", before)):
+                self.mark(owner, watermark, inf, now_s)
 
-    def _check_room(self, row: MetadataRow, before: MetadataRow | None, *, may_use_reserve: bool) -> None:
+    def _check_share(self, row: MetadataRow, before: MetadataRow | None, *, may_use_reserve: bool) -> None:
         """Raise DiskFull if replacing `before` with `row` would exceed the owner's share."""
         more = _counted_bytes(row)
         if before is not None:
@@ -123,10 +123,12 @@ class MetadataTable:
     def take_back(self) -> None:
         """Undo the changes of our next commit when we stop leading, because the outbox also drops that commit's
         tasks."""
-        for key, row in self._before.items() if self._commit_id == self._outbox.commit_id else ():
+        if self._commit_id != self._outbox.commit_id:
+            return
+        for key, row in self._before.items():
             if key in self._rows and self._rows[key].commit_id == self._commit_id:
                 self._remove(key)
-                self._outbox.forget_name(key)
+                self._outbox.discard_metadata(key)
                 if row is not None:
                     self._write(row)
 
@@ -143,8 +145,9 @@ class MetadataTable:
 
     def _write(self, row: MetadataRow) -> None:
         self._put(row)
-        self._outbox.name(row)
-        self.version += row.kind != "mark"
+        self._outbox.write_metadata(row)
+        if row.kind != "mark":
+            self.version += 1
         if row.kind != "mark" or row.number == inf:
             self._forget_deleted(row.changed_s)
 

@@ -98,9 +98,11 @@ class KnownNodes(Mapping[int, NodeRow]):
         """The schedulers that were in sync within the last AWAY_MAX_S."""
         return (row for row in self._rows.values() if "scheduler" in row.roles and row.seen_s > now_s - AWAY_MAX_S)
 
-    def away(self, now_s: float, here: Container[int]) -> list[NodeRow]:
+    def away(self, now_s: float, present: Container[int]) -> list[NodeRow]:
         """The schedulers not in `present`, which may have commits that we lack. Empty with a shared database."""
-        return [] if self._outbox.is_shared else [row for row in self.schedulers(now_s) if row.node_id not in here]
+        if self._outbox.is_shared:
+            return []
+        return [row for row in self.schedulers(now_s) if row.node_id not in present]
 
 
 def is_doubtful(ended_s: float, decided_by: int, away: Iterable[NodeRow]) -> bool:

@@ -91,7 +91,7 @@ class Outbox:
         A commit in flight continues. Returns the dropped effects, so that their clients can be notified.
         """
         dropped: list[Effect] = []
-        for batch in (*self._waiting, *((self._in_flight,) if self._in_flight is not None else ()), self._open):
+        for batch in self._batches():
             if batch.lsn or batch is self._open:
                 dropped += batch.effects
                 batch.effects = []
@@ -139,11 +139,11 @@ class Outbox:
         """Write a node's row."""
         self._open.nodes[row.node_id] = row
 
-    def name(self, row: MetadataRow) -> None:
+    def write_metadata(self, row: MetadataRow) -> None:
         """Write a metadata row."""
         self._open.metadata[row.key] = row
 
-    def forget_name(self, key: tuple[str, str, str]) -> None:
+    def discard_metadata(self, key: tuple[str, str, str]) -> None:
         """Remove a metadata row from the open commit."""
         self._open.metadata.pop(key, None)
 
@@ -253,7 +253,10 @@ class Outbox:
         self._in_flight = None
         for commit_id in batch.commit_ids():
             self.version_vector.advance(commit_id)
-        batch.inserted, batch.updated, batch.taken = {}, {}, []  # What waits for a copy needs the effects alone.
+        # Free the rows: a batch that waits for a copy needs only its effects.
+        batch.inserted = {}
+        batch.updated = {}
+        batch.taken = []
         if not batch.lsn:
             if self._waiting:
                 self._waiting[-1].effects += batch.effects
@@ -284,14 +287,16 @@ class Outbox:
         """Return the effects, with the durability filled in for each reply that promises something."""
         is_copied |= self.is_store_copied
         durability = "replicated" if is_copied else "local"
-        return [
-            effect
-            if type(effect) is not Reply or not effect.promises
-            else Reply(effect.call, Unavailable(NO_COPY), "", promises=True)
-            if self.refuses_local and not is_copied
-            else Reply(effect.call, effect.answer, durability, promises=True)
-            for effect in effects
-        ]
+        is_refused = self.refuses_local and not is_copied
+        answered: list[Effect] = []
+        for effect in effects:
+            if type(effect) is not Reply or not effect.promises:
+                answered.append(effect)
+            elif is_refused:
+                answered.append(Reply(effect.call, Unavailable(NO_COPY), "", promises=True))
+            else:
+                answered.append(Reply(effect.call, effect.answer, durability, promises=True))
+        return answered
 
     def drop(self) -> list[Effect]:
         """Drop all waiting effects and release none in future, because a commit has failed.
@@ -299,12 +304,17 @@ class Outbox:
         Returns the dropped effects, so that their clients can be notified.
         """
         self._is_broken = True
-        batches = (*self._waiting, *((self._in_flight,) if self._in_flight is not None else ()), self._open)
-        dropped = [effect for batch in batches for effect in batch.effects]
+        dropped = [effect for batch in self._batches() for effect in batch.effects]
         self._waiting.clear()
         self._open = _Batch()
         self._in_flight = None
         return dropped
+
+    def _batches(self) -> list[_Batch]:
+        """All batches that can have waiting effects, oldest first."""
+        if self._in_flight is None:
+            return [*self._waiting, self._open]
+        return [*self._waiting, self._in_flight, self._open]
 
     def _next_commit(self) -> Commit:
         self._seq += 1
@@ -341,19 +351,19 @@ class Outbox:
         if changes:
             batch.effects.append(Announce(changes))
         return Commit(
-            self._seq,
-            batch.greatest,
-            inserted,
-            updated,
-            list(batch.nodes.values()),
-            batch.taken,
-            batch.purged,
-            batch.purges,
-            batch.commit_ids(),
-            batch.last_purge,
-            batch.has_strays,
-            list(batch.metadata.values()),
-            commit_id if batch.lsn else None,
+            seq=self._seq,
+            term=batch.greatest,
+            inserted=inserted,
+            updated=updated,
+            nodes=list(batch.nodes.values()),
+            taken=batch.taken,
+            purged=batch.purged,
+            purges=batch.purges,
+            version_vector=batch.commit_ids(),
+            last_purge=batch.last_purge,
+            has_strays=batch.has_strays,
+            metadata=list(batch.metadata.values()),
+            commit_id=commit_id if batch.lsn else None,
         )
 
 
@@ -425,6 +435,7 @@ def change_of(task: Task) -> Change:
     attempt = deciding_attempt(record) or NO_ATTEMPT
     report = attempt.report if task.finished_s else b""
     reason = record.reason or attempt.reason
+    # Positional arguments are faster, and this runs for every change of every task.
     return Change(
         task.id,
         task.state,

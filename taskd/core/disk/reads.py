@@ -24,24 +24,24 @@ class Reads:
 
     def __init__(self, outbox: Outbox) -> None:
         self._outbox = outbox
-        self._said: dict[int, tuple[Then, int]] = {}
+        self._in_progress: dict[int, tuple[Then, int]] = {}
         self._waiting: deque[tuple[ReadEffect, Then]] = deque()
         self._count = 0
 
     def ask(self, make: ReadEffect, then: Then) -> None:
         """Request a read, and call `then` with the answer. The answer includes everything that is durable now."""
         self._waiting.append((make, then))
-        self._say_on()
+        self._start_waiting()
 
     def answered(self, event: ReadDone, now: float) -> None:
-        then, read = self._said.pop(event.call)
+        then, read = self._in_progress.pop(event.call)
         self._outbox.recent_changes.end_read(read)
-        self._say_on()
+        self._start_waiting()
         then(event, now)
 
-    def _say_on(self) -> None:
-        while self._waiting and len(self._said) < AT_ONCE_MAX:
+    def _start_waiting(self) -> None:
+        while self._waiting and len(self._in_progress) < AT_ONCE_MAX:
             make, then = self._waiting.popleft()
             self._count += 1
-            self._said[self._count] = then, self._outbox.recent_changes.begin_read()
+            self._in_progress[self._count] = then, self._outbox.recent_changes.begin_read()
             self._outbox.at_once(make(self._count))

@@ -39,4 +39,4 @@ class VersionVector:
         return tuple(sorted((CommitId(term, lsn) for term, lsn in self._lsns.items()), key=CommitId.rank))
 
     def __repr__(self) -> str:
-        return f"Seen({list(self.commit_ids())})"
+        return f"VersionVector({list(self.commit_ids())})"

@@ -17,17 +17,17 @@ from taskd.protocol.messages import Leading, NodeInfo, Term
 JOIN_S = 0.6  # Long enough to find a scheduler on the LAN: discovery takes about 0.1 s, a handshake 0.02 s.
 DENIED_WAIT_S = 0.2
 GRANT_S = 60.0  # We stop waiting for a candidate that neither leads nor takes any rows for this long.
-SIGN_S = 2.0  # The timeout for a leader's heartbeat in a shared database, which is written twice a second.
-SPEAK_WAIT_S = 2.0  # How long we wait for a new peer to report which leader it follows.
+HEARTBEAT_TIMEOUT_S = 2.0  # The timeout for a leader's heartbeat in a shared database, which is written twice a second.
+REPORT_WAIT_S = 2.0  # How long we wait for a new peer to report which leader it follows.
 
 
 class _Peer(Struct, eq=False):
     """A connected node, and the content of its last Leading message."""
 
     info: NodeInfo
-    speaks_until: float
-    has_spoken: bool = False
-    says: Term | None = None  # the term of the leader that the peer follows
+    report_due: float
+    has_reported: bool = False
+    follows: Term | None = None  # the term of the leader that the peer follows
     may_lead: bool = False
 
     @property
@@ -47,7 +47,7 @@ class Election:
         self._peers: dict[int, _Peer] = {}
         self._joined_at: float | None = None  # until this time we only look for other nodes
         self._wait_until = 0.0  # a leader may come back, or the scheduler that denied us may lead
-        self._lost_at = -SIGN_S  # when the connection to a leader last broke
+        self._lost_at = -HEARTBEAT_TIMEOUT_S  # when the connection to a leader last broke
 
     # -- Time ----------------------------------------------------------------------------------------------------------
 
@@ -64,14 +64,14 @@ class Election:
         due = [time for time in (self._joined_at, self._wait_until) if time is not None and time > now]
         if self.granted is not None and self._granted_until > now:
             due.append(self._granted_until)
-        due += [peer.speaks_until for peer in self._peers.values() if not peer.has_spoken and peer.speaks_until > now]
+        due += [peer.report_due for peer in self._peers.values() if not peer.has_reported and peer.report_due > now]
         return min(due, default=None)
 
     # -- Others --------------------------------------------------------------------------------------------------------
 
     def peer_up(self, node: NodeInfo, now: float) -> None:
         if node.node_id != self.node.node_id:
-            self._peers[node.node_id] = _Peer(node, now + SPEAK_WAIT_S)
+            self._peers[node.node_id] = _Peer(node, now + REPORT_WAIT_S)
 
     def peer_down(self, node_id: int, now: float, is_orderly: bool) -> None:
         """Remove a peer. If a leader or candidate disconnected without Goodbye, wait a moment for it to reconnect."""
@@ -98,7 +98,7 @@ class Election:
         peer = self._peers.get(node_id)
         return peer is not None and peer.may_lead
 
-    def heard(self, sender: int, message: Leading, *, is_proven: bool) -> None:
+    def on_leading(self, sender: int, message: Leading, *, is_proven: bool) -> None:
         """Record which leader a node follows. A worker's report counts only with that leader's signature.
 
         Raises:
@@ -109,14 +109,14 @@ class Election:
             return
         term = message.term
         # Stop waiting for this peer, even if its message is invalid.
-        peer.has_spoken = True
-        peer.says = None
+        peer.has_reported = True
+        peer.follows = None
         peer.may_lead = message.may_lead
         if term is not None:
             if not is_proven and not peer.is_scheduler:
                 raise ValueError(f"a worker follows term {term.epoch}, and shows no seal of it")
             self.learn(term)
-        peer.says = term
+        peer.follows = term
         if not peer.is_scheduler:
             return
         if term is None or term.node_id != sender:
@@ -168,9 +168,9 @@ class Election:
         return all(not self._is_in_the_way(peer, now) for peer in self._peers.values())
 
     def _is_in_the_way(self, peer: _Peer, now: float) -> bool:
-        if not peer.has_spoken:
-            return now < peer.speaks_until  # The peer is about to report its leader.
-        if peer.says is not None and peer.says.node_id != self.node.node_id:
+        if not peer.has_reported:
+            return now < peer.report_due  # The peer is about to report its leader.
+        if peer.follows is not None and peer.follows.node_id != self.node.node_id:
             return True
         return peer.is_scheduler and peer.may_lead and peer.info.node_id < self.node.node_id
 
@@ -183,8 +183,8 @@ class Election:
         if not self.is_ready(now):
             return "no scheduler leads yet: they are still looking for each other"
         for peer in self._peers.values():
-            if peer.says is not None and peer.says.node_id != self.node.node_id:
-                return f"{peer.info.name} hears a leader (node {peer.says.node_id}) that is out of our reach"
+            if peer.follows is not None and peer.follows.node_id != self.node.node_id:
+                return f"{peer.info.name} hears a leader (node {peer.follows.node_id}) that is out of our reach"
         return "no scheduler leads: they are about to agree on one"
 
     def next_term(self) -> Term:
@@ -193,14 +193,14 @@ class Election:
         self.greatest = Term(epoch, self.node.node_id, self.node.boot)
         return self.greatest
 
-    def show_sign(self, term: Term | None, now: float) -> None:
+    def on_heartbeat(self, term: Term | None, now: float) -> None:
         """Postpone our claim: the shared database has a heartbeat of `term`, or (None) does not answer.
 
         A heartbeat that arrives just after the leader's connection broke is ignored, because it was written earlier.
         """
-        is_old = now < self._lost_at + SIGN_S / 2
+        is_old = now < self._lost_at + HEARTBEAT_TIMEOUT_S / 2
         if term is None or (term.node_id != self.node.node_id and not is_old):
-            self._wait_until = max(self._wait_until, now + SIGN_S)
+            self._wait_until = max(self._wait_until, now + HEARTBEAT_TIMEOUT_S)
 
     def denied(self, now: float) -> None:
         """Our claim was not granted: try again a little later."""

@@ -42,9 +42,11 @@ class Leadership:
         self._seal = common.seal
         self._sender = common.sender
         self._standby = standby
-        self._owed: tuple[int, msg.Claim] | None = None  # a claim that we answer once all our rows are durable
-        self._told: tuple[msg.Term | None, bool] = (None, False)
-        self._liars: dict[int, None] = {}  # connected peers whose invalid term was already logged
+        self._unanswered_claim: tuple[int, msg.Claim] | None = (
+            None  # a claim that we answer once all our rows are durable
+        )
+        self._last_sent: tuple[msg.Term | None, bool] = (None, False)
+        self._refused_peers: dict[int, None] = {}  # connected peers whose invalid term was already logged
 
     def ask_leader(self, do: Callable[[Leader, float], None], now: float) -> None:
         """Call `do` with the leader. The call is deferred while the leader is quiesced, and dropped if we do not
@@ -78,11 +80,11 @@ class Leadership:
         node_id = event.node_id
         was_followed = self.election.followed
         node = self._connected.pop(node_id, None)
-        self._liars.pop(node_id, None)
+        self._refused_peers.pop(node_id, None)
         self.election.peer_down(node_id, now, event.is_orderly)
         self._sender.stop(node_id)
-        if self._owed is not None and self._owed[0] == node_id:
-            self._owed = None
+        if self._unanswered_claim is not None and self._unanswered_claim[0] == node_id:
+            self._unanswered_claim = None
         is_scheduler = node is not None and "scheduler" in node.roles
         if is_scheduler and not event.is_orderly:
             self._common.flaps.note(node_id, now)
@@ -112,7 +114,7 @@ class Leadership:
         followed = self.election.followed
         # The greatest term that we already know needs no signature.
         is_proven = term is not None and (term == self.election.greatest or self._seal.holds(term, message.proof))
-        if not self._learn(sender, lambda: self.election.heard(sender, message, is_proven=is_proven), now):
+        if not self._learn(sender, lambda: self.election.on_leading(sender, message, is_proven=is_proven), now):
             return
         if term is not None and term.node_id == sender and self.election.is_stale(term):
             # Let the stale leader know why we do not follow it.
@@ -137,22 +139,22 @@ class Leadership:
         seal = self._seal.of(self.leader.term) if self.leader is not None else b""
         return msg.Leading(term, may_lead, seal, self.files_port)
 
-    def tell_all(self, now: float) -> None:
+    def broadcast_leading(self, now: float) -> None:
         """Send every connected node the term that we follow."""
         leading = self._leading(now)
         for node_id in self._connected:
             self._outbox.send(node_id, leading)
 
-    def _tell_news(self, now: float) -> None:
+    def _broadcast_change(self, now: float) -> None:
         """Notify the shell and all nodes if our leader, or our willingness to lead, has changed."""
         standing = self._standing(now)
-        if standing == self._told:
+        if standing == self._last_sent:
             return
-        if standing[0] != self._told[0]:
+        if standing[0] != self._last_sent[0]:
             term = standing[0]
             self._outbox.at_once(Follow(term.node_id if term is not None else None, term))
-        self._told = standing
-        self.tell_all(now)
+        self._last_sent = standing
+        self.broadcast_leading(now)
 
     def on_register(self, sender: int, message: msg.Register, now: float) -> None:
         """Register a worker. Its message names the greatest term that it has obeyed, which may be new to us."""
@@ -182,8 +184,8 @@ class Leadership:
         try:
             learn()
         except ValueError as error:
-            if sender not in self._liars:
-                self._liars[sender] = None
+            if sender not in self._refused_peers:
+                self._refused_peers[sender] = None
                 self._log("error", "term refused", peer=sender, reason=str(error))
             return False
         greatest = self.election.greatest
@@ -205,10 +207,10 @@ class Leadership:
                 self._hand_over(successor, now)
         elif self.claim is None and not self.is_stopping and self.election.may_claim(now):
             self._start_claim(now)
-        if self._owed is not None and self._outbox.is_durable:
-            (claimer, claim) = self._owed
-            self._owed = None
-            self._sender.start(claimer, claim.term, VersionVector(claim.version_vector))
+        if self._unanswered_claim is not None and self._outbox.is_durable:
+            candidate, claim = self._unanswered_claim
+            self._unanswered_claim = None
+            self._sender.start(candidate, claim.term, VersionVector(claim.version_vector))
 
     def _start_claim(self, now: float) -> None:
         self.election.followed = None
@@ -235,7 +237,7 @@ class Leadership:
             self.claim = None
             self._resign()
             # Force a new Leading message, so that the schedulers that granted the claim stop waiting for us.
-            self._told = (None, not self._told[1])
+            self._last_sent = (None, not self._last_sent[1])
 
     def _resign(self) -> None:
         self._common.metadata.take_back()
@@ -266,7 +268,7 @@ class Leadership:
             return
         self.election.grant(message.term, now)
         self._standby.leave()
-        self._owed = (sender, message)
+        self._unanswered_claim = (sender, message)
 
     def on_page_taken(self, sender: int, message: msg.PageTaken, now: float) -> None:
         """The receiver has made one of our pages durable."""
@@ -332,7 +334,7 @@ class Leadership:
                     self._outbox.at_once(Continue(self.quiesce.end))  # In another round of this turn.
             if self.quiesce.why is QuiesceReason.FINISHING:
                 self._notify_successor(self.leader, now)
-        self._tell_news(now)
+        self._broadcast_change(now)
 
     def _notify_successor(self, leader: Leader, now: float) -> None:
         successor = self.quiesce.successor
@@ -358,10 +360,10 @@ class Leadership:
 
         A successor that was asked to claim may have taken the next term. In that case, skip that term and claim again.
         """
-        was_told = self.quiesce.why is QuiesceReason.HANDING_OVER
+        was_asked = self.quiesce.why is QuiesceReason.HANDING_OVER
         if self.quiesce.successor is not None and self.leader is not None:
             self.leader.standbys.put_off(self.quiesce.successor, now)
-        if was_told and self.leader is not None and not self.is_stopping:
+        if was_asked and self.leader is not None and not self.is_stopping:
             self._step_down("the standby that was to lead does not answer", now)
             self.election.next_term()
             self._start_claim(now)

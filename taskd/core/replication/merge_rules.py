@@ -14,8 +14,12 @@ from taskd.core.tasks.spec import RAN_TWICE, Attempt, Outcome, Record, TaskState
 from taskd.protocol.messages import CommitId, TaskRow, Term
 
 _RANK = {
-    TaskState.EXPIRED: 1, TaskState.CANCELLED: 2, TaskState.FAILED: 3, TaskState.TIMED_OUT: 3, TaskState.SUCCEEDED: 4,
-}  # fmt: skip
+    TaskState.EXPIRED: 1,
+    TaskState.CANCELLED: 2,
+    TaskState.FAILED: 3,
+    TaskState.TIMED_OUT: 3,
+    TaskState.SUCCEEDED: 4,
+}
 _NEVER = CommitId(Term(0, 0, 0), 0)
 
 _Token = tuple[int, tuple[int, int, int], int]
@@ -38,12 +42,12 @@ def join(mine: TaskRow, theirs: TaskRow, commit_id: CommitId) -> TaskRow:
     cancel_wanted = one.cancel_wanted or other.cancel_wanted
     final = [(row, record) for row, record in ((mine, one), (theirs, other)) if TaskState(row.state).is_final]
     if final:
-        row, winner = max(final, key=lambda it: _decision_rank(*it))
+        row, winner = max(final, key=lambda version: _decision_rank(*version))
         attempts = _closed_but(attempts, None)
         if winner.attempts:  # The attempt whose outcome is the task's result must be last in the list.
             token = _token(winner.attempts[-1])
             attempts.sort(key=lambda attempt: (_token(attempt) == token, _token(attempt)))
-        record = Record(attempts, cancel_wanted, 0.0, winner.reason, accepted, winner.decided)
+        record = Record(attempts, cancel_wanted, 0.0, winner.reason, accepted, decided=winner.decided)
         state = row.state
         finished_s = row.finished_s
     else:
@@ -52,7 +56,7 @@ def join(mine: TaskRow, theirs: TaskRow, commit_id: CommitId) -> TaskRow:
         attempts = _closed_but(attempts, current)
         attempts.sort(key=lambda attempt: (attempt is current, _token(attempt)))
         due_s = max(one.due_s, other.due_s) if current is None else 0.0
-        record = Record(attempts, cancel_wanted, due_s, "", accepted, None)
+        record = Record(attempts, cancel_wanted, due_s, "", accepted, decided=None)
         state = int(_open_state(record, current, max(mine.state, theirs.state)))
         finished_s = 0.0
     changed_s = max(mine.changed_s, theirs.changed_s)

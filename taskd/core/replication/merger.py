@@ -62,7 +62,7 @@ class Merger:
         source = self._sources.pop(sender, None)
         if source is not None:
             self.leaves_strays = True
-            self._pages = deque(it for it in self._pages if it[0] is not source)
+            self._pages = deque((other, page) for other, page in self._pages if other is not source)
 
     def page(self, sender: int, page: Page, now: float) -> None:
         """Queue a page that has arrived. An unexpected page is ignored."""
@@ -158,9 +158,8 @@ class Merger:
             elif after is not None:
                 look(now)
             else:
-                outbox.remember_purge(
-                    outbox.commit_id
-                )
+                # Even if we had none of the purged tasks: other schedulers may have missed the purge.
+                outbox.remember_purge(outbox.commit_id)
                 self._end(source, page, now)
 
         self._context.after_commit(look)  # Commit our changes first, because reads see only durable rows.

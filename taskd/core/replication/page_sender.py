@@ -44,7 +44,7 @@ class PageSender:
         must_sweep = last_purge is not None and not theirs.covers(last_purge)
         ours = self._outbox.version_vector
         ids = None if self._outbox.has_strays else self._outbox.recent_changes.beyond(theirs, ours)
-        stream = self._streams[receiver] = _Stream(receiver, term, theirs, ours.commit_ids(), must_sweep, ids)
+        stream = self._streams[receiver] = _Stream(receiver, term, theirs, ours.commit_ids(), must_sweep, ids=ids)
         self._go_on(stream)
 
     def stop(self, receiver: int) -> None:
@@ -137,7 +137,18 @@ class PageSender:
         stream.is_sent = True
         stream.given += len(rows)
         nodes = tuple(self._nodes.values()) if is_last else ()
-        page = Page(stream.term, stream.number, rows, nodes, stream.ours, is_last, present, after, until, metadata)
+        page = Page(
+            stream.term,
+            stream.number,
+            rows,
+            nodes,
+            stream.ours,
+            is_last=is_last,
+            present=present,
+            after=after,
+            until=until,
+            metadata=metadata,
+        )
         self._outbox.send(stream.receiver, page)
 
 

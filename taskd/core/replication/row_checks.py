@@ -17,7 +17,7 @@ _STATES = frozenset(TaskState)
 _WITH_ATTEMPT = frozenset({TaskState.ASSIGNED, TaskState.RUNNING, TaskState.CANCELLING})
 
 
-def misfit(rows: Iterable[TaskRow], nodes: Iterable[NodeRow]) -> str:
+def first_problem(rows: Iterable[TaskRow], nodes: Iterable[NodeRow]) -> str:
     """Describe the problem of the first invalid row. Return an empty string if all rows are valid."""
     for node in nodes:
         if not isfinite(node.seen_s):

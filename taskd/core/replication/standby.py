@@ -45,7 +45,7 @@ class Standby:
         self._swept = False
         self._is_in_parts = False  # only a part of the last commit has arrived
         # Changes that arrive while we catch up. Pages that were read earlier do not include them.
-        self._seen_meanwhile: list[msg.CommitId] = []
+        self._covered_meanwhile: list[msg.CommitId] = []
         self._purged_meanwhile: set[bytes] = set()
 
     def follow(self, term: msg.Term, now: float) -> None:
@@ -63,7 +63,7 @@ class Standby:
         self._streamed_lsn = 0
         self._swept = False
         self._is_in_parts = False
-        self._seen_meanwhile = []
+        self._covered_meanwhile = []
         self._purged_meanwhile = set()
         term = self.term
         assert term is not None
@@ -121,8 +121,8 @@ class Standby:
         outbox.see(page.version_vector)
         given_lsn = VersionVector(page.version_vector).lsn_of(page.term)
         self._streamed_lsn = max(self._streamed_lsn, given_lsn)
-        outbox.see([*self._seen_meanwhile, msg.CommitId(page.term, self._streamed_lsn)])
-        self._seen_meanwhile = []
+        outbox.see([*self._covered_meanwhile, msg.CommitId(page.term, self._streamed_lsn)])
+        self._covered_meanwhile = []
         self._purged_meanwhile = set()
         if self._swept:
             outbox.remember_purge(msg.CommitId(page.term, given_lsn))
@@ -166,7 +166,7 @@ class Standby:
             outbox.expect_strays(has_strays=False)
             self._answer(msg.Replicated(message.term, message.lsn))
         else:
-            self._seen_meanwhile += message.version_vector
+            self._covered_meanwhile += message.version_vector
 
     def _answer(self, message: msg.PageTaken | msg.Replicated) -> None:
         """Send `message` when everything so far is durable, unless we follow another leader by then."""

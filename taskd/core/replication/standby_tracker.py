@@ -1,6 +1,6 @@
 """The leader's standbys: brings each standby up to date, streams every commit to it, and tracks acknowledgements.
 
-    MERGING ──it gave what we lacked──▶ CATCHING_UP ──its first word after the last page──▶ IN_SYNC
+    MERGING ──its rows are merged──▶ CATCHING_UP ──its first Replicated after the last page──▶ IN_SYNC
 
 While any standby is in sync, replies wait until a standby has their commit. When the last standby is gone, replies wait
 a moment for it to return. After that they no longer wait, and each reply reports local durability.
@@ -75,7 +75,7 @@ class StandbyTracker:
         self.last_lsn = 0  # of the last commit that was streamed
         self._progress_at = 0.0  # when a standby last acknowledged a commit, or had nothing to acknowledge
         self._alone_at: float | None = None  # From this time on, replies no longer wait for a standby.
-        self._is_told = False  # "durability.replicated" was announced, and still applies
+        self._is_replicated = False  # "durability.replicated" was announced, and still applies
 
     def expect(self, node_ids: Iterable[int], now: float) -> None:
         """Let replies wait a moment for these connected schedulers, which are about to follow us.
@@ -108,10 +108,10 @@ class StandbyTracker:
         if all(map(self._outbox.version_vector.covers, message.version_vector)) and not message.has_strays:
             self._catch_up(node_id, now)
             return
-        self._merger.expect(node_id, self._term, lambda now: self._gave(node_id, now))
+        self._merger.expect(node_id, self._term, lambda now: self._on_merged(node_id, now))
         self._outbox.send(node_id, msg.Wanted(self._term, self._outbox.version_vector.commit_ids()))
 
-    def _gave(self, node_id: int, now: float) -> None:
+    def _on_merged(self, node_id: int, now: float) -> None:
         self._merged(now)
         if node_id in self._standbys:
             self._catch_up(node_id, now)
@@ -130,7 +130,7 @@ class StandbyTracker:
         standby = self._standbys.pop(node_id, None)
         self._expected.discard(node_id)
         if standby is None:
-            if not self._expected and not self._is_told:
+            if not self._expected and not self._is_replicated:
                 self._check_copies(now, 0.0)  # No other standby is expected.
             return
         self._sender.stop(node_id)
@@ -146,7 +146,7 @@ class StandbyTracker:
         """Whether a task accepted now will have a copy: a standby is in sync, or is expected early in our term."""
         if self._outbox.is_shared:
             return self._outbox.is_store_copied
-        return bool(self.in_sync) or (self._outbox.needs_copy and not self._is_told)
+        return bool(self.in_sync) or (self._outbox.needs_copy and not self._is_replicated)
 
     @property
     def in_sync(self) -> list[int]:
@@ -186,11 +186,15 @@ class StandbyTracker:
         self.last_lsn = lsn
         if self._stalls_at == inf:
             self._progress_at = now
-        fed = [it for it in self._standbys.items() if it[1].stage is not StandbyStage.MERGING]
         if self._outbox.is_shared:
-            fed = []
-        parts = _parts(self._term, commit, lsn) if fed else []
-        for node_id, standby in fed:
+            return
+        receivers = [
+            (node_id, standby)
+            for node_id, standby in self._standbys.items()
+            if standby.stage is not StandbyStage.MERGING
+        ]
+        parts = _parts(self._term, commit, lsn) if receivers else []
+        for node_id, standby in receivers:
             for part in parts:
                 self._outbox.send(node_id, part)
             if standby.behind_since is None:
@@ -231,10 +235,10 @@ class StandbyTracker:
             return
         if self.in_sync:
             self._alone_at = None
-            if not self._is_told:
-                self._outbox.needs_copy = self._is_told = True
+            if not self._is_replicated:
+                self._outbox.needs_copy = self._is_replicated = True
                 self._progress_at = now
-                self._tell("durability.replicated", "a standby keeps a copy of everything")
+                self._announce("durability.replicated", "a standby keeps a copy of everything")
         elif self._outbox.needs_copy:
             waited_s = now - self._progress_at if self._outbox.lag else 0.0
             grace_s = max(0.0, self._context.settings.copy_wait_s - waited_s)
@@ -245,10 +249,10 @@ class StandbyTracker:
             self._give_up_stalled(now)
         if self._alone_at is not None and now >= self._alone_at:
             self._alone_at = None
-            self._is_told = False
+            self._is_replicated = False
             text = "no standby keeps a copy any more: what is accepted from now on is on this machine's disk alone"
             self._log("warning", "durability is local", reason=text)
-            self._tell("durability.local", text)
+            self._announce("durability.local", text)
             self._outbox.at_once(*self._outbox.do_without_copies())
 
     def _give_up_stalled(self, now: float) -> None:
@@ -272,7 +276,7 @@ class StandbyTracker:
 
     def next_deadline(self, now: float) -> float | None:
         """When tick has something to do, or hand_over_to may change."""
-        lower = [self._well_at(node_id) for node_id in self._standbys if node_id < self._term.node_id]
+        lower = [self._hand_over_at(node_id) for node_id in self._standbys if node_id < self._term.node_id]
         due = [time for time in lower if now < time < inf]
         return earliest(self._alone_at, None if self._stalls_at == inf else self._stalls_at, *due)
 
@@ -281,11 +285,11 @@ class StandbyTracker:
     def hand_over_to(self, now: float) -> int | None:
         """A standby with a lower id than ours that has been in sync long enough to lead, or None."""
         for node_id in self.in_sync:
-            if node_id < self._term.node_id and now >= self._well_at(node_id):
+            if node_id < self._term.node_id and now >= self._hand_over_at(node_id):
                 return node_id
         return None
 
-    def _well_at(self, node_id: int) -> float:
+    def _hand_over_at(self, node_id: int) -> float:
         standby = self._standbys[node_id]
         if standby.stage is not StandbyStage.IN_SYNC:
             return inf
@@ -297,7 +301,7 @@ class StandbyTracker:
         if node_id in self._standbys:
             self._standbys[node_id].may_lead_at = now + PUT_OFF_S
 
-    def _tell(self, kind: str, detail: str) -> None:
+    def _announce(self, kind: str, detail: str) -> None:
         self._outbox.at_once(AnnounceNode(kind, self._term.node_id, detail))
 
     def _log(self, level: str, event: str, **fields: object) -> None:
@@ -312,7 +316,9 @@ def _parts(term: msg.Term, commit: Commit, lsn: int) -> list[msg.Replicate]:
     for position, row in enumerate(rows):
         size += len(row.spec) + len(row.record)
         if position > start and (size > PAGE_BYTES or position - start >= PART_ROWS):
-            parts.append(msg.Replicate(term, lsn, tuple(rows[start:position]), (), (), (), is_last=False))
+            parts.append(
+                msg.Replicate(term, lsn, tuple(rows[start:position]), (), (), version_vector=(), is_last=False)
+            )
             start = position
             size = len(row.spec) + len(row.record)
     others = tuple(commit_id for commit_id in commit.version_vector if commit_id.term != term)
@@ -323,9 +329,9 @@ def _parts(term: msg.Term, commit: Commit, lsn: int) -> list[msg.Replicate]:
             tuple(rows[start:]),
             tuple(commit.nodes),
             tuple(commit.purged),
-            others,
-            True,
-            tuple(commit.metadata),
+            version_vector=others,
+            is_last=True,
+            metadata=tuple(commit.metadata),
         )
     )
     return parts

@@ -10,9 +10,9 @@ from collections.abc import Iterator
 
 from taskd.protocol.messages import ATTEMPTS_MAX, AttemptEnded, Finished
 
-TELL_S = 0.02  # The minimum time between two batches.
+REPORT_S = 0.02  # The minimum time between two batches.
 # Outcomes are batched while more attempts wait than this factor times the unreported outcomes, plus one for each slot.
-TELL_FACTOR = 2
+BACKLOG_FACTOR = 2
 FINISHED_BYTES_MAX = 4 << 20  # Of reports in one message, well below a frame.
 
 
@@ -20,33 +20,33 @@ class OutcomeBatch:
     """Outcomes that have not yet been reported to the leader."""
 
     def __init__(self) -> None:
-        self._untold: list[AttemptEnded] = []
-        self._told_at = -TELL_S
+        self._unreported: list[AttemptEnded] = []
+        self._reported_at = -REPORT_S
 
     def add(self, ended: list[AttemptEnded]) -> None:
-        self._untold += ended
+        self._unreported += ended
 
     def hurry(self, now: float) -> None:
         """Make the batch due now, because the leader is waiting for one of its outcomes."""
-        self._told_at = now - TELL_S
+        self._reported_at = now - REPORT_S
 
     def forget(self) -> None:
         """Empty the batch, because the caller reports all outcomes itself."""
-        self._untold = []
+        self._unreported = []
 
     def due(self, waiting: int, slots: int) -> float | None:
         """When to report, given how many attempts wait to start on this worker. None if the batch is empty."""
-        if not self._untold:
+        if not self._unreported:
             return None
-        is_enough = waiting > TELL_FACTOR * len(self._untold) + slots
-        return self._told_at + TELL_S if is_enough else 0.0
+        is_enough = waiting > BACKLOG_FACTOR * len(self._unreported) + slots
+        return self._reported_at + REPORT_S if is_enough else 0.0
 
     def take(self, now: float) -> list[AttemptEnded]:
         """The outcomes to report now."""
-        told = self._untold
-        self._untold = []
-        self._told_at = now
-        return told
+        outcomes = self._unreported
+        self._unreported = []
+        self._reported_at = now
+        return outcomes
 
 
 def finished_messages(ended: list[AttemptEnded]) -> Iterator[Finished]:

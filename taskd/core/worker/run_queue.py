@@ -86,7 +86,7 @@ class RunQueue:
         Smaller attempts may pass an attempt that does not fit. That attempt does not wait long, because the leader
         sends no more than fits.
         """
-        begins: list[tuple[AttemptKey, TaskSpec, Allocation]] = []
+        fitting: list[tuple[AttemptKey, TaskSpec, Allocation]] = []
         if len(self._waiting) > SCANNED_MAX + 2 * len(self._specs):  # Most keys belong to discarded attempts.
             self._waiting = deque(self._specs)
         aside: list[AttemptKey] = []
@@ -99,7 +99,7 @@ class RunQueue:
                 waiting.popleft()  # Cancelled or given back.
                 continue
             parts = self._parts(spec.type)
-            if not self._has_slot(parts, running + len(begins)):
+            if not self._has_slot(parts, running + len(fitting)):
                 break
             waiting.popleft()
             amounts = self._amounts(spec, is_short=parts > 0)
@@ -114,9 +114,9 @@ class RunQueue:
             if parts:
                 self._short_count += 1
                 self._short_parts += parts
-            begins.append((key, spec, Allocation(amounts, parts)))
+            fitting.append((key, spec, Allocation(amounts, parts)))
         waiting.extendleft(reversed(aside))
-        return begins
+        return fitting
 
     def _parts(self, type: str) -> int:
         """How many parts of a shared slot a call takes; 0 for an attempt that takes a whole slot."""
@@ -127,8 +127,9 @@ class RunQueue:
 
     def _has_slot(self, parts: int, running: int) -> bool:
         """Whether `parts` of a shared slot are free, or a whole slot if `parts` is 0."""
-        others = running - self._short_count + (not parts)
-        return others + -(-(self._short_parts + parts) // PARTS) <= self.offer.slots
+        whole_slots = running - self._short_count + (0 if parts else 1)
+        shared_slots = (self._short_parts + parts + PARTS - 1) // PARTS  # rounded up
+        return whole_slots + shared_slots <= self.offer.slots
 
     def could_run(self, spec: TaskSpec) -> bool:
         """Whether the task could run if this worker were idle. The offer may have changed since the task was sent."""

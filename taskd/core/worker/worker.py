@@ -64,7 +64,7 @@ class Worker:
         self._running: dict[msg.AttemptKey, _Running] = {}
         self._unacknowledged: dict[msg.AttemptKey, msg.AttemptEnded] = {}
         self._usage: msg.Usage | None = None
-        self._runs_seen = 0
+        self._runs_seen = 0  # the Run messages received since we registered
         self._newest: msg.AttemptKey | None = None  # the last attempt that any leader has sent us
         self._limits: Deadlines[tuple[str, msg.AttemptKey]] = Deadlines()  # by kind: timeout, stop, grace (after TERM)
         self._timers: Deadlines[str] = Deadlines()
@@ -115,7 +115,7 @@ class Worker:
             if message.proof != self._proof:  # The cluster key has been replaced meanwhile.
                 self._proof = message.proof
                 self._effects.append(WriteJournal(term, [], [], [], self._proof))
-                self._tell_schedulers()
+                self._notify_schedulers()
             return  # A duplicate. A second Register could cross the attempts sent in answer to the first Register.
         self.term = term
         self.leader = sender
@@ -124,13 +124,15 @@ class Worker:
         self._timers.clear("inventory")
         self._effects.append(WriteJournal(term, [], [], [], self._proof))
         self._effects.append(Follow(sender, term))
-        self._tell_schedulers()
+        self._notify_schedulers()
         held = (*self._running, *self._run_queue)
         owed = tuple(self._unacknowledged)[: msg.ATTEMPTS_MAX]
         for key in held[msg.ATTEMPTS_MAX :]:  # Two leaders that do not know of each other can send us this many.
             self._run_queue.discard(key)  # The leader runs attempts that Register omits on another worker.
         held = held[: msg.ATTEMPTS_MAX]
-        self._effects.append(Send(sender, msg.Register(self._offered, held, owed, term, self._proof, self._newest)))
+        self._effects.append(
+            Send(sender, msg.Register(self._offered, held, owed, term, self._proof, newest=self._newest))
+        )
 
     def on_registered(self, sender: int, message: msg.Registered, now: float) -> None:
         """The leader has accepted our registration: send it the starts, usage and outcomes that it missed."""
@@ -138,7 +140,7 @@ class Worker:
             return
         self._registered = True
         self._runs_seen = 0
-        self._send_started([key for key, it in self._running.items() if it.started_s])
+        self._send_started([key for key, running in self._running.items() if running.started_s])
         self._send_usage()
         self._batch.forget()
         fresh = {ended.key for ended in self._ended}  # These are sent at the end of the turn.
@@ -149,7 +151,7 @@ class Worker:
         """Send a newly connected scheduler the term that we follow."""
         if "scheduler" in event.node.roles and "scheduler" not in self.node.roles:
             self._schedulers[event.node.node_id] = None
-            self._effects.append(Send(event.node.node_id, self._standing))
+            self._effects.append(Send(event.node.node_id, self._leading))
 
     def on_collided(self, event: ev.Collided, now: float) -> None:
         """Another live node has our id, and the schedulers accepted that node first."""
@@ -172,18 +174,18 @@ class Worker:
         self._registered = False
         self._timers.clear("inventory")
         self._effects.append(Follow(None, None))
-        self._tell_schedulers()
+        self._notify_schedulers()
 
-    def _tell_schedulers(self) -> None:
+    def _notify_schedulers(self) -> None:
         """Report which leader we follow, so that a scheduler that cannot reach the leader knows that a leader exists.
 
         On a node with both roles, only the scheduler role reports this.
         """
         for node_id in self._schedulers:
-            self._effects.append(Send(node_id, self._standing))
+            self._effects.append(Send(node_id, self._leading))
 
     @property
-    def _standing(self) -> msg.Leading:
+    def _leading(self) -> msg.Leading:
         return msg.Leading(self.term, proof=self._proof) if self.leader is not None else msg.Leading(None)
 
     @property
@@ -315,8 +317,9 @@ class Worker:
             self._effects.append(Send(self.leader, msg.Offering(event.offer)))
         for key in list(self._run_queue):
             self._give_back(key, now)
-        for key, running in self._running.items() if event.ends_running else ():
-            self._preempt(key, now, running.spec.grace_s)
+        if event.ends_running:
+            for key, running in self._running.items():
+                self._preempt(key, now, running.spec.grace_s)
 
     def on_usage_measured(self, event: ev.UsageMeasured, now: float) -> None:
         """Send the usage to the leader, and keep it for the next leader."""
@@ -428,8 +431,8 @@ class Worker:
 
     def _send_started(self, keys: Iterable[msg.AttemptKey]) -> None:
         assert self.leader is not None
-        running = [(key, self._running[key]) for key in keys]
-        attempts = tuple(msg.AttemptStarted(key, it.started_s, it.progress) for key, it in running)
+        started = [(key, self._running[key]) for key in keys]
+        attempts = tuple(msg.AttemptStarted(key, running.started_s, running.progress) for key, running in started)
         for first in range(0, len(attempts), msg.ATTEMPTS_MAX):
             self._effects.append(Send(self.leader, msg.Started(attempts[first : first + msg.ATTEMPTS_MAX])))
 
@@ -440,24 +443,24 @@ class Worker:
         if self._has_progress and self._registered and self._timers.get("progress") is None:
             self._has_progress = False
             self._timers.set("progress", now + PROGRESS_S)
-            self._send_started([key for key, it in self._running.items() if it.progress is not None])
-        begins = self._run_queue.take_fitting(len(self._running))
-        if begins:
-            for key, spec, allocation in begins:
+            self._send_started([key for key, running in self._running.items() if running.progress is not None])
+        fitting = self._run_queue.take_fitting(len(self._running))
+        if fitting:
+            for key, spec, allocation in fitting:
                 self._running[key] = _Running(spec, allocation, now)
-            self._effects.append(Start([Begin(key, spec) for key, spec, _ in begins]))
+            self._effects.append(Start([Begin(key, spec) for key, spec, _ in fitting]))
         if self._ended or self._forgotten:
             self._effects.append(WriteJournal(None, [], self._ended, self._forgotten, newest=self._newest))
         if self._registered:
             self._batch.add(self._ended)
-            self._tell_outcomes(now)
+            self._report_outcomes(now)
         self._ended = []
         self._forgotten = []
         effects = self._effects
         self._effects = []
         return effects
 
-    def _tell_outcomes(self, now: float) -> None:
+    def _report_outcomes(self, now: float) -> None:
         """Send the batch of outcomes if it is due. Otherwise set a timer for it."""
         due = self._batch.due(len(self._run_queue), self.offer.slots)
         if due is not None and now < due:
