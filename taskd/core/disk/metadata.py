@@ -2,8 +2,8 @@
 
 A watermark (kind "mark") is a number that only grows, such as the progress of a schedule or the counter of Slurm jobs.
 
-All metadata is in memory, because it is small: at most METADATA_BYTES_MAX for each row, and TOTAL_BYTES_MAX in total. Each
-owner has a share of the total. Deleted rows count until they are forgotten.
+All metadata is in memory, because it is small: at most METADATA_BYTES_MAX for each row, and TOTAL_BYTES_MAX in total.
+Each owner has a share of the total. Deleted rows count until they are forgotten.
 """
 
 from __future__ import annotations
