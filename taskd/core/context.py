@@ -45,7 +45,7 @@ class SchedulerContext:
         self.metadata = MetadataTable(self.outbox)
         self.sender = PageSender(self.outbox, self.reads, self.nodes, self.metadata)
         self.flaps = Flaps()
-        self.seal = Signer(b"")  # The daemon sets the real secrets at start-up, if the cluster has a key.
+        self.signer = Signer(b"")  # The daemon sets the real secrets at start-up, if the cluster has a key.
         self.stats = Stats()
 
 

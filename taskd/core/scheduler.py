@@ -40,7 +40,7 @@ class Scheduler:
         self.outbox = common.outbox
         self.nodes = common.nodes
         self.metadata = common.metadata
-        self.seal = common.seal
+        self.signer = common.signer
         self.stats = common.stats
         self._common = common
         self._is_founder = is_founder
@@ -150,7 +150,7 @@ class Scheduler:
 
     def on_keys_changed(self, event: ev.KeysChanged, now: float) -> None:
         """Use the new secrets. A leader sends the new signature of its term to all nodes."""
-        self.seal.change(event.secrets, event.replaced)
+        self.signer.change(event.secrets, event.replaced)
         if self.leads:
             self.leadership.broadcast_leading(now)
 

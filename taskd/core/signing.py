@@ -63,7 +63,7 @@ class Signer:
         for secret in self._all:
             block = _pack(_term_key(key.term, secret), key.task_id, key.number, key.lsn)
             expected = blake2s(block).digest()[:SIGNATURE_BYTES]
-            if hmac.compare_digest(expected, key.seal):
+            if hmac.compare_digest(expected, key.signature):
                 return True
         return False
 

@@ -186,7 +186,7 @@ class DaemonService:
         return self._node.info.node_id
 
     def key_ids(self) -> list[str]:
-        return self._scheduler.seal.key_ids()
+        return self._scheduler.signer.key_ids()
 
     async def submit(
         self, tasks: list[ev.NewTask], run: ScheduledRun | None = None, *, may_use_reserve: bool = False
@@ -336,7 +336,7 @@ class DaemonService:
         return self.progress(array.id) or asdict(progress_of(decode_spec(array.spec), counts))
 
     def digests(self, text: str) -> list[bytes]:
-        return self._scheduler.seal.digests(text)
+        return self._scheduler.signer.digests(text)
 
     async def newest(self, owner: str, *, only_arrays: bool) -> bytes | None:
         return await self._store.newest(owner, KEY_WINDOW_MS, self.now_s(), only_arrays=only_arrays)

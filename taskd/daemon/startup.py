@@ -255,7 +255,7 @@ async def open_mesh(
     )
     shell.mesh = calls.mesh = mesh
     if (scheduler := shell.node.scheduler) is not None:
-        scheduler.seal.change(*mesh.ring.seal_secrets)
+        scheduler.signer.change(*mesh.ring.signing_secrets)
         mesh.rotation.on_keys = lambda secrets, replaced: shell.post_event(ev.KeysChanged(secrets, replaced))
     addresses = Addresses(state.main / "addresses.json", mesh)
     addresses.load()

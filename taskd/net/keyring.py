@@ -35,18 +35,18 @@ _SNI = ".taskd"  # The server name in a handshake is a fingerprint and this suff
 
 
 class Replaced(Struct, frozen=True):
-    """What is kept of a key that is no longer accepted. Workers have no `seal_secret`."""
+    """What is kept of a key that is no longer accepted. Workers have no `signing_secret`."""
 
     fingerprint: str
-    seal_secret: bytes = b""
+    signing_secret: bytes = b""
 
     @classmethod
     def of(cls, key: Key) -> Replaced:
-        return cls(key.fingerprint, key.seal_secret if isinstance(key, SchedulerKey) else b"")
+        return cls(key.fingerprint, key.signing_secret if isinstance(key, SchedulerKey) else b"")
 
     @property
     def text(self) -> str:
-        return self.fingerprint + (f":{base64_text(self.seal_secret)}" if self.seal_secret else "")
+        return self.fingerprint + (f":{base64_text(self.signing_secret)}" if self.signing_secret else "")
 
 
 class Keys(Struct, frozen=True):
@@ -105,9 +105,9 @@ class Keys(Struct, frozen=True):
             return (self.current, self.previous)
         return (self.current,)
 
-    def seal_secrets(self, now_s: float) -> tuple[tuple[bytes, ...], tuple[bytes, ...]]:
+    def signing_secrets(self, now_s: float) -> tuple[tuple[bytes, ...], tuple[bytes, ...]]:
         """The signing secrets of the accepted keys, and those of the replaced keys. A worker has none."""
-        secrets = tuple(key.seal_secret for key in self._all if key.seal_secret)
+        secrets = tuple(key.signing_secret for key in self._all if key.signing_secret)
         count = len(self.valid(now_s))
         return secrets[:count], secrets[count:]
 
@@ -197,9 +197,9 @@ class KeyRing:
         return tuple(credentials.fingerprint for credentials in self._valid)
 
     @property
-    def seal_secrets(self) -> tuple[tuple[bytes, ...], tuple[bytes, ...]]:
+    def signing_secrets(self) -> tuple[tuple[bytes, ...], tuple[bytes, ...]]:
         """The current value of Keys.signing_secrets."""
-        return self.keys.seal_secrets(self._utc())
+        return self.keys.signing_secrets(self._utc())
 
     @property
     def ends_in_s(self) -> float | None:

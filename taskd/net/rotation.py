@@ -56,7 +56,7 @@ class Rotation:
             raise ConfigError("the key file has the key of another cluster: restart taskd to join it")
         had = self.ring.keys.fingerprints  # Includes a key that has just expired but was not yet removed.
         ring = self.ring = KeyRing(keys, self._node)
-        self.on_keys(*ring.seal_secrets)
+        self.on_keys(*ring.signing_secrets)
         if set(had) - set(ring.fingerprints):
             self._end(CLOSE_WITHIN_S)
         self.start()
@@ -66,7 +66,7 @@ class Rotation:
         if self.ring.ends_in_s is not None:
             self.start()
         else:
-            self.on_keys(*self.ring.seal_secrets)
+            self.on_keys(*self.ring.signing_secrets)
             self._end()
 
     def _end(self, within_s: float | None = None) -> None:

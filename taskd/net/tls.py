@@ -155,7 +155,7 @@ class SchedulerKey:
         return WorkerKey(_derive(self.secret, b"worker secret"), certificate)
 
     @property
-    def seal_secret(self) -> bytes:
+    def signing_secret(self) -> bytes:
         """The secret with which schedulers sign terms and attempts, and derive some task ids (core/signing.py). Workers
         do not have this secret."""
         return _derive(self.secret, b"term seal")

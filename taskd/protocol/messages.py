@@ -93,10 +93,10 @@ class AttemptKey(Part, frozen=True):
     number: Unsigned  # 1 is the first attempt.
     term: Term
     lsn: Unsigned
-    seal: Signature = b""
+    signature: Signature = b""
 
     @property
-    def unsealed(self) -> AttemptKey:
+    def without_signature(self) -> AttemptKey:
         """The same key without the signature, for processes that run users' code."""
         return AttemptKey(self.task_id, self.number, self.term, self.lsn)
 

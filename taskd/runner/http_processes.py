@@ -127,7 +127,7 @@ class HttpProcess:
         number = self._last_number
         self._calls[number] = self._loop.create_future()
         try:
-            self._channel.send(_encode(StartCall(number, key.unsealed, spec)))
+            self._channel.send(_encode(StartCall(number, key.without_signature, spec)))
             ended = await self._calls[number]
         except asyncio.CancelledError:
             if self.is_usable:

@@ -219,7 +219,7 @@ class PythonProcess:
         """Make the calls of an attempt. Its open `files` are given away."""
         self.begin, self.started_s = begin, time.time()
         self._set_timer(STARTED_AFTER_S, partial(self._watch, [AttemptStarted(begin.key, self.started_s)]))
-        variables = self._owner.place.environment(begin.key.unsealed, begin.spec.entry)
+        variables = self._owner.place.environment(begin.key.without_signature, begin.spec.entry)
         files_socket, secret = self._owner.files
         spec = begin.spec
         task = {

@@ -122,7 +122,7 @@ class FakeService:
 
     def __init__(self, leads: bool = True) -> None:
         self.time_slicer = TimeSlicer()
-        self.seal = Signer(b"secret")
+        self.signer = Signer(b"secret")
         self.is_leader = leads
         self.is_stopping = self.reads_own = False
         self.leader: FakeService | None = None  # whom relay() reaches
@@ -313,7 +313,7 @@ class FakeService:
             self.named_rows[row.key] = row
 
     def key_ids(self) -> list[str]:
-        return self.seal.key_ids()
+        return self.signer.key_ids()
 
     async def has_ended(self, access: Access, /) -> bool:
         return (access.token or access.user) in self.without_access
@@ -382,7 +382,7 @@ class FakeService:
         return self.counts.get(array.id, {})
 
     def digests(self, text: str) -> list[bytes]:
-        return self.seal.digests(text)
+        return self.signer.digests(text)
 
     async def ending_in(self, suffix: str, limit: int) -> list[bytes]:
         return [task_id for task_id in sorted(self.tasks, reverse=True) if task_id.hex().endswith(suffix)][:limit]

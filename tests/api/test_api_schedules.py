@@ -150,10 +150,10 @@ async def test_a_schedule_is_paused_when_its_owner_has_left(service: FakeService
 
 @pytest.mark.parametrize("keys", [(b"old",), (b"new", b"old")], ids=["before the rotation", "during the grace period"])
 async def test_a_schedule_of_a_worker_key_ends_with_that_key(service: FakeService, keys: tuple[bytes, ...]) -> None:
-    service.seal.change(keys)
+    service.signer.change(keys)
     await service.ask("PUT", PATH, NIGHTLY)
     await from_a_worker(service, "PUT", f"{PATH}?owner=alice", {**NIGHTLY, "tasks": {"argv": ["steal"]}}, ROOT)
-    service.seal.change((b"new",), (b"old",))
+    service.signer.change((b"new",), (b"old",))
     await pause_and_resume_as_root(service)
     await start_run(due(service, NOW_S + 10), service)
     assert not service.tasks
@@ -162,7 +162,7 @@ async def test_a_schedule_of_a_worker_key_ends_with_that_key(service: FakeServic
 
 async def test_a_run_by_hand_needs_the_access_behind_the_schedule(service: FakeService) -> None:
     await from_a_worker(service, "PUT", PATH, NIGHTLY)
-    service.seal.change((b"new",))
+    service.signer.change((b"new",))
     for _ in ("before the schedule is paused", "after that"):
         status, answer = await service.ask("POST", f"{PATH}/run")
         assert status == 409
@@ -183,7 +183,7 @@ async def test_the_owner_renews_the_access_only_with_other_tasks(
         await from_a_worker(service, "PUT", PATH, planted)
     else:
         assert (await service.ask("PUT", PATH, planted, replace(ALICE, token="laptop")))[0] == 200
-    service.seal.change((b"new",))
+    service.signer.change((b"new",))
     service.without_access.add("laptop")
     for paused in (True, False):
         assert (await service.ask("PUT", PATH, {**NIGHTLY, "tasks": {"argv": argv}, "paused": paused}))[0] == 200

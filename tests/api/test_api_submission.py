@@ -244,7 +244,7 @@ async def test_a_key_names_the_same_tasks_for_a_leader_whose_clock_is_behind(
 
 async def test_a_key_names_the_same_tasks_after_a_change_of_the_cluster_key(service: FakeService) -> None:
     _, first = await service.ask("POST", "/v1/tasks?idempotency_key=nightly", {"argv": ["true"]})
-    service.seal.change((b"new",), (b"secret",))
+    service.signer.change((b"new",), (b"secret",))
     _, again = await service.ask("POST", "/v1/tasks?idempotency_key=nightly", {"argv": ["true"]})
     assert (again["ids"], again["existing"]) == (first["ids"], 1)
 
@@ -252,7 +252,7 @@ async def test_a_key_names_the_same_tasks_after_a_change_of_the_cluster_key(serv
 async def test_only_schedulers_can_compute_what_a_key_stands_for(service: FakeService) -> None:
     """Otherwise a user could submit a task with the id that another user's next key stands for."""
     other = FakeService()
-    other.seal = Signer(b"of another cluster")
+    other.signer = Signer(b"of another cluster")
     target = "/v1/tasks?idempotency_key=nightly"
     (_, one), (_, two) = [await it.ask("POST", target, {"argv": ["true"]}) for it in (service, other)]
     assert one["ids"] != two["ids"]

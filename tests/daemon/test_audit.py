@@ -50,7 +50,7 @@ def test_made_up_results_are_noted_once_a_minute_for_each_worker(tmp_path: Path)
         ("node 11", "Finished", 403), ("node 12", "Finished", 403)
     ]  # fmt: skip
     assert key.fence in lines(path)[0]["did"]
-    assert key.seal.decode() not in path.read_text()
+    assert key.signature.decode() not in path.read_text()
 
 
 def _umask() -> int:

@@ -79,8 +79,8 @@ def test_a_file_knows_the_keys_before_it_and_keeps_none_of_them() -> None:
     for _ in range(20):
         keys = keys.followed_by(SchedulerKey.generate(), None)
     assert len(keys.replaced) == 8
-    assert all(key.seal_secret for key in keys.replaced)
-    assert not any(key.seal_secret for key in keys.of_workers().replaced)
+    assert all(key.signing_secret for key in keys.replaced)
+    assert not any(key.signing_secret for key in keys.of_workers().replaced)
     assert keys.of_workers().lineage == keys.lineage
     assert parse_keys(keys.text).lineage == keys.lineage
 
@@ -124,7 +124,7 @@ async def test_a_reload_drops_no_connection_and_the_end_of_the_grace_only_renews
     await head.until(lambda: head.peers == {2} and len(head.ups()) == 3)
     assert [peer.fingerprint for peer in head.mesh.peers()] == [NEW.fingerprint]
     assert not any(down.is_orderly for down in head.downs()), "a worker that leaves in good order loses its tasks"
-    assert secrets == [((NEW.seal_secret, OLD.seal_secret), ()), ((NEW.seal_secret,), (OLD.seal_secret,))]
+    assert secrets == [((NEW.signing_secret, OLD.signing_secret), ()), ((NEW.signing_secret,), (OLD.signing_secret,))]
     await late.until(lambda: any("another cluster key" in text for text in late.refusals()))
 
 
@@ -152,7 +152,7 @@ async def test_a_key_without_a_grace_counts_from_the_reload_on(peers: Peers, key
         await thief.until(lambda thief=thief: any("another cluster key" in text for text in thief.refusals()))
     await head.until(lambda: head.peers == {2} and len(head.ups()) == 4)
     assert [peer.fingerprint for peer in head.mesh.peers()] == [NEW.fingerprint]
-    assert secrets == [((NEW.seal_secret,), (OLD.seal_secret,))]
+    assert secrets == [((NEW.signing_secret,), (OLD.signing_secret,))]
     assert not any(down.is_orderly for down in head.downs()), "a worker that leaves in good order loses its tasks"
     with pytest.raises(ConfigError, match="another cluster"):
         head.mesh.rotation.change(Keys(OLD))  # The file of before is none of ours any more.
@@ -194,12 +194,12 @@ async def test_a_handshake_that_outlasts_the_grace_opens_nothing() -> None:
     now[0] = 1001.0
     with pytest.raises(Exception, match="time is over"):
         ring.of(context)
-    assert ring.seal_secrets == ((NEW.seal_secret,), (OLD.seal_secret,))
+    assert ring.signing_secrets == ((NEW.signing_secret,), (OLD.signing_secret,))
     assert ring.ends_in_s is None
     async with asyncio.timeout(WAIT_S):
         await head.mesh.stop("over")
 
 
 def test_workers_seal_nothing() -> None:
-    assert not hasattr(OLD.worker_key, "seal_secret")
-    assert isinstance(SchedulerKey.generate().seal_secret, bytes)
+    assert not hasattr(OLD.worker_key, "signing_secret")
+    assert isinstance(SchedulerKey.generate().signing_secret, bytes)

@@ -627,7 +627,11 @@ def believes_attempts_without_a_seal(patch: Patch) -> None:
 
     def current(lifecycle: TaskLifecycle, key: msg.AttemptKey) -> Task | None:
         task = lifecycle.tasks.get(key.task_id)
-        return task if task is not None and task.key is not None and task.key.unsealed == key.unsealed else None
+        return (
+            task
+            if task is not None and task.key is not None and task.key.without_signature == key.without_signature
+            else None
+        )
 
     patch.set(TaskLifecycle, "current", current)
     patch.set(Signer, "holds_attempt", lambda seal, key: True)

@@ -628,7 +628,7 @@ def believes_attempts_without_a_seal(world: World) -> None:
     _, waiting = submit(world, [s1], [Plan((5.0,), (Outcome.EXIT_NONZERO,))] * 2)
     until(world, lambda: worker.processes.running and thief.leader == 1, "one of them runs")
     (running,) = worker.processes.running
-    for key in (running.unsealed, msg.AttemptKey(waiting, 1, msg.Term(1, 9, 9), 5)):
+    for key in (running.without_signature, msg.AttemptKey(waiting, 1, msg.Term(1, 9, 9), 5)):
         ended = msg.AttemptEnded(key, Outcome.OK, thief.utc(), thief.utc())
         thief.send_call(1, msg.Finished((ended,)))
     wait(world, 1.0)

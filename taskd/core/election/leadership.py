@@ -39,7 +39,7 @@ class Leadership:
         self._connected = common.connected
         self._outbox = common.outbox
         self._nodes = common.nodes
-        self._seal = common.seal
+        self._signer = common.signer
         self._sender = common.sender
         self._standby = standby
         self._unanswered_claim: tuple[int, msg.Claim] | None = (
@@ -113,7 +113,7 @@ class Leadership:
         term = message.term
         followed = self.election.followed
         # The greatest term that we already know needs no signature.
-        is_proven = term is not None and (term == self.election.greatest or self._seal.holds(term, message.proof))
+        is_proven = term is not None and (term == self.election.greatest or self._signer.holds(term, message.proof))
         if not self._learn(sender, lambda: self.election.on_leading(sender, message, is_proven=is_proven), now):
             return
         if term is not None and term.node_id == sender and self.election.is_stale(term):
@@ -136,8 +136,8 @@ class Leadership:
     def _leading(self, now: float) -> msg.Leading:
         """The message that reports which leader we follow."""
         term, may_lead = self._standing(now)
-        seal = self._seal.of(self.leader.term) if self.leader is not None else b""
-        return msg.Leading(term, may_lead, seal, self.files_port)
+        signature = self._signer.of(self.leader.term) if self.leader is not None else b""
+        return msg.Leading(term, may_lead, signature, self.files_port)
 
     def broadcast_leading(self, now: float) -> None:
         """Send every connected node the term that we follow."""
@@ -164,7 +164,7 @@ class Leadership:
             if term is not None:
                 greatest = self.election.greatest
                 is_news = greatest is None or term.rank() > greatest.rank()  # Only a new term needs a signature.
-                if is_news and sender != self._node.node_id and not self._seal.holds(term, message.proof):
+                if is_news and sender != self._node.node_id and not self._signer.holds(term, message.proof):
                     raise ValueError(f"a worker has obeyed term {term.epoch}, and shows no seal of it")
                 self.election.learn(term)
 

@@ -34,7 +34,7 @@ class AtMostOnceGuard:
         """A worker names attempts that leaders gave it: one that is unknown here shows that something is missing."""
         covers = self._context.outbox.version_vector.covers
         if now < self._until and any(
-            self._context.common.seal.genuine(key for key in keys if not covers(key.commit_id))
+            self._context.common.signer.genuine(key for key in keys if not covers(key.commit_id))
         ):
             self._keep_back()
 

@@ -48,7 +48,7 @@ class LateResults:
     def take(self, sender: int, late: list[AttemptEnded], now: float) -> None:
         """Use them. Those that can be judged are acknowledged, now or later. A result without the seal of its attempt
         counts for nothing, and is never acknowledged: another scheduler may know an older secret."""
-        genuine = set(self._context.common.seal.genuine(dict.fromkeys(ended.key for ended in late)))
+        genuine = set(self._context.common.signer.genuine(dict.fromkeys(ended.key for ended in late)))
         if forged := [ended.key for ended in late if ended.key not in genuine]:
             self._outbox.after_durable(Forged(sender, "Finished", forged[0], len(forged)))
         is_all_here = self._standbys.is_all_here(now)

@@ -60,7 +60,7 @@ class TaskLifecycle:
         self.queue = task_cache.queue
         self._timers = task_cache.timers
         self._outbox = context.outbox
-        self._seal = context.common.seal
+        self._signer = context.common.signer
         self._stats = context.common.stats
         self._random = context.common.random
         self._crash_limit = context.settings.crash_limit
@@ -183,9 +183,9 @@ class TaskLifecycle:
             self._stats.wait.observe(now_s - max(task.spec.submitted_s, task.spec.not_before_s))
         term = outbox.term
         lsn = outbox.lsn
-        seal = self._seal.of_attempt(task.id, number, term, lsn)
-        attempts.append(Attempt(number, term, lsn, worker, now_s, seal=seal))
-        key = task.key = AttemptKey(task.id, number, term, lsn, seal)
+        signature = self._signer.of_attempt(task.id, number, term, lsn)
+        attempts.append(Attempt(number, term, lsn, worker, now_s, signature=signature))
+        key = task.key = AttemptKey(task.id, number, term, lsn, signature)
         task.is_recalled = False
         self.task_cache.move(task, ASSIGNED, now_s)
         outbox.update(task)

@@ -37,7 +37,7 @@ class Reconciler:
         worker.foreign = {}
         metadata = dict.fromkeys(held)
         genuine = set(
-            self._context.common.seal.genuine(key for key in metadata if self._lifecycle.current(key) is None)
+            self._context.common.signer.genuine(key for key in metadata if self._lifecycle.current(key) is None)
         )
         for key in metadata:
             if self._lifecycle.current(key) is not None:

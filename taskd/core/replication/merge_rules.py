@@ -110,7 +110,7 @@ def _join_attempt(one: Attempt, other: Attempt) -> Attempt:
         worker=max(one.worker, other.worker),
         dispatched_s=max(one.dispatched_s, other.dispatched_s),
         started_s=max(one.started_s, other.started_s),
-        seal=max(one.seal, other.seal),
+        signature=max(one.signature, other.signature),
     )
 
 

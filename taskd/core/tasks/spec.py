@@ -266,16 +266,16 @@ class Attempt(Struct, array_like=True, gc=False):
     outcome: Outcome | None = None
     report: bytes = b""  # msgpack of a Report
     reason: str = ""  # why it was lost, in words
-    seal: bytes = b""  # see AttemptKey
+    signature: bytes = b""  # see AttemptKey
 
     def key(self, task_id: bytes) -> AttemptKey:
         """Its name, as an attempt of this task."""
-        return AttemptKey(task_id, self.number, self.term, self.lsn, self.seal)
+        return AttemptKey(task_id, self.number, self.term, self.lsn, self.signature)
 
     @classmethod
     def of(cls, key: AttemptKey, worker: int, dispatched_s: float) -> Attempt:
         """The record of an attempt that another leader has made."""
-        return cls(key.number, key.term, key.lsn, worker, dispatched_s, seal=key.seal)
+        return cls(key.number, key.term, key.lsn, worker, dispatched_s, signature=key.signature)
 
     @property
     def may_have_begun(self) -> bool:

@@ -129,7 +129,7 @@ class Child:
             self._last += 1
             self.outstanding[self._last] = begin
             spec = begin.spec
-            key = begin.key.unsealed
+            key = begin.key.without_signature
             surroundings = spec.env, spec.cwd, spec.secrets, spec.entry, spec.many
             memory_bytes = memory_limit(spec) if spec.resources else 0
             calls.append(Call(self._last, spec.type, spec.params, key, *surroundings, memory_bytes))
