@@ -42,9 +42,8 @@ class Leadership:
         self._signer = common.signer
         self._sender = common.sender
         self._standby = standby
-        self._unanswered_claim: tuple[int, msg.Claim] | None = (
-            None  # a claim that we answer once all our rows are durable
-        )
+        # A claim that we answer once all our rows are durable, and its sender.
+        self._unanswered_claim: tuple[int, msg.Claim] | None = None
         self._last_sent: tuple[msg.Term | None, bool] = (None, False)
         self._refused_peers: dict[int, None] = {}  # connected peers whose invalid term was already logged
 
