@@ -15,7 +15,7 @@ from taskd.config.rules import KEY_MARK, Rule, did_you_mean
 from taskd.errors import ConfigError
 
 FILE_BYTES_MAX = 1 << 20  # A larger file is probably not a configuration file.
-LINE_DOTS_MAX = 2000  # The parser needs memory for the square of the parts of a key; 256 addresses have 768.
+LINE_DOTS_MAX = 2000  # The parser's memory grows with the square of a key's parts. 256 addresses have 768 dots.
 SHOWN_CHARS_MAX = 80  # Of a wrong value in an error.
 # Variables of clients, tasks and tests. They are not settings, but a daemon may inherit them.
 OTHER_VARIABLES = frozenset({
@@ -27,7 +27,7 @@ PROBLEMS_MAX = 20  # Problems shown at once. More of them would not help.
 
 
 class Sources:
-    """Values by key (`section.name`) and all problems found. A later source replaces values of an earlier one."""
+    """Values by key (`section.name`) and all problems found. A later source replaces values of an earlier source."""
 
     def __init__(self, settings: Mapping[str, Rule]) -> None:
         self._settings = settings
@@ -73,7 +73,7 @@ class Sources:
 
     def read_environment(self, environ: Mapping[str, str]) -> None:
         """Read all variables TASKD_<SECTION>_<NAME>. Tasks and clients have other TASKD_* variables, which are ignored.
-        One that looks like a misspelt setting is a problem."""
+        A variable that looks like a misspelt setting is reported as a problem."""
         for variable, text in sorted(environ.items()):
             if not variable.startswith("TASKD_") or variable in OTHER_VARIABLES:
                 continue
@@ -134,7 +134,7 @@ class Sources:
         """The setting that an unknown key was probably meant to be."""
         own = [_name(known) for known in self._settings if _section(known) == _section(key)]
         meant = did_you_mean(_name(key), own)
-        elsewhere = self._homes(_name(key))
+        elsewhere = self._sections_with(_name(key))
         if not meant and elsewhere:
             return f"it belongs in [{elsewhere[0]}]"
         return meant or "there are " + ", ".join(own)
@@ -143,24 +143,24 @@ class Sources:
         """The setting that a variable with a wrong or missing section was probably meant to be. Empty if none is
         similar."""
         bare = f"{section}_{name}".rstrip("_")
-        if homes := self._homes(bare):
-            return f"did you mean TASKD_{homes[0].upper()}_{bare.upper()}?"
+        if sections := self._sections_with(bare):
+            return f"did you mean TASKD_{sections[0].upper()}_{bare.upper()}?"
         return did_you_mean(section, self._sections).replace("did you mean", "did you mean the section") if name else ""
 
     def _unknown_section(self, section: str) -> str:
-        homes = self._homes(section)
-        if homes:
-            return f"{section} belongs in a section: write it below [{homes[0]}]"
+        sections = self._sections_with(section)
+        if sections:
+            return f"{section} belongs in a section: write it below [{sections[0]}]"
         hint = did_you_mean(section, self._sections) or "there are " + ", ".join(self._sections)
         return f"[{_printable(section)}]: there is no such section; {hint}"
 
-    def _homes(self, name: str) -> list[str]:
+    def _sections_with(self, name: str) -> list[str]:
         """The sections that have a key with this name."""
         return [_section(key) for key in self._settings if _name(key) == name]
 
 
 def without_password(url: str) -> str:
-    """A URL for people to read. It need not be valid, because errors show it too."""
+    """The URL with its password hidden. The URL need not be valid, because error messages show it too."""
     url = re.sub(r"(password=)[^&]*", r"\1***", url, flags=re.IGNORECASE)
     return re.sub(r"^([^:]*://[^:]*:).*@", r"\1***@", url, flags=re.DOTALL)
 

@@ -1,9 +1,9 @@
 """Finds schedulers by mDNS. Schedulers announce `_taskd._tcp.local.`, and every node listens.
 
-Announcements are not trusted. They are only hints which addresses to try, and everything about them is limited. If
-somebody floods the LAN with announcements, listening pauses for a while. Announcements contain no secret, and no error
-here is fatal: it is logged once, and everything is tried again slowly. mDNS reports a killed scheduler only after an
-hour, so the mesh reconnects by itself. A restart with the same name and another port changes the record.
+Announcements are not trusted. They are only hints which addresses to try, and their number and size are limited. If the
+LAN is flooded with announcements, listening pauses for a while. Announcements contain no secret. No mDNS error is
+fatal: the error is logged once, and discovery is retried slowly. mDNS reports a killed scheduler only after an hour, so
+the mesh reconnects by itself. A restart with the same name and another port changes the record.
 
 Schedulers announce themselves only at their start, and the mDNS library asks at 0, 1, 5 and 14 s and never again. The
 network may come up later, so every node asks again from time to time.
@@ -39,22 +39,23 @@ from taskd.protocol.messages import NodeInfo
 SERVICE = "_taskd._tcp.local."
 RESCAN_S = 10.0
 RETRY_S_MAX = 60.0
-ASK_S_MIN, ASK_S_MAX = 30.0, 60.0  # Pause between two rounds of questions, chosen at random so that nodes take turns.
-ASK_ALONE_S = 15.0  # The same while no leader is connected. A round takes 14 s.
+ASK_S_MIN = 30.0
+ASK_S_MAX = 60.0  # Pause between two rounds of queries, random so that nodes do not query together.
+ASK_ALONE_S = 15.0  # The pause while no leader is connected. A round takes 14 s.
 RESOLVE_TIMEOUT_MS = 3000
-RESOLVING_MAX = 64  # Names that are being looked up. Anybody on the LAN can announce any number.
+RESOLVING_MAX = 64  # Names that are being looked up. Any machine on the LAN can announce any number.
 NAMES_MAX = 256  # Announcements that are remembered.
 ADDRESSES_PER_NAME_MAX = 8
 GUARD_S = 1.0
 HEARD_PER_S_MAX = 1000  # New or changed records. A LAN full of printers has some hundreds in all.
 HEARD_KEPT_MAX = 20_000  # Names of any service that the mDNS library remembers.
+_NAME = re.compile(r"[0-9a-f]{32}")  # A store id.
 # Bridges and tunnels of containers and virtual machines. No other machine of the LAN is behind them.
-_NAME = re.compile(r"[0-9a-f]{32}")
 _VIRTUAL = re.compile(r"(docker|veth|br-|virbr|vnet|cni|flannel|cali|podman|lxc|lxd|kube|vmnet|vboxnet|tap|zt)")
 
 
 class HintTaker(Protocol):
-    """The part that wants to know where schedulers may be."""
+    """The mesh as discovery sees it: the receiver of hints about where schedulers may be."""
 
     port: int
     hosts: tuple[str, ...]
@@ -103,8 +104,8 @@ def _own_addresses(adapters: Adapters | None) -> Iterator[tuple[str, str, int]]:
 
 
 def may_dial(address: str, ours: Iterable[Network]) -> bool:
-    """Whether to connect to an announced address: a private one, or one in our networks. Otherwise anybody could make
-    all nodes of a LAN connect to services on the Internet, or to our own."""
+    """Whether to connect to an announced address: only if it is private or in our networks. Otherwise an attacker could
+    make all nodes of a LAN connect to services on the Internet, or on their own machines."""
     ip = ipaddress.ip_address(address.partition("%")[0])
     if ip.is_unspecified or ip.is_multicast or ip.is_reserved:
         return False
@@ -125,7 +126,7 @@ def hears_schedulers(addresses: Sequence[str], listen_s: float) -> bool:
 
 
 class Discovery:
-    """Announces this node if it is a scheduler, and tells the mesh about others."""
+    """Announces this node if it is a scheduler, and reports other schedulers to the mesh."""
 
     def __init__(
         self,
@@ -196,7 +197,7 @@ class Discovery:
                 await zeroconf.async_close()
 
     async def _ask(self, zeroconf: Zeroconf) -> None:
-        """Start a round of questions. Known schedulers are reported again, so that they are tried at once."""
+        """Start a round of queries. Known schedulers are reported again, so that they are dialled at once."""
         before = self._browser
         self._browser = AsyncServiceBrowser(zeroconf, SERVICE, handlers=[self._on_change])
         if before is not None:
@@ -205,21 +206,22 @@ class Discovery:
     async def _until_changed(self, zeroconf: Zeroconf, addresses: list[str]) -> None:
         """Return when the machine's addresses or the cluster key have changed. Raises OSError if there are too many
         announcements."""
-        heard = _Heard()
+        records = _RecordCounter()
         fingerprints = self._fingerprints()
-        zeroconf.add_listener(heard, None)
+        zeroconf.add_listener(records, None)
         looked_at = asked_at = asyncio.get_running_loop().time()
         ask_s = uniform(ASK_S_MIN, ASK_S_MAX)  # noqa: S311  # not a secret
         while True:
             await asyncio.sleep(GUARD_S)
-            if heard.count > HEARD_PER_S_MAX * GUARD_S or len(zeroconf.cache.names()) > HEARD_KEPT_MAX:
+            if records.count > HEARD_PER_S_MAX * GUARD_S or len(zeroconf.cache.names()) > HEARD_KEPT_MAX:
                 raise OSError("the LAN is flooded with mDNS announcements: none are heard for a while")
-            heard.count = 0
+            records.count = 0
             if self._fingerprints() != fingerprints:
                 return
             now = asyncio.get_running_loop().time()
             if now - asked_at >= (ask_s if self._has_leader() else ASK_ALONE_S):
-                asked_at, ask_s = now, uniform(ASK_S_MIN, ASK_S_MAX)  # noqa: S311
+                asked_at = now
+                ask_s = uniform(ASK_S_MIN, ASK_S_MAX)  # noqa: S311
                 await self._ask(zeroconf)
             if now - looked_at >= RESCAN_S:
                 looked_at = now
@@ -255,7 +257,7 @@ class Discovery:
         if len(self._resolving) >= RESOLVING_MAX or (
             name not in self._ids_by_name and len(self._ids_by_name) >= NAMES_MAX
         ):
-            return  # It is reported again when its record is refreshed.
+            return  # The name is reported again when its record is refreshed.
         task = asyncio.get_running_loop().create_task(self._resolve(zeroconf, name))
         self._resolving.add(task)
         task.add_done_callback(self._resolving.discard)
@@ -272,8 +274,7 @@ class Discovery:
         if not set(clusters) & set(self._fingerprints()):
             address = next(iter(info.parsed_addresses(IPVersion.All)), "?")
             self._mesh.add_stranger(address)
-            # For a person who starts a second cluster by mistake: logged once, and not if a worker already has a
-            # leader.
+            # For a user who starts a second cluster by mistake. Logged once, and not on a worker that has a leader.
             if not self._has_other and ("scheduler" in self._node.roles or not self._has_leader()):
                 self._has_other = True
                 is_here = address in lan_addresses(self._interfaces)
@@ -300,7 +301,7 @@ class Discovery:
         self._mesh.add_hint(node_id, texts, _label(name))
 
 
-class _Heard(RecordUpdateListener):
+class _RecordCounter(RecordUpdateListener):
     """Counts new and changed records of everything that is announced on the LAN."""
 
     def __init__(self) -> None:

@@ -1,9 +1,9 @@
-"""Decides who may start a TLS handshake on the peer port. Pure: addresses and `now` in, a word out.
+"""Decides which addresses may start a TLS handshake on the peer port. Pure: no I/O, no clock.
 
-A handshake costs milliseconds of CPU time, and everybody who can reach the port can ask for one. So every address has a
-budget of failed handshakes, and all unknown addresses share another one. Connections above the budget are closed before
-anything is read. A handshake that ends in a valid hello costs nothing, so many workers of one machine can connect at
-once. Addresses of known nodes have their own budget, so a flood from elsewhere does not keep them out.
+A handshake costs milliseconds of CPU time, and any machine that can reach the port can ask for one. So every address
+has a budget of failed handshakes, and all unknown addresses also share a common budget. Connections above the budget
+are closed before anything is read. A handshake that ends in a valid hello costs nothing, so many workers of one machine
+can connect at once. Addresses of known nodes have their own budget, so a flood from elsewhere does not keep them out.
 """
 
 from __future__ import annotations
@@ -13,10 +13,14 @@ from collections import OrderedDict
 
 HALF_OPEN_MAX = 128  # Accepted connections without a hello so far, all together.
 HALF_OPEN_PER_SOURCE_MAX = 32
-STRANGERS_PER_S, STRANGERS_BURST = 40.0, 160.0  # Handshakes of all unknown addresses together: about a tenth of a CPU.
-SOURCE_PER_S, SOURCE_BURST = 10.0, 40.0  # Of one unknown address.
-KNOWN_PER_S, KNOWN_BURST = 20.0, 100.0  # Of one address of a known node.
-GREETED_PER_S, GREETED_BURST = 50.0, 2000.0  # Valid hellos of one address that are refunded.
+STRANGERS_PER_S = 40.0  # Handshakes of all unknown addresses together: about a tenth of a CPU.
+STRANGERS_BURST = 160.0
+SOURCE_PER_S = 10.0  # Of one unknown address.
+SOURCE_BURST = 40.0
+KNOWN_PER_S = 20.0  # Of one address of a known node.
+KNOWN_BURST = 100.0
+GREETED_PER_S = 50.0  # Valid hellos of one address that are refunded.
+GREETED_BURST = 2000.0
 KNOWN_S = 86_400.0  # How long an address is known after a node was last seen there.
 SOURCES_MAX = 4096  # Addresses of each kind that are remembered.
 IPV6_PREFIX = 64  # One machine can use any number of addresses in such a network.
@@ -33,13 +37,13 @@ class Bucket:
         self._at = now
 
     def has(self, now: float) -> bool:
-        """Whether there is a token."""
+        """Whether a token is available."""
         self._left = min(self._burst, self._left + (now - self._at) * self._rate)
         self._at = now
         return self._left >= 1.0
 
     def take(self, now: float) -> bool:
-        """Take a token, if there is one."""
+        """Take a token. Return False if none is available."""
         if not self.has(now):
             return False
         self._left -= 1.0
@@ -86,7 +90,7 @@ class HandshakeLimiter:
         self.saw(host, now)
 
     def saw(self, host: str, now: float) -> None:
-        """A node of our cluster is at this address."""
+        """Record that a node of our cluster is at this address."""
         self._known[host] = now
         self._known.move_to_end(host)
         if len(self._known) > SOURCES_MAX:
@@ -98,7 +102,7 @@ class HandshakeLimiter:
 
     def remember(self, known: dict[str, float], now: float) -> None:
         """Restore what `known` returned in an earlier process. To be called before listening."""
-        for host, ago_s in sorted(known.items(), key=lambda one: -one[1]):
+        for host, ago_s in sorted(known.items(), key=lambda item: -item[1]):
             self.saw(host, now - ago_s)
 
     def is_known(self, host: str, now: float) -> bool:
@@ -111,7 +115,8 @@ def _bucket(buckets: OrderedDict[str, Bucket], source: str, rate: float, burst: 
     bucket = buckets.get(source)
     if bucket is None:
         if len(buckets) >= SOURCES_MAX:
-            # It was unused for longest, so its budget is full again, or all unknown addresses are waiting.
+            # Drop the least recently used bucket. It is full again by now, or else the common budget is holding back
+            # all unknown addresses.
             buckets.popitem(last=False)
         bucket = buckets[source] = Bucket(rate, burst, now)
     else:

@@ -224,7 +224,7 @@ class PythonProcess:
         self.begin = begin
         self.started_s = time.time()
         self._set_timer(STARTED_AFTER_S, partial(self._watch, [AttemptStarted(begin.key, self.started_s)]))
-        variables = self._owner.context.environment(begin.key.unsealed, begin.spec.entry)
+        variables = self._owner.context.environment(begin.key.without_signature, begin.spec.entry)
         files_socket, secret = self._owner.files
         spec = begin.spec
         task = {

@@ -177,7 +177,7 @@ def forgets_changes_during_a_read(patch: Patch) -> None:
 @mutant
 def deposes_leaders_that_it_cannot_hear(patch: Patch) -> None:
     """A scheduler takes the lead of a shared database although that shows that the leader lives."""
-    patch.set(Election, "show_sign", _nothing)
+    patch.set(Election, "on_heartbeat", _nothing)
 
 
 @mutant
@@ -556,8 +556,8 @@ def claims_over_a_lower_id(patch: Patch) -> None:
     """Whoever is first leads."""
     patch.set(
         Election, "_is_in_the_way",
-        lambda election, peer, now: (not peer.has_spoken and now < peer.speaks_until)
-        or (peer.says is not None and peer.says.node_id != election.node.node_id),
+        lambda election, peer, now: (not peer.has_reported and now < peer.report_due)
+        or (peer.follows is not None and peer.follows.node_id != election.node.node_id),
     )  # fmt: skip
 
 
@@ -627,7 +627,11 @@ def believes_attempts_without_a_seal(patch: Patch) -> None:
 
     def current(lifecycle: TaskLifecycle, key: msg.AttemptKey) -> Task | None:
         task = lifecycle.tasks.get(key.task_id)
-        return task if task is not None and task.key is not None and task.key.unsealed == key.unsealed else None
+        return (
+            task
+            if task is not None and task.key is not None and task.key.without_signature == key.without_signature
+            else None
+        )
 
     patch.set(TaskLifecycle, "current", current)
     patch.set(Signer, "holds_attempt", lambda seal, key: True)

@@ -17,8 +17,8 @@ _STATES = frozenset(TaskState)
 _WITH_ATTEMPT = frozenset({TaskState.ASSIGNED, TaskState.RUNNING, TaskState.CANCELLING})
 
 
-def misfit(rows: Iterable[TaskRow], nodes: Iterable[NodeRow]) -> str:
-    """What is wrong with the first of these rows that cannot be; empty where all can."""
+def first_problem(rows: Iterable[TaskRow], nodes: Iterable[NodeRow]) -> str:
+    """Describe the problem of the first invalid row. Return an empty string if all rows are valid."""
     for node in nodes:
         if not isfinite(node.seen_s):
             return f"node {node.node_id}: the time it was seen is no number"

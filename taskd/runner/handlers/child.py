@@ -129,7 +129,7 @@ class Child:
             self._last += 1
             self.outstanding[self._last] = begin
             spec = begin.spec
-            key = begin.key.unsealed
+            key = begin.key.without_signature
             memory_bytes = memory_limit(spec) if spec.resources else 0
             # Positional arguments, because this runs for every call.
             call = Call(
