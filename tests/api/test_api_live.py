@@ -103,7 +103,7 @@ async def test_a_search_can_leave_out_what_ended_long_ago() -> None:
 async def test_a_short_search_answers_with_a_cursor(monkeypatch) -> None:
     service = FakeService()
     ids = [await service.add() for _ in range(120)]
-    _, page = await service.ask("GET", "/v1/tasks?patience=0")
+    _, page = await service.ask("GET", "/v1/tasks?search_time=0")
     assert (len(page["tasks"]), page["cursor"]) == (50, ids[70])
     _, whole = await service.ask("GET", "/v1/tasks?limit=110")
     assert (len(whole["tasks"]), whole["cursor"]) == (110, ids[10])

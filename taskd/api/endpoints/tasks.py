@@ -41,7 +41,7 @@ PLAN_MAX = 1000  # In one dry run, because the answer is many times as large as 
 SELECTED_MAX = 100_000  # In one call. The answer says where the next call continues.
 PAGE_MAX = 1000
 LISTED_AT_ONCE = 50  # Rows in memory: each may have some MiB of params and output, of which lists show nothing.
-PATIENCE_S_MAX = 60.0
+SEARCH_S_MAX = 60.0
 TICK_S = 0.5
 KEY_CHARS_MAX = 255
 SHORT_BYTES = 4 << 10  # A list up to this size need not wait for its turn.
@@ -60,8 +60,8 @@ IN = TextLine("in", "An array: lists its entries, which are left out otherwise",
 ENDED_WITHIN = Span("ended_within", "Leave out tasks that ended longer ago than this", 1e9)
 CURSOR = TextLine("cursor", "The `cursor` of the previous page", 36)
 LIMIT = WholeNumber("limit", "Tasks on a page", 1, PAGE_MAX, 100)
-PATIENCE = Span("patience", "Answer after this time with what was found, and a cursor to search on", PATIENCE_S_MAX)
-TICK = TextLine("tick", f"`at` of the newest digest. Equal requests share one answer, with `patience` {TICK_S}", 32)
+SEARCH_TIME = Span("search_time", "Answer after this time with what was found, and a cursor to search on", SEARCH_S_MAX)
+TICK = TextLine("tick", f"`at` of the newest digest. Equal requests share one answer, with `search_time` {TICK_S}", 32)
 
 CANCELLABLE = tuple(state for state in TaskState if not state.is_final)
 
@@ -151,10 +151,10 @@ async def list_tasks(request: ApiRequest, service: Service) -> ApiResponse:
     if tick := TICK.read(request.query):  # The shared search continues if the caller disconnects, so it must be short.
         key = (query, limit, tick, viewer(request.caller, service))
         return await service.time_slicer.shared(key, 2 * TICK_S, lambda: _page(query, limit, TICK_S, service))
-    return await _page(query, limit, PATIENCE.read(request.query), service)
+    return await _page(query, limit, SEARCH_TIME.read(request.query), service)
 
 
-async def _page(query: Query, limit: int, patience_s: float | None, service: Service) -> ApiResponse:
+async def _page(query: Query, limit: int, search_s: float | None, service: Service) -> ApiResponse:
     begun_s = perf_counter()
     views = list[TaskView]()
     while True:
@@ -164,7 +164,7 @@ async def _page(query: Query, limit: int, patience_s: float | None, service: Ser
             return answer(TaskPage(views[:limit], views[limit - 1].id))
         if before is None:
             return answer(TaskPage(views, None))
-        if patience_s is not None and perf_counter() > begun_s + patience_s:
+        if search_s is not None and perf_counter() > begun_s + search_s:
             return answer(TaskPage(views, id_text(before)))
         query = replace(query, before=before)
 

@@ -90,8 +90,8 @@ class GpuMonitor:
 
     def usage(self) -> tuple[GpuUsage, ...]:
         """The GPUs of this worker that nvidia-smi lists."""
-        metadata = [(name, self._find(name)) for name in self._devices.nvidia_gpus]
-        return tuple(_usage(name, gpu) for name, gpu in metadata if gpu is not None)[:GPUS_MAX]
+        gpus = [(name, self._find(name)) for name in self._devices.nvidia_gpus]
+        return tuple(_usage(name, gpu) for name, gpu in gpus if gpu is not None)[:GPUS_MAX]
 
     async def _ask(self, wait_s: float) -> bool:
         """Returns whether a report came within this time. A later report is used too."""

@@ -31,7 +31,7 @@ export const page = {
     filter = Object.fromEntries([...query].filter(([key]) => KEYS.includes(key)));
     rows = [];
     selected.clear();
-    const asked = { ...filter, cursor: query.get("cursor") ?? "", limit: ROWS, patience: 0.5 };
+    const asked = { ...filter, cursor: query.get("cursor") ?? "", limit: ROWS, search_time: 0.5 };
     question = new Question(`/v1/tasks?${new URLSearchParams(asked)}`, take);
     question.ask();
   },
