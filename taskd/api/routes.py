@@ -52,7 +52,7 @@ ROUTES: tuple[Route, ...] = (
     Route(
         "GET", "/v1/tasks", tasks.list_tasks, "List tasks, newest first", {JSON: (t.TaskPage,)},
         (tasks.STATE, tasks.QUEUE, tasks.TYPE, tasks.LABEL, tasks.OWNER, tasks.NAME, tasks.IN, tasks.CURSOR,
-         tasks.LIMIT, tasks.PATIENCE, tasks.TICK, tasks.ENDED_WITHIN),
+         tasks.LIMIT, tasks.SEARCH_TIME, tasks.TICK, tasks.ENDED_WITHIN),
         reads=selection.unnamed,
     ),
     Route(

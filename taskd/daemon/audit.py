@@ -93,7 +93,7 @@ class AuditLog:
             str(effect.node_id),
             time.monotonic(),
             "warning",
-            "attempt refused: its seal is missing or wrong",
+            "attempt refused: its signature is missing or wrong",
             node=effect.node_id,
             message=effect.message,
             fence=effect.key.fence,

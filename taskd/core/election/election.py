@@ -114,7 +114,7 @@ class Election:
         peer.may_lead = message.may_lead
         if term is not None:
             if not is_proven and not peer.is_scheduler:
-                raise ValueError(f"a worker follows term {term.epoch}, and shows no seal of it")
+                raise ValueError(f"a worker follows term {term.epoch}, and shows no signature of it")
             self.learn(term)
         peer.follows = term
         if not peer.is_scheduler:

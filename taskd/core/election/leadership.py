@@ -164,7 +164,7 @@ class Leadership:
                 greatest = self.election.greatest
                 is_news = greatest is None or term.rank() > greatest.rank()  # Only a new term needs a signature.
                 if is_news and sender != self._node.node_id and not self._signer.holds(term, message.proof):
-                    raise ValueError(f"a worker has obeyed term {term.epoch}, and shows no seal of it")
+                    raise ValueError(f"a worker has obeyed term {term.epoch}, and shows no signature of it")
                 self.election.learn(term)
 
         if not self._learn(sender, learn, now):
