@@ -167,7 +167,7 @@ def test_every_variable_of_a_command_is_documented():
     assert {*documented} == {*variables, "TASKD_INPUTS"}
 
 
-_FOREIGN = re.compile(r"\bpip install (?:-\S+ )*taskd")
+_FOREIGN = re.compile(r"""\bpip3? install (?:-\S+ )*[\\"']*taskd""")
 
 
 def test_nobody_is_sent_to_a_package_index_for_this_program():
@@ -176,6 +176,7 @@ def test_nobody_is_sent_to_a_package_index_for_this_program():
     assert [name_of(path) for path in texts if _FOREIGN.search(path.read_text())] == []
     assert _FOREIGN.search("`pip install --upgrade taskd`")
     assert _FOREIGN.search("pip install taskd-cluster")
+    assert _FOREIGN.search('pip install "taskd-cluster[futures]"')
     assert not _FOREIGN.search("pip install ./taskd_cluster-*.whl")
 
 

@@ -9,9 +9,10 @@ from collections.abc import AsyncGenerator
 from taskd.client import endpoints
 from taskd.client.async_transport import AsyncStream, AsyncTransport
 from taskd.client.errors import ApiError, ConnectionLost
-from taskd.client.models import Result
+from taskd.client.models import Result, decode_result
 from taskd.client.request import DELAY_FIRST_S, FULL_DELAY_S, Deadline, RetryBudget
-from taskd.client.results import MapWindow, ResultReader
+from taskd.client.result_stream import ResultReader
+from taskd.client.results import MapWindow
 
 
 class AsyncResultMultiplexer:
@@ -32,7 +33,7 @@ class AsyncResultMultiplexer:
             while True:
                 while not self._refused and self._window.has_room:  # Submit tasks until the window is full.
                     if (chunk := self._window.next_chunk()) is not None:
-                        reader = asyncio.create_task(self._read(ResultReader(chunk)))
+                        reader = asyncio.create_task(self._read(ResultReader(chunk, decode_result)))
                         reader.add_done_callback(self._arrived.put_nowait)
                         self._readers.add(reader)
                 if self._window.is_done:
@@ -49,7 +50,7 @@ class AsyncResultMultiplexer:
                 reader.cancel()
             await asyncio.gather(*self._readers, return_exceptions=True)
 
-    async def _read(self, reader: ResultReader) -> None:
+    async def _read(self, reader: ResultReader[Result]) -> None:
         """Read all results of a chunk, over one connection after the other."""
         retry_budget = RetryBudget(self._transport.retry_timeout_s)
         while reader.open:
@@ -79,7 +80,7 @@ class AsyncResultMultiplexer:
             if reader.open:
                 await self._pause_after_early_end(reader)
 
-    async def _open(self, reader: ResultReader) -> AsyncStream:
+    async def _open(self, reader: ResultReader[Result]) -> AsyncStream:
         """The next answer. If the daemon is full, this waits until tasks end, either ours or those of others."""
         while True:
             try:
@@ -98,7 +99,7 @@ class AsyncResultMultiplexer:
                 finally:
                     self._refused -= 1
 
-    async def _pause_after_early_end(self, reader: ResultReader) -> None:
+    async def _pause_after_early_end(self, reader: ResultReader[Result]) -> None:
         """The daemon ended its answer: its time was up, or a task does not exist."""
         self._deadline.left_s()
         if not reader.is_fruitful:

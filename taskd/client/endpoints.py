@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import TypedDict, Unpack, cast
+from typing import NamedTuple, TypedDict, Unpack, cast
 
 from taskd.client.http1 import query, quote
-from taskd.client.request import TIMEOUT_S, HttpRequest
+from taskd.client.request import TIMEOUT_S, HttpRequest, Json
 
 BODY_BYTES_MAX = 16 << 20  # Of a request; the daemon rejects larger ones.
 # Of one request for many tasks: large enough for group commits, small enough that results of the first come early.
@@ -30,6 +30,26 @@ class Filters(TypedDict, total=False):
     name: str
     array: str  # the id of an array: its entries
     ended_within: str  # leave out tasks that ended longer ago, such as "5m"
+
+
+OnNews = Callable[[str, Json], None]
+
+
+class Chunk(NamedTuple):
+    """The tasks of one request.
+
+    Attributes:
+        ids: The ids of the tasks.
+        body: The request body that submits the tasks. None if they are already submitted.
+        on_news: Called once a second with the id and the progress of a task: for an array the number of entries by
+            state, for a single task its `fraction` and `text`.
+        calls: The number of handler calls in each task, by id. None if each task makes one call.
+    """
+
+    ids: list[str]
+    body: bytes | None
+    on_news: OnNews | None = None
+    calls: dict[str, int] | None = None
 
 
 _LINK = re.compile(rb'"after": ?\[[^]]*"(?:any:)?@')  # The task names an earlier one of the same list.
@@ -129,12 +149,6 @@ def _words(value: object) -> str:
 def task(task_id: str) -> HttpRequest:
     """One task in full. Wherever a task is named, the end of an id is enough if it is unambiguous, and so is `last`."""
     return HttpRequest("GET", f"/v1/tasks/{quote(task_id)}")
-
-
-def result(task_id: str, wait_s: float) -> HttpRequest:
-    """How a task ended, or its state after `wait_s`."""
-    target = f"/v1/tasks/{quote(task_id)}/result" + query(wait=f"{wait_s:.3f}")
-    return HttpRequest("GET", target, timeout_s=wait_s + TIMEOUT_S)
 
 
 def results(task_id: str) -> HttpRequest:

@@ -7,9 +7,11 @@ import json
 import math
 import time
 from collections.abc import Callable
-from typing import BinaryIO, NamedTuple
+from typing import Any, BinaryIO, NamedTuple
 
 from taskd.client.errors import ApiError, ConnectionLost, NoDaemon, TaskdError
+
+Json = dict[str, Any]  # a JSON object in a request or a response
 
 TIMEOUT_S = 30.0  # A daemon that should answer at once and is silent for so long is not alive.
 RETRY_TIMEOUT_S = 10.0  # Of the Python clients: longer than a restart of a scheduler or the election of a new leader.

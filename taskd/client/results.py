@@ -6,13 +6,8 @@ from collections import deque
 from collections.abc import Iterator, Sequence
 from typing import Any, Generic, NamedTuple, TypeVar
 
-import msgspec
-
-from taskd.client import endpoints
-from taskd.client.lines import LineSplitter
-from taskd.client.models import Result, decode_result
-from taskd.client.request import ANSWER_S, RECEIVED_S, Deadline, HttpRequest
-from taskd.client.submission import Chunk
+from taskd.client.endpoints import Chunk
+from taskd.client.models import Result
 
 _Client = TypeVar("_Client")
 AnyHandle = TypeVar("AnyHandle", bound="TaskReference[Any]")
@@ -20,60 +15,6 @@ AnyHandle = TypeVar("AnyHandle", bound="TaskReference[Any]")
 # Submitted tasks without a result, for one `map`: enough to keep a cluster busy, few enough to save memory.
 WINDOW_TASKS_MAX = 8000
 HELD_TASKS_MAX = 20_000  # Results that wait for an earlier one. With more, no new tasks are submitted.
-
-
-class ResultReader:
-    """Reads the results of some tasks from the stream of a submission or of a wait. If the stream breaks, `next_call`
-    asks for the missing results."""
-
-    def __init__(self, chunk: Chunk) -> None:
-        self.open = dict.fromkeys(chunk.ids)  # ids without a result, in order
-        self._on_news = chunk.on_news
-        self._submission = chunk.body  # the tasks to submit; None when they are accepted
-        self._lines = LineSplitter()
-        self.is_fruitful = False  # whether a result has arrived since the last call
-        self._has_asked = False
-        self._is_timed = False  # whether the daemon ends its answer at the deadline
-
-    def next_call(self, deadline: Deadline) -> HttpRequest:
-        """The next request: first the submission, then waits for the missing results. Raises TimeoutError if the time
-        is up. The first wait is always sent, because the tasks may have ended already."""
-        is_poll = self._submission is None and not self._has_asked
-        left_s = deadline.silence_s(0.0) if is_poll else deadline.left_s()
-        self._lines = LineSplitter()
-        self.is_fruitful = False
-        self._has_asked = True
-        self._is_timed = self._submission is None
-        if self._submission is not None:
-            return endpoints.submit(self._submission, is_stream=True)
-        return endpoints.wait(list(self.open), left_s)
-
-    def silence_s(self, deadline: Deadline) -> float | None:
-        """How long to wait for more data. Data that has already arrived is read even after the deadline, and so is the
-        end of an answer that the daemon itself ends at the deadline."""
-        return deadline.silence_s(ANSWER_S if self._is_timed else RECEIVED_S)
-
-    def feed(self, data: bytes) -> list[Result]:
-        """Take in bytes and return the new results in them. Raises ApiError if the daemon reports an error."""
-        results = []
-        for line in self._lines.feed(data):
-            result = decode_result(line)
-            if not result.state:
-                self._on_other_line(line)
-            elif result.id in self.open:
-                del self.open[result.id]
-                results.append(result)
-        self.is_fruitful |= bool(results)
-        return results
-
-    def _on_other_line(self, line: bytes) -> None:
-        document = msgspec.json.decode(line)
-        if "ids" in document:
-            self._submission = None  # Accepted: from now on only waits are needed.
-        if news := document.get("count") or document.get("progress"):
-            self.is_fruitful = True
-            if self._on_news is not None:
-                self._on_news(document["id"], news)
 
 
 class TaskReference(Generic[_Client]):

@@ -7,100 +7,12 @@ import time
 from collections.abc import Generator, Iterable
 from socket import socket
 
-from taskd.client import endpoints
-from taskd.client.errors import ApiError, ConnectionLost
-from taskd.client.models import Result
-from taskd.client.request import DELAY_FIRST_S, FULL_DELAY_S, Deadline, RetryBudget
-from taskd.client.results import MapWindow, ResultReader
-from taskd.client.submission import Chunk
-from taskd.client.transport import Stream, Transport
-
-
-class ResultStream:
-    """The results of some tasks, over one connection at a time."""
-
-    def __init__(self, transport: Transport, chunk: Chunk, deadline: Deadline) -> None:
-        self._transport = transport
-        self._reader = ResultReader(chunk)
-        self._deadline = deadline
-        self._stream: Stream | None = None
-        self._retry_budget = RetryBudget(transport.retry_timeout_s)
-
-    @property
-    def is_done(self) -> bool:
-        """Whether all results have arrived."""
-        return not self._reader.open
-
-    @property
-    def missing(self) -> list[str]:
-        """The ids of the tasks without a result."""
-        return list(self._reader.open)
-
-    @property
-    def is_open(self) -> bool:
-        """Whether there is a connection to read from."""
-        return self._stream is not None
-
-    @property
-    def has_data(self) -> bool:
-        """Whether `read` will not block."""
-        return self._stream is not None and self._stream.has_data
-
-    @property
-    def silence_s(self) -> float | None:
-        """How long to wait for more data."""
-        return self._reader.silence_s(self._deadline)
-
-    def fileno(self) -> int:
-        """For poll."""
-        assert self._stream is not None
-        return self._stream.fileno()
-
-    def open(self) -> None:
-        """Send the request, unless a stream is open. Raises ApiError, NoDaemon, TimeoutError."""
-        if self._stream is None:
-            self._stream = self._transport.open(self._reader.next_call(self._deadline), self._deadline)
-
-    def read(self) -> list[Result]:
-        """The next results; the list can be empty. Raises TimeoutError, ApiError, NoDaemon."""
-        self.open()
-        assert self._stream is not None
-        try:
-            data = self._stream.read(self.silence_s)
-            results = self._reader.feed(data)
-        except TimeoutError:
-            self._deadline.left_s()  # Raises, unless this was one step of a long wait.
-            return []
-        except (ConnectionLost, ApiError) as error:
-            self.close()
-            pause_s = self._retry_budget.pause_s(error, self._deadline)
-            if self._transport.on_trouble is not None:
-                self._transport.on_trouble(error)
-            time.sleep(pause_s)
-            return []
-        if self._reader.is_fruitful:
-            self._retry_budget.restore()
-        if self.is_done:
-            self._stream.finish()
-            self._stream = None
-        elif not data:
-            self._on_early_end()
-        return results
-
-    def close(self) -> None:
-        """Stop reading."""
-        if self._stream is not None:
-            self._stream.close()
-            self._stream = None
-
-    def _on_early_end(self) -> None:
-        """The daemon ended its answer: its time was up, or a task does not exist."""
-        self.close()
-        self._deadline.left_s()
-        if not self._reader.is_fruitful:
-            call = endpoints.task(next(iter(self._reader.open)))
-            self._transport.request(call, self._deadline)  # Raises if the task does not exist.
-            time.sleep(self._deadline.pause_s(DELAY_FIRST_S))
+from taskd.client.errors import ApiError
+from taskd.client.models import Result, decode_result
+from taskd.client.request import FULL_DELAY_S, Deadline, RetryBudget
+from taskd.client.result_stream import ResultStream
+from taskd.client.results import MapWindow
+from taskd.client.transport import Transport
 
 
 class ResultMultiplexer:
@@ -110,7 +22,7 @@ class ResultMultiplexer:
         self._transport = transport
         self._window = window
         self._deadline = deadline
-        self._streams: list[ResultStream] = []
+        self._streams: list[ResultStream[Result]] = []
         self._full_until_s = 0.0
         self._full_retry_budget = RetryBudget(transport.retry_timeout_s)
 
@@ -120,7 +32,7 @@ class ResultMultiplexer:
             chunk = self._window.next_chunk()
             if chunk is None:
                 break
-            self._streams.append(ResultStream(self._transport, chunk, self._deadline))
+            self._streams.append(ResultStream(self._transport, chunk, self._deadline, decode_result))
             self._open_streams()
 
     def results(self) -> Generator[Result, None, None]:
@@ -167,9 +79,9 @@ class ResultMultiplexer:
             time.sleep(self._deadline.pause_s(delay_s))
         self._full_until_s = time.monotonic() + FULL_DELAY_S
 
-    def _next_ready(self) -> ResultStream:
+    def _next_ready(self) -> ResultStream[Result]:
         """A stream with data to read. Raises TimeoutError."""
-        is_open: list[ResultStream] = []
+        is_open: list[ResultStream[Result]] = []
         while not is_open:
             self._open_streams()
             is_open = [stream for stream in self._streams if stream.is_open]
@@ -183,11 +95,13 @@ class ResultMultiplexer:
         return ready[0]
 
 
-def readable(streams: Iterable[ResultStream], timeout_s: float | None, ear: socket | None = None) -> list[ResultStream]:
+def readable(
+    streams: Iterable[ResultStream[Result]], timeout_s: float | None, ear: socket | None = None
+) -> list[ResultStream[Result]]:
     """Those of the open streams that can be read without blocking. Waits for the first, or for a byte at `ear`."""
     if ready := [stream for stream in streams if stream.has_data]:
         return ready
-    by_number: dict[int, ResultStream] = {stream.fileno(): stream for stream in streams if stream.is_open}
+    by_number: dict[int, ResultStream[Result]] = {stream.fileno(): stream for stream in streams if stream.is_open}
     poll = select.poll()
     for number in (*by_number, *([] if ear is None else [ear.fileno()])):
         poll.register(number, select.POLLIN)

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from itertools import islice
-from typing import Any, Literal, NamedTuple, TypedDict
+from typing import Any, Literal, TypedDict
 
 from taskd.client.arrays import packed
 from taskd.client.directory import current_directory, current_umask
-from taskd.client.endpoints import lists_of
+from taskd.client.endpoints import Chunk, OnNews, lists_of
 from taskd.client.ids import new_id
 from taskd.client.models import decode_acted
 from taskd.json_form import to_json
@@ -18,8 +18,6 @@ from taskd.running_task import parent_field
 
 Duration = float | str | timedelta
 Instant = float | str | datetime
-
-OnNews = Callable[[str, dict[str, Any]], None]
 
 IDS_MAX = 100_000  # Of one request with a list of ids.
 
@@ -75,16 +73,6 @@ class ArrayOptions(TypedDict, total=False):
 
 
 OPTION_NAMES = frozenset(Options.__annotations__)
-
-
-class Chunk(NamedTuple):
-    """Some tasks in one request. `body` submits them; None if they are submitted already. `on_news` hears once a
-    second how far they are: of an array the number of entries by state, of a single task its `fraction` and `text`."""
-
-    ids: list[str]
-    body: bytes | None
-    on_news: OnNews | None = None
-    calls: dict[str, int] | None = None  # how many calls each task makes, if there are several
 
 
 class Batch:

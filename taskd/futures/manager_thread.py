@@ -13,12 +13,14 @@ from itertools import chain, islice
 from typing import TypeVar
 
 from taskd.client import Client, endpoints
+from taskd.client.endpoints import Chunk
 from taskd.client.errors import ApiError, TaskdError
 from taskd.client.ids import new_id
-from taskd.client.models import Result, decode_explanation
+from taskd.client.models import Result, decode_explanation, decode_result
 from taskd.client.request import ENDLESS, FULL_DELAY_S, Deadline
-from taskd.client.streams import ResultStream, readable
-from taskd.client.submission import Chunk, groups_of
+from taskd.client.result_stream import ResultStream
+from taskd.client.streams import readable
+from taskd.client.submission import groups_of
 from taskd.futures.batches import CallBatch
 from taskd.futures.outcomes import InitializerRaised, error_of_task
 from taskd.futures.task_codec import FILE_NAME, TaskCodec
@@ -46,7 +48,7 @@ class ManagerThread:
         self._executor_id = executor_id
         self._may_run_twice = may_run_twice
         self._process_id = os.getpid()
-        self._streams: list[ResultStream] = []
+        self._streams: list[ResultStream[Result]] = []
         self._paused_until_s = 0.0  # No stream is opened before this monotonic time.
         self._has_explained = False
         self._has_submitted = False
@@ -289,7 +291,7 @@ class ManagerThread:
                 self._client.cancel(others)
         batch.finish(error)
 
-    def _try(self, stream: ResultStream, call: Callable[[], Value]) -> Value | None:
+    def _try(self, stream: ResultStream[Result], call: Callable[[], Value]) -> Value | None:
         """Open or read a stream. Returns None if the daemon has rejected the request."""
         try:
             return call()
@@ -326,9 +328,9 @@ class ManagerThread:
                 batch.finish(error)
 
     def _add_streams(self, chunks: Iterable[Chunk]) -> None:
-        self._streams += [ResultStream(self._client.transport, chunk, ENDLESS) for chunk in chunks]
+        self._streams += [ResultStream(self._client.transport, chunk, ENDLESS, decode_result) for chunk in chunks]
 
-    def _hang_up(self, streams: list[ResultStream]) -> None:
+    def _hang_up(self, streams: list[ResultStream[Result]]) -> None:
         for stream in [*streams]:
             stream.close()
             self._streams.remove(stream)

@@ -19,6 +19,7 @@ from taskd.client import endpoints
 from taskd.client.directory import current_directory, current_umask
 from taskd.client.ids import new_id
 from taskd.client.request import HttpRequest
+from taskd.client.result_stream import wait_for_result
 from taskd.client.transport import Transport
 from taskd.errors import InvalidRequest, TaskdError
 from taskd.running_task import parent_field
@@ -58,7 +59,7 @@ def sbatch(args: Sequence[str]) -> int:
                     print(f"sbatch: warning: the job waits: {why['text']!r}", file=sys.stderr)
         if not options["wait"]:
             return 0
-        result = json.loads([*transport.lines(endpoints.wait([task_id]))][-1])
+        result = wait_for_result(transport, task_id)
     return 0 if result["state"] == "succeeded" else result["exit_code"] or 1
 
 

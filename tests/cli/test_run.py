@@ -67,7 +67,7 @@ def test_a_file_and_a_pipe_are_the_input_of_the_command(start: Start, daemon: Fa
         file.seek(0)
         assert start("run", "-n", "--", "print", "hi", stdin=file).wait(10) == 0
         assert file.tell() == 0
-    assert [body.get("input") for body in daemon.bodies if body] == ["NQo=", "NQo=", None]
+    assert [body.get("input") for body in daemon.bodies if body and "argv" in body] == ["NQo=", "NQo=", None]
 
 
 @pytest.mark.parametrize("redirection", ["</dev/null", "<&-", "</dev/null | cat"])

@@ -11,13 +11,15 @@ from pathlib import Path
 import pytest
 
 from taskd.client.directory import current_directory
+from taskd.client.endpoints import Chunk
 from taskd.client.errors import ApiError, ConnectionLost, NoDaemon, ProtocolError
 from taskd.client.ids import new_id
 from taskd.client.lines import LINE_BYTES_MAX, LineSplitter
-from taskd.client.models import Result
+from taskd.client.models import Result, decode_result
 from taskd.client.request import ANSWER_S, ENDLESS, Deadline, HttpRequest, RetryBudget, error_from, is_worth_repeating
-from taskd.client.results import MapWindow, ResultReader
-from taskd.client.submission import Chunk, chunks, groups_of
+from taskd.client.result_stream import ResultReader
+from taskd.client.results import MapWindow
+from taskd.client.submission import chunks, groups_of
 
 
 def test_ids_are_uuids_of_version_7_in_order() -> None:
@@ -57,7 +59,7 @@ def test_lines_come_whole_however_they_are_cut() -> None:
 
 
 def test_a_reader_asks_for_what_is_left() -> None:
-    reader = ResultReader(Chunk(["a", "b"], b"[1,2]"))
+    reader = ResultReader(Chunk(["a", "b"], b"[1,2]"), decode_result)
     endless = Deadline(None)
     assert reader.next_call(endless).target == "/v1/tasks?stream=1"
     assert reader.feed(b'{"id":"a","state":"succeeded"}\n{"id":"a","state":"failed"}\n') == [Result("a", "succeeded")]
@@ -73,12 +75,12 @@ def test_a_reader_asks_for_what_is_left() -> None:
 
 
 def test_a_reader_asks_once_even_where_the_time_is_up() -> None:
-    reader = ResultReader(Chunk(["a"], None))
+    reader = ResultReader(Chunk(["a"], None), decode_result)
     assert reader.next_call(Deadline(-1)).body == b'{"ids":["a"],"timeout":0.0,"stream":true}'
     with pytest.raises(TimeoutError):
         reader.next_call(Deadline(-1))
     with pytest.raises(TimeoutError):
-        ResultReader(Chunk(["a"], b"[1]")).next_call(Deadline(0))
+        ResultReader(Chunk(["a"], b"[1]"), decode_result).next_call(Deadline(0))
 
 
 def test_a_window_hands_out_in_order_and_closes_when_full() -> None:

@@ -23,8 +23,7 @@ from taskd.cli.submission import conditions, encode, refusal, task_options
 from taskd.client import endpoints
 from taskd.client.errors import ApiError
 from taskd.client.ids import new_id
-
-RESULT_WAIT_S = 30.0
+from taskd.client.result_stream import wait_for_result
 
 Json = dict[str, Any]
 
@@ -103,7 +102,7 @@ class Run:
         if self._signal:
             self._cancel()
         follow(self._session, self._id, self._printer)
-        result = self._result()
+        result = wait_for_result(self._session.transport, self._id)
         sys.stdout.flush()
         returned = self._session.returned
         if returned and returned.patterns and (result.get("files") or result["state"] == "succeeded"):
@@ -119,12 +118,6 @@ class Run:
             warn(f"task {short(self._id)} {verb}{text_of(result)}")
         lacks_files = returned is not None and returned.problem
         return self._printer.exit_code(exit_code_of(result)) or (OUTPUT_MISSING if lacks_files else 0)
-
-    def _result(self) -> Json:
-        while True:
-            result: Json = self._session.ask(endpoints.result(self._id, RESULT_WAIT_S))
-            if result["state"] in ("succeeded", "failed", "cancelled", "timed_out", "expired"):
-                return result
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
         """The first signal cancels the task and waits for its end. The second one, or one before there is a task, ends

@@ -1,0 +1,198 @@
+"""Waits for the results of tasks, and sends the request again if the connection breaks or the wait expires.
+
+Every blocking wait for a result uses ResultStream. This module imports only the standard library: msgspec would slow
+down the start of `taskd run`, and `sbatch` runs without site-packages. So the caller supplies the decoder.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable
+from contextlib import closing
+from typing import Generic, NamedTuple, Protocol, TypeVar
+
+from taskd.client import endpoints
+from taskd.client.endpoints import Chunk
+from taskd.client.errors import ApiError, ConnectionLost
+from taskd.client.lines import LineSplitter
+from taskd.client.request import ANSWER_S, DELAY_FIRST_S, ENDLESS, RECEIVED_S, Deadline, HttpRequest, Json, RetryBudget
+from taskd.client.transport import Stream, Transport
+
+
+class ResultLine(Protocol):
+    """A decoded line of a result stream."""
+
+    @property
+    def id(self) -> str:
+        """The id of the task."""
+
+    @property
+    def state(self) -> str:
+        """The final state of the task. Empty if the line is not a result."""
+
+
+Decoded = TypeVar("Decoded", bound=ResultLine)
+
+
+def wait_for_result(transport: Transport, task_id: str) -> Json:
+    """Wait without a time limit until one task has ended, and return its result. Raises ApiError, NoDaemon."""
+    with closing(ResultStream(transport, Chunk([task_id], None), ENDLESS, _decode_json)) as stream:
+        while True:
+            if results := stream.read():
+                return results[0].document
+
+
+class _JsonLine(NamedTuple):
+    id: str
+    state: str
+    document: Json
+
+
+def _decode_json(line: bytes) -> _JsonLine:
+    document = json.loads(line)
+    return _JsonLine(document.get("id", ""), document.get("state", ""), document)
+
+
+class ResultStream(Generic[Decoded]):
+    """The results of some tasks, over one connection at a time."""
+
+    def __init__(
+        self, transport: Transport, chunk: Chunk, deadline: Deadline, decode: Callable[[bytes], Decoded]
+    ) -> None:
+        self._transport = transport
+        self._reader = ResultReader(chunk, decode)
+        self._deadline = deadline
+        self._stream: Stream | None = None
+        self._retry_budget = RetryBudget(transport.retry_timeout_s)
+
+    @property
+    def is_done(self) -> bool:
+        """Whether all results have arrived."""
+        return not self._reader.open
+
+    @property
+    def missing(self) -> list[str]:
+        """The ids of the tasks without a result."""
+        return list(self._reader.open)
+
+    @property
+    def is_open(self) -> bool:
+        """Whether there is a connection to read from."""
+        return self._stream is not None
+
+    @property
+    def has_data(self) -> bool:
+        """Whether `read` will not block."""
+        return self._stream is not None and self._stream.has_data
+
+    @property
+    def silence_s(self) -> float | None:
+        """How long to wait for more data."""
+        return self._reader.silence_s(self._deadline)
+
+    def fileno(self) -> int:
+        """For poll."""
+        assert self._stream is not None
+        return self._stream.fileno()
+
+    def open(self) -> None:
+        """Send the request, unless a stream is open. Raises ApiError, NoDaemon, TimeoutError."""
+        if self._stream is None:
+            self._stream = self._transport.open(self._reader.next_call(self._deadline), self._deadline)
+
+    def read(self) -> list[Decoded]:
+        """The next results; the list can be empty. Raises TimeoutError, ApiError, NoDaemon."""
+        self.open()
+        assert self._stream is not None
+        try:
+            data = self._stream.read(self.silence_s)
+            results = self._reader.feed(data)
+        except TimeoutError:
+            self._deadline.left_s()  # Raises, unless this was one step of a long wait.
+            return []
+        except (ConnectionLost, ApiError) as error:
+            self.close()
+            pause_s = self._retry_budget.pause_s(error, self._deadline)
+            if self._transport.on_trouble is not None:
+                self._transport.on_trouble(error)
+            time.sleep(pause_s)
+            return []
+        if self._reader.is_fruitful:
+            self._retry_budget.restore()
+        if self.is_done:
+            self._stream.finish()
+            self._stream = None
+        elif not data:
+            self._on_early_end()
+        return results
+
+    def close(self) -> None:
+        """Stop reading."""
+        if self._stream is not None:
+            self._stream.close()
+            self._stream = None
+
+    def _on_early_end(self) -> None:
+        """The daemon ended its answer: its time was up, or a task does not exist."""
+        self.close()
+        self._deadline.left_s()
+        if not self._reader.is_fruitful:
+            call = endpoints.task(next(iter(self._reader.open)))
+            self._transport.request(call, self._deadline)  # Raises if the task does not exist.
+            time.sleep(self._deadline.pause_s(DELAY_FIRST_S))
+
+
+class ResultReader(Generic[Decoded]):
+    """Reads the results of some tasks from the stream of a submission or of a wait. If the stream breaks, `next_call`
+    asks for the missing results."""
+
+    def __init__(self, chunk: Chunk, decode: Callable[[bytes], Decoded]) -> None:
+        self._decode = decode
+        self.open = dict.fromkeys(chunk.ids)  # ids without a result, in order
+        self._on_news = chunk.on_news
+        self._submission = chunk.body  # the tasks to submit; None when they are accepted
+        self._lines = LineSplitter()
+        self.is_fruitful = False  # whether a result has arrived since the last call
+        self._has_asked = False
+        self._is_timed = False  # whether the daemon ends its answer at the deadline
+
+    def next_call(self, deadline: Deadline) -> HttpRequest:
+        """The next request: first the submission, then waits for the missing results. Raises TimeoutError if the time
+        is up. The first wait is always sent, because the tasks may have ended already."""
+        is_poll = self._submission is None and not self._has_asked
+        left_s = deadline.silence_s(0.0) if is_poll else deadline.left_s()
+        self._lines = LineSplitter()
+        self.is_fruitful = False
+        self._has_asked = True
+        self._is_timed = self._submission is None
+        if self._submission is not None:
+            return endpoints.submit(self._submission, is_stream=True)
+        return endpoints.wait(list(self.open), left_s)
+
+    def silence_s(self, deadline: Deadline) -> float | None:
+        """How long to wait for more data. Data that has already arrived is read even after the deadline, and so is the
+        end of an answer that the daemon itself ends at the deadline."""
+        return deadline.silence_s(ANSWER_S if self._is_timed else RECEIVED_S)
+
+    def feed(self, data: bytes) -> list[Decoded]:
+        """Take in bytes and return the new results in them. Raises ApiError if the daemon reports an error."""
+        results = []
+        for line in self._lines.feed(data):
+            result = self._decode(line)
+            if not result.state:
+                self._on_other_line(line)
+            elif result.id in self.open:
+                del self.open[result.id]
+                results.append(result)
+        self.is_fruitful |= bool(results)
+        return results
+
+    def _on_other_line(self, line: bytes) -> None:
+        document = json.loads(line)
+        if "ids" in document:
+            self._submission = None  # Accepted: from now on only waits are needed.
+        if news := document.get("count") or document.get("progress"):
+            self.is_fruitful = True
+            if self._on_news is not None:
+                self._on_news(document["id"], news)
