@@ -42,6 +42,7 @@ class CallBatch(futures.Future[Outcomes]):
         self.task_id = ""
         self.submissions = 0
         self.new_bytes = 0
+        self.task_blobs: list[Blob] = []  # Held until the task has ended, so that their files are not released.
         self._on_cancel = on_cancel
         self._lock = threading.Lock()  # of the rest
         self._calls: list[PickledCall] = []  # Kept until the end, because the task may have to be submitted again.
@@ -113,6 +114,7 @@ class CallBatch(futures.Future[Outcomes]):
             self._cancelled = set()
             self._calls = []
             self._blobs = set()
+            self.task_blobs = []
             self.sizer.open_calls -= len(waiting)
         if ending is None:
             futures.Future.cancel(self)

@@ -15,7 +15,6 @@ class Blob:
     def __init__(self, name: str, data: bytes) -> None:
         self.name = name
         self.data = data
-        self.is_uploaded = False
 
 
 class BlobCache:

@@ -197,7 +197,7 @@ class ManagerThread:
         try:
             if self.broken is not None:
                 raise self.broken
-            task = self._codec.encode(calls, task_id)
+            task, batch.task_blobs = self._codec.encode(calls, task_id)
         except Exception as error:  # Files cannot be uploaded, or an option is not JSON.
             batch.finish(error)
             return b""

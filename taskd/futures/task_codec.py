@@ -44,17 +44,20 @@ class TaskCodec:
         options: Mapping[str, Any],
         params: dict[str, Any],
     ) -> None:
-        """`options` and `params` are the same for all tasks. `params["send"]` names archives that `files` knows."""
+        """`options` and `params` are the same for all tasks. `params["send"]` names archives that `files` has uploaded."""
         self.initializer: Initializer | None = None
         self._files = files
         self._blobs = blobs
         self._modules = modules
         self._options = options
         self._params = params
-        self._to_upload_again: set[str] = set()
+        self._uploaded: set[str] = set(params["send"])  # the names of the files that the cluster should have
 
-    def encode(self, calls: list[PickledCall], task_id: str) -> bytes:
-        """The JSON of a task. Its files are uploaded, unless that was done before."""
+    def encode(self, calls: list[PickledCall], task_id: str) -> tuple[bytes, list[Blob]]:
+        """Upload the files of a task that the cluster lacks, and return the JSON of the task and its blobs.
+
+        The caller must keep the blobs until the task has ended, because the file of a dropped blob is released.
+        """
         first = calls[0]
         shared = {"function": first.function, "variables": first.variables.pickled}
         if self.initializer is not None:
@@ -75,28 +78,31 @@ class TaskCodec:
             params["work"] = blobs[-1].name
         else:
             params["work"] = b64encode(data).decode()
-        names = self._upload(dict.fromkeys(blobs))
+        blobs = list(dict.fromkeys(blobs))
+        names = self._upload(blobs)
         options = {"name": first.name, **self._options, "id": task_id, "send": names}
-        return submission.head("python", options, params=params) + b"}"
+        return submission.head("python", options, params=params) + b"}", blobs
 
     def _upload(self, blobs: Iterable[Blob]) -> list[str]:
-        """Returns the names of all files of the task."""
+        """Upload the files that the cluster lacks. Returns the names of all files of the task."""
         names: list[str] = [*self._params["send"]]
-        for name in self._to_upload_again.intersection(names):
-            self._files.upload(name)
+        for name in names:
+            if name not in self._uploaded:
+                self._files.upload(name)
+                self._uploaded.add(name)
         for blob in blobs:
-            if not blob.is_uploaded or blob.name in self._to_upload_again:
+            if blob.name not in self._uploaded:
                 self._files.store(blob.data)
-                blob.is_uploaded = True
+                self._uploaded.add(blob.name)
             names.append(blob.name)
-        self._to_upload_again.difference_update(names)
         return names
 
     def on_files_lost(self, names: Iterable[str] | None) -> None:
-        """The cluster lacks these files. None: any of them."""
+        """Note that the cluster lacks these files, so that they are uploaded again. None means any file."""
         if names is None:
-            names = [*self._blobs.in_use(), *self._params["send"], self._modules.archive().name]
-        self._to_upload_again.update(names)
+            self._uploaded.clear()
+        else:
+            self._uploaded.difference_update(names)
 
     def decode(self, result: Result) -> Outcomes:
         """The outcomes in the result of a task. Large ones are downloaded."""
@@ -126,4 +132,5 @@ class TaskCodec:
     def _release(self, names: Iterable[str]) -> None:
         with suppress(TaskdError):  # They are deleted later in any case.
             for name in names:
+                self._uploaded.discard(name)
                 self._files.forget(name)

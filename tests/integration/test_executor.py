@@ -23,6 +23,7 @@ from taskd import Executor
 from taskd.errors import InvalidRequest
 from taskd.futures import manager_thread, map_calls
 from taskd.futures.outcomes import WorkerCrashed
+from taskd.futures.serialization import ARGUMENTS_BYTES_MAX
 from tests.integration.cluster import Cluster, eventually
 from tests.integration.replicas import Replicas
 
@@ -153,6 +154,22 @@ def test_an_array_that_many_calls_get_is_uploaded_once(executor, monkeypatch):
     table = numpy.random.default_rng().random(125_000)
     assert list(executor.map(lambda table, place: table[place], [table] * 12, range(12))) == list(table[:12])
     assert sum(sizes) // table.nbytes == 1
+
+
+def test_the_file_with_the_calls_of_a_task_is_kept_until_the_task_has_ended(executor, monkeypatch, tmp_path):
+    released = []
+    forget = executor._client.files.forget
+    monkeypatch.setattr(executor._client.files, "forget", lambda name: released.append(name) or forget(name))
+    # The arguments alone fit into the task. Together with the function they do not.
+    large = executor.submit(sleeper(tmp_path / "pid"), bytes(ARGUMENTS_BYTES_MAX - 100))
+    eventually((tmp_path / "pid").exists)
+    small = executor.submit(abs, 1)
+    eventually(lambda: small.task_id)  # The thread releases unused files before it submits.
+    released_too_early = [*released]
+    large.cancel()
+    executor.shutdown()
+    assert released_too_early == []
+    assert len(released) == 1
 
 
 def test_map_stops_reading_while_its_calls_take_much_memory(shared: Cluster, monkeypatch):
