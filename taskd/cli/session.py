@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from taskd.client.async_transport import AsyncTransport
     from taskd.client.files import FetchedFiles
 
-PATIENCE_S = 30.0  # Of commands that wait, because a scheduler may restart meanwhile. Other commands fail at once.
+RETRY_TIMEOUT_S = 30.0  # Of commands that wait, because a scheduler may restart meanwhile. Other commands fail at once.
 
 Json = dict[str, Any]
 
@@ -49,7 +49,7 @@ class Session:
         is_remote = self.transport.is_remote
         return AsyncTransport(None if is_remote else self.transport.path, access=self._access)
 
-    def retry_for(self, retry_timeout_s: float = PATIENCE_S) -> None:
+    def retry_for(self, retry_timeout_s: float = RETRY_TIMEOUT_S) -> None:
         """Repeat requests while the daemon restarts or the leader changes, with `math.inf` for ever. Reports the next
         trouble again."""
         self.transport.retry_timeout_s = retry_timeout_s

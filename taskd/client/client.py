@@ -148,14 +148,14 @@ class AnyClient(Generic[_Transport]):
         socket: str | os.PathLike[str] | None = None,
         *,
         access: str | os.PathLike[str] | None = None,
-        patience: float = RETRY_TIMEOUT_S,
+        retry_timeout: float = RETRY_TIMEOUT_S,
         **options: Unpack[Options],
     ) -> None:
         self._options = submission.checked(options)
         self._batch = submission.Batch()
         path, access = (None if told is None else os.fspath(told) for told in (socket, access))
-        self.transport = own = self._transport_class(path, access=access, retry_timeout_s=patience)
-        blocking = own if isinstance(own, Transport) else Transport(path, access=access, retry_timeout_s=patience)
+        self.transport = own = self._transport_class(path, access=access, retry_timeout_s=retry_timeout)
+        blocking = own if isinstance(own, Transport) else Transport(path, access=access, retry_timeout_s=retry_timeout)
         self.files = TaskFiles(blocking)
 
     def with_options(self, **options: Unpack[Options]) -> Self:
@@ -178,7 +178,7 @@ class Client(AnyClient[Transport]):
 
     `socket` is the path of the daemon's socket. By default it is $TASKD_SOCKET, or the socket of this user's or of the
     system's daemon, searched at the first call. `access` is a file from `taskd token create` for a daemon on another
-    machine; without `socket`, the default is $TASKD_ACCESS. `patience` is for how many seconds requests are repeated
+    machine; without `socket`, the default is $TASKD_ACCESS. `retry_timeout` is for how many seconds requests are repeated
     while the daemon restarts or no scheduler leads. This never submits a task twice. All other arguments are options
     for all tasks, see Options.
 

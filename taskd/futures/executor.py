@@ -32,7 +32,7 @@ from taskd.running_task import parent_field
 Value = TypeVar("Value")
 PickleCall = Callable[..., PickledCall]  # Takes the positional arguments, and optionally the keyword arguments.
 
-PATIENCE_S = 60.0  # For a daemon or a leader that is away. A long computation should outlast a reboot.
+RETRY_TIMEOUT_S = 60.0  # For a daemon or a leader that is away. A long computation should outlast a reboot.
 UNSUPPORTED_OPTIONS = {
     "fetch": "return the contents of the files from the function",
     "input": "pass the data as an argument",
@@ -100,7 +100,7 @@ class Executor(futures.Executor):
         self._batch_size = 1 if task_options.get("timeout") or task_options.get("retries") else None
         self._workers_wanted = max_workers
         self._max_workers = 1  # Dask reads it.
-        self._client = Client(socket, access=access, patience=PATIENCE_S)
+        self._client = Client(socket, access=access, retry_timeout=RETRY_TIMEOUT_S)
         try:
             self._count_workers()
             archives = self._upload(task_options.pop("send", ()))

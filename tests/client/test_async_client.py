@@ -93,7 +93,7 @@ async def test_no_number_is_no_timeout(client: AsyncClient, daemon: FakeDaemon) 
 async def test_a_wait_ends_in_time_where_nobody_leads(client: AsyncClient, daemon: FakeDaemon) -> None:
     handle = await client.submit("hold")
     daemon.refuse("/v1/tasks/wait", 503, "no_leader", times=1000)
-    async with AsyncClient(daemon.path, patience=math.inf) as patient:
+    async with AsyncClient(daemon.path, retry_timeout=math.inf) as patient:
         with pytest.raises(TimeoutError, match="in time"):
             await AsyncHandle(patient, handle.id).result(timeout=0.1)
 
@@ -150,7 +150,7 @@ async def test_map_waits_where_the_daemon_is_full(client: AsyncClient, daemon: F
     daemon.refuse("/v1/tasks", 429, "overloaded", times=2)
     assert len([value async for value in client.map("echo", [{}] * 5000)]) == 5000
     daemon.refuse("/v1/tasks", 429, "overloaded")
-    async with AsyncClient(daemon.path, patience=0) as impatient:
+    async with AsyncClient(daemon.path, retry_timeout=0) as impatient:
         with pytest.raises(ApiError):
             async for _ in impatient.map("echo", [{}]):
                 pass
@@ -248,8 +248,8 @@ async def test_a_restart_of_the_daemon_goes_unnoticed(client: AsyncClient, daemo
     assert await waiting == "kept"
 
 
-async def test_without_patience_trouble_is_told_at_once(daemon: FakeDaemon) -> None:
-    async with AsyncClient(daemon.path, patience=0) as client:
+async def test_without_a_retry_timeout_trouble_is_told_at_once(daemon: FakeDaemon) -> None:
+    async with AsyncClient(daemon.path, retry_timeout=0) as client:
         handle = await client.submit("hold")
         daemon.break_stream(0)
         with pytest.raises(ConnectionLost):
@@ -262,7 +262,7 @@ async def test_without_patience_trouble_is_told_at_once(daemon: FakeDaemon) -> N
 
 
 async def test_a_connection_that_ended_unnoticed_costs_nothing(daemon: FakeDaemon) -> None:
-    async with AsyncClient(daemon.path, patience=0) as client:
+    async with AsyncClient(daemon.path, retry_timeout=0) as client:
         failed = await client.submit("fail")
         await failed.wait()
         for call in (client.submit, lambda _: failed.retry()):  # A call that may be repeated, and one that may not.

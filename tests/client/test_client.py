@@ -192,7 +192,7 @@ def test_no_number_is_no_timeout(client: Client, daemon: FakeDaemon) -> None:
 def test_a_wait_ends_in_time_where_nobody_leads(client: Client, daemon: FakeDaemon) -> None:
     handle = client.submit("hold")
     daemon.refuse("/v1/tasks/wait", 503, "no_leader", times=1000)
-    with Client(daemon.path, patience=math.inf) as patient, pytest.raises(TimeoutError, match="in time"):
+    with Client(daemon.path, retry_timeout=math.inf) as patient, pytest.raises(TimeoutError, match="in time"):
         Handle(patient, handle.id).result(timeout=0.1)
 
 
@@ -348,7 +348,7 @@ def test_map_waits_where_the_daemon_is_full(client: Client, daemon: FakeDaemon) 
     assert list(client.map("echo", params())) == list(range(5000))
     assert [len(body) for body in daemon.bodies] == [2000, 2000, 2000, 2000, 1000]
     daemon.refuse("/v1/tasks", 429, "overloaded")
-    with Client(daemon.path, patience=0) as impatient, pytest.raises(ApiError):
+    with Client(daemon.path, retry_timeout=0) as impatient, pytest.raises(ApiError):
         impatient.map("echo", [{}])
 
 
@@ -491,8 +491,8 @@ def test_a_change_of_leaders_is_waited_out(client: Client, daemon: FakeDaemon) -
         client.submit("echo")
 
 
-def test_without_patience_trouble_is_told_at_once(daemon: FakeDaemon) -> None:
-    with Client(daemon.path, patience=0) as client:
+def test_without_a_retry_timeout_trouble_is_told_at_once(daemon: FakeDaemon) -> None:
+    with Client(daemon.path, retry_timeout=0) as client:
         handle = client.submit("hold")
         daemon.break_stream(0)
         with pytest.raises(ConnectionLost):

@@ -1,4 +1,4 @@
-"""The pure parts of the clients: ids, windows, lines, patience; and what importing them costs."""
+"""The pure parts of the clients: ids, windows, lines, retry budgets; and what importing them costs."""
 
 from __future__ import annotations
 
@@ -106,16 +106,16 @@ def test_a_window_does_not_hold_results_without_bound() -> None:
     assert window.has_room
 
 
-def test_patience_ends_and_starts_anew() -> None:
-    patience = RetryBudget(0.3)
+def test_a_retry_budget_ends_and_is_restored() -> None:
+    budget = RetryBudget(0.3)
     delays = []
     now = 100.0
-    while (delay := patience.next_delay_s(now)) is not None:
+    while (delay := budget.next_delay_s(now)) is not None:
         delays.append(delay)
         now += delay
     assert delays == pytest.approx([0.05, 0.1, 0.15])
-    patience.restore()
-    assert patience.next_delay_s(now) == pytest.approx(0.05)
+    budget.restore()
+    assert budget.next_delay_s(now) == pytest.approx(0.05)
     assert RetryBudget(0).next_delay_s(0) is None
 
 

@@ -23,7 +23,7 @@ from taskd.client.arrays import is_array
 from taskd.client.errors import ApiError
 from taskd.errors import TaskdError
 
-PATIENCE_S = 10.0  # Sending a submission again is safe, because it contains the ids.
+RETRY_TIMEOUT_S = 10.0  # Sending a submission again is safe, because it contains the ids.
 
 Json = dict[str, Any]
 
@@ -140,7 +140,7 @@ def submit(
 ) -> int:
     """Submit a task, or many, and print their ids."""
     found = read_work(session, **work)
-    session.transport.retry_timeout_s = PATIENCE_S
+    session.transport.retry_timeout_s = RETRY_TIMEOUT_S
     if dry_run:
         return _show_plan(session, list(found.tasks) if found.one is None else [found.one])
     if key is not None and found.one is None:
