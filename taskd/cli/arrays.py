@@ -13,8 +13,7 @@ import click
 from taskd.cli.output import note
 from taskd.cli.submission import json_of, objects_in
 from taskd.client.arrays import packed
-
-Json = dict[str, Any]
+from taskd.client.request import Json
 
 
 def array_of(task: Json, *, numbers: str | None, each_line: str | None, null: bool, **limits: int | None) -> Json:

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import signal
 from collections import Counter
-from typing import Any
 
 from taskd.cli.output import clean, name_of, warn
+from taskd.client.request import Json
 
 TIMED_OUT = 124  # as in the command `timeout`
 OUTPUT_MISSING = 125  # or files are. As `timeout` and `env` report their own failures.
 WARNINGS_SHOWN_MAX = 10
-
-Json = dict[str, Any]
 
 
 def exit_code_of(result: Json) -> int:

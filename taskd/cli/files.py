@@ -15,6 +15,7 @@ import click
 
 from taskd.cli.output import clean, note, size_text, warn
 from taskd.client import endpoints
+from taskd.client.request import Json
 
 if TYPE_CHECKING:
     from taskd.cli.session import Session
@@ -27,8 +28,6 @@ INTERPRETER = re.compile(r"(.*/)?(python|bash$|sh$|perl$|Rscript$|julia$|node$)"
 NETWORKS = ("nfs", "cifs", "smb", "fuse.", "ceph", "lustre", "gpfs", "beegfs", "afs", "9p")
 QUOTE = "Quote a pattern, so that your shell does not replace it: --fetch 'result-*.csv'"
 SEND = "--send takes one file or directory, not a pattern. Give it several times, or send the directory"
-
-Json = dict[str, Any]
 
 
 def show_bytes(moved: int, size: int) -> None:

@@ -12,12 +12,12 @@ from typing import Any
 import click
 
 from taskd.client.arrays import short_id
+from taskd.client.request import Json
 
 GAP_CHARS = 2  # Between two columns of a table.
 FLEXIBLE_CHARS_MIN = 16  # A narrower column would be useless.
 WRAPPED_CHARS_MIN = 16
 
-Json = dict[str, Any]
 
 _STYLES = {
     "running": "cyan", "cancelling": "yellow", "retrying": "yellow", "succeeded": "green", "failed": "red",

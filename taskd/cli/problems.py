@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import click
 
 from taskd.cli.output import clean, duration_text, wrapped
+from taskd.client.request import Json
 
 NODES_NAMED_MAX = 3
 AGE_S_MIN = 60.0  # The age of a younger problem is not worth reading, and would change with each picture.
-
-Json = dict[str, Any]
 
 
 class ProblemText(NamedTuple):

@@ -15,8 +15,7 @@ from taskd.cli.output import warn
 from taskd.client import endpoints
 from taskd.client.arrays import spread
 from taskd.client.errors import ApiError
-from taskd.client.lines import LineSplitter
-from taskd.client.request import ENDLESS, Deadline, HttpRequest
+from taskd.client.request import ENDLESS, Deadline, HttpRequest, Json, LineSplitter
 from taskd.client.transport import Transport
 from taskd.errors import TaskdError
 from taskd.paths import ROLE_SOCKET_NAMES
@@ -26,8 +25,6 @@ if TYPE_CHECKING:
     from taskd.client.files import FetchedFiles
 
 RETRY_TIMEOUT_S = 30.0  # Of commands that wait, because a scheduler may restart meanwhile. Other commands fail at once.
-
-Json = dict[str, Any]
 
 
 class Session:

@@ -5,20 +5,19 @@ from __future__ import annotations
 import textwrap
 import time
 from collections.abc import Iterable, Sequence
-from typing import Any
 
 import click
 
 from taskd.cli.commands.node import busy_text, outside_text
 from taskd.cli.output import cells, clean, duration_text, plural
 from taskd.cli.problems import problem_texts
+from taskd.client.request import Json
 
 BAR_CHARS = 10
 SHORT_BAR_CHARS = 5  # where the long ones do not fit
 GAP_CHARS = 3  # between two machines on one line
 LISTED = 5  # problems, waits and failures each, where the height does not matter
 
-Json = dict[str, Any]
 Part = tuple[str, str | None]  # a text and its colour
 
 _HEALTH = {"ok": ("● all well", "green"), "degraded": ("▲ degraded", "yellow"), "down": ("✗ down", "red")}

@@ -18,10 +18,10 @@ from taskd.client import endpoints
 from taskd.client.directory import current_directory, current_umask
 from taskd.client.errors import ApiError
 from taskd.client.ids import new_id
+from taskd.client.request import Json
 from taskd.running_task import parent_field
 
 Function = Callable[..., Any]
-Json = dict[str, Any]
 
 _OPTIONS = (
     click.option("--name", help="A name for the task, shown in lists."),

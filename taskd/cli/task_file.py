@@ -8,16 +8,14 @@ from collections.abc import Callable, Collection, Iterable
 from datetime import datetime
 from difflib import get_close_matches
 from graphlib import CycleError, TopologicalSorter
-from typing import Any
 
 import click
 
+from taskd.client.request import Json
 from taskd.client.submission import OPTION_NAMES
 
 ARRAY_FIELDS = {"array.numbers", "array.items", "array.at_once", "array.max_failures"}  # TOML takes such names too.
 FIELDS = OPTION_NAMES | {"argv", "shell", "type", "params", "http", "array"} | ARRAY_FIELDS
-
-Json = dict[str, Any]
 
 
 def read_tasks(source: str, options: Json, prepare: Callable[[Json], Json] = dict) -> list[Json]:

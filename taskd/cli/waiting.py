@@ -7,7 +7,6 @@ from collections import Counter, defaultdict
 from contextlib import closing
 from itertools import chain
 from operator import itemgetter
-from typing import Any
 
 import click
 import msgspec
@@ -21,15 +20,13 @@ from taskd.cli.progress import ProgressLine
 from taskd.cli.session import Session
 from taskd.client import endpoints
 from taskd.client.arrays import entry_ids, is_array
-from taskd.client.request import ENDLESS, Deadline
+from taskd.client.request import ENDLESS, Deadline, Json
 from taskd.client.results import MapWindow
 from taskd.client.streams import ResultMultiplexer
 from taskd.client.submission import groups_of
 
 FAILURES_SHOWN_MAX = 10
 BROKEN_WORKERS = re.compile(r"\d+ failed, all on .+, where none succeeded")  # In the `reason` of an array.
-
-Json = dict[str, Any]
 
 
 class Waiting:

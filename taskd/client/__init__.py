@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from taskd.client.submission import Options
 
 _HOMES = {
-    "answers": ("Result",),
+    "models": ("Result",),
     "async_client": ("AsyncClient", "AsyncHandle"),
     "client": ("Client", "Handle"),
     "errors": (

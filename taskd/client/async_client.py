@@ -19,14 +19,15 @@ from taskd.client.models import (
     Explanation,
     Handler,
     Node,
+    OutputChunk,
     Queue,
     Result,
     Schedule,
     Task,
     TaskDetail,
+    decode_output,
     decode_schedule,
 )
-from taskd.client.outputs import Written, decode_written
 from taskd.client.request import ANSWER_S, Deadline, HttpRequest
 from taskd.client.results import DoneAndPending, MapWindow, TaskReference
 from taskd.client.schedules import Scheduled, Times
@@ -107,10 +108,10 @@ class AsyncHandle(TaskReference["AsyncClient"]):
         """The output so far to `stdout` or `stderr`, of the newest attempt or of `attempt`."""
         return await self._client.transport.request(endpoints.output(self.id, stream, attempt=attempt))
 
-    async def follow(self) -> AsyncIterator[Written]:
+    async def follow(self) -> AsyncIterator[OutputChunk]:
         """The output of the newest attempt, from its beginning, live until the task has ended."""
         async for line in self._client.transport.lines(endpoints.output(self.id, "both", follow=True)):
-            yield decode_written(line)
+            yield decode_output(line)
 
     async def results(self) -> AsyncIterator[Result]:
         """The entries of an array in the order of their numbers, each with its result, or with its state so far."""

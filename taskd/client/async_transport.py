@@ -13,7 +13,6 @@ import aiohttp
 from yarl import URL
 
 from taskd.client.errors import ApiError, ConnectionLost, NoDaemon, ProtocolError
-from taskd.client.lines import LineSplitter
 from taskd.client.request import (
     ANSWER_S,
     CALLS_MAX,
@@ -24,6 +23,7 @@ from taskd.client.request import (
     TIMEOUT_S,
     Deadline,
     HttpRequest,
+    LineSplitter,
     RetryBudget,
     error_from,
 )

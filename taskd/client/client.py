@@ -17,14 +17,15 @@ from taskd.client.models import (
     Explanation,
     Handler,
     Node,
+    OutputChunk,
     Queue,
     Result,
     Schedule,
     Task,
     TaskDetail,
+    decode_output,
     decode_schedule,
 )
-from taskd.client.outputs import Written, decode_written
 from taskd.client.request import ANSWER_S, RETRY_TIMEOUT_S, Deadline, HttpRequest
 from taskd.client.results import DoneAndPending, MapWindow, TaskReference
 from taskd.client.schedules import Scheduled, Times
@@ -109,10 +110,10 @@ class Handle(TaskReference["Client"]):
         """The output so far to `stdout` or `stderr`, of the newest attempt or of `attempt`."""
         return self._client.transport.request(endpoints.output(self.id, stream, attempt=attempt))
 
-    def follow(self) -> Iterator[Written]:
+    def follow(self) -> Iterator[OutputChunk]:
         """The output of the newest attempt, from its beginning, live until the task has ended."""
         call = endpoints.output(self.id, "both", follow=True)
-        return map(decode_written, self._client.transport.lines(call))
+        return map(decode_output, self._client.transport.lines(call))
 
     def results(self) -> Iterator[Result]:
         """The entries of an array in the order of their numbers, each with its result, or with its state so far."""

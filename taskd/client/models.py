@@ -127,6 +127,15 @@ class Attempt(View, frozen=True):
     warnings: tuple[str, ...] = ()  # for example, that processes which it left behind were killed
 
 
+class OutputChunk(View, frozen=True):
+    """Bytes that an attempt of a task wrote to `stream`, "stdout" or "stderr"."""
+
+    stream: str = ""
+    data: bytes = b""  # base64 in JSON
+    attempt: int = 0
+    missing: int = 0  # bytes just before `data` that the worker has dropped or lost
+
+
 class Progress(View, frozen=True):
     """What a running task says about its progress: the part that is done, from 0 to 1, and a text."""
 
@@ -449,6 +458,7 @@ decode_detail = msgspec.json.Decoder(TaskDetail).decode
 decode_explanation = msgspec.json.Decoder(Explanation).decode
 decode_handlers = msgspec.json.Decoder(Handlers).decode
 decode_nodes = msgspec.json.Decoder(Nodes).decode
+decode_output = msgspec.json.Decoder(OutputChunk).decode
 decode_page = msgspec.json.Decoder(Page).decode
 decode_queue = msgspec.json.Decoder(Queue).decode
 decode_queues = msgspec.json.Decoder(Queues).decode

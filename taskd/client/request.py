@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable
 from typing import Any, BinaryIO, NamedTuple
 
-from taskd.client.errors import ApiError, ConnectionLost, NoDaemon, TaskdError
+from taskd.client.errors import ApiError, ConnectionLost, NoDaemon, ProtocolError, TaskdError
 
 Json = dict[str, Any]  # a JSON object in a request or a response
 
@@ -19,6 +19,7 @@ IDLE_MAX = 8  # Connections that Client keeps for later calls.
 CALLS_MAX = 32  # Of one AsyncClient at once, each on its own connection. More would not be faster.
 FINISH_S = 0.1  # An answer usually ends right after its last line. If not, a new connection is cheaper.
 ERROR_BYTES_MAX = 1 << 20  # Of the body of an error.
+LINE_BYTES_MAX = 64 << 20  # A result and its error are a few MiB, even with every character escaped.
 DELAY_FIRST_S = 0.05
 DELAY_MAX_S = 1.0
 FULL_DELAY_S = 0.2  # Between two attempts to submit to a daemon that is full.
@@ -123,6 +124,23 @@ class RetryBudget:
         """The daemon answered: the next failure gets the whole budget again."""
         self._end_s = None
         self._delay_s = DELAY_FIRST_S
+
+
+class LineSplitter:
+    """Makes whole lines from bytes that arrive in any pieces."""
+
+    def __init__(self) -> None:
+        self._rest = b""
+
+    def feed(self, data: bytes) -> list[bytes]:
+        """Take in bytes and return the lines that are now complete, without empty ones. Raises ApiError if the last one
+        reports an error of the daemon."""
+        *lines, self._rest = (self._rest + data).split(b"\n")
+        if len(self._rest) > LINE_BYTES_MAX:
+            raise ProtocolError("a line of the answer is too long")
+        if lines and lines[-1].startswith(b'{"error":'):
+            raise error_from(503, lines[-1])
+        return [line for line in lines if line]
 
 
 def is_worth_repeating(error: TaskdError, is_repeatable: bool, has_answered: bool) -> bool:

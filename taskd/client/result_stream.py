@@ -15,8 +15,17 @@ from typing import Generic, NamedTuple, Protocol, TypeVar
 from taskd.client import endpoints
 from taskd.client.endpoints import Chunk
 from taskd.client.errors import ApiError, ConnectionLost
-from taskd.client.lines import LineSplitter
-from taskd.client.request import ANSWER_S, DELAY_FIRST_S, ENDLESS, RECEIVED_S, Deadline, HttpRequest, Json, RetryBudget
+from taskd.client.request import (
+    ANSWER_S,
+    DELAY_FIRST_S,
+    ENDLESS,
+    RECEIVED_S,
+    Deadline,
+    HttpRequest,
+    Json,
+    LineSplitter,
+    RetryBudget,
+)
 from taskd.client.transport import Stream, Transport
 
 

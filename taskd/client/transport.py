@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, TypeVar
 
 from taskd.client.errors import ApiError, ConnectionLost, NoDaemon, ProtocolError, TaskdError
 from taskd.client.http1 import READ_BYTES, ResponseReader, encode_request
-from taskd.client.lines import LineSplitter
 from taskd.client.request import (
     CLOSED,
     ENDLESS,
@@ -25,6 +24,7 @@ from taskd.client.request import (
     TIMEOUT_S,
     Deadline,
     HttpRequest,
+    LineSplitter,
     RetryBudget,
     error_from,
     trouble_connecting,

@@ -181,7 +181,6 @@ class FakeDaemon:
                 web.post("/v1/tasks/retry", self._retry),
                 web.get("/v1/tasks/{id}", self._show),
                 web.get("/v1/tasks/{id}/explain", self._explain),
-                web.get("/v1/tasks/{id}/result", self._result),
                 web.get("/v1/tasks/{id}/results", self._results),
                 web.get("/v1/tasks/{id}/output", self._output),
                 web.get("/v1/nodes", self._nodes),
@@ -533,14 +532,6 @@ class FakeDaemon:
             return error(404, "not_found", f"there is no task {request.match_info['id']}", "id")
         count = self.count(task_id) if is_array(task_id) else None
         return web.json_response({**detail(self.tasks[task_id]), "count": count})
-
-    async def _result(self, request: web.Request) -> web.StreamResponse:
-        task_id = self._find(request.match_info["id"])
-        if task_id is None:
-            return error(404, "not_found", f"there is no task {request.match_info['id']}", "id")
-        async for result in self._ended([task_id], float(request.query.get("wait", "0"))):
-            return web.json_response(result)
-        return web.json_response(result_of(self.tasks[task_id]))
 
     async def _results(self, request: web.Request) -> web.StreamResponse:
         task_id = self._find(request.match_info["id"])

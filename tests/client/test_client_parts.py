@@ -10,13 +10,23 @@ from pathlib import Path
 
 import pytest
 
+import taskd.client
 from taskd.client.directory import current_directory
 from taskd.client.endpoints import Chunk
 from taskd.client.errors import ApiError, ConnectionLost, NoDaemon, ProtocolError
 from taskd.client.ids import new_id
-from taskd.client.lines import LINE_BYTES_MAX, LineSplitter
 from taskd.client.models import Result, decode_result
-from taskd.client.request import ANSWER_S, ENDLESS, Deadline, HttpRequest, RetryBudget, error_from, is_worth_repeating
+from taskd.client.request import (
+    ANSWER_S,
+    ENDLESS,
+    LINE_BYTES_MAX,
+    Deadline,
+    HttpRequest,
+    LineSplitter,
+    RetryBudget,
+    error_from,
+    is_worth_repeating,
+)
 from taskd.client.result_stream import ResultReader
 from taskd.client.results import MapWindow
 from taskd.client.submission import chunks, groups_of
@@ -174,3 +184,9 @@ def test_dir_of_the_package_lists_its_public_names():
 
     assert {"Client", "Executor", "task"} <= set(dir(taskd))
     assert "Any" not in dir(taskd)
+
+
+def test_each_public_name_can_be_imported() -> None:
+    for package in (taskd, taskd.client):
+        for name in package.__all__:
+            assert getattr(package, name)

@@ -11,7 +11,7 @@ from msgspec import inspect
 
 import taskd
 from taskd.api.schema import cluster, tasks
-from taskd.client import models, outputs
+from taskd.client import models
 
 PAIRS = (
     (tasks.AffectedTasks, models.AffectedTasks),
@@ -19,7 +19,7 @@ PAIRS = (
     (tasks.ErrorView, models.ErrorDetail),
     (tasks.Explanation, models.Explanation),
     (tasks.NodeFit, models.NodeFit),
-    (tasks.OutputPart, outputs.Written),
+    (tasks.OutputPart, models.OutputChunk),
     (tasks.TaskDetail, models.TaskDetail),
     (tasks.TaskPage, models.Page),
     (tasks.TaskResult, models.Result),

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from typing import Any
 
 import click
 
@@ -20,8 +19,7 @@ from taskd.cli.output import (
 from taskd.cli.problems import print_problems
 from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
-
-Json = dict[str, Any]
+from taskd.client.request import Json
 
 
 @click.group("cluster")

@@ -6,7 +6,6 @@ import os
 import stat
 import time
 from collections.abc import Iterator
-from typing import Any
 
 import click
 
@@ -18,10 +17,10 @@ from taskd.cli.problems import problem_texts
 from taskd.cli.session import Session, pass_session, worker_beside
 from taskd.client import endpoints
 from taskd.client.errors import ApiError
+from taskd.client.request import Json
 from taskd.errors import TaskdError
 from taskd.version import VERSION
 
-Json = dict[str, Any]
 _GUARDS = {"taskd.origin": "tasks submitted on a scheduler's machine", "taskd.commands": "commands of root"}
 
 

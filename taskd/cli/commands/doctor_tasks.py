@@ -10,7 +10,6 @@ import threading
 from collections import defaultdict
 from concurrent.futures import Future
 from pathlib import Path
-from typing import Any
 
 from taskd.cli.commands.doctor_machine import FAIL, NOTE, OK, Finding
 from taskd.cli.exit_codes import text_of
@@ -21,7 +20,7 @@ from taskd.client.errors import ApiError
 from taskd.client.files import FetchedFiles, TaskFiles
 from taskd.client.ids import new_id
 from taskd.client.models import decode_result
-from taskd.client.request import Deadline
+from taskd.client.request import Deadline, Json
 from taskd.errors import TaskdError
 
 TIME_S_MAX = 30.0  # Longer than a worker needs to find out that it is out of order.
@@ -33,8 +32,6 @@ RETURNED = "returned.bin"
 NAMES_SHOWN_MAX = 10
 ID_START = "00000000-d0c7"  # See DOCTOR_ID_START in store/base.py.
 WHAT = "tasks"
-
-Json = dict[str, Any]
 
 
 def run_tasks(session: Session, nodes: list[Json]) -> list[Finding]:

@@ -7,7 +7,6 @@ import time
 from collections.abc import Generator
 from contextlib import closing, suppress
 from math import inf
-from typing import Any
 
 import click
 
@@ -15,8 +14,7 @@ from taskd.cli.output import clean, json_text, short, state_text, warn
 from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
 from taskd.client.errors import ConnectionLost
-from taskd.client.lines import LineSplitter
-from taskd.client.request import Deadline, HttpRequest
+from taskd.client.request import Deadline, HttpRequest, Json, LineSplitter
 from taskd.errors import TaskdError
 
 SUBJECT_CHARS = len("durability")
@@ -33,8 +31,6 @@ SENTENCES = {
     "durability.local": "no standby is in sync: new tasks are on one disk only",
     "node.up": "{}",
 }
-
-Json = dict[str, Any]
 
 
 @click.command(

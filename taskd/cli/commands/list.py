@@ -14,11 +14,10 @@ from taskd.cli.progress import progress_text
 from taskd.cli.selection import filters
 from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
+from taskd.client.request import Json
 
 COUNT = 30
 REASON_CHARS_MAX = 80  # `taskd show` prints the rest.
-
-Json = dict[str, Any]
 
 
 @click.command(

@@ -26,12 +26,11 @@ from taskd.cli.output import (
 from taskd.cli.session import Session, completion, pass_session
 from taskd.client import endpoints
 from taskd.client.arrays import short_id
+from taskd.client.request import Json
 
 CLOCK_OFFSET_S_MAX = 1.0  # Larger differences between clocks are shown.
 DRAIN_POLL_S = 0.5
 USED_OUTSIDE = "in use outside taskd"
-
-Json = dict[str, Any]
 
 
 def _one(function: Callable[..., Any]) -> Callable[..., Any]:

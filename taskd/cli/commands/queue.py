@@ -11,8 +11,7 @@ from taskd.cli.output import clean, note, plural, print_json, print_table
 from taskd.cli.parameters import count
 from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
-
-Json = dict[str, Any]
+from taskd.client.request import Json
 
 
 def _one(function: Callable[..., Any]) -> Callable[..., Any]:

@@ -8,7 +8,6 @@ import signal
 import sys
 from collections import Counter
 from types import FrameType
-from typing import Any
 
 import click
 
@@ -23,9 +22,8 @@ from taskd.cli.submission import conditions, encode, refusal, task_options
 from taskd.client import endpoints
 from taskd.client.errors import ApiError
 from taskd.client.ids import new_id
+from taskd.client.request import Json
 from taskd.client.result_stream import wait_for_result
-
-Json = dict[str, Any]
 
 
 @click.command(

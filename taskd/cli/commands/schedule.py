@@ -31,13 +31,13 @@ from taskd.cli.session import Session, pass_session
 from taskd.cli.submission import json_of, refusal
 from taskd.client import endpoints
 from taskd.client.errors import ApiError
+from taskd.client.request import Json
 from taskd.client.zone import default_zone, local_zone
 from taskd.values import format_instant
 
 EXAMPLE = "taskd schedule add nightly --cron '30 2 * * *' -- /srv/backup.sh"
 FIELDS = ("tasks", "cron", "every", "zone", "missed", "overlap", "paused")  # that a request has, of a schedule
 
-Json = dict[str, Any]
 _local_zone = cache(local_zone)  # A list asks for each schedule.
 _owner = click.option("--owner", default="", metavar="USER", help="Whose schedule it is. For administrators.")
 _json = click.option("--json", "as_json", is_flag=True, help="Print the answer as JSON.")

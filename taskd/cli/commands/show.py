@@ -7,7 +7,6 @@ import shlex
 import time
 from contextlib import suppress
 from itertools import pairwise
-from typing import Any
 
 import click
 
@@ -31,7 +30,7 @@ from taskd.cli.progress import progress_text
 from taskd.cli.selection import for_each, id_argument
 from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
-from taskd.client.request import Deadline
+from taskd.client.request import Deadline, Json
 from taskd.errors import TaskdError
 
 TAIL_LINES = 10
@@ -43,8 +42,6 @@ DIVIDED = "two leaders that could not reach each other both started it"
 TOO_OFTEN = "it ran more often than its retries allow, because a worker or scheduler was out of reach"
 ELSEWHERE = "a new one, because this worker does not have yours or runs tasks as another user"
 UNCOUNTED = (None, "lost", "preempted")  # Attempts with these outcomes do not count as retries.
-
-Json = dict[str, Any]
 
 
 @click.command("show", epilog="\b\nExamples:\n  taskd show last\n  taskd show 5b3f2a1c --json | jq .attempts")

@@ -11,7 +11,6 @@ from collections.abc import Callable, Generator, Iterator
 from contextlib import closing, contextmanager, nullcontext, suppress
 from math import inf
 from shutil import get_terminal_size
-from typing import Any
 
 import click
 
@@ -19,15 +18,13 @@ from taskd.cli.output import note, print_json
 from taskd.cli.session import Session, pass_session
 from taskd.cli.status_screen import frame
 from taskd.client import endpoints
-from taskd.client.request import is_worth_repeating
+from taskd.client.request import Json, is_worth_repeating
 from taskd.errors import TaskdError
 from taskd.streams import unescaped
 
 QUIET_S = 2.0  # After this time without news, ask whether anybody leads.
 AGAIN_S = 0.5  # Before the next try, while nobody answers.
 FAILURES_S = 5.0  # To find and group them costs more than a digest.
-
-Json = dict[str, Any]
 
 
 @click.command(

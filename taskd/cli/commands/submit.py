@@ -21,11 +21,10 @@ from taskd.cli.submission import conditions, encode, json_of, lists_of, objects_
 from taskd.client import endpoints
 from taskd.client.arrays import is_array
 from taskd.client.errors import ApiError
+from taskd.client.request import Json
 from taskd.errors import TaskdError
 
 RETRY_TIMEOUT_S = 10.0  # Sending a submission again is safe, because it contains the ids.
-
-Json = dict[str, Any]
 
 
 _WORK = (

@@ -1,0 +1,37 @@
+"""The core, the client and the SQL for PostgreSQL each know the bit layout of array ids. All three must agree."""
+
+from __future__ import annotations
+
+import re
+from uuid import UUID
+
+from taskd.client import arrays as client
+from taskd.core.tasks import arrays as core
+from taskd.store.postgres import queries
+
+
+def holds_in_sql(condition: str, task_id: bytes) -> bool:
+    """Evaluate a condition of the form `get_byte(id, N) BETWEEN A AND B`."""
+    found = re.fullmatch(r"get_byte\(id, (\d+)\) BETWEEN (\d+) AND (\d+)", condition)
+    assert found is not None, condition
+    position, lowest, highest = map(int, found.groups())
+    return lowest <= task_id[position] <= highest
+
+
+def test_all_agree_on_which_ids_are_arrays_and_entries() -> None:
+    for position in range(16):
+        for value in range(256):
+            task_id = bytes(position) + bytes([value]) + bytes(15 - position)
+            text = str(UUID(bytes=task_id))
+            is_entry_for_client = client.short_id(text) == text  # An entry has no short id without its array.
+            assert core.is_array(task_id) == client.is_array(text) == holds_in_sql(queries.IS_ARRAY, task_id), text
+            assert core.is_entry(task_id) == is_entry_for_client == holds_in_sql(queries.IS_ENTRY, task_id), text
+
+
+def test_all_compute_the_same_ids_of_entries() -> None:
+    for value in range(256):
+        array = core.array_id(bytes(range(16)), bytes([value] * 16))
+        detail = {"id": str(UUID(bytes=array)), "array_spec": {"numbers": f"0-1,{core.NUMBER_MAX}"}}
+        entries = [core.entry_id(array, number) for number in (0, 1, core.NUMBER_MAX)]
+        assert [UUID(text).bytes for text in client.entry_ids(detail)] == entries
+        assert entries[0][:13] == array[:6] + bytes([array[6] + 8]) + array[7:13]  # as `queries.OLD` computes it
