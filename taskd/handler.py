@@ -1,11 +1,12 @@
 """Handlers: Python functions and classes that workers run. Their type hints are the schema of their params.
 
-@task("resize", retries=3, timeout="1m")
-def resize(path: str, width: int = 640) -> dict: ...
+Example:
+    @task("resize", retries=3, timeout="1m")
+    def resize(path: str, width: int = 640) -> dict: ...
 
-class Resize(TaskHandler):
-    type = "resize"
-    def execute(self, params: dict): ...
+    class Resize(TaskHandler):
+        type = "resize"
+        def execute(self, params: dict): ...
 """
 
 from __future__ import annotations
@@ -38,13 +39,22 @@ class HandlerError(Exception):
 
 
 class Input(msgspec.Struct, frozen=True):
-    """How a task ended that this one waited for. Of an array, there is one for each entry."""
+    """How a task ended that the running task waited for. An array gives one Input for each entry.
+
+    Attributes:
+        id: The id of the task.
+        name: The name of the task.
+        index: For an entry of an array, its number.
+        state: The final state, such as "succeeded" or "failed".
+        exit_code: The exit code of a command.
+        result: The value that the handler or the HTTP service returned.
+    """
 
     id: str = ""
     name: str = ""
-    index: int | None = None  # the number of an entry
+    index: int | None = None
     state: str = "succeeded"
-    exit_code: int | None = None  # of a command
+    exit_code: int | None = None
     result: Any = None
 
 
@@ -54,30 +64,58 @@ _read_input = msgspec.json.Decoder(Input).decode
 
 
 class Current(msgspec.Struct, frozen=True):
-    """The running attempt. Commands find the same in TASKD_TASK_ID, TASKD_ATTEMPT and so on."""
+    """The running attempt, as `taskd.current()` returns it. Commands get TASKD_TASK_ID, TASKD_ATTEMPT and so on.
+
+    Attributes:
+        task_id: The id of the task.
+        attempt: The number of this attempt, counted from 1.
+        fence: A token that no other attempt has. Store it with what you write if a second run could do harm.
+        index: In an array, the number of this entry.
+        item: In an array of numbers, the number as text.
+        inputs_file: The path of the file that `inputs` reads.
+    """
 
     task_id: str
     attempt: int
     fence: str
-    index: int | None = None  # in an array: the number of this entry
-    item: str = ""  # in an array of numbers: the same as text
-    inputs_file: str = ""  # what `inputs` reads
+    index: int | None = None
+    item: str = ""
+    inputs_file: str = ""
 
     def inputs(self) -> Iterator[Input]:
-        """How the tasks ended that this one waited for, in the order of its `after`. Reads one at a time, so there can
-        be very many."""
+        """Read the results of the tasks that this task waited for. They are read one by one, so there can be very many.
+
+        Yields:
+            How each task ended, in the order of the option `after`.
+        """
         if self.inputs_file:
             with open(self.inputs_file, "rb") as lines:
                 yield from map(_read_input, lines)
 
     def progress(self, fraction: float | None, text: str = "") -> None:
-        """Show how far the task is: the part that is done, from 0 to 1 (None: unknown), and up to 200 characters. Call
-        it as often as you like: the last call counts, once a second. Raises ValueError for NaN and infinity."""
+        """Report the progress of the task. Call this as often as you like: the newest report is sent once a second.
+
+        Args:
+            fraction: The part that is done, from 0 to 1. None if that is unknown.
+            text: A description. Its first 200 characters are shown.
+
+        Raises:
+            ValueError: `fraction` is NaN or infinite.
+        """
         _progress.append((self.fence, checked_fraction(fraction), str(text)))
 
     def secret(self, name: str) -> str:
-        """The secret with this name. It is in no environment variable, and not shown with this object. Raises
-        LookupError if the task does not ask for it."""
+        """Get a secret of the task. Secrets are not in environment variables, and printing this object hides them.
+
+        Args:
+            name: A key of the task's option `secrets`.
+
+        Returns:
+            The value of the secret.
+
+        Raises:
+            LookupError: The task has not asked for this secret.
+        """
         try:
             return _secrets.get()[name]
         except KeyError:
@@ -100,8 +138,15 @@ enter = _running.set  # For handler processes: sets the function that describes 
 
 
 def current() -> Current:
-    """The attempt that this code belongs to. Raises LookupError outside of a task, and in threads that a handler has
-    started, unless they run in `contextvars.copy_context().run`."""
+    """Get the attempt that is running this code.
+
+    Returns:
+        The id of the task and the number of the attempt, with methods for progress, inputs and secrets.
+
+    Raises:
+        LookupError: No task is running. This is also raised in a thread that the handler has started, unless the thread
+            runs in `contextvars.copy_context().run`.
+    """
     try:
         ask = _running.get()
     except LookupError:
@@ -115,9 +160,11 @@ def current() -> Current:
 class TaskHandler:
     """A handler as a class: set `type` and write `execute`. One instance handles all calls of its process.
 
-    `retries` and `timeout` (seconds, or text such as "10m"; 0: none) apply to tasks that do not set their own.
-    `execute` can be `async`. The type hint of `params` (a dict, a TypedDict, a dataclass, a pydantic model) says what
-    is accepted. Without one, any JSON value is.
+    Attributes:
+        type: The name under which clients submit tasks.
+        retries: How often a failed task is tried again, unless the task sets its own `retries`.
+        timeout: The longest time of one attempt, unless the task sets its own: seconds, or text such as "10m". 0 means
+            no limit.
     """
 
     type: ClassVar[str]
@@ -125,7 +172,18 @@ class TaskHandler:
     timeout: ClassVar[float | str] = 0
 
     def execute(self, params: Any) -> Any:
-        """Do the work. The return value must have a JSON form: see docs/python.md."""
+        """Do the work of one task. This method can be `async`. An exception fails the attempt.
+
+        Args:
+            params: The params of the task. The type hint (a dict, a TypedDict, a dataclass or a pydantic model) decides
+                what is accepted. Without a hint, any JSON value is accepted.
+
+        Returns:
+            The result of the task. It must have a JSON form: see docs/python.md.
+
+        Raises:
+            NotImplementedError: The subclass does not override this method.
+        """
         raise NotImplementedError
 
 
@@ -182,7 +240,7 @@ def _timeout_s(type: str, timeout: float | str) -> float:
 
 
 def _summary(target: Any) -> str:
-    """The first line of its docstring."""
+    """The first line of the docstring of a function or class."""
     return (target.__doc__ or "").strip().partition("\n")[0][:4096]
 
 
@@ -228,10 +286,20 @@ def task(
 
 
 def task(type: Any = None, /, *, retries: int = 0, timeout: float | str = 0) -> Any:
-    """Make a sync or async function a handler of `type` (by default its own name). It can still be called.
+    """Declare a sync or async function as a handler. Use it as `@task`, or as `@task("name", retries=3)`.
 
-    `retries` and `timeout` (seconds, or text such as "10m"; 0: none) apply to tasks that do not set their own. Raises
-    HandlerError.
+    Args:
+        type: The name under which clients submit tasks. The default is the name of the function.
+        retries: How often a failed task is tried again, from 0 to 10,000, unless the task sets its own `retries`.
+        timeout: The longest time of one attempt, unless the task sets its own: seconds, or text such as "10m". 0 means
+            no limit.
+
+    Returns:
+        The decorator, or for a bare `@task` the function. The function can still be called directly.
+
+    Raises:
+        HandlerError: The type is reserved, not a valid name or already used; `retries` or `timeout` is not valid; or
+            the function has a positional-only parameter or `*args`.
     """
     if callable(type):
         return task(None)(type)
@@ -248,10 +316,19 @@ def task(type: Any = None, /, *, retries: int = 0, timeout: float | str = 0) -> 
 def load(
     modules: Iterable[str], skipped: Collection[str] = (), entering: Callable[[str], object] = lambda step: None
 ) -> tuple[dict[str, Handler], list[str]]:
-    """Import modules and the entry points of installed packages. Returns all handlers by type, and the problems in
-    words. A module that cannot be imported only removes its own handlers, and a type hint that cannot be used only
-    its own handler. `entering` is called before each step ("module a.b"). The steps in `skipped` are left out,
-    because they crashed the process before."""
+    """Import modules and the entry points of installed packages, and collect their handlers.
+
+    A module that cannot be imported loses only its own handlers. A type hint that cannot be used removes only its own
+    handler.
+
+    Args:
+        modules: The names of the modules.
+        skipped: Steps to leave out, because they crashed the process before.
+        entering: Called before each step with its name, such as "module a.b".
+
+    Returns:
+        All handlers by type, and a description of each problem.
+    """
     problems: list[str] = []
     steps: list[tuple[str, Callable[[], object]]] = [
         (f"module {name}", partial(importlib.import_module, name)) for name in modules
@@ -299,7 +376,7 @@ def _register_class(kind: type[TaskHandler]) -> None:
 
 
 def _is_imported(declared: Any) -> bool:
-    """Whether its module was imported completely. Otherwise its handlers may lack something."""
+    """Whether the module of a function or class was imported completely. Otherwise its handlers may be broken."""
     return getattr(declared, "__module__", None) in sys.modules
 
 

@@ -1,8 +1,9 @@
-"""joblib, and with it scikit-learn, on all machines:
+"""Runs joblib, and with it scikit-learn, on all machines.
 
-import taskd.joblib
-with joblib.parallel_config(backend="taskd"):
-    GridSearchCV(model, grid).fit(X, y)
+Example:
+    import taskd.joblib
+    with joblib.parallel_config(backend="taskd"):
+        GridSearchCV(model, grid).fit(X, y)
 """
 
 from __future__ import annotations
@@ -34,8 +35,11 @@ _reusable: dict[str, Executor] = {}  # the last Executor, by its arguments
 
 
 class TaskdBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]  # joblib has no types
-    """Runs batches of calls with an Executor, whose arguments `parallel_config` takes. Nested calls use threads: they
-    would wait for slots that their callers hold."""
+    """The joblib backend "taskd". It runs batches of calls with an Executor.
+
+    `parallel_config` takes the keyword arguments of `taskd.Executor`. Nested calls use threads, because they would
+    otherwise wait for slots that their callers hold. Only joblib calls the methods of this class.
+    """
 
     default_n_jobs = -1
     supports_retrieve_callback = True
@@ -43,7 +47,18 @@ class TaskdBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
     _executor: Executor | None = None
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
-        """How many calls run at the same time. -1 means as many as there are slots, -2 one less."""
+        """Compute how many calls run at the same time.
+
+        Args:
+            n_jobs: A positive number is used as it is. -1 means all slots of the cluster, -2 one less. None means 1.
+
+        Returns:
+            The number of calls, at least 1.
+
+        Raises:
+            ValueError: `n_jobs` is 0.
+            TaskdError: `n_jobs` is negative, and no Executor can be made. See `taskd.Executor`.
+        """
         if n_jobs == 0:
             raise ValueError("n_jobs == 0 in Parallel has no meaning")
         if n_jobs is None or n_jobs > 0:
@@ -52,7 +67,22 @@ class TaskdBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
             return max(1, executor._max_workers + 1 + n_jobs)
 
     def configure(self, n_jobs: int = 1, parallel: Any = None, **options: Any) -> int:
-        """Get ready for one call of Parallel."""
+        """Prepare an Executor for one call of Parallel.
+
+        Args:
+            n_jobs: See `effective_n_jobs`.
+            parallel: The Parallel object.
+            **options: Arguments for the Executor. joblib's own options for one machine, such as `mmap_mode`, are left
+                out.
+
+        Returns:
+            The number of calls that run at the same time.
+
+        Raises:
+            FallbackToBackend: joblib should use threads because this code runs in a task, or run sequentially because
+                only one call runs at a time.
+            TaskdError: No Executor can be made. See `taskd.Executor`, also for TypeError and ValueError.
+        """
         if "TASKD_TASK_ID" in os.environ:
             raise FallbackToBackend(ThreadingBackend(nesting_level=self.nesting_level))
         n_jobs = self.effective_n_jobs(n_jobs)
@@ -68,7 +98,18 @@ class TaskdBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
         return n_jobs
 
     def submit(self, func: Callable[[], Any], callback: Callable[[Any], object] | None = None) -> Future[Any]:
-        """Run a batch."""
+        """Submit a batch of calls.
+
+        Args:
+            func: joblib's batch.
+            callback: Called with the future when the batch has ended.
+
+        Returns:
+            The future of the batch.
+
+        Raises:
+            BrokenProcessPool: The initializer has raised an error.
+        """
         assert self._executor is not None
         future = self._executor.submit(type(func).__call__, func)  # Calls of one function can share a task.
         self._futures.add(future)
@@ -77,22 +118,36 @@ class TaskdBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc
         return future
 
     def retrieve_result_callback(self, future: Future[Any]) -> Any:
-        """The results of a batch."""
+        """Get the results of a batch that has ended.
+
+        Args:
+            future: The future that `submit` has returned.
+
+        Returns:
+            The results of its calls.
+
+        Raises:
+            Exception: Whatever a call has raised.
+        """
         return future.result()
 
     def abort_everything(self, ensure_ready: bool = True) -> None:
-        """Cancel all calls, also those that are running."""
+        """Cancel all calls, including those that are running.
+
+        Args:
+            ensure_ready: Not used, because the backend is always ready for more calls.
+        """
         for future in [*self._futures]:
             future.cancel()
 
     def terminate(self) -> None:
-        """The call of Parallel has ended. An Executor shuts down when the last reference to it is gone."""
+        """End one call of Parallel. An Executor shuts down when the last reference to it is gone."""
         self._executor = None
         self.reset_batch_stats()
 
 
 def _executor_for(n_jobs: int, options: dict[str, Any]) -> Executor:
-    """As with joblib's own backend, the next Parallel of this program finds processes with its libraries loaded."""
+    """Reuse the last Executor if possible, so that the next Parallel finds processes with their libraries loaded."""
     if any(options.get(name) for name in FOR_ONE_USE):
         return Executor(n_jobs, **options)
     key = repr((n_jobs, options, os.getpid(), os.getcwd()))

@@ -16,12 +16,24 @@ TASK_ID = "01900000-0000-7000-8000-000000000000"
 
 
 class TaskInTest(Current, frozen=True):
-    """What `as_task` gives. `reported` has the progress that was reported, as (fraction, text)."""
+    """The attempt that `as_task` yields. It has all attributes and methods of `taskd.handler.Current`.
+
+    Attributes:
+        reported: Each progress report so far, as (fraction, text).
+    """
 
     reported: list[tuple[float | None, str]] = msgspec.field(default_factory=list)
 
     def progress(self, fraction: float | None, text: str = "") -> None:
-        """See Current."""
+        """Add a progress report to `reported`.
+
+        Args:
+            fraction: The part that is done, from 0 to 1. None if that is unknown.
+            text: A description.
+
+        Raises:
+            ValueError: `fraction` is NaN or infinite.
+        """
         self.reported.append((checked_fraction(fraction), str(text)))
 
 
@@ -36,12 +48,27 @@ def as_task(
     item: str = "",
     inputs: Iterable[Mapping[str, Any]] = (),
 ) -> Iterator[TaskInTest]:
-    """Make `taskd.current()` answer within the block, as it does in a worker:
+    """Make `taskd.current()` work within the block, as it does in a worker.
 
-    with as_task(attempt=2, secrets={"TOKEN": "x"}, inputs=[{"result": 3}]):
-        assert resize("a.jpg") == {"width": 640}
+    Example:
+        with as_task(attempt=2, secrets={"TOKEN": "x"}, inputs=[{"result": 3}]):
+            assert resize("a.jpg") == {"width": 640}
 
-    Raises TypeError or ValueError for `inputs` that no task could have returned, such as NaN.
+    Args:
+        task_id: The id of the task.
+        attempt: The number of the attempt, counted from 1.
+        fence: The token of the attempt.
+        secrets: The values that `current().secret` returns, by name.
+        index: The number of the entry in an array.
+        item: In an array of numbers, the number as text.
+        inputs: What `current().inputs()` yields: for each earlier task, a dict with fields of `taskd.handler.Input`.
+
+    Yields:
+        The object that `current()` returns. Its attribute `reported` collects the progress reports.
+
+    Raises:
+        TypeError: A value in `inputs` has no JSON form.
+        ValueError: JSON would change a value in `inputs`, for example NaN.
     """
     with NamedTemporaryFile(buffering=0) as file:
         for place, one in enumerate(inputs):

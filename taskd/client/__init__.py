@@ -1,5 +1,7 @@
-"""The Python client: Client, AsyncClient, and the errors they raise. Each is loaded when it is first used, so that the
-command line starts quickly."""
+"""The Python client: Client, AsyncClient, their options, and the errors that they raise.
+
+Each name is imported when it is first used, so that the command line starts quickly.
+"""
 
 from __future__ import annotations
 
@@ -9,6 +11,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from taskd.client.async_client import AsyncClient, AsyncHandle
     from taskd.client.client import Client, Handle
+    from taskd.client.endpoints import Filters
     from taskd.client.errors import (
         ApiError,
         ConnectionLost,
@@ -20,23 +23,48 @@ if TYPE_CHECKING:
         TaskTimedOut,
     )
     from taskd.client.models import Result
-    from taskd.client.submission import Options
+    from taskd.client.schedules import Times
+    from taskd.client.submission import ArrayOptions, HttpOptions, Options
 
 _HOMES = {
-    "models": ("Result",),
     "async_client": ("AsyncClient", "AsyncHandle"),
     "client": ("Client", "Handle"),
+    "endpoints": ("Filters",),
     "errors": (
-        "ApiError", "ConnectionLost", "NoDaemon", "TaskCancelled", "TaskError", "TaskExpired", "TaskFailed",
+        "ApiError",
+        "ConnectionLost",
+        "NoDaemon",
+        "TaskCancelled",
+        "TaskError",
+        "TaskExpired",
+        "TaskFailed",
         "TaskTimedOut",
     ),
-    "submission": ("Options",),
-}  # fmt: skip
+    "models": ("Result",),
+    "schedules": ("Times",),
+    "submission": ("ArrayOptions", "HttpOptions", "Options"),
+}
 
 __all__ = [
-    "ApiError", "AsyncClient", "AsyncHandle", "Client", "ConnectionLost", "Handle", "NoDaemon", "Options", "Result",
-    "TaskCancelled", "TaskError", "TaskExpired", "TaskFailed", "TaskTimedOut",
-]  # fmt: skip
+    "ApiError",
+    "ArrayOptions",
+    "AsyncClient",
+    "AsyncHandle",
+    "Client",
+    "ConnectionLost",
+    "Filters",
+    "Handle",
+    "HttpOptions",
+    "NoDaemon",
+    "Options",
+    "Result",
+    "TaskCancelled",
+    "TaskError",
+    "TaskExpired",
+    "TaskFailed",
+    "TaskTimedOut",
+    "Times",
+]
 
 
 def __getattr__(name: str) -> object:

@@ -35,7 +35,13 @@ from taskd.client.submission import ArrayOptions, HttpOptions, Options, groups_o
 
 
 class AsyncHandle(TaskReference["AsyncClient"]):
-    """One submitted task. `await handle` is short for `await handle.result()`. Raises the same errors as Handle."""
+    """One submitted task. `await handle` is short for `await handle.result()`.
+
+    The task continues if the handle is dropped, or if a wait for it is cancelled.
+
+    Attributes:
+        id: The id of the task.
+    """
 
     __slots__ = ()
 
@@ -43,20 +49,55 @@ class AsyncHandle(TaskReference["AsyncClient"]):
         return self.result().__await__()
 
     async def result(self, timeout: float | None = None) -> Any:
-        """Wait for the end of the task and return its result; None for a command.
+        """Wait until the task has ended, and return its result.
 
-        Raises TaskFailed, TaskCancelled, TaskTimedOut or TaskExpired if the task did not succeed, and TimeoutError if
-        it has not ended within `timeout` seconds. With a timeout of 0 the daemon is asked once.
+        Args:
+            timeout: Seconds to wait. None waits for ever, and 0 asks the daemon once. The task continues in any case.
+
+        Returns:
+            The value that the handler or the HTTP service returned. None for a command or an array.
+
+        Raises:
+            TaskFailed: The task failed. For a handler, `traceback` has the traceback from the worker.
+            TaskCancelled: The task was cancelled.
+            TaskTimedOut: The task ran longer than its option `timeout`.
+            TaskExpired: The task had not started by its `deadline`.
+            TimeoutError: The task has not ended within `timeout`. Unless that is 0, the message says why.
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
         """
         return (await self.outcome(timeout)).value()
 
     async def exception(self, timeout: float | None = None) -> TaskError | None:
-        """Wait for the end of the task and return the error that `result` raises; None if it succeeded."""
+        """Wait until the task has ended, and return its error.
+
+        Args:
+            timeout: Seconds to wait. None waits for ever, and 0 asks the daemon once. The task continues in any case.
+
+        Returns:
+            The error that `result` raises. None if the task succeeded.
+
+        Raises:
+            TimeoutError: The task has not ended within `timeout`. Unless that is 0, the message says why.
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         return (await self.outcome(timeout)).exception()
 
     async def outcome(self, timeout: float | None = None) -> Result:
-        """Wait for the end of the task and return its state, result, exit code and error. A TimeoutError says why the
-        task is still waiting."""
+        """Wait until the task has ended, and return how it ended.
+
+        Args:
+            timeout: Seconds to wait. None waits for ever, and 0 asks the daemon once. The task continues in any case.
+
+        Returns:
+            The state, result, exit code and error of the task, also if it did not succeed.
+
+        Raises:
+            TimeoutError: The task has not ended within `timeout`. Unless that is 0, the message says why.
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         if not await self.wait(timeout):
             why = ""
             if timeout:
@@ -69,7 +110,18 @@ class AsyncHandle(TaskReference["AsyncClient"]):
         return self.known_result
 
     async def wait(self, timeout: float | None = None) -> bool:
-        """Wait for the end of the task. Returns whether it has ended within `timeout` seconds."""
+        """Wait until the task has ended.
+
+        Args:
+            timeout: Seconds to wait. None waits for ever, and 0 asks the daemon once. The task continues in any case.
+
+        Returns:
+            Whether the task has ended within `timeout`.
+
+        Raises:
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         if self.known_result is None:
             try:
                 async for _ in self._client.as_completed([self], timeout):
@@ -79,47 +131,131 @@ class AsyncHandle(TaskReference["AsyncClient"]):
         return True
 
     async def done(self) -> bool:
-        """Whether the task has ended."""
+        """Check whether the task has ended, without waiting for it.
+
+        Returns:
+            True if the task has ended, with or without success.
+
+        Raises:
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         return self.known_result is not None or (await self.info()).is_finished
 
     async def state(self) -> str:
-        """The state of the task: "queued", "running", "succeeded" and so on."""
+        """The current state of the task.
+
+        Returns:
+            A word such as "queued", "running", "succeeded" or "failed".
+
+        Raises:
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         return self.known_result.state if self.known_result is not None else (await self.info()).state
 
     async def info(self) -> TaskDetail:
-        """Everything about the task, including its attempts."""
+        """Get all details of the task.
+
+        Returns:
+            The task with its options, its state and its attempts.
+
+        Raises:
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         return models.decode_detail(await self._client.transport.request(endpoints.task(self.id)))
 
     async def cancel(self) -> bool:
-        """Cancel the task, waiting or running. Returns false if it has already ended."""
+        """Cancel the task, whether it is waiting or running. A running task may need its `grace` time to end.
+
+        Returns:
+            False if the task had already ended.
+
+        Raises:
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         return bool(await self._client.cancel([self]))
 
     async def retry(self) -> AsyncHandle:
-        """Run a task that did not succeed again, as a new task."""
+        """Submit an ended task again, as a new task. Of an array, the entries that did not succeed run again.
+
+        Returns:
+            The handle of the new task.
+
+        Raises:
+            ValueError: The task has not ended.
+            ApiError: Nothing is left to run (code "conflict"), or the daemon rejected the request for another reason.
+            NoDaemon: No daemon answers. After ConnectionLost, the new task may or may not exist.
+        """
         answer = await self._client.transport.request(endpoints.retry({"ids": [self.id]}))
-        (task_id,) = models.decode_acted(answer).ids
-        return AsyncHandle(self._client, task_id)
+        return AsyncHandle(self._client, self._id_of_retry(answer))
 
     async def explain(self) -> Explanation:
-        """Why the task is waiting, for each node."""
+        """Ask why the task is waiting.
+
+        Returns:
+            The reason, and for each node why the task does not run there.
+
+        Raises:
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         return models.decode_explanation(await self._client.transport.request(endpoints.explain(self.id)))
 
     async def output(self, stream: str = "stdout", *, attempt: int | None = None) -> bytes:
-        """The output so far to `stdout` or `stderr`, of the newest attempt or of `attempt`."""
+        """Get the output that the task has written so far.
+
+        Args:
+            stream: "stdout" or "stderr".
+            attempt: The number of an attempt, counted from 1. None means the newest attempt.
+
+        Returns:
+            The bytes of that stream.
+
+        Raises:
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         return await self._client.transport.request(endpoints.output(self.id, stream, attempt=attempt))
 
     async def follow(self) -> AsyncIterator[OutputChunk]:
-        """The output of the newest attempt, from its beginning, live until the task has ended."""
+        """Read the output of the task from its beginning, and then live until the task has ended.
+
+        Yields:
+            Chunks of stdout and stderr, each with the name of its stream and the number of its attempt.
+
+        Raises:
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers, or the connection broke during the iteration.
+        """
         async for line in self._client.transport.lines(endpoints.output(self.id, "both", follow=True)):
             yield decode_output(line)
 
     async def results(self) -> AsyncIterator[Result]:
-        """The entries of an array in the order of their numbers, each with its result, or with its state so far."""
+        """List the entries of an array, without waiting for them.
+
+        Yields:
+            Each entry in the order of the numbers, with its result, or with its current state if it has not ended.
+
+        Raises:
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         async for line in self._client.transport.lines(endpoints.results(self.id)):
             yield models.decode_result(line)
 
     async def failed(self) -> AsyncIterator[Result]:
-        """Wait for the end of an array, and yield the entries that did not succeed."""
+        """Wait without a time limit until an array has ended, and list its failures.
+
+        Yields:
+            The entries that did not succeed, in the order of their numbers.
+
+        Raises:
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         await self.wait()
         async for entry in self.results():
             if not entry.is_success:
@@ -128,25 +264,59 @@ class AsyncHandle(TaskReference["AsyncClient"]):
     async def fetch(
         self, directory: str | os.PathLike[str] = ".", patterns: Sequence[str] = (), *, force: bool = False
     ) -> list[str]:
-        """Wait for the end of the task, write the files that it returns, and return their paths. See Handle.fetch."""
+        """Wait without a time limit until the task has ended, and write the files that it has returned.
+
+        Existing files are overwritten, and dot files are written, only if you give `patterns` or `force`, or have
+        submitted the task on this machine.
+
+        Args:
+            directory: Where to write the files. It is created if needed. For an array, "runs/{#}" gives each entry its
+                own directory.
+            patterns: Write only the files that match these patterns. The default is the task's option `fetch`.
+            force: Overwrite files and write dot files, even if the patterns were not typed on this machine.
+
+        Returns:
+            The paths of the files that were written.
+
+        Raises:
+            Conflict: A file was not written. The other files are written first.
+            Forbidden: The task belongs to another user.
+            OSError: A file or the directory cannot be written.
+            ProtocolError: The files have arrived damaged.
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         await self.wait()
         return await asyncio.to_thread(self._client.files.fetch, self.id, directory, patterns, force=force)
 
 
 class AsyncClient(AnyClient[AsyncTransport]):
-    """Talks to a taskd daemon, over its Unix socket or HTTPS, from one event loop. The same as Client, to be awaited.
+    """A client of a taskd daemon for asyncio, with the same methods as Client. Use it from one event loop.
 
-    async with AsyncClient() as client:
-        handle = await client.submit("resize", path="a.jpg")
-        print(await handle.result(timeout=10))
-        async for size in client.map("resize", [{"path": path} for path in paths]):
-            print(size)
+    Example:
+        async with AsyncClient() as client:
+            handle = await client.submit("resize", path="a.jpg")
+            print(await handle.result(timeout=10))
+            async for size in client.map("resize", [{"path": path} for path in paths]):
+                print(size)
+
+    Args:
+        socket: The path of the daemon's socket. The default is $TASKD_SOCKET, or the socket of this user's daemon or of
+            the system's daemon. It is searched at the first request.
+        access: The path of an access file from `taskd token create`, for a daemon on another machine. Without `socket`,
+            the default is $TASKD_ACCESS. If the file cannot be used, the first request raises ConfigError.
+        retry_timeout: Seconds for which a request is repeated while the daemon restarts or no scheduler leads. A task
+            is never submitted twice. 0 fails at once, and `math.inf` repeats for ever.
+        **options: Options for all tasks of this client. `help(taskd.client.Options)` explains each.
+
+    Raises:
+        TypeError: An option is unknown.
     """
 
     _transport_class = AsyncTransport
 
     async def close(self) -> None:
-        """Close the connections. Tasks continue."""
+        """Close the connections. Tasks continue, and further requests of this client raise ValueError."""
         self.files.api.close()
         await self.transport.close()
 
@@ -159,24 +329,109 @@ class AsyncClient(AnyClient[AsyncTransport]):
     # -- Submitting ----------------------------------------------------------------------------------------------------
 
     async def submit(self, task: object, /, *, after: Sequence[object] = (), **params: Any) -> AsyncHandle:
-        """Run a handler. `task` is its type, or the function declared with @task; the rest are its params."""
+        """Submit one call of a handler. When this returns, the task is on the disk of the scheduler.
+
+        Use `with_options` for options such as `timeout`, because keyword arguments are the params of the handler.
+
+        Args:
+            task: The type of the handler, or a function declared with @task, or a TaskHandler class.
+            after: Handles or ids of tasks that must succeed before this task starts. With `handle.ended`, any end is
+                enough.
+            **params: The arguments of the handler: JSON values, or objects with a JSON form, such as paths,
+                dataclasses, pydantic models and datetimes. docs/python.md has the table.
+
+        Returns:
+            The handle of the task.
+
+        Raises:
+            TypeError: `task` is not a handler, or a param has no JSON form.
+            ValueError: JSON would change a param, for example NaN or infinity.
+            ApiError: The daemon rejected the task, for example because the params do not fit the handler.
+            NoDaemon: No daemon answers.
+        """
         options = self.with_options(after=after)._options if after else self._options
         return await self._submit(submission.head(submission.task_type(task), options), params)
 
     async def submit_command(self, command: Sequence[str] | str, /, **options: Unpack[Options]) -> AsyncHandle:
-        """Run a command: a program with its arguments as a list, or a line for the shell as text."""
+        """Submit a command. When this returns, the task is on the disk of the scheduler.
+
+        The command starts in the current directory if it runs as this user on a worker that has this directory.
+        Otherwise, and with `send` or `fetch`, it starts in a new directory. The option `cwd` names another one.
+
+        Args:
+            command: A program and its arguments as a list, or a line for the shell as text.
+            **options: Options of the task, which override those of the client. See `taskd.client.Options`.
+
+        Returns:
+            The handle of the task.
+
+        Raises:
+            TypeError: An option is unknown.
+            OSError: A file in `send` cannot be read.
+            InvalidRequest: The files in `send` cannot be packed, for example because two have the same name.
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         return await self._submit(submission.command(command, await self._named(submission.checked(options))))
 
     async def submit_http(self, url: str, params: Any = None, /, **options: Unpack[HttpOptions]) -> AsyncHandle:
-        """Call an HTTP service. `params` is sent as JSON, and the JSON of the response is the result."""
+        """Submit a call of an HTTP service. The JSON of the response is the result of the task.
+
+        Args:
+            url: The address of the service. It starts with http:// or https://.
+            params: The body of the request, which is sent as JSON.
+            **options: `method`, `headers` and `expect_status` (see `taskd.client.HttpOptions`), and the options of any
+                task (see `taskd.client.Options`).
+
+        Returns:
+            The handle of the task.
+
+        Raises:
+            TypeError: An option is unknown, or `params` has no JSON form.
+            ValueError: JSON would change `params`, for example NaN or infinity.
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         return await self._submit(submission.http(url, params, self._options, options))
 
     async def array(self, task: object, /, **options: Unpack[ArrayOptions]) -> AsyncHandle:
-        """Run a handler, or a command given as a list, many times as one task. See Client.array."""
+        """Submit a job array: one task with one handle, which runs a handler or a command many times.
+
+        Example:
+            sweep = await client.array("simulate", each=({"seed": n} for n in range(300)), at_once=50)
+
+        Args:
+            task: A handler as for `submit`, or a program and its arguments as a list.
+            **options: `each` or `numbers`, and `params`, `at_once`, `max_failures` and `after`. See
+                `taskd.client.ArrayOptions`. Use `with_options` for the options of the entries.
+
+        Returns:
+            The handle of the array. Its methods `results` and `failed` list the entries.
+
+        Raises:
+            TypeError: `task` is neither a handler nor a list, or an item has no JSON form.
+            ValueError: `each` is empty, has more than 1,000,000 items or 8 MiB when compressed, or contains NaN or
+                infinity.
+            OSError: A file in `send` cannot be read.
+            InvalidRequest: The files in `send` cannot be packed, for example because two have the same name.
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         return await self._submit(submission.array(task, await self._named({}, is_array=True), options))
 
     def schedule(self, name: str, **times: Unpack[Times]) -> Scheduled[Awaitable[Schedule]]:
-        """Run a task again and again: await client.schedule("nightly", cron="30 2 * * *").submit("backup")"""
+        """Prepare a schedule, which submits a task periodically. This method sends no request.
+
+        Example:
+            await client.schedule("nightly", cron="30 2 * * *").submit("backup")
+
+        Args:
+            name: The name of the schedule. It replaces this user's schedule of the same name.
+            **times: `cron` or `every`, and `zone`, `missed` and `overlap`. See `taskd.client.Times`.
+
+        Returns:
+            An object whose `submit` or `submit_command` creates the schedule.
+        """
 
         async def submit(call: HttpRequest) -> Schedule:
             return decode_schedule(await asyncio.to_thread(self.files.submit, call))
@@ -185,11 +440,22 @@ class AsyncClient(AnyClient[AsyncTransport]):
 
     @asynccontextmanager
     async def batch(self) -> AsyncIterator[AsyncClient]:
-        """Submit several tasks in one request, which is sent when the block ends and accepted as a whole or not at all.
+        """Submit several tasks in one request, which is accepted as a whole or not at all.
 
-        async with client.batch() as batch:
-            build = await batch.submit("build")
-            await batch.submit("sign", after=[build])
+        The request is sent when the block ends. Nothing is sent if the block raises an exception.
+
+        Example:
+            async with client.batch() as batch:
+                build = await batch.submit("build")
+                await batch.submit("sign", after=[build])
+
+        Yields:
+            A client that collects the tasks. Within the block, use their handles only for `after`.
+
+        Raises:
+            ValueError: The tasks do not fit into one request of 16 MiB.
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
         """
         batch = self.with_options()
         batch._batch = submission.Batch(is_open=True)
@@ -199,7 +465,23 @@ class AsyncClient(AnyClient[AsyncTransport]):
             batch._batch.on_accepted(await self._accept(body))
 
     async def submit_many(self, task: object, params: Iterable[Mapping[str, Any]], /) -> list[AsyncHandle]:
-        """Run a handler once for each item of `params`, with as few requests as possible."""
+        """Submit one call of a handler for each item of `params`, in as few requests as possible.
+
+        Each request is accepted as a whole or not at all. After an error, the tasks of earlier requests continue.
+
+        Args:
+            task: The type of the handler, or a function declared with @task, or a TaskHandler class.
+            params: The arguments of each call, by name.
+
+        Returns:
+            The handles of the tasks, in the order of `params`.
+
+        Raises:
+            TypeError: `task` is not a handler, or a param has no JSON form.
+            ValueError: JSON would change a param, for example NaN or infinity.
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         head = submission.head(submission.task_type(task), self._options)
         if self._batch.is_open:
             return [await self._submit(head, item) for item in params]
@@ -221,8 +503,31 @@ class AsyncClient(AnyClient[AsyncTransport]):
         return_exceptions: bool = False,
         timeout: float | None = None,
     ) -> AsyncIterator[Any]:
-        """Run a handler once for each item of `params`, and yield the results as they arrive. See Client.map. Here the
-        first tasks are submitted when the iteration starts."""
+        """Run a handler once for each item of `params`, and iterate over the results.
+
+        The first tasks are submitted when the iteration starts. Only some thousand tasks are open at a time, which
+        limits memory. Submitted tasks continue if the iteration stops or fails.
+
+        Args:
+            task: The type of the handler, or a function declared with @task, or a TaskHandler class.
+            params: The arguments of each call, by name. The iterable is read as tasks are submitted.
+            chunk: The number of calls in one task. A value such as 100 is much faster for short calls. The calls of a
+                task share one timeout, 1 MiB for params and 1 MiB for results, and a retry repeats them all.
+            ordered: True gives the results in the order of `params`, False in the order in which tasks end.
+            return_exceptions: Yield the error of a call that did not succeed, instead of raising it.
+            timeout: Seconds for all results together, from the start of the iteration. None waits for ever.
+
+        Yields:
+            The result of each call.
+
+        Raises:
+            TaskError: A call did not succeed: TaskFailed, TaskCancelled, TaskTimedOut or TaskExpired.
+            TimeoutError: A result is still missing after `timeout`.
+            TypeError: `task` is not a handler, or a param has no JSON form.
+            ValueError: `chunk` is below 1, or JSON would change a param, for example NaN or infinity.
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         head = submission.map_head(task, self._options, chunk)
         window = MapWindow(submission.chunks(head, params, chunk), ordered)
         async with aclosing(AsyncResultMultiplexer(self.transport, window, Deadline(timeout)).results()) as results:
@@ -240,7 +545,7 @@ class AsyncClient(AnyClient[AsyncTransport]):
         return handle
 
     async def _named(self, options: Mapping[str, Any], *, is_array: bool = False) -> Mapping[str, Any]:
-        """Options of the client and these, with the names of archives instead of files and of a large input."""
+        """Merge these options with those of the client, and replace files and a large input by archive names."""
         options = {**self._options, **options}
         has_files = options.keys() & {"send", "input"}
         return await asyncio.to_thread(self.files.named, options, is_array=is_array) if has_files else options
@@ -254,7 +559,19 @@ class AsyncClient(AnyClient[AsyncTransport]):
     # -- Waiting -------------------------------------------------------------------------------------------------------
 
     async def wait(self, handles: Iterable[AsyncHandle], timeout: float | None = None) -> DoneAndPending[AsyncHandle]:
-        """Wait until these tasks have ended, for at most `timeout` seconds."""
+        """Wait until all these tasks have ended, or the time is up.
+
+        Args:
+            handles: The tasks to wait for.
+            timeout: Seconds for all tasks together. None waits for ever. No error is raised if the time runs out.
+
+        Returns:
+            The lists `done` and `pending`, each in the order of `handles`.
+
+        Raises:
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         handles = list(handles)
         with suppress(TimeoutError):  # The others are still pending.
             async for _ in self.as_completed(handles, timeout):
@@ -264,7 +581,20 @@ class AsyncClient(AnyClient[AsyncTransport]):
     async def as_completed(
         self, handles: Iterable[AsyncHandle], timeout: float | None = None
     ) -> AsyncIterator[AsyncHandle]:
-        """Yield these tasks as they end. Raises TimeoutError if not all have ended within `timeout` seconds."""
+        """Iterate over tasks as they end.
+
+        Args:
+            handles: The tasks to wait for.
+            timeout: Seconds for all tasks together, from the start of the iteration. None waits for ever.
+
+        Yields:
+            Each handle when its task has ended, with or without success.
+
+        Raises:
+            TimeoutError: A task has not ended within `timeout`.
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         by_id: dict[str, list[AsyncHandle]] = {}
         for handle in handles:
             if handle.known_result is not None:
@@ -281,11 +611,34 @@ class AsyncClient(AnyClient[AsyncTransport]):
     # -- Looking -------------------------------------------------------------------------------------------------------
 
     async def handle(self, task_id: str) -> AsyncHandle:
-        """The handle of any submitted task. Raises ApiError if there is no such task."""
+        """Find a task that was submitted earlier, by any program.
+
+        Args:
+            task_id: An id, or an unambiguous end of an id. "last" is the newest task of this user.
+
+        Returns:
+            The handle of the task.
+
+        Raises:
+            ApiError: No task has this id (code "not_found"), or several ids end like this (code "ambiguous").
+            NoDaemon: No daemon answers.
+        """
         return AsyncHandle(self, (await AsyncHandle(self, task_id).info()).id)
 
     async def tasks(self, **filters: Unpack[Filters]) -> AsyncIterator[Task]:
-        """All matching tasks, newest first, page by page. See Client.tasks."""
+        """List tasks. They are requested page by page during the iteration.
+
+        Args:
+            **filters: `states`, `queues`, `types`, `labels`, `owner`, `name`, `array` and `ended_within`. See
+                `taskd.client.Filters`.
+
+        Yields:
+            The tasks that match all filters, newest first.
+
+        Raises:
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         cursor: str | None = ""
         while cursor is not None:
             page = models.decode_page(await self.transport.request(endpoints.tasks(**filters, cursor=cursor)))
@@ -294,7 +647,18 @@ class AsyncClient(AnyClient[AsyncTransport]):
             cursor = page.cursor
 
     async def cancel(self, handles: Iterable[AsyncHandle | str]) -> int:
-        """Cancel tasks, given by handles or ids. Returns how many had not ended yet."""
+        """Cancel tasks, whether they are waiting or running.
+
+        Args:
+            handles: The handles or ids of the tasks.
+
+        Returns:
+            The number of these tasks that had not ended yet.
+
+        Raises:
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         cancelled = 0
         for group in groups_of(handle if isinstance(handle, str) else handle.id for handle in handles):
             answer = await self.transport.request(endpoints.cancel({"ids": group.ids}))
@@ -302,24 +666,70 @@ class AsyncClient(AnyClient[AsyncTransport]):
         return cancelled
 
     async def nodes(self) -> list[Node]:
-        """All nodes of the cluster, including those that are away."""
+        """List the nodes of the cluster.
+
+        Returns:
+            All nodes, including those that are not connected.
+
+        Raises:
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         return models.decode_nodes(await self.transport.request(endpoints.nodes())).nodes
 
     async def queues(self) -> list[Queue]:
-        """All queues that have settings or unfinished tasks."""
+        """List the queues.
+
+        Returns:
+            All queues that have settings or unfinished tasks.
+
+        Raises:
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         return models.decode_queues(await self.transport.request(endpoints.queues())).queues
 
     async def set_queue(
         self, name: str, /, *, at_once: int | None = None, paused: bool = False, priority: int = 0
     ) -> Queue:
-        """Give a queue exactly these settings. Only for administrators."""
+        """Replace all settings of a queue. An omitted setting is reset to its default.
+
+        Args:
+            name: The name of the queue.
+            at_once: The most tasks of this queue that run at the same time. None means no limit.
+            paused: Start no tasks of this queue.
+            priority: Queues with a higher priority go first.
+
+        Returns:
+            The queue with its new settings.
+
+        Raises:
+            ApiError: The user is not an administrator (status 403), or a setting is not valid.
+            NoDaemon: No daemon answers.
+        """
         settings = {"at_once": at_once, "paused": paused, "priority": priority}
         return models.decode_queue(await self.transport.request(endpoints.set_queue(name, settings)))
 
     async def cluster(self) -> Cluster:
-        """The state of the cluster."""
+        """Get the state of the cluster.
+
+        Returns:
+            The leader, the health, the problems, and the numbers of workers and tasks.
+
+        Raises:
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         return models.decode_cluster(await self.transport.request(endpoints.cluster()))
 
     async def handlers(self) -> list[Handler]:
-        """All types of tasks that have a handler."""
+        """List the handlers that workers offer.
+
+        Returns:
+            Each type of task, with the schema of its params and the nodes that run it.
+
+        Raises:
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         return models.decode_handlers(await self.transport.request(endpoints.handlers())).handlers

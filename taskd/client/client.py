@@ -39,26 +39,64 @@ _Transport = TypeVar("_Transport")
 class Handle(TaskReference["Client"]):
     """One submitted task. The task continues if the handle is dropped.
 
-    Every method can raise NoDaemon, and ApiError if the daemon rejects the request.
+    The methods of Client that submit tasks return handles, and `Client.handle` finds an earlier task.
+
+    Attributes:
+        id: The id of the task.
     """
 
     __slots__ = ()
 
     def result(self, timeout: float | None = None) -> Any:
-        """Wait for the end of the task and return its result; None for a command.
+        """Wait until the task has ended, and return its result.
 
-        Raises TaskFailed, TaskCancelled, TaskTimedOut or TaskExpired if the task did not succeed, and TimeoutError if
-        it has not ended within `timeout` seconds. With a timeout of 0 the daemon is asked once.
+        Args:
+            timeout: Seconds to wait. None waits for ever, and 0 asks the daemon once. The task continues in any case.
+
+        Returns:
+            The value that the handler or the HTTP service returned. None for a command or an array.
+
+        Raises:
+            TaskFailed: The task failed. For a handler, `traceback` has the traceback from the worker.
+            TaskCancelled: The task was cancelled.
+            TaskTimedOut: The task ran longer than its option `timeout`.
+            TaskExpired: The task had not started by its `deadline`.
+            TimeoutError: The task has not ended within `timeout`. Unless that is 0, the message says why.
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
         """
         return self.outcome(timeout).value()
 
     def exception(self, timeout: float | None = None) -> TaskError | None:
-        """Wait for the end of the task and return the error that `result` raises; None if it succeeded."""
+        """Wait until the task has ended, and return its error.
+
+        Args:
+            timeout: Seconds to wait. None waits for ever, and 0 asks the daemon once. The task continues in any case.
+
+        Returns:
+            The error that `result` raises. None if the task succeeded.
+
+        Raises:
+            TimeoutError: The task has not ended within `timeout`. Unless that is 0, the message says why.
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         return self.outcome(timeout).exception()
 
     def outcome(self, timeout: float | None = None) -> Result:
-        """Wait for the end of the task and return its state, result, exit code and error. A TimeoutError says why the
-        task is still waiting."""
+        """Wait until the task has ended, and return how it ended.
+
+        Args:
+            timeout: Seconds to wait. None waits for ever, and 0 asks the daemon once. The task continues in any case.
+
+        Returns:
+            The state, result, exit code and error of the task, also if it did not succeed.
+
+        Raises:
+            TimeoutError: The task has not ended within `timeout`. Unless that is 0, the message says why.
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         if not self.wait(timeout):
             why = ""
             if timeout:
@@ -71,7 +109,18 @@ class Handle(TaskReference["Client"]):
         return self.known_result
 
     def wait(self, timeout: float | None = None) -> bool:
-        """Wait for the end of the task. Returns whether it has ended within `timeout` seconds."""
+        """Wait until the task has ended.
+
+        Args:
+            timeout: Seconds to wait. None waits for ever, and 0 asks the daemon once. The task continues in any case.
+
+        Returns:
+            Whether the task has ended within `timeout`.
+
+        Raises:
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         if self.known_result is None:
             try:
                 for _ in self._client.as_completed([self], timeout):
@@ -81,46 +130,133 @@ class Handle(TaskReference["Client"]):
         return True
 
     def done(self) -> bool:
-        """Whether the task has ended."""
+        """Check whether the task has ended, without waiting for it.
+
+        Returns:
+            True if the task has ended, with or without success.
+
+        Raises:
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         return self.known_result is not None or self.info().is_finished
 
     @property
     def state(self) -> str:
-        """The state of the task: "queued", "running", "succeeded" and so on."""
+        """The current state of the task.
+
+        Returns:
+            A word such as "queued", "running", "succeeded" or "failed".
+
+        Raises:
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         return self.known_result.state if self.known_result is not None else self.info().state
 
     def info(self) -> TaskDetail:
-        """Everything about the task, including its attempts."""
+        """Get all details of the task.
+
+        Returns:
+            The task with its options, its state and its attempts.
+
+        Raises:
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         return models.decode_detail(self._client.transport.request(endpoints.task(self.id)))
 
     def cancel(self) -> bool:
-        """Cancel the task, waiting or running. Returns false if it has already ended."""
+        """Cancel the task, whether it is waiting or running. A running task may need its `grace` time to end.
+
+        Returns:
+            False if the task had already ended.
+
+        Raises:
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         return bool(models.decode_acted(self._client.transport.request(endpoints.cancel({"ids": [self.id]}))).ids)
 
     def retry(self) -> Handle:
-        """Run a task that did not succeed again, as a new task."""
-        (task_id,) = models.decode_acted(self._client.transport.request(endpoints.retry({"ids": [self.id]}))).ids
-        return Handle(self._client, task_id)
+        """Submit an ended task again, as a new task. Of an array, the entries that did not succeed run again.
+
+        Returns:
+            The handle of the new task.
+
+        Raises:
+            ValueError: The task has not ended.
+            ApiError: Nothing is left to run (code "conflict"), or the daemon rejected the request for another reason.
+            NoDaemon: No daemon answers. After ConnectionLost, the new task may or may not exist.
+        """
+        answer = self._client.transport.request(endpoints.retry({"ids": [self.id]}))
+        return Handle(self._client, self._id_of_retry(answer))
 
     def explain(self) -> Explanation:
-        """Why the task is waiting, for each node."""
+        """Ask why the task is waiting.
+
+        Returns:
+            The reason, and for each node why the task does not run there.
+
+        Raises:
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         return models.decode_explanation(self._client.transport.request(endpoints.explain(self.id)))
 
     def output(self, stream: str = "stdout", *, attempt: int | None = None) -> bytes:
-        """The output so far to `stdout` or `stderr`, of the newest attempt or of `attempt`."""
+        """Get the output that the task has written so far.
+
+        Args:
+            stream: "stdout" or "stderr".
+            attempt: The number of an attempt, counted from 1. None means the newest attempt.
+
+        Returns:
+            The bytes of that stream.
+
+        Raises:
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         return self._client.transport.request(endpoints.output(self.id, stream, attempt=attempt))
 
     def follow(self) -> Iterator[OutputChunk]:
-        """The output of the newest attempt, from its beginning, live until the task has ended."""
+        """Read the output of the task from its beginning, and then live until the task has ended.
+
+        Returns:
+            An iterator that yields chunks of stdout and stderr, each with the name of its stream and the number of its
+            attempt.
+
+        Raises:
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers, or the connection broke during the iteration.
+        """
         call = endpoints.output(self.id, "both", follow=True)
         return map(decode_output, self._client.transport.lines(call))
 
     def results(self) -> Iterator[Result]:
-        """The entries of an array in the order of their numbers, each with its result, or with its state so far."""
+        """List the entries of an array, without waiting for them.
+
+        Returns:
+            An iterator that yields each entry in the order of the numbers, with its result, or with its current state
+            if it has not ended.
+
+        Raises:
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         return map(models.decode_result, self._client.transport.lines(endpoints.results(self.id)))
 
     def failed(self) -> Iterator[Result]:
-        """Wait for the end of an array, and yield the entries that did not succeed."""
+        """Wait without a time limit until an array has ended, and list its failures.
+
+        Yields:
+            The entries that did not succeed, in the order of their numbers.
+
+        Raises:
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         self.wait()
         for entry in self.results():
             if not entry.is_success:
@@ -129,11 +265,27 @@ class Handle(TaskReference["Client"]):
     def fetch(
         self, directory: str | os.PathLike[str] = ".", patterns: Sequence[str] = (), *, force: bool = False
     ) -> list[str]:
-        """Wait for the end of the task, write the files that it has returned, and return their paths.
+        """Wait without a time limit until the task has ended, and write the files that it has returned.
 
-        For an array, the directory "runs/{#}" gives each entry its own. `patterns` selects some of the files. Existing
-        files are overwritten, and dot files are written, only if you give `patterns` or `force`, or have submitted the
-        task on this machine. Raises Conflict, after writing the other files, if one was not written.
+        Existing files are overwritten, and dot files are written, only if you give `patterns` or `force`, or have
+        submitted the task on this machine.
+
+        Args:
+            directory: Where to write the files. It is created if needed. For an array, "runs/{#}" gives each entry its
+                own directory.
+            patterns: Write only the files that match these patterns. The default is the task's option `fetch`.
+            force: Overwrite files and write dot files, even if the patterns were not typed on this machine.
+
+        Returns:
+            The paths of the files that were written.
+
+        Raises:
+            Conflict: A file was not written. The other files are written first.
+            Forbidden: The task belongs to another user.
+            OSError: A file or the directory cannot be written.
+            ProtocolError: The files have arrived damaged.
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
         """
         self.wait()
         return self._client.files.fetch(self.id, directory, patterns, force=force)
@@ -160,9 +312,19 @@ class AnyClient(Generic[_Transport]):
         self.files = TaskFiles(blocking)
 
     def with_options(self, **options: Unpack[Options]) -> Self:
-        """A client with the same connections and more options for its tasks:
+        """Make a client that shares the connections of this client, and has more options for its tasks.
 
-        client.with_options(priority=5, timeout="10m").submit("resize", path="a.jpg")
+        Example:
+            client.with_options(priority=5, timeout="10m").submit("resize", path="a.jpg")
+
+        Args:
+            **options: Options that are added to those of this client, or override them. See `taskd.client.Options`.
+
+        Returns:
+            The new client. Closing either client closes both.
+
+        Raises:
+            TypeError: An option is unknown.
         """
         other = copy(self)
         other._options = {**self._options, **submission.checked(options)}
@@ -170,26 +332,31 @@ class AnyClient(Generic[_Transport]):
 
 
 class Client(AnyClient[Transport]):
-    """A client of a taskd daemon, over its Unix socket or HTTPS. Threads can share one client.
+    """A blocking client of a taskd daemon, over its Unix socket or HTTPS. Threads can share one client.
 
+    Example:
         with Client() as client:
             print(client.submit("resize", path="a.jpg").result(timeout=10))
             for size in client.map("resize", [{"path": path} for path in paths]):
                 print(size)
 
-    `socket` is the path of the daemon's socket. By default it is $TASKD_SOCKET, or the socket of this user's or of the
-    system's daemon, searched at the first call. `access` is a file from `taskd token create` for a daemon on another
-    machine; without `socket`, the default is $TASKD_ACCESS. `retry_timeout` is for how many seconds requests are repeated
-    while the daemon restarts or no scheduler leads. This never submits a task twice. All other arguments are options
-    for all tasks, see Options.
+    Args:
+        socket: The path of the daemon's socket. The default is $TASKD_SOCKET, or the socket of this user's daemon or of
+            the system's daemon. It is searched at the first request.
+        access: The path of an access file from `taskd token create`, for a daemon on another machine. Without `socket`,
+            the default is $TASKD_ACCESS. If the file cannot be used, the first request raises ConfigError.
+        retry_timeout: Seconds for which a request is repeated while the daemon restarts or no scheduler leads. A task
+            is never submitted twice. 0 fails at once, and `math.inf` repeats for ever.
+        **options: Options for all tasks of this client. `help(taskd.client.Options)` explains each.
 
-    Every method can raise NoDaemon, and ApiError if the daemon rejects the request.
+    Raises:
+        TypeError: An option is unknown.
     """
 
     _transport_class = Transport
 
     def close(self) -> None:
-        """Close the connections. Tasks continue."""
+        """Close the connections. Tasks continue, and further requests of this client raise ValueError."""
         self.transport.close()
 
     def __enter__(self) -> Client:
@@ -201,40 +368,110 @@ class Client(AnyClient[Transport]):
     # -- Submitting ----------------------------------------------------------------------------------------------------
 
     def submit(self, task: object, /, *, after: Sequence[object] = (), **params: Any) -> Handle:
-        """Run a handler. `task` is its type, or a function declared with @task; the rest are its params.
+        """Submit one call of a handler. When this returns, the task is on the disk of the scheduler.
 
-        When this returns, the task is on the disk of the scheduler. Params are JSON values, or objects with a JSON
-        form (docs/python.md has the table): paths, dataclasses, pydantic models, datetimes and others.
+        Use `with_options` for options such as `timeout`, because keyword arguments are the params of the handler.
+
+        Args:
+            task: The type of the handler, or a function declared with @task, or a TaskHandler class.
+            after: Handles or ids of tasks that must succeed before this task starts. With `handle.ended`, any end is
+                enough.
+            **params: The arguments of the handler: JSON values, or objects with a JSON form, such as paths,
+                dataclasses, pydantic models and datetimes. docs/python.md has the table.
+
+        Returns:
+            The handle of the task.
 
         Raises:
-            TypeError: A param has no JSON form.
+            TypeError: `task` is not a handler, or a param has no JSON form.
             ValueError: JSON would change a param, for example NaN or infinity.
+            ApiError: The daemon rejected the task, for example because the params do not fit the handler.
+            NoDaemon: No daemon answers.
         """
         options = self.with_options(after=after)._options if after else self._options
         return self._submit(submission.head(submission.task_type(task), options), params)
 
     def submit_command(self, command: Sequence[str] | str, /, **options: Unpack[Options]) -> Handle:
-        """Run a command: a program with its arguments as a list, or a line for the shell as text.
+        """Submit a command. When this returns, the task is on the disk of the scheduler.
 
-        It runs on any worker with room, in the current directory if it runs as this user where that exists, or else in
-        a new one. `cwd` names another.
+        The command starts in the current directory if it runs as this user on a worker that has this directory.
+        Otherwise, and with `send` or `fetch`, it starts in a new directory. The option `cwd` names another one.
+
+        Args:
+            command: A program and its arguments as a list, or a line for the shell as text.
+            **options: Options of the task, which override those of the client. See `taskd.client.Options`.
+
+        Returns:
+            The handle of the task.
+
+        Raises:
+            TypeError: An option is unknown.
+            OSError: A file in `send` cannot be read.
+            InvalidRequest: The files in `send` cannot be packed, for example because two have the same name.
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
         """
         options_of_all = {**self._options, **submission.checked(options)}
         return self._submit(submission.command(command, self.files.named(options_of_all)))
 
     def submit_http(self, url: str, params: Any = None, /, **options: Unpack[HttpOptions]) -> Handle:
-        """Call an HTTP service. `params` is sent as JSON, and the JSON of the response is the result."""
+        """Submit a call of an HTTP service. The JSON of the response is the result of the task.
+
+        Args:
+            url: The address of the service. It starts with http:// or https://.
+            params: The body of the request, which is sent as JSON.
+            **options: `method`, `headers` and `expect_status` (see `taskd.client.HttpOptions`), and the options of any
+                task (see `taskd.client.Options`).
+
+        Returns:
+            The handle of the task.
+
+        Raises:
+            TypeError: An option is unknown, or `params` has no JSON form.
+            ValueError: JSON would change `params`, for example NaN or infinity.
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         return self._submit(submission.http(url, params, self._options, options))
 
     def array(self, task: object, /, **options: Unpack[ArrayOptions]) -> Handle:
-        """Run a handler, or a command given as a list, many times as one task with one handle:
+        """Submit a job array: one task with one handle, which runs a handler or a command many times.
 
-        sweep = client.array("simulate", each=({"seed": n} for n in range(300)), at_once=50)
+        Example:
+            sweep = client.array("simulate", each=({"seed": n} for n in range(300)), at_once=50)
+
+        Args:
+            task: A handler as for `submit`, or a program and its arguments as a list.
+            **options: `each` or `numbers`, and `params`, `at_once`, `max_failures` and `after`. See
+                `taskd.client.ArrayOptions`. Use `with_options` for the options of the entries.
+
+        Returns:
+            The handle of the array. Its methods `results` and `failed` list the entries.
+
+        Raises:
+            TypeError: `task` is neither a handler nor a list, or an item has no JSON form.
+            ValueError: `each` is empty, has more than 1,000,000 items or 8 MiB when compressed, or contains NaN or
+                infinity.
+            OSError: A file in `send` cannot be read.
+            InvalidRequest: The files in `send` cannot be packed, for example because two have the same name.
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
         """
         return self._submit(submission.array(task, self.files.named(self._options, is_array=True), options))
 
     def schedule(self, name: str, **times: Unpack[Times]) -> Scheduled[Schedule]:
-        """Run a task again and again: client.schedule("nightly", cron="30 2 * * *").submit("backup")"""
+        """Prepare a schedule, which submits a task periodically. This method sends no request.
+
+        Example:
+            client.schedule("nightly", cron="30 2 * * *").submit("backup")
+
+        Args:
+            name: The name of the schedule. It replaces this user's schedule of the same name.
+            **times: `cron` or `every`, and `zone`, `missed` and `overlap`. See `taskd.client.Times`.
+
+        Returns:
+            An object whose `submit` or `submit_command` creates the schedule.
+        """
 
         def submit(call: HttpRequest) -> Schedule:
             return decode_schedule(self.files.submit(call))
@@ -243,11 +480,22 @@ class Client(AnyClient[Transport]):
 
     @contextmanager
     def batch(self) -> Iterator[Client]:
-        """Submit several tasks in one request, which is sent when the block ends and accepted as a whole or not at all.
+        """Submit several tasks in one request, which is accepted as a whole or not at all.
 
-        with client.batch() as batch:
-            build = batch.submit("build")
-            batch.submit("sign", after=[build])
+        The request is sent when the block ends. Nothing is sent if the block raises an exception.
+
+        Example:
+            with client.batch() as batch:
+                build = batch.submit("build")
+                batch.submit("sign", after=[build])
+
+        Yields:
+            A client that collects the tasks. Within the block, use their handles only for `after`.
+
+        Raises:
+            ValueError: The tasks do not fit into one request of 16 MiB.
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
         """
         batch = self.with_options()
         batch._batch = submission.Batch(is_open=True)
@@ -257,9 +505,22 @@ class Client(AnyClient[Transport]):
             batch._batch.on_accepted(self.files.submit(endpoints.submit(body)))
 
     def submit_many(self, task: object, params: Iterable[Mapping[str, Any]], /) -> list[Handle]:
-        """Run a handler once for each item of `params`, with as few requests as possible.
+        """Submit one call of a handler for each item of `params`, in as few requests as possible.
 
-        Each request is accepted as a whole or not at all. If one is rejected, the tasks of earlier requests continue.
+        Each request is accepted as a whole or not at all. After an error, the tasks of earlier requests continue.
+
+        Args:
+            task: The type of the handler, or a function declared with @task, or a TaskHandler class.
+            params: The arguments of each call, by name.
+
+        Returns:
+            The handles of the tasks, in the order of `params`.
+
+        Raises:
+            TypeError: `task` is not a handler, or a param has no JSON form.
+            ValueError: JSON would change a param, for example NaN or infinity.
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
         """
         head = submission.head(submission.task_type(task), self._options)
         if self._batch.is_open:
@@ -282,15 +543,30 @@ class Client(AnyClient[Transport]):
         return_exceptions: bool = False,
         timeout: float | None = None,
     ) -> Iterator[Any]:
-        """Run a handler once for each item of `params`, and yield the results as they arrive.
+        """Run a handler once for each item of `params`, and iterate over the results.
 
-        Results have the order of `params` or, with `ordered=False`, the order in which tasks end. The first tasks are
-        submitted at once. Only some thousand tasks are submitted at a time, which limits memory. If a task does not
-        succeed, its error is raised here or, with `return_exceptions`, yielded instead of a result. Raises TimeoutError
-        if not all results have arrived `timeout` seconds after this call. Submitted tasks continue in any case.
+        The first tasks are submitted at once. Only some thousand tasks are open at a time, which limits memory.
+        Submitted tasks continue if the iteration stops or fails.
 
-        With `chunk=100`, one task makes 100 calls, which is much faster for short ones. They have one timeout, 1 MiB
-        for all params and 1 MiB for all results. If one of them fails, a retry repeats all 100.
+        Args:
+            task: The type of the handler, or a function declared with @task, or a TaskHandler class.
+            params: The arguments of each call, by name. The iterable is read as tasks are submitted.
+            chunk: The number of calls in one task. A value such as 100 is much faster for short calls. The calls of a
+                task share one timeout, 1 MiB for params and 1 MiB for results, and a retry repeats them all.
+            ordered: True gives the results in the order of `params`, False in the order in which tasks end.
+            return_exceptions: Yield the error of a call that did not succeed, instead of raising it.
+            timeout: Seconds for all results together, from this call. None waits for ever.
+
+        Returns:
+            An iterator that yields the result of each call.
+
+        Raises:
+            TaskError: A call did not succeed: TaskFailed, TaskCancelled, TaskTimedOut or TaskExpired.
+            TimeoutError: A result is still missing after `timeout`.
+            TypeError: `task` is not a handler, or a param has no JSON form.
+            ValueError: `chunk` is below 1, or JSON would change a param, for example NaN or infinity.
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
         """
         head = submission.map_head(task, self._options, chunk)
         window = MapWindow(submission.chunks(head, params, chunk), ordered)
@@ -311,7 +587,19 @@ class Client(AnyClient[Transport]):
     # -- Waiting -------------------------------------------------------------------------------------------------------
 
     def wait(self, handles: Iterable[Handle], timeout: float | None = None) -> DoneAndPending[Handle]:
-        """Wait until these tasks have ended, for at most `timeout` seconds."""
+        """Wait until all these tasks have ended, or the time is up.
+
+        Args:
+            handles: The tasks to wait for.
+            timeout: Seconds for all tasks together. None waits for ever. No error is raised if the time runs out.
+
+        Returns:
+            The lists `done` and `pending`, each in the order of `handles`.
+
+        Raises:
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         handles = list(handles)
         with suppress(TimeoutError):  # The others are still pending.
             for _ in self.as_completed(handles, timeout):
@@ -319,7 +607,20 @@ class Client(AnyClient[Transport]):
         return DoneAndPending.of(handles)
 
     def as_completed(self, handles: Iterable[Handle], timeout: float | None = None) -> Iterator[Handle]:
-        """Yield these tasks as they end. Raises TimeoutError if one is left `timeout` seconds after this call."""
+        """Iterate over tasks as they end.
+
+        Args:
+            handles: The tasks to wait for.
+            timeout: Seconds for all tasks together, from this call. None waits for ever.
+
+        Returns:
+            An iterator that yields each handle when its task has ended, with or without success.
+
+        Raises:
+            TimeoutError: A task has not ended within `timeout`.
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         by_id: dict[str, list[Handle]] = {}
         ended = []
         for handle in handles:
@@ -334,14 +635,34 @@ class Client(AnyClient[Transport]):
     # -- Looking -------------------------------------------------------------------------------------------------------
 
     def handle(self, task_id: str) -> Handle:
-        """The handle of any submitted task. Raises ApiError if there is no such task.
+        """Find a task that was submitted earlier, by any program.
 
-        The end of an id is enough if it is unambiguous. "last" is the newest task of this user.
+        Args:
+            task_id: An id, or an unambiguous end of an id. "last" is the newest task of this user.
+
+        Returns:
+            The handle of the task.
+
+        Raises:
+            ApiError: No task has this id (code "not_found"), or several ids end like this (code "ambiguous").
+            NoDaemon: No daemon answers.
         """
         return Handle(self, Handle(self, task_id).info().id)
 
     def tasks(self, **filters: Unpack[Filters]) -> Iterator[Task]:
-        """All matching tasks, newest first, page by page."""
+        """List tasks. They are requested page by page during the iteration.
+
+        Args:
+            **filters: `states`, `queues`, `types`, `labels`, `owner`, `name`, `array` and `ended_within`. See
+                `taskd.client.Filters`.
+
+        Yields:
+            The tasks that match all filters, newest first.
+
+        Raises:
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         cursor: str | None = ""
         while cursor is not None:
             page = models.decode_page(self.transport.request(endpoints.tasks(**filters, cursor=cursor)))
@@ -349,7 +670,18 @@ class Client(AnyClient[Transport]):
             cursor = page.cursor
 
     def cancel(self, handles: Iterable[Handle | str]) -> int:
-        """Cancel tasks, given by handles or ids. Returns how many had not ended yet."""
+        """Cancel tasks, whether they are waiting or running.
+
+        Args:
+            handles: The handles or ids of the tasks.
+
+        Returns:
+            The number of these tasks that had not ended yet.
+
+        Raises:
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         cancelled = 0
         for group in groups_of(handle if isinstance(handle, str) else handle.id for handle in handles):
             answer = self.transport.request(endpoints.cancel({"ids": group.ids}))
@@ -357,24 +689,70 @@ class Client(AnyClient[Transport]):
         return cancelled
 
     def nodes(self) -> list[Node]:
-        """All nodes of the cluster, including those that are away."""
+        """List the nodes of the cluster.
+
+        Returns:
+            All nodes, including those that are not connected.
+
+        Raises:
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         return models.decode_nodes(self.transport.request(endpoints.nodes())).nodes
 
     def queues(self) -> list[Queue]:
-        """All queues that have settings or unfinished tasks."""
+        """List the queues.
+
+        Returns:
+            All queues that have settings or unfinished tasks.
+
+        Raises:
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         return models.decode_queues(self.transport.request(endpoints.queues())).queues
 
     def set_queue(self, name: str, /, *, at_once: int | None = None, paused: bool = False, priority: int = 0) -> Queue:
-        """Give a queue exactly these settings. Only for administrators."""
+        """Replace all settings of a queue. An omitted setting is reset to its default.
+
+        Args:
+            name: The name of the queue.
+            at_once: The most tasks of this queue that run at the same time. None means no limit.
+            paused: Start no tasks of this queue.
+            priority: Queues with a higher priority go first.
+
+        Returns:
+            The queue with its new settings.
+
+        Raises:
+            ApiError: The user is not an administrator (status 403), or a setting is not valid.
+            NoDaemon: No daemon answers.
+        """
         settings = {"at_once": at_once, "paused": paused, "priority": priority}
         return models.decode_queue(self.transport.request(endpoints.set_queue(name, settings)))
 
     def cluster(self) -> Cluster:
-        """The state of the cluster."""
+        """Get the state of the cluster.
+
+        Returns:
+            The leader, the health, the problems, and the numbers of workers and tasks.
+
+        Raises:
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         return models.decode_cluster(self.transport.request(endpoints.cluster()))
 
     def handlers(self) -> list[Handler]:
-        """All types of tasks that have a handler."""
+        """List the handlers that workers offer.
+
+        Returns:
+            Each type of task, with the schema of its params and the nodes that run it.
+
+        Raises:
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         return models.decode_handlers(self.transport.request(endpoints.handlers())).handlers
 
 

@@ -20,16 +20,27 @@ PAGE_TASKS_MAX = 1000
 
 
 class Filters(TypedDict, total=False):
-    """Which tasks are wanted: all that fit every filter."""
+    """Selects tasks. A task must match every filter that is given.
 
-    states: Sequence[str]  # also "unfinished" and "finished"
+    Attributes:
+        states: Any of these states. "unfinished" and "finished" each stand for several states.
+        queues: Any of these queues.
+        types: Any of these types, such as "command" or the type of a handler.
+        labels: All these labels, with these values.
+        owner: The user who submitted the task. "me" is the user of this client.
+        name: The name of the task.
+        array: The id of an array, to list its entries.
+        ended_within: A duration such as "5m". Tasks that ended longer ago are left out.
+    """
+
+    states: Sequence[str]
     queues: Sequence[str]
     types: Sequence[str]
     labels: Mapping[str, str] | None
-    owner: str  # "me" is the user of this client
+    owner: str
     name: str
-    array: str  # the id of an array: its entries
-    ended_within: str  # leave out tasks that ended longer ago, such as "5m"
+    array: str
+    ended_within: str
 
 
 OnNews = Callable[[str, Json], None]

@@ -8,13 +8,28 @@ from __future__ import annotations
 from taskd.errors import NoDaemon, ProtocolError, TaskdError
 
 __all__ = [
-    "ApiError", "ConnectionLost", "NoDaemon", "ProtocolError", "TaskCancelled", "TaskError", "TaskExpired",
-    "TaskFailed", "TaskTimedOut", "TaskdError",
-]  # fmt: skip
+    "ApiError",
+    "ConnectionLost",
+    "NoDaemon",
+    "ProtocolError",
+    "TaskCancelled",
+    "TaskError",
+    "TaskExpired",
+    "TaskFailed",
+    "TaskTimedOut",
+    "TaskdError",
+]
 
 
 class ApiError(TaskdError):
-    """The daemon rejected a request. `code` is a stable word, `field` the part of the request that is wrong."""
+    """The daemon rejected a request.
+
+    Args:
+        status: The HTTP status.
+        code: A stable word for programs, such as "not_found" or "overloaded".
+        message: What is wrong and what to do, for people.
+        field: The part of the request that is wrong, if that is known.
+    """
 
     def __init__(self, status: int, code: str, message: str, field: str | None = None) -> None:
         super().__init__(message, field=field)
@@ -30,7 +45,13 @@ class ConnectionLost(NoDaemon):
 
 
 class TaskError(TaskdError):
-    """A task did not succeed. `task_id` is its id, `reason` the recorded reason."""
+    """A task did not succeed. This is the base class of TaskFailed, TaskCancelled, TaskTimedOut and TaskExpired.
+
+    Args:
+        message: How the task ended, for people.
+        task_id: The id of the task.
+        reason: The reason that the cluster has recorded. It can be empty.
+    """
 
     code = "task"
 
@@ -44,8 +65,18 @@ class TaskError(TaskdError):
 
 
 class TaskFailed(TaskError):
-    """A task failed. For a handler: `error_type`, `error_message` and `traceback` of its exception in the worker. For a
-    command: its `exit_code`, or the `signal` that ended it."""
+    """A task failed. Each argument is also an attribute.
+
+    Args:
+        message: How the task ended, for people.
+        task_id: The id of the task.
+        reason: The reason that the cluster has recorded. It can be empty.
+        error_type: The class name of the exception that the handler raised.
+        error_message: The message of that exception.
+        traceback: Its traceback in the worker.
+        exit_code: The exit code of a command.
+        signal: The number of the signal that ended the process.
+    """
 
     code = "task_failed"
 
@@ -72,19 +103,19 @@ class TaskFailed(TaskError):
 
 
 class TaskCancelled(TaskError):
-    """A task was cancelled."""
+    """A task was cancelled. The arguments and attributes are those of TaskError."""
 
     code = "task_cancelled"
 
 
 class TaskTimedOut(TaskError):
-    """A task ran longer than its `timeout`."""
+    """A task ran longer than its `timeout`. The arguments and attributes are those of TaskError."""
 
     code = "task_timed_out"
 
 
 class TaskExpired(TaskError):
-    """A task had not started when its `deadline` passed."""
+    """A task had not started when its `deadline` passed. The arguments and attributes are those of TaskError."""
 
     code = "task_expired"
 

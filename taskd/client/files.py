@@ -1,5 +1,7 @@
-"""The files of tasks: sends those that a command needs, and writes those that it returns. Blocking: AsyncClient does it
-in threads."""
+"""The files of tasks: uploads those that a command needs, and writes those that it returns.
+
+This module blocks, so AsyncClient calls it in threads.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +50,12 @@ _INPUT = re.compile(rb'"input_file":"([0-9a-f]{64})"')
 
 
 class TaskFiles:
-    """Sends and gets archives for one client."""
+    """Uploads and downloads archives for one client.
+
+    Args:
+        api: The transport to the daemon.
+        on_bytes: Called during a transfer with the number of bytes moved so far, and the size of the archive.
+    """
 
     def __init__(self, api: Transport, on_bytes: OnBytes = lambda moved, size: None) -> None:
         self.api = api
@@ -58,8 +65,20 @@ class TaskFiles:
         self._archives: dict[str, tuple[str, Packer, int]] = {}
 
     def named(self, options: Mapping[str, Any], directory: str = "", *, is_array: bool = False) -> dict[str, Any]:
-        """Options of a task as the API takes them, with names instead of files in `send` and of a large `input`. The
-        input is bytes, or a file that can seek. Raises InvalidRequest, OSError."""
+        """Replace the files in `send`, and a large `input`, by the names of their archives. Nothing is uploaded yet.
+
+        Args:
+            options: The options of a task. `input` is bytes, or a file that can seek.
+            directory: The directory that relative paths start from. The default is the current directory.
+            is_array: The task is an array, which has a lower limit for an input inside the task.
+
+        Returns:
+            The options as the API takes them.
+
+        Raises:
+            OSError: A file in `send` cannot be read.
+            InvalidRequest: The files in `send` cannot be packed, for example because two have the same name.
+        """
         named = {**options}
         if given := named.pop("input", None):
             named |= self._input(given, ENTRY_INPUT_BYTES_MAX if is_array else INPUT_BYTES_MAX)
@@ -98,7 +117,20 @@ class TaskFiles:
         return tally.name
 
     def submit(self, call: HttpRequest, tries_left: int = SENDINGS_MAX) -> bytes:
-        """Submit tasks, and send the files that the leader lacks. Raises ApiError, NoDaemon, InvalidRequest."""
+        """Submit tasks, and upload the files that the leader lacks.
+
+        Args:
+            call: The request that submits the tasks.
+            tries_left: How many more times files may be uploaded for this request.
+
+        Returns:
+            The body of the response.
+
+        Raises:
+            InvalidRequest: A file cannot be read any more, or keeps changing during the upload.
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         try:
             answer = self.api.request(call)
             for name in _INPUT.findall(call.body):  # It may be large, and is not needed any more.
@@ -125,7 +157,16 @@ class TaskFiles:
         return self.submit(call, tries_left - 1)
 
     def upload(self, name: str) -> None:
-        """Send an archive that `named` has named. Raises ApiError, NoDaemon, InvalidRequest."""
+        """Upload an archive.
+
+        Args:
+            name: A name that `named` has returned.
+
+        Raises:
+            InvalidRequest: A file cannot be read any more, or has changed.
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         self._send(name, *self._archives[name])
 
     def _send(self, name: str, what: str, pack: Packer, size: int) -> None:
@@ -144,7 +185,18 @@ class TaskFiles:
             transport.request(HttpRequest("PUT", f"/v1/files/{name}", timeout_s=None, send=send, size=size))
 
     def store(self, data: bytes) -> str:
-        """Store bytes for tasks that name them. Returns the name. The daemon does not read what it has already."""
+        """Upload bytes as a file that tasks can name. The daemon does not read a file that it already has.
+
+        Args:
+            data: The contents of the file.
+
+        Returns:
+            The name of the file, which is its SHA-256 in hexadecimal.
+
+        Raises:
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         name = hashlib.sha256(data).hexdigest()
         with self._transport() as transport:
             call = HttpRequest(
@@ -162,7 +214,20 @@ class TaskFiles:
     def fetch(
         self, task: str, to: str | os.PathLike[str], patterns: Sequence[str] = (), *, force: bool = False
     ) -> list[str]:
-        """The same as `collect`. Returns the paths. Raises Conflict if a file was not written."""
+        """Write the returned files as `collect` does, and raise an error if a file was not written.
+
+        Args:
+            task: See `collect`.
+            to: See `collect`.
+            patterns: See `collect`.
+            force: See `collect`.
+
+        Returns:
+            The paths of the files that were written.
+
+        Raises:
+            Conflict: A file was not written. The errors of `collect` are raised too.
+        """
         returned = self.collect(task, to, patterns, force=force)
         if returned.problem:
             raise Conflict(returned.problem)
@@ -171,10 +236,23 @@ class TaskFiles:
     def collect(
         self, task: str, to: str | os.PathLike[str], patterns: Sequence[str] = (), *, force: bool = False
     ) -> FetchedFiles:
-        """Write the files of a task, or of all entries of an array that have ended; the newest of what was retried.
+        """Write the files of a task, or of all ended entries of an array. Of a retried task, the newest retry counts.
 
-        `task` is an id, ID.17, or ID.1-20. Without `patterns`, those of the task apply. If this user has not typed them
-        on this machine, files are overwritten and dot files are written only with `force`.
+        Args:
+            task: An id, or entries of an array: ID.17 or ID.1-20.
+            to: The directory. "{#}" in it becomes the number of the entry.
+            patterns: Write only the files that match these patterns. The default is the task's option `fetch`.
+            force: Overwrite files and write dot files, even if this user has not typed the patterns on this machine.
+
+        Returns:
+            The paths that were written, and what is missing.
+
+        Raises:
+            Forbidden: The task belongs to another user.
+            OSError: A file or the directory cannot be written.
+            ProtocolError: The files have arrived damaged.
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
         """
         array, _, numbers = task.rpartition(".")
         detail = decode_detail(self.api.request(endpoints.task(array or task)))
@@ -194,7 +272,7 @@ class TaskFiles:
         return returned
 
     def _typed_for(self, detail: TaskDetail) -> list[str] | None:
-        """The patterns that this user has typed for a task, or for the one that it retries."""
+        """The patterns that this user has typed for a task, or for the task that it retries."""
         for _ in range(RETRIES_FOLLOWED_MAX):
             typed = typed_patterns.recall(detail.array or detail.id)
             original = detail.retry_of
@@ -207,13 +285,32 @@ class TaskFiles:
         return None
 
     def forget(self, name: str) -> None:
-        """Say that an archive is needed by nobody but tasks that have not ended. Raises ApiError, NoDaemon."""
+        """Release an archive, so that it is deleted when no unfinished task needs it. Does nothing over HTTPS.
+
+        Args:
+            name: The name of the archive.
+
+        Raises:
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         if not self.api.is_remote:
             with self._transport() as transport:
                 transport.request(HttpRequest("DELETE", f"/v1/files/{name}"))
 
     def get(self, name: str, size: int, file: BinaryIO) -> None:
-        """Write an archive to a file. Raises ApiError, NoDaemon, ProtocolError."""
+        """Download an archive.
+
+        Args:
+            name: The name of the archive.
+            size: Its size in bytes, for `on_bytes`.
+            file: Where to write the archive. Its position is 0 afterwards.
+
+        Raises:
+            ProtocolError: The archive has arrived damaged.
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         meter = _Meter(file, size, self._on_bytes)
         call = HttpRequest("GET", f"/v1/files/{quote(name)}", timeout_s=None)
         with self._transport() as transport, transport.open(call) as stream:
@@ -252,7 +349,7 @@ class FetchedFiles:
         self._is_trusted = is_trusted
 
     def sentences(self) -> list[str]:
-        """What is missing."""
+        """Describe the missing files, with one sentence for each reason."""
         gaps = (f"{count:,} task{'s have' if count > 1 else ' has'} {why}" for why, count in self.gaps.items())
         return [*filter(None, [self.problem]), *gaps]
 
@@ -332,7 +429,7 @@ class FetchedFiles:
 
 
 class _Meter(HashingWriter):
-    """Tells how many bytes it has passed on."""
+    """Reports how many bytes it has written."""
 
     def __init__(self, file: Sink, size: int, on_bytes: OnBytes) -> None:
         super().__init__(file)

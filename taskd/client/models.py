@@ -1,6 +1,7 @@
-"""The answers of a daemon as Python classes. Times are UTC seconds since 1970, durations seconds, memory bytes.
+"""The responses of a daemon as Python classes.
 
-Fields that only a newer daemon sends are ignored. Fields that an older daemon does not send have their defaults.
+Times are UTC seconds since 1970, durations are seconds, and memory is bytes. Fields that only a newer daemon sends are
+ignored. Fields that an older daemon does not send have their defaults.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ UNFINISHED = frozenset({"scheduled", "waiting", "queued", "assigned", "running",
 
 
 class View(Struct, frozen=True):
-    """An answer, or a part of one."""
+    """A response, or a part of one."""
 
 
 class ErrorDetail(View, frozen=True):
@@ -30,7 +31,26 @@ class ErrorDetail(View, frozen=True):
 
 
 class Result(View, frozen=True):
-    """How a task ended. `result` is the value that its handler or service returned."""
+    """How a task ended.
+
+    Attributes:
+        id: The id of the task.
+        state: "succeeded", "failed", "cancelled", "timed_out" or "expired". `Handle.results` also lists entries that
+            have not ended, with their current state.
+        result: The value that the handler or the HTTP service returned.
+        exit_code: The exit code of a command.
+        signal: The number of the signal that ended the process.
+        error: The type, message and traceback of the exception.
+        reason: Why the task ended like this. For a failed command, its last line on stderr.
+        attempts: The number of attempts.
+        provisional: A scheduler was not connected when the task ended, and may bring another result.
+        name: The name of the task.
+        index: For an entry of an array, its number.
+        array: For an entry of an array, the id of the array.
+        files: The archive of the files that a command returned: `name`, `bytes`, `count` and `data`.
+        retried_as: The id of the newest task that repeats this task.
+        warnings: The warnings of the last attempt.
+    """
 
     id: str = ""
     state: str = ""
@@ -40,13 +60,13 @@ class Result(View, frozen=True):
     error: ErrorDetail | None = None
     reason: str = ""
     attempts: int = 0
-    provisional: bool = False  # a scheduler was away when it ended, and may bring another result
+    provisional: bool = False
     name: str = ""
-    index: int | None = None  # the number of an entry of `array`
+    index: int | None = None
     array: str | None = None
-    files: dict[str, Any] | None = None  # that a command returned: name of their archive, bytes, count, data
-    retried_as: str | None = None  # the newest task that repeats this one
-    warnings: tuple[str, ...] = ()  # of its last attempt
+    files: dict[str, Any] | None = None
+    retried_as: str | None = None
+    warnings: tuple[str, ...] = ()
 
     @property
     def is_success(self) -> bool:
@@ -54,14 +74,31 @@ class Result(View, frozen=True):
         return self.state == "succeeded"
 
     def value(self) -> Any:
-        """The result of the task. Raises TaskFailed, TaskCancelled, TaskTimedOut, TaskExpired."""
+        """Return the result of the task, or raise its error.
+
+        Returns:
+            The value that the handler or the HTTP service returned. None for a command.
+
+        Raises:
+            TaskFailed: The task failed. For a handler, `traceback` has the traceback from the worker.
+            TaskCancelled: The task was cancelled.
+            TaskTimedOut: The task ran longer than its option `timeout`.
+            TaskExpired: The task had not started by its `deadline`.
+        """
         error = self.exception()
         if error is not None:
             raise error
         return self.result
 
     def each(self, count: int) -> list[Result]:
-        """How each call of a task with so many calls ended."""
+        """Split the result of a task that made several calls, as with `Client.map(chunk=...)`.
+
+        Args:
+            count: The number of calls in the task.
+
+        Returns:
+            One result for each call. If the task failed as a whole, each call has that failure.
+        """
         if self.result is None:
             return [self] * count
         return [
@@ -72,7 +109,11 @@ class Result(View, frozen=True):
         ]
 
     def exception(self) -> TaskError | None:
-        """The error that `value` raises; None if the task succeeded."""
+        """Build the error of the task, without raising it.
+
+        Returns:
+            The error that `value` raises. None if the task succeeded.
+        """
         if self.is_success:
             return None
         who = f"task {short_id(self.id, self.array, self.index)}" + (f" ({self.name})" if self.name else "")
@@ -137,14 +178,14 @@ class OutputChunk(View, frozen=True):
 
 
 class Progress(View, frozen=True):
-    """What a running task says about its progress: the part that is done, from 0 to 1, and a text."""
+    """The progress that a running task has reported: the fraction that is done, from 0 to 1, and a text."""
 
     fraction: float | None = None
     text: str = ""
 
 
 class Task(View, frozen=True):
-    """A task as in lists. `attempt` counts the attempts so far; worker and `started` belong to the newest one."""
+    """A task as lists show it. `attempt` counts the attempts; `worker` and `started` belong to the newest attempt."""
 
     id: str
     type: str
@@ -217,8 +258,11 @@ class TaskDetail(Task, frozen=True):
 
 
 class NodeFit(View, frozen=True):
-    """Why a node does not run a task now. `ever`: whether it could if it were idle and connected; None if the node is
-    away and its resources are unknown."""
+    """Why a node does not run a task now.
+
+    `ever` is whether the node could run the task if it were idle and connected. It is None if the node is not connected
+    and its resources are unknown.
+    """
 
     node_id: int
     name: str = ""
@@ -229,8 +273,11 @@ class NodeFit(View, frozen=True):
 
 
 class Problem(View, frozen=True):
-    """Something that is wrong now. `kind` is a fixed word, `advice` says what to do, `since` is UTC. `node` is empty
-    for a problem of the whole cluster. Only administrators and the user `owner` get the `detail`."""
+    """Something that is wrong now.
+
+    `kind` is a fixed word, `advice` says what to do, and `since` is UTC seconds. `node` is empty for a problem of the
+    whole cluster. Only administrators and the user `owner` get the `detail`.
+    """
 
     kind: str
     node_id: int | None = None
@@ -256,7 +303,7 @@ class Explanation(View, frozen=True):
 
 
 class Gpu(View, frozen=True):
-    """One GPU of a node. `load` is from 0 to 1. None: the driver does not know."""
+    """One GPU of a node. `load` is from 0 to 1. A value is None if the driver does not report it."""
 
     name: str
     model: str = ""
@@ -267,7 +314,7 @@ class Gpu(View, frozen=True):
 
 
 class MachineUsage(View, frozen=True):
-    """What is really used of a whole machine, by tasks and by all other programs. `cpu_load` is from 0 to 1."""
+    """The measured usage of a whole machine, by tasks and by all other programs. `cpu_load` is from 0 to 1."""
 
     cpus: int = 0
     cpu_load: float = 0.0
@@ -319,8 +366,11 @@ class Node(View, frozen=True):
 
 
 class Scheduler(View, frozen=True):
-    """One scheduler, and how far its copy of the tasks is behind the leader's; None if that is unknown. `seen`: when a
-    scheduler that is away was last connected. `copied`: how many tasks a new copy has received so far."""
+    """One scheduler, and how far its copy of the tasks is behind the leader's copy (None if that is unknown).
+
+    `seen` is when a disconnected scheduler was last connected. `copied` is the number of tasks that a new copy has
+    received so far.
+    """
 
     node_id: int
     name: str = ""
@@ -333,8 +383,11 @@ class Scheduler(View, frozen=True):
 
 
 class Supervisor(View, frozen=True):
-    """The process that runs the tasks of a worker: its version, why tasks can take more memory and CPU time than they
-    reserved, and the user that all owners share because of `task_user`."""
+    """The process that runs the tasks of a worker.
+
+    `no_limits_because` says why tasks can take more memory and CPU time than they reserved. `shared_user` is the user
+    that the tasks of all owners run as, because of the setting `task_user`.
+    """
 
     version: str = ""
     no_limits_because: str = ""
@@ -344,10 +397,11 @@ class Supervisor(View, frozen=True):
 class Cluster(View, frozen=True):
     """The cluster as the leader sees it or, if no leader can be reached, as the node that was asked sees it.
 
-    `tasks` counts unfinished tasks by state, `term` the changes of leaders. `durability` is local or replicated. Only
-    the leader (`by_leader`) knows the numbers of workers, slots and tasks, and why it accepts no new tasks (`refuses`).
-    Drained workers and slots get no new tasks. `state_dir` and `supervisor` belong to the node that was asked. `read`:
-    the setting of the leader, then that of the scheduler that was asked, if it differs.
+    `tasks` counts unfinished tasks by state, and `term` counts the changes of leaders. `durability` is local or
+    replicated. Only the leader (`by_leader`) knows the numbers of workers, slots and tasks, and why it accepts no new
+    tasks (`refuses`). Drained workers and slots get no new tasks. `state_dir` and `supervisor` belong to the node that
+    was asked. `read` has the leader's setting `[api] read`, and then that of the scheduler that was asked if it
+    differs.
     """
 
     cluster: str
@@ -379,8 +433,10 @@ class Cluster(View, frozen=True):
 
 
 class Handler(View, frozen=True):
-    """A type of task, the JSON Schema of its params, and the nodes that run it. `retries` and `timeout` (seconds; 0:
-    none) are the defaults for its tasks."""
+    """A type of task, the JSON Schema of its params, and the nodes that run it.
+
+    `retries` and `timeout` (seconds; 0 means no limit) are the defaults for its tasks.
+    """
 
     type: str
     summary: str = ""
@@ -392,8 +448,10 @@ class Handler(View, frozen=True):
 
 
 class Queue(View, frozen=True):
-    """A queue: its settings, and how many of its unfinished tasks are at workers (`running`) or not. `at_once`: so many
-    of them run at the same time; None: as many as fit."""
+    """A queue: its settings, and how many of its unfinished tasks are at workers (`running`) or not (`waiting`).
+
+    `at_once` is the most tasks that run at the same time. None means no limit.
+    """
 
     name: str
     at_once: int | None = None
@@ -410,8 +468,11 @@ class Queues(View, frozen=True):
 
 
 class Schedule(View, frozen=True):
-    """A schedule. `next` and `last` are the times of its runs in UTC seconds, or None. `every` is in seconds, and 0 if
-    the schedule has `cron`. `tasks` is what each run submits."""
+    """A schedule, which submits `tasks` at each run.
+
+    `next` and `last` are the times of its runs in UTC seconds, or None. `every` is in seconds, and 0 if the schedule
+    has `cron`.
+    """
 
     name: str
     owner: str = ""
@@ -434,7 +495,7 @@ class Page(View, frozen=True):
 
 
 class AffectedTasks(View, frozen=True):
-    """The tasks that a call changed; for `retry` the new tasks. `cursor` is where the next call continues, if any."""
+    """The tasks that a request changed; for `retry`, the new tasks. The next request continues at `cursor`, if any."""
 
     ids: list[str]
     cursor: str | None = None

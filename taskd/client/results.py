@@ -1,4 +1,4 @@
-"""Reads the results of tasks from the lines of a stream, and puts them in the order that the user wants. Pure."""
+"""Puts the results of tasks in the order that the user wants, and has the common part of handles. Pure."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from taskd.client.endpoints import Chunk
-from taskd.client.models import Result
+from taskd.client.models import Result, decode_acted
 
 _Client = TypeVar("_Client")
 AnyHandle = TypeVar("AnyHandle", bound="TaskReference[Any]")
@@ -18,7 +18,7 @@ HELD_TASKS_MAX = 20_000  # Results that wait for an earlier one. With more, no n
 
 
 class TaskReference(Generic[_Client]):
-    """What the handles of both clients have."""
+    """The common part of Handle and AsyncHandle."""
 
     __slots__ = ("_client", "id", "known_result")
 
@@ -29,8 +29,14 @@ class TaskReference(Generic[_Client]):
 
     @property
     def ended(self) -> str:
-        """For `after`: the other task starts when this one has ended, even if it failed."""
+        """A value for the option `after`: the other task starts when this task has ended, even if it failed."""
         return f"any:{self.id}"
+
+    def _id_of_retry(self, answer: bytes) -> str:
+        ids = decode_acted(answer).ids
+        if not ids:
+            raise ValueError(f"task {self.id[-8:]} has not ended: wait for it or cancel it before you retry it")
+        return ids[0]
 
     def __repr__(self) -> str:
         state = f" {self.known_result.state}" if self.known_result is not None else ""
@@ -45,14 +51,16 @@ class DoneAndPending(NamedTuple, Generic[AnyHandle]):
 
     @classmethod
     def of(cls, handles: Sequence[AnyHandle]) -> DoneAndPending[AnyHandle]:
-        """Divide handles after a wait."""
+        """Divide handles by whether their result is known."""
         done, pending = ([it for it in handles if (it.known_result is None) is is_open] for is_open in (False, True))
         return DoneAndPending(done, pending)
 
 
 class MapWindow:
-    """Limits how many tasks of a `map` are submitted at once, and orders the results: like the tasks if `is_ordered`,
-    else as tasks end."""
+    """Limits how many tasks of a `map` are open at once, and orders the results.
+
+    With `is_ordered`, results have the order of the tasks. Otherwise they have the order in which tasks end.
+    """
 
     def __init__(self, chunks: Iterator[Chunk], is_ordered: bool) -> None:
         self._chunks = chunks

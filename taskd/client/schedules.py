@@ -18,17 +18,25 @@ Sent = TypeVar("Sent")  # of the blocking client: the Schedule. Of the other one
 
 
 class Times(TypedDict, total=False):
-    """When a schedule runs: give `cron` or `every`."""
+    """When a schedule runs. Give either `cron` or `every`.
 
-    cron: str  # minute, hour, day of the month, month, day of the week
-    every: float | str  # seconds, or text such as "15m"
-    zone: str  # by default that of this machine
-    missed: Literal["last", "none"]  # after a downtime the last missed run starts, or none
-    overlap: Literal["skip", "allow"]  # while the last run has not ended
+    Attributes:
+        cron: A cron pattern: minute, hour, day of the month, month, day of the week.
+        every: The time between two runs: seconds, or text such as "15m".
+        zone: The time zone of `cron`, such as "Europe/Berlin". The default is the zone of this machine.
+        missed: After a downtime, "last" (the default) starts the last missed run, and "none" starts no missed run.
+        overlap: While the previous run has not ended, "skip" (the default) skips a run, and "allow" starts it.
+    """
+
+    cron: str
+    every: float | str
+    zone: str
+    missed: Literal["last", "none"]
+    overlap: Literal["skip", "allow"]
 
 
 class Scheduled(Generic[Sent]):
-    """Where a task is submitted that runs again and again. It replaces the schedule of this name."""
+    """What `Client.schedule` returns. Its methods create the schedule, or replace the one with the same name."""
 
     def __init__(
         self, name: str, times: Times, options: Mapping[str, Any], files: TaskFiles, send: Callable[[HttpRequest], Sent]
@@ -40,11 +48,41 @@ class Scheduled(Generic[Sent]):
         self._options = {"name": name, **options}
 
     def submit(self, task: object, /, **params: Any) -> Sent:
-        """Run a handler each time. Returns the schedule. Raises TypeError and ValueError as Client.submit does."""
+        """Create the schedule, with a call of a handler as its task.
+
+        Args:
+            task: The type of the handler, or a function declared with @task, or a TaskHandler class.
+            **params: The arguments of the handler, as for `Client.submit`.
+
+        Returns:
+            The schedule, with the time of its next run. With AsyncClient, await it.
+
+        Raises:
+            TypeError: `task` is not a handler, or a param has no JSON form.
+            ValueError: JSON would change a param, for example NaN or infinity.
+            InvalidRequest: `cron` is given without `zone`, and the time zone of this machine is unknown.
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         return self._put(submission.head(submission.task_type(task), self._options, params=params))
 
     def submit_command(self, command: Sequence[str] | str, /, **options: Unpack[Options]) -> Sent:
-        """Run a command each time. Returns the schedule."""
+        """Create the schedule, with a command as its task.
+
+        Args:
+            command: A program and its arguments as a list, or a line for the shell as text.
+            **options: Options of the task, which override those of the client. See `taskd.client.Options`.
+
+        Returns:
+            The schedule, with the time of its next run. With AsyncClient, await it.
+
+        Raises:
+            TypeError: An option is unknown.
+            OSError: A file in `send` cannot be read.
+            InvalidRequest: The files in `send` cannot be packed, or `cron` needs a `zone` on this machine.
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         wanted = {**self._options, **submission.checked(options)}
         return self._put(submission.command(command, self._files.named(wanted)))
 

@@ -1,4 +1,4 @@
-"""Makes the JSON of tasks: their work, their options, and many tasks in few requests. Pure."""
+"""Encodes tasks as JSON: their work and options, and many tasks in few requests. It sends nothing."""
 
 from __future__ import annotations
 
@@ -23,52 +23,101 @@ IDS_MAX = 100_000  # Of one request with a list of ids.
 
 
 class Options(TypedDict, total=False):
-    """The options of a task. Durations are seconds, text such as "1h30m", or timedelta."""
+    """The options of a task. Each is optional, and None means the default.
+
+    A duration is a number of seconds, text such as "1h30m", or a timedelta.
+
+    Attributes:
+        name: A name for the task, which lists show.
+        queue: The queue of the task. The default is "default".
+        priority: Among the tasks of one user, a higher priority starts first. The default is 0.
+        limits: Named limits. With "matlab:5", the task starts only while fewer than 5 tasks that name matlab run. With
+            "own/matlab:5", only this user's tasks count.
+        cpus: The number of CPUs to reserve.
+        memory: The memory to reserve: bytes, or text such as "2GiB".
+        gpus: The number of GPUs to reserve, or a fraction of one GPU.
+        resources: The amounts of other resources to reserve, by name.
+        constraints: Conditions on the labels of the worker, such as "os=debian" or "arch!=arm64".
+        delay: The duration after the submission before which the task does not start.
+        at: The earliest start: a datetime (local time if it has no zone), ISO 8601 text, or UTC seconds since 1970.
+        deadline: The duration after the submission within which the task must start. Otherwise it expires.
+        timeout: The longest duration of one attempt; 0 means no limit. The default is that of the handler, or no limit.
+        grace: The duration between SIGTERM and SIGKILL when the task is stopped. The default is 5 seconds.
+        retries: How often a failed task is tried again. The default is that of the handler, or 0.
+        backoff: The duration before the first retry. Or a mapping with `initial` (a duration, by default 1 second),
+            `factor` (2), `max` (a duration, 300 seconds) and `jitter` (from 0 to 1, by default 0.1).
+        on_lost: What happens if the worker is lost: "retry" (the default) runs the task again, "fail" ends it.
+        env: Environment variables. Use `secrets` for passwords.
+        secrets: For each variable, the name of a secret that the workers have.
+        cwd: The working directory on the worker.
+        send: Files and directories that are sent with a command.
+        fetch: Patterns of the files that a command returns, such as "out/*.csv". `Handle.fetch` writes them.
+        input: The standard input of a command. Text is encoded as UTF-8.
+        software: The name of a software environment that the workers have, in which a command runs.
+        labels: Keys and values by which the task can be found.
+        after: Handles or ids of tasks that must succeed before this task starts. With `handle.ended`, any end is
+            enough.
+    """
 
     name: str
     queue: str
-    priority: int  # higher first, among the tasks of one user
-    limits: Sequence[str]  # "matlab:5": at most 5 tasks that name matlab run at the same time
+    priority: int
+    limits: Sequence[str]
     cpus: float
-    memory: int | str  # bytes, or text such as "2GiB"
+    memory: int | str
     gpus: float
     resources: Mapping[str, float]
-    constraints: Sequence[str]  # such as "os=debian" or "arch!=arm64"
+    constraints: Sequence[str]
     delay: Duration
-    at: Instant  # start not before: datetime, ISO 8601, or UTC seconds
-    deadline: Duration  # from now; the task expires if it has not started by then
-    timeout: Duration  # of one attempt
-    grace: Duration  # between TERM and KILL
+    at: Instant
+    deadline: Duration
+    timeout: Duration
+    grace: Duration
     retries: int
-    backoff: Duration | Mapping[str, Any]  # the first delay, or initial, factor, max and jitter
+    backoff: Duration | Mapping[str, Any]
     on_lost: Literal["retry", "fail"]
     env: Mapping[str, str]
-    secrets: Mapping[str, str]  # variable: name of the secret on the workers
+    secrets: Mapping[str, str]
     cwd: str
-    send: Sequence[str | os.PathLike[str]]  # files and directories that a command needs
-    fetch: Sequence[str]  # patterns of the files that it returns; see Handle.fetch
-    input: bytes | str  # standard input of a command
-    software: str  # what workers have under this name, to run a command with
+    send: Sequence[str | os.PathLike[str]]
+    fetch: Sequence[str]
+    input: bytes | str
+    software: str
     labels: Mapping[str, str]
-    after: Sequence[object]  # tasks that must have succeeded before: handles or ids. `handle.ended`: in any way
+    after: Sequence[object]
 
 
 class HttpOptions(Options, total=False):
-    """Options of a task that calls a service."""
+    """The options of a task that calls an HTTP service, in addition to those in Options.
 
-    method: str  # by default POST
+    Attributes:
+        method: "GET", "POST" (the default), "PUT", "PATCH" or "DELETE".
+        headers: Headers of the request. ${VARIABLE} in a value is replaced by that secret from `secrets`.
+        expect_status: The status codes that mean success. The default is 200 to 299.
+    """
+
+    method: str
     headers: Mapping[str, str] | None
-    expect_status: Sequence[int]  # the status codes that mean success; by default 200 to 299
+    expect_status: Sequence[int]
 
 
 class ArrayOptions(TypedDict, total=False):
-    """What the entries of an array are: one for each item of `each`, or for each of `numbers`."""
+    """The entries of a job array: one for each item of `each`, or for each of `numbers`.
 
-    each: Iterable[Any]  # params as a dict; for a command the text that replaces its "{}"
-    numbers: str  # such as "1-300"; a param or argument "{}" becomes the number
-    params: Mapping[str, Any]  # the same for all entries
-    at_once: int  # entries that run at the same time, at most
-    max_failures: int  # if more entries fail, the others are cancelled
+    Attributes:
+        each: For a handler, the params of each entry as a dict. For a command, the text that replaces its "{}".
+        numbers: The numbers of the entries, such as "1-300,512". The number replaces "{}" in params and arguments.
+        params: The params that all entries of a handler share.
+        at_once: The most entries that run at the same time. The default, 0, means no limit.
+        max_failures: If more entries than this fail, the remaining entries are cancelled. The default is no limit.
+        after: Handles or ids of tasks that must succeed before the first entry starts.
+    """
+
+    each: Iterable[Any]
+    numbers: str
+    params: Mapping[str, Any]
+    at_once: int
+    max_failures: int
     after: Sequence[object]
 
 
@@ -76,7 +125,7 @@ OPTION_NAMES = frozenset(Options.__annotations__)
 
 
 class Batch:
-    """Tasks that are sent in one request. A handle gets the id of its task when that is accepted."""
+    """Tasks that are sent in one request. Each handle gets its final id when the request is accepted."""
 
     def __init__(self, is_open: bool = False) -> None:
         self.is_open = is_open
@@ -88,7 +137,7 @@ class Batch:
         return next((body for _, body in lists_of(self.tasks.values(), is_linked=True)), b"[]")
 
     def on_accepted(self, answer: bytes) -> None:
-        """Take in the answer."""
+        """Set the ids of the handles from the daemon's response."""
         for handle, task_id in zip(self.tasks, decode_acted(answer).ids, strict=True):
             handle.id = task_id
 
@@ -155,7 +204,7 @@ def http(url: str, params: Any, common: Mapping[str, Any], options: HttpOptions)
 
 
 def one(head: bytes, params: Mapping[str, Any] | list[Mapping[str, Any]] | None = None) -> tuple[str, bytes]:
-    """One task: its new id, and its JSON."""
+    """Return a new id, and the JSON of a task with this id."""
     task_id = new_id()
     if params is None:
         return task_id, b'%b,"id":"%b"}' % (head, task_id.encode())
@@ -165,17 +214,17 @@ def one(head: bytes, params: Mapping[str, Any] | list[Mapping[str, Any]] | None 
 
 
 def map_head(task: object, options: Mapping[str, Any], calls: int) -> bytes:
-    """The common part of tasks that make so many calls of a handler. Raises ValueError."""
+    """The common part of tasks that each make `calls` calls of a handler. Raises ValueError."""
     if calls < 1:
         raise ValueError(f"a chunk has at least one call, not {calls}")
     return head(task_type(task), options, **({"many": True} if calls > 1 else {}))
 
 
 def chunks(head: bytes, params: Iterable[Mapping[str, Any]], calls: int = 1) -> Iterator[Chunk]:
-    """Tasks that differ by their params, in requests of a bounded size; `params` is read no further than needed. Each
-    task makes so many calls.
+    """Split tasks that differ only in their params into requests of a bounded size.
 
-    Raises TypeError for what JSON cannot hold, and ValueError for NaN, infinity or a task larger than any request.
+    Each task makes `calls` calls. `params` is read no further than needed. Raises TypeError for a value without a JSON
+    form, and ValueError for NaN, infinity or a task larger than any request.
     """
     ids: list[str] = []
     sizes: dict[str, int] = {}

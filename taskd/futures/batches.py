@@ -81,7 +81,7 @@ class CallBatch(futures.Future[Outcomes]):
             return self._calls
 
     def remove(self, future: Future[Any]) -> None:
-        """A call was cancelled. If it was sent with others, its task ends when they are cancelled too."""
+        """Remove a cancelled call. If the batch was already sent, its task is stopped when all calls are cancelled."""
         with self._lock:
             is_removed = not self._is_closed and future in self._futures
             if is_removed:
@@ -142,7 +142,13 @@ class CallBatch(futures.Future[Outcomes]):
 
 
 class Future(futures.Future[Value]):
-    """The future of one call."""
+    """The future of one call, as `Executor.submit` returns it.
+
+    The methods `result`, `exception` and `add_done_callback` are those of `concurrent.futures.Future`, with timeouts in
+    seconds. `result` raises the exception of the function, or one of these:
+    BrokenProcessPool if the process crashed or the initializer failed, TimeoutError if the call ran longer than the
+    option `timeout`, or a TaskdError if the cluster could not run the task.
+    """
 
     batch: CallBatch | None = None
 
@@ -152,7 +158,11 @@ class Future(futures.Future[Value]):
         return self.batch.task_id if self.batch else ""
 
     def cancel(self) -> bool:
-        """Cancel the call, even if it is running. Returns False if it has already ended."""
+        """Cancel the call, even if it is running. A task with several calls is stopped when all of them are cancelled.
+
+        Returns:
+            False if the call has already ended with a result or an exception.
+        """
         is_cancelled = super().cancel()
         if is_cancelled and self.batch is not None:
             self.batch.remove(self)

@@ -61,8 +61,8 @@ class Executor(futures.Executor):
         ship: The modules to send along. By default, the loaded modules that are not installed. False: none.
         socket: The socket of the daemon, as for `Client`.
         access: An access file for a remote cluster, as for `Client`.
-        **options: The options of tasks, as for `Client`, except `fetch` and `input`. They apply to each call. The
-            files in `send` are read now, and are in the working directory of each process.
+        **options: The options in `taskd.client.Options`, except `fetch` and `input`. They apply to each call.
+            The files in `send` are read now, and are in the working directory of each process.
 
     Raises:
         TypeError: An option is unknown, or could not have an effect.
@@ -129,6 +129,11 @@ class Executor(futures.Executor):
     def submit(self, fn: Callable[..., Value], /, *args: Any, **kwargs: Any) -> Future[Value]:
         """Call `fn(*args, **kwargs)` on one of the machines. Function and arguments are copied before this returns.
 
+        Args:
+            fn: The function.
+            *args: Its positional arguments.
+            **kwargs: Its keyword arguments.
+
         Returns:
             The future of the call. If the call cannot be pickled, the future has that error.
 
@@ -174,6 +179,10 @@ class Executor(futures.Executor):
                 `timeout` or `retries`.
             RuntimeError: The Executor was shut down.
             BrokenProcessPool: The initializer has raised an error.
+            PicklingError: The function, or a global variable that it uses, cannot be pickled. Objects can also raise
+                their own errors, such as TypeError.
+            InvalidRequest: No worker has this version of Python.
+            NoDaemon: No daemon answers.
         """
         self._check_usable()
         if chunksize is not None and chunksize < 1:
@@ -194,7 +203,7 @@ class Executor(futures.Executor):
 
         Args:
             wait: Return only when all calls have ended.
-            cancel_futures: Cancel the calls that have not begun.
+            cancel_futures: Cancel the calls that have not started.
         """
         self._is_shut = True
         if cancel_futures:

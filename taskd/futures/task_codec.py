@@ -44,7 +44,7 @@ class TaskCodec:
         options: Mapping[str, Any],
         params: dict[str, Any],
     ) -> None:
-        """`options` and `params` are the same for all tasks. `params["send"]` names archives that `files` has uploaded."""
+        """All tasks share `options` and `params`. `params["send"]` names archives that `files` has uploaded."""
         self.initializer: Initializer | None = None
         self._files = files
         self._blobs = blobs
