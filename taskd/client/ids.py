@@ -2,34 +2,58 @@
 
 from __future__ import annotations
 
+import math
 import os
 import threading
 import time
+from collections.abc import Callable
 
-# An id consists of the milliseconds, a counter with a random start, and random bits. The counter keeps the tasks of one
-# submission in order; the random bits make the ids of two processes differ.
-_COUNTER_BITS = 42
-_TAIL_BITS = 32
+_COUNTER_BITS = 42  # The counter starts at a random value in each millisecond, and keeps the ids of a source in order.
+# The lowest 32 bits start in the lower half. So the daemon can number the tasks of a request from the id of the request
+# on, and never reaches the next id.
+_RANDOM_BITS = 31
+
+
+class IdGenerator:
+    """Makes UUIDv7 ids in strictly increasing order, for clients and daemons. Not safe for threads.
+
+    Args:
+        random_bits: Returns an integer with the given number of random bits.
+        set_back_s_max: If the clock is set back by more seconds than this, ids follow the clock and not their order.
+    """
+
+    def __init__(self, random_bits: Callable[[int], int], set_back_s_max: float = math.inf) -> None:
+        self._random_bits = random_bits
+        self._set_back_ms_max = set_back_s_max * 1000
+        self._last_ms = 0
+        self._counter = 0
+
+    def next(self, now_s: float) -> bytes:
+        """A new id, 16 bytes, for the UTC time `now_s`."""
+        now_ms = int(now_s * 1000)
+        if now_ms > self._last_ms or now_ms < self._last_ms - self._set_back_ms_max:
+            self._last_ms = now_ms
+            self._counter = self._random_bits(_COUNTER_BITS - 1)  # The top bit stays free for counting.
+        else:
+            self._counter += 1
+        counter = self._counter
+        # 48 bits of time, version 7, 12 bits of the counter, variant 2, its other 30 bits, a zero, and 31 random bits.
+        high = self._last_ms << 16 | 0x7000 | counter >> 30
+        low = 0b10 << 62 | (counter & 0x3FFF_FFFF) << 32 | self._random_bits(_RANDOM_BITS)
+        return (high << 64 | low).to_bytes(16)
+
+
+def _system_random_bits(count: int) -> int:
+    """Up to 64 bits from the kernel. With a seeded generator, a forked child would repeat the ids of its parent."""
+    return int.from_bytes(os.urandom(8)) >> 64 - count
+
 
 _lock = threading.Lock()
-_last_ms = 0
-_counter = 0
+_generator = IdGenerator(_system_random_bits)
 
 
 def new_id() -> str:
     """A new id as text, greater than all earlier ids of this process."""
-    global _last_ms, _counter
-    now_ms = time.time_ns() // 1_000_000
-    noise = int.from_bytes(os.urandom(9))
     with _lock:
-        if now_ms > _last_ms:
-            _last_ms = now_ms
-            _counter = noise >> _TAIL_BITS & (1 << _COUNTER_BITS - 2) - 1  # The upper bits are free for counting.
-        else:
-            _counter += 1
-        counter = _counter
-        last_ms = _last_ms
-    digits = (
-        f"{last_ms:012x}7{counter >> 30:03x}{0b10 << 30 | counter & 0x3FFF_FFFF:08x}{noise & (1 << _TAIL_BITS) - 1:08x}"
-    )
+        digits = _generator.next(time.time()).hex()
     return f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}"
