@@ -58,7 +58,7 @@ class Input(msgspec.Struct, frozen=True):
     result: Any = None
 
 
-_progress: deque[tuple[str, float | None, str]] = deque(maxlen=1)  # The last one, with the fence of its attempt.
+_progress: deque[tuple[str, float | None, str]] = deque(maxlen=1)  # The newest report, with its attempt's fence.
 take_progress = _progress.pop  # For handler processes. Raises IndexError if there is nothing new.
 _read_input = msgspec.json.Decoder(Input).decode
 
@@ -133,7 +133,7 @@ def checked_fraction(fraction: float | None) -> float | None:
 
 _running: contextvars.ContextVar[Callable[[], Current]] = handler_call
 _secrets: contextvars.ContextVar[Mapping[str, str]] = contextvars.ContextVar("taskd_secrets", default={})  # noqa: B039  # never changed
-enter_secrets = _secrets.set  # The same, for calls with secrets.
+enter_secrets = _secrets.set  # For handler processes: sets the secrets of the current call.
 enter = _running.set  # For handler processes: sets the function that describes the current call. It is rarely called.
 
 
@@ -333,17 +333,17 @@ def load(
     steps: list[tuple[str, Callable[[], object]]] = [
         (f"module {name}", partial(importlib.import_module, name)) for name in modules
     ]
-    entries = sorted(importlib.metadata.entry_points(group=ENTRY_POINTS), key=lambda it: (it.name, it.value))
+    entries = sorted(importlib.metadata.entry_points(group=ENTRY_POINTS), key=lambda entry: (entry.name, entry.value))
     steps += [(f"entry point {entry.name}", entry.load) for entry in entries]
-    for step, take in steps:
-        _take(step, take, skipped, entering, problems)
+    for step, action in steps:
+        _run_step(step, action, skipped, entering, problems)
     for kind in _subclasses(TaskHandler):
         if "type" in vars(kind) and _is_imported(kind):
-            _take(f"class {kind.__qualname__}", partial(_register_class, kind), skipped, entering, problems)
+            _run_step(f"class {kind.__qualname__}", partial(_register_class, kind), skipped, entering, problems)
     handlers: dict[str, Handler] = {}
     for handler in list(_registry.values()):
         if _is_imported(handler.function):
-            _take(f"handler {handler.type}", partial(_offer, handler, handlers), skipped, entering, problems)
+            _run_step(f"handler {handler.type}", partial(_offer, handler, handlers), skipped, entering, problems)
     return handlers, problems
 
 
@@ -353,9 +353,9 @@ def _offer(handler: Handler, handlers: dict[str, Handler]) -> None:
     handlers[handler.type] = handler
 
 
-def _take(
+def _run_step(
     step: str,
-    take: Callable[[], object],
+    action: Callable[[], object],
     skipped: Collection[str],
     entering: Callable[[str], object],
     problems: list[str],
@@ -364,8 +364,8 @@ def _take(
         return
     entering(step)
     try:
-        take()
-    except BaseException as error:  # It can raise anything, even SystemExit.
+        action()
+    except BaseException as error:  # The user's code can raise anything, even SystemExit.
         problems.append(f"{step}: {error.__class__.__name__}: {error}")
 
 

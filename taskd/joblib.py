@@ -26,7 +26,7 @@ from joblib.parallel import register_parallel_backend
 from taskd.futures.batches import Future
 from taskd.futures.executor import Executor
 
-# What joblib says to every backend.
+# Options that joblib passes to every backend. They matter only on a single machine.
 FOR_ONE_MACHINE = ("prefer", "require", "max_nbytes", "temp_folder", "mmap_mode", "verbose", "context")
 # Options whose effect depends on the moment at which the Executor is made.
 FOR_ONE_USE = ("initializer", "send", "after")

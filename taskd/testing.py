@@ -71,8 +71,8 @@ def as_task(
         ValueError: JSON would change a value in `inputs`, for example NaN.
     """
     with NamedTemporaryFile(buffering=0) as file:
-        for place, one in enumerate(inputs):
-            file.write(to_json(one, f"inputs[{place}]", is_result=True) + b"\n")
+        for place, fields in enumerate(inputs):
+            file.write(to_json(fields, f"inputs[{place}]", is_result=True) + b"\n")
         current = TaskInTest(task_id, attempt, fence, index, item, file.name)
         tokens = enter(lambda: current), enter_secrets(secrets or {})
         try:

@@ -66,7 +66,7 @@ def _block_json(items: list[Any]) -> bytes:
 
 
 def _items(source: str, null: bool) -> Iterator[str]:
-    """The items in a file: lines, or with `null` texts that end with a NUL. Empty ones at its end do not count."""
+    """The items in a file: its lines or, with `null`, its NUL-terminated texts. Empty items at the end are dropped."""
     with click.open_file(source, "rb") as file:
         if file.isatty():
             note("type one line for each task, then Ctrl-D")
@@ -84,7 +84,7 @@ def _items(source: str, null: bool) -> Iterator[str]:
 
 
 def _lines(file: Iterable[bytes]) -> Iterator[bytes]:
-    """Without LF or CR LF at their ends, and without a byte order mark. A CR anywhere else is part of its line."""
+    """The lines of a file, without LF or CR LF and without a byte order mark. Any other CR is part of its line."""
     for number, line in enumerate(file):
         text = line.removesuffix(b"\r\n" if line.endswith(b"\r\n") else b"\n")
         yield text if number else text.removeprefix(codecs.BOM_UTF8)

@@ -9,12 +9,12 @@ from taskd.cli.output import clean, name_of, warn
 from taskd.client.request import Json
 
 TIMED_OUT = 124  # as in the command `timeout`
-OUTPUT_MISSING = 125  # or files are. As `timeout` and `env` report their own failures.
+OUTPUT_MISSING = 125  # Output or files are missing. `timeout` and `env` use this code for their own failures.
 WARNINGS_SHOWN_MAX = 10
 
 
 def exit_code_of(result: Json) -> int:
-    """The exit code for a result: that of the task if it has one, 128 + N for signal N."""
+    """The exit code for a result: the task's own exit code if it has one, or 128 + N for signal N."""
     if result["state"] == "succeeded":
         return 0
     if result["state"] == "timed_out":
@@ -52,7 +52,7 @@ def text_of(result: Json) -> str:
 
 
 def sentence(result: Json) -> str:
-    """The same, with the id and name of the task."""
+    """The text of `text_of`, with the id and name of the task."""
     name = f" ({clean(result['name'])})" if result.get("name") else ""
     return f"task {name_of(result)}{name}: {text_of(result)}"
 
@@ -66,7 +66,7 @@ def print_warnings(counts: Counter[str]) -> None:
 
 
 def signal_text(number: int) -> str:
-    """ "9 (SIGKILL)"."""
+    """The number and name of a signal, such as "9 (SIGKILL)"."""
     try:
         return f"{number} ({signal.Signals(number).name})"
     except ValueError:

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 LARGE_BYTES = 16 << 20
 IN_MEMORY_BYTES = 1 << 20
-SILENCE_S = 3.0  # After this long without input, say what the command is waiting for.
+SILENCE_S = 3.0  # After this time without input, print what the command is waiting for.
 INTERPRETER = re.compile(r"(.*/)?(python|bash$|sh$|perl$|Rscript$|julia$|node$)")  # The next word is a program.
 NETWORKS = ("nfs", "cifs", "smb", "fuse.", "ceph", "lustre", "gpfs", "beegfs", "afs", "9p")
 QUOTE = "Quote a pattern, so that your shell does not replace it: --fetch 'result-*.csv'"
@@ -38,7 +38,7 @@ def show_bytes(moved: int, size: int) -> None:
 
 
 def is_input(file: TextIO | None) -> bool:
-    """Whether our standard input is meant for the command: a file, a pipe or a socket, and no terminal."""
+    """Whether standard input is meant for the command: it is a file, a pipe or a socket, and not a terminal."""
     try:
         mode = os.fstat(file.fileno()).st_mode if file is not None else 0
     except (OSError, ValueError):
@@ -47,8 +47,10 @@ def is_input(file: TextIO | None) -> bool:
 
 
 def open_input(path: str, directory: str = "") -> BinaryIO | None:
-    """The input of a task: a file, or `-` for our own. It can seek, because it may have to be sent twice. None if it is
-    empty. Raises UsageError."""
+    """Open the input of a task: a file, or `-` for standard input. Raises UsageError.
+
+    The result can seek, because it may have to be sent twice. It is None if the input is empty.
+    """
     keep = click.get_current_context().with_resource
     try:
         if path != "-":
@@ -70,7 +72,7 @@ def open_input(path: str, directory: str = "") -> BinaryIO | None:
 
 
 def _fill(file: Any, pipe: BinaryIO) -> BinaryIO:
-    """Copy all that comes from a pipe. It may never end: some services and CI jobs have one that is not for us."""
+    """Copy a pipe to a file. The pipe may never end: some services and CI jobs have an unused pipe as their input."""
     text = "waiting for the end of standard input; if the command needs none: taskd run -n"
     waiting = Timer(SILENCE_S, warn, (text,))
     waiting.daemon = True
@@ -84,13 +86,13 @@ def _fill(file: Any, pipe: BinaryIO) -> BinaryIO:
 
 
 def warn_of_missing(returned: FetchedFiles) -> None:
-    """Say which files were not written, and how many tasks have none."""
+    """Print which files were not written, and how many tasks have no files."""
     for sentence in returned.sentences():
         warn(clean(sentence))
 
 
 def check_words(session: Session, task: Json) -> None:
-    """Warn of patterns without quotes and of files that are only here. Raises UsageError if the task can only fail."""
+    """Warn about unquoted patterns and about files that exist only locally. Raises UsageError if the task must fail."""
     program, *arguments = task.get("argv") or [""]
     if any("*" in path and not os.path.exists(path) for path in task.get("send", ())):
         raise click.UsageError(SEND)
@@ -104,7 +106,8 @@ def check_words(session: Session, task: Json) -> None:
         warn(f"--fetch {name} is one file. {QUOTE}")
     words = [program, *arguments] if "/" in program else arguments
     files = [word for word in words if not os.path.isabs(word) and os.path.isfile(word)]
-    tops = dict.fromkeys(os.path.normpath(file).split("/")[0] for file in files)  # They keep the path below them.
+    # Sending the top directory keeps the path below it.
+    tops = dict.fromkeys(os.path.normpath(file).split("/")[0] for file in files)
     if not files or ".." in tops or task.keys() & {"cwd", "send"} or _finds_files(session):
         return
     hint = f"{files[0]} is on this machine only: add {' '.join(f'--send {shlex.quote(top)}' for top in tops)}"

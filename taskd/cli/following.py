@@ -43,11 +43,11 @@ def follow(
     waiting = _Waiting(session, task_id)
     printed = Counter[tuple[int, str]]()  # the offset in each stream of each attempt
     while True:
-        read = Counter[tuple[int, str]]()  # the same, on this connection
+        read = Counter[tuple[int, str]]()  # the offsets that were read on this connection
         try:
             for line in session.lines(call, SILENCE_S):
                 if line is None:
-                    waiting.tell()
+                    waiting.report()
                     continue
                 part = _decode(line)
                 key = (part.attempt, part.stream)
@@ -81,7 +81,7 @@ def _request(task_id: str, streams: Collection[str], attempt: int | None, *, fol
 
 
 def _decode(line: bytes) -> _OutputLine:
-    """Without msgspec, whose import would slow down each `taskd run`."""
+    """Decode a line of output without msgspec, whose import would slow down each `taskd run`."""
     part = json.loads(line)
     data = binascii.a2b_base64(part["data"])
     return _OutputLine(part["stream"], data, part.get("attempt", 0), part.get("missing", 0))
@@ -94,19 +94,19 @@ class _Waiting:
         self._session = session
         self._id = task_id
         self._asked_s = 0.0
-        self._has_begun = False
-        self._told = ""
+        self._has_started = False
+        self._last_text = ""
 
-    def tell(self) -> None:
+    def report(self) -> None:
         """Call this after each second without output. Raises ApiError, NoDaemon."""
         now_s = time.monotonic()
-        if self._has_begun or (now_s - self._asked_s < ASK_AGAIN_S and self._told):
+        if self._has_started or (now_s - self._asked_s < ASK_AGAIN_S and self._last_text):
             return
         self._asked_s = now_s
         why = self._session.ask(endpoints.explain(self._id))
-        self._has_begun = why["state"] in ("running", "cancelling")
-        if why["reason"] not in _BRIEF and why["text"] != self._told:
-            self._told = why["text"]
+        self._has_started = why["state"] in ("running", "cancelling")
+        if why["reason"] not in _BRIEF and why["text"] != self._last_text:
+            self._last_text = why["text"]
             warn(f"task {short(self._id)} waits: {clean(why['text'])}")
 
 
@@ -166,7 +166,7 @@ class Printer:
     is_incomplete = False
 
     def __init__(self, *, is_raw: bool = False) -> None:
-        self._begun: set[str] = set()  # streams in the middle of a line
+        self._in_line: set[str] = set()  # streams in the middle of a line
         self._files = {"stdout": sys.stdout, "stderr": sys.stderr}
         self._filters = {name: TerminalFilter() for name, file in self._files.items() if file.isatty() and not is_raw}
 
@@ -176,8 +176,8 @@ class Printer:
             return
         self.has_written = True
         if self.tag:
-            start = b"" if stream in self._begun else self.tag
-            (self._begun.discard if data.endswith(b"\n") else self._begun.add)(stream)
+            start = b"" if stream in self._in_line else self.tag
+            (self._in_line.discard if data.endswith(b"\n") else self._in_line.add)(stream)
             data = start + data[:-1].replace(b"\n", b"\n" + self.tag) + data[-1:]
         filter = self._filters.get(stream)
         self._put(stream, data if filter is None else filter.feed(data))
@@ -196,8 +196,8 @@ class Printer:
         """Write the bytes that were held back, such as half a character at the end."""
         for stream, filter in self._filters.items():
             self._put(stream, filter.end())
-        while self._begun:
-            self._put(self._begun.pop(), b"\n")
+        while self._in_line:
+            self._put(self._in_line.pop(), b"\n")
 
     def _put(self, stream: str, data: bytes) -> None:
         file = self._files[stream]

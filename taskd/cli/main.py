@@ -72,13 +72,23 @@ SECTIONS: dict[str, dict[str, CommandEntry]] = {
 # Run by programs, not by people.
 HIDDEN = {"supervisor": CommandEntry("supervisor", "supervisor", "Run the processes of a worker's tasks.")}
 ALIASES = {
-    "ls": "list", "ps": "list", "nodes": "node", "queues": "queue", "limits": "queue", "schedules": "schedule",
+    "ls": "list",
+    "ps": "list",
+    "nodes": "node",
+    "queues": "queue",
+    "limits": "queue",
+    "schedules": "schedule",
     "kill": "cancel",
-}  # fmt: skip
-# Words of other programs, and what the command is called here.
+}
+# Commands of other programs, and their names in taskd.
 INSTEAD = {
-    "cron": "schedule", "crontab": "schedule", "why": "explain", "rm": "remove", "delete": "remove", "edit": "add",
-}  # fmt: skip
+    "cron": "schedule",
+    "crontab": "schedule",
+    "why": "explain",
+    "rm": "remove",
+    "delete": "remove",
+    "edit": "add",
+}
 # The default commands of these groups.
 ALONE = {"cluster": "status", "node": "list", "queue": "list", "schedule": "list"}
 COMMANDS = {name: entry for section in SECTIONS.values() for name, entry in section.items()}

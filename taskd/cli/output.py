@@ -28,7 +28,7 @@ _STYLES = {
 }  # fmt: skip
 
 
-_CONTROL = re.compile(r"[\x7f-\x9f]")  # Those below the space are always escaped.
+_CONTROL = re.compile(r"[\x7f-\x9f]")  # JSON itself escapes the characters below the space.
 
 
 def print_json(document: object) -> None:
@@ -60,9 +60,10 @@ def warn(text: str) -> None:
 
 
 def clean(text: str, allowed: str = "") -> str:
-    """Text from other people, for one line or cell: control characters are escaped, except for those in `allowed`.
+    """Escape the control characters in text from other users, except those in `allowed`, for one line or cell.
 
-    The streams themselves stop what could harm a terminal (streams.py). This also stops colours and line breaks.
+    The output streams already filter what could harm a terminal (streams.py). This also removes colours and line
+    breaks.
     """
     if text.isprintable():
         return text
@@ -113,7 +114,7 @@ def amounts_text(amounts: dict[str, float]) -> str:
 
 
 def amount_text(name: str, amount: float) -> str:
-    """How much of one resource."""
+    """The amount of one resource, for people."""
     return size_text(amount) if name == "memory" else f"{amount:g}"
 
 
@@ -140,7 +141,7 @@ def print_fields(fields: Iterable[tuple[str, str]], indent: str = "") -> None:
 
 
 def wrapped(text: str, indent: str) -> str:
-    """Text that starts behind `indent` and continues below it, where a terminal is narrow."""
+    """Wrap text for a narrow terminal. The text starts after `indent`, and further lines have the same indent."""
     if not sys.stdout.isatty():
         return text
     import shutil

@@ -15,7 +15,7 @@ import click
 
 
 class Parsed(click.ParamType):  # type: ignore[type-arg]  # generic for the type checker, in newer versions only
-    """Text that a function reads. It raises ValueError with a reason if it cannot."""
+    """An option type whose text is parsed by a function. The function raises ValueError with a reason."""
 
     def __init__(self, name: str, read: Callable[[str], Any]) -> None:
         self.name = name  # shown in the help

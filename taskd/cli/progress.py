@@ -1,4 +1,4 @@
-"""Shows how far tasks are: one line at a terminal, which is written over; otherwise a line every ten seconds."""
+"""Shows the progress of tasks: one line that is overwritten at a terminal, otherwise a line every ten seconds."""
 
 from __future__ import annotations
 
@@ -41,16 +41,16 @@ class ProgressLine:
     def __init__(self, ids: list[str], is_quiet: bool) -> None:
         self._is_terminal = sys.stderr.isatty()
         self._is_quiet = is_quiet
-        self._has_line = False  # at a terminal, to be written over
+        self._has_line = False  # whether the terminal shows a line that will be overwritten
         self.is_shown = not is_quiet and (any(map(is_array, ids)) or (len(ids) > 1 and self._is_terminal))
         self._counts: dict[str, Mapping[str, int]] = {}  # of arrays, by id
         self._sum = Counter(total=len(ids))
-        self._before = 0  # what had ended when the first count came
+        self._before = 0  # the number of tasks that had ended when the first count arrived
         self._begun_s = time.monotonic()
         self._shown_s = -inf if self._is_terminal else self._begun_s
 
     def on_news(self, task_id: str, news: Mapping[str, Any]) -> None:
-        """How far an array is, or the only task."""
+        """Take in the progress of an array, or of the only task."""
         if "fraction" not in news:
             self.on_count(task_id, news)
         elif self._is_terminal and not self._is_quiet:
@@ -73,7 +73,7 @@ class ProgressLine:
             self.on_count(task_id, {"total": 1, state if state in ENDED else "failed": 1})
 
     def clear(self) -> None:
-        """Make room for other text."""
+        """Erase the progress line, so that other text can be printed."""
         if self._has_line:
             click.echo("\r\x1b[K", nl=False, err=True)
             self._has_line = False

@@ -15,9 +15,21 @@ from taskd.cli.session import Session, completion
 from taskd.client.arrays import spread
 
 STATES = (
-    "unfinished", "finished", "scheduled", "waiting", "queued", "assigned", "running", "retrying", "cancelling",
-    "succeeded", "failed", "cancelled", "timed_out", "expired",
-)  # fmt: skip
+    "unfinished",
+    "finished",
+    "scheduled",
+    "waiting",
+    "queued",
+    "assigned",
+    "running",
+    "retrying",
+    "cancelling",
+    "succeeded",
+    "failed",
+    "cancelled",
+    "timed_out",
+    "expired",
+)
 RECENT_TASKS = 50  # Offered by shell completion.
 
 Function = Callable[..., Any]

@@ -24,7 +24,8 @@ if TYPE_CHECKING:
     from taskd.client.async_transport import AsyncTransport
     from taskd.client.files import FetchedFiles
 
-RETRY_TIMEOUT_S = 30.0  # Of commands that wait, because a scheduler may restart meanwhile. Other commands fail at once.
+# For commands that wait, because a scheduler may restart meanwhile. Other commands fail at once.
+RETRY_TIMEOUT_S = 30.0
 
 
 class Session:
@@ -36,7 +37,7 @@ class Session:
         self._access = access
         self.transport = Transport(socket, access=access, on_trouble=self._on_trouble)
         self.returned: FetchedFiles | None = None  # writes the files of the tasks that are submitted
-        self._is_troubled = False
+        self._has_warned = False
         self.before_warning: Callable[[], None] = lambda: None
 
     def for_asyncio(self) -> AsyncTransport:
@@ -47,17 +48,19 @@ class Session:
         return AsyncTransport(None if is_remote else self.transport.path, access=self._access)
 
     def retry_for(self, retry_timeout_s: float = RETRY_TIMEOUT_S) -> None:
-        """Repeat requests while the daemon restarts or the leader changes, with `math.inf` for ever. Reports the next
-        trouble again."""
+        """Repeat requests for this many seconds while the daemon restarts or the leader changes.
+
+        `math.inf` repeats for ever. The next failure prints a warning again.
+        """
         self.transport.retry_timeout_s = retry_timeout_s
-        self._is_troubled = False
+        self._has_warned = False
 
     def ask(self, call: HttpRequest, deadline: Deadline = ENDLESS) -> Any:
         """Send a request and return the JSON of the answer. Raises ApiError, NoDaemon, TimeoutError."""
         return json.loads(self.transport.request(call, deadline))
 
     def find(self, call: HttpRequest) -> Any:
-        """The same, but None for what does not exist."""
+        """Like `ask`, but returns None if the object does not exist."""
         try:
             return self.ask(call)
         except ApiError as error:
@@ -71,8 +74,8 @@ class Session:
 
     def whole_ids(self, texts: Iterable[str], deadline: Deadline = ENDLESS) -> list[str]:
         """Whole ids for ends of ids, `last`, and tasks of arrays such as `last.1-20`, without duplicates."""
-        ones = [one for text in texts for one in spread(text)]
-        found = [one if len(one) == 36 else self.ask(endpoints.task(one), deadline)["id"] for one in ones]
+        names = [name for text in texts for name in spread(text)]
+        found = [name if len(name) == 36 else self.ask(endpoints.task(name), deadline)["id"] for name in names]
         return list(dict.fromkeys(found))
 
     def tasks(self, filters: dict[str, Any], limit: int | None = None, deadline: Deadline = ENDLESS) -> Iterator[Json]:
@@ -87,7 +90,7 @@ class Session:
                 limit -= len(page["tasks"])
 
     def lines(self, call: HttpRequest, quiet_s: float) -> Iterator[bytes | None]:
-        """The lines of a stream as they arrive, and None after each time of `quiet_s` without any."""
+        """The lines of a stream as they arrive, and None after each `quiet_s` seconds without data."""
         lines = LineSplitter()
         with self.transport.open(call) as stream:
             while True:
@@ -107,14 +110,13 @@ class Session:
         self.transport.close()
 
     def _on_trouble(self, error: TaskdError) -> None:
-        if not self._is_troubled:
-            self._is_troubled = True
+        if not self._has_warned:
+            self._has_warned = True
             self.before_warning()
             retry_timeout_s = self.transport.retry_timeout_s
             how_long = "until it works" if retry_timeout_s == inf else f"for {retry_timeout_s:g} s"
-            what = error.message.partition(";")[0].rstrip(
-                "."
-            )  # Without the advice: this command tries again by itself.
+            # The advice after the semicolon is left out, because this command tries again by itself.
+            what = error.message.partition(";")[0].rstrip(".")
             warn(f"{what}; trying again {how_long}")
 
 
@@ -125,14 +127,14 @@ def worker_beside(path: str) -> Session | None:
 
 
 def completion(find: Callable[[Session], Iterable[tuple[str, str]]]) -> Callable[..., list[Any]]:
-    """Shell completion by values that `find` gets from the daemon, each with a help. None if no daemon answers."""
+    """Shell completion with the values and help texts that `find` gets from the daemon. Empty if no daemon answers."""
 
     def complete(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[Any]:
         from click.shell_completion import CompletionItem
 
         try:
             with Session(ctx.params.get("socket"), ctx.params.get("access")) as session:
-                return [CompletionItem(one, help=text) for one, text in find(session) if one.startswith(incomplete)]
+                return [CompletionItem(word, help=text) for word, text in find(session) if word.startswith(incomplete)]
         except TaskdError:
             return []
 

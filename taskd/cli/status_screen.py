@@ -14,9 +14,9 @@ from taskd.cli.problems import problem_texts
 from taskd.client.request import Json
 
 BAR_CHARS = 10
-SHORT_BAR_CHARS = 5  # where the long ones do not fit
+SHORT_BAR_CHARS = 5  # where long bars do not fit
 GAP_CHARS = 3  # between two machines on one line
-LISTED = 5  # problems, waits and failures each, where the height does not matter
+LISTED = 5  # How many problems, waits and failures are listed when the height is not limited.
 
 Part = tuple[str, str | None]  # a text and its colour
 
@@ -24,8 +24,10 @@ _HEALTH = {"ok": ("● all well", "green"), "degraded": ("▲ degraded", "yellow
 
 
 def frame(live: Json, failures: list[Json], width: int, height: int | None) -> list[str]:
-    """The digest of `GET /v1/live` and the newest failures, on at most `width` columns and `height` lines. Without a
-    height, each machine has a line of its own."""
+    """Lay out the summary from `GET /v1/live` and the newest failures on at most `width` columns and `height` lines.
+
+    Without a height, each machine has its own line.
+    """
     listed = LISTED if height is None else height // 6
     lines = _head(live, width) + _problems(live, width, max(listed, 1))
     if live["health"] == "down":
@@ -38,7 +40,7 @@ def frame(live: Json, failures: list[Json], width: int, height: int | None) -> l
 
 
 def _head(live: Json, width: int) -> list[str]:
-    """Whether all is well, and who leads."""
+    """The first lines: the health of the cluster, and its leader."""
     leads = f"{clean(live['leader'])} leads" if live["leader"] else "nobody leads"
     disks = [plural(live["disks"], "disk")] if live["leader"] else []
     words = ["", clean(live["cluster"]), leads, *disks, time.strftime("%H:%M:%S", time.localtime(live["at"]))]
@@ -62,7 +64,7 @@ def _wrapped(text: str, width: int, indent: str) -> list[str]:
 
 
 def _load(live: Json, width: int) -> list[str]:
-    """How many tasks there are, and what they take."""
+    """The numbers of tasks, and the resources that they use."""
     counts = [f"{count:,} {state.replace('_', ' ')}" for state, count in live["tasks"].items() if count]
     speeds = [f"{_speed(live[word])}/s {word}" for word in ("ended", "failed") if live[word]]
     tasks = "   ".join([f"tasks {', '.join(counts) or 'none'}", *speeds])
@@ -98,7 +100,7 @@ def _amount(name: str, amount: Sequence[float] | None, chars: int) -> Iterable[P
 
 
 def _bar(taken: float, has: float, chars: int, signs: str) -> Iterable[Part]:
-    """Something is always visible if anything is taken."""
+    """A bar that shows `taken` of `has`. Any amount above zero fills at least one character."""
     full = min(chars, max(round(chars * taken / has), int(taken > 0))) if has else 0
     return (signs[0] * full, "cyan"), (signs[1] * (chars - full), "bright_black")
 
@@ -116,7 +118,8 @@ def _failures(failures: list[Json], now_s: float, width: int) -> list[str]:
     rows = []
     for failure in failures:
         nodes = failure["nodes"]
-        where = f" on {nodes[0]}" if len(nodes) == 1 else f" on {len(nodes)} machines" if nodes else ""
+        machines = nodes[0] if len(nodes) == 1 else f"{len(nodes)} machines"
+        where = f" on {machines}" if nodes else ""
         reason = failure["reason"] or failure["state"].replace("_", " ")
         text = f"{duration_text(now_s - failure['newest'])} ago{where}: {reason}"
         name = failure["name"] or failure["command"] or failure["type"]
@@ -135,7 +138,7 @@ def _listed(rows: Sequence[tuple[Part, str, str, str]], width: int) -> list[str]
 
 
 def _nodes(nodes: list[Json], width: int, rows: int) -> list[str]:
-    """One machine a line if there is room, else several. If not all fit, those in trouble come first."""
+    """One machine on each line if there is space, otherwise several. If not all fit, unhealthy ones come first."""
     names = _widest((node["name"] for node in nodes), width)
     busy = max((len(busy_text(node)) for node in nodes), default=0)
     if not nodes:
@@ -154,7 +157,7 @@ def _nodes(nodes: list[Json], width: int, rows: int) -> list[str]:
 
 
 def _node_table(nodes: list[Json], names: int, busy: int, width: int) -> list[str]:
-    """A head, and a line for each machine: its slots, its measured load, what is special about it, and who uses it."""
+    """A header, and a line for each machine with its slots, its measured load, its notes and its users."""
     bars = max(min(node["slots"], BAR_CHARS) for node in nodes)
     slots = max(busy + 2 + bars, len("SLOTS"))
     head = f"{'':<{names}}  {'SLOTS':<{slots}}  USED CPU  MEM"
@@ -197,7 +200,7 @@ def _node(node: Json, names: int, busy: int) -> Iterable[Part]:
 
 
 def _widest(texts: Iterable[str], width: int) -> int:
-    """The width of a column of names. Very long ones leave room for the rest."""
+    """The width of a column of names. It is limited, so that very long names leave space for the other columns."""
     return min(max((cells(clean(text)) for text in texts), default=0), width // 3)
 
 

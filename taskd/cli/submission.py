@@ -28,7 +28,10 @@ _OPTIONS = (
     click.option("--queue", metavar="NAME", help="The queue that the task belongs to."),
     click.option("--priority", type=int, metavar="N", help="Of your tasks, higher ones start first; default 0."),
     click.option(
-        "--limit", "limits", multiple=True, metavar="NAME:N",
+        "--limit",
+        "limits",
+        multiple=True,
+        metavar="NAME:N",
         help="Start only while fewer than N tasks that name NAME run. With own/NAME, only your tasks count.",
     ),
     click.option("--cpus", type=QUANTITY, metavar="N", help="CPUs to reserve."),
@@ -36,7 +39,10 @@ _OPTIONS = (
     click.option("--gpus", type=QUANTITY, metavar="N", help="GPUs to reserve: 1, 2, or a part of one."),
     click.option("--resource", "resources", multiple=True, type=AMOUNT, help="Another resource to reserve."),
     click.option(
-        "--constraint", "constraints", multiple=True, metavar="TEXT",
+        "--constraint",
+        "constraints",
+        multiple=True,
+        metavar="TEXT",
         help="Labels that the worker must have: os=debian, arch!=arm64.",
     ),
     click.option(
@@ -55,11 +61,17 @@ _OPTIONS = (
         "--on-lost", type=click.Choice(["retry", "fail"]), help="If its worker is lost: run it again, or fail."
     ),
     click.option(
-        "--secret", "secrets", multiple=True, type=SECRET,
+        "--secret",
+        "secrets",
+        multiple=True,
+        type=SECRET,
         help="Pass a secret that the worker has: VARIABLE=NAME, or NAME.",
     ),
     click.option(
-        "-e", "--env", multiple=True, type=VARIABLE,
+        "-e",
+        "--env",
+        multiple=True,
+        type=VARIABLE,
         help="Set an environment variable; KEY alone copies yours. For passwords use --secret.",
     ),
     click.option("--cwd", metavar="DIR", help="Working directory on the worker. Default: yours or a new one."),
@@ -68,20 +80,50 @@ _OPTIONS = (
     click.option("--input", metavar="FILE", help="Standard input of the command; - for that of this command."),
     click.option("--software", metavar="NAME", help="Run the command with software that the worker has: conda, …"),
     click.option("-l", "--label", "labels", multiple=True, type=PAIR, help="A label to find the task by."),
-)  # fmt: skip
+)
 
 # The options above, by the fields of the API.
 _FIELDS = (
-    "name", "queue", "priority", "limits", "cpus", "memory", "gpus", "resources", "constraints", "after", "delay", "at",
-    "deadline", "timeout", "grace", "retries", "backoff", "on_lost", "secrets", "env", "cwd", "send", "fetch", "input",
-    "software", "labels",
-)  # fmt: skip
-# Options of single commands with another name than the field.
+    "name",
+    "queue",
+    "priority",
+    "limits",
+    "cpus",
+    "memory",
+    "gpus",
+    "resources",
+    "constraints",
+    "after",
+    "delay",
+    "at",
+    "deadline",
+    "timeout",
+    "grace",
+    "retries",
+    "backoff",
+    "on_lost",
+    "secrets",
+    "env",
+    "cwd",
+    "send",
+    "fetch",
+    "input",
+    "software",
+    "labels",
+)
+# Fields whose option has another name. Only some commands have these options.
 _FLAGS = {
-    "argv": "CMD", "type": "--type", "http": "--http", "http.method": "--http-method", "http.headers": "--http-header",
-    "array.numbers": "--array", "array.packed": "--each-line", "array.at_once": "--at-once",
-    "array.max_failures": "--max-failures", "input_file": "--input",
-}  # fmt: skip
+    "argv": "CMD",
+    "type": "--type",
+    "http": "--http",
+    "http.method": "--http-method",
+    "http.headers": "--http-header",
+    "array.numbers": "--array",
+    "array.packed": "--each-line",
+    "array.at_once": "--at-once",
+    "array.max_failures": "--max-failures",
+    "input_file": "--input",
+}
 
 
 def task_options(function: Function) -> Function:
@@ -100,7 +142,7 @@ def task_options(function: Function) -> Function:
 def _fields(given: Json) -> Json:
     """Remove the options of a task from `given`, and return them as fields of the API."""
     fields = {name: given.pop(name) for name in _FIELDS}
-    if fields["cwd"] and not (fields["send"] or fields["fetch"]):  # Otherwise it is relative to where the files are.
+    if fields["cwd"] and not (fields["send"] or fields["fetch"]):  # Otherwise `cwd` is relative to the task's files.
         fields["cwd"] = os.path.abspath(fields["cwd"])
     fields["submit_dir"] = current_directory()
     fields["umask"] = current_umask()
@@ -110,11 +152,14 @@ def _fields(given: Json) -> Json:
 
 
 def conditions(session: Session, options: Json) -> Json:
-    """The options with the names of archives in `send`, and with whole ids in `after`, because `last` would be another
-    task when a request is sent again."""
+    """The options, with archive names in `send` and whole ids in `after`.
+
+    Whole ids are needed because `last` would mean another task when a request is sent again.
+    """
     found = []
     wanted = ",".join(options.get("after", ()))
-    for text in wanted.split(",") if wanted else ():
+    texts = wanted.split(",") if wanted else []
+    for text in texts:
         kind, colon, task = text.rpartition(":")
         if kind not in ("", "any"):
             raise click.UsageError(f"--after {text}: write --after {task}, or --after any:{task} even if it fails")
@@ -124,8 +169,7 @@ def conditions(session: Session, options: Json) -> Json:
 
 
 def with_files(session: Session, task: Json, directory: str = "") -> Json:
-    """The task with its input and the names of archives in `send`. Its files are in `directory`, and what it returns
-    goes there."""
+    """The task with its input, and with archive names in `send`. Files are read from `directory` and fetched to it."""
     lists = {name: task[name] for name in ("send", "fetch") if isinstance(task.get(name), list | tuple)}
     if isinstance(task.get("input"), str):
         from taskd.cli.files import open_input
@@ -195,8 +239,10 @@ def lists_of(tasks: Iterable[Json]) -> Iterator[bytes]:
 
 
 def refusal(error: ApiError, first: int = 0, names: Sequence[str] = ()) -> Exception:
-    """The error for a rejected task, with the option instead of the field of the API. `first` is how many tasks were
-    accepted before those of this list. `names`: those of the tasks in a TOML file."""
+    """The error for a rejected task, which names the option instead of the field of the API.
+
+    `first` is the number of tasks that were accepted before this list. `names` are the task names in a TOML file.
+    """
     if error.status != 400 or not error.field:
         return error
     place = ""

@@ -19,8 +19,10 @@ FIELDS = OPTION_NAMES | {"argv", "shell", "type", "params", "http", "array"} | A
 
 
 def read_tasks(source: str, options: Json, prepare: Callable[[Json], Json] = dict) -> list[Json]:
-    """The tasks of a file, each behind those that it waits for, with a label `run` of their own. The options of the
-    command line are for all of them, and already prepared. Raises UsageError."""
+    """The tasks of a file, each after the tasks that it waits for, and with a new label `run`. Raises UsageError.
+
+    `options` come from the command line, are already prepared, and apply to all tasks.
+    """
     with click.open_file(source, "rb") as file:
         try:
             document = tomllib.load(file)

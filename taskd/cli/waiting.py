@@ -33,7 +33,7 @@ class Waiting:
     """Waits for the end of tasks, given by whole ids."""
 
     def __init__(self, session: Session, ids: list[str], *, is_quiet: bool = False, run: str = "") -> None:
-        """`run`: the label of tasks that belong together. Then each is reported when it ends."""
+        """`run` is the label of tasks that belong together. If it is given, each task is reported when it ends."""
         session.retry_for()
         self._session = session
         self._ids = ids
@@ -48,8 +48,10 @@ class Waiting:
 
     def run(self, deadline: Deadline = ENDLESS) -> None:
         """Wait until all tasks have ended or the time is up, then print a summary. Raises ApiError, NoDaemon."""
-        arrays = map(endpoints.task, filter(is_array, self._ids if self._returned else ()))
-        entries = chain.from_iterable(map(entry_ids, map(self._session.ask, arrays)))  # Their files come as they end.
+        # To write the files of each entry of an array when it ends, we wait for the entries too.
+        array_ids = filter(is_array, self._ids) if self._returned else ()
+        details = (self._session.ask(endpoints.task(array_id)) for array_id in array_ids)
+        entries = chain.from_iterable(map(entry_ids, details))
         window = MapWindow(groups_of(chain(self._ids, entries), self._progress.on_news), is_ordered=False)
         try:
             with closing(ResultMultiplexer(self._session.transport, window, deadline).results()) as results:
@@ -63,7 +65,7 @@ class Waiting:
                     self._progress.on_end(result.id, result.state)
                     if self._run and not self._is_quiet:
                         self._progress.clear()
-                        self._tell(self.results[result.id])
+                        self._report_result(self.results[result.id])
         except TimeoutError:
             self._is_timed_out = True
         finally:
@@ -112,24 +114,27 @@ class Waiting:
         for array_id in filter(is_array, self._ids):
             if count := self._session.ask(endpoints.task(array_id)).get("count"):
                 if array_id in self.results:
-                    count["cancelled"] += count.pop("to_come")  # They will never start.
+                    count["cancelled"] += count.pop("to_come")  # The entries still to come will never start.
                 self._progress.on_count(array_id, count)
         failures = self._failures()
         if self._progress.is_shown:
             self._progress.end()
         elif len(self._ids) == 1 and self.results:
             (result,) = self.results.values()
-            (warn if failures else note)(sentence(result) if failures else text_of(result))
+            if failures:
+                warn(sentence(result))
+            else:
+                note(text_of(result))
         if failures and self._run:
             click.echo(f"run again what did not succeed: taskd retry --label run={self._run}", err=True)
             return
         for result in failures[:FAILURES_SHOWN_MAX]:
-            self._tell(result)
+            self._report_result(result)
         if len(failures) > FAILURES_SHOWN_MAX:
             warn(f"and {len(failures) - FAILURES_SHOWN_MAX:,} more: taskd list --state failed")
 
-    def _tell(self, result: Json) -> None:
-        """Say how one of several tasks ended, and which tasks of an array failed, by reason."""
+    def _report_result(self, result: Json) -> None:
+        """Print how one of several tasks ended, and which entries of an array failed, grouped by reason."""
         if len(self._ids) > 1:
             click.echo(f"{'' if self._run else 'taskd: '}{sentence(result)}", err=True)
         if not is_array(result["id"]) or result["state"] == "succeeded":
@@ -139,7 +144,7 @@ class Waiting:
         failed = list(self._session.tasks({"array": result["id"], "states": RETRIED_STATES}, endpoints.PAGE_TASKS_MAX))
         for task in sorted(failed, key=itemgetter("index")):
             reasons[reason_text(task)].append(task["index"])
-        rows = [(_some(numbers), reason) for reason, numbers in reasons.items()][:FAILURES_SHOWN_MAX]
+        rows = [(_first_numbers(numbers), reason) for reason, numbers in reasons.items()][:FAILURES_SHOWN_MAX]
         width = max((len(numbers) for numbers, _ in rows), default=0)
         for some, reason in rows:
             click.echo(f"  {some:<{width}}  {reason}", err=True)
@@ -152,7 +157,7 @@ class Waiting:
             warn(clean(found[0]))
 
 
-def _some(numbers: list[int]) -> str:
-    """ ".4 .5 .6 and 27 more"."""
+def _first_numbers(numbers: list[int]) -> str:
+    """The first three entry numbers, as in ".4 .5 .6 and 27 more"."""
     more = f" and {len(numbers) - 3:,} more" if len(numbers) > 3 else ""
     return " ".join(f".{number}" for number in numbers[:3]) + more

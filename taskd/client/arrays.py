@@ -23,8 +23,11 @@ def is_array(task_id: str) -> bool:
 
 
 def short_id(task_id: str, array: str | None = None, index: int | None = None) -> str:
-    """The end of an id, which is enough to find a task. For an entry of an array that of the array, and its number:
-    5b3f2a1b.17. Without its `array`, the whole id. The retry of an entry is a task like others."""
+    """The end of an id, which is enough to find a task.
+
+    An entry of an array is written as the short id of the array and its number: 5b3f2a1b.17. If `array` is not given,
+    an entry keeps its whole id. The retry of an entry is an ordinary task.
+    """
     if not "88" <= task_id[14:16] <= "8f":
         return task_id[-SHORT_ID_CHARS:]
     return f"{array[-SHORT_ID_CHARS:]}.{index}" if array else task_id
@@ -33,17 +36,19 @@ def short_id(task_id: str, array: str | None = None, index: int | None = None) -
 def entry_ids(array: dict[str, Any]) -> Iterator[str]:
     """The ids of the tasks of an array, from its details."""
     array_id: str = array["id"]
-    family = f"{array_id[:15]}{int(array_id[15], 16) | 8:x}{array_id[16:-6]}"
+    prefix = f"{array_id[:15]}{int(array_id[15], 16) | 8:x}{array_id[16:-6]}"
     for part in array["array_spec"]["numbers"].split(","):
         first, _, last = part.partition("-")
-        yield from (f"{family}{number:06x}" for number in range(int(first), int(last or first) + 1))
+        yield from (f"{prefix}{number:06x}" for number in range(int(first), int(last or first) + 1))
 
 
 def spread(text: str) -> list[str]:
-    """The tasks of a range such as `last.1-20`, one by one. Other texts stay alone."""
+    """Expand a range such as `last.1-20` into its tasks. Any other text is returned as the only item."""
     found = re.fullmatch(r"(.+)\.(\d+)-(\d+)", text)
-    numbers = range(int(found[2]), int(found[3]) + 1) if found is not None else ()
-    return [f"{found[1]}.{number}" for number in numbers] if found is not None and numbers else [text]
+    if found is None:
+        return [text]
+    numbers = range(int(found[2]), int(found[3]) + 1)
+    return [f"{found[1]}.{number}" for number in numbers] or [text]
 
 
 def packed(items: Iterable[Item], encode: Callable[[list[Item]], bytes]) -> list[str]:

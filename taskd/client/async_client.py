@@ -532,7 +532,7 @@ class AsyncClient(AnyClient[AsyncTransport]):
         window = MapWindow(submission.chunks(head, params, chunk), ordered)
         async with aclosing(AsyncResultMultiplexer(self.transport, window, Deadline(timeout)).results()) as results:
             async for result in results:
-                yield result.exception() or result.result if return_exceptions else result.value()
+                yield (result.exception() or result.result) if return_exceptions else result.value()
 
     async def _submit(self, head: bytes, params: Mapping[str, Any] | None = None) -> AsyncHandle:
         task_id, body = submission.one(head, params)
@@ -608,7 +608,7 @@ class AsyncClient(AnyClient[AsyncTransport]):
                     handle.known_result = result
                     yield handle
 
-    # -- Looking -------------------------------------------------------------------------------------------------------
+    # -- Queries -------------------------------------------------------------------------------------------------------
 
     async def handle(self, task_id: str) -> AsyncHandle:
         """Find a task that was submitted earlier, by any program.

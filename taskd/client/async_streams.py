@@ -16,7 +16,7 @@ from taskd.client.results import MapWindow
 
 
 class AsyncResultMultiplexer:
-    """The results of all tasks of a window. Each of its chunks has a task here that reads them."""
+    """The results of all tasks of a window. One asyncio task reads the results of each chunk."""
 
     def __init__(self, transport: AsyncTransport, window: MapWindow, deadline: Deadline) -> None:
         self._transport = transport
@@ -31,7 +31,7 @@ class AsyncResultMultiplexer:
         """The results, in the order of the window. Raises TimeoutError."""
         try:
             while True:
-                while not self._refused and self._window.has_room:  # Submit tasks until the window is full.
+                while not self._refused and self._window.has_capacity:  # Submit tasks until the window is full.
                     if (chunk := self._window.next_chunk()) is not None:
                         reader = asyncio.create_task(self._read(ResultReader(chunk, decode_result)))
                         reader.add_done_callback(self._arrived.put_nowait)
@@ -41,7 +41,7 @@ class AsyncResultMultiplexer:
                 arrived = await self._arrived.get()
                 if isinstance(arrived, asyncio.Task):
                     self._readers.remove(arrived)
-                    arrived.result()  # Raises its error.
+                    arrived.result()  # Raises the error of the reader, if any.
                 else:
                     for result in self._window.on_results(arrived):
                         yield result
@@ -60,7 +60,7 @@ class AsyncResultMultiplexer:
                     async with asyncio.timeout(reader.silence_s(self._deadline)):
                         data = await stream.read()
                     results = reader.feed(data)
-                    if reader.is_fruitful:
+                    if reader.has_progressed:
                         retry_budget.restore()
                     if not reader.open:
                         await stream.finish()
@@ -81,7 +81,7 @@ class AsyncResultMultiplexer:
                 await self._pause_after_early_end(reader)
 
     async def _open(self, reader: ResultReader[Result]) -> AsyncStream:
-        """The next answer. If the daemon is full, this waits until tasks end, either ours or those of others."""
+        """Send the next request. If the daemon is overloaded, this waits until tasks of any client end."""
         while True:
             try:
                 return await self._transport.open(reader.next_call(self._deadline), self._deadline)
@@ -100,9 +100,9 @@ class AsyncResultMultiplexer:
                     self._refused -= 1
 
     async def _pause_after_early_end(self, reader: ResultReader[Result]) -> None:
-        """The daemon ended its answer: its time was up, or a task does not exist."""
+        """The response ended with results missing: the wait has expired, or a task does not exist."""
         self._deadline.left_s()
-        if not reader.is_fruitful:
+        if not reader.has_progressed:
             call = endpoints.task(next(iter(reader.open)))
             await self._transport.request(call, self._deadline)  # Raises if the task does not exist.
             await asyncio.sleep(self._deadline.pause_s(DELAY_FIRST_S))

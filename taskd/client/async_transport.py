@@ -36,7 +36,7 @@ Answer = TypeVar("Answer")
 
 
 class AsyncStream:
-    """An answer whose body is read as it arrives. Close it, or read it to its end."""
+    """A response whose body is read as it arrives. Close it, or read it to its end."""
 
     def __init__(self, response: aiohttp.ClientResponse) -> None:
         self._response = response
@@ -64,7 +64,7 @@ class AsyncStream:
         return bytes(body)
 
     async def finish(self) -> None:
-        """Stop reading an answer that has nothing more to say. If it ends at once, its connection is kept."""
+        """Stop reading a response that has no more data. If it ends at once, its connection is reused."""
         try:
             async with asyncio.timeout(FINISH_S):
                 while await self.read():
@@ -87,12 +87,15 @@ class _Fingerprint(aiohttp.Fingerprint):
     """The SHA-256 of the one certificate that the daemon may show."""
 
     def check(self, transport: asyncio.Transport) -> None:
-        """Raise ServerFingerprintMismatch for another one, and end that connection at once: aiohttp alone would wait
-        for the other side, which may outlast the event loop."""
+        """Raise ServerFingerprintMismatch for any other certificate, and abort the connection.
+
+        aiohttp alone would wait for the peer to close, which may outlast the event loop.
+        """
         try:
             super().check(transport)
         except aiohttp.ServerFingerprintMismatch:
-            asyncio.get_running_loop().call_soon(transport.abort)  # Not now: aiohttp looks at it once more.
+            # Not at once, because aiohttp still uses the transport.
+            asyncio.get_running_loop().call_soon(transport.abort)
             raise
 
 
@@ -105,7 +108,8 @@ class AsyncTransport(AnyTransport):
         super().__init__(socket_path, access, retry_timeout_s)
         self._sessions: dict[bool, aiohttp.ClientSession] = {}
         self._streams: weakref.WeakSet[AsyncStream] = weakref.WeakSet()
-        self._turns = asyncio.Semaphore(CALLS_MAX)  # Not for streams: they may last, and would block calls.
+        # Streams take no slot: they can last long, and would block requests.
+        self._request_slots = asyncio.Semaphore(CALLS_MAX)
 
     async def request(self, call: HttpRequest, deadline: Deadline = ENDLESS) -> bytes:
         """The whole body of the answer. Raises ApiError, NoDaemon, ConnectionLost, ProtocolError, and TimeoutError if
@@ -113,11 +117,11 @@ class AsyncTransport(AnyTransport):
 
         async def attempt(call: HttpRequest) -> bytes:
             async with asyncio.timeout(deadline.silence_s(ANSWER_S)):
-                await self._turns.acquire()
+                await self._request_slots.acquire()
             try:
                 return await self._read_all(deadline.bounded(call))
             finally:
-                self._turns.release()
+                self._request_slots.release()
 
         return await self._with_retries(call, deadline, attempt)
 
@@ -152,10 +156,10 @@ class AsyncTransport(AnyTransport):
             await session.close()
 
     def __del__(self) -> None:
-        """Close what the program has not closed. aiohttp would log errors about sessions, which it knows nothing of."""
+        """Close the sessions that the program has left open. aiohttp would log errors that mean nothing to the user."""
         for session in self._sessions.values():
             if session.connector is not None:
-                session.connector.close().__await__()  # It closes at once; only its warning asks for an await.
+                session.connector.close().__await__()  # The connector closes at once; only its warning needs an await.
 
     async def _with_retries(
         self, call: HttpRequest, deadline: Deadline, attempt: Callable[[HttpRequest], Awaitable[Answer]]
@@ -165,7 +169,7 @@ class AsyncTransport(AnyTransport):
             try:
                 return await attempt(deadline.bounded(call))
             except TimeoutError:
-                raise self._silent(call, deadline) from None
+                raise self._timeout_error(call, deadline) from None
             except (ApiError, NoDaemon) as error:
                 pause_s = retry_budget.pause_s(error, deadline, call.is_repeatable, self._has_answered)
             await asyncio.sleep(pause_s)
@@ -175,7 +179,8 @@ class AsyncTransport(AnyTransport):
             try:
                 return await self._exchange(call, may_reuse=True)
             except ConnectionLost:
-                pass  # Perhaps a kept connection that had ended unnoticed. A new one shows whether the daemon is there.
+                # An idle connection may have been closed unnoticed. A new connection shows whether the daemon runs.
+                pass
         return await self._exchange(call, may_reuse=False)
 
     async def _exchange(self, call: HttpRequest, *, may_reuse: bool) -> AsyncStream:
@@ -224,12 +229,12 @@ class AsyncTransport(AnyTransport):
         except TimeoutError:
             raise
         except aiohttp.ClientError as error:
-            if self._is_closed:  # Meanwhile.
+            if self._is_closed:  # The client was closed during the request.
                 raise ValueError(CLOSED) from None
-            raise self._trouble(error) from error
+            raise self._translate_error(error) from error
 
     def _session(self, may_reuse: bool) -> aiohttp.ClientSession:
-        """The session whose connections are kept, or the one that makes a new connection for each call."""
+        """The session that reuses connections, or the session that makes a new connection for each request."""
         session = self._sessions.get(may_reuse)
         if session is not None:
             return session
@@ -247,18 +252,18 @@ class AsyncTransport(AnyTransport):
                 limit=0,
                 force_close=not may_reuse,
                 ssl=_Fingerprint(fingerprint) if fingerprint else True,  # The TLS context comes with each call.
-                resolver=aiohttp.ThreadedResolver(),  # The default one may be aiodns, which finds no mDNS names.
+                resolver=aiohttp.ThreadedResolver(),  # The default may be aiodns, which finds no mDNS names.
             )
         timeout = aiohttp.ClientTimeout(total=None, sock_connect=TIMEOUT_S)
         session = aiohttp.ClientSession(url, connector=connector, headers=headers, timeout=timeout)
         self._sessions[may_reuse] = session
         return session
 
-    def _trouble(self, error: Exception) -> Exception:
-        """The error to raise for one that aiohttp raised."""
+    def _translate_error(self, error: Exception) -> Exception:
+        """The taskd error for an error of aiohttp."""
         cause = error.__cause__
         if isinstance(error, aiohttp.ClientConnectorError) and isinstance(cause, OSError):
-            return self._missing(cause) if self._remote is None else self._remote.missing(cause)
+            return self._connect_error(cause) if self._remote is None else self._remote.missing(cause)
         if isinstance(error, aiohttp.ServerFingerprintMismatch) and self._remote is not None:
             return self._remote.mismatch()
         if isinstance(error, aiohttp.ClientResponseError):

@@ -306,9 +306,13 @@ class AnyClient(Generic[_Transport]):
     ) -> None:
         self._options = submission.checked(options)
         self._batch = submission.Batch()
-        path, access = (None if told is None else os.fspath(told) for told in (socket, access))
-        self.transport = own = self._transport_class(path, access=access, retry_timeout_s=retry_timeout)
-        blocking = own if isinstance(own, Transport) else Transport(path, access=access, retry_timeout_s=retry_timeout)
+        path = None if socket is None else os.fspath(socket)
+        access = None if access is None else os.fspath(access)
+        self.transport = self._transport_class(path, access=access, retry_timeout_s=retry_timeout)
+        if isinstance(self.transport, Transport):
+            blocking: Transport = self.transport
+        else:
+            blocking = Transport(path, access=access, retry_timeout_s=retry_timeout)
         self.files = TaskFiles(blocking)
 
     def with_options(self, **options: Unpack[Options]) -> Self:
@@ -411,8 +415,8 @@ class Client(AnyClient[Transport]):
             ApiError: The daemon rejected the request.
             NoDaemon: No daemon answers.
         """
-        options_of_all = {**self._options, **submission.checked(options)}
-        return self._submit(submission.command(command, self.files.named(options_of_all)))
+        all_options = {**self._options, **submission.checked(options)}
+        return self._submit(submission.command(command, self.files.named(all_options)))
 
     def submit_http(self, url: str, params: Any = None, /, **options: Unpack[HttpOptions]) -> Handle:
         """Submit a call of an HTTP service. The JSON of the response is the result of the task.
@@ -570,9 +574,9 @@ class Client(AnyClient[Transport]):
         """
         head = submission.map_head(task, self._options, chunk)
         window = MapWindow(submission.chunks(head, params, chunk), ordered)
-        flow = ResultMultiplexer(self.transport, window, Deadline(timeout))
-        flow.fill()
-        return _values(flow, return_exceptions)
+        multiplexer = ResultMultiplexer(self.transport, window, Deadline(timeout))
+        multiplexer.fill()
+        return _values(multiplexer, return_exceptions)
 
     def _submit(self, head: bytes, params: Mapping[str, Any] | None = None) -> Handle:
         task_id, body = submission.one(head, params)
@@ -629,10 +633,10 @@ class Client(AnyClient[Transport]):
             else:
                 by_id.setdefault(handle.id, []).append(handle)
         window = MapWindow(groups_of(by_id), is_ordered=False)
-        flow = ResultMultiplexer(self.transport, window, Deadline(timeout))
-        return _completed(ended, by_id, flow)
+        multiplexer = ResultMultiplexer(self.transport, window, Deadline(timeout))
+        return _completed(ended, by_id, multiplexer)
 
-    # -- Looking -------------------------------------------------------------------------------------------------------
+    # -- Queries -------------------------------------------------------------------------------------------------------
 
     def handle(self, task_id: str) -> Handle:
         """Find a task that was submitted earlier, by any program.
@@ -756,16 +760,16 @@ class Client(AnyClient[Transport]):
         return models.decode_handlers(self.transport.request(endpoints.handlers())).handlers
 
 
-def _values(flow: ResultMultiplexer, return_exceptions: bool) -> Iterator[Any]:
-    with closing(flow):
-        for result in flow.results():
-            yield result.exception() or result.result if return_exceptions else result.value()
+def _values(multiplexer: ResultMultiplexer, return_exceptions: bool) -> Iterator[Any]:
+    with closing(multiplexer):
+        for result in multiplexer.results():
+            yield (result.exception() or result.result) if return_exceptions else result.value()
 
 
-def _completed(ended: list[Handle], by_id: dict[str, list[Handle]], flow: ResultMultiplexer) -> Iterator[Handle]:
+def _completed(ended: list[Handle], by_id: dict[str, list[Handle]], multiplexer: ResultMultiplexer) -> Iterator[Handle]:
     yield from ended
-    with closing(flow):
-        for result in flow.results():
+    with closing(multiplexer):
+        for result in multiplexer.results():
             for handle in by_id[result.id]:
                 handle.known_result = result
                 yield handle

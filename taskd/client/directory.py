@@ -1,4 +1,4 @@
-"""What a task takes over from the process that submits it: the current directory and the umask."""
+"""What a task inherits from the process that submits it: the current directory and the umask."""
 
 from __future__ import annotations
 
@@ -7,12 +7,14 @@ from typing import Any
 
 
 def current_directory() -> dict[str, Any] | None:
-    """Its path as a shell shows it, and its inode number, by which workers recognise it. None for `/`, because services
-    stand there and each machine has one."""
+    """The path of the current directory as a shell shows it, and the inode number by which workers recognise it.
+
+    None for `/`, because services run there and each machine has its own.
+    """
     try:
         real = os.getcwd()
         path = os.environ.get("PWD", "")
-        # Of an automounted home only the path with the link is the same on all machines.
+        # For an automounted home, only the path through the link is the same on all machines.
         if not path.startswith("/") or os.path.realpath(path) != real:
             path = real
         path.encode()

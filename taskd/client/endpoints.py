@@ -11,11 +11,12 @@ from typing import NamedTuple, TypedDict, Unpack, cast
 from taskd.client.http1 import query, quote
 from taskd.client.request import TIMEOUT_S, HttpRequest, Json
 
-BODY_BYTES_MAX = 16 << 20  # Of a request; the daemon rejects larger ones.
-# Of one request for many tasks: large enough for group commits, small enough that results of the first come early.
+BODY_BYTES_MAX = 16 << 20  # The daemon rejects larger requests.
+# The size of one request with many tasks: large enough for group commits, and small enough that the first results come
+# early.
 LIST_TASKS_MAX = 2000
 LIST_BYTES_MAX = 4 << 20
-WAIT_S_MAX = 86_400.0  # Of one request that waits. Longer waits are repeated.
+WAIT_S_MAX = 86_400.0  # The longest wait in one request. Longer waits take several requests.
 PAGE_TASKS_MAX = 1000
 
 
@@ -63,25 +64,24 @@ class Chunk(NamedTuple):
     calls: dict[str, int] | None = None
 
 
-_LINK = re.compile(rb'"after": ?\[[^]]*"(?:any:)?@')  # The task names an earlier one of the same list.
+_LINK = re.compile(rb'"after": ?\[[^]]*"(?:any:)?@')  # Finds a task that waits for an earlier task of its list.
 
 Selection = Mapping[str, Sequence[str] | Mapping[str, str]]  # ids, states, queues, types, labels
 
 # Requests without arguments: `endpoints.nodes()`.
 cluster = partial(HttpRequest, "GET", "/v1/cluster")  # the state of the cluster
 nodes = partial(HttpRequest, "GET", "/v1/nodes")  # all nodes that the leader knows
-queues = partial(HttpRequest, "GET", "/v1/queues")  # all that have settings or unfinished tasks
-limits = partial(HttpRequest, "GET", "/v1/limits")  # those that unfinished tasks name
-file_store = partial(HttpRequest, "GET", "/v1/files")  # what each owner has in it
+queues = partial(HttpRequest, "GET", "/v1/queues")  # queues that have settings or unfinished tasks
+limits = partial(HttpRequest, "GET", "/v1/limits")  # the limits that unfinished tasks name
+file_store = partial(HttpRequest, "GET", "/v1/files")  # the space that each owner uses
 handlers = partial(HttpRequest, "GET", "/v1/handlers")  # all types of tasks that have a handler
-schedules = partial(HttpRequest, "GET", "/v1/schedules")  # those of this user; for administrators, all
-failures = partial(HttpRequest, "GET", "/v1/failures")  # the newest ones that were not retried, by cause
-live = partial(
-    HttpRequest, "GET", "/v1/live"
-)  # server-sent events: a digest about once a second, as long as something changes
-# This scheduler's state, as a stream. It takes a second for some hundred MiB.
+schedules = partial(HttpRequest, "GET", "/v1/schedules")  # this user's schedules; for administrators, all
+failures = partial(HttpRequest, "GET", "/v1/failures")  # the newest failures that were not retried, by cause
+# Server-sent events: a summary of the cluster about once a second, as long as something changes.
+live = partial(HttpRequest, "GET", "/v1/live")
+# This scheduler's state, as a stream. A few hundred MiB take about a second.
 backup = partial(HttpRequest, "GET", "/v1/backup", is_repeatable=False, timeout_s=None)
-end_pause = partial(HttpRequest, "POST", "/v1/node/resume", b"{}")  # start new tasks on the worker that is asked again
+end_pause = partial(HttpRequest, "POST", "/v1/node/resume", b"{}")  # the worker that is asked starts tasks again
 
 
 def encode(document: object) -> bytes:
@@ -224,7 +224,7 @@ def drain(node: str, reason: str) -> HttpRequest:
 
 
 def resume(node: str) -> HttpRequest:
-    """Use a node again."""
+    """Give a drained node tasks again."""
     return HttpRequest("POST", f"/v1/nodes/{quote(node)}/resume", b"{}")
 
 
@@ -254,7 +254,7 @@ def remove_queue(name: str) -> HttpRequest:
 
 
 def pause(duration_s: float, is_stop: bool) -> HttpRequest:
-    """Start no new tasks on the worker that is asked; `is_stop`: end those that run there, too."""
+    """Start no new tasks on the worker that is asked. With `is_stop`, also end its running tasks."""
     return HttpRequest("POST", "/v1/node/pause", encode({"duration": duration_s, "stop": is_stop}))
 
 

@@ -35,13 +35,15 @@ from taskd.files.patterns import for_any_entry, matches
 from taskd.paths import files_socket
 
 NOT_OWN = "only the owner of a task and administrators can fetch its files"
-ALONE_MAX = 3  # The first files are archives of their own, so that a change of one does not send the others again.
+# The first paths each get their own archive, so that a change to one path does not upload the others again.
+SEPARATE_ARCHIVES_MAX = 3
 REMEMBERED_MAX = 1000
 INPUT_BYTES_MAX = 1 << 20  # A larger input is a file, so that the leader does not have to keep it in memory.
-ENTRY_INPUT_BYTES_MAX = 32 << 10  # The same for arrays, because each of their tasks has a copy.
+ENTRY_INPUT_BYTES_MAX = 32 << 10  # The limit is lower for arrays, because each entry has a copy.
 RETRIES_FOLLOWED_MAX = 20
-SENDINGS_MAX = 6  # For one submission, because the leader may change meanwhile.
-RESEND_PAUSE_S = 0.5  # Times the earlier sendings. Uploads go to a former leader for a moment after a change.
+UPLOAD_ROUNDS_MAX = 6  # Per submission. Several are needed if the leader changes meanwhile.
+# Multiplied by the number of earlier rounds. After a change of leaders, uploads briefly go to the former leader.
+RESEND_PAUSE_S = 0.5
 
 Packer = Callable[[Sink], object]  # Writes an archive, or an input.
 OnBytes = Callable[[int, int], object]  # Gets how many bytes of an archive were moved, and its size.
@@ -59,9 +61,9 @@ class TaskFiles:
 
     def __init__(self, api: Transport, on_bytes: OnBytes = lambda moved, size: None) -> None:
         self.api = api
-        self.is_sending = False  # for a task that is not accepted yet
+        self.is_sending = False  # whether files of a task that is not accepted yet are being uploaded
         self._on_bytes = on_bytes
-        # By name: what it is for people, what writes it, and its size.
+        # For each archive, by name: a description for messages, the function that writes it, and its size.
         self._archives: dict[str, tuple[str, Packer, int]] = {}
 
     def named(self, options: Mapping[str, Any], directory: str = "", *, is_array: bool = False) -> dict[str, Any]:
@@ -106,17 +108,18 @@ class TaskFiles:
             top = os.path.basename(path.rstrip("/"))
             if top not in ("", ".", "..") and tops.setdefault(top, path) != path:
                 raise InvalidRequest(f"{tops[top]} and {path} are both {top!r}: rename one, or send their directories")
-        groups = filter(None, (*([path] for path in paths[:ALONE_MAX]), paths[ALONE_MAX:]))
+        groups = filter(None, (*([path] for path in paths[:SEPARATE_ARCHIVES_MAX]), paths[SEPARATE_ARCHIVES_MAX:]))
         return [self._name(" ".join(group), partial(write, group)) for group in groups]
 
     def _name(self, what: str, pack: Packer) -> str:
-        pack(tally := HashingWriter())
-        self._archives[tally.name] = what, pack, tally.bytes
+        hasher = HashingWriter()
+        pack(hasher)
+        self._archives[hasher.name] = what, pack, hasher.bytes
         if len(self._archives) > REMEMBERED_MAX:
             del self._archives[next(iter(self._archives))]
-        return tally.name
+        return hasher.name
 
-    def submit(self, call: HttpRequest, tries_left: int = SENDINGS_MAX) -> bytes:
+    def submit(self, call: HttpRequest, tries_left: int = UPLOAD_ROUNDS_MAX) -> bytes:
         """Submit tasks, and upload the files that the leader lacks.
 
         Args:
@@ -133,7 +136,7 @@ class TaskFiles:
         """
         try:
             answer = self.api.request(call)
-            for name in _INPUT.findall(call.body):  # It may be large, and is not needed any more.
+            for name in _INPUT.findall(call.body):  # An input may be large, and is not needed any more.
                 self._archives.pop(name.decode(), None)
             if call.method == "POST" and b'"fetch":' in call.body:
                 _remember_patterns(call.body, answer)
@@ -143,13 +146,13 @@ class TaskFiles:
             if error.code != "files_missing" or not tries_left or not self._archives.keys() >= set(names):
                 raise
         self.is_sending = True
-        time.sleep(RESEND_PAUSE_S * (SENDINGS_MAX - tries_left))
+        time.sleep(RESEND_PAUSE_S * (UPLOAD_ROUNDS_MAX - tries_left))
         for name in names:
             what, pack, size = self._archives[name]
             try:
                 self._send(name, what, pack, size)
             except (ApiError, InvalidRequest):
-                if tries_left < SENDINGS_MAX or (new := self._name(what, pack)) == name:
+                if tries_left < UPLOAD_ROUNDS_MAX or (new := self._name(what, pack)) == name:
                     raise
                 # The files have changed meanwhile. The task was not accepted yet, so it can have the new ones.
                 call = call._replace(body=call.body.replace(name.encode(), new.encode()))
@@ -176,7 +179,7 @@ class TaskFiles:
                 pack(meter)
             except OSError as error:
                 if error.filename is None:
-                    raise  # The daemon does not want it. Its answer says why.
+                    raise  # The daemon has stopped reading the upload. Its response says why.
                 raise InvalidRequest(f"{error.filename} cannot be sent: {error.strerror}") from None
             if meter.name != name:
                 raise InvalidRequest(f"{what} changed while it was sent: try again")
@@ -262,7 +265,7 @@ class TaskFiles:
         while detail.retried_as:
             detail = decode_detail(self.api.request(endpoints.task(detail.retried_as)))
         if not detail.type:
-            raise Forbidden(NOT_OWN)  # The setting [api] read hides whether it has any.
+            raise Forbidden(NOT_OWN)  # The setting [api] read hides whether the task has files.
         returned = FetchedFiles(self, typed or detail.fetch, to, is_trusted=force or bool(typed))
         for result in map(decode_result, self.api.lines(endpoints.results(detail.array or detail.id))):
             if wanted is None or result.index in wanted:
@@ -280,7 +283,7 @@ class TaskFiles:
                 return typed
             try:
                 detail = decode_detail(self.api.request(endpoints.task(original)))
-            except ApiError:  # It was purged.
+            except ApiError:  # The original task was purged.
                 return typed_patterns.recall(original)
         return None
 
@@ -360,7 +363,7 @@ class FetchedFiles:
             why = f"not ended: taskd wait {name}" if result.state in UNFINISHED else "not succeeded"
             if result.is_success:
                 why = f"returned no file that matches --fetch {shlex.join(self.patterns)}"
-            if not (result.is_success and result.warnings):  # They name the patterns.
+            if not (result.is_success and result.warnings):  # Warnings already name the missing patterns.
                 self.gaps[why if self.patterns else "been submitted without --fetch"] += 1
             return []
         if not result.files["name"]:

@@ -13,8 +13,8 @@ from taskd.client.errors import ConnectionLost, ProtocolError
 from taskd.version import VERSION
 
 HEAD_BYTES_MAX = 64 << 10
-LINE_BYTES_MAX = 4 << 10  # Of the line with the size of a chunk, and of a trailer.
-READ_BYTES = 256 << 10  # Of one read from the socket.
+LINE_BYTES_MAX = 4 << 10  # The limit for the line with the size of a chunk, and for a trailer.
+READ_BYTES = 256 << 10  # The most bytes in one read from the socket.
 
 _BODILESS = frozenset({204, 304})
 _HEXADECIMAL = "0123456789abcdefABCDEF"
@@ -116,18 +116,18 @@ class ResponseReader:
         while (yield from self._until(b"\r\n", LINE_BYTES_MAX)):
             pass  # Headers may follow the last chunk.
 
-    def _until(self, mark: bytes, bytes_max: int) -> Generator[None, None, str]:
-        """The text before a mark, which ends within so many bytes."""
-        while (end := self._buffer.find(mark)) < 0 and len(self._buffer) < bytes_max:
+    def _until(self, delimiter: bytes, bytes_max: int) -> Generator[None, None, str]:
+        """The text before a delimiter. The delimiter must end within `bytes_max` bytes."""
+        while (end := self._buffer.find(delimiter)) < 0 and len(self._buffer) < bytes_max:
             yield
-        if not 0 <= end <= bytes_max - len(mark):
+        if not 0 <= end <= bytes_max - len(delimiter):
             raise ProtocolError("a line or a chunk of the answer does not end where it should")
         text = self._buffer[:end].decode("latin-1")
-        del self._buffer[: end + len(mark)]
+        del self._buffer[: end + len(delimiter)]
         return text
 
     def _take(self, size: int) -> Generator[None, None, None]:
-        """Add so many bytes to the parts of the body."""
+        """Add `size` bytes to the parts of the body."""
         while size:
             if self._buffer:
                 part = bytes(self._buffer[:size])

@@ -124,9 +124,9 @@ class Result(View, frozen=True):
             return TaskTimedOut(f"{who} ran longer than its timeout{because}", self.id, self.reason)
         if self.state == "expired":
             return TaskExpired(f"{who} had not begun by its deadline{because}", self.id, self.reason)
-        fault = self.error or ErrorDetail()
-        if fault.type:
-            because = f": {fault.type}: {fault.message}" if fault.message else f": {fault.type}"
+        detail = self.error or ErrorDetail()
+        if detail.type:
+            because = f": {detail.type}: {detail.message}" if detail.message else f": {detail.type}"
         elif self.signal is not None:
             because = f": ended by signal {self.signal}"
         elif self.exit_code is not None:
@@ -135,9 +135,9 @@ class Result(View, frozen=True):
             f"{who} {self.state or 'failed'}{because}",
             self.id,
             self.reason,
-            error_type=fault.type,
-            error_message=fault.message,
-            traceback=fault.traceback,
+            error_type=detail.type,
+            error_message=detail.message,
+            traceback=detail.traceback,
             exit_code=self.exit_code,
             signal=self.signal,
         )
@@ -164,7 +164,7 @@ class Attempt(View, frozen=True):
     stderr_bytes: int = 0
     memory_peak_bytes: int = 0
     cpu_s: float = 0.0
-    missed_submit_dir: bool = False  # It started in its private directory instead.
+    missed_submit_dir: bool = False  # The attempt started in its private directory instead.
     warnings: tuple[str, ...] = ()  # for example, that processes which it left behind were killed
 
 
@@ -251,8 +251,8 @@ class TaskDetail(Task, frozen=True):
     item: str | None = None
     send: list[str] = []
     fetch: list[str] = []
-    input_bytes: int = 0  # of its standard input, if that is a part of the task
-    input_file: str = ""  # else the name of the file with it
+    input_bytes: int = 0  # the size of the standard input, if that is a part of the task
+    input_file: str = ""  # otherwise the name of the file with the input
     software: str = ""
     limits: list[str] = []
 
@@ -348,8 +348,8 @@ class Node(View, frozen=True):
     waiting: int = 0
     capacity: dict[str, float] = {}
     reserved: dict[str, float] = {}  # what its tasks have asked for
-    usage: MachineUsage | None = None  # what is measured there
-    tasks: list[RunningTask] = []  # the ten that have run longest
+    usage: MachineUsage | None = None  # measured on the machine
+    tasks: list[RunningTask] = []  # the ten tasks that have run longest
     labels: dict[str, str] = {}
     types: list[str] = []
     clock_offset_s: float | None = None

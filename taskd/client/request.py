@@ -1,4 +1,4 @@
-"""One request as a value, deadlines, and when to repeat a request. Both clients use it."""
+"""What both clients share: a request as a value, deadlines, retries, and the lines and errors of a response."""
 
 from __future__ import annotations
 
@@ -13,33 +13,36 @@ from taskd.client.errors import ApiError, ConnectionLost, NoDaemon, ProtocolErro
 
 Json = dict[str, Any]  # a JSON object in a request or a response
 
-TIMEOUT_S = 30.0  # A daemon that should answer at once and is silent for so long is not alive.
-RETRY_TIMEOUT_S = 10.0  # Of the Python clients: longer than a restart of a scheduler or the election of a new leader.
+TIMEOUT_S = 30.0  # A daemon that is silent for this long, when it should answer at once, counts as dead.
+# The default of the Python clients. It is longer than a scheduler's restart or a leader election.
+RETRY_TIMEOUT_S = 10.0
 IDLE_MAX = 8  # Connections that Client keeps for later calls.
-CALLS_MAX = 32  # Of one AsyncClient at once, each on its own connection. More would not be faster.
+CALLS_MAX = 32  # Concurrent requests of one AsyncClient, each on its own connection. More would not be faster.
 FINISH_S = 0.1  # An answer usually ends right after its last line. If not, a new connection is cheaper.
-ERROR_BYTES_MAX = 1 << 20  # Of the body of an error.
+ERROR_BYTES_MAX = 1 << 20  # How much of the body of an error response is read.
 LINE_BYTES_MAX = 64 << 20  # A result and its error are a few MiB, even with every character escaped.
 DELAY_FIRST_S = 0.05
 DELAY_MAX_S = 1.0
 FULL_DELAY_S = 0.2  # Between two attempts to submit to a daemon that is full.
-ANSWER_S = (
-    1.0  # The least time for an answer, even if the deadline of the caller has passed: polls have a timeout of 0.
-)
+# The least time allowed for a response, even after the caller's deadline, because polls have a timeout of 0.
+ANSWER_S = 1.0
 RECEIVED_S = 0.001  # Enough to read data that has already arrived.
-STEP_S_MAX = 86_400.0  # Of one wait for a socket, because the system limits it. Longer waits are repeated.
+STEP_S_MAX = 86_400.0  # The system limits one wait for a socket, so longer waits are made in steps.
 
 CLOSED = "the client is closed"  # The ValueError for calls after close().
 
-# Errors that pass by themselves: the leader changes, or the connection to it broke.
-_PASSING = frozenset({"no_leader", "unavailable"})
+# These errors end by themselves: the leader is changing, or the connection to the leader broke.
+_TRANSIENT_CODES = frozenset({"no_leader", "unavailable"})
 _TOO_MANY = "rate_limited"
 
 
 class HttpRequest(NamedTuple):
-    """A request. `is_repeatable`: sending it twice has the same effect as sending it once. `timeout_s` limits how
-    long the daemon is silent before its answer and, if that is read as a whole, within it; None: no limit. Only for the
-    blocking client: `send` writes the body, of `size` bytes."""
+    """One request.
+
+    `is_repeatable` means that sending it twice has the same effect as sending it once. `timeout_s` limits how long the
+    daemon may be silent before its response and, if the response is read as a whole, within it; None means no limit.
+    `send` writes a body of `size` bytes, and is supported by the blocking client only.
+    """
 
     method: str
     target: str
@@ -112,8 +115,10 @@ class RetryBudget:
     def pause_s(
         self, error: ApiError | NoDaemon, deadline: Deadline, is_repeatable: bool = True, has_answered: bool = True
     ) -> float:
-        """How long to wait after this error, before the call is sent again. Raises the error if that is not worth it,
-        and TimeoutError."""
+        """The seconds to wait after this error before the request is sent again.
+
+        Raises the error if a retry cannot help or the budget is used up, and TimeoutError after the deadline.
+        """
         is_worth_it = is_worth_repeating(error, is_repeatable, has_answered)
         delay_s = self.next_delay_s(time.monotonic()) if is_worth_it else None
         if delay_s is None:
@@ -127,14 +132,16 @@ class RetryBudget:
 
 
 class LineSplitter:
-    """Makes whole lines from bytes that arrive in any pieces."""
+    """Splits a stream of bytes into lines. Results and output arrive as one JSON document on each line."""
 
     def __init__(self) -> None:
         self._rest = b""
 
     def feed(self, data: bytes) -> list[bytes]:
-        """Take in bytes and return the lines that are now complete, without empty ones. Raises ApiError if the last one
-        reports an error of the daemon."""
+        """Take in bytes, and return the complete lines that are not empty.
+
+        Raises ApiError if the last line reports an error of the daemon.
+        """
         *lines, self._rest = (self._rest + data).split(b"\n")
         if len(self._rest) > LINE_BYTES_MAX:
             raise ProtocolError("a line of the answer is too long")
@@ -148,14 +155,14 @@ def is_worth_repeating(error: TaskdError, is_repeatable: bool, has_answered: boo
     restarting, not missing."""
     if isinstance(error, ApiError):
         # The daemon has not processed a request above the rate limit.
-        return error.code == _TOO_MANY or (is_repeatable and error.code in _PASSING)
+        return error.code == _TOO_MANY or (is_repeatable and error.code in _TRANSIENT_CODES)
     if isinstance(error, ConnectionLost):
         return is_repeatable
     return isinstance(error, NoDaemon) and has_answered  # Nothing was sent, so every call can be repeated.
 
 
 def trouble_connecting(error: OSError, otherwise: NoDaemon) -> NoDaemon | OSError:
-    """The error to raise if connecting failed. Too many open files here say nothing about the daemon."""
+    """The error to raise if connecting failed. A local lack of file descriptors is not reported as NoDaemon."""
     if error.errno not in (errno.EMFILE, errno.ENFILE):
         return otherwise
     where = "this process" if error.errno == errno.EMFILE else "this machine"
@@ -165,7 +172,7 @@ def trouble_connecting(error: OSError, otherwise: NoDaemon) -> NoDaemon | OSErro
 
 
 def error_from(status: int, body: bytes) -> ApiError:
-    """The error in the body of an answer. If another program answered, the status and the start of the body."""
+    """The error in the body of a response. If the body is not a taskd error, the message quotes its start."""
     error = None
     try:
         document = json.loads(body)

@@ -101,7 +101,7 @@ class ResultStream(Generic[Decoded]):
         return self._reader.silence_s(self._deadline)
 
     def fileno(self) -> int:
-        """For poll."""
+        """The descriptor of the open connection, for `poll`."""
         assert self._stream is not None
         return self._stream.fileno()
 
@@ -127,7 +127,7 @@ class ResultStream(Generic[Decoded]):
                 self._transport.on_trouble(error)
             time.sleep(pause_s)
             return []
-        if self._reader.is_fruitful:
+        if self._reader.has_progressed:
             self._retry_budget.restore()
         if self.is_done:
             self._stream.finish()
@@ -143,18 +143,20 @@ class ResultStream(Generic[Decoded]):
             self._stream = None
 
     def _on_early_end(self) -> None:
-        """The daemon ended its answer: its time was up, or a task does not exist."""
+        """The response ended with results missing: the wait has expired, or a task does not exist."""
         self.close()
         self._deadline.left_s()
-        if not self._reader.is_fruitful:
+        if not self._reader.has_progressed:
             call = endpoints.task(next(iter(self._reader.open)))
             self._transport.request(call, self._deadline)  # Raises if the task does not exist.
             time.sleep(self._deadline.pause_s(DELAY_FIRST_S))
 
 
 class ResultReader(Generic[Decoded]):
-    """Reads the results of some tasks from the stream of a submission or of a wait. If the stream breaks, `next_call`
-    asks for the missing results."""
+    """Reads the results of some tasks from the response to a submission or a wait. It does no I/O.
+
+    If the response breaks off, `next_call` requests the missing results.
+    """
 
     def __init__(self, chunk: Chunk, decode: Callable[[bytes], Decoded]) -> None:
         self._decode = decode
@@ -162,9 +164,9 @@ class ResultReader(Generic[Decoded]):
         self._on_news = chunk.on_news
         self._submission = chunk.body  # the tasks to submit; None when they are accepted
         self._lines = LineSplitter()
-        self.is_fruitful = False  # whether a result has arrived since the last call
+        self.has_progressed = False  # whether a result or a progress report has arrived since the last request
         self._has_asked = False
-        self._is_timed = False  # whether the daemon ends its answer at the deadline
+        self._is_timed = False  # whether the daemon ends its response at the deadline
 
     def next_call(self, deadline: Deadline) -> HttpRequest:
         """The next request: first the submission, then waits for the missing results. Raises TimeoutError if the time
@@ -172,7 +174,7 @@ class ResultReader(Generic[Decoded]):
         is_poll = self._submission is None and not self._has_asked
         left_s = deadline.silence_s(0.0) if is_poll else deadline.left_s()
         self._lines = LineSplitter()
-        self.is_fruitful = False
+        self.has_progressed = False
         self._has_asked = True
         self._is_timed = self._submission is None
         if self._submission is not None:
@@ -194,7 +196,7 @@ class ResultReader(Generic[Decoded]):
             elif result.id in self.open:
                 del self.open[result.id]
                 results.append(result)
-        self.is_fruitful |= bool(results)
+        self.has_progressed |= bool(results)
         return results
 
     def _on_other_line(self, line: bytes) -> None:
@@ -202,6 +204,6 @@ class ResultReader(Generic[Decoded]):
         if "ids" in document:
             self._submission = None  # Accepted: from now on only waits are needed.
         if news := document.get("count") or document.get("progress"):
-            self.is_fruitful = True
+            self.has_progressed = True
             if self._on_news is not None:
                 self._on_news(document["id"], news)

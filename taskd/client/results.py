@@ -12,9 +12,9 @@ from taskd.client.models import Result, decode_acted
 _Client = TypeVar("_Client")
 AnyHandle = TypeVar("AnyHandle", bound="TaskReference[Any]")
 
-# Submitted tasks without a result, for one `map`: enough to keep a cluster busy, few enough to save memory.
+# The most open tasks of one `map`: enough to keep a cluster busy, few enough to save memory.
 WINDOW_TASKS_MAX = 8000
-HELD_TASKS_MAX = 20_000  # Results that wait for an earlier one. With more, no new tasks are submitted.
+HELD_TASKS_MAX = 20_000  # Results that wait for an earlier result. Above this number, no tasks are submitted.
 
 
 class TaskReference(Generic[_Client]):
@@ -52,7 +52,8 @@ class DoneAndPending(NamedTuple, Generic[AnyHandle]):
     @classmethod
     def of(cls, handles: Sequence[AnyHandle]) -> DoneAndPending[AnyHandle]:
         """Divide handles by whether their result is known."""
-        done, pending = ([it for it in handles if (it.known_result is None) is is_open] for is_open in (False, True))
+        done = [handle for handle in handles if handle.known_result is not None]
+        pending = [handle for handle in handles if handle.known_result is None]
         return DoneAndPending(done, pending)
 
 
@@ -65,21 +66,21 @@ class MapWindow:
     def __init__(self, chunks: Iterator[Chunk], is_ordered: bool) -> None:
         self._chunks = chunks
         self._is_ordered = is_ordered
-        self._outside = 0
+        self._open_count = 0
         self._is_exhausted = False
         self._order: deque[str] = deque()  # ids without a returned result, in order
         self._held: dict[str, Result] = {}
-        self._calls: dict[str, int] | None = None  # of each task, if it makes several
+        self._calls: dict[str, int] | None = None  # the number of calls in each task, if there are several
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Whether another chunk can be submitted."""
-        return not self._is_exhausted and self._outside < WINDOW_TASKS_MAX and len(self._held) < HELD_TASKS_MAX
+        return not self._is_exhausted and self._open_count < WINDOW_TASKS_MAX and len(self._held) < HELD_TASKS_MAX
 
     @property
     def is_done(self) -> bool:
         """Whether all tasks have been submitted and all results have arrived."""
-        return self._is_exhausted and not self._outside
+        return self._is_exhausted and not self._open_count
 
     def next_chunk(self) -> Chunk | None:
         """The next tasks to submit; None if there are no more."""
@@ -87,7 +88,7 @@ class MapWindow:
         if chunk is None:
             self._is_exhausted = True
             return None
-        self._outside += len(chunk.ids)
+        self._open_count += len(chunk.ids)
         self._calls = chunk.calls or self._calls
         if self._is_ordered:
             self._order.extend(chunk.ids)
@@ -100,7 +101,7 @@ class MapWindow:
         return due if calls is None else [each for result in due for each in result.each(calls.pop(result.id))]
 
     def _due(self, results: list[Result]) -> list[Result]:
-        self._outside -= len(results)
+        self._open_count -= len(results)
         if not self._is_ordered:
             return results
         self._held.update((result.id, result) for result in results)

@@ -14,7 +14,7 @@ from taskd.client.submission import Options
 from taskd.client.zone import default_zone
 from taskd.json_form import to_json
 
-Sent = TypeVar("Sent")  # of the blocking client: the Schedule. Of the other one: to be awaited
+Sent = TypeVar("Sent")  # a Schedule for Client, and an awaitable of a Schedule for AsyncClient
 
 
 class Times(TypedDict, total=False):

@@ -28,7 +28,7 @@ class ResultMultiplexer:
 
     def fill(self) -> None:
         """Submit tasks until the window is full."""
-        while all(stream.is_open for stream in self._streams) and self._window.has_room:
+        while all(stream.is_open for stream in self._streams) and self._window.has_capacity:
             chunk = self._window.next_chunk()
             if chunk is None:
                 break
@@ -69,7 +69,7 @@ class ResultMultiplexer:
                 self._full_retry_budget.restore()
 
     def _on_refusal(self, error: ApiError, may_wait: bool) -> None:
-        """The daemon is full. Wait until tasks end, either ours or those of others."""
+        """If the daemon is overloaded, wait until tasks of any client end. Raises any other error."""
         if error.code != "overloaded":
             raise error
         if not may_wait:
@@ -81,14 +81,14 @@ class ResultMultiplexer:
 
     def _next_ready(self) -> ResultStream[Result]:
         """A stream with data to read. Raises TimeoutError."""
-        is_open: list[ResultStream[Result]] = []
-        while not is_open:
+        open_streams: list[ResultStream[Result]] = []
+        while not open_streams:
             self._open_streams()
-            is_open = [stream for stream in self._streams if stream.is_open]
-        if len(is_open) == 1:
-            return is_open[0]  # There is no other stream, so its read can block.
-        # Without a deadline all are None.
-        while not (ready := readable(is_open, max(stream.silence_s or 0.0 for stream in is_open) or None)):
+            open_streams = [stream for stream in self._streams if stream.is_open]
+        if len(open_streams) == 1:
+            return open_streams[0]  # There is no other stream, so its read can block.
+        # Without a deadline, `silence_s` is None for all streams, and the wait has no limit.
+        while not (ready := readable(open_streams, max(stream.silence_s or 0.0 for stream in open_streams) or None)):
             self._deadline.left_s()  # Raises, unless this was one step of a long wait.
         self._streams.remove(ready[0])
         self._streams.append(ready[0])  # Next time, the others come first.
@@ -96,16 +96,21 @@ class ResultMultiplexer:
 
 
 def readable(
-    streams: Iterable[ResultStream[Result]], timeout_s: float | None, ear: socket | None = None
+    streams: Iterable[ResultStream[Result]], timeout_s: float | None, wakeup: socket | None = None
 ) -> list[ResultStream[Result]]:
-    """Those of the open streams that can be read without blocking. Waits for the first, or for a byte at `ear`."""
+    """The open streams that can be read without blocking.
+
+    Waits at most `timeout_s` for the first such stream, or for a byte on the socket `wakeup`.
+    """
     if ready := [stream for stream in streams if stream.has_data]:
         return ready
     by_number: dict[int, ResultStream[Result]] = {stream.fileno(): stream for stream in streams if stream.is_open}
     poll = select.poll()
-    for number in (*by_number, *([] if ear is None else [ear.fileno()])):
+    for number in by_number:
         poll.register(number, select.POLLIN)
+    if wakeup is not None:
+        poll.register(wakeup, select.POLLIN)
     found = [number for number, _ in poll.poll(None if timeout_s is None else timeout_s * 1000)]
-    if ear is not None and ear.fileno() in found:
-        ear.recv(1)
+    if wakeup is not None and wakeup.fileno() in found:
+        wakeup.recv(1)
     return [by_number[number] for number in found if number in by_number]

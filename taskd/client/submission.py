@@ -19,7 +19,7 @@ from taskd.running_task import parent_field
 Duration = float | str | timedelta
 Instant = float | str | datetime
 
-IDS_MAX = 100_000  # Of one request with a list of ids.
+IDS_MAX = 100_000  # The most ids in one request.
 
 
 class Options(TypedDict, total=False):
@@ -175,7 +175,9 @@ def command(command: Sequence[str] | str, options: Mapping[str, Any]) -> bytes:
 def array(task: object, common: Mapping[str, Any], options: ArrayOptions) -> bytes:
     """The head of an array: of a handler, or of a command given as a list. `common`: options of the client."""
     array: dict[str, Any] = {**options}
-    each, params, after = (array.pop(name, None) for name in ("each", "params", "after"))
+    each = array.pop("each", None)
+    params = array.pop("params", None)
+    after = array.pop("after", None)
     fields = {**common, **checked({"after": after}), "array": array}
     if each is not None:
         items = map(str, each) if isinstance(task, list | tuple) else each
@@ -231,7 +233,8 @@ def chunks(head: bytes, params: Iterable[Mapping[str, Any]], calls: int = 1) -> 
     rest = iter(params)
 
     def tasks() -> Iterator[bytes]:
-        for item in rest if calls == 1 else iter(lambda: list(islice(rest, calls)), []):
+        items = rest if calls == 1 else iter(lambda: list(islice(rest, calls)), [])
+        for item in items:
             task_id, task = one(head, item)
             ids.append(task_id)
             if calls > 1:

@@ -1,4 +1,4 @@
-"""Blocking calls to a daemon over its Unix socket or HTTPS. Threads share the connections, which are kept for later."""
+"""Blocking requests to a daemon over its Unix socket or HTTPS. Threads share a pool of keep-alive connections."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ Release = Callable[[socket.socket], None]
 
 
 class Stream:
-    """An answer whose body is read as it arrives. Close it, or read it to its end."""
+    """A response whose body is read as it arrives. Close it, or read it to its end."""
 
     def __init__(self, connection: socket.socket, reader: ResponseReader, parts: list[bytes], release: Release) -> None:
         self._connection: socket.socket | None = connection
@@ -49,7 +49,7 @@ class Stream:
         self._parts = deque(parts)
         self._release = release
         self._is_cut_off = False
-        self._settle()
+        self._release_if_complete()
 
     @property
     def has_data(self) -> bool:
@@ -83,7 +83,7 @@ class Stream:
                 self.close()
                 if not (self._is_cut_off and isinstance(error, ConnectionLost)):
                     raise
-            self._settle()
+            self._release_if_complete()
         return self._parts.popleft()
 
     def read_all(self, timeout_s: float | None, bytes_max: float = math.inf) -> bytes:
@@ -96,7 +96,7 @@ class Stream:
         return parts[0] if len(parts) == 1 else b"".join(parts)
 
     def finish(self) -> None:
-        """Stop reading an answer that has nothing more to say. If it ends at once, its connection is kept."""
+        """Stop reading a response that has no more data. If it ends at once, its connection is reused."""
         try:
             while self.read(FINISH_S):
                 pass
@@ -114,8 +114,8 @@ class Stream:
         """Stop reading because the client is closed, even if another thread is reading now."""
         if (connection := self._connection) is not None:
             self._is_cut_off = True
-            # This wakes the other thread, which closes the connection: sooner, a new one could get its descriptor. The
-            # shutdown() of TLS would disturb it.
+            # This wakes the reading thread, which then closes the connection. If we closed it here, a new connection
+            # could get its descriptor during that read. The TLS socket's own shutdown() would disturb the read too.
             with suppress(OSError):
                 socket.socket.shutdown(connection, socket.SHUT_RDWR)
 
@@ -128,7 +128,7 @@ class Stream:
     def __del__(self) -> None:
         self.close()  # For iterators over results that were never started.
 
-    def _settle(self) -> None:
+    def _release_if_complete(self) -> None:
         if self._reader.is_complete and self._connection is not None:
             connection = self._connection
             self._connection = None
@@ -139,10 +139,10 @@ class Stream:
 
 
 class AnyTransport:
-    """What both transports know of their daemon."""
+    """The common part of Transport and AsyncTransport: where the daemon is, and whether it has answered."""
 
     def __init__(self, socket_path: str | None, access: str | None, retry_timeout_s: float) -> None:
-        self._told_path = socket_path
+        self._given_path = socket_path
         self._access = access
         self._path: str | None = None
         self._remote: Remote | None = None
@@ -154,21 +154,21 @@ class AnyTransport:
     def path(self) -> str:
         """The socket or the URL in use. Raises NoDaemon, ConfigError."""
         if self._path is None:
-            if (told := find_access(self._access, self._told_path)) is None:
-                self._path = find_socket(self._told_path)
+            if (access_file := find_access(self._access, self._given_path)) is None:
+                self._path = find_socket(self._given_path)
             else:
-                from taskd.client.remote import Remote  # noqa: PLC0415  # TLS takes a third of the start of the CLI
+                from taskd.client.remote import Remote  # noqa: PLC0415  # importing TLS would slow the CLI's start
 
-                self._remote = Remote(told)
+                self._remote = Remote(access_file)
                 self._path = self._remote.url
         return self._path
 
-    def _silent(self, call: HttpRequest, deadline: Deadline) -> NoDaemon:
-        deadline.left_s()  # Raises if the time of the caller is up, not only that of the daemon.
+    def _timeout_error(self, call: HttpRequest, deadline: Deadline) -> NoDaemon:
+        deadline.left_s()  # Raises TimeoutError if the caller's own deadline has passed.
         return NoDaemon(f"the daemon at {self.path} has not answered within {call.timeout_s or TIMEOUT_S:g} s")
 
-    def _missing(self, error: OSError) -> NoDaemon | OSError:
-        """The error to raise if its socket cannot be reached."""
+    def _connect_error(self, error: OSError) -> NoDaemon | OSError:
+        """The error to raise if the daemon's socket cannot be reached."""
         missing = NoDaemon(f"no daemon answers on {self.path} any more ({error.strerror or error})")
         return trouble_connecting(error, missing)
 
@@ -199,7 +199,7 @@ class Transport(AnyTransport):
     @property
     def is_remote(self) -> bool:
         """Whether an access file leads to a daemon on another machine."""
-        return find_access(self._access, self._told_path) is not None
+        return find_access(self._access, self._given_path) is not None
 
     def request(self, call: HttpRequest, deadline: Deadline = ENDLESS) -> bytes:
         """The whole body of the answer. Raises ApiError, NoDaemon, ConnectionLost, ProtocolError, and TimeoutError if
@@ -242,7 +242,7 @@ class Transport(AnyTransport):
             try:
                 return attempt(deadline.bounded(call))
             except TimeoutError:
-                raise self._silent(call, deadline) from None
+                raise self._timeout_error(call, deadline) from None
             except (ApiError, NoDaemon) as error:
                 pause_s = retry_budget.pause_s(error, deadline, call.is_repeatable, self._has_answered)
                 if self.on_trouble is not None:
@@ -253,7 +253,7 @@ class Transport(AnyTransport):
         if self._is_closed:
             raise ValueError(CLOSED)
         if call.is_repeatable:
-            # A kept connection may have ended unnoticed. Then the next one is tried.
+            # An idle connection may have been closed unnoticed. Then the next connection is tried.
             while (kept := self._take()) is not None:
                 try:
                     return self._exchange(kept, call)
@@ -287,7 +287,7 @@ class Transport(AnyTransport):
         with self._lock:
             self._streams.add(stream)
             is_closed = self._is_closed
-        if is_closed:  # Meanwhile.
+        if is_closed:  # Another thread has closed the client during the request.
             stream.cut_off()
         if reader.status >= 400:
             with stream:
@@ -309,7 +309,7 @@ class Transport(AnyTransport):
         except TimeoutError:
             raise
         except OSError as error:
-            raise self._missing(error) from None
+            raise self._connect_error(error) from None
         return connection
 
     def _take(self) -> socket.socket | None:
@@ -318,9 +318,11 @@ class Transport(AnyTransport):
             return self._idle.pop() if self._idle else None
 
     def _leave_to_parent(self) -> None:
-        """In a forked child, the connections so far belong to the parent. Both would mix their calls."""
+        """In a forked child, drop the inherited connections. Otherwise parent and child would mix their requests."""
         if self._pid != os.getpid():
-            self._pid, self._idle, self._streams = os.getpid(), [], weakref.WeakSet()
+            self._pid = os.getpid()
+            self._idle = []
+            self._streams = weakref.WeakSet()
 
     def _keep(self, connection: socket.socket) -> None:
         with self._lock:

@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 
 from taskd import paths
 
-FILE_BYTES_MAX = 4 << 20  # Then the file replaces the older one, and a new one begins.
+FILE_BYTES_MAX = 4 << 20  # At this size the file replaces the older file, and a new file is started.
 
 
 def remember(patterns_by_id: Mapping[str, Sequence[str]]) -> None:

@@ -20,7 +20,7 @@ _STEPS_S = (30 * 24 * _HOUR_S, 24 * _HOUR_S, _HOUR_S)  # Long steps first: they 
 
 
 def default_zone(*, has_cron: bool) -> str:
-    """The zone of a schedule that names none. Raises InvalidRequest if a pattern needs it and it cannot be found."""
+    """The time zone for a schedule that names none. Raises InvalidRequest if cron needs it and it is unknown."""
     zone = local_zone()
     if zone is None and has_cron:
         raise InvalidRequest(
@@ -30,17 +30,20 @@ def default_zone(*, has_cron: bool) -> str:
 
 
 def local_zone() -> str | None:
-    """The zone that the system names. If it names none, as with a copied file or a rule such as TZ=JST-9, a zone whose
-    clocks show the same as ours for the next year. None if there is no such zone."""
+    """The time zone that the system names, or None if it cannot be found.
+
+    With a copied /etc/localtime or a rule such as TZ=JST-9, the system names no zone. Then this finds a zone whose
+    clock agrees with the local clock for the next year.
+    """
     known = _known_zones()
     for name in _names_in(os.environ.get("TZ", LOCALTIME).removeprefix(":")):
         if name in known:
             return name
     likely = [time.tzname[0]]
     with suppress(OSError, UnicodeDecodeError):
-        likely.insert(0, TIMEZONE.read_text().strip())  # It may be out of date.
+        likely.insert(0, TIMEZONE.read_text().strip())  # The file may be out of date.
     fixed = [name for name in known if name.startswith("Etc/GMT")]
-    return next((name for name in (*likely, *fixed, *known) if name in known and _fits_our_clock(name)), None)
+    return next((name for name in (*likely, *fixed, *known) if name in known and _matches_local_clock(name)), None)
 
 
 def _known_zones() -> list[str]:
@@ -51,14 +54,14 @@ def _known_zones() -> list[str]:
 
 
 def _names_in(setting: str) -> Iterator[str]:
-    """Possible names in a value of TZ, which may be a path: its ends, longest first."""
+    """The possible zone names in a value of TZ, which may be a path: its suffixes, longest first."""
     is_path = os.path.isabs(setting)
     parts = (os.path.realpath(setting) if is_path else setting).split("/")
     for start in range(len(parts)):
         yield "/".join(parts[start:])
 
 
-def _fits_our_clock(name: str) -> bool:
+def _matches_local_clock(name: str) -> bool:
     from importlib.resources import files  # noqa: PLC0415  # as above
     from zoneinfo import ZoneInfo  # noqa: PLC0415  # as above
 

@@ -10,15 +10,18 @@ from asyncpg import Connection
 
 from taskd.errors import ConfigError, TaskdError, Unavailable
 
-VERSION_MIN = 13  # The first one with gen_random_uuid().
+VERSION_MIN = 13  # The first version of PostgreSQL with gen_random_uuid().
 CONNECT_S = 10.0
 ANSWER_S = 30.0  # A statement takes milliseconds. After this time, the connection is probably dead.
 
 
 @asynccontextmanager
 async def connected(url: str) -> AsyncIterator[Connection]:
-    """A connection for the body of `async with`. Raises Unavailable if the database is away, also while the body runs,
-    and ConfigError for what only a person can repair."""
+    """A connection for the body of `async with`.
+
+    Raises Unavailable if the database cannot be reached, also while the body runs, and ConfigError for a problem that
+    needs an administrator.
+    """
     try:
         connection = await asyncpg.connect(
             url,

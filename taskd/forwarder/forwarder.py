@@ -44,8 +44,11 @@ GROUP BY refused ORDER BY refused IS NOT NULL, count(*) DESC LIMIT $1"""
 
 
 class Forwarder:
-    """Forwards the tasks of one database. `types`: names and patterns of the types that it passes on. `is_replicated`:
-    rows stay until their tasks are on two disks. `say` gets a line for each thing to report."""
+    """Forwards the tasks of one database.
+
+    `types` has the names and patterns of the task types to forward. With `is_replicated`, rows stay until their tasks
+    are on two disks. `say` is called with each line for the log.
+    """
 
     def __init__(
         self,
@@ -66,7 +69,7 @@ class Forwarder:
         self._next_report_s = 0.0
 
     async def run(self) -> None:
-        """Forward tasks until SIGTERM or Ctrl-C. Raises ConfigError for what only a person can repair."""
+        """Forward tasks until SIGTERM or Ctrl-C. Raises ConfigError for a problem that needs an administrator."""
         running = asyncio.ensure_future(self._run())
         for number in (signal.SIGINT, signal.SIGTERM):
             asyncio.get_running_loop().add_signal_handler(number, running.cancel)
@@ -108,13 +111,13 @@ class Forwarder:
             self._next_report_s = time.monotonic() + REPORT_S
 
     async def _forward(self, database: Connection) -> bool:
-        """Submit all tasks that are there. Returns whether all are done with; some may wait for their second copy."""
+        """Submit all tasks in the table. Returns false if some rows stay until their tasks have a second copy."""
         kept = UUID(int=0)  # The last row that stays for now.
         while rows := await database.fetch(_READ, kept):
             good: list[Record] = []
             bad: dict[str, list[Record]] = defaultdict(list)
             for row in rows:
-                reason = self._objection(row)
+                reason = self._reason_to_refuse(row)
                 (bad[reason] if reason else good).append(row)
             for reason, refused in bad.items():
                 await self._refuse(database, refused, reason)
@@ -122,8 +125,8 @@ class Forwarder:
                 kept = rows[-1]["id"]
         return kept.int == 0
 
-    def _objection(self, row: Record) -> str:
-        """Why not to submit this task, if there is a reason."""
+    def _reason_to_refuse(self, row: Record) -> str:
+        """Why this task must not be submitted. Empty if it may be."""
         name = row["type"] or ""
         # A pattern such as * never means these two: they run programs and reach servers that their sender chooses.
         if name not in self._types and (name in BUILT_IN or not any(fnmatchcase(name, one) for one in self._types)):
@@ -141,7 +144,8 @@ class Forwarder:
     async def _submit(self, database: Connection, rows: Sequence[Record]) -> bool:
         """Submit these tasks and delete their rows. Returns false if rows stay until there is a second copy.
 
-        taskd accepts all or none. If one is wrong, each half is sent again, until the wrong one is alone.
+        taskd accepts all tasks of a request or none. After a rejection, each half is sent again until the invalid task
+        is found.
         """
         body = f"[{','.join(row['task'] for row in rows)}]"
         try:
@@ -164,7 +168,7 @@ class Forwarder:
 
 
 def _is_about_a_task(error: ApiError) -> bool:
-    """Whether a task is wrong. Other errors, such as a full disk, pass or concern all tasks."""
+    """Whether a task is invalid. Other errors, such as a full disk, are temporary or affect all tasks."""
     return error.status in (400, 404, 409, 413) or (error.field or "").startswith("[")
 
 

@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections import deque
 from statistics import median
 
-TASK_S = 0.2  # Long enough to hide the way to the worker and back, short enough that the slots end together.
+# The target duration of a task: long enough to hide the round trip to the worker, and short enough that all slots
+# finish together.
+TASK_S = 0.2
 RECENT = 8
 GROWTH_MAX = 8
 SHRINKAGE_MAX = 4
@@ -15,16 +17,18 @@ TASKS_BETWEEN_PAUSES = 32
 
 
 class BatchSizer:
-    """The sizes of the tasks of one `map`, for a number of slots. The first tasks have one call each, so long calls
-    never share a task."""
+    """Chooses the number of calls in each task of one `map`, or of `submit` calls with one function.
+
+    The first tasks have one call each, so long calls never share a task.
+    """
 
     def __init__(self, slots: int, fixed_size: int | None = None) -> None:
         self._slots = slots
         self._fixed_size = fixed_size
-        self._size = 1  # of the task that ended last
-        self._call_s: deque[float] = deque(maxlen=RECENT)  # of the last tasks: seconds for each call
-        self.open_calls = 0  # of those that came one by one
-        self._made = 0  # tasks of those
+        self._size = 1  # the number of calls in the task that ended last
+        self._call_s: deque[float] = deque(maxlen=RECENT)  # seconds per call in the most recent tasks
+        self.open_calls = 0  # unfinished calls from `submit`
+        self._submit_tasks = 0  # tasks that were made for calls from `submit`
 
     @property
     def tasks_max(self) -> int:
@@ -32,8 +36,10 @@ class BatchSizer:
         return 4 * self._slots
 
     def next_size(self, left: int) -> int:
-        """The number of calls in the next task, if so many are left. It is a small part of them: should they be long
-        after all, they still keep all slots busy."""
+        """The number of calls in the next task, when `left` calls remain.
+
+        A task takes only a small part of them, so that all slots stay busy even if the calls turn out to be long.
+        """
         if self._fixed_size is not None:
             return self._fixed_size
         if not self._call_s:
@@ -47,11 +53,11 @@ class BatchSizer:
         make thousands of tasks before the first one shows that its calls are short."""
         if self._fixed_size is not None:
             return 0.0
-        self._made += 1
-        turn, rest = divmod(self._made, max(self.tasks_max, TASKS_BETWEEN_PAUSES))
-        return PAUSE_S if rest == 0 and turn <= PAUSES else 0.0
+        self._submit_tasks += 1
+        period, rest = divmod(self._submit_tasks, max(self.tasks_max, TASKS_BETWEEN_PAUSES))
+        return PAUSE_S if rest == 0 and period <= PAUSES else 0.0
 
     def on_ended(self, size: int, took_s: float) -> None:
-        """A task with so many calls has ended."""
+        """Record that a task with `size` calls took `took_s` seconds."""
         self._size = size
         self._call_s.append(took_s / size)

@@ -18,8 +18,8 @@ from taskd.futures.serialization import BUFFERS_MAX, Pickled
 
 Value = TypeVar("Value")
 
-BYTES_MAX = 16 << 20  # Of the calls of one batch. The first call can have any size.
-BLOBS_MAX = 1 + BUFFERS_MAX  # Of the calls of one batch: as many as one call can have.
+BYTES_MAX = 16 << 20  # The total size of the calls in one batch. The first call can have any size.
+BLOBS_MAX = 1 + BUFFERS_MAX  # A batch may have as many blobs as a single call can have.
 
 
 class PickledCall(Struct, frozen=True, gc=False):
@@ -29,7 +29,7 @@ class PickledCall(Struct, frozen=True, gc=False):
     function: Pickled
     arguments: Pickled  # positional and keyword arguments
     variables: VariableSnapshot
-    new_bytes: int  # the memory that it takes, without what it shares with earlier calls
+    new_bytes: int  # the memory of the call, without what it shares with earlier calls
 
 
 class CallBatch(futures.Future[Outcomes]):
@@ -44,17 +44,17 @@ class CallBatch(futures.Future[Outcomes]):
         self.new_bytes = 0
         self.task_blobs: list[Blob] = []  # Held until the task has ended, so that their files are not released.
         self._on_cancel = on_cancel
-        self._lock = threading.Lock()  # of the rest
+        self._lock = threading.Lock()  # guards the attributes below
         self._calls: list[PickledCall] = []  # Kept until the end, because the task may have to be submitted again.
         self._futures: list[Future[Any]] = []  # One for each call, except in a `map`.
-        self._cancelled: set[Future[Any]] = set()  # Those of them that were cancelled after the batch was sent.
+        self._cancelled: set[Future[Any]] = set()  # futures that were cancelled after the batch was sent
         self._blobs: set[Blob] = set()
         self._is_closed = False
 
     def add(self, call: PickledCall, size_max: int, future: Future[Any] | None = None) -> bool:
         """Add a call. Returns False if the batch is closed or full, or if the call does not go with the others."""
         with self._lock:
-            if self._is_closed or (self._calls and not self._has_room_for(call, size_max)):
+            if self._is_closed or (self._calls and not self._can_take(call, size_max)):
                 return False
             self._calls.append(call)
             self._blobs.update(call.arguments.blobs())
@@ -65,7 +65,7 @@ class CallBatch(futures.Future[Outcomes]):
                 self.sizer.open_calls += 1
         return True
 
-    def _has_room_for(self, call: PickledCall, size_max: int) -> bool:
+    def _can_take(self, call: PickledCall, size_max: int) -> bool:
         first = self._calls[0]
         if call.function != first.function or call.variables is not first.variables:
             return False

@@ -26,7 +26,7 @@ class BlobCache:
         self._unused: deque[str] = deque()
 
     def get(self, data: bytes | memoryview) -> tuple[Blob, bool]:
-        """The blob with these bytes, and whether it is new. Later changes of `data` do not reach it."""
+        """The blob with these bytes, and whether it is new. Later changes of `data` do not affect the blob."""
         name = hashlib.sha256(data).hexdigest()
         with self._lock:
             if (blob := self._in_use.get(name)) is not None:
@@ -39,7 +39,7 @@ class BlobCache:
         return blob, True
 
     def take_unused(self) -> Iterator[str]:
-        """The names of the blobs that calls have stopped using since the last time."""
+        """The names of the blobs that were dropped since the last call of this method."""
         while self._unused:
             if (name := self._unused.popleft()) not in self._in_use:
                 yield name

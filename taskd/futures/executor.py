@@ -32,7 +32,7 @@ from taskd.running_task import parent_field
 Value = TypeVar("Value")
 PickleCall = Callable[..., PickledCall]  # Takes the positional arguments, and optionally the keyword arguments.
 
-RETRY_TIMEOUT_S = 60.0  # For a daemon or a leader that is away. A long computation should outlast a reboot.
+RETRY_TIMEOUT_S = 60.0  # How long a daemon or a leader may be missing. A long computation should outlast a reboot.
 UNSUPPORTED_OPTIONS = {
     "fetch": "return the contents of the files from the function",
     "input": "pass the data as an argument",
@@ -89,7 +89,7 @@ class Executor(futures.Executor):
         task_options = _task_options(options, python)
         executor_id = secrets.token_hex(16)
         self._version = f"{sys.version_info.major}.{sys.version_info.minor}"
-        self._label = ""  # of the workers that can run the calls
+        self._label = ""  # the label of the workers that can run the calls
         if not (python or "software" in task_options):
             python = self._version
             self._label = f"python.{python}"
@@ -122,7 +122,7 @@ class Executor(futures.Executor):
         self._manager = ManagerThread(self._client, self._codec, executor_id, may_run_twice=may_run_twice)
         self._unsent_initializer = None if initializer is None else (initializer, tuple(initargs))
         self._initializer_lock = threading.Lock()
-        self._last_batch: tuple[CallBatch, Pickled] | None = None  # of `submit`, with its function
+        self._last_batch: tuple[CallBatch, Pickled] | None = None  # the newest batch from `submit`, and its function
         self._is_shut = False
         weakref.finalize(self, self._manager.close, wait=False)
 
@@ -145,7 +145,7 @@ class Executor(futures.Executor):
         future = Future[Value]()
         try:
             call = self._prepare(fn, checks_large_variables=self._manager.is_idle)(args, kwargs)
-        except (Exception, SystemExit) as error:  # Whatever objects raise that cannot be pickled.
+        except (Exception, SystemExit) as error:  # An object that cannot be pickled may raise anything.
             future.set_exception(error)
         else:
             self._send(call, future)
@@ -246,7 +246,7 @@ class Executor(futures.Executor):
     # -- From calls to batches -----------------------------------------------------------------------------------------
 
     def _prepare(self, fn: Callable[..., Any], *, checks_large_variables: bool) -> PickleCall:
-        """Pickle a function, and return what pickles its calls."""
+        """Pickle a function, and return a function that pickles its calls."""
         self._prepare_initializer()
         self._main_program.look_for_changes(in_large_variables=checks_large_variables)
         name = str(getattr(getattr(fn, "func", fn), "__name__", type(fn).__name__))
@@ -263,7 +263,7 @@ class Executor(futures.Executor):
         return pickle_call
 
     def _prepare_initializer(self) -> None:
-        """Not before the first call, which is when the standard pool copies the main program."""
+        """Pickle the initializer at the first call, which is when the standard pool copies the main program."""
         with self._initializer_lock:
             if self._unsent_initializer is not None:
                 pickled, names, _ = self._pickle(self._unsent_initializer, FUNCTION_BYTES_MAX)
@@ -280,7 +280,7 @@ class Executor(futures.Executor):
         return pickled, pickler.names, output.new_bytes
 
     def _send(self, call: PickledCall, future: Future[Any]) -> None:
-        """Add a call to the last batch if that is not on its way yet, or else send it in a new one."""
+        """Add a call to the last batch if that batch is not sent yet. Otherwise send the call in a new batch."""
         last, function = self._last_batch or (None, None)
         if last is not None and function == call.function:
             sizer = last.sizer

@@ -51,8 +51,8 @@ class VariableSnapshot(Struct, eq=False):
     """Some global variables. `pickled` is a series of dictionaries from one pickler, with None at the end."""
 
     pickled: Pickled | None = None
-    names: frozenset[str] = frozenset()  # that calls can use with it
-    variables: dict[str, Variable] = {}  # that it contains
+    names: frozenset[str] = frozenset()  # the global names that calls can use with this snapshot
+    variables: dict[str, Variable] = {}  # the variables in this snapshot
     has_failed: bool = False  # Perhaps workers cannot load one of its variables, which other calls do not need.
 
 
@@ -67,7 +67,7 @@ class MainProgram:
         self._lock = threading.RLock()
         self._current = NO_VARIABLES
         self._fixed: dict[str, object] = {}  # the variables of the initializer
-        self._redefined: set[str] = set()  # functions and classes that were among them
+        self._redefined: set[str] = set()  # functions and classes of the initializer that were defined again
 
     def snapshot_for_initializer(self, names: Set[str]) -> VariableSnapshot:
         """The first snapshot of each process. Raises pickle.PicklingError."""
@@ -114,7 +114,7 @@ class MainProgram:
                 values |= {name: present.get(name, _UNDEFINED) for name in missing}
                 pickler.dump({name: values[name] for name in missing if values[name] is not _UNDEFINED})
             pickler.dump(None)
-        except Exception as error:  # Whatever objects raise that cannot be pickled.
+        except Exception as error:  # An object that cannot be pickled may raise anything.
             raise pickle.PicklingError(_explain(error, pickler.names - self._fixed.keys())) from error
         variables = {name: _inspect(value) for name, value in values.items()}
         return VariableSnapshot(output.finish(FUNCTION_BYTES_MAX), frozenset(pickler.names), variables)
@@ -144,7 +144,7 @@ class _VariablePickler(CallPickler):
         return self._references.get(id(value))
 
     def brings_value_of(self, name: str) -> bool:
-        """A function may be called while the snapshot is still being loaded, as `__init_subclass__` is."""
+        """Functions bring their globals, because one may run while the snapshot loads, as `__init_subclass__` does."""
         return name not in self._fixed
 
     def reducer_override(self, value: Any) -> Reduced:
@@ -152,7 +152,7 @@ class _VariablePickler(CallPickler):
         if type(value) in _LOCKS:
             return getattr(threading, _LOCKS[type(value)]), ()
         if name := name_in_main(value):
-            self.names.add(name)  # So that results can name it.
+            self.names.add(name)  # Results can then refer to the object by its name.
         return self.reduce_by_value(value)
 
 
@@ -181,20 +181,20 @@ class _Digest:
 
 
 def _inspect(value: object) -> Variable:
-    """The digest is empty if the value cannot be pickled."""
+    """Compute the digest of a variable. The digest is empty if the value cannot be pickled."""
     if value is _UNDEFINED or isinstance(value, ModuleType):
         return Variable(value, b"no contents", is_small=True)
     digest = _Digest()
     try:
         if (contents := _contents(value)) is not None:
             _DigestPickler(digest, digest.on_buffer).dump(contents)
-    except Exception:  # Whatever objects raise that cannot be pickled.
+    except Exception:  # An object that cannot be pickled may raise anything.
         return Variable(value, b"", is_small=True)
     return Variable(value, digest.hash.digest(), digest.size <= SMALL_BYTES_MAX)
 
 
 def _contents(value: Any) -> object:
-    """What can change in place. The methods of a class count by their identity."""
+    """The parts of a value that can change in place. The methods of a class are compared by identity."""
     if not name_in_main(value):
         return value
     if isinstance(value, FunctionType):
@@ -224,7 +224,8 @@ def _imported_objects() -> dict[int, tuple[str, str, object]]:
     for module_name, module in modules.items():
         for name, value in list(vars(module).items()):
             if id(value) in in_main and id(value) not in found and not is_reserved(name) and _is_plain(value, modules):
-                with suppress(Exception):  # It cannot be pickled either, which is reported if a call needs it.
+                # An object that cannot be copied cannot be pickled either. That is reported if a call needs it.
+                with suppress(Exception):
                     found[id(value)] = module_name, name, copy.copy(value)
     return found
 

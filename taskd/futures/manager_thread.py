@@ -1,4 +1,4 @@
-"""Submits batches and reads their results, in a thread. Batches that come in the meantime go into one request."""
+"""Submits batches and reads their results, in a thread. Batches that arrive together go into one request."""
 
 from __future__ import annotations
 
@@ -27,11 +27,13 @@ from taskd.futures.task_codec import FILE_NAME, TaskCodec
 
 Value = TypeVar("Value")
 
-SILENCE_S = 3.0  # Then ask once whether any machine can run the tasks.
-STREAMS_MAX = 40  # Open answers. When there are more, one request asks for all that is missing.
-SUBMISSIONS_MAX = 10  # Of one batch whose task or files the cluster loses again and again.
-RESUBMIT_PAUSE_S = 0.5  # Times the earlier resubmissions. Uploads go to a former leader for a moment after a change.
-END_PROCESSES_S = 3.0  # For the request at the end. Without it, idle processes end by themselves after a minute.
+SILENCE_S = 3.0  # After this time without results, ask once whether any machine can run the tasks.
+STREAMS_MAX = 40  # Above this number of open responses, one request asks for all missing results.
+SUBMISSIONS_MAX = 10  # The most submissions of one batch, if the cluster keeps losing its task or its files.
+# Multiplied by the number of earlier resubmissions. After a change of leaders, uploads briefly go to the former leader.
+RESUBMIT_PAUSE_S = 0.5
+# The timeout of the request that ends the processes. If it fails, idle processes end by themselves after a minute.
+END_PROCESSES_S = 3.0
 
 
 class ManagerThread:
@@ -54,8 +56,8 @@ class ManagerThread:
         self._has_submitted = False
         self._open: dict[str, CallBatch] = {}  # by the id of the task, until that has ended
         self._closed = threading.Event()
-        # The lock of all below, and of each `map`. There is only one, and it is reentrant, because the garbage
-        # collector can close an Executor or the iterator of a `map` at any moment.
+        # This lock guards all attributes below, and each `map`. It is the only lock, and it is reentrant, because the
+        # garbage collector can close an Executor or the iterator of a `map` at any moment.
         self.lock = threading.RLock()
         self._unfinished = 0  # batches
         self._new: list[CallBatch] = []
@@ -102,7 +104,7 @@ class ManagerThread:
                 self._wake()
 
     def cancel_queued(self) -> None:
-        """Cancel all tasks that have not begun."""
+        """Cancel all tasks that have not started."""
         with self.lock:
             if self._thread is not None:
                 self._cancels_queued = True
@@ -120,7 +122,7 @@ class ManagerThread:
                 return
             self._wake()
         try:
-            self._closed.wait(None if wait else 0)  # Not `join`: after Ctrl-C that takes the thread for ended.
+            self._closed.wait(None if wait else 0)  # Not `join`: after Ctrl-C, `join` treats a thread as ended.
         except KeyboardInterrupt:
             self.close(wait=False, is_interrupted=True)
             raise
@@ -153,11 +155,11 @@ class ManagerThread:
                         self._read(reader, writer)
                     return
                 except Exception as error:  # The daemon does not answer, or not as it should.
-                    self._hang_up(self._streams)
+                    self._close_streams(self._streams)
                     self._fail(self._open, error)
 
     def _work(self) -> bool:
-        """Do what was asked for in the meantime. Returns whether results are missing."""
+        """Submit and cancel what other threads have requested. Returns whether results are still missing."""
         if self._is_interrupted:
             for batch in [*self._open.values(), *self._new]:
                 batch.cancel()
@@ -170,7 +172,7 @@ class ManagerThread:
             cancels_queued = self._cancels_queued
             self._cancels_queued = False
             if not (self._open or new or cancelled):
-                self._hang_up(self._streams)  # The rest are cancelled tasks.
+                self._close_streams(self._streams)  # The remaining streams wait only for cancelled tasks.
                 self._thread = None
                 self._wakeup_socket = None
                 if self._is_closing:
@@ -187,7 +189,7 @@ class ManagerThread:
         self._add_streams(Chunk([*islice(ids, count)], body) for count, body in endpoints.lists_of(tasks.values()))
 
     def _encode(self, batch: CallBatch) -> bytes:
-        """The JSON of its task; empty if the batch has ended instead."""
+        """The JSON of the batch's task. Empty if the batch has ended instead."""
         calls = batch.close()
         batch.submissions += 1
         if (batch.cancelled() and not batch.task_id) or not calls:
@@ -204,14 +206,14 @@ class ManagerThread:
         batch.task_id = task_id
         self._open[task_id] = batch
         self._has_submitted = True
-        if batch.cancelled():  # The cluster may still have it from the first submission.
+        if batch.cancelled():  # The cluster may still have the task from the first submission.
             self.cancel(batch)
         return task
 
     def _open_streams(self) -> None:
         open_streams = [stream for stream in self._streams if stream.is_open]
         if len(open_streams) > STREAMS_MAX:
-            self._hang_up(open_streams)
+            self._close_streams(open_streams)
             self._add_streams(groups_of(chain.from_iterable(stream.missing for stream in open_streams)))
         for stream in [*self._streams]:
             if time.monotonic() >= self._paused_until_s:
@@ -250,7 +252,7 @@ class ManagerThread:
         return None if self._has_explained else SILENCE_S
 
     def _explain_waiting(self) -> None:
-        """Warn if no machine can run the tasks. Otherwise the program would wait for ever without a word."""
+        """Warn if no machine can run the tasks. Otherwise the program would wait for ever without a message."""
         self._has_explained = True
         task_id = next(iter(self._open))
         with suppress(TaskdError):
@@ -261,7 +263,7 @@ class ManagerThread:
     # -- Results, and what a change of leaders can lose ----------------------------------------------------------------
 
     def _on_result(self, batch: CallBatch, result: Result) -> None:
-        if result.state == "cancelled":  # By another program, or because it had not begun.
+        if result.state == "cancelled":  # By another program, or by `shutdown` before it had started.
             batch.finish(None)
         elif result.result is not None:
             self._on_outcomes(batch, result)
@@ -299,7 +301,7 @@ class ManagerThread:
             if error.code == "overloaded":
                 self._paused_until_s = time.monotonic() + FULL_DELAY_S
             else:
-                self._hang_up([stream])
+                self._close_streams([stream])
                 self._on_rejected(stream.missing, error)
         return None
 
@@ -313,7 +315,7 @@ class ManagerThread:
                 self._send_again(batch, error, is_new_task=False)
 
     def _send_again(self, batch: CallBatch, error: Exception, *, is_new_task: bool) -> None:
-        """Under its old id, a task that the cluster still has does not run again."""
+        """Submit a batch again. If it keeps its id and the cluster still has the task, it does not run twice."""
         if batch.submissions >= SUBMISSIONS_MAX:
             batch.finish(error)
             return
@@ -330,7 +332,7 @@ class ManagerThread:
     def _add_streams(self, chunks: Iterable[Chunk]) -> None:
         self._streams += [ResultStream(self._client.transport, chunk, ENDLESS, decode_result) for chunk in chunks]
 
-    def _hang_up(self, streams: list[ResultStream[Result]]) -> None:
+    def _close_streams(self, streams: list[ResultStream[Result]]) -> None:
         for stream in [*streams]:
             stream.close()
             self._streams.remove(stream)

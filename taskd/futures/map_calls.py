@@ -15,7 +15,7 @@ from taskd.futures.batches import CallBatch, PickledCall
 from taskd.futures.manager_thread import ManagerThread
 from taskd.futures.outcomes import Outcomes
 
-HELD_BYTES_MAX = 256 << 20  # Of the pickles of unfinished calls. With more, reading waits.
+HELD_BYTES_MAX = 256 << 20  # While the pickles of unfinished calls take more memory than this, reading waits.
 
 
 class MapCalls:
@@ -34,17 +34,17 @@ class MapCalls:
         self._manager = manager
         self._sizer = sizer
         self._end_s = None if timeout_s is None else time.monotonic() + timeout_s
-        self._error: BaseException | None = None  # of an item that could not be pickled, which is the last one
-        self._batch_ended = threading.Condition(manager.lock)  # and the lock of the rest
+        self._error: BaseException | None = None  # from an item that could not be pickled; no item is read after it
+        self._batch_ended = threading.Condition(manager.lock)  # Its lock guards the attributes below.
         self._unsent: deque[PickledCall] = deque()
-        self._batches: deque[CallBatch] = deque()  # whose values were not yielded yet
+        self._batches: deque[CallBatch] = deque()  # batches whose values were not yielded yet
         self._running = 0  # batches
         self._held_bytes = 0
         self._is_reading = False
         self._is_stopped = False
 
     def read(self, count: float = math.inf) -> None:
-        """Read so many items. Raises what the iterator raises, and TimeoutError."""
+        """Read up to `count` items. Raises what the iterator raises, and TimeoutError."""
         self._is_reading = True
         try:
             while count > 0 and not self._is_stopped and (call := self._next_call()) is not None:
@@ -85,7 +85,7 @@ class MapCalls:
             return None
         try:
             return self._pickle_call(arguments)
-        except (Exception, SystemExit) as error:  # Whatever objects raise that cannot be pickled.
+        except (Exception, SystemExit) as error:  # An object that cannot be pickled may raise anything.
             self._error = error
             self._items = iter(())
             return None
@@ -97,7 +97,7 @@ class MapCalls:
             return self._batches[0] if self._batches else None
 
     def _send(self) -> None:
-        """Send as many batches as may run. With the lock."""
+        """Send as many batches as may run. The caller holds the lock."""
         while self._unsent and self._running < self._sizer.tasks_max:
             size = self._sizer.next_size(len(self._unsent))
             if self._is_reading and len(self._unsent) < size:

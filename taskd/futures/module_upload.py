@@ -23,7 +23,7 @@ from taskd.errors import TooLarge
 from taskd.files.archive import tree
 from taskd.futures.blobs import Blob
 
-LOOK_S = 0.1  # Between two looks for changed files, unless a module was imported.
+CHECK_INTERVAL_S = 0.1  # The time between two checks for changed files, unless a module was imported.
 BYTES_MAX = 32 << 20
 LARGEST_SHOWN = 3
 # cloudpickle is needed to read functions of the main program, in the version that packed them.
@@ -45,25 +45,32 @@ class OwnModules:
         self._archive: Blob | None = None
         self._loaded: dict[str, int] = {}
         self._module_count = 0
-        self._looked_s = -math.inf
+        self._checked_s = -math.inf
 
     def archive(self) -> Blob:
         """The current archive. Raises TooLarge, ModuleNotFoundError."""
         now_s = time.monotonic()
-        if self._archive is None or len(sys.modules) != self._module_count or now_s - self._looked_s > LOOK_S:
+        if (
+            self._archive is None
+            or len(sys.modules) != self._module_count
+            or now_s - self._checked_s > CHECK_INTERVAL_S
+        ):
             self._module_count = len(sys.modules)
             loaded = own_modules(sys.modules)
             if self._archive is None or loaded != self._loaded:
                 data = pack(loaded if self._ship is True else self._ship or ())
                 self._archive = Blob(hashlib.sha256(data).hexdigest(), data)
                 self._loaded = loaded
-            self._looked_s = now_s
+            self._checked_s = now_s
         return self._archive
 
 
 def own_modules(modules: Mapping[str, ModuleType]) -> dict[str, int]:
-    """The modules that are neither in the standard library nor installed, and when their files were changed: those that
-    are loaded, and those that their functions would import."""
+    """The user's own modules, with the modification times of their files in nanoseconds.
+
+    These are the loaded modules, and the modules that their functions would import, without the standard library and
+    installed packages.
+    """
     paths = {name: getattr(module, "__file__", None) for name, module in [*modules.items()]}
     cells = getattr(modules.get("__main__"), "_ih", ())  # What was typed into a notebook.
     own = {}
@@ -71,7 +78,7 @@ def own_modules(modules: Mapping[str, ModuleType]) -> dict[str, int]:
     for name in names:
         path = (paths[name] if name in paths else getattr(importlib.util.find_spec(name), "origin", None)) or _LIBRARY
         if os.path.isabs(path) and name not in own and _is_own(name, path):
-            with suppress(OSError):  # The module of an archive has no file.
+            with suppress(OSError):  # A module that was imported from an archive has no file.
                 own[name] = os.stat(path).st_mtime_ns
                 names += _imported_by(path, own[name])
     return {name: changed for name, changed in own.items() if name not in MAIN}

@@ -29,7 +29,7 @@ READ_ONLY_NOTE = (
 )
 
 _FRAME_WITHOUT_CODE = re.compile(r'(?m)^  File "(.+)", line (\d+), in .+$(?!\n    )')
-_shown_warnings: dict[str, dict[Any, Any]] = {}  # by file. `warnings` notes there what it shows only once.
+_shown_warnings: dict[str, dict[Any, Any]] = {}  # By file: the registry in which `warnings` notes what it has shown.
 
 
 class WorkerCrashed(BrokenProcessPool):
@@ -89,12 +89,12 @@ def error_of_task(result: Result) -> Exception:
 
 
 def _with_source_line(frame: re.Match[str]) -> str:
-    """Workers do not have the text of scripts and notebooks."""
+    """Add the source line to a frame of a traceback. Workers do not have the text of scripts and notebooks."""
     return f"{frame[0]}\n    {getline(frame[1], int(frame[2])).strip()}".rstrip()
 
 
 def _issue(pickled: bytes, text: str, file: str, line: int, module: str) -> None:
-    """The filters of this program decide whether a warning is shown, ignored or raised."""
+    """Issue a warning from a worker. The filters of this program decide whether it is shown, ignored or raised."""
     try:
         warning = _load(pickled)
     except Exception:  # Whatever the user's class does.

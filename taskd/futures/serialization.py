@@ -28,9 +28,9 @@ from taskd.futures import rebuild
 from taskd.futures.blobs import Blob, BlobCache
 
 PROTOCOL = 5  # Python 3.9 reads it, and it keeps the data of arrays apart from the pickle.
-FUNCTION_BYTES_MAX = 8 << 10  # Of a pickle that is repeated in each task. A larger one is a file.
-ARGUMENTS_BYTES_MAX = 256 << 10  # Of a pickle or an array that is in one task only.
-BUFFERS_MAX = 8  # Arrays of one pickle that are files. More would exceed the number of files that a task may have.
+FUNCTION_BYTES_MAX = 8 << 10  # The largest pickle that is repeated in each task. A larger pickle is sent as a file.
+ARGUMENTS_BYTES_MAX = 256 << 10  # The same limit for a pickle or an array that is in one task only.
+BUFFERS_MAX = 8  # The most arrays of one pickle that are sent as files, because a task has a limited number of files.
 
 # Objects of libraries that must not be copied, by module and name: the generators behind functions such as
 # `random.gauss`, of which each process has its own, and markers that are compared by identity.
@@ -86,7 +86,7 @@ class PickleOutput:
         return False
 
     def finish(self, inline_bytes_max: int) -> Pickled:
-        """The result."""
+        """The finished pickle. It becomes a blob if it is larger than `inline_bytes_max`."""
         data = self.file.getvalue()
         if len(data) > inline_bytes_max:
             return Pickled(self._blob(data), tuple(self._buffers))
@@ -120,13 +120,13 @@ def _is_found_by_name(value: Any) -> bool:
 
 
 def _reduce_code(code: CodeType) -> Reduced:
-    """With the name of its file, which tracebacks show."""
+    """Pickle code with the name of its file, which tracebacks show."""
     make, arguments = cloudpickle.Pickler.dispatch_table[CodeType](code)
     return make, tuple(code.co_filename if argument == "<dynamic-code>" else argument for argument in arguments)
 
 
 def _reduce_weak_dictionary(dictionary: Any) -> Reduced:
-    """`functools.singledispatch` has one."""
+    """Pickle a weak dictionary, such as the cache of `functools.singledispatch`."""
     return type(dictionary), (dict(dictionary),)
 
 
@@ -256,7 +256,7 @@ def _is_shared_array(value: Any) -> bool:
 
 
 def _read_only(array: Any) -> Any:
-    """A call gets a copy. If it could write to it, the user would wait in vain for these values."""
+    """A read-only view of a shared array. A call gets a copy, so its writes would be lost without an error."""
     numpy = sys.modules["numpy"]
     view = numpy.asarray(array, order=None if array.flags.f_contiguous else "C").view()
     view.flags.writeable = False

@@ -23,7 +23,7 @@ from taskd.futures.outcomes import Outcomes
 from taskd.futures.serialization import ARGUMENTS_BYTES_MAX, PROTOCOL, Pickled
 
 FILE_NAME = re.compile("[0-9a-f]{64}")  # A pickle in base64 begins with a "g", so it is never such a name.
-DOWNLOADS_MAX = 3  # Of one result, because a change of leaders breaks a download off.
+DOWNLOADS_MAX = 3  # Attempts to download one result. A change of leaders breaks a download off.
 
 
 class Initializer(Struct, frozen=True):
@@ -126,11 +126,11 @@ class TaskCodec:
         self._release(self._blobs.take_unused())
 
     def release_all_files(self) -> None:
-        """The Executor has ended. The archive of its modules stays for the next run of the program."""
+        """Release the files of an Executor that has ended. The archive of its modules stays for the next run."""
         self._release([*self._blobs.take_unused(), *self._blobs.in_use()])
 
     def _release(self, names: Iterable[str]) -> None:
-        with suppress(TaskdError):  # They are deleted later in any case.
+        with suppress(TaskdError):  # The cluster deletes the files later in any case.
             for name in names:
                 self._uploaded.discard(name)
                 self._files.forget(name)

@@ -1,1 +1,1 @@
-"""The dashboard: pages for the browser, and the small server that brings them and the API to it."""
+"""The dashboard: pages for the browser, and a small server for these pages and the API."""

@@ -1,7 +1,7 @@
-"""The server behind `taskd dashboard`: the pages, and the API of one daemon for them.
+"""The server behind `taskd dashboard`: it serves the pages, and forwards their API requests to one daemon.
 
-It runs as the user who looks, so the daemon knows who asks. It therefore answers this user's browser only: the kernel
-names the user of each connection, and the browser names the page that sends a request.
+It runs as the user who opens the dashboard, so the daemon sees that user. It must therefore answer only this user's
+browser: the kernel reports the user of each connection, and the browser reports the page that sends a request.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from taskd.web.socket_owner import user_name, user_of
 
 HOST = "127.0.0.1"
 UI = Path(__file__).parent / "ui"
-CLOSE_S = 0.1  # For answers that are being sent at the end.
+CLOSE_S = 0.1  # At shutdown, the time for responses that are still being sent.
 
 _HEADERS = {
     "Server": "taskd",
@@ -40,7 +40,7 @@ _HEADERS = {
     "X-Content-Type-Options": "nosniff",
     "X-Frame-Options": "DENY",
 }
-# What the daemon and the page read. The rest stays here, above all the secret of the browser.
+# The headers that are forwarded. All others are dropped, above all the browser's secret.
 _TO_DAEMON = ("Accept", "Content-Encoding", "Content-Length", "Content-Type", "Idempotency-Key")
 _TO_BROWSER = ("Allow", "Content-Type", "Retry-After")
 
@@ -119,7 +119,7 @@ class Gateway:
             self._say(line)
 
     def _check_page(self, request: web.BaseRequest) -> None:
-        """Refuse what another page sends, or a page under a name that only looks like this machine."""
+        """Reject requests from other pages, and from a host name that only resolves to this machine (DNS rebinding)."""
         headers = request.headers
         host = ",".join(headers.getall("Host", ()))
         if host not in self._hosts:
@@ -161,7 +161,7 @@ class Gateway:
             raise InvalidRequest('send {"code": "..."}', field="code") from None
         secret = self._session.exchange(str(code), _now_s())
         if secret is None:
-            if not self._session.has_code(_now_s()):  # Only this user gets here, so this line helps nobody else.
+            if not self._session.has_code(_now_s()):  # Only this user can connect, so no other user can trigger this.
                 self._say(f"that address works only once, and for a minute. A new one:\n{self.new_address()}")
             raise Unauthorized("this address does not work any more; `taskd dashboard` has printed a new one")
         return _json({"secret": secret})
@@ -177,7 +177,8 @@ class Gateway:
         except OSError as error:
             raise Unavailable(f"the daemon cannot be reached: {error.strerror or 'it does not answer'}") from error
         try:
-            if answer.status == Unauthorized.status:  # Of the access file. The page would take it for its own secret.
+            # The token of the access file was rejected. The page would blame its own secret.
+            if answer.status == Unauthorized.status:
                 raise BadGateway()
             kept = {name: answer.headers[name] for name in _TO_BROWSER if name in answer.headers}
             out = web.StreamResponse(status=answer.status, headers={**_HEADERS, **kept})
@@ -214,7 +215,7 @@ class _OwnConnection(web.RequestHandler):
         exc: BaseException | None = None,
         message: str | None = None,
     ) -> web.StreamResponse:
-        """What is not HTTP, and our own bugs, in the form of all errors."""
+        """Report malformed HTTP and our own bugs in the same form as all other errors."""
         if request.writer.output_size > 0 or isinstance(exc, ConnectionError):
             raise ConnectionError("the answer was broken off") from exc
         if status >= 500:

@@ -13,7 +13,7 @@ CODE_S = 60.0  # Enough for a browser that starts on a busy machine.
 
 
 class BrowserSession:
-    """The code and the secret of one `taskd dashboard`. Both end with it."""
+    """The code and the secret of one `taskd dashboard`. Both become invalid when the command ends."""
 
     def __init__(self) -> None:
         self._secret = token_urlsafe(32)
@@ -43,5 +43,5 @@ class BrowserSession:
 
 
 def _is_equal(given: str, expected: str) -> bool:
-    """Takes equally long for all texts of one length, so that nobody can guess letter by letter."""
+    """Compare in constant time, so that an attacker cannot guess the text letter by letter."""
     return compare_digest(given.encode(errors="replace"), expected.encode())

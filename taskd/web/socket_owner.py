@@ -1,4 +1,4 @@
-"""Which user is at the other end of a connection between two programs on this machine. The kernel knows."""
+"""Asks the kernel which user is at the other end of a TCP connection within this machine."""
 
 from __future__ import annotations
 
@@ -20,15 +20,17 @@ Address = tuple[str, int]
 
 
 def user_of(remote: Address, local: Address) -> int | None:
-    """The id of the user whose program has connected from `remote` to `local`, both IPv4; None if the program has
-    closed the connection. Raises OSError if the kernel does not know this question."""
+    """The id of the user whose program has connected from `remote` to `local`, both IPv4.
+
+    None if the program has closed the connection. Raises OSError if the kernel does not support this query.
+    """
     ports = struct.pack(">HH", remote[1], local[1])
     addresses = inet_aton(remote[0]).ljust(16, b"\0") + inet_aton(local[0]).ljust(16, b"\0")
     question = struct.pack("=BBBBI", AF_INET, IPPROTO_TCP, 0, 0, _ALL) + ports + addresses
     question += struct.pack("=III", 0, _ALL, _ALL)  # On any interface, with any cookie.
     with socket(AF_NETLINK, SOCK_RAW, _SOCK_DIAG) as kernel:
         kernel.send(_HEADER.pack(_HEADER.size + len(question), _BY_FAMILY, _REQUEST, 1, 0) + question)
-        answer = kernel.recv(8192)  # It is there already: the kernel answers within send().
+        answer = kernel.recv(8192)  # This does not block: the kernel answers within send().
     if _HEADER.unpack_from(answer)[1] != _BY_FAMILY:
         (error,) = struct.unpack_from("=i", answer, _HEADER.size)
         if -error == ENOENT:

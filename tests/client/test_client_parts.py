@@ -96,14 +96,14 @@ def test_a_reader_asks_once_even_where_the_time_is_up() -> None:
 def test_a_window_hands_out_in_order_and_closes_when_full() -> None:
     window = MapWindow(chunks(b'{"type":"x"', ({"n": n} for n in range(20_000))), is_ordered=True)
     sent: list[str] = []
-    while window.has_room:
+    while window.has_capacity:
         chunk = window.next_chunk()
         assert chunk is not None
         sent += chunk.ids
     assert len(sent) == 8000
     assert window.on_results([Result(sent[1])]) == []
     assert window.on_results([Result(sent[0])]) == [Result(sent[0]), Result(sent[1])]
-    assert window.has_room
+    assert window.has_capacity
 
 
 def test_a_window_does_not_hold_results_without_bound() -> None:
@@ -111,9 +111,9 @@ def test_a_window_does_not_hold_results_without_bound() -> None:
     first = window.next_chunk()
     assert first is not None
     window.on_results([Result(task_id) for task_id in first.ids[1:]])
-    assert not window.has_room, "what waits for the first one is too much already"
+    assert not window.has_capacity, "what waits for the first one is too much already"
     assert len(window.on_results([Result(first.ids[0])])) == 100_000
-    assert window.has_room
+    assert window.has_capacity
 
 
 def test_a_retry_budget_ends_and_is_restored() -> None:

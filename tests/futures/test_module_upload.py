@@ -66,7 +66,7 @@ def test_modules_travel_that_only_a_function_imports(project):
 
 
 def test_a_changed_module_makes_another_archive(project, monkeypatch):
-    monkeypatch.setattr(module_upload, "LOOK_S", -1.0)
+    monkeypatch.setattr(module_upload, "CHECK_INTERVAL_S", -1.0)
     own = module_upload.OwnModules(True)
     importlib.import_module("helpers")
     first = own.archive()
@@ -77,7 +77,7 @@ def test_a_changed_module_makes_another_archive(project, monkeypatch):
 
 
 def test_a_module_travels_right_after_its_import(project, monkeypatch):
-    monkeypatch.setattr(module_upload, "LOOK_S", 3600.0)
+    monkeypatch.setattr(module_upload, "CHECK_INTERVAL_S", 3600.0)
     own = module_upload.OwnModules(True)
     assert names(own.archive().data, project) == set()
     importlib.import_module("helpers")

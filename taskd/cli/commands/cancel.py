@@ -69,18 +69,21 @@ def retry(session: Session, *, ids: tuple[str, ...], filters: dict[str, Any], as
     The exit code is 1 where ids are given and none of those tasks has ended."""
     chosen = selection(ids, filters)
     if not ids:
-        # Of a run also what was cancelled because an earlier task had failed.
-        chosen.setdefault("states", RETRIED_STATES + ["cancelled"] * ("run" in filters.get("labels", {})))
+        states = [*RETRIED_STATES]
+        if "run" in filters.get("labels", {}):
+            states.append("cancelled")  # Tasks of a run are cancelled when an earlier task fails.
+        chosen.setdefault("states", states)
     acted = _act(session, endpoints.retry, chosen)
     if as_json:
         print_json({"ids": acted})
     else:
         for task_id in acted:
             click.echo(task_id)
-    left = len({one.partition(".")[0] for one in ids}) - len(acted)  # Entries of an array become one array.
+    left = len({text.partition(".")[0] for text in ids}) - len(acted)  # Entries of an array become one array.
     if left > 0:
         which = "it" if len(set(ids)) == 1 else f"{plural(left, 'task')} of {len(set(ids)):,}"
-        warn(f"{which} has not ended" + "; to retry what failed: taskd retry --state failed" * (not acted))
+        advice = "" if acted else "; to retry what failed: taskd retry --state failed"
+        warn(f"{which} has not ended{advice}")
     elif not acted and not (as_json or quiet):
         note("nothing to run again: no such task has failed, or it was retried")
     elif acted and sys.stderr.isatty() and not quiet and session.ask(endpoints.task(acted[0])).get("send"):

@@ -80,8 +80,8 @@ def files(session: Session, owner: str | None, finished: bool, as_json: bool) ->
     click.echo(f"the file store has {size_text(found['bytes'])} of {size_text(found['bytes_max'])}")
     if found["owners"]:
         rows = [
-            [clean(it["owner"]) or "(unknown)", size_text(it["bytes"]), size_text(it["bytes_max"])]
-            for it in found["owners"]
+            [clean(usage["owner"]) or "(unknown)", size_text(usage["bytes"]), size_text(usage["bytes_max"])]
+            for usage in found["owners"]
         ]
         print_table(["OWNER", "SIZE", "LIMIT"], rows, flexible="OWNER")
     if owner is not None:
@@ -89,7 +89,7 @@ def files(session: Session, owner: str | None, finished: bool, as_json: bool) ->
 
 
 def _bytes_of(owner: str, file_store: Json) -> int:
-    return sum(it["bytes"] for it in file_store["owners"] if it["owner"] == owner)
+    return sum(usage["bytes"] for usage in file_store["owners"] if usage["owner"] == owner)
 
 
 def _freed_text(owner: str, before_bytes: int, left_bytes: int, finished: bool) -> str:
@@ -109,10 +109,11 @@ def _print_status(found: Json) -> None:
     leader = "nobody" if found["leader"] is None else f"{clean(found['leader_name'])} (id {found['leader']})"
     tasks = ", ".join(f"{count:,} {state.replace('_', ' ')}" for state, count in found["tasks"].items())
     nodes = [plural(found["schedulers"], "scheduler")]
-    is_told = found["by_leader"]  # Only the leader knows the numbers of workers and tasks.
+    is_from_leader = found["by_leader"]  # Only the leader knows the numbers of workers and tasks.
     slots = alone = ""
-    if is_told:
-        drained, drained_slots = found.get("workers_drained"), found.get("slots_drained")  # Older daemons lack them.
+    if is_from_leader:
+        drained = found.get("workers_drained")  # Older daemons do not send these two fields.
+        drained_slots = found.get("slots_drained")
         nodes.append(plural(found["workers"], "worker") + (f" ({drained:,} drained)" if drained else ""))
         slots = f"{found['slots']:,}, {found['running']:,} busy"
         slots += f", {drained_slots:,} drained" if drained_slots else ""
@@ -123,8 +124,8 @@ def _print_status(found: Json) -> None:
             ("leader", leader + (f", term {found['term']}" if found["term"] is not None else "")),
             ("nodes", ", ".join(nodes)),
             ("slots", slots),
-            ("unfinished", (tasks or "no tasks") if is_told else ""),
-            ("durability", _durability_text(found) if is_told else ""),
+            ("unfinished", (tasks or "no tasks") if is_from_leader else ""),
+            ("durability", _durability_text(found) if is_from_leader else ""),
             ("asked", f"{clean(found['name'])} (id {found['node_id']}, {'+'.join(found['roles'])}){alone}"),
             ("version", found["version"]),
         ]

@@ -22,7 +22,7 @@ from taskd.client import endpoints
 from taskd.errors import TaskdError
 
 BY_SSH = "ssh -L 7799:127.0.0.1:7799 lab1 taskd dashboard --port 7799 --no-open"
-READER_CHECK_S = 1.0  # How often to look whether somebody still reads the output.
+READER_CHECK_S = 1.0  # How often to check whether the output still has a reader.
 
 
 @click.command(
@@ -71,7 +71,7 @@ async def _serve(session: Session, port: int, may_open: bool) -> None:
 
 
 async def _open_browser(address: str, files: ExitStack) -> bool:
-    """Whether a browser was started. It gets a file, because all users can read the arguments of a program."""
+    """Start a browser, and return whether that worked. It gets a file, because all users can read its arguments."""
     from taskd.web.session import CODE_S
 
     try:
@@ -104,17 +104,17 @@ def _has_screen() -> bool:
 
 
 def _ssh_command(port: int) -> str:
-    """The command that brings the port to the computer of the user."""
+    """The ssh command that forwards the port to the user's computer."""
     from taskd.web.socket_owner import user_name
 
-    # Of ssh: the address and port of the client, then those by which it has reached this machine.
+    # ssh sets the address and port of the client, then the address and port of this machine.
     *_, host, ssh_port = os.environ.get("SSH_CONNECTION", f"{socket.gethostname()} 22").split()
     option = "" if ssh_port == "22" else f"-p {ssh_port} "
     return f"ssh -N {option}-L {port}:127.0.0.1:{port} {user_name(os.geteuid())}@{host}"
 
 
 def _is_unread() -> bool:
-    """Whether nobody can read our output any more. The end of `ssh HOST taskd dashboard` sends no signal."""
+    """Whether the reader of our output is gone. The end of `ssh HOST taskd dashboard` sends no signal."""
     output = select.poll()
     output.register(sys.stdout.fileno(), 0)
     return bool(output.poll(0))

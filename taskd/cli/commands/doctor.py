@@ -128,7 +128,7 @@ def _supervisor(worker: Json, supervisor: Json) -> Iterator[Finding]:
 
 
 def _workers(nodes: list[Json]) -> Iterator[Finding]:
-    """Workers that take tasks, and those that people have stopped, drained or paused. Faults are problems."""
+    """Findings on workers that take tasks, or that were stopped, drained or paused. Faults are reported as problems."""
     workers = [node for node in nodes if "worker" in node["roles"]]
     up = [node for node in workers if node["state"] == "up"]
     others = [f"{node['name']} is {clean(node['closed'])}" for node in up if node.get("closed")]

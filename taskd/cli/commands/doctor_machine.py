@@ -20,13 +20,18 @@ from taskd.paths import is_in_memory
 if TYPE_CHECKING:
     from taskd.config.settings import Config
 
-DISK_WARN_FACTOR = 4  # Warn when free space is below this many times the mark where a scheduler stops taking tasks.
-SYNCS = 9  # The result is the median of so many.
-SYNC_WARN_S, SYNC_FAIL_S = 0.05, 1.0  # Each submission waits for one of these.
+# Warn when free space is below this multiple of the limit at which a scheduler stops taking tasks.
+DISK_WARN_FACTOR = 4
+SYNCS = 9  # The result is the median of this many writes.
+SYNC_WARN_S = 0.05  # Each submission waits for one write to disk.
+SYNC_FAIL_S = 1.0
 PORT_WAIT_S = 1.0
 LISTEN_S = 2.5  # If a daemon on this machine uses mDNS too, the first answer takes 1.2 s.
 
-OK, NOTE, WARN, FAIL = "ok", "note", "warn", "fail"  # A note names something missing, although nothing is wrong.
+OK = "ok"
+NOTE = "note"  # Something is missing, although nothing is wrong.
+WARN = "warn"
+FAIL = "fail"
 
 
 class Finding(NamedTuple):
@@ -39,8 +44,11 @@ class Finding(NamedTuple):
 
 
 def look_at_machine(file: str | None, state_dir: str, *, has_daemon: bool) -> Iterator[Finding]:
-    """All findings about this machine. `file`: the settings file, None for the default. `state_dir`: empty for that of
-    the settings. `has_daemon`: the daemon of this machine answers."""
+    """All findings about this machine.
+
+    `file` is the settings file, or None for the default. An empty `state_dir` means the directory in the settings.
+    `has_daemon` is whether the daemon of this machine answers.
+    """
     from taskd.config import settings as config
 
     overrides = {"node.state_dir": state_dir} if state_dir else {}

@@ -24,7 +24,7 @@ from taskd.client.request import Deadline, Json
 from taskd.errors import TaskdError
 
 TIME_S_MAX = 30.0  # Longer than a worker needs to find out that it is out of order.
-WAIT_S = 2.0  # After each such time, the tasks of busy workers are given up.
+WAIT_S = 2.0  # The interval at which the tasks of busy workers are given up.
 CANCEL_S_MAX = 5.0
 FILE_BYTES = 16 << 10  # A smaller file would return in the report of the task, not through the file store.
 SENT = "sent.bin"
@@ -55,7 +55,7 @@ def run_tasks(session: Session, nodes: list[Json]) -> list[Finding]:
 
 
 class _Trial:
-    """One task for each worker, and what has become of them."""
+    """One test task for each worker, and their outcomes."""
 
     def __init__(self, session: Session, directory: Path) -> None:
         self._session = session
@@ -69,7 +69,7 @@ class _Trial:
         self._is_over = False
 
     def run(self, workers: list[Json]) -> None:
-        """Raises TaskdError, OSError."""
+        """Submit the tasks and collect their outcomes. Raises TaskdError, OSError."""
         done = Future[None]()
 
         def work() -> None:
@@ -100,7 +100,7 @@ class _Trial:
                 self._session.ask(endpoints.cancel({"ids": self._submitted}), Deadline(CANCEL_S_MAX))
 
     def findings(self) -> list[Finding]:
-        """One for each reason."""
+        """One finding for each reason."""
         found = []
         for (level, reason), names in sorted(self._verdicts.items()):
             names.sort()
@@ -157,7 +157,7 @@ class _Trial:
             self._decide(result.id, FAIL, "its file has changed on the way")
 
     def _give_up_waiting(self) -> None:
-        """Decide about the workers whose task cannot start now."""
+        """Record a verdict for each worker whose task cannot start now."""
         nodes = {node["node_id"]: node for node in self._session.ask(endpoints.nodes())["nodes"]}
         for task_id, worker in list(self._open.items()):
             node = nodes.get(worker["node_id"], worker)

@@ -30,7 +30,8 @@ def explain(session: Session, task_id: str, as_json: bool) -> None:
     if why["reason"] == "Ended":
         click.echo(f"task {name} {text.removeprefix('it ')}")
     else:
-        click.echo(f"task {name} is {state_text(why['state'])}: {text}" + f" ({why['reason']})" * (not is_array))
+        reason = "" if is_array else f" ({why['reason']})"
+        click.echo(f"task {name} is {state_text(why['state'])}: {text}{reason}")
     if is_array and "." not in name:
         click.echo(f"taskd explain {name}.N says why task N of them waits")
     if why["position"] and not is_array and "first" not in text:

@@ -19,11 +19,11 @@ if TYPE_CHECKING:
 _RELOAD = "restart taskd, or let it read the key: systemctl reload 'taskd@*'"
 
 
-def _find(ctx: click.Context, param: click.Parameter, told: str | None) -> Path:
+def _find(ctx: click.Context, param: click.Parameter, given: str | None) -> Path:
     """The path of the key: as given, from the settings, or the default. Raises ConfigError."""
     from taskd.config import settings
 
-    return Path(told) if told else settings.key_path(settings.load())
+    return Path(given) if given else settings.key_path(settings.load())
 
 
 _role = click.Choice(["worker", "scheduler"])

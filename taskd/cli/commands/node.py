@@ -33,9 +33,11 @@ DRAIN_POLL_S = 0.5
 USED_OUTSIDE = "in use outside taskd"
 
 
-def _one(function: Callable[..., Any]) -> Callable[..., Any]:
+def _node_options(function: Callable[..., Any]) -> Callable[..., Any]:
     """Add what all commands for one node take."""
-    complete = completion(lambda session: ((it["name"], it["state"]) for it in session.ask(endpoints.nodes())["nodes"]))
+    complete = completion(
+        lambda session: ((node["name"], node["state"]) for node in session.ask(endpoints.nodes())["nodes"])
+    )
     as_json = click.option("--json", "as_json", is_flag=True, help="Print the node as JSON.")
     return click.argument("node_id", metavar="NODE", shell_complete=complete)(as_json(pass_session(function)))
 
@@ -75,7 +77,7 @@ def list_nodes(session: Session, as_json: bool) -> None:
 
 
 def present(nodes: list[Json]) -> list[Json]:
-    """The nodes without stopped ones whose machine has a new id, because it was given more roles."""
+    """The nodes, without stopped nodes whose machine got a new id when it was given more roles."""
     live = [node for node in nodes if node["state"] not in ("stopped", "lost")]
     return [
         node
@@ -91,7 +93,7 @@ def busy_text(found: Json) -> str:
 
 
 def outside_text(gpus: list[str]) -> str:
-    """For the names of GPUs that other programs hold."""
+    """A text that names the GPUs that other programs hold."""
     return f"GPU {clean(', '.join(gpus))}: {USED_OUTSIDE}"
 
 
@@ -112,7 +114,7 @@ def _note_text(found: Json, now_s: float) -> str:
 
 
 @node.command("show", epilog="\b\nExample:\n  taskd node show worker-7")
-@_one
+@_node_options
 def show(session: Session, node_id: str, as_json: bool) -> None:
     """Show a node, given by its id or name: what is reserved and really used there, its GPUs, and its tasks."""
     found = session.ask(endpoints.node(node_id))
@@ -135,7 +137,7 @@ task has ended.""",
 )
 @click.option("-m", "--reason", default="", metavar="TEXT", help="The reason, shown in lists and by `taskd explain`.")
 @click.option("--wait", is_flag=True, help="Wait until the last task there has ended.")
-@_one
+@_node_options
 def drain(session: Session, node_id: str, reason: str, wait: bool, as_json: bool) -> int:
     """Give a node no new tasks. Running tasks continue. It stays drained, even after a restart, until `node resume`."""
     found = session.ask(endpoints.drain(node_id, reason))
@@ -152,7 +154,7 @@ def drain(session: Session, node_id: str, reason: str, wait: bool, as_json: bool
 
 
 @node.command("resume")
-@_one
+@_node_options
 def resume(session: Session, node_id: str, as_json: bool) -> None:
     """Use a drained node again."""
     found = session.ask(endpoints.resume(node_id))
@@ -160,7 +162,7 @@ def resume(session: Session, node_id: str, as_json: bool) -> None:
 
 
 @node.command("forget")
-@_one
+@_node_options
 def forget(session: Session, node_id: str, as_json: bool) -> None:
     """Forget a node that is away for good. Workers are also forgotten after a week, unless they are drained."""
     found = session.ask(endpoints.forget(node_id))
@@ -247,7 +249,8 @@ def _tasks_text(found: Json) -> str:
     """A line for each running task that the daemon lists."""
     tasks = found.get("tasks", [])
     lines = [
-        f"{short_id(it['id'])}  {clean(it['owner'])}  {clean(it['name'] or it['command'])}".rstrip() for it in tasks
+        f"{short_id(task['id'])}  {clean(task['owner'])}  {clean(task['name'] or task['command'])}".rstrip()
+        for task in tasks
     ]
     if tasks and found["running"] > len(tasks):
         lines.append(f"and {found['running'] - len(tasks):,} more: taskd list --state running")

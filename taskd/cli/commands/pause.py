@@ -39,7 +39,7 @@ def resume(session: Session) -> None:
 
 
 def _ask(session: Session, call: HttpRequest) -> Any:
-    """Ask this machine's worker, which may be another daemon than the one that answers first."""
+    """Send a request to this machine's worker, which may be a second daemon next to a scheduler."""
     if session.transport.is_remote:
         raise click.UsageError("this is for the machine where you type it; for another one: taskd node drain NAME")
     try:

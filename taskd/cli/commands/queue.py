@@ -14,7 +14,7 @@ from taskd.client import endpoints
 from taskd.client.request import Json
 
 
-def _one(function: Callable[..., Any]) -> Callable[..., Any]:
+def _queue_options(function: Callable[..., Any]) -> Callable[..., Any]:
     """Add what all commands for one queue take."""
     as_json = click.option("--json", "as_json", is_flag=True, help="Print the queue as JSON.")
     return click.argument("name")(as_json(pass_session(function)))
@@ -42,7 +42,7 @@ def list_queues(session: Session, as_json: bool) -> None:
         print_table(columns, [_row(found) for found in queues], flexible="QUEUE")
     if limits:
         click.echo()
-        rows = [[clean(it["name"]), str(it["running"]), clean(", ".join(it["owners"]))] for it in limits]
+        rows = [[clean(limit["name"]), str(limit["running"]), clean(", ".join(limit["owners"]))] for limit in limits]
         print_table(["LIMIT", "RUNNING", "USERS"], rows, flexible="USERS")
 
 
@@ -56,7 +56,7 @@ def _row(found: Json) -> list[str]:
 @queue.command("set", epilog="\b\nExample:\n  taskd queue set gpu --at-once 8 --priority 10")
 @click.option("--at-once", type=count(1_000_000), metavar="N", help="Run at most N of its tasks at once. 0: no limit.")
 @click.option("--priority", type=int, metavar="N", help="Queues with a higher priority go first; default 0.")
-@_one
+@_queue_options
 def set_queue(session: Session, name: str, at_once: int | None, priority: int | None, as_json: bool) -> None:
     """Change settings of a queue. Only for administrators."""
     changes: Json = {"at_once": at_once or None} if at_once is not None else {}
@@ -68,21 +68,21 @@ def set_queue(session: Session, name: str, at_once: int | None, priority: int | 
 
 
 @queue.command("pause")
-@_one
+@_queue_options
 def pause(session: Session, name: str, as_json: bool) -> None:
     """Start no more tasks of a queue. Running tasks continue. Only for administrators."""
     _change(session, name, {"paused": True}, as_json)
 
 
 @queue.command("resume")
-@_one
+@_queue_options
 def resume(session: Session, name: str, as_json: bool) -> None:
     """Start tasks of a paused queue again. Only for administrators."""
     _change(session, name, {"paused": False}, as_json)
 
 
 @queue.command("remove")
-@_one
+@_queue_options
 def remove(session: Session, name: str, as_json: bool) -> None:
     """Forget the settings of a queue. Its tasks stay. Only for administrators."""
     found = session.ask(endpoints.remove_queue(name))
@@ -94,16 +94,17 @@ def remove(session: Session, name: str, as_json: bool) -> None:
 
 
 def _change(session: Session, name: str, changes: Json, as_json: bool) -> None:
-    """Send the whole settings, with what has changed."""
+    """Send all settings of the queue, with these changes applied."""
     now = session.find(endpoints.queue(name))
     settings = {} if now is None else {field: now[field] for field in ("at_once", "paused", "priority")}
-    names = [it["name"] for it in session.ask(endpoints.queues())["queues"]] if now is None else []
+    names = [queue["name"] for queue in session.ask(endpoints.queues())["queues"]] if now is None else []
     found = session.ask(endpoints.set_queue(name, {**settings, **changes}))
     if as_json:
         print_json(found)
         return
     at_once = found["at_once"]
-    parts = ["paused" if found["paused"] else f"at most {at_once} at once" if at_once else "as many at once as fit"]
+    limit_text = f"at most {at_once} at once" if at_once else "as many at once as fit"
+    parts = ["paused" if found["paused"] else limit_text]
     parts += [f"priority {found['priority']}"] if found["priority"] else []
     tasks = f"{found['running']} running, {plural(found['waiting'], 'task')} waiting"
     if now is None:

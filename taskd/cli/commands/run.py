@@ -74,7 +74,7 @@ class Run:
         self._task = task
         self._id: str = task["id"]
         self._is_submitted = False
-        self._signal = 0  # the first one that this command received
+        self._signal = 0  # the first signal that this command received
 
     def run(self) -> int:
         """Submit the task, print its output, and return its exit code. Raises ApiError, NoDaemon."""
@@ -85,7 +85,7 @@ class Run:
         try:
             return self._run()
         except BrokenPipeError:
-            self._cancel()  # Nobody reads its output any more.
+            self._cancel()  # The reader of the task's output is gone.
             raise
         finally:
             for number, handler in before.items():
@@ -118,8 +118,10 @@ class Run:
         return self._printer.exit_code(exit_code_of(result)) or (OUTPUT_MISSING if lacks_files else 0)
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
-        """The first signal cancels the task and waits for its end. The second one, or one before there is a task, ends
-        this command."""
+        """The first signal cancels the task, and the command waits for its end.
+
+        A second signal, or a signal while files are being uploaded, ends this command at once.
+        """
         if self._signal and number == signal.SIGHUP:  # The shell and the terminal each send one.
             return
         if self._signal or (self._session.returned and self._session.returned.files.is_sending):

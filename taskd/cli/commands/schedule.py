@@ -36,14 +36,14 @@ from taskd.client.zone import default_zone, local_zone
 from taskd.values import format_instant
 
 EXAMPLE = "taskd schedule add nightly --cron '30 2 * * *' -- /srv/backup.sh"
-FIELDS = ("tasks", "cron", "every", "zone", "missed", "overlap", "paused")  # that a request has, of a schedule
+FIELDS = ("tasks", "cron", "every", "zone", "missed", "overlap", "paused")  # the fields of a schedule in a request
 
-_local_zone = cache(local_zone)  # A list asks for each schedule.
+_local_zone = cache(local_zone)  # `taskd schedule list` needs the zone for each schedule.
 _owner = click.option("--owner", default="", metavar="USER", help="Whose schedule it is. For administrators.")
 _json = click.option("--json", "as_json", is_flag=True, help="Print the answer as JSON.")
 
 
-def _one(function: Callable[..., Any]) -> Callable[..., Any]:
+def _schedule_options(function: Callable[..., Any]) -> Callable[..., Any]:
     """Add what all commands for one schedule take."""
     return click.argument("name")(_owner(pass_session(function)))
 
@@ -151,50 +151,56 @@ def list_schedules(session: Session, *, as_json: bool) -> None:
     if as_json:
         print_json(found)
         return
-    lasts = ["skipped" if it.get("skipped") else state_text(it["last_state"]) for it in found]
+    lasts = ["skipped" if schedule.get("skipped") else state_text(schedule["last_state"]) for schedule in found]
     rows = [
-        [clean(it["name"]), _when(it), _soon(it), last, clean(it["owner"])]
-        for it, last in zip(found, lasts, strict=True)
+        [clean(schedule["name"]), _when(schedule), _soon(schedule), last, clean(schedule["owner"])]
+        for schedule, last in zip(found, lasts, strict=True)
     ]
     if not rows:
         note(f"there are none yet. Example: {EXAMPLE}")
-    shown = 5 if len({it["owner"] for it in found}) > 1 else 4
+    shown = 5 if len({schedule["owner"] for schedule in found}) > 1 else 4
     print_table(["NAME", "WHEN", "NEXT", "LAST", "OWNER"][:shown], [row[:shown] for row in rows], flexible="WHEN")
-    for it in found:
-        _warn(it)
+    for schedule in found:
+        _warn(schedule)
 
 
 @schedule.command("show")
 @_json
-@_one
+@_schedule_options
 def show(session: Session, *, name: str, owner: str, as_json: bool) -> None:
     """Show a schedule, and what it submits."""
-    it = session.ask(endpoints.schedule("GET", name, owner))
+    schedule = session.ask(endpoints.schedule("GET", name, owner))
     if as_json:
-        print_json(it)
+        print_json(schedule)
         return
-    last = f"{instant_text(it['last'])}  {state_text(it['last_state'])}  {short(it['last_id'])}" if it["last"] else "-"
-    skipped = f"{instant_text(it['skipped'])}: {clean(it['skipped_because'])}" if it.get("skipped") else ""
-    tasks = it["tasks"] if isinstance(it["tasks"], list) else [it["tasks"]]
+    last = (
+        f"{instant_text(schedule['last'])}  {state_text(schedule['last_state'])}  {short(schedule['last_id'])}"
+        if schedule["last"]
+        else "-"
+    )
+    skipped = (
+        f"{instant_text(schedule['skipped'])}: {clean(schedule['skipped_because'])}" if schedule.get("skipped") else ""
+    )
+    tasks = schedule["tasks"] if isinstance(schedule["tasks"], list) else [schedule["tasks"]]
     print_fields(
         [
-            ("name", clean(it["name"])),
-            ("owner", clean(it["owner"])),
-            ("when", _when(it)),
-            ("next", _next(it)),
+            ("name", clean(schedule["name"])),
+            ("owner", clean(schedule["owner"])),
+            ("when", _when(schedule)),
+            ("next", _next(schedule)),
             ("last", last),
             ("skipped", skipped),
-            ("missed", it["missed"]),
-            ("overlap", it["overlap"]),
-            ("origin", it.get("origin", "")),
+            ("missed", schedule["missed"]),
+            ("overlap", schedule["overlap"]),
+            ("origin", schedule.get("origin", "")),
             ("submits", "\n".join(json_text(task) for task in tasks)),
         ]
     )
-    _warn(it)
+    _warn(schedule)
 
 
 @schedule.command("pause")
-@_one
+@_schedule_options
 def pause(session: Session, *, name: str, owner: str) -> None:
     """Start no more runs, until `taskd schedule resume`."""
     _change(session, name, owner, is_paused=True)
@@ -202,19 +208,19 @@ def pause(session: Session, *, name: str, owner: str) -> None:
 
 
 @schedule.command("resume")
-@_one
+@_schedule_options
 def resume(session: Session, *, name: str, owner: str) -> None:
     """Start runs again. Those of the pause are left out."""
     click.echo(f"{name}: next run {_next(_change(session, name, owner, is_paused=False))}")
 
 
 def _change(session: Session, name: str, owner: str, *, is_paused: bool) -> Json:
-    it = session.ask(endpoints.schedule("GET", name, owner))
-    body = json.dumps({**{field: it[field] for field in FIELDS}, "paused": is_paused}).encode()
-    changed: Json = session.ask(endpoints.schedule("PUT", name, it["owner"], body))
-    _warn_of_origin(it, changed)
-    if not is_paused and (reason := it.get("paused_because")):
-        show = f"taskd schedule show {name} --owner {it['owner']}"
+    schedule = session.ask(endpoints.schedule("GET", name, owner))
+    body = json.dumps({**{field: schedule[field] for field in FIELDS}, "paused": is_paused}).encode()
+    changed: Json = session.ask(endpoints.schedule("PUT", name, schedule["owner"], body))
+    _warn_of_origin(schedule, changed)
+    if not is_paused and (reason := schedule.get("paused_because")):
+        show = f"taskd schedule show {name} --owner {schedule['owner']}"
         warn(clean(f"{name} was paused, because {reason}. It now runs with your access, so check its tasks: {show}"))
     return changed
 
@@ -228,7 +234,7 @@ def _warn_of_origin(before: Json | None, after: Json) -> None:
 
 
 @schedule.command("remove")
-@_one
+@_schedule_options
 def remove(session: Session, *, name: str, owner: str) -> None:
     """Remove a schedule. Tasks that it has started continue."""
     session.ask(endpoints.schedule("DELETE", name, owner))
@@ -236,42 +242,43 @@ def remove(session: Session, *, name: str, owner: str) -> None:
 
 
 @schedule.command("run")
-@_one
+@_schedule_options
 def run(session: Session, *, name: str, owner: str) -> None:
     """Start a run now, and print the ids of its tasks."""
     for task_id in session.ask(endpoints.run_schedule(name, owner))["ids"]:
         click.echo(task_id)
 
 
-def _when(it: Json) -> str:
-    if not it["cron"]:
-        return f"every {duration_text(it['every'])}"
-    return it["cron"] if it["zone"] == _local_zone() else f"{it['cron']}, {it['zone']}"
+def _when(schedule: Json) -> str:
+    if not schedule["cron"]:
+        return f"every {duration_text(schedule['every'])}"
+    return schedule["cron"] if schedule["zone"] == _local_zone() else f"{schedule['cron']}, {schedule['zone']}"
 
 
-def _soon(it: Json) -> str:
+def _soon(schedule: Json) -> str:
     """The next run in local time, such as "in 12m" or "tomorrow 02:30"."""
-    if it["next"] is None:
-        return _next(it)
-    if (away_s := it["next"] - time.time()) < 3600:
+    if schedule["next"] is None:
+        return _next(schedule)
+    if (away_s := schedule["next"] - time.time()) < 3600:
         return f"in {duration_text(away_s)}"
-    at = datetime.fromtimestamp(it["next"])
+    at = datetime.fromtimestamp(schedule["next"])
     day = {0: "today", 1: "tomorrow"}.get((at.date() - date.today()).days, str(at.date()))
     return f"{day} {at:%H:%M}"
 
 
-def _next(it: Json) -> str:
+def _next(schedule: Json) -> str:
     from zoneinfo import ZoneInfo
 
-    if it["next"] is None:
-        return "paused" if it["paused"] else "never"
-    return f"{format_instant(it['next'], ZoneInfo(it['zone']))} (in {duration_text(it['next'] - time.time())})"
+    if schedule["next"] is None:
+        return "paused" if schedule["paused"] else "never"
+    instant = format_instant(schedule["next"], ZoneInfo(schedule["zone"]))
+    return f"{instant} (in {duration_text(schedule['next'] - time.time())})"
 
 
-def _warn(it: Json) -> None:
+def _warn(schedule: Json) -> None:
     """Warn about a schedule that does not run although no user has paused it."""
-    if reason := it.get("paused_because"):
-        show = f"taskd schedule show {it['name']} --owner {it['owner']}"
-        warn(clean(f"{it['name']} was paused, because {reason}. Check it before you resume it: {show}"))
-    if it["last"] and it["last"] > time.time() + 3600:
-        warn(f"{it['name']}: its last run is in the future, because a clock was wrong. Pause it, then resume it")
+    if reason := schedule.get("paused_because"):
+        show = f"taskd schedule show {schedule['name']} --owner {schedule['owner']}"
+        warn(clean(f"{schedule['name']} was paused, because {reason}. Check it before you resume it: {show}"))
+    if schedule["last"] and schedule["last"] > time.time() + 3600:
+        warn(f"{schedule['name']}: its last run is in the future, because a clock was wrong. Pause it, then resume it")

@@ -17,9 +17,12 @@ _roles = click.option(
 )
 _dry = click.option("--dry-run", "is_dry", is_flag=True, help="Print what would be done, without doing it.")
 _root = click.option(
-    "--root", default="/", metavar="DIR", type=click.Path(file_okay=False, exists=True, resolve_path=True),
+    "--root",
+    default="/",
+    metavar="DIR",
+    type=click.Path(file_okay=False, exists=True, resolve_path=True),
     help="Install into this directory, the image of another machine.",
-)  # fmt: skip
+)
 
 
 @click.group("service")

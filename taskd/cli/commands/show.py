@@ -34,9 +34,9 @@ from taskd.client.request import Deadline, Json
 from taskd.errors import TaskdError
 
 TAIL_LINES = 10
-LEADER_S = 1.0  # How long to ask where a running task stands.
+LEADER_S = 1.0  # The timeout for asking the leader about a running task.
 TAB = "\t"
-VALUE_CHARS_MAX = 2000  # Of params and results; --json prints everything.
+VALUE_CHARS_MAX = 2000  # The limit for params and results; --json prints everything.
 PROVISIONAL = "it ended while a scheduler was away; that scheduler may have another result"
 DIVIDED = "two leaders that could not reach each other both started it"
 TOO_OFTEN = "it ran more often than its retries allow, because a worker or scheduler was out of reach"
@@ -95,7 +95,7 @@ def _what(task: Json) -> list[tuple[str, str]]:
         ("after", _cut(", ".join(task.get("after", [])))),
         ("params", _cut(json.dumps(task["params"], ensure_ascii=False)) if has_params else ""),
         ("directory", task["cwd"] or task.get("submit_dir", "")),
-        ("input", "a file" if task.get("input_file") else size_text(size) if (size := task.get("input_bytes")) else ""),
+        ("input", _input_text(task)),
         ("software", task.get("software") or ""),
         ("variables", pairs_text(task["env"])),
         ("secrets", pairs_text(task.get("secrets", {}))),
@@ -127,6 +127,13 @@ def _when(task: Json, now_s: float) -> list[tuple[str, str]]:
         ("provisional", PROVISIONAL if task.get("provisional") else ""),
         ("history", _history(task)),
     ]
+
+
+def _input_text(task: Json) -> str:
+    if task.get("input_file"):
+        return "a file"
+    size = task.get("input_bytes")
+    return size_text(size) if size else ""
 
 
 def _history(task: Json) -> str:

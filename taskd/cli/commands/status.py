@@ -22,9 +22,9 @@ from taskd.client.request import Json, is_worth_repeating
 from taskd.errors import TaskdError
 from taskd.streams import unescaped
 
-QUIET_S = 2.0  # After this time without news, ask whether anybody leads.
-AGAIN_S = 0.5  # Before the next try, while nobody answers.
-FAILURES_S = 5.0  # To find and group them costs more than a digest.
+QUIET_S = 2.0  # After this time without data, ask whether the cluster has a leader.
+AGAIN_S = 0.5  # The delay before the next attempt, while no daemon answers.
+FAILURES_S = 5.0  # The interval for requesting failures, which cost more than a summary.
 
 
 @click.command(
@@ -46,15 +46,16 @@ def status(session: Session, watch: bool, as_json: bool) -> int:
     "Reserved" is what tasks have asked for. "Used" is measured, and includes programs outside taskd.
     """
     is_screen = watch and not as_json and sys.stdout.isatty() and os.environ.get("TERM") != "dumb"
-    with closing(_looks(session)) as looks, _screen() if is_screen else nullcontext() as draw:
+    with closing(_snapshots(session)) as looks, _screen() if is_screen else nullcontext() as draw:
         for live, failures in looks:
             if draw is not None:
                 draw("\n".join(frame(live, failures, *get_terminal_size())))
             elif as_json:
                 print_json({"live": live, "failures": failures})
-            else:  # Pipes and files get everything, and several pictures have an empty line between them.
+            else:  # Pipes and files get everything, with an empty line between frames.
                 width = get_terminal_size().columns if sys.stdout.isatty() else sys.maxsize
-                click.echo("\n".join([*frame(live, failures, width, None), *[""] * watch]))
+                end = "\n" if watch else ""
+                click.echo("\n".join(frame(live, failures, width, None)) + end)
             if not watch:
                 break
     if failures and not as_json:
@@ -64,7 +65,7 @@ def status(session: Session, watch: bool, as_json: bool) -> int:
 
 @contextmanager
 def _screen() -> Iterator[Callable[[str], None]]:
-    """Draws each picture over the last one."""
+    """Yields a function that draws each frame over the previous frame."""
     from rich.console import Console
     from rich.live import Live
     from rich.text import Text
@@ -74,9 +75,11 @@ def _screen() -> Iterator[Callable[[str], None]]:
         yield lambda text: screen.update(Text.from_ansi(text, no_wrap=True), refresh=True)
 
 
-def _looks(session: Session) -> Generator[tuple[Json, list[Json]]]:
-    """The digest and the failures, whenever they change. While nobody leads, only what the daemon knows itself. Raises
-    NoDaemon and ApiError if the first request fails."""
+def _snapshots(session: Session) -> Generator[tuple[Json, list[Json]]]:
+    """Yield the summary and the failures whenever they change. Without a leader, yield the daemon's own view.
+
+    Raises NoDaemon and ApiError if the first request fails.
+    """
     cluster: Json = {}
     while True:
         try:
@@ -106,7 +109,7 @@ def _is_led(cluster: Json) -> bool:
 
 
 def _ticks(session: Session) -> Generator[tuple[Json, list[Json]]]:
-    """Until the stream ends or nobody leads."""
+    """Yield the summary and the failures until the stream ends or the cluster has no leader."""
     failures: list[Json] = []
     asked_s = -inf
     for line in session.lines(endpoints.live(), QUIET_S):
@@ -114,9 +117,9 @@ def _ticks(session: Session) -> Generator[tuple[Json, list[Json]]]:
             return  # Otherwise nothing changes.
         live = json.loads(line[5:]) if line and line.startswith(b"data:") else {}
         if "health" not in live:
-            continue  # Another event: somebody else leads.
+            continue  # Another kind of event: the leader has changed.
         if time.monotonic() - asked_s >= FAILURES_S:
-            with suppress(TaskdError):  # The rest is worth showing without them.
+            with suppress(TaskdError):  # The rest is worth showing without the failures.
                 failures = session.ask(endpoints.failures())["failures"]
             asked_s = time.monotonic()
         yield live, failures

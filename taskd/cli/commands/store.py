@@ -59,7 +59,7 @@ def move(url: str, state_dir: str | None, *, back: bool) -> None:
 
 
 def _tools() -> ModuleType:
-    """What needs the driver. Raises ConfigError if that is missing."""
+    """Import the module that needs the PostgreSQL driver. Raises ConfigError if the driver is missing."""
     try:
         from taskd.daemon.admin import migrate
     except ModuleNotFoundError as error:

@@ -64,7 +64,7 @@ def work_options(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 class WantedWork(NamedTuple):
-    """What to submit: one task, or several. `names` and `run` are those of the tasks in a TOML file."""
+    """What to submit: one task, or several. `names` and `run` come from a TOML file of tasks."""
 
     one: Json | None
     tasks: Iterable[Json] = ()
@@ -250,7 +250,9 @@ def _submit(session: Session, work: WantedWork, key: str | None) -> Json:
 
 def _warn_of_cluster(session: Session, accepted: Json) -> None:
     """Warn if a second scheduler should keep a copy and does not, or if no connected worker can ever run the tasks."""
-    task_id = accepted["ids"][0] + ".1" * is_array(accepted["ids"][0])
+    task_id = accepted["ids"][0]
+    if is_array(task_id):
+        task_id += ".1"
     with suppress(TaskdError):  # The tasks are accepted in any case.
         if accepted["durability"] == "local" and len(session.ask(endpoints.cluster())["replicas"]) > 1:
             warn("accepted, but on one disk only, because no standby is in sync: see `taskd cluster status`")

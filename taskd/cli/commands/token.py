@@ -119,21 +119,21 @@ def list_tokens(as_json: bool, settings: Config) -> None:
     if as_json:
         print_lines(
             {
-                "name": it.name,
-                "user": it.user,
-                "role": it.role,
-                "made": it.made_s,
-                "expires": it.expires_s or None,
-                "has_expired": it.is_over(now_s),
+                "name": token.name,
+                "user": token.user,
+                "role": token.role,
+                "made": token.made_s,
+                "expires": token.expires_s or None,
+                "has_expired": token.is_over(now_s),
             }
-            for it in tokens
+            for token in tokens
         )
         return
     rows = []
-    for it in tokens:
-        end = instant_text(it.expires_s, now_s) if it.expires_s else "never"
-        end += " (has expired)" if it.is_over(now_s) else ""
-        rows.append([it.name, it.user, it.role, instant_text(it.made_s, now_s), end])
+    for token in tokens:
+        end = instant_text(token.expires_s, now_s) if token.expires_s else "never"
+        end += " (has expired)" if token.is_over(now_s) else ""
+        rows.append([token.name, token.user, token.role, instant_text(token.made_s, now_s), end])
     print_table(["NAME", "USER", "ROLE", "MADE", "EXPIRES"], rows)
 
 
