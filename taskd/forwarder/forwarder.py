@@ -129,7 +129,7 @@ class Forwarder:
         """Why this task must not be submitted. Empty if it may be."""
         name = row["type"] or ""
         # A pattern such as * never means these two: they run programs and reach servers that their sender chooses.
-        if name not in self._types and (name in BUILT_IN or not any(fnmatchcase(name, one) for one in self._types)):
+        if name not in self._types and (name in BUILT_IN or not any(fnmatchcase(name, glob) for glob in self._types)):
             return f"tasks of the type {name} are not forwarded: start `taskd forward` with --type {name}"
         if row["has_surroundings"] and name not in BUILT_IN:  # With a PATH of its own, a handler runs other programs.
             return "env, cwd and secrets are only for commands: use params"

@@ -197,7 +197,7 @@ def test_a_wait_ends_in_time_where_nobody_leads(client: Client, daemon: FakeDaem
 
 
 def test_a_wait_ends_in_time_where_the_daemon_is_silent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in ("call", "client"):
+    for module in ("request", "client"):
         monkeypatch.setattr(f"taskd.client.{module}.ANSWER_S", 0.01)
     with silent_daemon(tmp_path / "silent.sock"), Client(tmp_path / "silent.sock") as client:
         with pytest.raises(TimeoutError, match=r"task 1 has not ended in time$"):

@@ -14,7 +14,7 @@ from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
 from taskd.client.request import HttpRequest
 
-# The default for `taskd retry`. It does not run tasks again that somebody has cancelled.
+# The default for `taskd retry`. Tasks that a user has cancelled are not retried.
 RETRIED_STATES = ["failed", "timed_out", "expired"]
 ENDED_STATES = [*RETRIED_STATES, "succeeded", "cancelled"]
 

@@ -161,9 +161,9 @@ def _sync(settings: Config) -> Finding:
             for _ in range(SYNCS):
                 file.write(bytes(4096))
                 file.flush()
-                begun = time.perf_counter()
+                started_s = time.perf_counter()
                 os.fdatasync(file.fileno())
-                took_s.append(time.perf_counter() - begun)
+                took_s.append(time.perf_counter() - started_s)
     except OSError as error:
         return Finding(WARN, "sync", f"cannot be tested in {directory}: {error.strerror}", "run taskd doctor as root")
     median_s = statistics.median(took_s)

@@ -68,7 +68,7 @@ def logs(
         follow(session, whole_id, printer, streams, attempt)
         _explain_silence(session, whole_id, printer)
         return printer.exit_code()
-    lines = (line for one in spread(task_id) for line in session.transport.lines(endpoints.results(one)))
+    lines = (line for name in spread(task_id) for line in session.transport.lines(endpoints.results(name)))
     names = dict[str, str]()
     unfinished = 0
     for entry in map(json.loads, lines):

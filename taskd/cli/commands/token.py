@@ -20,10 +20,10 @@ if TYPE_CHECKING:
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,62}")
 
 
-def _load(ctx: click.Context, param: click.Parameter, told: str | None) -> Config:
+def _load(ctx: click.Context, param: click.Parameter, given: str | None) -> Config:
     from taskd.config.settings import load
 
-    return load(told)
+    return load(given)
 
 
 _config = click.option(
