@@ -8,21 +8,21 @@ from collections.abc import Callable, Collection, Iterable
 from datetime import datetime
 from difflib import get_close_matches
 from graphlib import CycleError, TopologicalSorter
-from typing import Any
 
 import click
 
+from taskd.client.request import Json
 from taskd.client.submission import OPTION_NAMES
 
 ARRAY_FIELDS = {"array.numbers", "array.items", "array.at_once", "array.max_failures"}  # TOML takes such names too.
 FIELDS = OPTION_NAMES | {"argv", "shell", "type", "params", "http", "array"} | ARRAY_FIELDS
 
-Json = dict[str, Any]
-
 
 def read_tasks(source: str, options: Json, prepare: Callable[[Json], Json] = dict) -> list[Json]:
-    """The tasks of a file, each behind those that it waits for, with a label `run` of their own. The options of the
-    command line are for all of them, and already prepared. Raises UsageError."""
+    """The tasks of a file, each after the tasks that it waits for, and with a new label `run`. Raises UsageError.
+
+    `options` come from the command line, are already prepared, and apply to all tasks.
+    """
     with click.open_file(source, "rb") as file:
         try:
             document = tomllib.load(file)

@@ -1,5 +1,7 @@
-"""The files of tasks: sends those that a command needs, and writes those that it returns. Blocking: AsyncClient does it
-in threads."""
+"""The files of tasks: uploads those that a command needs, and writes those that it returns.
+
+This module blocks, so AsyncClient calls it in threads.
+"""
 
 from __future__ import annotations
 
@@ -33,13 +35,15 @@ from taskd.files.patterns import for_any_entry, matches
 from taskd.paths import files_socket
 
 NOT_OWN = "only the owner of a task and administrators can fetch its files"
-ALONE_MAX = 3  # The first files are archives of their own, so that a change of one does not send the others again.
+# The first paths each get their own archive, so that a change to one path does not upload the others again.
+SEPARATE_ARCHIVES_MAX = 3
 REMEMBERED_MAX = 1000
 INPUT_BYTES_MAX = 1 << 20  # A larger input is a file, so that the leader does not have to keep it in memory.
-ENTRY_INPUT_BYTES_MAX = 32 << 10  # The same for arrays, because each of their tasks has a copy.
+ENTRY_INPUT_BYTES_MAX = 32 << 10  # The limit is lower for arrays, because each entry has a copy.
 RETRIES_FOLLOWED_MAX = 20
-SENDINGS_MAX = 6  # For one submission, because the leader may change meanwhile.
-RESEND_PAUSE_S = 0.5  # Times the earlier sendings. Uploads go to a former leader for a moment after a change.
+UPLOAD_ROUNDS_MAX = 6  # Per submission. Several are needed if the leader changes meanwhile.
+# Multiplied by the number of earlier rounds. After a change of leaders, uploads briefly go to the former leader.
+RESEND_PAUSE_S = 0.5
 
 Packer = Callable[[Sink], object]  # Writes an archive, or an input.
 OnBytes = Callable[[int, int], object]  # Gets how many bytes of an archive were moved, and its size.
@@ -48,18 +52,35 @@ _INPUT = re.compile(f'"input_file":"({NAME_PATTERN})"'.encode())
 
 
 class TaskFiles:
-    """Sends and gets archives for one client."""
+    """Uploads and downloads archives for one client.
+
+    Args:
+        api: The transport to the daemon.
+        on_bytes: Called during a transfer with the number of bytes moved so far, and the size of the archive.
+    """
 
     def __init__(self, api: Transport, on_bytes: OnBytes = lambda moved, size: None) -> None:
         self.api = api
-        self.is_sending = False  # for a task that is not accepted yet
+        self.is_sending = False  # whether files of a task that is not accepted yet are being uploaded
         self._on_bytes = on_bytes
-        # By name: what it is for people, what writes it, and its size.
+        # For each archive, by name: a description for messages, the function that writes it, and its size.
         self._archives: dict[str, tuple[str, Packer, int]] = {}
 
     def named(self, options: Mapping[str, Any], directory: str = "", *, is_array: bool = False) -> dict[str, Any]:
-        """Options of a task as the API takes them, with names instead of files in `send` and of a large `input`. The
-        input is bytes, or a file that can seek. Raises InvalidRequest, OSError."""
+        """Replace the files in `send`, and a large `input`, by the names of their archives. Nothing is uploaded yet.
+
+        Args:
+            options: The options of a task. `input` is bytes, or a file that can seek.
+            directory: The directory that relative paths start from. The default is the current directory.
+            is_array: The task is an array, which has a lower limit for an input inside the task.
+
+        Returns:
+            The options as the API takes them.
+
+        Raises:
+            OSError: A file in `send` cannot be read.
+            InvalidRequest: The files in `send` cannot be packed, for example because two have the same name.
+        """
         named = {**options}
         if given := named.pop("input", None):
             named |= self._input(given, ENTRY_INPUT_BYTES_MAX if is_array else INPUT_BYTES_MAX)
@@ -87,21 +108,35 @@ class TaskFiles:
             top = os.path.basename(path.rstrip("/"))
             if top not in ("", ".", "..") and tops.setdefault(top, path) != path:
                 raise InvalidRequest(f"{tops[top]} and {path} are both {top!r}: rename one, or send their directories")
-        groups = filter(None, (*([path] for path in paths[:ALONE_MAX]), paths[ALONE_MAX:]))
+        groups = filter(None, (*([path] for path in paths[:SEPARATE_ARCHIVES_MAX]), paths[SEPARATE_ARCHIVES_MAX:]))
         return [self._name(" ".join(group), partial(write, group)) for group in groups]
 
     def _name(self, what: str, pack: Packer) -> str:
-        pack(tally := HashingWriter())
-        self._archives[tally.name] = what, pack, tally.bytes
+        hasher = HashingWriter()
+        pack(hasher)
+        self._archives[hasher.name] = what, pack, hasher.bytes
         if len(self._archives) > REMEMBERED_MAX:
             del self._archives[next(iter(self._archives))]
-        return tally.name
+        return hasher.name
 
-    def submit(self, call: HttpRequest, tries_left: int = SENDINGS_MAX) -> bytes:
-        """Submit tasks, and send the files that the leader lacks. Raises ApiError, NoDaemon, InvalidRequest."""
+    def submit(self, call: HttpRequest, tries_left: int = UPLOAD_ROUNDS_MAX) -> bytes:
+        """Submit tasks, and upload the files that the leader lacks.
+
+        Args:
+            call: The request that submits the tasks.
+            tries_left: How many more times files may be uploaded for this request.
+
+        Returns:
+            The body of the response.
+
+        Raises:
+            InvalidRequest: A file cannot be read any more, or keeps changing during the upload.
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         try:
             answer = self.api.request(call)
-            for name in _INPUT.findall(call.body):  # It may be large, and is not needed any more.
+            for name in _INPUT.findall(call.body):  # An input may be large, and is not needed any more.
                 self._archives.pop(name.decode(), None)
             if call.method == "POST" and b'"fetch":' in call.body:
                 _remember_patterns(call.body, answer)
@@ -111,13 +146,13 @@ class TaskFiles:
             if error.code != "files_missing" or not tries_left or not self._archives.keys() >= set(names):
                 raise
         self.is_sending = True
-        time.sleep(RESEND_PAUSE_S * (SENDINGS_MAX - tries_left))
+        time.sleep(RESEND_PAUSE_S * (UPLOAD_ROUNDS_MAX - tries_left))
         for name in names:
             what, pack, size = self._archives[name]
             try:
                 self._send(name, what, pack, size)
             except (ApiError, InvalidRequest):
-                if tries_left < SENDINGS_MAX or (new := self._name(what, pack)) == name:
+                if tries_left < UPLOAD_ROUNDS_MAX or (new := self._name(what, pack)) == name:
                     raise
                 # The files have changed meanwhile. The task was not accepted yet, so it can have the new ones.
                 call = call._replace(body=call.body.replace(name.encode(), new.encode()))
@@ -125,7 +160,16 @@ class TaskFiles:
         return self.submit(call, tries_left - 1)
 
     def upload(self, name: str) -> None:
-        """Send an archive that `named` has named. Raises ApiError, NoDaemon, InvalidRequest."""
+        """Upload an archive.
+
+        Args:
+            name: A name that `named` has returned.
+
+        Raises:
+            InvalidRequest: A file cannot be read any more, or has changed.
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         self._send(name, *self._archives[name])
 
     def _send(self, name: str, what: str, pack: Packer, size: int) -> None:
@@ -135,7 +179,7 @@ class TaskFiles:
                 pack(meter)
             except OSError as error:
                 if error.filename is None:
-                    raise  # The daemon does not want it. Its answer says why.
+                    raise  # The daemon has stopped reading the upload. Its response says why.
                 raise InvalidRequest(f"{error.filename} cannot be sent: {error.strerror}") from None
             if meter.name != name:
                 raise InvalidRequest(f"{what} changed while it was sent: try again")
@@ -144,7 +188,18 @@ class TaskFiles:
             transport.request(HttpRequest("PUT", f"/v1/files/{name}", timeout_s=None, send=send, size=size))
 
     def store(self, data: bytes) -> str:
-        """Store bytes for tasks that name them. Returns the name. The daemon does not read what it has already."""
+        """Upload bytes as a file that tasks can name. The daemon does not read a file that it already has.
+
+        Args:
+            data: The contents of the file.
+
+        Returns:
+            The name of the file, which is its SHA-256 in hexadecimal.
+
+        Raises:
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         name = hashlib.sha256(data).hexdigest()
         with self._transport() as transport:
             call = HttpRequest(
@@ -162,7 +217,20 @@ class TaskFiles:
     def fetch(
         self, task: str, to: str | os.PathLike[str], patterns: Sequence[str] = (), *, force: bool = False
     ) -> list[str]:
-        """The same as `collect`. Returns the paths. Raises Conflict if a file was not written."""
+        """Write the returned files as `collect` does, and raise an error if a file was not written.
+
+        Args:
+            task: See `collect`.
+            to: See `collect`.
+            patterns: See `collect`.
+            force: See `collect`.
+
+        Returns:
+            The paths of the files that were written.
+
+        Raises:
+            Conflict: A file was not written. The errors of `collect` are raised too.
+        """
         returned = self.collect(task, to, patterns, force=force)
         if returned.problem:
             raise Conflict(returned.problem)
@@ -171,10 +239,23 @@ class TaskFiles:
     def collect(
         self, task: str, to: str | os.PathLike[str], patterns: Sequence[str] = (), *, force: bool = False
     ) -> FetchedFiles:
-        """Write the files of a task, or of all entries of an array that have ended; the newest of what was retried.
+        """Write the files of a task, or of all ended entries of an array. Of a retried task, the newest retry counts.
 
-        `task` is an id, ID.17, or ID.1-20. Without `patterns`, those of the task apply. If this user has not typed them
-        on this machine, files are overwritten and dot files are written only with `force`.
+        Args:
+            task: An id, or entries of an array: ID.17 or ID.1-20.
+            to: The directory. "{#}" in it becomes the number of the entry.
+            patterns: Write only the files that match these patterns. The default is the task's option `fetch`.
+            force: Overwrite files and write dot files, even if this user has not typed the patterns on this machine.
+
+        Returns:
+            The paths that were written, and what is missing.
+
+        Raises:
+            Forbidden: The task belongs to another user.
+            OSError: A file or the directory cannot be written.
+            ProtocolError: The files have arrived damaged.
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
         """
         array, _, numbers = task.rpartition(".")
         detail = decode_detail(self.api.request(endpoints.task(array or task)))
@@ -184,7 +265,7 @@ class TaskFiles:
         while detail.retried_as:
             detail = decode_detail(self.api.request(endpoints.task(detail.retried_as)))
         if not detail.type:
-            raise Forbidden(NOT_OWN)  # The setting [api] read hides whether it has any.
+            raise Forbidden(NOT_OWN)  # The setting [api] read hides whether the task has files.
         returned = FetchedFiles(self, typed or detail.fetch, to, is_trusted=force or bool(typed))
         for result in map(decode_result, self.api.lines(endpoints.results(detail.array or detail.id))):
             if wanted is None or result.index in wanted:
@@ -194,7 +275,7 @@ class TaskFiles:
         return returned
 
     def _typed_for(self, detail: TaskDetail) -> list[str] | None:
-        """The patterns that this user has typed for a task, or for the one that it retries."""
+        """The patterns that this user has typed for a task, or for the task that it retries."""
         for _ in range(RETRIES_FOLLOWED_MAX):
             typed = typed_patterns.recall(detail.array or detail.id)
             original = detail.retry_of
@@ -202,18 +283,37 @@ class TaskFiles:
                 return typed
             try:
                 detail = decode_detail(self.api.request(endpoints.task(original)))
-            except ApiError:  # It was purged.
+            except ApiError:  # The original task was purged.
                 return typed_patterns.recall(original)
         return None
 
     def forget(self, name: str) -> None:
-        """Say that an archive is needed by nobody but tasks that have not ended. Raises ApiError, NoDaemon."""
+        """Release an archive, so that it is deleted when no unfinished task needs it. Does nothing over HTTPS.
+
+        Args:
+            name: The name of the archive.
+
+        Raises:
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         if not self.api.is_remote:
             with self._transport() as transport:
                 transport.request(HttpRequest("DELETE", f"/v1/files/{name}"))
 
     def get(self, name: str, size: int, file: BinaryIO) -> None:
-        """Write an archive to a file. Raises ApiError, NoDaemon, ProtocolError."""
+        """Download an archive.
+
+        Args:
+            name: The name of the archive.
+            size: Its size in bytes, for `on_bytes`.
+            file: Where to write the archive. Its position is 0 afterwards.
+
+        Raises:
+            ProtocolError: The archive has arrived damaged.
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
         meter = _Meter(file, size, self._on_bytes)
         call = HttpRequest("GET", f"/v1/files/{quote(name)}", timeout_s=None)
         with self._transport() as transport, transport.open(call) as stream:
@@ -252,7 +352,7 @@ class FetchedFiles:
         self._is_trusted = is_trusted
 
     def sentences(self) -> list[str]:
-        """What is missing."""
+        """Describe the missing files, with one sentence for each reason."""
         gaps = (f"{count:,} task{'s have' if count > 1 else ' has'} {why}" for why, count in self.gaps.items())
         return [*filter(None, [self.problem]), *gaps]
 
@@ -263,7 +363,7 @@ class FetchedFiles:
             why = f"not ended: taskd wait {name}" if result.state in UNFINISHED else "not succeeded"
             if result.is_success:
                 why = f"returned no file that matches --fetch {shlex.join(self.patterns)}"
-            if not (result.is_success and result.warnings):  # They name the patterns.
+            if not (result.is_success and result.warnings):  # Warnings already name the missing patterns.
                 self.gaps[why if self.patterns else "been submitted without --fetch"] += 1
             return []
         if not result.files["name"]:
@@ -332,7 +432,7 @@ class FetchedFiles:
 
 
 class _Meter(HashingWriter):
-    """Tells how many bytes it has passed on."""
+    """Reports how many bytes it has written."""
 
     def __init__(self, file: Sink, size: int, on_bytes: OnBytes) -> None:
         super().__init__(file)

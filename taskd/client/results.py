@@ -1,4 +1,4 @@
-"""Reads the results of tasks from the lines of a stream, and puts them in the order that the user wants. Pure."""
+"""Puts the results of tasks in the order that the user wants, and has the common part of handles. Pure."""
 
 from __future__ import annotations
 
@@ -6,78 +6,19 @@ from collections import deque
 from collections.abc import Iterator, Sequence
 from typing import Any, Generic, NamedTuple, TypeVar
 
-import msgspec
-
-from taskd.client import endpoints
-from taskd.client.lines import LineSplitter
-from taskd.client.models import Result, decode_result
-from taskd.client.request import ANSWER_S, RECEIVED_S, Deadline, HttpRequest
-from taskd.client.submission import Chunk
+from taskd.client.endpoints import Chunk
+from taskd.client.models import Result, decode_acted
 
 _Client = TypeVar("_Client")
 AnyHandle = TypeVar("AnyHandle", bound="TaskReference[Any]")
 
-# Submitted tasks without a result, for one `map`: enough to keep a cluster busy, few enough to save memory.
+# The most open tasks of one `map`: enough to keep a cluster busy, few enough to save memory.
 WINDOW_TASKS_MAX = 8000
-HELD_TASKS_MAX = 20_000  # Results that wait for an earlier one. With more, no new tasks are submitted.
-
-
-class ResultReader:
-    """Reads the results of some tasks from the stream of a submission or of a wait. If the stream breaks, `next_call`
-    asks for the missing results."""
-
-    def __init__(self, chunk: Chunk) -> None:
-        self.open = dict.fromkeys(chunk.ids)  # ids without a result, in order
-        self._on_news = chunk.on_news
-        self._submission = chunk.body  # the tasks to submit; None when they are accepted
-        self._lines = LineSplitter()
-        self.is_fruitful = False  # whether a result has arrived since the last call
-        self._has_asked = False
-        self._is_timed = False  # whether the daemon ends its answer at the deadline
-
-    def next_call(self, deadline: Deadline) -> HttpRequest:
-        """The next request: first the submission, then waits for the missing results. Raises TimeoutError if the time
-        is up. The first wait is always sent, because the tasks may have ended already."""
-        is_poll = self._submission is None and not self._has_asked
-        left_s = deadline.silence_s(0.0) if is_poll else deadline.left_s()
-        self._lines = LineSplitter()
-        self.is_fruitful = False
-        self._has_asked = True
-        self._is_timed = self._submission is None
-        if self._submission is not None:
-            return endpoints.submit(self._submission, is_stream=True)
-        return endpoints.wait(list(self.open), left_s)
-
-    def silence_s(self, deadline: Deadline) -> float | None:
-        """How long to wait for more data. Data that has already arrived is read even after the deadline, and so is the
-        end of an answer that the daemon itself ends at the deadline."""
-        return deadline.silence_s(ANSWER_S if self._is_timed else RECEIVED_S)
-
-    def feed(self, data: bytes) -> list[Result]:
-        """Take in bytes and return the new results in them. Raises ApiError if the daemon reports an error."""
-        results = []
-        for line in self._lines.feed(data):
-            result = decode_result(line)
-            if not result.state:
-                self._on_other_line(line)
-            elif result.id in self.open:
-                del self.open[result.id]
-                results.append(result)
-        self.is_fruitful |= bool(results)
-        return results
-
-    def _on_other_line(self, line: bytes) -> None:
-        document = msgspec.json.decode(line)
-        if "ids" in document:
-            self._submission = None  # Accepted: from now on only waits are needed.
-        if news := document.get("count") or document.get("progress"):
-            self.is_fruitful = True
-            if self._on_news is not None:
-                self._on_news(document["id"], news)
+HELD_TASKS_MAX = 20_000  # Results that wait for an earlier result. Above this number, no tasks are submitted.
 
 
 class TaskReference(Generic[_Client]):
-    """What the handles of both clients have."""
+    """The common part of Handle and AsyncHandle."""
 
     __slots__ = ("_client", "id", "known_result")
 
@@ -88,8 +29,14 @@ class TaskReference(Generic[_Client]):
 
     @property
     def ended(self) -> str:
-        """For `after`: the other task starts when this one has ended, even if it failed."""
+        """A value for the option `after`: the other task starts when this task has ended, even if it failed."""
         return f"any:{self.id}"
+
+    def _id_of_retry(self, answer: bytes) -> str:
+        ids = decode_acted(answer).ids
+        if not ids:
+            raise ValueError(f"task {self.id[-8:]} has not ended: wait for it or cancel it before you retry it")
+        return ids[0]
 
     def __repr__(self) -> str:
         state = f" {self.known_result.state}" if self.known_result is not None else ""
@@ -104,33 +51,36 @@ class DoneAndPending(NamedTuple, Generic[AnyHandle]):
 
     @classmethod
     def of(cls, handles: Sequence[AnyHandle]) -> DoneAndPending[AnyHandle]:
-        """Divide handles after a wait."""
-        done, pending = ([it for it in handles if (it.known_result is None) is is_open] for is_open in (False, True))
+        """Divide handles by whether their result is known."""
+        done = [handle for handle in handles if handle.known_result is not None]
+        pending = [handle for handle in handles if handle.known_result is None]
         return DoneAndPending(done, pending)
 
 
 class MapWindow:
-    """Limits how many tasks of a `map` are submitted at once, and orders the results: like the tasks if `is_ordered`,
-    else as tasks end."""
+    """Limits how many tasks of a `map` are open at once, and orders the results.
+
+    With `is_ordered`, results have the order of the tasks. Otherwise they have the order in which tasks end.
+    """
 
     def __init__(self, chunks: Iterator[Chunk], is_ordered: bool) -> None:
         self._chunks = chunks
         self._is_ordered = is_ordered
-        self._outside = 0
+        self._open_count = 0
         self._is_exhausted = False
         self._order: deque[str] = deque()  # ids without a returned result, in order
         self._held: dict[str, Result] = {}
-        self._calls: dict[str, int] | None = None  # of each task, if it makes several
+        self._calls: dict[str, int] | None = None  # the number of calls in each task, if there are several
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Whether another chunk can be submitted."""
-        return not self._is_exhausted and self._outside < WINDOW_TASKS_MAX and len(self._held) < HELD_TASKS_MAX
+        return not self._is_exhausted and self._open_count < WINDOW_TASKS_MAX and len(self._held) < HELD_TASKS_MAX
 
     @property
     def is_done(self) -> bool:
         """Whether all tasks have been submitted and all results have arrived."""
-        return self._is_exhausted and not self._outside
+        return self._is_exhausted and not self._open_count
 
     def next_chunk(self) -> Chunk | None:
         """The next tasks to submit; None if there are no more."""
@@ -138,7 +88,7 @@ class MapWindow:
         if chunk is None:
             self._is_exhausted = True
             return None
-        self._outside += len(chunk.ids)
+        self._open_count += len(chunk.ids)
         self._calls = chunk.calls or self._calls
         if self._is_ordered:
             self._order.extend(chunk.ids)
@@ -151,7 +101,7 @@ class MapWindow:
         return due if calls is None else [each for result in due for each in result.each(calls.pop(result.id))]
 
     def _due(self, results: list[Result]) -> list[Result]:
-        self._outside -= len(results)
+        self._open_count -= len(results)
         if not self._is_ordered:
             return results
         self._held.update((result.id, result) for result in results)

@@ -18,8 +18,8 @@ from taskd.futures.serialization import BUFFERS_MAX, Pickled
 
 Value = TypeVar("Value")
 
-BYTES_MAX = 16 << 20  # Of the calls of one batch. The first call can have any size.
-BLOBS_MAX = 1 + BUFFERS_MAX  # Of the calls of one batch: as many as one call can have.
+BYTES_MAX = 16 << 20  # The total size of the calls in one batch. The first call can have any size.
+BLOBS_MAX = 1 + BUFFERS_MAX  # A batch may have as many blobs as a single call can have.
 
 
 class PickledCall(Struct, frozen=True, gc=False):
@@ -29,7 +29,7 @@ class PickledCall(Struct, frozen=True, gc=False):
     function: Pickled
     arguments: Pickled  # positional and keyword arguments
     variables: VariableSnapshot
-    new_bytes: int  # the memory that it takes, without what it shares with earlier calls
+    new_bytes: int  # the memory of the call, without what it shares with earlier calls
 
 
 class CallBatch(futures.Future[Outcomes]):
@@ -42,18 +42,19 @@ class CallBatch(futures.Future[Outcomes]):
         self.task_id = ""
         self.submissions = 0
         self.new_bytes = 0
+        self.task_blobs: list[Blob] = []  # Held until the task has ended, so that their files are not released.
         self._on_cancel = on_cancel
-        self._lock = threading.Lock()  # of the rest
+        self._lock = threading.Lock()  # guards the attributes below
         self._calls: list[PickledCall] = []  # Kept until the end, because the task may have to be submitted again.
         self._futures: list[Future[Any]] = []  # One for each call, except in a `map`.
-        self._cancelled: set[Future[Any]] = set()  # Those of them that were cancelled after the batch was sent.
+        self._cancelled: set[Future[Any]] = set()  # futures that were cancelled after the batch was sent
         self._blobs: set[Blob] = set()
         self._is_closed = False
 
     def add(self, call: PickledCall, size_max: int, future: Future[Any] | None = None) -> bool:
         """Add a call. Returns False if the batch is closed or full, or if the call does not go with the others."""
         with self._lock:
-            if self._is_closed or (self._calls and not self._has_room_for(call, size_max)):
+            if self._is_closed or (self._calls and not self._can_take(call, size_max)):
                 return False
             self._calls.append(call)
             self._blobs.update(call.arguments.blobs())
@@ -64,7 +65,7 @@ class CallBatch(futures.Future[Outcomes]):
                 self.sizer.open_calls += 1
         return True
 
-    def _has_room_for(self, call: PickledCall, size_max: int) -> bool:
+    def _can_take(self, call: PickledCall, size_max: int) -> bool:
         first = self._calls[0]
         if call.function != first.function or call.variables is not first.variables:
             return False
@@ -80,7 +81,7 @@ class CallBatch(futures.Future[Outcomes]):
             return self._calls
 
     def remove(self, future: Future[Any]) -> None:
-        """A call was cancelled. If it was sent with others, its task ends when they are cancelled too."""
+        """Remove a cancelled call. If the batch was already sent, its task is stopped when all calls are cancelled."""
         with self._lock:
             is_removed = not self._is_closed and future in self._futures
             if is_removed:
@@ -113,6 +114,7 @@ class CallBatch(futures.Future[Outcomes]):
             self._cancelled = set()
             self._calls = []
             self._blobs = set()
+            self.task_blobs = []
             self.sizer.open_calls -= len(waiting)
         if ending is None:
             futures.Future.cancel(self)
@@ -140,7 +142,13 @@ class CallBatch(futures.Future[Outcomes]):
 
 
 class Future(futures.Future[Value]):
-    """The future of one call."""
+    """The future of one call, as `Executor.submit` returns it.
+
+    The methods `result`, `exception` and `add_done_callback` are those of `concurrent.futures.Future`, with timeouts in
+    seconds. `result` raises the exception of the function, or one of these:
+    BrokenProcessPool if the process crashed or the initializer failed, TimeoutError if the call ran longer than the
+    option `timeout`, or a TaskdError if the cluster could not run the task.
+    """
 
     batch: CallBatch | None = None
 
@@ -150,7 +158,11 @@ class Future(futures.Future[Value]):
         return self.batch.task_id if self.batch else ""
 
     def cancel(self) -> bool:
-        """Cancel the call, even if it is running. Returns False if it has already ended."""
+        """Cancel the call, even if it is running. A task with several calls is stopped when all of them are cancelled.
+
+        Returns:
+            False if the call has already ended with a result or an exception.
+        """
         is_cancelled = super().cancel()
         if is_cancelled and self.batch is not None:
             self.batch.remove(self)

@@ -192,12 +192,12 @@ def test_nan_is_refused_as_a_timeout(client: Client, daemon: FakeDaemon) -> None
 def test_a_wait_times_out_without_a_leader(client: Client, daemon: FakeDaemon) -> None:
     handle = client.submit("hold")
     daemon.refuse("/v1/tasks/wait", 503, "no_leader", times=1000)
-    with Client(daemon.path, patience=math.inf) as patient, pytest.raises(TimeoutError, match="in time"):
+    with Client(daemon.path, retry_timeout=math.inf) as patient, pytest.raises(TimeoutError, match="in time"):
         Handle(patient, handle.id).result(timeout=0.1)
 
 
 def test_a_wait_times_out_if_the_daemon_is_silent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in ("call", "client"):
+    for module in ("request", "client"):
         monkeypatch.setattr(f"taskd.client.{module}.ANSWER_S", 0.01)
     with silent_daemon(tmp_path / "silent.sock"), Client(tmp_path / "silent.sock") as client:
         with pytest.raises(TimeoutError, match=r"task 1 has not ended in time$"):
@@ -348,7 +348,7 @@ def test_map_waits_where_the_daemon_is_full(client: Client, daemon: FakeDaemon) 
     assert list(client.map("echo", params())) == list(range(5000))
     assert [len(body) for body in daemon.bodies] == [2000, 2000, 2000, 2000, 1000]
     daemon.refuse("/v1/tasks", 429, "overloaded")
-    with Client(daemon.path, patience=0) as impatient, pytest.raises(ApiError):
+    with Client(daemon.path, retry_timeout=0) as impatient, pytest.raises(ApiError):
         impatient.map("echo", [{}])
 
 
@@ -492,7 +492,7 @@ def test_a_change_of_leaders_is_waited_out(client: Client, daemon: FakeDaemon) -
 
 
 def test_without_a_retry_timeout_errors_are_raised_at_once(daemon: FakeDaemon) -> None:
-    with Client(daemon.path, patience=0) as client:
+    with Client(daemon.path, retry_timeout=0) as client:
         handle = client.submit("hold")
         daemon.break_stream(0)
         with pytest.raises(ConnectionLost):

@@ -10,14 +10,26 @@ from pathlib import Path
 
 import pytest
 
+import taskd.client
 from taskd.client.directory import current_directory
+from taskd.client.endpoints import Chunk
 from taskd.client.errors import ApiError, ConnectionLost, NoDaemon, ProtocolError
 from taskd.client.ids import new_id
-from taskd.client.lines import LINE_BYTES_MAX, LineSplitter
-from taskd.client.models import Result
-from taskd.client.request import ANSWER_S, ENDLESS, Deadline, HttpRequest, RetryBudget, error_from, is_worth_repeating
-from taskd.client.results import MapWindow, ResultReader
-from taskd.client.submission import Chunk, chunks, groups_of
+from taskd.client.models import Result, decode_result
+from taskd.client.request import (
+    ANSWER_S,
+    ENDLESS,
+    LINE_BYTES_MAX,
+    Deadline,
+    HttpRequest,
+    LineSplitter,
+    RetryBudget,
+    error_from,
+    is_worth_repeating,
+)
+from taskd.client.result_stream import ResultReader
+from taskd.client.results import MapWindow
+from taskd.client.submission import chunks, groups_of
 
 
 def test_ids_are_uuids_of_version_7_in_order() -> None:
@@ -57,7 +69,7 @@ def test_lines_come_whole_however_they_are_cut() -> None:
 
 
 def test_a_reader_asks_only_for_missing_results() -> None:
-    reader = ResultReader(Chunk(["a", "b"], b"[1,2]"))
+    reader = ResultReader(Chunk(["a", "b"], b"[1,2]"), decode_result)
     endless = Deadline(None)
     assert reader.next_call(endless).target == "/v1/tasks?stream=1"
     assert reader.feed(b'{"id":"a","state":"succeeded"}\n{"id":"a","state":"failed"}\n') == [Result("a", "succeeded")]
@@ -73,25 +85,25 @@ def test_a_reader_asks_only_for_missing_results() -> None:
 
 
 def test_a_reader_asks_once_even_where_the_time_is_up() -> None:
-    reader = ResultReader(Chunk(["a"], None))
+    reader = ResultReader(Chunk(["a"], None), decode_result)
     assert reader.next_call(Deadline(-1)).body == b'{"ids":["a"],"timeout":0.0,"stream":true}'
     with pytest.raises(TimeoutError):
         reader.next_call(Deadline(-1))
     with pytest.raises(TimeoutError):
-        ResultReader(Chunk(["a"], b"[1]")).next_call(Deadline(0))
+        ResultReader(Chunk(["a"], b"[1]"), decode_result).next_call(Deadline(0))
 
 
 def test_a_window_hands_out_in_order_and_closes_when_full() -> None:
     window = MapWindow(chunks(b'{"type":"x"', ({"n": n} for n in range(20_000))), is_ordered=True)
     sent: list[str] = []
-    while window.has_room:
+    while window.has_capacity:
         chunk = window.next_chunk()
         assert chunk is not None
         sent += chunk.ids
     assert len(sent) == 8000
     assert window.on_results([Result(sent[1])]) == []
     assert window.on_results([Result(sent[0])]) == [Result(sent[0]), Result(sent[1])]
-    assert window.has_room
+    assert window.has_capacity
 
 
 def test_a_window_does_not_hold_results_without_bound() -> None:
@@ -99,21 +111,21 @@ def test_a_window_does_not_hold_results_without_bound() -> None:
     first = window.next_chunk()
     assert first is not None
     window.on_results([Result(task_id) for task_id in first.ids[1:]])
-    assert not window.has_room, "what waits for the first one is too much already"
+    assert not window.has_capacity, "what waits for the first one is too much already"
     assert len(window.on_results([Result(first.ids[0])])) == 100_000
-    assert window.has_room
+    assert window.has_capacity
 
 
 def test_the_retry_budget_runs_out_and_can_be_restored() -> None:
-    patience = RetryBudget(0.3)
+    budget = RetryBudget(0.3)
     delays = []
     now = 100.0
-    while (delay := patience.next_delay_s(now)) is not None:
+    while (delay := budget.next_delay_s(now)) is not None:
         delays.append(delay)
         now += delay
     assert delays == pytest.approx([0.05, 0.1, 0.15])
-    patience.restore()
-    assert patience.next_delay_s(now) == pytest.approx(0.05)
+    budget.restore()
+    assert budget.next_delay_s(now) == pytest.approx(0.05)
     assert RetryBudget(0).next_delay_s(0) is None
 
 
@@ -172,3 +184,9 @@ def test_dir_of_the_package_lists_its_public_names():
 
     assert {"Client", "Executor", "task"} <= set(dir(taskd))
     assert "Any" not in dir(taskd)
+
+
+def test_each_public_name_can_be_imported() -> None:
+    for package in (taskd, taskd.client):
+        for name in package.__all__:
+            assert getattr(package, name)

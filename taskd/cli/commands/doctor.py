@@ -6,7 +6,6 @@ import os
 import stat
 import time
 from collections.abc import Iterator
-from typing import Any
 
 import click
 
@@ -18,10 +17,10 @@ from taskd.cli.problems import problem_texts
 from taskd.cli.session import Session, pass_session, worker_beside
 from taskd.client import endpoints
 from taskd.client.errors import ApiError
+from taskd.client.request import Json
 from taskd.errors import TaskdError
 from taskd.version import VERSION
 
-Json = dict[str, Any]
 _GUARDS = {"taskd.origin": "tasks submitted on a scheduler's machine", "taskd.commands": "commands of root"}
 
 
@@ -129,7 +128,7 @@ def _supervisor(worker: Json, supervisor: Json) -> Iterator[Finding]:
 
 
 def _workers(nodes: list[Json]) -> Iterator[Finding]:
-    """Workers that take tasks, and those that people have stopped, drained or paused. Faults are problems."""
+    """Findings on workers that take tasks, or that were stopped, drained or paused. Faults are reported as problems."""
     workers = [node for node in nodes if "worker" in node["roles"]]
     up = [node for node in workers if node["state"] == "up"]
     others = [f"{node['name']} is {clean(node['closed'])}" for node in up if node.get("closed")]

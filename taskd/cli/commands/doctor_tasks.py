@@ -10,7 +10,6 @@ import threading
 from collections import defaultdict
 from concurrent.futures import Future
 from pathlib import Path
-from typing import Any
 
 from taskd.cli.commands.doctor_machine import FAIL, NOTE, OK, Finding
 from taskd.cli.exit_codes import text_of
@@ -21,11 +20,11 @@ from taskd.client.errors import ApiError
 from taskd.client.files import FetchedFiles, TaskFiles
 from taskd.client.ids import new_id
 from taskd.client.models import decode_result
-from taskd.client.request import Deadline
+from taskd.client.request import Deadline, Json
 from taskd.errors import TaskdError
 
 TIME_S_MAX = 30.0  # Longer than a worker needs to find out that it is out of order.
-WAIT_S = 2.0  # After each such time, the tasks of busy workers are given up.
+WAIT_S = 2.0  # The interval at which the tasks of busy workers are given up.
 CANCEL_S_MAX = 5.0
 FILE_BYTES = 16 << 10  # A smaller file would return in the report of the task, not through the file store.
 SENT = "sent.bin"
@@ -33,8 +32,6 @@ RETURNED = "returned.bin"
 NAMES_SHOWN_MAX = 10
 ID_START = "00000000-d0c7"  # See DOCTOR_ID_START in store/base.py.
 WHAT = "tasks"
-
-Json = dict[str, Any]
 
 
 def run_tasks(session: Session, nodes: list[Json]) -> list[Finding]:
@@ -58,7 +55,7 @@ def run_tasks(session: Session, nodes: list[Json]) -> list[Finding]:
 
 
 class _Trial:
-    """One task for each worker, and what has become of them."""
+    """One test task for each worker, and their outcomes."""
 
     def __init__(self, session: Session, directory: Path) -> None:
         self._session = session
@@ -72,7 +69,7 @@ class _Trial:
         self._is_over = False
 
     def run(self, workers: list[Json]) -> None:
-        """Raises TaskdError, OSError."""
+        """Submit the tasks and collect their outcomes. Raises TaskdError, OSError."""
         done = Future[None]()
 
         def work() -> None:
@@ -103,7 +100,7 @@ class _Trial:
                 self._session.ask(endpoints.cancel({"ids": self._submitted}), Deadline(CANCEL_S_MAX))
 
     def findings(self) -> list[Finding]:
-        """One for each reason."""
+        """One finding for each reason."""
         found = []
         for (level, reason), names in sorted(self._verdicts.items()):
             names.sort()
@@ -160,7 +157,7 @@ class _Trial:
             self._decide(result.id, FAIL, "its file has changed on the way")
 
     def _give_up_waiting(self) -> None:
-        """Decide about the workers whose task cannot start now."""
+        """Record a verdict for each worker whose task cannot start now."""
         nodes = {node["node_id"]: node for node in self._session.ask(endpoints.nodes())["nodes"]}
         for task_id, worker in list(self._open.items()):
             node = nodes.get(worker["node_id"], worker)

@@ -8,7 +8,6 @@ import signal
 import sys
 from collections import Counter
 from types import FrameType
-from typing import Any
 
 import click
 
@@ -23,10 +22,8 @@ from taskd.cli.submission import conditions, encode, refusal, task_options
 from taskd.client import endpoints
 from taskd.client.errors import ApiError
 from taskd.client.ids import new_id
-
-RESULT_WAIT_S = 30.0
-
-Json = dict[str, Any]
+from taskd.client.request import Json
+from taskd.client.result_stream import wait_for_result
 
 
 @click.command(
@@ -77,7 +74,7 @@ class Run:
         self._task = task
         self._id: str = task["id"]
         self._is_submitted = False
-        self._signal = 0  # the first one that this command received
+        self._signal = 0  # the first signal that this command received
 
     def run(self) -> int:
         """Submit the task, print its output, and return its exit code. Raises ApiError, NoDaemon."""
@@ -88,7 +85,7 @@ class Run:
         try:
             return self._run()
         except BrokenPipeError:
-            self._cancel()  # Nobody reads its output any more.
+            self._cancel()  # The reader of the task's output is gone.
             raise
         finally:
             for number, handler in before.items():
@@ -103,7 +100,7 @@ class Run:
         if self._signal:
             self._cancel()
         follow(self._session, self._id, self._printer)
-        result = self._result()
+        result = wait_for_result(self._session.transport, self._id)
         sys.stdout.flush()
         returned = self._session.returned
         if returned and returned.patterns and (result.get("files") or result["state"] == "succeeded"):
@@ -120,15 +117,11 @@ class Run:
         lacks_files = returned is not None and returned.problem
         return self._printer.exit_code(exit_code_of(result)) or (OUTPUT_MISSING if lacks_files else 0)
 
-    def _result(self) -> Json:
-        while True:
-            result: Json = self._session.ask(endpoints.result(self._id, RESULT_WAIT_S))
-            if result["state"] in ("succeeded", "failed", "cancelled", "timed_out", "expired"):
-                return result
-
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
-        """The first signal cancels the task and waits for its end. The second one, or one before there is a task, ends
-        this command."""
+        """The first signal cancels the task, and the command waits for its end.
+
+        A second signal, or a signal while files are being uploaded, ends this command at once.
+        """
         if self._signal and number == signal.SIGHUP:  # The shell and the terminal each send one.
             return
         if self._signal or (self._session.returned and self._session.returned.files.is_sending):

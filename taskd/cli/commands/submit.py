@@ -21,11 +21,10 @@ from taskd.cli.submission import conditions, encode, json_of, lists_of, objects_
 from taskd.client import endpoints
 from taskd.client.arrays import is_array
 from taskd.client.errors import ApiError
+from taskd.client.request import Json
 from taskd.errors import TaskdError
 
-PATIENCE_S = 10.0  # Sending a submission again is safe, because it contains the ids.
-
-Json = dict[str, Any]
+RETRY_TIMEOUT_S = 10.0  # Sending a submission again is safe, because it contains the ids.
 
 
 _WORK = (
@@ -65,7 +64,7 @@ def work_options(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 class WantedWork(NamedTuple):
-    """What to submit: one task, or several. `names` and `run` are those of the tasks in a TOML file."""
+    """What to submit: one task, or several. `names` and `run` come from a TOML file of tasks."""
 
     one: Json | None
     tasks: Iterable[Json] = ()
@@ -140,7 +139,7 @@ def submit(
 ) -> int:
     """Submit a task, or many, and print their ids."""
     found = read_work(session, **work)
-    session.transport.retry_timeout_s = PATIENCE_S
+    session.transport.retry_timeout_s = RETRY_TIMEOUT_S
     if dry_run:
         return _show_plan(session, list(found.tasks) if found.one is None else [found.one])
     if key is not None and found.one is None:
@@ -251,7 +250,9 @@ def _submit(session: Session, work: WantedWork, key: str | None) -> Json:
 
 def _warn_of_cluster(session: Session, accepted: Json) -> None:
     """Warn if a second scheduler should keep a copy and does not, or if no connected worker can ever run the tasks."""
-    task_id = accepted["ids"][0] + ".1" * is_array(accepted["ids"][0])
+    task_id = accepted["ids"][0]
+    if is_array(task_id):
+        task_id += ".1"
     with suppress(TaskdError):  # The tasks are accepted in any case.
         if accepted["durability"] == "local" and len(session.ask(endpoints.cluster())["replicas"]) > 1:
             warn("accepted, but on one disk only, because no standby is in sync: see `taskd cluster status`")
