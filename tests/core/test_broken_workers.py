@@ -200,12 +200,14 @@ def test_trials_come_at_doubling_intervals_and_a_success_ends_the_exclusion() ->
     assert excluded_workers(lab.leader) == []
 
 
-def test_an_array_goes_on_by_trials_while_other_work_fills_the_other_workers() -> None:
+def test_an_exclusion_ends_if_no_entry_has_started_elsewhere_for_a_minute() -> None:
     lab = Lab(2, 12, slots=1)
     lab.submit()
-    submit(lab, 20)
-    lab.run(FIRST_TRIAL_S + 2)
-    assert lab.starts_on(12) == 4
+    array = submit(lab, 20)
+    lab.run(FIRST_TRIAL_S - 2)
+    assert lab.starts_on(12) == 3
+    lab.run(4.0)
+    assert lab.record(array).reason == "20 failed"
 
 
 @pytest.mark.parametrize("owner", ["ann", "bob"])

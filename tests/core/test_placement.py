@@ -96,7 +96,7 @@ class Floor:
             assert task is not None
             for worker in self.registry:
                 if worker.may_take and worker.could_start(line.scheduling_class):
-                    assert self.rules.reservation.blocks(task, worker)
+                    assert self.rules.reservations.blocks(task, worker)
 
 
 # Few kinds of everything, so that tasks and workers meet.

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from taskd.core import events as ev
-from taskd.core.leader.stalls import STALLED_S, find_deadlock, stalled_tasks
+from taskd.core.leader.reservation import FIRST_SUSPICION_S
+from taskd.core.leader.stalls import IDLE_RESERVATION_S, STALLED_S, find_deadlocks, idle_reservations, stalled_tasks
 from taskd.core.tasks.spec import TaskSpec, TaskState, units
 from taskd.protocol.messages import Offer
 from tests.core.test_broken_workers import Lab
@@ -15,8 +16,9 @@ WHOLE = {"cpus": units(2)}
 
 
 def reserved(lab: Lab) -> int | None:
-    worker = lab.leader.rules.reservation.worker
-    return worker.node_id if worker is not None else None
+    node_ids = [worker.node_id for worker in lab.leader.rules.reservations.by_worker]
+    assert len(node_ids) <= 1
+    return node_ids[0] if node_ids else None
 
 
 def full_lab(workers: int = 2, **options: object) -> tuple[Lab, bytes]:
@@ -45,7 +47,8 @@ def test_a_large_task_starts_when_one_worker_is_empty_and_the_others_stay_full(n
         assert (len(lab.running(11)), len(lab.running(12))) == (1, 2)
     end_one(lab, 11)
     assert lab.running(11) == [large]
-    assert reserved(lab) is None
+    end_one(lab, 11)
+    assert (len(lab.running(11)), reserved(lab)) == (2, None)
 
 
 def test_small_tasks_say_why_they_leave_a_slot_free() -> None:
@@ -178,20 +181,120 @@ def test_a_large_task_that_was_sent_in_advance_is_not_passed_for_ever() -> None:
     assert lab.where(large) == [11]
 
 
+def test_a_reservation_that_never_completes_is_found_and_does_not_stop_others() -> None:
+    lab = Lab(1)
+    lab.add(12, "worker", offer=offer(4, gpus=1))
+    lab.submit(owner="eve", resources={"gpus": units(0.5)})
+    (holder,) = lab.submit(owner="eve", resources={"gpus": units(1), "cpus": units(4)})
+    lab.run(IDLE_RESERVATION_S + 5)
+    assert not list(idle_reservations(lab.leader, lab.utc)), "no other task waits"
+    lab.submit(20, owner="ann")
+    (large,) = lab.submit(owner="bob", resources=WHOLE)
+    end_one(lab, 11)
+    end_one(lab, 11)
+    assert lab.running(11) == [large]
+    assert not list(idle_reservations(lab.leader, lab.utc))
+    lab.run(IDLE_RESERVATION_S + 5)
+    (idle,) = idle_reservations(lab.leader, lab.utc)
+    assert (idle.task, idle.node_id, idle.idle_slots) == (holder, 12, 3)
+    lab.cancel(holder)
+    assert not list(idle_reservations(lab.leader, lab.utc))
+
+
+def test_a_small_task_does_not_starve_behind_tasks_that_fill_different_resources() -> None:
+    lab = Lab(0)
+    lab.add(11, "worker", offer=offer(4, memory=4))
+    for _ in range(5):
+        lab.submit(resources={"cpus": units(3.5), "memory": units(0.1)})
+        lab.submit(resources={"cpus": units(0.1), "memory": units(3.5)})
+    (small,) = lab.submit(resources={"cpus": units(1), "memory": units(1)}, priority=100)
+    end_one(lab, 11)
+    end_one(lab, 11)
+    assert lab.where(small) == [11]
+
+
 # -- Tasks that submit tasks -------------------------------------------------------------------------------------------
 
 
-def test_only_children_of_running_tasks_of_the_same_owner_pass_the_reservation() -> None:
+@pytest.mark.parametrize("owner", ["ann", "nobody"])
+def test_only_children_of_running_tasks_pass_the_reservation(owner: str) -> None:
     lab = Lab(1)
     parent, ended = lab.submit(2, owner="ann")
     (large,) = lab.submit(owner="ann", resources=WHOLE)
     lab.end(ended, took_s=2.0)
-    lab.submit(owner="ann", parent=ended)
-    lab.submit(owner="bob", parent=parent)
-    (child,) = lab.submit(owner="ann", parent=parent)
+    lab.submit(owner=owner, parent=ended)
+    (child,) = lab.submit(owner=owner, parent=parent)
     assert lab.running(11) == [parent, child]
     lab.end_round()
     assert lab.running(11) == [large]
+
+
+def test_a_child_passes_only_where_an_ancestor_runs() -> None:
+    lab = Lab(2)
+    (parent,) = lab.submit(owner="eve")
+    lab.submit(20, owner="eve", parent=parent)
+    (large,) = lab.submit(owner="bob", resources=WHOLE)
+    end_one(lab, 12)
+    end_one(lab, 12)
+    assert lab.running(12) == [large]
+
+
+def test_a_grandchild_passes_where_its_grandparent_runs() -> None:
+    lab = Lab(0)
+    lab.add(11, "worker", offer=offer(2, gpus=1))
+    (parent,) = lab.submit()
+    lab.add(12, "worker", offer=offer(1))
+    (child,) = lab.submit(parent=parent)
+    lab.submit(resources=WHOLE)
+    (grandchild,) = lab.submit(parent=child, resources={"gpus": units(1)})
+    assert (lab.where(child), lab.where(grandchild)) == ([12], [11])
+
+
+@pytest.mark.parametrize("parent", [b"", b"an ended parent."])
+def test_children_without_a_running_parent_pass_when_nothing_ends_for_a_long_time(parent: bytes) -> None:
+    lab = Lab(1)
+    (waiting,) = lab.submit(owner="ann")
+    (large,) = lab.submit(owner="bob", resources=WHOLE)
+    children = lab.submit(3, owner="ann", parent=parent)
+    lab.run(FIRST_SUSPICION_S - 5)
+    assert lab.running(11) == [waiting]
+    lab.run(10.0)
+    for child in children[:2]:
+        lab.end(child, took_s=2.0)
+    lab.end(waiting, took_s=2.0)
+    lab.submit(owner="ann")
+    lab.run(FIRST_SUSPICION_S + 5)
+    assert lab.running(11) == [children[2]], "the second wait is longer"
+    lab.end(children[2], took_s=2.0)
+    assert lab.running(11) == [large]
+
+
+def test_a_sweep_of_long_tasks_never_passes_the_reservation() -> None:
+    lab = Lab(1)
+    lab.submit(20)
+    lab.run(1.0)
+    lab.end_round()
+    lab.submit(resources=WHOLE, priority=100)
+    end_one(lab, 11)
+    lab.run(FIRST_SUSPICION_S + 5)
+    assert len(lab.running(11)) == 1
+
+
+def test_a_paused_queue_is_not_a_deadlock() -> None:
+    lab = Lab(2)
+    (parent,) = lab.submit()
+    lab.set_queue("default", b'{"paused":true}')
+    (child,) = lab.submit(parent=parent)
+    assert (lab.why(child).reason, find_deadlocks(lab.leader)) == ("QueuePaused", [])
+
+
+def test_each_owner_has_a_deadlock_that_other_users_cannot_hide() -> None:
+    lab = Lab(2)
+    for owner in ("ann", "bob"):
+        (parent,) = lab.submit(owner=owner, limits={owner: 1})
+        lab.submit(owner=owner, limits={owner: 1}, parent=parent)
+        lab.submit(owner="eve", parent=parent)
+    assert [deadlock.owner for deadlock in find_deadlocks(lab.leader)] == ["ann", "bob"]
 
 
 def test_a_large_child_does_not_reserve_the_worker_of_its_parent() -> None:
@@ -210,24 +313,23 @@ def test_parents_that_hold_all_slots_are_a_deadlock(is_sent_in_advance: bool) ->
     if is_sent_in_advance:
         lab.scheduler.task_cache.queue.class_of(TaskSpec("command", parent=first)).ran(0.01)
     (child,) = lab.submit(parent=first)
-    assert find_deadlock(lab.leader) is None, "the second task will end"
+    assert not find_deadlocks(lab.leader), "the second task will end"
     lab.submit(parent=second)
     assert lab.state(child) is (TaskState.ASSIGNED if is_sent_in_advance else TaskState.QUEUED)
-    deadlock = find_deadlock(lab.leader)
-    assert deadlock is not None
+    (deadlock,) = find_deadlocks(lab.leader)
     assert (deadlock.task, deadlock.parents, deadlock.workers) == (child, (first, second), ("node11",))
     assert lab.why(child).reason == "Deadlock"
     lab.end(second)
-    assert find_deadlock(lab.leader) is None
+    assert not find_deadlocks(lab.leader)
 
 
 def test_a_parent_whose_child_runs_is_not_in_a_deadlock() -> None:
     lab = Lab(1)
     (parent,) = lab.submit()
     child, _ = lab.submit(2, parent=parent)
-    assert find_deadlock(lab.leader) is None
+    assert not find_deadlocks(lab.leader)
     lab.submit(parent=child)
-    assert find_deadlock(lab.leader) is not None
+    assert find_deadlocks(lab.leader)
 
 
 def test_a_parent_that_holds_the_limit_of_its_child_is_a_deadlock() -> None:
@@ -248,6 +350,18 @@ def test_a_worker_that_does_not_start_its_task_is_found() -> None:
     assert stalled_tasks(lab.leader, lab.utc + STALLED_S - 1) == []
     (stalled,) = stalled_tasks(lab.leader, lab.utc + STALLED_S)
     assert (stalled.task, stalled.worker, stalled.is_assigned) == (task, "node11", True)
+
+
+@pytest.mark.parametrize("cpus", [0, 1])
+def test_a_task_that_waits_because_cpus_have_shrunk_is_not_stalled(cpus: int) -> None:
+    lab = Lab(1)
+    lab.submit()
+    lab.post(11, ev.OfferChanged(Offer(2, {"cpus": units(cpus)}, {}, ("command",))))
+    lab.settle()
+    (task,) = lab.submit()
+    lab.run(2 * STALLED_S)
+    assert lab.state(task) is TaskState.ASSIGNED
+    assert stalled_tasks(lab.leader, lab.utc) == []
 
 
 def test_a_task_that_the_leader_overlooks_is_found() -> None:

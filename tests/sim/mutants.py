@@ -42,7 +42,7 @@ from taskd.core.leader.lifecycle import TaskLifecycle
 from taskd.core.leader.placement_rules import PlacementRules
 from taskd.core.leader.policy import SchedulingPolicy
 from taskd.core.leader.reconcile import Reconciler
-from taskd.core.leader.reservation import Reservation
+from taskd.core.leader.reservation import Reservations
 from taskd.core.leader.schedules import Schedules
 from taskd.core.replication import merge_rules as join_module
 from taskd.core.replication import merger as merger_module
@@ -1200,7 +1200,7 @@ def takes_up_an_attempt_that_was_given_up(patch: Patch) -> None:
 @plant
 def reserves_no_worker(patch: Patch) -> None:
     """Small tasks take each slot that becomes free, while a large task waits."""
-    patch.set(Reservation, "on_no_room", _nothing)
+    patch.set(Reservations, "on_no_room", _nothing)
 
 
 @plant

@@ -9,6 +9,7 @@ from taskd.core.leader.exclusion import entries_at
 from taskd.core.leader.lifecycle import TaskLifecycle
 from taskd.core.leader.placement import RECALL_WAITED_S, misplaced, place
 from taskd.core.leader.placement_rules import PlacementRules
+from taskd.core.leader.reservation import Reservation
 from taskd.core.leader.worker_registry import KnownWorker, WorkerRegistry
 from taskd.core.tasks.spec import ASSIGNED
 from taskd.core.tasks.task import Task
@@ -36,8 +37,8 @@ class Dispatch:
             self.recall(worker, [task for task in entries_at(worker, array) if task.state is ASSIGNED])
         self._place(now_s)
         rules.review(now_s)
-        if rules.reservation.worker is not None:
-            self._recall_from_reserved(rules.reservation.worker)
+        for reservation in rules.reservations.by_worker.values():
+            self._recall_from_reserved(reservation)
         if not self._lifecycle.queue.stuck:
             # With nothing ready, work that waits at one worker while another could begin it is taken back.
             for worker, tasks in misplaced(self._registry, self._rules, now_s):
@@ -70,14 +71,14 @@ class Dispatch:
                 tasks.append(task)
         self.recall(worker, tasks)
 
-    def _recall_from_reserved(self, worker: KnownWorker) -> None:
+    def _recall_from_reserved(self, reservation: Reservation) -> None:
         """Take back what waits for a slot at the reserved worker, unless the reservation is for a short task."""
-        reservation = self._rules.reservation
+        worker = reservation.worker
         if reservation.limit > 1 or len(worker.assigned) <= worker.offer.slots:
             return
         last = list(worker.assigned.values())[worker.offer.slots :]
         waiting = [task for task in last if task.state is ASSIGNED and not task.is_recalled]
-        self.recall(worker, [task for task in waiting if reservation.blocks(task, worker)])
+        self.recall(worker, [task for task in waiting if self._rules.reservations.blocks(task, worker)])
 
     def _place(self, now_s: float) -> None:
         runs: dict[int, list[Assignment]] = {}

@@ -15,7 +15,7 @@ from msgspec import Struct
 from taskd.core.leader.array_counts import ArrayCounts
 from taskd.core.leader.worker_registry import KnownWorker, WorkerRegistry
 from taskd.core.tasks.retry import is_failure
-from taskd.core.tasks.spec import RUNNING, SUCCEEDED, Attempt, Outcome, decode_report
+from taskd.core.tasks.spec import ASSIGNED, RUNNING, SUCCEEDED, Attempt, Outcome, decode_report
 from taskd.core.tasks.task import Task
 
 FAILURES_MAX = 3
@@ -31,6 +31,13 @@ class Exclusion(Struct):
     wait_s: float = FIRST_TRIAL_S
     is_trial_due: bool = False  # The worker may get one entry.
     last_error: str = ""
+
+    def allow_trial(self, now: float) -> None:
+        """Let the worker get one entry, and double the wait for the next trial."""
+        if not self.is_trial_due:
+            self.is_trial_due = True
+            self.wait_s *= 2
+            self.next_trial = now + self.wait_s
 
 
 class ArrayResults:
@@ -90,8 +97,7 @@ class Exclusions:
         if max(results.failures.values()) < FAILURES_MAX:
             return
         if self._fails_everywhere(array, results, task):
-            results.fails_everywhere = True
-            self._lift(array, results, list(results.excluded))
+            self._blame_the_task(array, results)
         elif results.failures[node_id] >= FAILURES_MAX:
             self._exclude(array, results, attempt, now)
 
@@ -105,6 +111,11 @@ class Exclusions:
         if len(results.failures) == 1:
             return not any(worker.could_run(task.scheduling_class) for worker in others)
         return not any(any(entries_at(worker, array)) for worker in others)
+
+    def _blame_the_task(self, array: bytes, results: ArrayResults) -> None:
+        """Exclude no worker for this array until an entry has succeeded."""
+        results.fails_everywhere = True
+        self._lift(array, results, list(results.excluded))
 
     def _exclude(self, array: bytes, results: ArrayResults, attempt: Attempt, now: float) -> None:
         if attempt.worker not in results.excluded:
@@ -125,16 +136,20 @@ class Exclusions:
         for array in [array for array in self._arrays if self._array_counts.get(array) is None]:
             del self._arrays[array]
             self.arrays_with_exclusions.pop(array, None)
-        for array, results in self.arrays_with_exclusions.items():
-            family = self._array_counts.get(array)
-            assert family is not None
-            if not results.successes and family.counts[RUNNING]:
-                continue  # The entries that run will show whose fault it is.
-            for exclusion in results.excluded.values():
-                if exclusion.next_trial <= now and not exclusion.is_trial_due:
-                    exclusion.is_trial_due = True
-                    exclusion.wait_s *= 2
-                    exclusion.next_trial = now + exclusion.wait_s
+        for array, results in list(self.arrays_with_exclusions.items()):
+            due = [exclusion for exclusion in results.excluded.values() if exclusion.next_trial <= now]
+            if results.successes:
+                for exclusion in due:
+                    exclusion.allow_trial(now)
+            elif due and not self._has_open_entries(array):
+                # The other workers may be busy for days, and nothing shows that the fault is the worker's.
+                self._blame_the_task(array, results)
+
+    def _has_open_entries(self, array: bytes) -> bool:
+        """Whether entries are at workers. Their results will show whose fault the failures are."""
+        tally = self._array_counts.get(array)
+        assert tally is not None
+        return bool(tally.counts[ASSIGNED] or tally.counts[RUNNING])
 
     # -- Placement -----------------------------------------------------------------------------------------------------
 

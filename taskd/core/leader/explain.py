@@ -215,13 +215,11 @@ def _explain_rules(
     """The answer if the task has the reservation, or if rules keep it from workers that have room."""
     against = _kept_away(rules, task, able)
     texts = {worker.node_id: _KEPT_AWAY[rule] for worker, rule in against.items()}
-    reserved = rules.reservation.worker
-    holder = rules.reservation.task
-    is_holder = holder is not None and holder.id == task.id
-    if reserved is not None and is_holder:
+    reserved = rules.reservations.worker_for(task)
+    if reserved is not None:
         texts[reserved.node_id] = "is being emptied for it"
     fits = tuple(replace(fit, fits=False, why=texts[fit.node_id]) if fit.node_id in texts else fit for fit in fits)
-    if reserved is not None and is_holder:
+    if reserved is not None:
         return WaitReason("Reservation", f"{reserved.name} is being emptied for it", position, fits=fits)
     if not against:
         return None

@@ -456,8 +456,8 @@ class Leader:
         self._at_most_once.end_turn(now)
         self._follow_queues()
         self.schedules.end_turn(now)
-        if self.rules.reservation.class_queue is not None:
-            self.rules.reservation.review()  # Its task may have been cancelled, or its worker lost.
+        if self.rules.reservations.by_worker:
+            self.rules.reservations.review()  # A holder may have been cancelled, or a worker lost.
         queue = self.lifecycle.queue
         may_hand_out = self.is_handing_out = not (self.is_stopping or self._awaited or is_behind)
         while True:

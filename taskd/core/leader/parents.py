@@ -1,6 +1,7 @@
 """Tasks that submit tasks. Such a parent may hold its slot until its children have ended.
 
-A client names the parent in each task. The leader believes it only while that task is open and has the same owner.
+A client names the parent in each task, and the leader cannot verify that claim. A deadlock is only reported between
+tasks of one owner, so that a user cannot hide or invent the deadlock of another user.
 """
 
 from __future__ import annotations
@@ -10,21 +11,27 @@ from taskd.core.leader.worker_registry import KnownWorker
 from taskd.core.tasks.spec import RUNNING
 from taskd.core.tasks.task import Task
 
+ANCESTORS_MAX = 16  # Clients choose ids, so false claims can form a cycle.
+
 
 class Parents:
-    """Answers from the leader's unfinished tasks; it has no state of its own."""
+    """Queries on the leader's unfinished tasks. This class has no state of its own."""
 
     def __init__(self, task_cache: TaskCache) -> None:
         self._tasks = task_cache.tasks
         self._children = task_cache.counts.children
 
-    def is_child(self, task: Task) -> bool:
-        """Whether this task was submitted by a task that still runs."""
+    def ancestors(self, task: Task) -> list[Task]:
+        """The parent of this task, the parent of that parent and so on, as far as they run. Of any owner."""
+        ancestors: list[Task] = []
         parent = self._tasks.get(task.spec.parent)
-        return parent is not None and parent.key is not None and parent.spec.owner == task.spec.owner
+        while parent is not None and parent.key is not None and len(ancestors) < ANCESTORS_MAX:
+            ancestors.append(parent)
+            parent = self._tasks.get(parent.spec.parent)
+        return ancestors
 
     def running_on(self, worker: KnownWorker) -> list[Task]:
-        """The tasks that run on this worker and have unfinished children."""
+        """The tasks that run on this worker and have unfinished children of the same owner."""
         if not self._children:
             return []
         running = (task for task in worker.assigned.values() if task.state is RUNNING)

@@ -71,7 +71,7 @@ def place(
     registry.count_totals()
     queue.unpark(registry.policy.take_freed())
     _unpark_for_new_offers(queue, registry)
-    rules.reservation.begin_round()
+    rules.reservations.begin_round()
     return _Round(queue, registry, rules, prefetch_s, prefetch_max).run()
 
 
@@ -90,10 +90,8 @@ class _Round:
         # Stuck lines only ask the workers that have got more room. Fresh lines ask all workers.
         self._grown = _Group([worker for worker in registry.take_grown() if worker.may_take])
         self._everyone = _Group([worker for worker in registry if worker.may_take] if queue.fresh else [])
-        # A large task only reserves a worker if no earlier line waits for that worker.
-        asks_stuck = self._grown.workers or any(
-            registry.is_large(class_queue.scheduling_class) for class_queue in queue.fresh
-        )
+        # A task that needs resources may reserve a worker, but only if no earlier class queue waits for that worker.
+        asks_stuck = self._grown.workers or any(class_queue.scheduling_class.needs for class_queue in queue.fresh)
         class_queues = [(class_queue, self._grown) for class_queue in (queue.stuck if asks_stuck else ())]
         class_queues += [(class_queue, self._everyone) for class_queue in queue.fresh]
         self._is_shared = (
@@ -143,7 +141,7 @@ class _Round:
                 continue
             worker = _least_loaded(options, scheduling_class, limit, self._queue.limit_behind, self._free)
             if worker is None:
-                self._no_room(class_queue, limit)
+                self._no_room(class_queue, limit, group)
             elif task := self._take(class_queue, worker, options, limit):
                 yield task, worker
 
@@ -154,7 +152,7 @@ class _Round:
             if not options and not _has_worker(class_queue, self._registry):
                 self._park(class_queue, NO_WORKER)
             return
-        self._no_room(class_queue, limit)
+        self._no_room(class_queue, limit, group)
         if min(self._grown.load_at_least(), self._everyone.load_at_least()) > self._limit_max:
             # No worker has room for anything.
             for _, _, _, other, other_limit, _ in self._heads:
@@ -198,8 +196,8 @@ class _Round:
 
     def _advance(self, class_queue: ClassQueue) -> None:
         """The line whose turn it is has lost its first task."""
-        if class_queue is self._rules.reservation.class_queue:
-            self._rules.reservation.release()
+        if class_queue in self._rules.reservations.by_class_queue:
+            self._rules.reservations.release(class_queue)
         rank = class_queue.head()
         if rank is None:
             heappop(self._heads)
@@ -211,12 +209,12 @@ class _Round:
         self._queue.park(class_queue, cap)
         heappop(self._heads)
 
-    def _no_room(self, class_queue: ClassQueue, limit: float) -> None:
+    def _no_room(self, class_queue: ClassQueue, limit: float, group: _Group) -> None:
         limit_behind = self._queue.limit_behind
         self._queue.found_no_room(class_queue, limit)
         if self._queue.limit_behind < limit_behind:
             self._free = _with_free_slots(self._everyone.workers or self._grown.workers)
-        self._rules.reservation.on_no_room(class_queue, min(limit, limit_behind), self._grown.workers)
+        self._rules.reservations.on_no_room(class_queue, min(limit, limit_behind), group.workers)
         heappop(self._heads)
 
 

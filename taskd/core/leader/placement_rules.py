@@ -11,7 +11,7 @@ from enum import Enum
 from taskd.core.leader.avoidance import avoided_by
 from taskd.core.leader.exclusion import Exclusions
 from taskd.core.leader.parents import Parents
-from taskd.core.leader.reservation import Reservation
+from taskd.core.leader.reservation import Reservations
 from taskd.core.leader.task_cache import TaskCache
 from taskd.core.leader.worker_registry import KnownWorker, WorkerRegistry
 from taskd.core.tasks.class_queue import Restriction
@@ -34,7 +34,7 @@ class PlacementRules:
         self._registry = registry
         self.parents = Parents(task_cache)
         self.exclusions = Exclusions(registry, task_cache.array_counts)
-        self.reservation = Reservation(task_cache.queue, registry, self.parents, self.barred)
+        self.reservations = Reservations(task_cache.queue, registry, self.parents, self.barred)
         self.kept_free: dict[int, KnownWorker] = {}  # workers that had room for a task, and a rule kept it away
         self._now_s = 0.0  # UTC, of the last round or tick
 
@@ -42,7 +42,7 @@ class PlacementRules:
         """The rule that keeps this task from this worker, if any. `limit`: the `load_max` of the task's shape."""
         if (task.record.attempts or self.exclusions.arrays_with_exclusions) and worker.node_id in self.barred(task):
             return PlacementRule.EXCLUSION if worker.node_id in self._excluded(task) else PlacementRule.AVOIDANCE
-        if worker is self.reservation.worker and self.reservation.blocks(task, worker, limit):
+        if worker in self.reservations.by_worker and self.reservations.blocks(task, worker, limit):
             return PlacementRule.RESERVATION
         return None
 
@@ -71,18 +71,20 @@ class PlacementRules:
         has_exclusions = entry is not None and entry.array in self.exclusions.arrays_with_exclusions
         array = entry.array if entry is not None and has_exclusions else b""
         avoided = avoided_by(task, self._now_s)
-        is_orphan = bool(task.spec.parent) and not self.parents.is_child(task)
-        return Restriction(array, avoided, is_orphan) if array or avoided or is_orphan else None
+        if not (array or avoided or task.spec.parent):
+            return None
+        ancestor_workers = frozenset(ancestor.record.attempts[-1].worker for ancestor in self.parents.ancestors(task))
+        return Restriction(array, avoided, ancestor_workers)
 
     # -- When rules change ---------------------------------------------------------------------------------------------
 
     def review(self, now_s: float) -> None:
         """Before and after each round of placement: offer workers again that a rule no longer keeps free."""
         self._now_s = now_s
-        if self.reservation.class_queue is not None:
-            self.reservation.review()
-        if self.reservation.has_changed or self.exclusions.has_lifted:
-            self.reservation.has_changed = False
+        if self.reservations.by_worker:
+            self.reservations.review()
+        if self.reservations.has_changed or self.exclusions.has_lifted:
+            self.reservations.has_changed = False
             self.exclusions.has_lifted = False
             self._offer_again()
 
@@ -90,6 +92,8 @@ class PlacementRules:
         """Once a second. Rules also end with time, or because another worker has left."""
         self._now_s = now_s
         self.exclusions.tick(now)
+        for worker, reservation in self.reservations.by_worker.items():
+            reservation.tick(now_s, keeps_tasks_away=worker.node_id in self.kept_free)
         for line in self._queue.side_lines():
             if line.restriction is not None and line.restriction.avoided:
                 for task in line.in_memory():

@@ -1,8 +1,8 @@
-"""One worker is emptied for the first large task that fits nowhere. Otherwise small tasks would take each slot as it
-becomes free, and the large task would never start.
+"""A worker is emptied for a task that fits nowhere. Otherwise smaller tasks would take each slot as it becomes free,
+and the task would never start.
 
-A task is large if it needs more of something than one slot's share. Other tasks need no reservation: they fit as soon
-as one task of their size has ended. The reservation belongs to a line, and is for the first task of that line.
+A reservation belongs to a class queue, and is for the first task of that queue: the holder. A worker has at most one
+reservation, and so has a class queue. Times are UTC seconds.
 """
 
 from __future__ import annotations
@@ -13,41 +13,94 @@ from taskd.core.leader.parents import Parents
 from taskd.core.leader.worker_registry import KnownWorker, WorkerRegistry
 from taskd.core.tasks.class_queue import ClassQueue, rank_of
 from taskd.core.tasks.ready_queue import ReadyQueue
+from taskd.core.tasks.scheduling_class import SchedulingClass
 from taskd.core.tasks.task import Task
+
+FIRST_SUSPICION_S = 300.0  # Each further wait of one reservation is twice as long, so the holder starts in the end.
 
 
 class Reservation:
-    """The only reservation of the cluster. `barred`: the node ids of the workers that a task must not go to."""
+    """One worker that is emptied for the first task of one class queue."""
+
+    def __init__(self, class_queue: ClassQueue, worker: KnownWorker) -> None:
+        self.class_queue = class_queue
+        self.worker = worker
+        self.limit = 1.0  # the load up to which the worker may be given the holder
+        self.idle_since_s: float | None = None  # since when waiting tasks are kept from a free slot
+        # The tasks that ran when the worker made no progress. They may wait for children that name no running parent.
+        self._suspects: list[Task] = []
+        self._suspicion_s = FIRST_SUSPICION_S
+
+    @property
+    def holder(self) -> Task | None:
+        return self.class_queue.first()
+
+    def may_be_awaited(self, task: Task) -> bool:
+        """Whether the worker makes no progress, and a task that runs there may have submitted this task."""
+        return any(suspect.record.attempts[-1].dispatched_s <= task.spec.submitted_s for suspect in self._suspects)
+
+    def tick(self, now_s: float, *, keeps_tasks_away: bool) -> None:
+        """Note how long slots have been idle, and suspect a deadlock if no task has ended for a long time."""
+        worker = self.worker
+        if not keeps_tasks_away or len(worker.assigned) >= worker.offer.slots:
+            self.idle_since_s = None
+        elif self.idle_since_s is None:
+            self.idle_since_s = now_s
+        elif not self._suspects and now_s - max(self.idle_since_s, worker.reported_s) >= self._suspicion_s:
+            self._suspects = worker.begun
+
+    def review_suspects(self) -> None:
+        """End the suspicion when one of the suspects has ended."""
+        if any(suspect.id not in self.worker.assigned for suspect in self._suspects):
+            self._suspects = []
+            self._suspicion_s *= 2
+
+
+class Reservations:
+    """All reservations. `barred` returns the node ids of the workers that a task must not go to."""
 
     def __init__(
         self, queue: ReadyQueue, registry: WorkerRegistry, parents: Parents, barred: Callable[[Task], frozenset[int]]
     ) -> None:
-        self.class_queue: ClassQueue | None = None
-        self.worker: KnownWorker | None = None
-        self.limit = 1.0  # the load up to which the worker may be given the task
+        self.by_worker: dict[KnownWorker, Reservation] = {}
+        self.by_class_queue: dict[ClassQueue, Reservation] = {}
         self.has_changed = False  # since placement last looked
         self._queue = queue
         self._registry = registry
         self._parents = parents
         self._barred = barred
         # Of one round of placement:
-        self._is_decided = False
-        self._lines_before: list[ClassQueue] = []  # that found no room, and are not yet taken out of `_unclaimed`
-        self._unclaimed: list[KnownWorker] | None = None  # workers that no earlier line waits for
+        self._earlier: list[SchedulingClass] = []  # the classes that have had their turn and did not fit
+        self._claimed: set[KnownWorker] = set()  # workers that are known to be able to run one of these classes
 
-    @property
-    def task(self) -> Task | None:
-        """The task that the worker is emptied for."""
-        return self.class_queue.first() if self.class_queue is not None else None
+    def worker_for(self, task: Task) -> KnownWorker | None:
+        """The worker that is emptied for this task, if any."""
+        for worker, reservation in self.by_worker.items():
+            holder = reservation.holder
+            if holder is not None and holder.id == task.id:
+                return worker
+        return None
 
     def blocks(self, task: Task, worker: KnownWorker, limit: float = 1.0) -> bool:
-        """Whether the reservation keeps this task from this worker. `limit`: the `load_max` of the task's shape."""
-        holder = self.task if worker is self.worker else None
-        if holder is None or task is holder or self._outranks(task, holder) or self._parents.is_child(task):
+        """Whether a reservation keeps this task from this worker. `limit` is the `load_max` of the task's class."""
+        reservation = self.by_worker.get(worker)
+        if reservation is None:
+            return False
+        holder = reservation.holder
+        if holder is None or task is holder or self._outranks(task, holder):
             return False
         assert task.scheduling_class is not None
         assert holder.scheduling_class is not None
-        return worker.load_with_both(task.scheduling_class, holder.scheduling_class) > min(limit, self.limit)
+        if worker.load_with_both(task.scheduling_class, holder.scheduling_class) <= min(limit, reservation.limit):
+            return False
+        return not self._avoids_deadlock(task, reservation)
+
+    def _avoids_deadlock(self, task: Task, reservation: Reservation) -> bool:
+        """Whether the task must start on the reserved worker, because a task there may wait for it."""
+        worker = reservation.worker
+        if any(ancestor.id in worker.assigned for ancestor in self._parents.ancestors(task)):
+            return True
+        return reservation.may_be_awaited(task) and self._able(task, self._registry) == [worker]
 
     def _outranks(self, task: Task, holder: Task) -> bool:
         """Whether a task goes first whatever the shares of owners are. Shares change while a worker is emptied, so
@@ -61,95 +114,104 @@ class Reservation:
             return False
         return rank_of(task) < rank_of(holder)
 
-    def release(self) -> None:
-        self.class_queue = None
-        self.worker = None
-        self.has_changed = True
+    def release(self, class_queue: ClassQueue) -> None:
+        """End the reservation of this class queue, if it has one."""
+        reservation = self.by_class_queue.pop(class_queue, None)
+        if reservation is not None:
+            del self.by_worker[reservation.worker]
+            self.has_changed = True
 
     def review(self) -> None:
-        """End the reservation if its task is gone or may not start, or if its worker cannot take the task."""
-        assert self.class_queue is not None
-        assert self.worker is not None
-        task = self.task
-        if task is None or not self._may_start(self.class_queue) or not self._candidates(task, [self.worker]):
-            self.release()
-            self._queue.ask_all_again()
+        """End each reservation whose holder is gone or may not start, or whose worker cannot take the holder."""
+        for class_queue, reservation in list(self.by_class_queue.items()):
+            holder = reservation.holder
+            if holder is None or not self._may_start(class_queue) or not self._candidates(holder, [reservation.worker]):
+                self.release(class_queue)
+                self._queue.ask_all_again()
+            else:
+                reservation.review_suspects()
+
+    def _may_start(self, class_queue: ClassQueue) -> bool:
+        """Whether the tasks of this queue lack nothing but capacity."""
+        scheduling_class = class_queue.scheduling_class
+        is_stopped = self._registry.policy.stopped_by(scheduling_class) is not None
+        return not is_stopped and not self._queue.is_kept_back(scheduling_class)
 
     # -- One round of placement ----------------------------------------------------------------------------------------
 
     def begin_round(self) -> None:
-        self._is_decided = False
-        self._lines_before.clear()
-        self._unclaimed = None
+        self._earlier.clear()
+        self._claimed.clear()
 
-    def on_no_room(self, class_queue: ClassQueue, limit: float, grown: list[KnownWorker]) -> None:
-        """The first task of this line fits nowhere, up to the load `limit`. Lines come in the order of their turn.
-        `grown`: the workers that have more room than in the last round."""
-        if self._is_decided:
-            return
-        if class_queue is self.class_queue:
-            assert self.worker is not None
-            self._reserve(class_queue, limit, [self.worker, *grown])
-            return
+    def on_no_room(self, class_queue: ClassQueue, limit: float, asked: list[KnownWorker]) -> None:
+        """The first task of this queue fits on none of the workers `asked`, up to the load `limit`. Placement calls
+        this method for the class queues in the order of their turn."""
         if limit < 0:
-            return  # It is kept back, and would not use any room.
-        if (
-            class_queue.scheduling_class.needs
-            and self._registry.is_large(class_queue.scheduling_class)
-            and self._may_take_over(class_queue)
-        ):
-            self._reserve(class_queue, limit, self._unclaimed_workers())
-        self._lines_before.append(class_queue)
+            return  # The class is kept back, and would not use any capacity.
+        scheduling_class = class_queue.scheduling_class
+        reservation = self.by_class_queue.get(class_queue)
+        if reservation is not None:
+            self._reserve(class_queue, limit, [reservation.worker, *asked])
+        elif scheduling_class.needs:
+            if not self._registry.is_large(scheduling_class):
+                # A small task that only lacks a slot gets the next one that becomes free.
+                asked = [worker for worker in asked if len(worker.assigned) < worker.offer.slots]
+            able = [worker for worker in asked if worker not in self._claimed and worker.could_run(scheduling_class)]
+            self._reserve(class_queue, limit, [worker for worker in able if not self._is_claimed(worker)])
+        self._earlier.append(scheduling_class)
 
-    def _may_start(self, class_queue: ClassQueue) -> bool:
-        """Whether only room is missing."""
-        return self._registry.policy.stopped_by(class_queue.scheduling_class) is None and not self._queue.is_kept_back(
-            class_queue.scheduling_class
-        )
-
-    def _may_take_over(self, class_queue: ClassQueue) -> bool:
-        task = class_queue.first()
-        holder = self.task
-        return task is not None and (holder is None or self._outranks(task, holder))
-
-    def _unclaimed_workers(self) -> list[KnownWorker]:
-        workers = self._unclaimed
-        if workers is None:
-            workers = [worker for worker in self._registry if worker.may_take]
-        while workers and self._lines_before:
-            scheduling_class = self._lines_before.pop().scheduling_class
-            workers = [worker for worker in workers if not worker.could_run(scheduling_class)]
-        self._unclaimed = workers
-        return workers
+    def _is_claimed(self, worker: KnownWorker) -> bool:
+        """Whether a task whose turn comes earlier waits for this worker."""
+        if any(map(worker.could_run, self._earlier)):
+            self._claimed.add(worker)
+        return worker in self._claimed
 
     def _reserve(self, class_queue: ClassQueue, limit: float, workers: list[KnownWorker]) -> None:
-        """Reserve the worker that lacks least; of equal ones the first, so that the reservation does not move."""
-        task = class_queue.first()
-        assert task is not None
-        candidates = self._candidates(task, workers)
+        """Reserve the worker that lacks least. Of equal workers the first wins, so the reservation does not move."""
+        task = class_queue.first() if workers else None
+        if task is None:
+            return
+        candidates = [worker for worker in self._candidates(task, workers) if self._may_reserve(task, worker)]
         if not candidates:
             return
-        worker = min(
-            candidates, key=lambda it: (self._is_held_by_parents(it, task), it.load_with(class_queue.scheduling_class))
+        scheduling_class = class_queue.scheduling_class
+        best = min(
+            candidates, key=lambda worker: (self._is_held_by_parents(worker, task), worker.load_with(scheduling_class))
         )
-        self.has_changed |= class_queue is not self.class_queue or worker is not self.worker
-        self.class_queue = class_queue
-        self.worker = worker
-        self.limit = limit
-        self._is_decided = True
+        reservation = self.by_worker.get(best)
+        if reservation is None or reservation.class_queue is not class_queue:
+            if reservation is not None:
+                self.release(reservation.class_queue)
+            self.release(class_queue)
+            reservation = Reservation(class_queue, best)
+            self.by_worker[best] = reservation
+            self.by_class_queue[class_queue] = reservation
+            self.has_changed = True
+        reservation.limit = limit
+
+    def _may_reserve(self, task: Task, worker: KnownWorker) -> bool:
+        """Whether the worker is not reserved for another task, or this task outranks that task."""
+        reservation = self.by_worker.get(worker)
+        holder = reservation.holder if reservation is not None else None
+        return holder is None or holder is task or self._outranks(task, holder)
+
+    def _able(self, task: Task, workers: Iterable[KnownWorker]) -> list[KnownWorker]:
+        """The workers that could run the task when they are empty."""
+        assert task.scheduling_class is not None
+        barred = self._barred(task)
+        able = (worker for worker in workers if worker.may_take and worker.could_run(task.scheduling_class))
+        return [worker for worker in able if worker.node_id not in barred]
 
     def _candidates(self, task: Task, workers: Iterable[KnownWorker]) -> list[KnownWorker]:
-        """Those of these workers that could be emptied for the task."""
-        assert task.scheduling_class is not None
-        able = [worker for worker in workers if worker.may_take and worker.could_run(task.scheduling_class)]
-        if barred := self._barred(task):
-            able = [worker for worker in able if worker.node_id not in barred]
-        if self._parents.is_child(task):  # Its own parent may be the task that does not end.
-            able = [worker for worker in able if not self._is_held_by_parents(worker, task)]
+        """The workers that could be emptied for the task."""
+        able = self._able(task, workers)
+        if self._parents.ancestors(task):  # A parent may not end before this task has ended.
+            return [worker for worker in able if not self._is_held_by_parents(worker, task)]
         return able
 
     def _is_held_by_parents(self, worker: KnownWorker, task: Task) -> bool:
         """Whether the task only fits after tasks have ended that may wait for other tasks."""
         assert task.scheduling_class is not None
-        parents = self._parents.running_on(worker)
+        ancestors = [ancestor for ancestor in self._parents.ancestors(task) if ancestor.id in worker.assigned]
+        parents = list({*self._parents.running_on(worker), *ancestors})
         return bool(parents) and bool(worker.short_of(task.scheduling_class, parents))

@@ -15,7 +15,8 @@ from taskd.core.tasks.task import Task
 
 STALLED_S = 15.0
 QUIET_S = 5.0  # After a worker got room, a task needs a moment to start there and to be reported.
-LINES_MAX = 32  # That are compared with each free worker: the oldest ones, parked ones last.
+CLASS_QUEUES_MAX = 32  # So many are compared with each free worker: the oldest ones, parked ones last.
+IDLE_RESERVATION_S = 600.0
 
 
 class Deadlock(Struct, frozen=True):
@@ -40,6 +41,16 @@ class StalledTask(Struct, frozen=True):
     is_assigned: bool  # The worker has the task and does not start it. Otherwise the leader does not hand it out.
 
 
+class IdleReservation(Struct, frozen=True):
+    """A reservation keeps slots of a worker idle, while other tasks wait for them."""
+
+    task: bytes  # the holder
+    owner: str
+    since_s: float
+    node_id: int
+    idle_slots: int
+
+
 class ExcludedWorker(Struct, frozen=True):
     """A worker on which the entries of an array fail, while they succeed on others."""
 
@@ -54,24 +65,27 @@ class ExcludedWorker(Struct, frozen=True):
 # -- Deadlocks ---------------------------------------------------------------------------------------------------------
 
 
-def find_deadlock(leader: Leader) -> Deadlock | None:
-    """The deadlock of the child that has waited longest, if any child is in one."""
+def find_deadlocks(leader: Leader) -> list[Deadlock]:
+    """For each owner, the deadlock of the child that has waited longest. The oldest deadlock comes first."""
     parents = _waiting_parents(leader)
     if not parents:
-        return None
+        return []
     children: dict[SchedulingClass, Task] = {}
     for class_queue in leader.task_cache.queue.class_queues():
         child = class_queue.first() if class_queue.scheduling_class.has_parent else None
-        if child is not None and child.spec.parent not in parents:
-            child = next((task for task in class_queue.in_memory() if task.spec.parent in parents), None)
+        if child is not None and not _is_child(child, parents):
+            child = next((task for task in class_queue.in_memory() if _is_child(task, parents)), None)
         if child is not None:
             children.setdefault(class_queue.scheduling_class, child)
     for worker in leader.registry:
         for task in worker.not_begun:
-            if task.spec.parent in parents and task.scheduling_class is not None:
+            if _is_child(task, parents) and task.scheduling_class is not None:
                 children.setdefault(task.scheduling_class, task)
-    oldest_first = sorted(children.values(), key=lambda task: task.changed_s)
-    return next(filter(None, (_deadlock_of(leader, child, parents) for child in oldest_first)), None)
+    by_owner: dict[str, Deadlock] = {}
+    for child in sorted(children.values(), key=lambda task: task.changed_s):
+        if child.spec.owner not in by_owner and (deadlock := _deadlock_of(leader, child, parents)):
+            by_owner[child.spec.owner] = deadlock
+    return list(by_owner.values())
 
 
 def deadlock_of(leader: Leader, task: Task) -> Deadlock | None:
@@ -87,14 +101,21 @@ def _waiting_parents(leader: Leader) -> dict[bytes, Task]:
     running = (task for worker in leader.registry for task in worker.assigned.values() if task.state is RUNNING)
     at_work = [task for task in running if task.id not in parents]
     while at_work:
-        parent = parents.pop(at_work.pop().spec.parent, None)
-        if parent is not None:
-            at_work.append(parent)
+        task = at_work.pop()
+        if _is_child(task, parents):
+            at_work.append(parents.pop(task.spec.parent))
     return parents
 
 
+def _is_child(task: Task, parents: dict[bytes, Task]) -> bool:
+    """Whether the task names one of these parents, and has the same owner."""
+    parent = parents.get(task.spec.parent)
+    return parent is not None and parent.spec.owner == task.spec.owner
+
+
 def _deadlock_of(leader: Leader, child: Task, parents: dict[bytes, Task]) -> Deadlock | None:
-    if child.spec.parent not in parents or not leader.rules.parents.is_child(child):
+    settings = leader.policy.queues.get(child.spec.queue)
+    if not _is_child(child, parents) or (settings is not None and settings.paused):
         return None
     assert child.scheduling_class is not None
     in_the_way = _holding_the_limit(leader, child.scheduling_class, parents) or _holding_the_workers(
@@ -152,7 +173,7 @@ def _not_handed_out(leader: Leader, workers: list[KnownWorker], now_s: float) ->
         if (task := class_queue.first()) is not None
     ]
     heads.sort(key=lambda head: (head[0].parked_by is not None, head[1].changed_s))
-    for class_queue, task in heads[:LINES_MAX]:
+    for class_queue, task in heads[:CLASS_QUEUES_MAX]:
         if now_s - task.changed_s < STALLED_S or class_queue in queue.fresh:
             continue
         if (
@@ -179,8 +200,21 @@ def _not_started(workers: list[KnownWorker], now_s: float) -> Iterator[StalledTa
         if task.spec.files is not None or task.spec.after:
             continue  # The worker fetches files or results first, which can take any time.
         assert task.scheduling_class is not None
-        if not worker.short_of(task.scheduling_class, worker.begun):
+        if not worker.short_of(task.scheduling_class, worker.begun) and not worker.may_lack_cpus:
             yield StalledTask(task.id, task.spec.owner, task.changed_s, worker.node_id, worker.name, True)
+
+
+# -- Reservations that keep slots idle ---------------------------------------------------------------------------------
+
+
+def idle_reservations(leader: Leader, now_s: float) -> Iterator[IdleReservation]:
+    """The reservations that have kept waiting tasks from free slots for IDLE_RESERVATION_S."""
+    for worker, reservation in leader.rules.reservations.by_worker.items():
+        holder = reservation.holder
+        since_s = reservation.idle_since_s
+        idle_slots = worker.offer.slots - len(worker.assigned)
+        if holder is not None and since_s is not None and idle_slots > 0 and now_s - since_s >= IDLE_RESERVATION_S:
+            yield IdleReservation(holder.id, holder.spec.owner, since_s, worker.node_id, idle_slots)
 
 
 # -- Workers that are broken for an array ------------------------------------------------------------------------------

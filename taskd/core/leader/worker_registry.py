@@ -53,6 +53,7 @@ class KnownWorker:
         self.has_stopped = False  # it left in good order
         self.usage: Usage | None = None  # of its machine, only to be shown
         self._share = 0  # what a task that asks for no cpus is counted with: one slot's part of them
+        self._with_more_cpus: set[bytes] = set()  # the ids of the tasks that it had when its cpus last shrank
         self._registry = registry
         self._grown = registry.grown
         self._policy = registry.policy
@@ -82,6 +83,8 @@ class KnownWorker:
 
     def takes(self, offer: Offer) -> None:
         """Learn what it offers, newly or changed. What it has is counted anew: shares may be others now."""
+        cpus_before = self.offer.capacity.get("cpus", 0)
+        share_before = self._share
         self.offer = offer = bounded(offer)
         self.has_new_offer = True
         self._policy.totals = {}
@@ -90,6 +93,8 @@ class KnownWorker:
         self.types = frozenset(offer.types) | {handler.type for handler in offer.handlers}
         if not offer.closed:  # Else what it runs keeps its share.
             self._share = offer.capacity.get("cpus", 0) // max(offer.slots, 1)
+        if self._share < share_before or offer.capacity.get("cpus", 0) < cpus_before:
+            self._with_more_cpus = set(self.assigned)
         self.used.clear()
         for task in self.assigned.values():
             assert task.scheduling_class is not None
@@ -125,6 +130,11 @@ class KnownWorker:
     def begun(self) -> list[Task]:
         """What runs there, as far as we have heard."""
         return [task for task in self.assigned.values() if task.state is not ASSIGNED]
+
+    @property
+    def may_lack_cpus(self) -> bool:
+        """Whether tasks still run that started before the worker's cpus shrank. They keep more than is counted here."""
+        return any(task.id in self._with_more_cpus for task in self.begun)
 
     @property
     def is_overcommitted(self) -> bool:

@@ -32,7 +32,7 @@ class Restriction(NamedTuple):
 
     array: bytes  # for which workers are excluded; or empty
     avoided: frozenset[int]  # the node ids of workers where they have failed
-    is_orphan: bool  # their parents do not run
+    ancestor_workers: frozenset[int]  # the node ids of workers where their ancestors run
 
 
 class ClassQueue:

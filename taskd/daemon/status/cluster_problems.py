@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from taskd.api.schema.problems import NO_LEADER
 from taskd.core.leader.leader import Leader
 from taskd.core.leader.schedules import StuckSchedule
-from taskd.core.leader.stalls import excluded_workers, find_deadlock, stalled_tasks
+from taskd.core.leader.stalls import excluded_workers, find_deadlocks, idle_reservations, stalled_tasks
 from taskd.core.scheduler import Scheduler
 from taskd.daemon.shell import Shell, monotonic
 from taskd.daemon.status.cluster_view import ClusterViews
@@ -55,7 +55,8 @@ class ClusterProblems:
         leader = scheduler.leader
         now_s = self._shell.utc()
         self._of_tasks = [
-            *_deadlock(leader, now_s),
+            *_deadlocks(leader, now_s),
+            *_idle_reservations(leader, now_s),
             *_stalled_tasks(leader, now_s),
             *_failing_workers(leader),
             *_stuck_schedules(leader, now_s),
@@ -132,15 +133,24 @@ class ClusterProblems:
                 yield peer.node.node_id, Problem("clock_offset", text, advice)
 
 
-def _deadlock(leader: Leader, now_s: float) -> Iterator[Found]:
-    deadlock = find_deadlock(leader)
-    if deadlock is not None and now_s >= deadlock.since_s + DEADLOCK_S:
+def _deadlocks(leader: Leader, now_s: float) -> Iterator[Found]:
+    for deadlock in find_deadlocks(leader):
+        if now_s < deadlock.since_s + DEADLOCK_S:
+            continue
         text = (
             f"tasks of {deadlock.owner} cannot start, because the tasks that submitted them hold all slots on "
             f"{_listed(deadlock.workers)}. If those tasks wait for them, this is a deadlock"
         )
         advice = f"add slots, or cancel one of those tasks: taskd cancel {id_text(deadlock.parents[0])}"
-        yield None, Problem("deadlock", text, advice, since_s=deadlock.since_s)
+        yield None, Problem("deadlock", text, advice, subject=deadlock.owner, since_s=deadlock.since_s)
+
+
+def _idle_reservations(leader: Leader, now_s: float) -> Iterator[Found]:
+    for idle in idle_reservations(leader, now_s):
+        slots = "a slot stays" if idle.idle_slots == 1 else f"{idle.idle_slots} slots stay"
+        text = f"{slots} idle while tasks wait, because this worker is being emptied for a task of {idle.owner}"
+        advice = f"wait for the tasks that run there, or cancel them or that task: taskd cancel {id_text(idle.task)}"
+        yield idle.node_id, Problem("idle_reservation", text, advice, since_s=idle.since_s)
 
 
 def _stalled_tasks(leader: Leader, now_s: float) -> Iterator[Found]:
