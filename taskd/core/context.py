@@ -49,7 +49,8 @@ class SchedulerContext:
         self.stats = Stats()
 
 
-Have = Callable[[list[bytes], Callable[[dict[bytes, TaskRow], float], None], float], None]  # See Leader.have.
+# See Leader.ensure_loaded.
+EnsureLoaded = Callable[[list[bytes], Callable[[dict[bytes, TaskRow], float], None], float], None]
 
 
 class LeaderContext:

@@ -219,7 +219,7 @@ def test_an_excluded_worker_runs_other_tasks(owner: str) -> None:
     assert lab.where(other) == [12]
 
 
-def test_an_exclusion_holds_when_side_lines_are_full(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_exclusion_holds_when_side_queues_are_full(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ready_queue, "SIDE_TASKS_MAX", 2)
     lab = Lab(2, 12, slots=1)
     array = submit(lab, 20)

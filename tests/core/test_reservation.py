@@ -8,6 +8,7 @@ from taskd.core import events as ev
 from taskd.core.leader.reservation import FIRST_SUSPICION_S
 from taskd.core.leader.stalls import IDLE_RESERVATION_S, STALLED_S, find_deadlocks, idle_reservations, stalled_tasks
 from taskd.core.tasks.spec import TaskSpec, TaskState, units
+from taskd.daemon.status.cluster_problems import _idle_reservations
 from taskd.protocol.messages import Offer
 from tests.core.test_broken_workers import Lab
 from tests.core.world import offer
@@ -197,6 +198,9 @@ def test_a_reservation_that_never_completes_is_found_and_does_not_stop_others() 
     lab.run(IDLE_RESERVATION_S + 5)
     (idle,) = idle_reservations(lab.leader, lab.utc)
     assert (idle.task, idle.node_id, idle.idle_slots) == (holder, 12, 3)
+    ((node_id, problem),) = _idle_reservations(lab.leader, lab.utc)
+    assert (node_id, problem.kind) == (12, "idle_reservation")
+    assert problem.text.startswith("3 slots stay idle while tasks wait")
     lab.cancel(holder)
     assert not list(idle_reservations(lab.leader, lab.utc))
 

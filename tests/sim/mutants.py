@@ -848,7 +848,7 @@ def waits_5_s_for_a_long_task_after_a_change_of_leaders(patch: Patch) -> None:
 
     def hasty(leader: Leader, others: list[msg.NodeInfo], now: float, *, is_behind: bool) -> None:
         begin(leader, others, now, is_behind=is_behind)
-        leader._patience = Deadlines()
+        leader._long_task_grace = Deadlines()
 
     patch.set(Leader, "begin", hasty)
 
@@ -860,9 +860,9 @@ def waits_5_s_for_a_long_task_after_a_change_of_leaders(patch: Patch) -> None:
 def ends_without_counting(patch: Patch) -> None:
     """An array ends when its last entries have ended, though other numbers may never have got a row."""
 
-    def hasty(arrays: Arrays, family: ArrayCount, array: Task, _event: ev.EntriesRead, now: float) -> None:
-        if not family.open:
-            arrays._finish(family, array, now)
+    def hasty(arrays: Arrays, tally: ArrayCount, array: Task, _event: ev.EntriesRead, now: float) -> None:
+        if not tally.open:
+            arrays._finish(tally, array, now)
 
     patch.set(Arrays, "_count", hasty)
 
@@ -872,8 +872,8 @@ def begins_again_at_one(patch: Patch) -> None:
     """A new leader writes the entries of an array again, from the first one on."""
     found_last = Arrays._found_last
 
-    def forgetful(arrays: Arrays, family: ArrayCount, array: Task, event: ev.EntriesRead, now: float) -> None:
-        found_last(arrays, family, array, ev.EntriesRead(event.call, event.counts, None), now)
+    def forgetful(arrays: Arrays, tally: ArrayCount, array: Task, event: ev.EntriesRead, now: float) -> None:
+        found_last(arrays, tally, array, ev.EntriesRead(event.call, event.counts, None), now)
 
     patch.set(Arrays, "_found_last", forgetful)
 
@@ -911,11 +911,11 @@ def fills_the_window_after_cancel(patch: Patch) -> None:
     """An array that was cancelled gets more entries."""
     end_early = Arrays._end_early
 
-    def busy(arrays: Arrays, family: ArrayCount, array: Task, now: float) -> None:
-        end_early(arrays, family, array, now)
-        if family.array is not None and family.numbers is not None and (number := family.next()) is not None:
-            family.take(number)
-            arrays._write(family, array, number, now)
+    def busy(arrays: Arrays, tally: ArrayCount, array: Task, now: float) -> None:
+        end_early(arrays, tally, array, now)
+        if tally.array is not None and tally.numbers is not None and (number := tally.next()) is not None:
+            tally.take(number)
+            arrays._write(tally, array, number, now)
 
     patch.set(Arrays, "_end_early", busy)
 
@@ -1040,12 +1040,12 @@ def looks_around_no_more_when_it_hands_over(patch: Patch) -> None:
 @plant
 def passes_over_tasks_that_left_the_memory_again(patch: Patch) -> None:
     """Tasks are read from the disk. Others that were in memory, and have left it by then, are forgotten."""
-    have = Leader.have
+    ensure_loaded = Leader.ensure_loaded
 
     def careless(leader: Leader, ids: list[bytes], then: Any, now: float) -> None:
-        have(leader, [task_id for task_id in ids if task_id not in leader.lifecycle.tasks], then, now)
+        ensure_loaded(leader, [task_id for task_id in ids if task_id not in leader.lifecycle.tasks], then, now)
 
-    patch.set(Leader, "have", careless)
+    patch.set(Leader, "ensure_loaded", careless)
 
 
 @plant
@@ -1054,7 +1054,7 @@ def answers_no_call_about_tasks_that_were_being_read(patch: Patch) -> None:
     close = Leader.close
 
     def silent(leader: Leader) -> None:
-        leader._looking.clear()
+        leader._reading_calls.clear()
         close(leader)
 
     patch.set(Leader, "close", silent)

@@ -50,7 +50,7 @@ class Placement:
     # -- Among other faults --------------------------------------------------------------------------------------------
 
     def draw(self, length_s: float) -> None:
-        """Let them be in this world."""
+        """Add large tasks and broken workers to this world."""
         self.is_connected = True
         for _ in range(self.random.choice((0, 1, 2))):
             self.world.engine.at(self.random.uniform(0.0, length_s), self._break_one)
@@ -96,14 +96,16 @@ class Placement:
     def stream(self, *, is_short: bool) -> None:
         """Tasks that need a whole worker come while small tasks keep all workers full, until these have started.
         `is_short`: the large tasks are so short that the second one is sent in advance."""
-        world, random = self.world, self.random
+        world = self.world
+        random = self.random
         slots = sum(host.offer.slots for host in self._workers)
         largest = max(host.offer.capacity["cpus"] for host in self._workers)
         small = TaskSpec("command", owner="ann", resources={"memory": MEMORY // 3})
         large = TaskSpec(
-            "command", owner=random.choice(("ann", "bob")),
+            "command",
+            owner=random.choice(("ann", "bob")),
             resources=random.choice(({"memory": MEMORY}, {"cpus": largest})),
-        )  # fmt: skip
+        )
         waiting: list[bytes] = []
 
         def keep_full() -> None:

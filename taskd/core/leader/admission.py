@@ -1,5 +1,5 @@
-"""Whether new tasks fit into their owner's share of unfinished tasks, shapes, names of limits, arrays and job
-numbers."""
+"""Whether new tasks fit into their owner's share of unfinished tasks, scheduling classes, names of limits, arrays and
+job numbers."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from taskd.core.tasks.counts import Counts
 from taskd.core.tasks.demand import Demand, demand_of
 from taskd.core.tasks.scheduling_class import CLASSES_MAX, SchedulingClassKey, limits_of, weight_of
 
-LIMITS_MAX = 1000  # Names in use. They are listed in one answer.
-ARRAYS_MAX = 10_000  # Unfinished ones. Each turn looks at those that wait for room for their entries.
+LIMITS_MAX = 1000  # Names of limits in use. One answer of the API lists them all.
+ARRAYS_MAX = 10_000  # Unfinished arrays. Each turn visits the arrays that wait to write entries.
 ITEMS_BYTES_MAX = 256 << 20  # Of all unfinished arrays, because they are in memory.
 # In one day. An array takes the job numbers of all its entries at once, even if it is cancelled. With this bound,
 # arrays need 20 days to make the numbers begin again.
@@ -23,19 +23,21 @@ DAY_S = 86_400.0
 
 
 class Admission:
-    """The shares of one reign."""
+    """Checks submissions against their owner's shares."""
 
     def __init__(self, context: LeaderContext, counts: Counts) -> None:
         self._context = context
         self._counts = counts
-        # What is admitted but not counted yet: ("list", its id) for later parts, ("call", its number) for a retry.
+        # Tasks that are admitted but not counted yet. The key is ("list", its id) for the later parts of a list, or
+        # ("call", its number) for a retry.
         self.promised: dict[tuple[str, int], Demand] = {}
-        self._job_entries: Counter[str] = Counter()  # by owner, since the day began
+        self._job_entries: Counter[str] = Counter()  # by owner, since the day started
         self._job_entries_total = 0
         self._day_ends = 0.0  # monotonic
 
     def admit(self, event: Submitted, now: float) -> str | None:
-        """Returns why a submission does not fit. If it fits, returns None and keeps room for the rest of its list."""
+        """Returns why a submission does not fit. If it fits, returns None and reserves capacity for the rest of its
+        list."""
         if ("list", event.list_id) not in self.promised and (event.tasks or event.rest is not None):
             demand = _demand_with_rest(event)
             if why := self._why_refused(demand, event.may_use_reserve, now):
@@ -50,16 +52,16 @@ class Admission:
         return None
 
     def end_list(self, list_id: int) -> None:
-        """Give back the room that was kept for a list."""
+        """Release the capacity that was reserved for a list."""
         self.promised.pop(("list", list_id), None)
 
-    def keep_room(self, event: Submitted) -> None:
-        """Count admitted tasks that are accepted only after a read, so that other tasks do not take their room."""
+    def reserve(self, event: Submitted) -> None:
+        """Count admitted tasks that are accepted only after a read, so that other tasks do not take their place."""
         specs = [task.spec for task in event.tasks]
         self.promised["call", event.call] = demand_of(specs[0].owner, specs)
 
-    def release_room(self, event: Submitted) -> None:
-        """The tasks of `keep_room` are accepted in this step."""
+    def release(self, event: Submitted) -> None:
+        """The tasks of `reserve` are accepted in this step."""
         del self.promised["call", event.call]
 
     def room_for_entries(self, owner: str) -> int:

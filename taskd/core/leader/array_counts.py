@@ -1,7 +1,6 @@
-"""The entries of arrays, counted as they come, move and end. The entries of one array are a family: their ids begin
-alike.
+"""Counts the entries of each array by state. The ids of the entries of one array have a common prefix.
 
-Entries can be here without their array, after a merge that broke off. They run like any other tasks.
+After an interrupted merge, entries can exist without their array. They run like any other tasks.
 """
 
 from __future__ import annotations
@@ -18,31 +17,31 @@ from taskd.core.tasks.task import Task
 class ArrayCount(Struct, eq=False):
     """The entries of one array."""
 
-    id: bytes
+    prefix: bytes  # of the ids of its entries
     counts: list[int]  # of its rows, by state
-    open: set[int] = set()  # the numbers of unfinished ones
+    open: set[int] = set()  # the numbers of unfinished entries
     array: Task | None = None  # while it is open
-    entries: Entries | None = None  # makes new ones
-    # Numbers that still need a row; None until it is known which. `position`: the last one that was taken.
+    entries: Entries | None = None  # makes the specs of new entries
+    # The numbers that still need a row; None until they are known.
     numbers: Iterator[int] | None = None
-    _coming: int | None = None  # out of them
-    position: int = -1
-    strangers: set[int] = set()  # numbers behind the position that have got a row in another way
+    _coming: int | None = None  # the next of these numbers
+    position: int = -1  # the last number that was taken
+    written_ahead: set[int] = set()  # numbers after the position that already have a row
     to_cancel: list[int] | None = None  # once the array is to be cancelled
-    is_reading: bool = False  # about its rows on the disk
+    is_reading: bool = False  # whether a read or a cancellation of its entries is in progress
 
     def needs(self, numbers: Iterator[int], position: int) -> None:
-        """These numbers need a row, except those that have got one since all up to `position` were looked at."""
+        """Set the numbers that need a row. Numbers after `position` that have got a row meanwhile are skipped."""
         self.numbers = numbers
         self.position = position
-        self.strangers = {number for number in self.strangers if number > position}
+        self.written_ahead = {number for number in self.written_ahead if number > position}
         self._coming = next(numbers, None)
 
     def next(self) -> int | None:
         """The next number that needs a row; None if there is none."""
         assert self.numbers is not None
-        while self._coming in self.strangers:
-            self.strangers.remove(self._coming)
+        while self._coming in self.written_ahead:
+            self.written_ahead.remove(self._coming)
             self._coming = next(self.numbers, None)
         return self._coming
 
@@ -54,64 +53,66 @@ class ArrayCount(Struct, eq=False):
 
 
 class ArrayCounts:
-    """Those of one reign. In `stirred` are those that arrays.py has to look at, because something has changed."""
+    """The counts of all arrays. `dirty` holds the counts that have changed since arrays.py last looked."""
 
     def __init__(self) -> None:
         self._all: dict[bytes, ArrayCount] = {}
-        self.stirred: dict[ArrayCount, None] = {}
-        self.expected: set[bytes] = set()  # families whose array has not ended, whether or not it is open yet
+        self.dirty: dict[ArrayCount, None] = {}
+        self.expected: set[bytes] = set()  # prefixes of unfinished arrays, whether or not they are open yet
 
     def get(self, task_id: bytes) -> ArrayCount | None:
-        """The family of an array or entry."""
+        """The counts for an array, given its id or the id of an entry."""
         return self._all.get(array_prefix_of(task_id))
 
     def with_array(self) -> list[tuple[ArrayCount, Task]]:
-        """Those whose array is open, with it."""
-        return [(family, family.array) for family in self._all.values() if family.array is not None]
+        """The counts of each open array, with the array."""
+        return [(tally, tally.array) for tally in self._all.values() if tally.array is not None]
 
-    def mark_dirty(self, family_id: bytes) -> ArrayCount:
-        """The family with this id. Something has changed in it."""
-        family = self._all.get(family_id)
-        if family is None:
-            family = self._all[family_id] = ArrayCount(family_id, [0] * (max(TaskState) + 1))
-        self.stirred[family] = None
-        return family
+    def mark_dirty(self, prefix: bytes) -> ArrayCount:
+        """Mark the counts for this array prefix as changed, and return them. They are created if needed."""
+        tally = self._all.get(prefix)
+        if tally is None:
+            tally = self._all[prefix] = ArrayCount(prefix, [0] * (max(TaskState) + 1))
+        self.dirty[tally] = None
+        return tally
 
     def open(self, array: Task) -> None:
         """An array is open from now on."""
-        family = self.mark_dirty(array_prefix_of(array.id))
-        family.array, family.entries = array, Entries(array.id, array.spec)
+        tally = self.mark_dirty(array_prefix_of(array.id))
+        tally.array = array
+        tally.entries = Entries(array.id, array.spec)
 
     def close(self, array: Task) -> None:
         """An array is not open any more."""
-        family = self.mark_dirty(array_prefix_of(array.id))
-        family.array = family.entries = None
-        self.expected.discard(family.id)
+        tally = self.mark_dirty(array_prefix_of(array.id))
+        tally.array = None
+        tally.entries = None
+        self.expected.discard(tally.prefix)
 
-    def forget(self, family: ArrayCount) -> None:
-        """It has no array here and no unfinished entry."""
-        del self._all[family.id]
+    def forget(self, tally: ArrayCount) -> None:
+        """Drop counts that have no open array and no unfinished entry."""
+        del self._all[tally.prefix]
 
     def enter(self, task_id: bytes, state: TaskState) -> None:
         """An entry has got a row, or comes back with another state."""
-        family = self.mark_dirty(task_id[:ARRAY_PREFIX_BYTES])
+        tally = self.mark_dirty(task_id[:ARRAY_PREFIX_BYTES])
         number = number_of(task_id)
-        family.counts[state] += 1
+        tally.counts[state] += 1
         if state < SUCCEEDED:
-            family.open.add(number)
-        if number > family.position:
-            family.strangers.add(number)
+            tally.open.add(number)
+        if number > tally.position:
+            tally.written_ahead.add(number)
 
     def leave(self, task_id: bytes, state: TaskState) -> None:
         """An entry is not in this state any more. It comes back with another one, or was purged."""
-        family = self.mark_dirty(task_id[:ARRAY_PREFIX_BYTES])
-        family.counts[state] -= 1
-        family.open.discard(number_of(task_id))
+        tally = self.mark_dirty(task_id[:ARRAY_PREFIX_BYTES])
+        tally.counts[state] -= 1
+        tally.open.discard(number_of(task_id))
 
     def move(self, task_id: bytes, before: TaskState, state: TaskState) -> None:
-        family = self._all[task_id[:ARRAY_PREFIX_BYTES]]
-        family.counts[before] -= 1
-        family.counts[state] += 1
+        tally = self._all[task_id[:ARRAY_PREFIX_BYTES]]
+        tally.counts[before] -= 1
+        tally.counts[state] += 1
         if state >= SUCCEEDED:
-            family.open.discard(number_of(task_id))
-            self.stirred[family] = None
+            tally.open.discard(number_of(task_id))
+            self.dirty[tally] = None

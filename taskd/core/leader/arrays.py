@@ -1,7 +1,7 @@
 """Writes the entries of open arrays, some thousands ahead of the workers, and ends arrays when all entries have ended.
 
-Nothing is counted on disk: each counter follows from rows. So a new leader reads where to go on. At its end an array's
-rows are counted: numbers that never got a row, because a leader or a merge broke off, are written then.
+No counter is stored; a new leader computes them from the rows. At the end of an array its rows are counted again.
+Entries that never got a row, because a leader or a merge was interrupted, are written then.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from taskd.core.tasks.arrays import count_of, entry_id, has_number, is_entry, nu
 from taskd.core.tasks.spec import CANCELLED, CANCELLING, FAILED, RUNNING, SUCCEEDED, TaskSpec, encode
 from taskd.core.tasks.task import Task
 
-WINDOW = 8000  # Unfinished entries of an array at most. So many of one shape stay in memory (settings.window).
+WINDOW = 8000  # Unfinished entries of an array at most. This many tasks of one class stay in memory (settings.window).
 BATCH = 1000  # Entries that are written, or cancelled, in one turn.
 
 
@@ -38,8 +38,8 @@ class Progress(Struct, frozen=True):
 
 
 class Arrays:
-    """Those of one reign. `cancel` cancels tasks by their ids. `room`: how many entries of an owner may be written
-    now; None while nothing of arrays may be decided."""
+    """The open arrays of one term. `cancel` cancels tasks by their ids. `room` returns how many entries of an owner may
+    be written now, or None while arrays must not change."""
 
     def __init__(
         self,
@@ -58,8 +58,8 @@ class Arrays:
 
     def progress(self, array: bytes) -> Progress | None:
         """How far an open array is."""
-        family = self._array_counts.get(array)
-        return None if family is None or family.array is None else progress_of(family.array.spec, family.counts)
+        tally = self._array_counts.get(array)
+        return None if tally is None or tally.array is None else progress_of(tally.array.spec, tally.counts)
 
     def text(self, array: bytes) -> str:
         """How far an open array is, in words."""
@@ -72,96 +72,96 @@ class Arrays:
             text += f"; excluded because its tasks only failed there: {names}"
         return text
 
-    # -- At the beginning of a reign -----------------------------------------------------------------------------------
+    # -- At the start of a term ----------------------------------------------------------------------------------------
 
     def load(self, then: Callable[[float], None], now: float) -> None:
-        """Find out where to go on with each array, then go on."""
+        """Read how far each array has come, then call `then`."""
         arrays = self._array_counts.with_array()
         left = len(arrays)
         if not left:
             then(now)
 
-        def found(family: ArrayCount, array: Task, event: EntriesRead, now: float) -> None:
+        def found(tally: ArrayCount, array: Task, event: EntriesRead, now: float) -> None:
             nonlocal left
-            self._found_last(family, array, event, now)
+            self._found_last(tally, array, event, now)
             left -= 1
             if not left:
                 then(now)
 
-        for family, array in arrays:
-            self._read(family, array, found)
+        for tally, array in arrays:
+            self._read(tally, array, found)
 
     def _read(
-        self, family: ArrayCount, array: Task, then: Callable[[ArrayCount, Task, EntriesRead, float], None]
+        self, tally: ArrayCount, array: Task, then: Callable[[ArrayCount, Task, EntriesRead, float], None]
     ) -> None:
-        """Have the entries counted that have a row, then go on if the array is still open."""
+        """Count the entries that have a row, then call `then` if the array is still open."""
 
         def found(event: EntriesRead, now: float) -> None:
-            family.is_reading = False
-            self._array_counts.stirred[family] = None
-            if family.array is not None:
-                then(family, family.array, event, now)
+            tally.is_reading = False
+            self._array_counts.dirty[tally] = None
+            if tally.array is not None:
+                then(tally, tally.array, event, now)
 
-        family.is_reading = True
+        tally.is_reading = True
         self._context.after_commit(lambda now: self._context.read(lambda call: ReadEntries(call, array.id), found))
 
-    def _found_last(self, family: ArrayCount, array: Task, event: EntriesRead, now: float) -> None:
-        """How many entries have ended, and which one was written last."""
+    def _found_last(self, tally: ArrayCount, array: Task, event: EntriesRead, now: float) -> None:
+        """Note how many entries have ended, and which entry was written last."""
         assert array.spec.array is not None
         for state, count in event.counts.items():
             if state >= SUCCEEDED:
-                family.counts[state] = count
+                tally.counts[state] = count
         last = -1 if event.last is None else event.last
-        family.needs(numbers_from(array.spec.array, last + 1), last)
+        tally.needs(numbers_from(array.spec.array, last + 1), last)
 
     # -- Each turn -----------------------------------------------------------------------------------------------------
 
     def end_turn(self, now: float) -> None:
-        """At the end of a turn: write the next entries, and end what is complete."""
-        stirred = self._array_counts.stirred
+        """At the end of a turn: write the next entries, and finish complete arrays."""
+        dirty = self._array_counts.dirty
         left = BATCH
-        for family in list(stirred):
-            array = family.array
-            if family.is_reading:
-                del stirred[family]  # It comes back with the answer.
+        for tally in list(dirty):
+            array = tally.array
+            if tally.is_reading:
+                del dirty[tally]  # The end of the read marks the array as dirty again.
             elif array is None:
-                del stirred[family]
-                if not family.open:
-                    self._array_counts.forget(family)
-            elif array.record.cancel_wanted or self._has_failed(family, array):
-                del stirred[family]
-                self._end_early(family, array, now)
+                del dirty[tally]
+                if not tally.open:
+                    self._array_counts.forget(tally)
+            elif array.record.cancel_wanted or self._has_failed(tally, array):
+                del dirty[tally]
+                self._end_early(tally, array, now)
             elif (room := self._room(array.spec.owner)) is not None:
-                left -= self._write_next(family, array, min(left, room), now)
+                left -= self._write_next(tally, array, min(left, room), now)
 
-    def _write_next(self, family: ArrayCount, array: Task, left: int, now: float) -> int:
+    def _write_next(self, tally: ArrayCount, array: Task, left: int, now: float) -> int:
         """Write the next entries, `left` at most. Returns how many."""
         wanted = array.spec.array
         assert wanted is not None
-        if family.numbers is None:  # It came from another scheduler.
-            self._read(family, array, self._found_last)
+        if tally.numbers is None:  # The array came from another scheduler.
+            self._read(tally, array, self._found_last)
             return 0
-        free = (wanted.at_once or WINDOW) - len(family.open)
-        if free < BATCH and family.open and not wanted.at_once:
-            free = 0  # Soon, many together.
+        free = (wanted.at_once or WINDOW) - len(tally.open)
+        if free < BATCH and tally.open and not wanted.at_once:
+            free = 0  # Wait until a whole batch can be written.
         count = 0
-        while count < min(free, left) and (number := family.next()) is not None and not array.record.cancel_wanted:
-            family.take(number)
-            self._write(family, array, number, now)
+        while count < min(free, left) and (number := tally.next()) is not None and not array.record.cancel_wanted:
+            tally.take(number)
+            self._write(tally, array, number, now)
             count += 1
         if array.record.cancel_wanted:
             pass  # An item could not be read.
-        elif family.next() is None and not family.open:
-            self._read(family, array, self._count)
-        elif family.next() is None or count >= free:
-            del self._array_counts.stirred[family]  # An entry that ends brings it back.
+        elif tally.next() is None and not tally.open:
+            self._read(tally, array, self._count)
+        elif tally.next() is None or count >= free:
+            del self._array_counts.dirty[tally]  # The next entry that ends marks it as dirty again.
         return count
 
-    def _write(self, family: ArrayCount, array: Task, number: int, now: float) -> None:
-        assert family.entries is not None
+    def _write(self, tally: ArrayCount, array: Task, number: int, now: float) -> None:
+        assert tally.entries is not None
         now_s = self._context.utc(now)
         try:
-            spec = family.entries.spec(number)
+            spec = tally.entries.spec(number)
         except (ValueError, IndexError) as error:
             self._context.outbox.after_durable(
                 Log("error", "array cancelled", {"task": array.id.hex(), "reason": str(error)})
@@ -173,86 +173,86 @@ class Arrays:
     # -- Entries without a row -----------------------------------------------------------------------------------------
 
     def write_absent(self, ids: Iterable[bytes], now: float) -> None:
-        """These tasks have no row: write those that are entries of open arrays. A worker may bring a result of one,
-        because another leader was further; or a client wants to cancel it."""
+        """Write the entries of open arrays among these tasks, which have no row. A worker may report the result of such
+        an entry because another leader was further ahead, or a client may cancel it."""
         for task_id in ids:
-            family = self._array_counts.get(task_id) if is_entry(task_id) else None
-            array = family.array if family is not None else None
-            if family is None or array is None or array.spec.array is None:
+            tally = self._array_counts.get(task_id) if is_entry(task_id) else None
+            array = tally.array if tally is not None else None
+            if tally is None or array is None or array.spec.array is None:
                 continue
             number = number_of(task_id)
             if has_number(array.spec.array, number):
-                self._write(family, array, number, now)
+                self._write(tally, array, number, now)
 
     # -- The end -------------------------------------------------------------------------------------------------------
 
-    def _count(self, family: ArrayCount, array: Task, event: EntriesRead, now: float) -> None:
-        """All numbers were written, and nothing is unfinished: whether each has a row."""
-        if family.open or array.record.cancel_wanted:
+    def _count(self, tally: ArrayCount, array: Task, event: EntriesRead, now: float) -> None:
+        """All entries were written and have ended. Finish the array, unless some rows are missing."""
+        if tally.open or array.record.cancel_wanted:
             return
         assert array.spec.array is not None
-        family.counts = [event.counts.get(state, 0) for state in range(len(family.counts))]
-        if sum(family.counts) >= count_of(array.spec.array):
-            self._finish(family, array, now)
+        tally.counts = [event.counts.get(state, 0) for state in range(len(tally.counts))]
+        if sum(tally.counts) >= count_of(array.spec.array):
+            self._finish(tally, array, now)
         else:
-            self._find_missing(family, array)
+            self._find_missing(tally, array)
 
-    def _find_missing(self, family: ArrayCount, array: Task) -> None:
+    def _find_missing(self, tally: ArrayCount, array: Task) -> None:
         assert array.spec.array is not None
         wanted = numbers_from(array.spec.array, 0)
         missing: list[int] = []
-        family.is_reading = True
-        family.strangers.clear()
-        family.needs(iter(()), -1)  # Those that get a row while we read are strangers.
+        tally.is_reading = True
+        tally.written_ahead.clear()
+        tally.needs(iter(()), -1)  # Entries that get a row during the read are noted in `written_ahead`.
 
         def found(event: IdsRead, now: float) -> None:
             for task_id in event.ids:
-                if not task_id.startswith(family.id):
+                if not task_id.startswith(tally.prefix):
                     break
                 missing.extend(takewhile(number_of(task_id).__ne__, wanted))
             else:
                 if event.after is not None:
                     look(event.after)
                     return
-            family.is_reading = False
-            family.needs(chain(missing, wanted), -1)
-            self._array_counts.stirred[family] = None
+            tally.is_reading = False
+            tally.needs(chain(missing, wanted), -1)
+            self._array_counts.dirty[tally] = None
 
         def look(after: bytes) -> None:
             self._context.read(lambda call: ReadIds(call, after), found)
 
-        look(family.id)
+        look(tally.prefix)
 
-    def _end_early(self, family: ArrayCount, array: Task, now: float) -> None:
-        """Somebody cancelled the array, or too many entries have failed: cancel the unfinished ones, part by part."""
+    def _end_early(self, tally: ArrayCount, array: Task, now: float) -> None:
+        """Cancel the unfinished entries in batches, because the array was cancelled or too many entries have failed."""
         self._lifecycle.cancel(array, self._context.utc(now))
-        if family.to_cancel is None:
-            family.to_cancel = list(family.open)
-        if family.to_cancel:
-            part = family.to_cancel[:BATCH]
-            family.to_cancel = family.to_cancel[BATCH:]
-            family.is_reading = True
+        if tally.to_cancel is None:
+            tally.to_cancel = list(tally.open)
+        if tally.to_cancel:
+            part = tally.to_cancel[:BATCH]
+            tally.to_cancel = tally.to_cancel[BATCH:]
+            tally.is_reading = True
 
             def cancelled(found: list[bytes], now: float) -> None:
-                family.is_reading = False
-                self._array_counts.stirred[family] = None
+                tally.is_reading = False
+                self._array_counts.dirty[tally] = None
 
             self._cancel([entry_id(array.id, number) for number in part], cancelled, now)
-        elif not family.open:
-            self._finish(family, array, now)
+        elif not tally.open:
+            self._finish(tally, array, now)
 
-    def _has_failed(self, family: ArrayCount, array: Task) -> bool:
+    def _has_failed(self, tally: ArrayCount, array: Task) -> bool:
         """Whether more entries have failed than its owner allows."""
         assert array.spec.array is not None
         most = array.spec.array.max_failures
-        return most is not None and _failed(family.counts) > most
+        return most is not None and _failed(tally.counts) > most
 
-    def _finish(self, family: ArrayCount, array: Task, now: float) -> None:
-        progress = progress_of(array.spec, family.counts)
+    def _finish(self, tally: ArrayCount, array: Task, now: float) -> None:
+        progress = progress_of(array.spec, tally.counts)
         if progress.succeeded == progress.total:
             state = SUCCEEDED
         else:
-            state = CANCELLED if array.record.cancel_wanted and not self._has_failed(family, array) else FAILED
+            state = CANCELLED if array.record.cancel_wanted and not self._has_failed(tally, array) else FAILED
         counts = {
             "succeeded": progress.succeeded,
             "failed": progress.failed,

@@ -2,7 +2,7 @@
 
 A new leader may lack the last decisions of an earlier one, because it was down or not in sync. Tasks that have run
 meanwhile are still in its queue. Most tasks may run again. Those with `on_lost = "fail"` wait until all schedulers are
-back, but not longer than `restart_grace_s` in a reign, whatever workers say.
+back, but not longer than `restart_grace_s` in a term, whatever workers say.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from taskd.protocol.messages import AttemptKey
 
 
 class AtMostOnceGuard:
-    """The tasks that one reign keeps back."""
+    """Decides how long a new leader keeps such tasks back."""
 
     def __init__(self, context: LeaderContext, queue: ReadyQueue, standbys: StandbyTracker) -> None:
         self._context = context
@@ -25,13 +25,13 @@ class AtMostOnceGuard:
         self._until = 0.0
 
     def begin(self, until: float, *, is_behind: bool) -> None:
-        """The reign begins. `is_behind`: this scheduler did not have everything of the last leader that it knows of."""
+        """Start the term. `is_behind`: this scheduler may lack commits of the last leader that it knows of."""
         self._until = until
         if is_behind:
             self._keep_back()
 
-    def hear(self, keys: Iterable[AttemptKey], now: float) -> None:
-        """A worker names attempts that leaders gave it: one that is unknown here shows that something is missing."""
+    def on_attempts_reported(self, keys: Iterable[AttemptKey], now: float) -> None:
+        """Check the attempts that a worker reports. An attempt from an unknown commit shows that rows are missing."""
         covers = self._context.outbox.version_vector.covers
         if now < self._until and any(
             self._context.common.seal.genuine(key for key in keys if not covers(key.commit_id))
@@ -43,11 +43,11 @@ class AtMostOnceGuard:
 
     @property
     def due(self) -> float | None:
-        """When it ends, monotonic; None where nothing is kept back."""
+        """When the tasks are released, monotonic. None if no task is kept back."""
         return self._until if self._queue.kept_until_s is not None else None
 
     def end_turn(self, now: float) -> None:
-        """Keep nothing back any more if the time is over, or if everything is here."""
+        """Release the tasks if the time is over, or if all schedulers have been merged."""
         if self._queue.kept_until_s is not None and (now >= self._until or self._standbys.is_all_here(now)):
             self._queue.kept_until_s = None
             self._queue.ask_all_again()

@@ -8,7 +8,7 @@ from __future__ import annotations
 from taskd.core.tasks.retry import is_failure
 from taskd.core.tasks.task import Task
 
-AVOID_S = 60.0  # From when the retry is ready, because its backoff can be longer than this.
+AVOID_S = 60.0  # Counted from when the retry is ready, because its backoff can be longer than this.
 
 
 def avoided_by(task: Task, now_s: float) -> frozenset[int]:

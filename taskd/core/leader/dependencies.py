@@ -1,7 +1,7 @@
 """Tasks that wait for others (`--after`): when they may go on, and when they never can.
 
-Two sorted sets hold what is known of them, 65 bytes for each condition, whether their rows are in memory or not. A new
-leader builds them from the rows of unfinished tasks, and reads which upstream tasks have ended.
+Two sorted sets hold the conditions, at 65 bytes each, whether or not their tasks are in memory. A new leader builds the
+sets from the rows of unfinished tasks, and reads which upstream tasks have ended.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Iterable
 from functools import partial
 
-from taskd.core.context import Have, LeaderContext
+from taskd.core.context import EnsureLoaded, LeaderContext
 from taskd.core.effects import ReadStates
 from taskd.core.events import StatesRead
 from taskd.core.leader.lifecycle import TaskLifecycle
@@ -25,23 +25,29 @@ from taskd.protocol.messages import TaskRow
 NAMED_MAX = 3  # Tasks in a sentence.
 AT_ONCE = 1000  # Dependents that go on, or end, in one turn.
 _ENDINGS: dict[int, str] = {
-    FAILED: "failed", TIMED_OUT: "timed out", CANCELLED: "was cancelled", EXPIRED: "did not start before its deadline",
-}  # fmt: skip
+    FAILED: "failed",
+    TIMED_OUT: "timed out",
+    CANCELLED: "was cancelled",
+    EXPIRED: "did not start before its deadline",
+}
 
 
 class Dependencies:
-    """Those of one reign. `have`: see Leader."""
+    """The dependencies of one term. For `ensure_loaded`, see Leader."""
 
-    def __init__(self, context: LeaderContext, lifecycle: TaskLifecycle, standbys: StandbyTracker, have: Have) -> None:
+    def __init__(
+        self, context: LeaderContext, lifecycle: TaskLifecycle, standbys: StandbyTracker, ensure_loaded: EnsureLoaded
+    ) -> None:
         self._context = context
         self._lifecycle = lifecycle
-        self._have = have
+        self._ensure_loaded = ensure_loaded
         self._standbys = standbys
-        self._metadata = PackedSet(2 * ID_BYTES + 1)  # upstream, is_any, dependent; until the dependent has ended
+        self._conditions = PackedSet(2 * ID_BYTES + 1)  # upstream, is_any, dependent; until the dependent has ended
         self._open = PackedSet(2 * ID_BYTES)  # dependent, upstream; until the upstream has ended
-        # Upstream, where to go on, how it ended unless it succeeded, and its spec if that is known.
+        # Ended upstream tasks: the id, the last condition that was processed, how the task ended (empty for a success),
+        # and its spec if that is known.
         self._ended: deque[tuple[bytes, bytes, str, TaskSpec | None]] = deque()
-        self._unread: dict[bytes, None] = {}  # upstreams that may have ended before we heard of them
+        self._unread: dict[bytes, None] = {}  # upstreams that may have ended before they were named
         self._unknown: dict[bytes, None] = {}  # upstreams without a row, as long as another scheduler may have it
 
     @property
@@ -61,15 +67,15 @@ class Dependencies:
     def is_needed(self, task_id: bytes) -> bool:
         """Whether an unfinished task names this one. An array and its entries are needed together."""
         if not (is_array(task_id) or is_entry(task_id)):
-            return bool(self._metadata.starting_with(task_id, 1))
+            return bool(self._conditions.starting_with(task_id, 1))
         return any(
-            self._metadata.starting_with(prefix, 1) for prefix in (array_prefix_of(task_id), array_prefix(task_id))
+            self._conditions.starting_with(prefix, 1) for prefix in (array_prefix_of(task_id), array_prefix(task_id))
         )
 
     def enter(self, task_id: bytes, state: int, after: Iterable[Condition]) -> None:
-        """An unfinished task names others."""
+        """Register the conditions of an unfinished task."""
         for condition in after:
-            self._metadata.add(condition.id + bytes((condition.is_any,)) + task_id)
+            self._conditions.add(condition.id + bytes((condition.is_any,)) + task_id)
             if state == WAITING:
                 self._open.add(task_id + condition.id)
                 self._unread[condition.id] = None
@@ -78,7 +84,7 @@ class Dependencies:
         self._lifecycle.has_dependents = True
 
     def end_turn(self, now: float) -> None:
-        """At the end of a turn: take in what has come or ended, and move what waited for it."""
+        """At the end of a turn: process new and ended tasks, and release or cancel their dependents."""
         if self._unknown and self._standbys.is_all_here(now):
             self._unread |= self._unknown
             self._unknown.clear()
@@ -87,35 +93,35 @@ class Dependencies:
             news = self._lifecycle.news
             self._lifecycle.news = []
             for task in news:
-                self._hear(task)
+                self._on_task_changed(task)
             if self._ended and left > 0:
-                left -= self._tell_some(*self._ended.popleft(), left, now)
+                left -= self._notify_dependents(*self._ended.popleft(), left, now)
         unread = [task_id for task_id in self._unread if task_id not in self._lifecycle.tasks]
         self._unread.clear()
         if unread:
             self._context.after_commit(
                 lambda now: self._context.read(lambda call: ReadStates(call, unread), partial(self._found, unread))
             )
-        self._lifecycle.has_dependents = bool(self._metadata) or self.is_behind
+        self._lifecycle.has_dependents = bool(self._conditions) or self.is_behind
 
-    def _hear(self, task: Task) -> None:
+    def _on_task_changed(self, task: Task) -> None:
         after = () if is_entry(task.id) else task.spec.after
         if task.id in self._lifecycle.tasks:
             self.enter(task.id, task.state, after)
             return
         for condition in after:
-            self._metadata.discard(condition.id + bytes((condition.is_any,)) + task.id)
+            self._conditions.discard(condition.id + bytes((condition.is_any,)) + task.id)
             self._open.discard(task.id + condition.id)
         if task.state < SUCCEEDED:
             self._unread[task.id] = None  # It was purged elsewhere.
-        elif self._metadata.starting_with(task.id, 1):
+        elif self._conditions.starting_with(task.id, 1):
             self._ended.append((task.id, b"", _ENDINGS.get(task.state, ""), task.spec))
         if task.spec.array is not None:  # Some of its entries may never have come.
-            metadata = self._metadata.starting_with(array_prefix_of(task.id), ENTRIES_MAX)
-            self._unread.update((key[:ID_BYTES], None) for key in metadata)
+            conditions = self._conditions.starting_with(array_prefix_of(task.id), ENTRIES_MAX)
+            self._unread.update((key[:ID_BYTES], None) for key in conditions)
 
     def _found(self, ids: list[bytes], event: StatesRead, now: float) -> None:
-        """The states of upstreams were read. The end of an unfinished one will be heard."""
+        """The states of upstreams were read. The lifecycle will report the end of each unfinished one."""
         for task_id in ids:
             state = event.states.get(task_id)
             if state is not None:
@@ -124,23 +130,25 @@ class Dependencies:
             elif self._context.outbox.is_outdated(task_id, None):
                 self._unread[task_id] = None
             elif is_entry(task_id) and array_prefix_of(task_id) in self._lifecycle.task_cache.array_counts.expected:
-                pass  # It is still to come.
+                pass  # The entry is not written yet.
             elif self._standbys.is_all_here(now):
                 self._ended.append((task_id, b"", "does not exist any more", None))
             else:
                 self._unknown[task_id] = None
 
-    def _tell_some(self, upstream: bytes, after: bytes, how: str, spec: TaskSpec | None, count: int, now: float) -> int:
-        """An upstream has ended: tell the next `count` tasks that name it. Returns how many there were."""
-        keys = self._metadata.starting_with(upstream, count, after)
+    def _notify_dependents(
+        self, upstream: bytes, after: bytes, how: str, spec: TaskSpec | None, count: int, now: float
+    ) -> int:
+        """Notify the next `count` dependents of an upstream task that has ended. Returns how many were found."""
+        keys = self._conditions.starting_with(upstream, count, after)
         if len(keys) == count:
             self._ended.appendleft((upstream, keys[-1], how, spec))
-        told = [(key[ID_BYTES + 1 :], bool(key[ID_BYTES])) for key in keys]
-        told = [(dependent, is_any) for dependent, is_any in told if dependent + upstream in self._open]
+        dependents = [(key[ID_BYTES + 1 :], bool(key[ID_BYTES])) for key in keys]
+        dependents = [(dependent, is_any) for dependent, is_any in dependents if dependent + upstream in self._open]
 
-        def tell(rows: dict[bytes, TaskRow], now: float) -> None:
+        def notify(rows: dict[bytes, TaskRow], now: float) -> None:
             now_s = self._context.utc(now)
-            for dependent, is_any in told:
+            for dependent, is_any in dependents:
                 task = self._lifecycle.tasks.get(dependent)
                 if task is None or task.state is not WAITING or not self._open.discard(dependent + upstream):
                     continue  # It has ended meanwhile, or another leader has let it go on.
@@ -151,10 +159,10 @@ class Dependencies:
                 elif not self._open.starting_with(dependent, 1):
                     self._lifecycle.release(task, now_s)
 
-        self._have([dependent for dependent, _ in told], tell, now)
+        self._ensure_loaded([dependent for dependent, _ in dependents], notify, now)
         return len(keys)
 
 
 def short(task_id: bytes) -> str:
-    """A task for people; see `short` in cli/output.py."""
+    """The short name of a task for users; see `short` in cli/output.py."""
     return f"entry {number_of(task_id)}" if is_entry(task_id) else task_id.hex()[-8:]

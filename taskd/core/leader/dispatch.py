@@ -1,4 +1,4 @@
-"""Hands tasks out to workers, and asks back what has not begun: from what placement says to the messages that leave."""
+"""Sends the tasks that placement chooses to their workers, and recalls tasks that have not started."""
 
 from __future__ import annotations
 
@@ -15,12 +15,14 @@ from taskd.core.tasks.spec import ASSIGNED
 from taskd.core.tasks.task import Task
 from taskd.protocol.messages import Assignment, Recall, Run
 
-STUCK_EVERY_S = RECALL_WAITED_S  # Between two looks for what waits at a worker for long.
-SHORT_OF_RESOURCES_S = 2 * RECALL_WAITED_S  # Longer than a task takes behind which others may wait.
+STUCK_EVERY_S = RECALL_WAITED_S  # Between two searches for tasks that have waited at a worker for long.
+SHORT_OF_RESOURCES_S = 2 * RECALL_WAITED_S  # Longer than any task behind which other tasks are prefetched.
 RUN_BYTES_MAX = 1 << 20  # Of specs in one Run message: far below a frame, so that no worker waits long for the first.
 
 
 class Dispatch:
+    """Turns the choices of placement into Run and Recall messages."""
+
     def __init__(
         self, context: LeaderContext, lifecycle: TaskLifecycle, registry: WorkerRegistry, rules: PlacementRules
     ) -> None:
@@ -40,27 +42,28 @@ class Dispatch:
         for reservation in rules.reservations.by_worker.values():
             self._recall_from_reserved(reservation)
         if not self._lifecycle.queue.stuck:
-            # With nothing ready, work that waits at one worker while another could begin it is taken back.
+            # No task is ready, so recall prefetched tasks that another worker could start.
             for worker, tasks in misplaced(self._registry, self._rules, now_s):
                 self.recall(worker, tasks)
 
     def recall_stuck(self, now_s: float) -> None:
-        """Take back what has waited at a worker for long while another one could begin it, whatever else is queued:
-        nothing of that can have been for the other one. And also while others wait for a free slot, which may go
+        """Recall tasks that have waited at a worker for long, if another worker could start them: no queued task can be
+        meant for that free worker. Also recall them while queued tasks wait for a free slot, because those may go
         first."""
         for worker, tasks in misplaced(self._registry, self._rules, now_s, inf):
             self.recall(worker, tasks)
-        for worker in self._registry if self._lifecycle.queue.limit_behind <= 1 else ():
+        if self._lifecycle.queue.limit_behind <= 1:
             sent_s = now_s - RECALL_WAITED_S
-            waiting = [it for it in worker.not_begun if it.record.attempts[-1].dispatched_s <= sent_s]
-            self.recall(worker, [task for task in waiting if not task.is_recalled])
+            for worker in self._registry:
+                waiting = [task for task in worker.not_begun if task.record.attempts[-1].dispatched_s <= sent_s]
+                self.recall(worker, [task for task in waiting if not task.is_recalled])
         for worker in self._registry:
             if worker.is_overcommitted:
                 self._recall_short_of_resources(worker, now_s)
 
     def _recall_short_of_resources(self, worker: KnownWorker, now_s: float) -> None:
-        """Take back what waits at a worker for resources. Smaller tasks pass it there, perhaps for ever. Its shape is
-        not sent in advance until it has run again, so the task waits here, where it can reserve a worker."""
+        """Recall tasks that wait at a worker for resources, because smaller tasks could pass them there for ever. Their
+        class is not prefetched until it has run again, so they wait at the leader, where they can reserve a worker."""
         has_free_slots = len(worker.assigned) <= worker.offer.slots
         tasks = []
         for task in worker.not_begun:
@@ -72,7 +75,7 @@ class Dispatch:
         self.recall(worker, tasks)
 
     def _recall_from_reserved(self, reservation: Reservation) -> None:
-        """Take back what waits for a slot at the reserved worker, unless the reservation is for a short task."""
+        """Recall tasks that wait for a slot at the reserved worker, unless the reservation is for a short task."""
         worker = reservation.worker
         if reservation.limit > 1 or len(worker.assigned) <= worker.offer.slots:
             return
@@ -91,7 +94,8 @@ class Dispatch:
             key = begin(task, node_id, now_s)
             batch = runs.get(node_id)
             if batch is None:
-                batch = runs[node_id] = []
+                batch = []
+                runs[node_id] = batch
                 sizes[node_id] = 0
             task.run_number = worker.runs_sent + 1
             batch.append(Assignment(key, task.spec_bytes))
@@ -106,7 +110,7 @@ class Dispatch:
         self._context.outbox.send(worker.node_id, Run(self._context.term, tuple(batch)))
 
     def recall(self, worker: KnownWorker, tasks: list[Task]) -> None:
-        """Ask for attempts back, unless they have begun."""
+        """Ask the worker to give these attempts back, unless they have started."""
         if not tasks or not worker.is_connected:
             return
         for task in tasks:

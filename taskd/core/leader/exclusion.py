@@ -49,7 +49,7 @@ class ArrayResults:
         self.failures: Counter[int] = Counter()  # attempts, on workers without a success
         self.failed_entries: Counter[int] = Counter()  # entries that had no retry left
         self.excluded: dict[int, Exclusion] = {}
-        self.fails_everywhere = False  # So the fault is the task's, until an entry succeeds.
+        self.fails_everywhere = False  # If so, no worker is excluded until an entry succeeds.
 
 
 class Exclusions:
@@ -61,12 +61,12 @@ class Exclusions:
         self._arrays: dict[bytes, ArrayResults] = {}
         self.arrays_with_exclusions: dict[bytes, ArrayResults] = {}
         self.to_recall: list[tuple[KnownWorker, bytes]] = []  # newly excluded workers, each with its array
-        self.has_lifted = False  # an exclusion, since placement last looked
+        self.has_lifted = False  # whether an exclusion has ended since placement last looked
 
     # -- Results -------------------------------------------------------------------------------------------------------
 
     def on_ended(self, task: Task, array: bytes, now: float) -> None:
-        """A worker has reported the end of an attempt of this entry, and the ledger has recorded it."""
+        """A worker has reported the end of an attempt of this entry, and the lifecycle has recorded it."""
         results = self._arrays.get(array)
         if results is None:
             results = self._arrays[array] = ArrayResults(task.spec.owner)
@@ -161,8 +161,8 @@ class Exclusions:
         return frozenset(node_id for node_id, exclusion in results.excluded.items() if not exclusion.is_trial_due)
 
     def may_prefetch(self, array: bytes, worker: KnownWorker) -> bool:
-        """Whether entries may wait at this worker. Not before its first success: a broken worker would fail hundreds
-        of short entries before the leader hears of the third."""
+        """Whether entries may wait at this worker. Not before its first success: a broken worker would fail hundreds of
+        short entries before the leader receives the third failure."""
         results = self._arrays.get(array)
         return results is not None and (worker.node_id in results.successes or results.fails_everywhere)
 

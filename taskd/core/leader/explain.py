@@ -37,8 +37,8 @@ _KEPT_AWAY = {
 
 
 class WorkerFit(Struct, frozen=True):
-    """What one worker has to say to a task. `ever`: it could run it when idle, and connected; None where it is away and
-    nobody knows what it offers."""
+    """Whether a task fits one worker, and why not. `ever`: the worker could run the task when idle and connected; None
+    if the worker is away and its offer is unknown."""
 
     node_id: int
     name: str
@@ -49,8 +49,8 @@ class WorkerFit(Struct, frozen=True):
 
 
 class WaitReason(Struct, frozen=True):
-    """The answer. `until_s` (UTC): when it changes by itself; `position`: how many ready tasks come first, of those
-    that a connected worker could run."""
+    """Why a task waits. `until_s` (UTC): when the reason ends by itself; `position`: how many ready tasks come first,
+    of those that a connected worker could run."""
 
     reason: str
     text: str
@@ -60,7 +60,7 @@ class WaitReason(Struct, frozen=True):
 
 
 def explain(scheduler: Scheduler, task: Task) -> WaitReason:
-    """Why this unfinished task is not further on. Reasons: BeginTime, Dependency, Entries, Backoff, NoHandler,
+    """Why this unfinished task has not advanced. Reasons: BeginTime, Dependency, Entries, Backoff, NoHandler,
     NoMatchingNode, WorkerClosed, Resources, MayHaveRun, QueuePaused, QueueFull, Limit, Share, Priority, Starting,
     Reservation, WorkerReserved, WorkerExcluded, FailedThere, Deadlock, Assigned, Running, Cancelling, WorkerAway."""
     if task.state is TaskState.WAITING and scheduler.leader is not None:
@@ -120,46 +120,53 @@ def _deadlock(scheduler: Scheduler, task: Task | None) -> str:
 
 
 def explain_ready(scheduler: Scheduler, scheduling_class: SchedulingClass, task: Task | None = None) -> WaitReason:
-    """Why the ready tasks of a shape wait. Without one of them there is no `position`, which takes long to count."""
+    """Why the ready tasks of a scheduling class wait. `position` is slow to count, and is only given for a `task`."""
     workers = sorted(scheduler.registry, key=lambda worker: worker.node_id)
     no_files = f"does not reach port {scheduler.leadership.files_port} of the leader for files: open it in the firewall"
     fits = tuple(_fit(worker, scheduling_class, no_files) for worker in workers)
-    here = [worker for worker in workers if worker.is_connected]
+    connected = [worker for worker in workers if worker.is_connected]
     queue = scheduler.task_cache.queue
     policy = scheduler.registry.policy
 
     def compare(other: SchedulingClass) -> int:
-        # Tasks that no worker can run do not delay others. If no worker is here, any may come.
-        if here and not any(worker.could_run(other) for worker in here):
+        # Tasks that no worker can run do not delay others. If no worker is connected, all tasks count.
+        if connected and not any(worker.could_run(other) for worker in connected):
             return -1
         if more := policy.priority(other) - policy.priority(scheduling_class):
             return more
         return -1 if policy.is_fair and other.owner != scheduling_class.owner else 0  # See _share.
 
     position = queue.position(task, compare) if task is not None else None
-    if not here:
-        return WaitReason("NoMatchingNode", _nobody_here(fits), position, fits=fits)
-    if not any(scheduling_class.type in worker.types for worker in here):
-        close = get_close_matches(scheduling_class.type, sorted({type for worker in here for type in worker.types}), 1)
+    if not connected:
+        return WaitReason("NoMatchingNode", _none_connected(fits), position, fits=fits)
+    if not any(scheduling_class.type in worker.types for worker in connected):
+        close = get_close_matches(
+            scheduling_class.type, sorted({type for worker in connected for type in worker.types}), 1
+        )
         hint = f"; did you mean {close[0]!r}?" if close else ""
         text = f"no connected worker has a handler for {scheduling_class.type!r}{hint}"
         return WaitReason("NoHandler", text, position, fits=fits)
-    able = [worker for worker in here if worker.could_run(scheduling_class)]
-    if not able and (outside := _gpus_outside(here, scheduling_class, no_files)):
+    able = [worker for worker in connected if worker.could_run(scheduling_class)]
+    if not able and (outside := _gpus_outside(connected, scheduling_class, no_files)):
         return WaitReason("Resources", f"it waits while {outside}", position, fits=fits)
     if not able:
         kept = next((fit for fit in fits if fit.is_connected and fit.why in (*WHY.values(), no_files)), None)
-        if kept is None:  # Name the one that has most of what the task asks for.
-            of_type = (worker for worker in here if scheduling_class.type in worker.types)
+        if kept is None:  # Name the worker that has most of what the task asks for.
+            of_type = (worker for worker in connected if scheduling_class.type in worker.types)
             best = max(
-                of_type, key=lambda it: [it.offer.full_capacity.get(name, 0) for name, _ in scheduling_class.needs]
+                of_type,
+                key=lambda worker: [worker.offer.full_capacity.get(name, 0) for name, _ in scheduling_class.needs],
             )
             text = f"could ever run it: {best.name} {_lacks(best, scheduling_class, no_files)}"
         else:
             text = f"may run it: {kept.name} {kept.why}"
         return WaitReason("NoMatchingNode", f"no connected worker {text}", position, fits=fits)
     if not any(worker.may_take for worker in able):
-        closed = [f"{it.name} is {it.offer.closed}" for it in able if it.offer.closed and it.drain_reason is None]
+        closed = [
+            f"{worker.name} is {worker.offer.closed}"
+            for worker in able
+            if worker.offer.closed and worker.drain_reason is None
+        ]
         if closed:
             more = ", …" if len(closed) > NAMED_MAX else ""
             return WaitReason("WorkerClosed", ", ".join(closed[:NAMED_MAX]) + more, position, fits=fits)
@@ -168,7 +175,7 @@ def explain_ready(scheduler: Scheduler, scheduling_class: SchedulingClass, task:
         text = "another scheduler is away and may know that it has run, and on_lost is fail"
         return WaitReason("MayHaveRun", text, position, queue.kept_until_s, fits)
     why = _explain_turn(scheduler, scheduling_class, task or queue.first_task(scheduling_class), position, fits)
-    if why.reason == "Resources" and (outside := _gpus_outside(here, scheduling_class, no_files)):
+    if why.reason == "Resources" and (outside := _gpus_outside(connected, scheduling_class, no_files)):
         return replace(why, text=f"{why.text}; {outside}")
     return why
 
@@ -201,8 +208,12 @@ def _explain_turn(
 
 
 def _gpus_outside(workers: list[KnownWorker], scheduling_class: SchedulingClass, no_files: str) -> str:
-    """Where other programs hold GPUs that tasks of this shape could use. Empty if nowhere."""
-    names = [it.name for it in workers if it.offer.withheld_gpus and not _lacks(it, scheduling_class, no_files)]
+    """Where other programs hold GPUs that tasks of this scheduling class could use. Empty if nowhere."""
+    names = [
+        worker.name
+        for worker in workers
+        if worker.offer.withheld_gpus and not _lacks(worker, scheduling_class, no_files)
+    ]
     if not names or not scheduling_class.needs_gpus:
         return ""
     more = ", …" if len(names) > NAMED_MAX else ""
@@ -212,7 +223,7 @@ def _gpus_outside(workers: list[KnownWorker], scheduling_class: SchedulingClass,
 def _explain_rules(
     rules: PlacementRules, task: Task, able: list[KnownWorker], position: int | None, fits: tuple[WorkerFit, ...]
 ) -> WaitReason | None:
-    """The answer if the task has the reservation, or if rules keep it from workers that have room."""
+    """The answer if the task has the reservation, or if rules keep it from workers that have capacity."""
     against = _kept_away(rules, task, able)
     texts = {worker.node_id: _KEPT_AWAY[rule] for worker, rule in against.items()}
     reserved = rules.reservations.worker_for(task)
@@ -231,7 +242,7 @@ def _explain_rules(
 
 
 def _kept_away(rules: PlacementRules, task: Task, workers: Iterable[KnownWorker]) -> dict[KnownWorker, PlacementRule]:
-    """The workers that have room for a task, each with the rule that keeps the task away."""
+    """The workers that have capacity for a task, each with the rule that keeps the task away."""
     assert task.scheduling_class is not None
     with_room = [worker for worker in workers if worker.may_take and worker.could_start(task.scheduling_class)]
     return {worker: rule for worker in with_room if (rule := rules.rule_against(task, worker)) is not None}
@@ -242,7 +253,7 @@ def _in_words(against: dict[KnownWorker, PlacementRule]) -> list[str]:
 
 
 def _stopped(cap: Cap, scheduling_class: SchedulingClass, registry: WorkerRegistry) -> tuple[str, str]:
-    """The reason and the text for a queue or limit that lets none of these tasks begin."""
+    """The reason and the text for a queue or limit that lets none of these tasks start."""
     kind, name = cap
     if kind == "queue":
         settings = registry.policy.queues[name]
@@ -253,7 +264,9 @@ def _stopped(cap: Cap, scheduling_class: SchedulingClass, registry: WorkerRegist
     ((most, count),) = holders.most_common(1)
     total = holders.total()
     tasks = "1 task holds it" if total == 1 else f"{total} tasks hold it"
-    whose = f"{count} of them are" if count < total else "all of them are" if total > 1 else "it is"
+    whose = f"{count} of them are"
+    if count == total:
+        whose = "all of them are" if total > 1 else "it is"
     return "Limit", f"it waits for the limit {name}:{dict(scheduling_class.limits)[name]}: {tasks}, {whose} {most}'s"
 
 
@@ -294,14 +307,14 @@ def _fit(worker: KnownWorker, scheduling_class: SchedulingClass, no_files: str) 
         why = "is drained" + (f": {worker.drain_reason}" if worker.drain_reason else "")
     elif offer.closed:
         why = f"is {offer.closed}"
-    elif not worker.could_run(scheduling_class):  # It lacks nothing else.
+    elif not worker.could_run(scheduling_class):  # The worker lacks only the withheld GPUs.
         why = f"has {_amount('gpus', offer.withheld_gpus)} of its GPUs in use outside taskd"
     elif len(worker.assigned) >= offer.slots:
         why = "its only slot is busy" if offer.slots == 1 else f"all {offer.slots} slots are busy"
     elif worker.load_with(scheduling_class) > 1:
         taken = [
             name for name, amount in scheduling_class.needs if worker.used.get(name, 0) + amount > offer.capacity[name]
-        ] or ["cpus"]  # One slot's share of them, which a task takes that asks for none.
+        ] or ["cpus"]  # A task that asks for no cpus takes one slot's share of them.
         why = ", ".join(
             f"{_amount(name, max(0, offer.capacity.get(name, 0) - worker.used.get(name, 0)))} of {name} is free"
             for name in taken
@@ -312,7 +325,7 @@ def _fit(worker: KnownWorker, scheduling_class: SchedulingClass, no_files: str) 
 
 
 def _lacks(worker: KnownWorker, scheduling_class: SchedulingClass, no_files: str) -> str:
-    """Why it could not run such a task even when idle; empty where it could."""
+    """Why the worker could not run such a task even when idle. Empty if it could."""
     offer = worker.offer
     if scheduling_class.type not in worker.types:
         return f"does not run type {scheduling_class.type!r}"
@@ -331,8 +344,8 @@ def _lacks(worker: KnownWorker, scheduling_class: SchedulingClass, no_files: str
     return next((why for kind, why in WHY.items() if kind & worker.refuses & scheduling_class.kinds), "")
 
 
-def _nobody_here(fits: tuple[WorkerFit, ...]) -> str:
-    """In a word, whether it helps to bring workers back."""
+def _none_connected(fits: tuple[WorkerFit, ...]) -> str:
+    """The text for a cluster without connected workers. It names the absent workers that could run the task."""
     able = [fit.name for fit in fits if fit.ever]
     return "no worker is connected" + (f"; {', '.join(able[:NAMED_MAX])} could run it" if able else "")
 

@@ -1,4 +1,4 @@
-"""Gives Slurm jobs their numbers. The counter is a mark, which is written in the same commit as the job."""
+"""Gives Slurm jobs their numbers. The counter is a watermark, which is written in the same commit as the job."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from taskd.core.tasks.arrays import count_of
 from taskd.core.tasks.job_numbers import SLURM_JOB, job_number
 from taskd.core.tasks.spec import encode
 
-COUNTER = "job numbers"  # The name of the mark. It has no owner.
+COUNTER = "job numbers"  # The name of the watermark. It has no owner.
 
 
 def with_job_number(new: NewTask, common: SchedulerContext, now_s: float) -> NewTask:

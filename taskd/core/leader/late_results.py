@@ -1,9 +1,8 @@
 """Results of attempts that are not, or no longer, the open attempt of their task.
 
-A success decides a task that is undecided, whichever leader asked for it: the work is done. If the task is decided, the
-result is added to its record, so that second runs are visible. What we cannot judge, because its leader's rows are
-not here yet, stays with the worker, which sends it again; once all schedulers are here and none knows of it, the disk
-that did is lost.
+A success finishes an unfinished task, whichever leader handed it out. If the task has ended, the result is added to its
+record, so that second runs are visible. A result is not acknowledged while the rows of its leader are missing, so the
+worker sends it again. If all schedulers are merged and none knows the attempt, its row was lost with a disk.
 """
 
 from __future__ import annotations
@@ -11,7 +10,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable
 
-from taskd.core.context import Have, LeaderContext
+from taskd.core.context import EnsureLoaded, LeaderContext
 from taskd.core.effects import Forged
 from taskd.core.leader.lifecycle import TaskLifecycle
 from taskd.core.leader.worker_registry import WorkerRegistry
@@ -22,8 +21,8 @@ from taskd.protocol.messages import AttemptEnded, AttemptKey, Cancel, Finished, 
 
 
 class LateResults:
-    """Those of one reign. `have`: see Leader. `acknowledged`: by worker. `on_finished` gets those results again whose
-    tasks have come into memory."""
+    """Processes late results. For `ensure_loaded`, see Leader. `acknowledged` collects keys by worker. `on_finished` is
+    called again for results whose tasks had to be loaded."""
 
     def __init__(
         self,
@@ -31,7 +30,7 @@ class LateResults:
         lifecycle: TaskLifecycle,
         registry: WorkerRegistry,
         standbys: StandbyTracker,
-        have: Have,
+        ensure_loaded: EnsureLoaded,
         acknowledged: defaultdict[int, list[AttemptKey]],
         on_finished: Callable[[int, Finished, float], None],
     ) -> None:
@@ -40,19 +39,20 @@ class LateResults:
         self._lifecycle = lifecycle
         self._registry = registry
         self._stats = context.common.stats
-        self._have = have
+        self._ensure_loaded = ensure_loaded
         self._standbys = standbys
         self._acknowledged = acknowledged
         self._on_finished = on_finished
 
     def take(self, sender: int, late: list[AttemptEnded], now: float) -> None:
-        """Use them. Those that can be judged are acknowledged, now or later. A result without the seal of its attempt
-        counts for nothing, and is never acknowledged: another scheduler may know an older secret."""
+        """Process results, and acknowledge those whose commit is known, now or after a read. A result without a valid
+        signature is ignored and never acknowledged, because another scheduler may know an older secret."""
         genuine = set(self._context.common.seal.genuine(dict.fromkeys(ended.key for ended in late)))
         if forged := [ended.key for ended in late if ended.key not in genuine]:
             self._outbox.after_durable(Forged(sender, "Finished", forged[0], len(forged)))
         is_all_here = self._standbys.is_all_here(now)
-        elsewhere: dict[AttemptEnded, bool] = {}  # of tasks that are not in memory, and whether we can judge them
+        # Results of tasks that are not in memory: whether their commit is known.
+        elsewhere: dict[AttemptEnded, bool] = {}
         for ended in [ended for ended in late if ended.key in genuine]:
             key = ended.key
             task = self._lifecycle.tasks.get(key.task_id)
@@ -83,31 +83,30 @@ class LateResults:
             self._outbox.send(worker.node_id, Cancel(self._context.term, (key,)))
 
     def _look_up(self, sender: int, elsewhere: dict[AttemptEnded, bool], now: float) -> None:
-        """Results of tasks that are on the disk alone. They are written down beside those that have ended; those of
-        unfinished ones are taken again, now that the tasks are in memory."""
+        """Read the tasks of these results from disk. A result is added to the record of a finished task. Results of
+        unfinished tasks are processed again, when the tasks are in memory."""
         ids = sorted({ended.key.task_id for ended in elsewhere})
 
         def found(rows: dict[bytes, TaskRow], now: float) -> None:
             ended_tasks: dict[bytes, Task] = {}
-            here: list[AttemptEnded] = []
+            loaded: list[AttemptEnded] = []
             for ended, is_known in elsewhere.items():
                 task_id = ended.key.task_id
                 row = rows.get(task_id)
                 if task_id in self._lifecycle.tasks:
-                    here.append(ended)
+                    loaded.append(ended)
                     continue
-                # A scheduler may have come or gone while we read: what it has, and we had not when we asked, counts.
-                is_known_still = self._outbox.version_vector.covers(ended.key.commit_id) or self._standbys.is_all_here(
-                    now
-                )
+                # Schedulers may have come or gone during the read, so the commit must be known before and after it.
+                is_covered = self._outbox.version_vector.covers(ended.key.commit_id)
+                is_known_still = is_covered or self._standbys.is_all_here(now)
                 if not (is_known and is_known_still):
-                    continue  # We cannot judge it. The worker sends the result again.
-                # Otherwise it was purged, or is about to be, and nothing is left to write down.
+                    continue  # The worker will send the result again.
+                # A task that is purged, or is about to be, has no record to update.
                 if row is not None and not self._context.settings.may_be_purged(row.finished_s, self._context.utc(now)):
                     task = ended_tasks.setdefault(task_id, Task.from_row(row))
                     self._lifecycle.note_late(task, ended, sender)
                 self._acknowledge(sender, ended.key)
-            if here:
-                self._on_finished(sender, Finished(tuple(here)), now)
+            if loaded:
+                self._on_finished(sender, Finished(tuple(loaded)), now)
 
-        self._have(ids, found, now)
+        self._ensure_loaded(ids, found, now)

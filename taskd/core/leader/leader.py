@@ -1,7 +1,7 @@
-"""The leader: takes submissions, hands attempts to workers, hears how they ended. Made by a claim, dropped at its end.
+"""The leader accepts submissions, sends attempts to workers and records their results. It exists for one term.
 
-What becomes of a task is decided in lifecycle.py, which worker it gets in placement.py, who leads in election.py. This
-file ties them to the messages of workers. Placement happens once a turn, in settle(), for all that the turn brought.
+lifecycle.py decides the states of a task, placement.py its worker, and election.py which scheduler leads. This module
+connects them to the messages of workers. Placement runs once for all events of a turn, in `end_turn`.
 """
 
 from __future__ import annotations
@@ -38,11 +38,11 @@ from taskd.core.tasks.task import Task
 from taskd.errors import Conflict, DiskFull, NoLeader, NotFound, Overloaded
 from taskd.protocol import messages as msg
 
-AWAIT_WORKERS_S = 2.0  # A new leader waits so long for connected workers to say what they run already.
+AWAIT_WORKERS_S = 2.0  # A new leader waits this long for connected workers to report what they already run.
 
 
 class Leader:
-    """Everything of one reign."""
+    """The state of one term as leader."""
 
     def __init__(self, context: LeaderContext) -> None:
         self.context = context
@@ -61,34 +61,42 @@ class Leader:
         self._node = context.common.node
         self._connected = context.common.connected
         self._nodes = context.common.nodes
-        # What other schedulers know.
+        # These parts exchange rows with other schedulers.
         self.worker_expiry = WorkerExpiry(context, self.registry)
         self._reconciler = Reconciler(context, self.lifecycle, self.registry)
         self.merger = Merger(context, self.worker_expiry.learn, self._reconciler)
         self.standbys = StandbyTracker(context, self.merger, self._merged)
-        # What workers have run.
+        # These parts process results.
         self.arrays = Arrays(context, self.lifecycle, self.rules.exclusions, self._room_for_entries, self._cancel)
         self._acknowledged: defaultdict[int, list[msg.AttemptKey]] = defaultdict(list)  # in this turn, by worker
         self._late = LateResults(
-            context, self.lifecycle, self.registry, self.standbys, self.have, self._acknowledged, self.on_finished
+            context,
+            self.lifecycle,
+            self.registry,
+            self.standbys,
+            self.ensure_loaded,
+            acknowledged=self._acknowledged,
+            on_finished=self.on_finished,
         )
         self._at_most_once = AtMostOnceGuard(context, self.task_cache.queue, self.standbys)
-        # What they are to run.
-        self.dependencies = Dependencies(context, self.lifecycle, self.standbys, self.have)
+        # These parts decide which tasks start.
+        self.dependencies = Dependencies(context, self.lifecycle, self.standbys, self.ensure_loaded)
         self._dispatch = Dispatch(context, self.lifecycle, self.registry, self.rules)
-        self._awaited: dict[int, None] = {}  # workers whose word placement waits for
+        self._awaited: dict[int, None] = {}  # workers whose report placement waits for
         self.schedules = Schedules(context)
-        self._metadata_version = -1  # of the settings of queues that we go by
-        self._purged_up_to = b""  # the id where the next look for old tasks begins
-        # Nodes that come and go.
-        self._grace: Deadlines[int] = Deadlines()  # by worker: its open attempts are lost then,
-        self._patience: Deadlines[int] = Deadlines()  # and those that have run for long
+        self._metadata_version = -1  # of the queue settings that are in effect
+        self._purged_up_to = b""  # the id at which the next search for old tasks starts
+        # For each disconnected worker: when its open attempts count as lost.
+        self._grace: Deadlines[int] = Deadlines()
+        self._long_task_grace: Deadlines[int] = Deadlines()  # the later deadline for attempts that have run for long
         self._timers: Deadlines[str] = Deadlines()
-        self._looking: dict[int, None] = {}  # calls about tasks that are being read
+        self._reading_calls: dict[int, None] = {}  # client calls that wait for a read from disk
 
-    def have(self, ids: list[bytes], then: Callable[[dict[bytes, msg.TaskRow], float], None], now: float) -> None:
-        """Have the unfinished ones of these tasks in memory, then go on. `then` gets all rows that were read for that:
-        those of tasks that have ended, too."""
+    def ensure_loaded(
+        self, ids: list[bytes], then: Callable[[dict[bytes, msg.TaskRow], float], None], now: float
+    ) -> None:
+        """Load the unfinished tasks among `ids` into memory, then call `then`. It gets all rows that were read,
+        including those of finished tasks."""
 
         def found(rows: dict[bytes, msg.TaskRow], now: float) -> None:
             for row in rows.values():
@@ -98,10 +106,10 @@ class Leader:
 
         self.context.read_rows(ids, found, now, but=self.lifecycle.tasks)
 
-    # -- The begin of a reign ------------------------------------------------------------------------------------------
+    # -- The start of a term -------------------------------------------------------------------------------------------
 
     def load(self, backlog: Backlog, now: float) -> None:
-        """Take in unfinished tasks. Open attempts wait for their workers to come back."""
+        """Load the unfinished tasks. Open attempts wait for their workers to reconnect."""
         for task in self.lifecycle.load(backlog, self.context.utc(now)):
             worker = self.registry.known(task.record.attempts[-1].worker)
             worker.give(task)
@@ -109,7 +117,7 @@ class Leader:
             self.dependencies.enter(dependent.id, dependent.state, dependent.after)
 
     def begin(self, others: list[msg.NodeInfo], now: float, *, is_behind: bool) -> None:
-        """Everything is loaded: decide from now on. `others`: schedulers that are connected. `is_behind`: see
+        """Start to lead, after everything is loaded. `others` are the connected schedulers. For `is_behind`, see
         at_most_once.py."""
         self._remember_schedulers(now)
         for node in others:
@@ -131,13 +139,13 @@ class Leader:
         self._timers.set("tidy", now + PRUNE_S)
 
     def close(self) -> None:
-        """Another scheduler leads: nothing that is still under way counts."""
+        """Stop, because another scheduler leads. Reads that are in progress are ignored."""
         self.context.is_over = True
-        for call in self._looking:
+        for call in self._reading_calls:
             self.outbox.at_once(Reply(call, NoLeader()))
 
     def _await(self, node_id: int, now: float) -> None:
-        """Hand nothing out before this worker has said what it runs, or what has become of it."""
+        """Pause placement until this worker has reported its attempts and their results."""
         if not self._awaited:
             self._timers.set("await", now + AWAIT_WORKERS_S)
         self._awaited[node_id] = None
@@ -148,7 +156,8 @@ class Leader:
     # -- Peers ---------------------------------------------------------------------------------------------------------
 
     def on_peer_down(self, event: ev.PeerDown, now: float) -> None:
-        """A connection is gone. What a worker ran may go on there: wait for it, unless it said goodbye."""
+        """Handle a closed connection. A worker's tasks may still run, so wait for it unless it stopped in good
+        order."""
         self._arrived(event.node_id)
         worker = self.registry.get(event.node_id)
         if worker is None or not worker.is_connected:
@@ -165,10 +174,11 @@ class Leader:
             self._wait_for(worker, self.context.settings.worker_grace_s, now)
 
     def _wait_for(self, worker: KnownWorker, grace_s: float, now: float) -> None:
-        """Its attempts go on there, perhaps. They count as lost after `grace_s`, or later if they have run for long."""
+        """Set the deadlines of a disconnected worker. Its attempts count as lost after `grace_s`, or later if they have
+        run for long."""
         self._grace.set(worker.node_id, now + grace_s)
-        if self._patience.get(worker.node_id) is None:
-            self._patience.set(worker.node_id, now + max(grace_s, self.context.settings.long_task_grace_s))
+        if self._long_task_grace.get(worker.node_id) is None:
+            self._long_task_grace.set(worker.node_id, now + max(grace_s, self.context.settings.long_task_grace_s))
 
     def _has_run_for_long(self, task: Task, now: float) -> bool:
         """Whether another attempt would throw so much work away that its worker gets more time."""
@@ -187,41 +197,45 @@ class Leader:
         term = self.term
         node = self._connected.get(sender)
         if node is None:
-            return  # It has gone while this waited.
+            return  # The worker disconnected while this message waited.
         self._arrived(sender)
         worker = self.registry.known(sender)
         worker.arrives(node, message.offer, self.context.utc(now))
         self._grace.clear(sender)
-        self._patience.clear(sender)
+        self._long_task_grace.clear(sender)
         self.worker_expiry.remember(worker, now)
         self.outbox.send(sender, msg.Registered(term))
         if message.unacknowledged:
-            # They follow at once: what they decide must not be handed out again meanwhile.
+            # The results follow at once. Their tasks must not be handed out again before that.
             self._await(sender, now)
-        here = {*message.held, *message.unacknowledged}
+        reported = {*message.held, *message.unacknowledged}
         for task in worker.assigned.values():
-            task.run_number, task.is_recalled = 0, False  # Of an earlier connection.
-        lost = [task for task in worker.assigned.values() if task.key not in here]
+            # Both values belong to an earlier connection.
+            task.run_number = 0
+            task.is_recalled = False
+        lost = [task for task in worker.assigned.values() if task.key not in reported]
         self._lose(worker, lost, "its worker has lost it", "worker_restarted", now)
         self._sort_out(worker, (*message.held, *message.unacknowledged), now)
-        self._at_most_once.hear((*here, message.newest) if message.newest is not None else here, now)
+        self._at_most_once.on_attempts_reported(
+            (*reported, message.newest) if message.newest is not None else reported, now
+        )
         unsure = [key.task_id for key in worker.foreign]
         if unsure:
             self._await(sender, now)
-            self.have(unsure, partial(self._sort_out_again, worker), now)
+            self.ensure_loaded(unsure, partial(self._sort_out_again, worker), now)
         if worker.drain_reason is not None:
             self._dispatch.recall(worker, worker.not_begun)
         self._log("info", "worker registered", worker=worker.name, node=sender, slots=message.offer.slots)
         self.outbox.after_durable(AnnounceNode("node.up", sender, worker.name))
 
     def _sort_out(self, worker: KnownWorker, held: tuple[msg.AttemptKey, ...], now: float) -> None:
-        """Judge the attempts that a worker holds; those that are not wanted are cancelled."""
+        """Reconcile the attempts that a worker holds, and cancel the unwanted attempts."""
         unwanted = self._reconciler.sort_out(worker, held, now)
         if unwanted and worker.is_connected:
             self.outbox.send(worker.node_id, msg.Cancel(self.term, tuple(unwanted)))
 
     def _sort_out_again(self, worker: KnownWorker, rows: dict[bytes, msg.TaskRow], now: float) -> None:
-        """Tasks of attempts that could not be judged are in memory now."""
+        """Reconcile the worker's unknown attempts again, now that their tasks are in memory."""
         if worker.is_connected:
             self._arrived(worker.node_id)
             self._sort_out(worker, tuple(worker.foreign), now)
@@ -237,13 +251,13 @@ class Leader:
             worker.usage = message
 
     def on_inventory(self, sender: int, message: msg.Inventory, now: float) -> None:
-        """Everything a worker holds: an attempt that it was sent and does not know is lost."""
+        """A worker lists all its attempts. An attempt that it has received and does not list is lost."""
         worker = self._registered(sender)
         if worker is None:
             return
-        here = set(message.keys)
+        reported = set(message.keys)
         sent = [task for task in worker.assigned.values() if task.run_number <= message.runs_seen]
-        lost = [task for task in sent if task.key not in here]
+        lost = [task for task in sent if task.key not in reported]
         self._lose(worker, lost, "its worker has lost it", "worker_forgot", now)
 
     def on_started(self, sender: int, message: msg.Started, now: float) -> None:
@@ -252,12 +266,14 @@ class Leader:
             self.lifecycle.started(started, now_s)
 
     def on_finished(self, sender: int, message: msg.Finished, now: float) -> None:
-        """Attempts have ended. All that we can judge are acknowledged, once what they changed is durable."""
+        """Record results. They are acknowledged when the changes are durable, unless they need rows that are
+        missing."""
         worker = self._registered(sender)
         if worker is None:
-            return  # It registers again and sends them again.
+            return  # The worker will register again and resend the results.
         self._arrived(sender)
-        now_s = worker.reported_s = self.context.utc(now)
+        now_s = self.context.utc(now)
+        worker.reported_s = now_s
         acknowledged = self._acknowledged[sender]
         late: list[msg.AttemptEnded] = []
         for ended in message.attempts:
@@ -265,7 +281,7 @@ class Leader:
             if task is None:
                 late.append(ended)
                 continue
-            # Mostly the sender; another where a worker came back under another node id.
+            # This is the sender, unless the worker came back under another node id.
             self.registry.known(task.record.attempts[-1].worker).release(task)
             self.lifecycle.ended(task, ended, now_s)
             if task.spec.entry is not None:
@@ -290,9 +306,9 @@ class Leader:
             self.outbox.after_durable(Reply(event.call, Overloaded(why)))
             return
         repeated = [new.spec.retry_of for new in event.tasks if new.spec.retry_of]
-        if repeated:  # They remember it, in the same commit.
-            self._looking[event.call] = None
-            self.admission.keep_room(event)
+        if repeated:  # The repeated tasks record their retry in the same commit.
+            self._reading_calls[event.call] = None
+            self.admission.reserve(event)
             ids = [*repeated, *(new.id for new in event.tasks)]
             self.context.read_rows(ids, partial(self._accept_repeated, event), now, but=self.lifecycle.tasks)
         else:
@@ -304,8 +320,8 @@ class Leader:
         return waiting | {name for kind, name in self.policy.in_use if kind == "limit"}
 
     def _accept_repeated(self, event: ev.Submitted, rows: dict[bytes, msg.TaskRow], now: float) -> None:
-        del self._looking[event.call]
-        self.admission.release_room(event)
+        del self._reading_calls[event.call]
+        self.admission.release(event)
         may_be_purged = self.context.settings.may_be_purged
         now_s = self.context.utc(now)
         for new in event.tasks:
@@ -328,19 +344,19 @@ class Leader:
         self.outbox.after_durable(Reply(event.call, known, promises=True))
 
     def on_cancel_requested(self, event: ev.CancelRequested, now: float) -> None:
-        self._looking[event.call] = None
+        self._reading_calls[event.call] = None
 
         def cancelled(found: list[bytes], now: float) -> None:
-            del self._looking[event.call]
+            del self._reading_calls[event.call]
             self.outbox.after_durable(Reply(event.call, found))
 
         self._cancel(event.ids, cancelled, now)
 
     def _cancel(self, ids: list[bytes], then: Callable[[list[bytes], float], None], now: float) -> None:
-        """Cancel those of these tasks that are unfinished, then go on with their ids."""
-        self.have(ids, lambda rows, now: then(self._cancel_here(ids, now), now), now)
+        """Cancel the unfinished tasks among `ids`, then call `then` with their ids."""
+        self.ensure_loaded(ids, lambda rows, now: then(self._cancel_loaded(ids, now), now), now)
 
-    def _cancel_here(self, ids: list[bytes], now: float) -> list[bytes]:
+    def _cancel_loaded(self, ids: list[bytes], now: float) -> list[bytes]:
         found: list[bytes] = []
         by_worker: dict[int, list[msg.AttemptKey]] = {}
         for task_id in ids:
@@ -355,12 +371,12 @@ class Leader:
         for node_id, keys in by_worker.items():
             if self._registered(node_id) is not None:
                 self.outbox.send(node_id, msg.Cancel(self.term, tuple(keys)))
-            elif self._patience.get(node_id) is not None and self._grace.get(node_id) is None:
-                self._grace.set(node_id, now)  # Only what they had done was worth the wait.
+            elif self._long_task_grace.get(node_id) is not None and self._grace.get(node_id) is None:
+                self._grace.set(node_id, now)  # A cancelled task is not worth the longer grace period.
         return found
 
     def on_drain_requested(self, event: ev.DrainRequested, now: float) -> None:
-        """Give a worker nothing new and take back what it has not begun; or use it again."""
+        """Drain a worker and recall the tasks that it has not started, or resume the worker."""
         worker = self.registry.get(event.node_id)
         if worker is None:
             self.outbox.after_durable(Reply(event.call, NotFound(f"no worker has the node id {event.node_id}")))
@@ -381,7 +397,7 @@ class Leader:
         self.worker_expiry.on_forget_requested(event, now)
 
     def on_metadata_change_requested(self, event: ev.MetadataChangeRequested, now: float) -> None:
-        """Write down a queue or a schedule, and go by it from now on."""
+        """Store and apply the settings of a queue, or a schedule."""
         metadata = self.context.common.metadata
         now_s = self.context.utc(now)
         try:
@@ -394,8 +410,8 @@ class Leader:
             self.outbox.after_durable(Reply(event.call, None, promises=True))
 
     def _follow_queues(self) -> None:
-        """The settings of queues have changed, here or in a merge. What waits at workers comes back if it must not run
-        now."""
+        """Apply queue settings that a client or a merge has changed. Recall prefetched tasks of paused or limited
+        queues."""
         metadata = self.context.common.metadata
         if self._metadata_version == metadata.version:
             return
@@ -406,8 +422,10 @@ class Leader:
             return
         self.lifecycle.queue.unpark(list(self.lifecycle.queue.parked))
         self.lifecycle.queue.ask_all_again()
-        paused = {name for name, it in self.policy.queues.items() if it.paused or it.at_once is not None}
-        for worker in self.registry if paused else ():
+        paused = {name for name, queue in self.policy.queues.items() if queue.paused or queue.at_once is not None}
+        if not paused:
+            return
+        for worker in self.registry:
             self._dispatch.recall(worker, [task for task in worker.not_begun if task.spec.queue in paused])
 
     def on_settings_changed(self) -> None:
@@ -417,8 +435,7 @@ class Leader:
     # -- What other leaders have decided -------------------------------------------------------------------------------
 
     def _room_for_entries(self, owner: str) -> int | None:
-        """How many entries this owner's arrays may get now; None: rows of another scheduler come in, which may be
-        entries."""
+        """How many entries this owner's arrays may get now. None during a merge, which may bring entries."""
         if self.merger.is_busy:
             return None
         if self.is_stopping or self.outbox.is_disk_low:
@@ -426,14 +443,14 @@ class Leader:
         return self.admission.room_for_entries(owner)
 
     def _merged(self, now: float) -> None:
-        """Another scheduler has given us everything that we lacked: judge what workers run for it, or will bring."""
+        """A merge is complete: reconcile the attempts that the other scheduler gave to workers."""
         for worker in self.registry:
             self._sort_out(worker, tuple(worker.foreign), now)
             if worker.assigned and not worker.is_connected and self._grace.get(worker.node_id) is None:
                 self._wait_for(worker, self.context.settings.restart_grace_s, now)
 
     def _remember_schedulers(self, now: float) -> None:
-        """Write down which schedulers hold everything now. One that has not for days counts as given up."""
+        """Record which schedulers are in sync. A scheduler that is out of sync for days is no longer waited for."""
         self._nodes.write_scheduler(self._node, self.context.utc(now))
         for node_id in self.standbys.in_sync:
             self._nodes.write_scheduler(self._connected[node_id], self.context.utc(now))
@@ -441,15 +458,15 @@ class Leader:
     # -- Placing -------------------------------------------------------------------------------------------------------
 
     def end_turn(self, now: float) -> None:
-        """At the end of a turn: acknowledge what came, do what is due, and hand out what fits."""
+        """At the end of a turn: acknowledge results, run the timers that are due, and hand out tasks."""
         for node_id, keys in self._acknowledged.items():
             if keys:
                 self.outbox.send(node_id, msg.Acknowledged(self.term, tuple(keys)))
         self._acknowledged.clear()
-        # Before anything is handed out: what has just expired must not begin.
+        # Timers run before placement, because a task that has just expired must not start.
         now_s = self.context.utc(now)
         is_behind = self.lifecycle.tick(now_s)
-        if self.task_cache.array_counts.stirred:
+        if self.task_cache.array_counts.dirty:
             self.arrays.end_turn(now)
         if self.lifecycle.has_dependents or self.dependencies.is_behind:
             self.dependencies.end_turn(now)
@@ -459,12 +476,13 @@ class Leader:
         if self.rules.reservations.by_worker:
             self.rules.reservations.review()  # A holder may have been cancelled, or a worker lost.
         queue = self.lifecycle.queue
-        may_hand_out = self.is_handing_out = not (self.is_stopping or self._awaited or is_behind)
+        may_hand_out = not (self.is_stopping or self._awaited or is_behind)
+        self.is_handing_out = may_hand_out
         while True:
             if may_hand_out and (self.registry.grown or queue.fresh):
                 self._dispatch.hand_out(now_s)
             self.task_cache.end_turn(now)
-            # Handing tasks out makes room for others that are still in memory, or ends a reservation.
+            # Placement can move spilled tasks to the head of a queue, or end a reservation. Then it runs again.
             if not (may_hand_out and (self.registry.grown or queue.fresh)):
                 break
 
@@ -475,7 +493,7 @@ class Leader:
         timers_s = earliest(self.task_cache.timers.next(), self.schedules.next())
         return earliest(
             self._grace.next(),
-            self._patience.next(),
+            self._long_task_grace.next(),
             self._timers.next(),
             self._at_most_once.due,
             now if self.dependencies.is_behind else None,
@@ -496,24 +514,28 @@ class Leader:
                 self.worker_expiry.prune(now)
             else:
                 self._purge(now)
-        for node_id in (*self._grace.pop_due(now), *self._patience.pop_due(now)):
+        for node_id in (*self._grace.pop_due(now), *self._long_task_grace.pop_due(now)):
             worker = self.registry.get(node_id)
             if worker is None:
-                continue  # Forgotten.
-            is_patient = self._patience.get(node_id) is not None
-            lost = [it for it in worker.assigned.values() if not (is_patient and self._has_run_for_long(it, now))]
-            if lost or not is_patient:
+                continue  # The worker was forgotten.
+            spares_long_tasks = self._long_task_grace.get(node_id) is not None
+            lost = [
+                task
+                for task in worker.assigned.values()
+                if not (spares_long_tasks and self._has_run_for_long(task, now))
+            ]
+            if lost or not spares_long_tasks:
                 self._log("warning", "worker given up", worker=worker.name, open=len(lost))
             self._lose(worker, lost, "its worker is gone", "worker_lost", now)
 
     def _purge(self, now: float) -> None:
-        """Have finished tasks removed that are old enough."""
+        """Start to delete the finished tasks that are old enough."""
         self._timers.set("purge", now + self.context.settings.purge_wait_s)
         if not self.context.settings.finished_age_max_s or self.merger.is_busy:
             return
 
         def found(event: ev.IdsRead, now: float) -> None:
-            # While another's tasks come in, what we compared them with must stay.
+            # A merge compares incoming rows with our rows, so these must stay.
             if self.merger.is_busy:
                 return
             is_needed = self.dependencies.is_needed
@@ -530,11 +552,11 @@ class Leader:
         self.context.read(lambda call: ReadOld(call, before_s, after), found)
 
     def gives_up_s(self, task: Task) -> float | None:
-        """When the open attempt of a task counts as lost whose worker is away, UTC."""
+        """When the open attempt of this task counts as lost, UTC. Only for a task whose worker is away."""
         node_id = task.record.attempts[-1].worker
         due = self._grace.get(node_id)
         if due is None or self._has_run_for_long(task, due):
-            due = self._patience.get(node_id)
+            due = self._long_task_grace.get(node_id)
         return None if due is None else self.context.utc(due)
 
     def _log(self, level: str, event: str, **fields: object) -> None:

@@ -1,8 +1,8 @@
-"""The leader's tasks: what becomes of each one, from acceptance to the end. Every change is written to the outbox.
+"""The state changes of the leader's tasks, from acceptance to the end. Every change is written to the outbox.
 
-Where they are, in memory or on the disk alone, is in task_cache.py.
+task_cache.py decides which tasks are in memory and which are only on disk.
 
-`now_s` is UTC throughout: tasks live by the calendar, connections by the monotonic clock.
+`now_s` is always UTC: tasks use the wall clock, and connections the monotonic clock.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from taskd.core.tasks.task import Task
 from taskd.core.tasks.timers import Due
 from taskd.protocol.messages import AttemptEnded, AttemptKey, AttemptStarted, TaskRow
 
-# Looked up once, as the states: see task.py.
+# Enum members are looked up once, because that is slow (see the states in spec.py).
 _OUTCOMES = {int(outcome): outcome for outcome in Outcome}
 REASON_CHARS_MAX = 200
 _OK = Outcome.OK
@@ -51,27 +51,27 @@ _PREEMPTED = Outcome.PREEMPTED
 
 
 class TaskLifecycle:
-    """One reign's tasks."""
+    """Changes the states of tasks during one term."""
 
     def __init__(self, context: LeaderContext, task_cache: TaskCache) -> None:
         self.task_cache = task_cache
-        # The same objects, because every task passes them several times.
+        # Shortcuts into the task cache, because every task uses them several times.
         self.tasks = task_cache.tasks
         self.queue = task_cache.queue
         self._timers = task_cache.timers
         self._outbox = context.outbox
-        self._seal = context.common.seal
+        self._signer = context.common.seal
         self._stats = context.common.stats
         self._random = context.common.random
         self._crash_limit = context.settings.crash_limit
-        # For dependencies.py: tasks that wait for others, and while there are any, all tasks that end.
+        # For dependencies.py: new tasks that wait for other tasks and, while any task waits, all tasks that end.
         self.news: list[Task] = []
         self.has_dependents = False
 
     # -- From the outside ----------------------------------------------------------------------------------------------
 
     def load(self, backlog: Backlog, now_s: float) -> list[Task]:
-        """Take in unfinished tasks from the store; returns those with an attempt still open."""
+        """Load unfinished tasks from the store. Returns the tasks that have an open attempt."""
         tasks = self.task_cache.load(backlog)
         for task in tasks:
             if task.spec.after:
@@ -80,21 +80,14 @@ class TaskLifecycle:
         return [task for task in tasks if task.key is not None]
 
     def adopt(self, row: TaskRow, *, is_new: bool, now_s: float) -> Task:
-        """Go on from what several leaders have made of a task: it is written as it stands in `row`."""
+        """Replace a task by `row`, the result of a merge, and write it."""
         task = self.tasks.get(row.id)
         fresh = Task.from_row(row)
         if task is None:
             task = fresh
         else:
             self.task_cache.take_out(task)
-            task.spec = fresh.spec
-            task.spec_bytes = fresh.spec_bytes
-            task.state = fresh.state
-            task.record = fresh.record
-            task.key = fresh.key
-            task.changed_s = fresh.changed_s
-            task.finished_s = fresh.finished_s
-            task.retried_as = fresh.retried_as
+            task.update_from(fresh)
         if is_new:
             self._outbox.insert(task)
         else:
@@ -109,19 +102,19 @@ class TaskLifecycle:
         return task
 
     def note(self, task: Task) -> None:
-        """A task waits for others, or others may wait for it."""
+        """Report a task to dependencies.py: it waits for other tasks, or they may wait for it."""
         self.news.append(task)
         self.has_dependents = True
 
     def _end_if_unwanted(self, task: Task, now_s: float) -> None:
-        """One leader wanted a task cancelled while the attempt of another ended: nothing is open any more. An array
-        ends after its entries."""
+        """Finish a cancellation that one leader stored while the attempt of another leader ended. An array ends only
+        after its entries."""
         if task.key is None and task.record.cancel_wanted and task.state is not OPEN:
             self.finish(task, CANCELLED, now_s)
 
     def accept(self, new: NewTask, now_s: float) -> bool:
-        """Take a new task; False where its id is known: the same submission, sent again. It may have ended since the
-        store was asked for it."""
+        """Accept a new task. Returns False if its id is known, because the submission was sent twice. Such a task may
+        have ended since the store was asked for it."""
         if new.id in self.tasks or self._outbox.is_outdated(new.id, None):
             return False
         spec = new.spec
@@ -142,7 +135,7 @@ class TaskLifecycle:
         return True
 
     def release(self, task: Task, now_s: float) -> None:
-        """All tasks that this one waited for have ended as wanted: now it waits for its time, or for a worker."""
+        """The dependencies of this task are met. It now waits for its start time, or for a worker."""
         if task.spec.not_before_s > now_s:
             task.record.due_s = task.spec.not_before_s
             self.task_cache.move(task, SCHEDULED, now_s)
@@ -151,7 +144,7 @@ class TaskLifecycle:
             self._requeue(task, now_s)
 
     def note_retry(self, task: Task, retry_id: bytes) -> None:
-        """A task that has ended, or some entries of an array, are repeated by a new one."""
+        """Record that the task `retry_id` repeats this finished task, or some entries of this array."""
         task.retried_as = max(task.retried_as, retry_id)
         if task.finished_s:
             self._outbox.amend(task)
@@ -159,7 +152,7 @@ class TaskLifecycle:
             self._outbox.update(task)
 
     def cancel(self, task: Task, now_s: float) -> None:
-        """Want a task cancelled: at once where no attempt is open, otherwise when that has ended."""
+        """Cancel a task: at once if no attempt is open, otherwise when the attempt has ended."""
         if task.record.cancel_wanted:
             return
         task.record.cancel_wanted = True
@@ -175,7 +168,7 @@ class TaskLifecycle:
     # -- Attempts ------------------------------------------------------------------------------------------------------
 
     def begin(self, task: Task, worker: int, now_s: float) -> AttemptKey:
-        """Mint the next attempt of a task just taken from the queue, for this worker."""
+        """Create the next attempt of a task that was just taken from the queue, for this worker."""
         outbox = self._outbox
         attempts = task.record.attempts
         number = len(attempts) + 1
@@ -183,21 +176,22 @@ class TaskLifecycle:
             self._stats.wait.observe(now_s - max(task.spec.submitted_s, task.spec.not_before_s))
         term = outbox.term
         lsn = outbox.lsn
-        seal = self._seal.of_attempt(task.id, number, term, lsn)
+        seal = self._signer.of_attempt(task.id, number, term, lsn)
         attempts.append(Attempt(number, term, lsn, worker, now_s, seal=seal))
-        key = task.key = AttemptKey(task.id, number, term, lsn, seal)
+        key = AttemptKey(task.id, number, term, lsn, seal)
+        task.key = key
         task.is_recalled = False
         self.task_cache.move(task, ASSIGNED, now_s)
         outbox.update(task)
         return key
 
     def current(self, key: AttemptKey) -> Task | None:
-        """The task whose open attempt this is, or None: the attempt is over, or not of this history."""
+        """The task whose open attempt has this key. None if the attempt has ended or is unknown."""
         task = self.tasks.get(key.task_id)
         return task if task is not None and task.key == key else None
 
     def started(self, started: AttemptStarted, now_s: float) -> None:
-        """A worker began an attempt, or its task reports progress."""
+        """A worker started an attempt, or its task reports progress."""
         task = self.current(started.key)
         if task is not None and started.progress not in (None, task.progress):
             task.progress = started.progress
@@ -213,7 +207,7 @@ class TaskLifecycle:
 
     def ended(self, task: Task, ended: AttemptEnded, now_s: float) -> None:
         """The open attempt of a task has ended: decide what follows."""
-        outcome = _OUTCOMES.get(ended.outcome, _EXCEPTION)  # which is what one of a newer worker is taken for
+        outcome = _OUTCOMES.get(ended.outcome, _EXCEPTION)  # An unknown outcome comes from a newer worker.
         attempt = task.record.attempts[-1]
         attempt.started_s = ended.started_s or attempt.started_s
         attempt.ended_s = ended.ended_s
@@ -224,7 +218,7 @@ class TaskLifecycle:
             assert task.scheduling_class is not None
             task.scheduling_class.ran(duration_s)
         if outcome is _LOST:
-            # Its worker knows from its journal that it had begun, and not when: at this time or later.
+            # The worker's journal shows that the attempt started, but not when. This is the earliest possible time.
             attempt.started_s = attempt.started_s or attempt.dispatched_s
             self.lose(task, _why_lost(ended.report), "worker_restarted", now_s)
             return
@@ -242,7 +236,7 @@ class TaskLifecycle:
             self._failed(task, outcome, now_s)
 
     def lose(self, task: Task, reason: str, cause: str, now_s: float) -> None:
-        """The open attempt is lost with its worker: again, unless the task must not or has done so too often."""
+        """Close the open attempt as lost. The task runs again, unless `on_lost` or the crash limit forbids that."""
         attempt = task.record.attempts[-1]
         attempt.reason = reason
         attempt.ended_s = attempt.ended_s or now_s
@@ -261,7 +255,8 @@ class TaskLifecycle:
     # -- Attempts that are not the open one ----------------------------------------------------------------------------
 
     def resume(self, task: Task, key: AttemptKey, worker: int, now_s: float) -> None:
-        """A queued task is at a worker already, from a leader whose word did not reach us: that is its open attempt."""
+        """Make `key` the open attempt of a queued task. Another leader handed it out, and that row has not reached
+        us."""
         self.queue.remove(task)
         task.record.attempts.append(Attempt.of(key, worker, now_s))
         task.key = key
@@ -269,7 +264,7 @@ class TaskLifecycle:
         self._outbox.update(task)
 
     def late_success(self, task: Task, ended: AttemptEnded, worker: int, now_s: float) -> None:
-        """An attempt that had been given up, or of which we knew nothing, has succeeded: the task is done."""
+        """Finish a task, because an attempt that was given up or unknown has succeeded."""
         attempt = task.record.open_attempt
         if attempt is not None:
             attempt.reason = "another attempt succeeded first"
@@ -277,19 +272,19 @@ class TaskLifecycle:
             self._close(task, attempt, _LOST)
         late = task.attempt(ended.key) or Attempt.of(ended.key, worker, 0.0)
         _write_result(late, ended)
-        # The one that speaks for the task is the last.
+        # The last attempt in the list is the task's result.
         task.record.attempts = [other for other in task.record.attempts if other is not late] + [late]
         self.finish(task, SUCCEEDED, now_s)
 
     def note_late(self, task: Task, ended: AttemptEnded, worker: int) -> None:
-        """Write down the result of an attempt that decides nothing any more."""
+        """Record the result of an attempt that no longer decides the task's state."""
         attempts = task.record.attempts
         late = task.attempt(ended.key)
         if late is None:
             late = Attempt.of(ended.key, worker, ended.started_s)
-            attempts.insert(max(0, len(attempts) - 1), late)  # The last one speaks for the task.
-        speaks = task.state >= SUCCEEDED and late is attempts[-1]
-        if late.outcome is None or (late.outcome is _LOST and not speaks):
+            attempts.insert(max(0, len(attempts) - 1), late)  # The last attempt stays the task's result.
+        is_deciding = task.state >= SUCCEEDED and late is attempts[-1]
+        if late.outcome is None or (late.outcome is _LOST and not is_deciding):
             _write_result(late, ended)
             self._outbox.update(task)
 
@@ -305,7 +300,8 @@ class TaskLifecycle:
 
     def _close(self, task: Task, attempt: Attempt, outcome: Outcome) -> None:
         attempt.outcome = outcome
-        task.key = task.progress = None
+        task.key = None
+        task.progress = None
         attempts = task.record.attempts
         if len(attempts) > REPORTS_KEPT:
             attempts[-1 - REPORTS_KEPT].report = b""
@@ -330,7 +326,7 @@ class TaskLifecycle:
             self.news.append(task)
 
     def tick(self, now_s: float) -> bool:
-        """Do what is due; returns whether there is more."""
+        """Run the timers that are due. Returns whether more are due."""
         for kind, task_id in self._timers.pop_due(now_s):
             self._on_due(kind, task_id, now_s)
         return self._timers.has_due(now_s)
@@ -338,7 +334,7 @@ class TaskLifecycle:
     def _on_due(self, kind: Due, task_id: bytes, now_s: float) -> None:
         task = self.tasks.get(task_id)
         if task is None:
-            return  # Its time to begin and its deadline came together: it has just expired.
+            return  # The task's start time and deadline came together, and it has just expired.
         if kind is Due.READY:
             task.record.due_s = 0.0
             self._requeue(task, now_s)
@@ -348,8 +344,8 @@ class TaskLifecycle:
 
 def _write_result(attempt: Attempt, ended: AttemptEnded) -> None:
     outcome = _OUTCOMES.get(ended.outcome, _EXCEPTION)
-    # What was lost stays so, unless it has succeeded after all: it was counted as that, and most that end later were
-    # ended because they were lost. As a failure it would take one of the retries.
+    # A lost attempt stays lost unless it has succeeded. It was counted as lost, and it probably failed because we
+    # cancelled it. As a failure it would use up a retry.
     if attempt.outcome is not _LOST or outcome is Outcome.OK:
         attempt.outcome = outcome
     attempt.started_s = ended.started_s or attempt.started_s

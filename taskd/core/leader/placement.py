@@ -1,10 +1,9 @@
 """Which worker gets which task.
 
-The next task is of the queue with the highest priority, then of the owner who uses least; of that owner's tasks it is
-the best by priority and age (policy.py). It goes to the worker that would be least loaded with it, by whatever is
-scarcest there, so that it waits nowhere while another worker could begin it.
-A task that fits nowhere now does not hold back those of other shapes, except on one reserved worker
-(placement_rules.py).
+The next task comes from the queue with the highest priority, then from the owner who uses least. That owner's tasks go
+by priority and age (policy.py). The task goes to the worker that would be least loaded with it, measured by the
+scarcest resource there. So a task never waits at one worker while another could start it. A task that fits nowhere does
+not delay other scheduling classes, except on a reserved worker (placement_rules.py).
 """
 
 from __future__ import annotations
@@ -21,8 +20,8 @@ from taskd.core.tasks.scheduling_class import NO_WORKER, Cap, SchedulingClass
 from taskd.core.tasks.spec import ASSIGNED
 from taskd.core.tasks.task import Task
 
-RECALL_TASK_S_MIN = 0.02  # Shorter tasks are done sooner where they are than they could be fetched back.
-# Unless they wait for so long already: behind one that takes far longer than others of its shape.
+RECALL_TASK_S_MIN = 0.02  # Shorter tasks finish sooner where they are than a recall would take.
+# Short tasks are recalled too after this wait: they are behind an unusually long task.
 RECALL_WAITED_S = 1.0
 
 # A heap of workers by their rank (see `_rank`), then by the load that they would have with one task more.
@@ -30,25 +29,29 @@ Options = list[tuple[int, float, int, KnownWorker]]
 
 
 class _Group:
-    """Workers that are asked for the same shapes. Of many shapes most are passed over by what is known of all these
-    workers together: with a thousand shapes in the queue each worker is not asked a thousand times."""
+    """Workers that are tried for the same class queues. The lowest load in the group rules out most classes at once, so
+    a thousand classes do not cost a thousand checks of each worker."""
 
     __slots__ = ("_lightest", "workers")
 
     def __init__(self, workers: list[KnownWorker]) -> None:
         self.workers = workers
-        self._lightest = [(it.load_at_least, it.node_id, it) for it in workers if it.offer.slots]
+        self._lightest = [(worker.load_at_least, worker.node_id, worker) for worker in workers if worker.offer.slots]
         heapify(self._lightest)
 
     def options(self, scheduling_class: SchedulingClass) -> Options:
-        """Those that could run tasks of this shape."""
-        loads = [(it.load_with(scheduling_class), it) for it in self.workers if it.could_run(scheduling_class)]
-        options = [(_rank(it, scheduling_class, load), load, it.node_id, it) for load, it in loads]
+        """The workers that could run tasks of this class."""
+        loads = [
+            (worker.load_with(scheduling_class), worker)
+            for worker in self.workers
+            if worker.could_run(scheduling_class)
+        ]
+        options = [(_rank(worker, scheduling_class, load), load, worker.node_id, worker) for load, worker in loads]
         heapify(options)
         return options
 
     def load_at_least(self) -> float:
-        """With a task more, whatever it needs, none of them would have less."""
+        """A lower bound for the load of any of these workers with one more task."""
         lightest = self._lightest
         while lightest:
             known, node_id, worker = lightest[0]
@@ -59,8 +62,8 @@ class _Group:
         return inf
 
 
-# A line at its first task: minus the priority of its queue, the share of its owner, the task's rank, and the load up to
-# which workers of this group may be given its tasks.
+# A class queue in the heap of a round: minus the priority of its queue, the share of its owner, the rank of its first
+# task, the class queue, the load limit for its tasks, and the workers to try.
 _Head = tuple[int, float, Rank, ClassQueue, float, _Group]
 
 
@@ -76,7 +79,8 @@ def place(
 
 
 class _Round:
-    """One round of placement. Lines take turns in a heap, and leave it when they are empty or find no room."""
+    """One round of placement. Class queues take turns in a heap, and leave it when they are empty or find no
+    capacity."""
 
     def __init__(
         self, queue: ReadyQueue, registry: WorkerRegistry, rules: PlacementRules, prefetch_s: float, prefetch_max: int
@@ -87,12 +91,13 @@ class _Round:
         self._rules = rules
         self._prefetch_s = prefetch_s
         self._prefetch_max = prefetch_max
-        # Stuck lines only ask the workers that have got more room. Fresh lines ask all workers.
+        # Stuck class queues only try the workers that have gained capacity. Fresh class queues try all workers.
         self._grown = _Group([worker for worker in registry.take_grown() if worker.may_take])
         self._everyone = _Group([worker for worker in registry if worker.may_take] if queue.fresh else [])
         # A task that needs resources may reserve a worker, but only if no earlier class queue waits for that worker.
-        asks_stuck = self._grown.workers or any(class_queue.scheduling_class.needs for class_queue in queue.fresh)
-        class_queues = [(class_queue, self._grown) for class_queue in (queue.stuck if asks_stuck else ())]
+        class_queues: list[tuple[ClassQueue, _Group]] = []
+        if self._grown.workers or any(class_queue.scheduling_class.needs for class_queue in queue.fresh):
+            class_queues += [(class_queue, self._grown) for class_queue in queue.stuck]
         class_queues += [(class_queue, self._everyone) for class_queue in queue.fresh]
         self._is_shared = (
             self._policy.is_fair and len({class_queue.scheduling_class.owner for class_queue, _ in class_queues}) > 1
@@ -101,7 +106,7 @@ class _Round:
         heapify(self._heads)  # No two ranks are equal: each ends in the id of a task.
         self._limit_max = max((limit for *_, limit, _ in self._heads), default=0.0)
         if self._grown.workers:
-            queue.limit_behind = inf  # All lines are asked again.
+            queue.limit_behind = inf  # All class queues are asked again.
         self._free = _with_free_slots(self._everyone.workers)  # when `limit_behind` last fell
         self._options: dict[ClassQueue, Options] = {}
 
@@ -109,13 +114,12 @@ class _Round:
         rank = class_queue.head()
         assert rank is not None
         scheduling_class = class_queue.scheduling_class
-        limit = (
-            -1.0
-            if self._queue.is_kept_back(scheduling_class)
-            else load_max(scheduling_class, self._prefetch_s, self._prefetch_max)
-        )
+        if self._queue.is_kept_back(scheduling_class):
+            limit = -1.0
+        else:
+            limit = load_max(scheduling_class, self._prefetch_s, self._prefetch_max)
         if self._policy.is_capped(scheduling_class):
-            limit = min(limit, 1.0)  # It never waits at a worker.
+            limit = min(limit, 1.0)  # Such tasks are never prefetched.
         share = self._policy.share(scheduling_class.owner) if self._is_shared else 0.0
         return (-self._policy.priority(scheduling_class), share, rank, class_queue, limit, group)
 
@@ -127,7 +131,7 @@ class _Round:
             scheduling_class = class_queue.scheduling_class
             if self._is_shared and (share_now := policy.share(scheduling_class.owner)) > share:
                 heapreplace(heads, (priority, share_now, rank, class_queue, limit, group))
-                continue  # Other tasks of this owner have begun since.
+                continue  # Other tasks of this owner have started since.
             if (
                 (scheduling_class.limits or policy.queues)
                 and policy.is_capped(scheduling_class)
@@ -146,7 +150,7 @@ class _Round:
                 yield task, worker
 
     def _find_options(self, class_queue: ClassQueue, limit: float, group: _Group) -> None:
-        """The first turn of a line: find the workers that could run its tasks."""
+        """The first turn of a class queue: find the workers that could run its tasks."""
         if group.load_at_least() <= limit:
             options = self._options[class_queue] = group.options(class_queue.scheduling_class)
             if not options and not _has_worker(class_queue, self._registry):
@@ -154,13 +158,13 @@ class _Round:
             return
         self._no_room(class_queue, limit, group)
         if min(self._grown.load_at_least(), self._everyone.load_at_least()) > self._limit_max:
-            # No worker has room for anything.
+            # No worker has capacity for anything.
             for _, _, _, other, other_limit, _ in self._heads:
                 self._queue.found_no_room(other, other_limit)
             self._heads.clear()
 
     def _take(self, class_queue: ClassQueue, worker: KnownWorker, options: Options, limit: float) -> Task | None:
-        """Give the first task of a line to the first worker of its options, unless a rule is against that."""
+        """Give the first task of a class queue to the first worker of its options, unless a rule is against that."""
         rules = self._rules
         task = class_queue.first()
         assert task is not None
@@ -181,21 +185,21 @@ class _Round:
         return task
 
     def _set_aside(self, task: Task, class_queue: ClassQueue) -> bool:
-        """Move the first task of a line to a side line, if the tasks behind it may go where it may not."""
+        """Move the first task of a class queue to a side queue, if the tasks behind it may go where it may not."""
         restriction = self._rules.restriction_of(task)
         if restriction is None or restriction == class_queue.restriction:
             return False
-        side_line = self._queue.move(task, restriction)
-        if side_line is None:
+        side_queue = self._queue.move(task, restriction)
+        if side_queue is None:
             return False
         self._advance(class_queue)
-        if len(side_line) == 1:  # It is new, and takes its turn in this round.
+        if len(side_queue) == 1:  # The side queue is new, and takes its turn in this round.
             self._everyone = _Group([worker for worker in self._registry if worker.may_take])
-            heappush(self._heads, self._head_of(side_line, self._everyone))
+            heappush(self._heads, self._head_of(side_queue, self._everyone))
         return True
 
     def _advance(self, class_queue: ClassQueue) -> None:
-        """The line whose turn it is has lost its first task."""
+        """The class queue whose turn it is has lost its first task."""
         if class_queue in self._rules.reservations.by_class_queue:
             self._rules.reservations.release(class_queue)
         rank = class_queue.head()
@@ -226,7 +230,8 @@ def _unpark_for_new_offers(queue: ReadyQueue, registry: WorkerRegistry) -> None:
 
 
 def _has_worker(class_queue: ClassQueue, registry: WorkerRegistry) -> bool:
-    """Whether any known worker could run these tasks. A yes is remembered, because it only saves parking them."""
+    """Whether any known worker could run these tasks. True is cached: if it is out of date, the queue is merely not
+    parked."""
     class_queue.had_worker = class_queue.had_worker or any(
         worker.could_run(class_queue.scheduling_class) for worker in registry
     )
@@ -238,15 +243,16 @@ def _with_free_slots(workers: list[KnownWorker]) -> set[KnownWorker]:
 
 
 def _rank(worker: KnownWorker, scheduling_class: SchedulingClass, load: float) -> int:
-    """Where a task can begin at once comes first, and there GPUs are kept free for tasks that need them."""
+    """Lower is better. Workers that can start the task at once come first; of these, GPU workers come last unless the
+    task needs GPUs."""
     return 2 if load > 1 else int("gpus" in worker.offer.capacity and not scheduling_class.needs_gpus)
 
 
 def _least_loaded(
     options: Options, scheduling_class: SchedulingClass, limit: float, limit_elsewhere: float, free: set[KnownWorker]
 ) -> KnownWorker | None:
-    """The worker of least load that has room: up to `limit` for those in `free`. Loads in the heap may be out of date:
-    only ever too low."""
+    """The least loaded worker that has capacity. Workers in `free` may be loaded up to `limit`, the others only up to
+    `limit_elsewhere` too. Loads in the heap may be out of date, but are never too high."""
     while options:
         _, known, node_id, worker = options[0]
         load = worker.load_with(scheduling_class)
@@ -255,15 +261,15 @@ def _least_loaded(
         elif worker.has_room(load, limit if limit <= limit_elsewhere or worker in free else limit_elsewhere):
             return worker
         else:
-            heappop(options)  # Room only shrinks while placing.
+            heappop(options)  # Free capacity only shrinks during a round.
     return None
 
 
 def misplaced(
     workers: Iterable[KnownWorker], rules: PlacementRules, now_s: float, task_s_min: float = RECALL_TASK_S_MIN
 ) -> Iterator[tuple[KnownWorker, list[Task]]]:
-    """Work that waits at one worker while another could begin it at once: of shapes that take `task_s_min` or more on
-    average, and what has waited for long."""
+    """Tasks that wait at one worker while another could start them at once. A task counts if its class takes
+    `task_s_min` or more on average, or if it has waited for long."""
     idle: list[KnownWorker] = []
     idle_slots = 0
     crowded: list[tuple[KnownWorker, int]] = []

@@ -1,7 +1,7 @@
-"""The rules that keep a task from a worker that has room for it: avoidance, exclusion and the reservation.
+"""The rules that keep a task from a worker that has capacity for it: avoidance, exclusion and the reservation.
 
-Placement asks once for each shape, but these rules differ between tasks of one shape. So a task that a rule stops moves
-to a side line (tasks/ready_queue.py), where it does not hold up the tasks behind it.
+Placement asks once for each scheduling class, but these rules differ between tasks of one scheduling class. So a task
+that a rule stops moves to a side queue (tasks/ready_queue.py), where it does not hold up the tasks behind it.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class PlacementRule(Enum):
 
 
 class PlacementRules:
-    """The rules of one reign."""
+    """The state of the three rules during one term."""
 
     def __init__(self, task_cache: TaskCache, registry: WorkerRegistry) -> None:
         self._queue = task_cache.queue
@@ -35,11 +35,12 @@ class PlacementRules:
         self.parents = Parents(task_cache)
         self.exclusions = Exclusions(registry, task_cache.array_counts)
         self.reservations = Reservations(task_cache.queue, registry, self.parents, self.barred)
-        self.kept_free: dict[int, KnownWorker] = {}  # workers that had room for a task, and a rule kept it away
+        self.kept_free: dict[int, KnownWorker] = {}  # workers with capacity from which a rule kept a task away
         self._now_s = 0.0  # UTC, of the last round or tick
 
     def rule_against(self, task: Task, worker: KnownWorker, limit: float = 1.0) -> PlacementRule | None:
-        """The rule that keeps this task from this worker, if any. `limit`: the `load_max` of the task's shape."""
+        """The rule that keeps this task from this worker, if any. `limit`: the `load_max` of the task's scheduling
+        class."""
         if (task.record.attempts or self.exclusions.arrays_with_exclusions) and worker.node_id in self.barred(task):
             return PlacementRule.EXCLUSION if worker.node_id in self._excluded(task) else PlacementRule.AVOIDANCE
         if worker in self.reservations.by_worker and self.reservations.blocks(task, worker, limit):
@@ -47,8 +48,8 @@ class PlacementRules:
         return None
 
     def barred(self, task: Task) -> frozenset[int]:
-        """The node ids of the workers that this task avoids or is excluded from. Never all workers that could run it:
-        then avoidance gives way first."""
+        """The node ids of the workers that this task avoids or is excluded from. They never include all workers that
+        could run it: avoidance is dropped first, then exclusion."""
         excluded = self._excluded(task)
         for node_ids in (excluded | avoided_by(task, self._now_s), excluded):
             if node_ids and self._has_other_worker(task, node_ids):
@@ -62,11 +63,13 @@ class PlacementRules:
     def _has_other_worker(self, task: Task, node_ids: frozenset[int]) -> bool:
         assert task.scheduling_class is not None
         return any(
-            it.may_take and it.node_id not in node_ids and it.could_run(task.scheduling_class) for it in self._registry
+            worker.may_take and worker.node_id not in node_ids and worker.could_run(task.scheduling_class)
+            for worker in self._registry
         )
 
     def restriction_of(self, task: Task) -> Restriction | None:
-        """What makes the rules treat this task differently from others of its shape; None if nothing does."""
+        """What makes the rules treat this task differently from others of its scheduling class; None if nothing
+        does."""
         entry = task.spec.entry
         has_exclusions = entry is not None and entry.array in self.exclusions.arrays_with_exclusions
         array = entry.array if entry is not None and has_exclusions else b""
@@ -94,9 +97,9 @@ class PlacementRules:
         self.exclusions.tick(now)
         for worker, reservation in self.reservations.by_worker.items():
             reservation.tick(now_s, keeps_tasks_away=worker.node_id in self.kept_free)
-        for line in self._queue.side_lines():
-            if line.restriction is not None and line.restriction.avoided:
-                for task in line.in_memory():
+        for side_queue in self._queue.side_queues():
+            if side_queue.restriction is not None and side_queue.restriction.avoided:
+                for task in side_queue.in_memory():
                     if not avoided_by(task, now_s):
                         self._queue.move(task, None)
         self._offer_again()

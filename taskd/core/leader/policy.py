@@ -1,7 +1,7 @@
-"""Who goes next: the settings of queues, limits that tasks name, and a fair turn for each owner.
+"""Which tasks go next: the settings of queues, limits that tasks name, and a fair share for each owner.
 
-What is in use is never stored. It follows from the open attempts, each of which passes through `count` when a worker is
-given it and when it is gone. So the numbers are right at once after a change of leaders and in a merge.
+Usage is never stored. It follows from the open attempts: `count` is called when a worker gets an attempt and when the
+attempt ends. So the numbers are correct at once after a change of leaders and during a merge.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from taskd.protocol.messages import MetadataRow
 class QueueSettings(Struct, frozen=True, omit_defaults=True):
     """What administrators have set for a queue."""
 
-    at_once: int | None = None  # so many of its tasks run at the same time; None: as many as fit
+    at_once: int | None = None  # the most tasks that run at the same time; None: no limit
     paused: bool = False
     priority: int = 0  # higher first, before everything else
 
@@ -29,26 +29,26 @@ _decode = msgspec.json.Decoder(QueueSettings).decode
 
 
 class SchedulingPolicy:
-    """What open attempts use, and which tasks may begin next to them."""
+    """What open attempts use, and which tasks may start next to them."""
 
     def __init__(self, *, is_fair: bool = True) -> None:
         self.is_fair = is_fair  # The owner who uses least goes first.
         self.queues: dict[str, QueueSettings] = {}
         self._in_use: Counter[Cap] = Counter()
-        self._uncounted: dict[SchedulingClass, int] = {}  # attempts that are not in the figures yet
+        self._uncounted: dict[SchedulingClass, int] = {}  # changes that `_add_up` has not applied yet
         self._released: dict[SchedulingClass, None] = {}
         self.totals: dict[str, int] = {}  # what all workers together offer; empty: to be counted
         self._owners: dict[str, Counter[str]] = {}
 
     def load(self, rows: Iterable[MetadataRow]) -> None:
-        """The settings of all queues."""
+        """Replace the settings of all queues."""
         self.queues = {row.name: _decode(row.value) for row in rows}
 
     # -- What is in use ------------------------------------------------------------------------------------------------
 
     def count(self, scheduling_class: SchedulingClass, sign: int) -> None:
-        """An attempt was given to a worker, or (-1) is gone."""
-        # Every task passes here twice, so the rest is done for many together, when somebody asks.
+        """Count an attempt that a worker got (`sign` 1), or that has left its worker (-1)."""
+        # Every task passes here twice, so the sums are updated later, when they are read.
         self._uncounted[scheduling_class] = self._uncounted.get(scheduling_class, 0) + sign
         if sign < 0:
             self._released[scheduling_class] = None
@@ -89,22 +89,22 @@ class SchedulingPolicy:
         return self._owners
 
     def share(self, owner: str) -> float:
-        """The largest part that this owner's open attempts take of anything."""
+        """The largest fraction of any resource, or of the slots, that this owner's open attempts use."""
         used = self.by_owner.get(owner)
         if used is None:
             return 0.0
         totals = self.totals
         return max((used[name] / total for name, total in totals.items() if total), default=0.0)
 
-    # -- What may begin ------------------------------------------------------------------------------------------------
+    # -- What may start ------------------------------------------------------------------------------------------------
 
     def is_capped(self, scheduling_class: SchedulingClass) -> bool:
-        """Whether its tasks may have to wait for others. They never wait at a worker, so that what is counted runs."""
+        """Whether a queue or limit may stop these tasks. They are never prefetched, so each counted attempt runs."""
         settings = self.queues.get(scheduling_class.queue, NORMAL)
         return bool(scheduling_class.limits) or settings.paused or settings.at_once is not None
 
     def stopped_by(self, scheduling_class: SchedulingClass) -> Cap | None:
-        """The queue or limit that lets none of its tasks begin now."""
+        """The queue or limit that stops tasks of this class now, if any."""
         settings = self.queues.get(scheduling_class.queue, NORMAL)
         cap = ("queue", scheduling_class.queue)
         if settings.paused or (settings.at_once is not None and self.in_use[cap] >= settings.at_once):
@@ -114,5 +114,5 @@ class SchedulingPolicy:
         )
 
     def priority(self, scheduling_class: SchedulingClass) -> int:
-        """That of its queue."""
+        """The priority of the queue of this class."""
         return self.queues.get(scheduling_class.queue, NORMAL).priority

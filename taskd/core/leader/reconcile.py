@@ -1,7 +1,7 @@
-"""What workers already run when they register with a new leader, partly for leaders that this one does not know.
+"""Reconciles the attempts that workers hold with the leader's rows. Some attempts come from unknown leaders.
 
-No work is thrown away because it is unknown: an attempt of a leader whose rows we lack waits until they are here. If we
-have these rows, and it is not the open attempt of its task, it is not needed any more.
+Unknown work is never discarded: an attempt waits until the rows of its leader have been merged. After that, an attempt
+that is not the open attempt of its task is cancelled.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from taskd.protocol.messages import AttemptKey, TaskRow
 
 
 class Reconciler:
-    """The leader's tasks and workers, where other leaders have had a hand in them."""
+    """Applies the decisions of other leaders to this leader's tasks and workers."""
 
     def __init__(self, context: LeaderContext, lifecycle: TaskLifecycle, registry: WorkerRegistry) -> None:
         self._context = context
@@ -29,17 +29,15 @@ class Reconciler:
     # -- Attempts that a worker holds ----------------------------------------------------------------------------------
 
     def sort_out(self, worker: KnownWorker, held: tuple[AttemptKey, ...], now: float) -> list[AttemptKey]:
-        """Which of the attempts held at a worker are not wanted. Those of tasks that only wait for somebody to run them
-        become theirs; those that we cannot judge yet are kept in `worker.foreign`. Without its seal an attempt counts
-        for nothing."""
+        """Return the unwanted attempts among those that a worker holds. An attempt of a queued task becomes its open
+        attempt. Attempts whose rows are missing are kept in `worker.foreign`. Attempts without a valid signature are
+        ignored."""
         unwanted = []
         forged = []
         worker.foreign = {}
-        metadata = dict.fromkeys(held)
-        genuine = set(
-            self._context.common.seal.genuine(key for key in metadata if self._lifecycle.current(key) is None)
-        )
-        for key in metadata:
+        keys = dict.fromkeys(held)
+        genuine = set(self._context.common.seal.genuine(key for key in keys if self._lifecycle.current(key) is None))
+        for key in keys:
             if self._lifecycle.current(key) is not None:
                 if self.tasks[key.task_id].state is TaskState.CANCELLING:
                     unwanted.append(key)
@@ -50,7 +48,7 @@ class Reconciler:
             else:
                 task = self.tasks.get(key.task_id)
                 if task is not None and task.attempt(key) is not None:
-                    unwanted.append(key)  # Given up, when the history of its leader was joined to ours.
+                    unwanted.append(key)  # The attempt was given up in the merge with its leader.
                 elif task is not None and task.state is TaskState.QUEUED and not task.record.cancel_wanted:
                     self._lifecycle.resume(task, key, worker.node_id, self._context.utc(now))
                     worker.give(task)
@@ -68,7 +66,7 @@ class Reconciler:
         return task.row(self._outbox.commit_id) if task is not None else None
 
     def adopt(self, row: TaskRow, mine: TaskRow | None, now: float) -> None:
-        """Take over what a merge has found out about a task, which was `mine` here: it goes on from there."""
+        """Apply `row`, the result of a merge. `mine` is the task's row before the merge, if it had one."""
         now_s = self._context.utc(now)
         if mine is not None:
             if row.job_number != mine.job_number:  # An update would leave the spec as it is.
@@ -83,7 +81,7 @@ class Reconciler:
             self._give(task, task.key, now_s, is_ours=task.key == given)
 
     def drop(self, row: TaskRow) -> None:
-        """Another scheduler has purged a task after all that we know of it: nothing is to be done for it any more."""
+        """Forget a task that another scheduler has purged after our last change of it."""
         self._lifecycle.task_cache.load_back(row)
         task = self._released(row.id)
         if task is not None:
@@ -91,17 +89,18 @@ class Reconciler:
             self._lifecycle.note(task)
 
     def _released(self, task_id: bytes) -> Task | None:
-        """A task in memory, which no worker has any more as far as we count."""
+        """Release a task from its worker, and return the task. None if it is not in memory."""
         task = self.tasks.get(task_id)
         if task is not None and task.key is not None:
             self._registry.known(task.record.attempts[-1].worker).release(task)
         return task
 
     def _give(self, task: Task, key: AttemptKey, now_s: float, *, is_ours: bool) -> None:
-        """Count an attempt as given to its worker. `is_ours`: so it was before, and may be only on its way there."""
+        """Count an attempt as given to its worker. `is_ours`: it was open here before the merge, so it may still be on
+        its way to the worker."""
         worker = self._registry.known(task.record.attempts[-1].worker)
         worker.give(task)
         if worker.is_connected and key not in worker.foreign and not is_ours:
-            # It has told us everything that it holds.
+            # The worker has reported all its attempts, and this attempt was not among them.
             worker.release(task)
             self._lifecycle.lose(task, "its worker has lost it", "worker_forgot", now_s)

@@ -1,7 +1,6 @@
 """Starts the runs of schedules. The shell makes the tasks of a run, because that takes the checks of the API. They come
-back as Submitted and are written with the mark of the schedule in one commit. So a leader that dies before that leaves
-nothing behind, and the next one starts the same run.
-"""
+back as Submitted and are written with the watermark of the schedule in one commit. So a leader that dies before that
+leaves nothing behind, and the next one starts the same run."""
 
 from __future__ import annotations
 
@@ -15,8 +14,8 @@ from taskd.core.effects import AnnounceNode, StartRun
 from taskd.core.tasks.schedule import MISSED, OVERLAPS, Schedule, ScheduledRun, decode_schedule, watermark_name
 from taskd.protocol.messages import MetadataRow
 
-MISSED_S = 60.0  # What is later was missed. What is not runs in any case, because changes of leaders take seconds.
-AGAIN_S = 10.0  # While a run cannot be submitted, for example because the cluster is full.
+MISSED_S = 60.0  # A later run counts as missed. Shorter delays are normal, because changes of leaders take seconds.
+AGAIN_S = 10.0  # Between tries while a run cannot be submitted, for example because the cluster is full.
 REASON_CHARS_MAX = 500
 AT_ONCE = 5  # Schedules in one turn, because finding the next time of a rare pattern takes milliseconds.
 STUCK_S = 15.0  # A run that could not be submitted for so long is a problem.
@@ -33,7 +32,7 @@ class StuckSchedule(Struct, frozen=True):
 
 
 class Schedules:
-    """Those of one reign."""
+    """The timers of all schedules during one term."""
 
     def __init__(self, context: LeaderContext) -> None:
         self._context = context
@@ -59,18 +58,18 @@ class Schedules:
             return f"it was paused, because {schedule.paused_because}"
         if schedule.paused:
             return ""
-        mark = self._metadata.row(("mark", row.owner, watermark_name("dealt", row)))
-        if schedule.is_in_future(mark.number if mark is not None else 0.0, now_s):
+        watermark = self._metadata.row(("mark", row.owner, watermark_name("dealt", row)))
+        if schedule.is_in_future(watermark.number if watermark is not None else 0.0, now_s):
             which = f"{row.name} --owner {row.owner}"
             repair = f"taskd schedule pause {which}; taskd schedule resume {which}"
             return f"its last run is in the future, because a clock was wrong. To repair it: {repair}"
         if now_s > self._asked_s.get(key, now_s) + STUCK_S:
             return "its run is due, but its tasks are not accepted at the moment"
-        reason = mark.value.decode() if mark is not None else ""
+        reason = watermark.value.decode() if watermark is not None else ""
         return "" if reason in ("", MISSED, OVERLAPS) else f"its last run failed to start: {reason}"
 
     def _follow(self, now_s: float) -> None:
-        """Schedules have changed, here or in a merge."""
+        """Reload the schedules, which a client or a merge has changed."""
         self._version = self._metadata.version
         rows = {(row.owner, row.name): row for row in self._metadata.of("schedule")}
         for key in self._known.keys() - rows.keys():
@@ -80,10 +79,10 @@ class Schedules:
         for key, row in rows.items():
             if key not in self._known or self._known[key][0] is not row:
                 self._known[key] = row, decode_schedule(row.value)
-                self._due.set(key, now_s)  # Its real time is found when it comes up.
+                self._due.set(key, now_s)  # `end_turn` then computes the real time.
 
     def _wait(self, key: Key) -> None:
-        """Wait for the next moment that nobody has dealt with."""
+        """Set the timer to the first run that has neither started nor been left out."""
         row, schedule = self._known[key]
         after_s = max(schedule.since_s, self._metadata.watermark(row.owner, watermark_name("dealt", row)))
         due_s = None if schedule.paused else schedule.next_after(after_s, self._find)
@@ -105,7 +104,8 @@ class Schedules:
                 self._asked_s.pop(key, None)
 
     def _start(self, key: Key, at_s: float, now: float) -> None:
-        (row, schedule), now_s = self._known[key], self._context.utc(now)
+        row, schedule = self._known[key]
+        now_s = self._context.utc(now)
         if at_s < now_s - MISSED_S:
             at_s = self._last_until(now_s, at_s, schedule)
         ran_s = self._metadata.watermark(row.owner, watermark_name("ran", row)) or schedule.ran_s
@@ -118,7 +118,7 @@ class Schedules:
             self._context.outbox.after_durable(StartRun(run))  # The tasks of the last run are on the disk by then.
 
     def _last_until(self, now_s: float, low_s: float, schedule: Schedule) -> float:
-        """Its last moment that is not after now. `low_s` is one of them."""
+        """The time of the last run that is not after `now_s`, by bisection. `low_s` is the time of an earlier run."""
         high_s = now_s
         while (next_s := schedule.next_after(low_s, self._find)) is not None and next_s <= now_s:
             middle_s = schedule.next_after((next_s + high_s) / 2, self._find)
@@ -129,7 +129,7 @@ class Schedules:
                 high_s = (next_s + high_s) / 2
         return low_s
 
-    # -- What has become of a run --------------------------------------------------------------------------------------
+    # -- The outcome of a run ------------------------------------------------------------------------------------------
 
     def wants(self, run: ScheduledRun) -> bool:
         """Whether a run is still to be started: its schedule may have changed, or the run was started already."""

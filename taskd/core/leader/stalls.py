@@ -1,5 +1,5 @@
-"""Work that does not go on although nothing has failed loudly. These queries change nothing, and they look at the first
-task of each class_queue and at open attempts, never at a whole backlog. Times are UTC seconds."""
+"""Finds work that makes no progress although no error was reported. These queries change nothing. They read the heads
+of class queues and the open attempts, never a whole backlog. Times are UTC seconds."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from taskd.core.tasks.spec import ASSIGNED, RUNNING
 from taskd.core.tasks.task import Task
 
 STALLED_S = 15.0
-QUIET_S = 5.0  # After a worker got room, a task needs a moment to start there and to be reported.
-CLASS_QUEUES_MAX = 32  # So many are compared with each free worker: the oldest ones, parked ones last.
+QUIET_S = 5.0  # After a task has ended, the next one needs a moment to start and to be reported.
+CLASS_QUEUES_MAX = 32  # This many are compared with each free worker: oldest first, parked queues last.
 IDLE_RESERVATION_S = 600.0
 
 
@@ -31,7 +31,7 @@ class Deadlock(Struct, frozen=True):
 
 
 class StalledTask(Struct, frozen=True):
-    """A task waits although this worker has room for it, and no rule explains that."""
+    """A task waits although this worker has capacity for it, and no rule explains that."""
 
     task: bytes
     owner: str
@@ -128,7 +128,7 @@ def _deadlock_of(leader: Leader, child: Task, parents: dict[bytes, Task]) -> Dea
 
 
 def _holding_the_limit(leader: Leader, scheduling_class: SchedulingClass, parents: dict[bytes, Task]) -> list[Task]:
-    """The parents, if only they fill the queue or limit that stops this shape."""
+    """The parents, if only they fill the queue or limit that stops this scheduling class."""
     cap = leader.policy.stopped_by(scheduling_class)
     if cap is None:
         return []
@@ -139,26 +139,29 @@ def _holding_the_limit(leader: Leader, scheduling_class: SchedulingClass, parent
 
 
 def _holding_the_workers(leader: Leader, scheduling_class: SchedulingClass, parents: dict[bytes, Task]) -> list[Task]:
-    """The parents on the workers that could run this shape, if it fits next to them on none."""
+    """The parents on the workers that could run this scheduling class, if it fits next to them on none."""
     holders: list[Task] = []
     for worker in leader.registry:
         if worker.may_take and worker.could_run(scheduling_class):
-            here = [task for task in worker.assigned.values() if task.id in parents]
-            if not worker.short_of(scheduling_class, here):
+            parents_there = [task for task in worker.assigned.values() if task.id in parents]
+            if not worker.short_of(scheduling_class, parents_there):
                 return []
-            holders += here
+            holders += parents_there
     return holders
 
 
-# -- Tasks that wait although a worker has room ------------------------------------------------------------------------
+# -- Tasks that wait although a worker has capacity --------------------------------------------------------------------
 
 
 def stalled_tasks(leader: Leader, now_s: float) -> list[StalledTask]:
-    """For each worker at most one task that has waited for STALLED_S although the worker has room for it."""
+    """For each worker at most one task that has waited for STALLED_S although the worker has capacity for it."""
     if not leader.is_handing_out:
         return []
     workers = [worker for worker in leader.registry if worker.may_take]
-    found = {it.node_id: it for it in (*_not_handed_out(leader, workers, now_s), *_not_started(workers, now_s))}
+    found = {
+        stalled.node_id: stalled
+        for stalled in (*_not_handed_out(leader, workers, now_s), *_not_started(workers, now_s))
+    }
     return list(found.values())
 
 
@@ -166,12 +169,10 @@ def _not_handed_out(leader: Leader, workers: list[KnownWorker], now_s: float) ->
     queue = leader.task_cache.queue
     # Placement will ask these workers in a moment in any case.
     pending = leader.registry.grown.keys() | leader.rules.kept_free.keys()
-    free = [it for it in workers if len(it.assigned) < it.offer.slots and it.node_id not in pending]
-    heads = [
-        (class_queue, task)
-        for class_queue in (queue.class_queues() if free else ())
-        if (task := class_queue.first()) is not None
-    ]
+    free = [worker for worker in workers if len(worker.assigned) < worker.offer.slots and worker.node_id not in pending]
+    if not free:
+        return
+    heads = [(class_queue, task) for class_queue in queue.class_queues() if (task := class_queue.first()) is not None]
     heads.sort(key=lambda head: (head[0].parked_by is not None, head[1].changed_s))
     for class_queue, task in heads[:CLASS_QUEUES_MAX]:
         if now_s - task.changed_s < STALLED_S or class_queue in queue.fresh:
@@ -186,14 +187,16 @@ def _not_handed_out(leader: Leader, workers: list[KnownWorker], now_s: float) ->
         for worker in [worker for worker in free if worker.could_start(class_queue.scheduling_class)]:
             if leader.rules.rule_against(task, worker) is None:
                 free.remove(worker)
-                yield StalledTask(task.id, task.spec.owner, task.changed_s, worker.node_id, worker.name, False)
+                yield StalledTask(
+                    task.id, task.spec.owner, task.changed_s, worker.node_id, worker.name, is_assigned=False
+                )
 
 
 def _not_started(workers: list[KnownWorker], now_s: float) -> Iterator[StalledTask]:
     for worker in workers:
         if now_s - max(worker.reported_s, worker.seen_s) < QUIET_S:
             continue
-        # The oldest one, because a worker starts tasks in order.
+        # The oldest assigned task, because a worker starts tasks in order.
         task = next((task for task in worker.assigned.values() if task.state is ASSIGNED), None)
         if task is None or now_s - task.changed_s < STALLED_S:
             continue
@@ -201,7 +204,7 @@ def _not_started(workers: list[KnownWorker], now_s: float) -> Iterator[StalledTa
             continue  # The worker fetches files or results first, which can take any time.
         assert task.scheduling_class is not None
         if not worker.short_of(task.scheduling_class, worker.begun) and not worker.may_lack_cpus:
-            yield StalledTask(task.id, task.spec.owner, task.changed_s, worker.node_id, worker.name, True)
+            yield StalledTask(task.id, task.spec.owner, task.changed_s, worker.node_id, worker.name, is_assigned=True)
 
 
 # -- Reservations that keep slots idle ---------------------------------------------------------------------------------
@@ -229,5 +232,5 @@ def excluded_workers(leader: Leader) -> list[ExcludedWorker]:
         for node_id, exclusion in results.excluded.items():
             name = leader.registry.name_of(node_id)
             failures = results.failures[node_id]
-            found.append(ExcludedWorker(node_id, name, array, results.owner, failures, exclusion.last_error))
+            found.append(ExcludedWorker(node_id, name, array, results.owner, failures, last_error=exclusion.last_error))
     return found

@@ -1,7 +1,7 @@
-"""Where the leader's unfinished tasks are: in memory, in the queue or the calendar, or on the disk alone.
+"""Where the leader's unfinished tasks are: in memory (in the ready queue or the timers), or only on disk.
 
-Of many tasks that wait, for a worker or for their time, most are on the disk alone. They come back when it is their
-turn, or when a client or a worker refers to them.
+If many tasks wait for a worker or for their time, most of them are only on disk. They are read when it is their turn,
+or when a client or a worker refers to them.
 """
 
 from __future__ import annotations
@@ -34,36 +34,36 @@ from taskd.core.tasks.task import Task
 from taskd.core.tasks.timers import Due, TaskTimers
 from taskd.protocol.messages import TaskRow
 
-PAGES_AT_ONCE = 4  # Readings of pages under way; of more lines than these hold, the others wait for the next ones.
+PAGES_AT_ONCE = 4  # Page reads in progress at the same time. Further class queues wait for the next read.
 
 _DELAYED = (SCHEDULED, RETRYING)
 _WAITS = frozenset({QUEUED, WAITING, OPEN, *_DELAYED})
 
 
 class TaskCache:
-    """All unfinished tasks. `window`: how many of those that wait are in memory, of each shape, of those that wait for
-    their time, and of those that wait for other tasks."""
+    """All unfinished tasks. `window` bounds the waiting tasks in memory: those of each scheduling class, those that
+    wait for their time, and those that wait for other tasks."""
 
     def __init__(self, context: LeaderContext) -> None:
         window = context.settings.window
-        self.tasks: dict[bytes, Task] = {}  # those in memory
-        self.counts = Counts()  # of all
+        self.tasks: dict[bytes, Task] = {}  # only the tasks in memory
+        self.counts = Counts()  # of all tasks, including those on disk
         self.queue = ReadyQueue(window)
         self.timers = TaskTimers(window)
         self.array_counts = ArrayCounts()
         self._window = window
-        self._waiting: dict[bytes, None] = {}  # for other tasks, in memory
+        self._waiting: dict[bytes, None] = {}  # tasks in memory that wait for other tasks
         self._waiting_on_disk = PackedSet(ID_BYTES)
         self._context = context
         self._is_evicting = False
-        self._pages_coming = 0  # readings
+        self._pages_coming = 0  # page reads in progress
 
     def __len__(self) -> int:
         """How many tasks are unfinished."""
         return self.counts.total
 
     def load(self, backlog: Backlog) -> list[Task]:
-        """Take in unfinished tasks from the store; returns those that are in memory now."""
+        """Load unfinished tasks from the store. Returns the tasks that are in memory now."""
         tasks = [Task.from_row(row) for row in backlog.rows]
         for task in tasks:
             self.add(task)
@@ -83,7 +83,7 @@ class TaskCache:
         return tasks
 
     def _count(self, state: TaskState, spec: TaskSpec, entries: bytes) -> None:
-        """Count tasks that are on the disk alone: either all are entries of arrays, or none is."""
+        """Count tasks that are only on disk: either all are entries of arrays, or none is."""
         self.counts.add(state, spec, len(entries) // ENTRY_BYTES)
         if is_entry(due_of(entries[:ENTRY_BYTES])[1]):
             for start in range(0, len(entries), ENTRY_BYTES):
@@ -92,7 +92,7 @@ class TaskCache:
     # -- In memory -----------------------------------------------------------------------------------------------------
 
     def add(self, task: Task) -> None:
-        """Have an unfinished task in memory, where its state belongs: the queue, or the calendar."""
+        """Add an unfinished task to the memory, and to the ready queue or the timers."""
         self.tasks[task.id] = task
         self.counts.add(task.state, task.spec)
         if task.spec.entry is not None and is_entry(task.id):
@@ -104,7 +104,7 @@ class TaskCache:
             task.scheduling_class = self.queue.class_of(task.spec)
 
     def _index(self, task: Task) -> None:
-        """Put a task where its state has it wait."""
+        """Add a task to the structure in which tasks of its state wait."""
         if task.state is QUEUED:
             self.queue.push(task)
         elif task.state in _DELAYED:
@@ -116,14 +116,14 @@ class TaskCache:
         self._set_deadline(task)
 
     def _set_deadline(self, task: Task) -> None:
-        """A task can be too late only until it starts. One that was given back without starting still can."""
+        """Set the deadline of a task that has not started. That includes a task that a worker gave back."""
         deadline_s = task.spec.deadline_s
         if deadline_s and not task.record.may_have_begun:
-            self.timers.load_back(Due.TOO_LATE, task.id, deadline_s)  # If it was on the disk alone.
+            self.timers.load_back(Due.TOO_LATE, task.id, deadline_s)  # The task may have been only on disk.
             self.timers.set(Due.TOO_LATE, task.id, deadline_s)
 
     def _take_off(self, task: Task) -> None:
-        """Take a task away from where it waits, if that is not the queue."""
+        """Remove a task from the timers and from the tasks that wait for dependencies."""
         if task.state in _DELAYED:
             self.timers.clear(Due.READY, task.id)
         elif task.state is WAITING:
@@ -147,7 +147,7 @@ class TaskCache:
         """Change a task's state, and with it where the task waits. It leaves the memory when it has ended."""
         before = task.state
         if before in _WAITS:
-            if before is QUEUED and task.key is None:  # For an attempt it was taken from the queue before.
+            if before is QUEUED and task.key is None:  # Placement has already removed a task with an attempt.
                 self.queue.remove(task)
             self._take_off(task)
         task.move(state, now_s)
@@ -163,18 +163,18 @@ class TaskCache:
         if state in _WAITS:
             self._index(task)
 
-    # -- On the disk alone ---------------------------------------------------------------------------------------------
+    # -- Only on disk --------------------------------------------------------------------------------------------------
 
     def end_turn(self, now: float) -> None:
-        """At the end of a turn: let go of what may be on the disk alone, and have read whose turn it is."""
+        """At the end of a turn: evict tasks that are not needed soon, and read the tasks whose turn is near."""
         is_crowded = bool(self.queue.to_evict) or self.timers.is_crowded or len(self._waiting) > self._window
         if is_crowded and not self._is_evicting:
             self._is_evicting = True
             self._context.after_commit(self._evict)
-        # However many lines there are, no more than a few readings at a time.
+        # The number of reads is bounded, however many class queues there are.
         while self.queue.to_refill and self._pages_coming < PAGES_AT_ONCE:
             pages = self.queue.next_pages(PAGE_TASKS)
-            if pages:  # Otherwise the next tasks of those lines were still in memory.
+            if pages:  # Otherwise the next tasks of those class queues were still in memory.
                 self._pages_coming += 1
                 self._read([due_of(entry)[1] for _, page in pages for entry in page], partial(self._arrived, pages))
         if self.timers.has_far and (due := self.timers.take_far(self._context.utc(now))):
@@ -184,7 +184,7 @@ class TaskCache:
         self._context.read(lambda call: ReadRows(call, ids), then)
 
     def _evict(self, now: float) -> None:
-        """Let go of tasks that are durable and whose turn is far off."""
+        """Evict tasks that are durable and whose turn is far off."""
         self._is_evicting = False
         for task in self.queue.evict(self._is_durable):
             self.timers.evict(task.id)
@@ -201,7 +201,7 @@ class TaskCache:
         return task_id not in self._context.outbox
 
     def load_back(self, row: TaskRow) -> None:
-        """Have a task in memory if it is on the disk alone, as it is there."""
+        """Load a task into memory from its row, if the task is only on disk."""
         if row.id in self.tasks or row.state >= SUCCEEDED:
             return
         task = Task.from_row(row)
@@ -216,13 +216,13 @@ class TaskCache:
             self._index(task)
 
     def looked_up(self, row: TaskRow) -> Task:
-        """A task that is only on disk, for reading. It stays there."""
+        """Decode a task that is only on disk, without adding it to the cache."""
         task = Task.from_row(row)
         task.scheduling_class = self.queue.class_of(task.spec)
         return task
 
     def _arrived(self, pages: list[tuple[ClassQueue, list[bytes]]], event: RowsRead, now: float) -> None:
-        """The next pages of some lines were read."""
+        """The next pages of some class queues were read."""
         self._pages_coming -= 1
         tasks = {row.id: Task.from_row(row) for row in event.rows}
         for class_queue, page in pages:
@@ -232,7 +232,7 @@ class TaskCache:
                 self._set_deadline(task)
 
     def _came_due(self, due: list[tuple[Due, bytes]], event: RowsRead, now: float) -> None:
-        """Tasks were read whose time has come: from now on the calendar has them as tasks in memory."""
+        """Load tasks that were read because their timers are due."""
         for row in event.rows:
             self.load_back(row)
         for kind, task_id in due:

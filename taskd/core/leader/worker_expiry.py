@@ -1,7 +1,7 @@
-"""Workers over the years: what the cluster remembers of them, and which ones it forgets.
+"""Stores the rows of workers, and forgets workers that stay away.
 
-An operator may forget a node that is away. By themselves those are forgotten that were away for a week, and of too many
-the ones that were away for longest: one worker key is enough to come under any number of ids.
+An operator may forget a node that is away. A worker is forgotten automatically after a week away. If too many workers
+are away, the longest absent are forgotten earlier, because one worker key can register any number of ids.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from taskd.errors import Conflict, NotFound, TaskdError
 from taskd.protocol import messages as msg
 
 PRUNE_S = 3600.0
-SEEN_S = 86_400.0  # How often it is written down that a worker is still here.
+SEEN_S = 86_400.0  # How often the row of a connected worker is written again.
 AWAY_KEPT_MAX = 2000
-AWAY_SURPLUS = 500  # So many more may be away before the oldest are forgotten, all in one go.
+AWAY_SURPLUS = 500  # This many more may be away before the oldest are forgotten together.
 
 
 class WorkerExpiry:
-    """The workers of one reign."""
+    """Keeps the stored rows of workers and the registry in step."""
 
     def __init__(self, context: LeaderContext, registry: WorkerRegistry) -> None:
         self._context = context
@@ -31,7 +31,7 @@ class WorkerExpiry:
         self._outbox = context.outbox
 
     def remember(self, worker: KnownWorker, now: float) -> None:
-        """Write down what is known of a worker."""
+        """Write the row of a worker."""
         self._write(worker)
         if len(self._registry) > len(self._connected) + AWAY_KEPT_MAX + AWAY_SURPLUS:
             self.prune(now)
@@ -80,18 +80,20 @@ class WorkerExpiry:
                     self._write(worker)
             elif self._why_kept(worker.node_id) is None:
                 away.append(worker)
-        schedulers = {row.node_id for row in self._nodes.schedulers(now_s)}  # They may have tasks that nobody else has.
+        # These may have the only copy of some tasks.
+        schedulers = {row.node_id for row in self._nodes.schedulers(now_s)}
         away = [worker for worker in away if worker.node_id not in schedulers]
-        away.sort(key=lambda worker: (worker.drain_reason is not None, worker.seen_s))  # Drained ones are kept longest.
+        # Drained workers are kept longest.
+        away.sort(key=lambda worker: (worker.drain_reason is not None, worker.seen_s))
         surplus = len(away) - AWAY_KEPT_MAX
         for index, worker in enumerate(away):
             if index < surplus or (worker.drain_reason is None and worker.seen_s < now_s - AWAY_MAX_S):
                 self._forget(worker.node_id, now)
 
     def learn(self, row: msg.NodeRow) -> None:
-        """Another leader has remembered a node, or forgotten it."""
+        """Apply the row of a node that another leader has stored or forgotten."""
         if not self._nodes.learn(row):
-            return  # We have heard of it since.
+            return  # Our row is newer.
         worker = self._registry.get(row.node_id)
         if "worker" in row.roles:
             self._registry.load_row(row)

@@ -1,4 +1,4 @@
-"""The leader's view of workers: which are here, what they run, what is free."""
+"""The leader's view of workers: which are connected, what they run, and how much capacity is free."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from taskd.core.tasks.spec import ASSIGNED
 from taskd.core.tasks.task import Task
 from taskd.protocol.messages import ATTEMPTS_MAX, NOTHING_OFFERED, AttemptKey, NodeInfo, NodeRow, Offer, Usage
 
-# A task that runs longer than this gains nothing from waiting at a worker: the way there takes about a millisecond.
+# A longer task gains nothing from prefetching, because sending it takes about a millisecond.
 PREFETCH_TASK_S_MAX = 1.0
 
 SCHEMAS_BYTES_MAX = 1 << 20  # Of one worker's handlers.
@@ -41,25 +41,25 @@ class KnownWorker:
         self.is_connected = False  # registered on an open connection
         self.drain_reason: str | None = None  # None: may get tasks
         self.offer = NOTHING_OFFERED
-        self.has_new_offer = False  # since placement last looked at the shapes that no worker could run
+        self.has_new_offer = False  # since placement last looked at the scheduling classes that no worker could run
         self.types: frozenset[str] = frozenset()
-        self.refuses = 0  # kinds of tasks that it keeps away
+        self.refuses = 0  # the kinds of tasks that it refuses (see tasks/access.py)
         self.assigned: dict[bytes, Task] = {}  # in the order given
-        self.foreign: dict[AttemptKey, None] = {}  # what it holds for leaders whose rows are not here yet
+        self.foreign: dict[AttemptKey, None] = {}  # attempts of leaders whose rows are not merged yet
         self.used: dict[str, int] = {}
         self.runs_sent = 0  # Run messages since it registered
-        self.seen_s = 0.0  # UTC, when it was last here
+        self.seen_s = 0.0  # UTC, when it was last connected
         self.reported_s = 0.0  # UTC, when it last reported the end of attempts
         self.has_stopped = False  # it left in good order
         self.usage: Usage | None = None  # of its machine, only to be shown
-        self._share = 0  # what a task that asks for no cpus is counted with: one slot's part of them
+        self._share = 0  # one slot's share of the cpus, which a task takes that asks for none
         self._with_more_cpus: set[bytes] = set()  # the ids of the tasks that it had when its cpus last shrank
         self._registry = registry
         self._grown = registry.grown
         self._policy = registry.policy
 
     def arrives(self, info: NodeInfo, offer: Offer, now_s: float) -> None:
-        """It registers, on a new connection or again."""
+        """Note that the worker has registered, on a new or an existing connection."""
         self.info = info
         self.name = info.name
         self.is_connected = True
@@ -69,7 +69,7 @@ class KnownWorker:
         self.takes(offer)
 
     def leaves(self, now_s: float, *, has_stopped: bool) -> None:
-        """Its connection is gone. What it was given stays counted until that is known to be lost."""
+        """Note that the connection has closed. The worker's attempts stay counted until they are declared lost."""
         self.is_connected = False
         self.seen_s = now_s
         self.has_stopped = has_stopped
@@ -77,21 +77,22 @@ class KnownWorker:
         self._policy.totals = {}
 
     def drain(self, reason: str | None) -> None:
-        """Give it nothing new, for this reason; None: use it again."""
+        """Give the worker no new tasks, for this reason. None resumes the worker."""
         self.drain_reason = reason
         self._grown[self.node_id] = self
 
     def takes(self, offer: Offer) -> None:
-        """Learn what it offers, newly or changed. What it has is counted anew: shares may be others now."""
+        """Apply a new offer. The worker's attempts are counted again, because a slot's share may have changed."""
         cpus_before = self.offer.capacity.get("cpus", 0)
         share_before = self._share
-        self.offer = offer = bounded(offer)
+        offer = bounded(offer)
+        self.offer = offer
         self.has_new_offer = True
         self._policy.totals = {}
         self._grown[self.node_id] = self
         self.refuses = refused_by(offer.labels, trusts_workers=self._registry.trusts_workers)
         self.types = frozenset(offer.types) | {handler.type for handler in offer.handlers}
-        if not offer.closed:  # Else what it runs keeps its share.
+        if not offer.closed:  # The tasks of a closed worker keep their share.
             self._share = offer.capacity.get("cpus", 0) // max(offer.slots, 1)
         if self._share < share_before or offer.capacity.get("cpus", 0) < cpus_before:
             self._with_more_cpus = set(self.assigned)
@@ -101,7 +102,7 @@ class KnownWorker:
             self._count(task.scheduling_class, 1)
 
     def could_run(self, scheduling_class: SchedulingClass) -> bool:
-        """Whether it could run tasks of this shape when idle and open."""
+        """Whether the worker could run tasks of this class when it is idle and open."""
         offer = self.offer
         if (
             scheduling_class.type not in self.types
@@ -118,17 +119,17 @@ class KnownWorker:
 
     @property
     def may_take(self) -> bool:
-        """Whether it may be given tasks at all."""
+        """Whether the worker may be given any tasks."""
         return self.is_connected and self.drain_reason is None and not self.offer.closed
 
     @property
     def not_begun(self) -> list[Task]:
-        """What it was given and has not begun, as far as we have heard."""
+        """The assigned tasks whose start the worker has not reported."""
         return [task for task in self.assigned.values() if task.state is ASSIGNED]
 
     @property
     def begun(self) -> list[Task]:
-        """What runs there, as far as we have heard."""
+        """The tasks whose start the worker has reported."""
         return [task for task in self.assigned.values() if task.state is not ASSIGNED]
 
     @property
@@ -138,16 +139,16 @@ class KnownWorker:
 
     @property
     def is_overcommitted(self) -> bool:
-        """Whether it was given more of some resource than it has, so that tasks wait there."""
+        """Whether the worker was given more of some resource than it has, so that tasks wait there."""
         return any(amount > self.offer.capacity.get(name, 0) for name, amount in self.used.items())
 
     def could_start(self, scheduling_class: SchedulingClass) -> bool:
-        """Whether a task of this shape would start at once. Only for a worker that may take tasks."""
+        """Whether a task of this scheduling class would start at once. Only for a worker that may take tasks."""
         return self.could_run(scheduling_class) and self.load_with(scheduling_class) <= 1
 
     def load_with(self, scheduling_class: SchedulingClass) -> float:
-        """How full it would be with one more task of this shape, by what it would have least of: slots, or anything
-        that the task needs. Above 1 the task would have to wait there. Only for a shape that it could run."""
+        """The load with one more task of this class: the highest used fraction of the slots, or of a resource that the
+        task needs. Above 1 the task would wait at the worker. Only for a class that the worker could run."""
         used = self.used
         offer = self.offer
         load = (len(self.assigned) + 1) / offer.slots
@@ -159,7 +160,7 @@ class KnownWorker:
         return load
 
     def load_with_both(self, scheduling_class: SchedulingClass, other: SchedulingClass) -> float:
-        """As `load_with`, if a task of the shape `other` were there too."""
+        """As `load_with`, if a task of the scheduling class `other` were there too."""
         others = self._amounts(other)
         load = (len(self.assigned) + 2) / self.offer.slots
         for name, amount in self._amounts(scheduling_class).items():
@@ -168,7 +169,7 @@ class KnownWorker:
         return load
 
     def short_of(self, scheduling_class: SchedulingClass, tasks: list[Task]) -> list[str]:
-        """What a task of this shape would lack next to these tasks alone: "slots", or names of resources."""
+        """What a task of this scheduling class would lack next to these tasks alone: "slots", or names of resources."""
         if len(tasks) >= self.offer.slots:
             return ["slots"]
         needed = self._amounts(scheduling_class)
@@ -183,23 +184,23 @@ class KnownWorker:
 
     @property
     def load_at_least(self) -> float:
-        """What `load_with` does not fall below, whatever the shape. Only where it offers slots."""
+        """A lower bound of `load_with` for any class. Only for a worker that offers slots."""
         return (len(self.assigned) + 1) / self.offer.slots
 
     def has_room(self, load: float, limit: float) -> bool:
-        """Whether it may be given one more task, with which its load would be `load`, where `limit` is its shape's
-        `load_max`."""
+        """Whether the worker may get a task that brings its load to `load`. `limit` is the `load_max` of the task's
+        class."""
         return load <= limit and len(self.assigned) < ATTEMPTS_MAX
 
     def give(self, task: Task) -> None:
-        """Count an attempt as given to it."""
+        """Count an attempt as given to this worker."""
         assert task.scheduling_class is not None
         self.assigned[task.id] = task
         self._count(task.scheduling_class, 1)
         self._policy.count(task.scheduling_class, 1)
 
     def release(self, task: Task) -> None:
-        """Count an attempt as gone from it."""
+        """Stop counting an attempt for this worker."""
         if self.assigned.pop(task.id, None) is not None:
             assert task.scheduling_class is not None
             self._count(task.scheduling_class, -1)
@@ -215,13 +216,15 @@ class KnownWorker:
 
 
 def load_max(scheduling_class: SchedulingClass, prefetch_s: float, prefetch_max: int) -> float:
-    """The load up to which a worker may be given tasks of this shape: 1, where all begin at once, and what may wait
-    there behind each that runs. That is about `prefetch_s` of work, so that results on their way to the leader leave no
-    slot idle; nothing while the duration is unknown or long, so that no other worker idles."""
+    """The load up to which a worker may be given tasks of this class. At 1 all tasks start at once. Each further unit
+    lets one task wait behind each running task. About `prefetch_s` of work may wait, so that no slot is idle while
+    results travel. No task waits while the duration is unknown or long, so that no other worker is idle."""
     mean_s = scheduling_class.mean_s
     if mean_s is None or mean_s > PREFETCH_TASK_S_MAX:
         return 1
-    return 1 + (max(int(prefetch_s / mean_s), 1) if mean_s * prefetch_max > prefetch_s else prefetch_max)
+    if mean_s * prefetch_max > prefetch_s:
+        return 1 + max(int(prefetch_s / mean_s), 1)
+    return 1 + prefetch_max
 
 
 class WorkerRegistry:
@@ -229,10 +232,10 @@ class WorkerRegistry:
 
     def __init__(self, policy: SchedulingPolicy | None = None, *, trusts_workers: bool = False) -> None:
         self.policy = policy or SchedulingPolicy()
-        self.trusts_workers = trusts_workers  # about who submitted a task
+        self.trusts_workers = trusts_workers  # whether workers are believed about who submitted a task
         self._workers: dict[int, KnownWorker] = {}
-        self.grown: dict[int, KnownWorker] = {}  # that may have more room than when they were last asked
-        self._slot_shares: dict[str, int] = {}  # by resource: the least that one slot has of it, where it is offered
+        self.grown: dict[int, KnownWorker] = {}  # workers that may have gained capacity since the last round
+        self._slot_shares: dict[str, int] = {}  # by resource: the smallest share of one slot on any worker
 
     def __iter__(self) -> Iterator[KnownWorker]:
         return iter(self._workers.values())
@@ -256,7 +259,7 @@ class WorkerRegistry:
         return worker
 
     def count_totals(self) -> None:
-        """What all workers together offer. Shares of owners are parts of that."""
+        """Add up what all workers offer. The shares of owners are fractions of these totals."""
         if not self.policy.totals:
             totals = Counter({"slots": 0})
             for worker in self:
@@ -266,7 +269,8 @@ class WorkerRegistry:
             self._count_slot_shares()
 
     def _count_slot_shares(self) -> None:
-        shares = self._slot_shares = {}
+        shares = self._slot_shares
+        shares.clear()
         for offer in (worker.offer for worker in self if worker.is_connected and worker.offer.slots):
             for name, amount in offer.capacity.items():
                 if amount:
@@ -277,7 +281,7 @@ class WorkerRegistry:
         return any(amount > self._slot_shares.get(name, amount) for name, amount in scheduling_class.needs)
 
     def holders(self) -> dict[str, Counter[str]]:
-        """By limit how many attempts each owner has open."""
+        """For each limit, how many open attempts each owner has."""
         found: dict[str, Counter[str]] = defaultdict(Counter)
         for worker in self:
             for task in worker.assigned.values():
@@ -286,7 +290,7 @@ class WorkerRegistry:
         return found
 
     def take_grown(self) -> list[KnownWorker]:
-        """The workers that may have more room than when this was last called."""
+        """The workers that may have more capacity than when this was last called."""
         grown = list(self.grown.values())
         self.grown.clear()
         return grown

@@ -1,7 +1,7 @@
-"""Tasks that a worker keeps away, because it would run them as a user who may do more than their submitter.
+"""Tasks that a worker refuses, because it would run them as a user with more rights than their submitter.
 
-The worker says by labels which kinds these are, and the spec of a task says whether it is of one. Placement compares
-two numbers. The reasons: docs/decisions/0042-where-a-task-came-in.md.
+The labels of a worker give the kinds that it refuses, and the spec of a task gives the task's kinds. Both are bit
+masks, which placement compares. See docs/decisions/0042-where-a-task-came-in.md.
 """
 
 from __future__ import annotations
@@ -15,12 +15,14 @@ SUBMITTERS_LABEL = "submitters"  # of a worker that runs commands as the users w
 FROM_WORKER = 1  # came in at a node that has only the worker key
 OF_OTHERS = 2  # a command of a user other than root
 OF_ROOT = 4  # a command of root
-UNPROVEN = 8  # a command whose owner is only the word of a node with the worker key
+UNPROVEN = 8  # a command whose owner is unverified, because it was submitted through a worker
 
 _GUARDS = {
-    FROM_WORKER: (ORIGIN_LABEL, "scheduler"), OF_OTHERS: (COMMANDS_LABEL, "root"),
-    OF_ROOT: (SUBMITTERS_LABEL, "yes"), UNPROVEN: (SUBMITTERS_LABEL, "yes"),
-}  # fmt: skip
+    FROM_WORKER: (ORIGIN_LABEL, "scheduler"),
+    OF_OTHERS: (COMMANDS_LABEL, "root"),
+    OF_ROOT: (SUBMITTERS_LABEL, "yes"),
+    UNPROVEN: (SUBMITTERS_LABEL, "yes"),
+}
 WHY = {
     FROM_WORKER: "runs only tasks submitted on a scheduler's machine, unless its [worker] task_user is set",
     OF_OTHERS: "is root's and runs only commands of root, unless its [worker] task_user is set",
@@ -33,15 +35,19 @@ WHY = {
 
 
 def kinds_of(type: str, owner: str, origin: str) -> int:
-    """Of which kinds a task is."""
-    kinds = FROM_WORKER if origin != "scheduler" else 0
-    if type in ("command", "python"):  # They run what their submitter writes.
-        kinds |= (OF_ROOT if owner == "root" else OF_OTHERS) | (UNPROVEN if kinds else 0)
+    """The bit mask of a task's kinds."""
+    is_from_worker = origin != "scheduler"
+    kinds = FROM_WORKER if is_from_worker else 0
+    if type in ("command", "python"):  # These types run code that the submitter chooses.
+        kinds |= OF_ROOT if owner == "root" else OF_OTHERS
+        if is_from_worker:
+            kinds |= UNPROVEN
     return kinds
 
 
 def refused_by(labels: Mapping[str, str], *, trusts_workers: bool = False) -> int:
-    """Which kinds a worker with these labels keeps away. `trusts_workers`: about who submitted a task."""
+    """The bit mask of the kinds that a worker with these labels refuses. `trusts_workers`: workers are believed about
+    who submitted a task."""
     return sum(
         kind
         for kind, (label, value) in _GUARDS.items()

@@ -1,7 +1,8 @@
 """Arrays: the ids, numbers and items of their entries, and the task that each entry is.
 
 The id of an array has version 8 and cannot be guessed. The ids of its entries follow from it and from their numbers, so
-that any leader writes the same tasks. Clients can only choose ids of version 7, so nobody takes the place of an entry.
+that any leader writes the same tasks. Clients can only choose ids of version 7, so no client can take the id of an
+entry.
 
     array    48 bits time | version 8 | 0 | 49 bits digest | 24 more bits of it
     entry    the same     | version 8 | 1 | the same       | its number
@@ -29,12 +30,14 @@ BLOCK_BYTES_MAX = 1 << 20  # Of a block of items, unpacked.
 ITEMS_BYTES_MAX = 8 << 20  # Of all blocks of an array, packed.
 
 ARRAY_PREFIX_BYTES = 13  # What the ids of all entries of an array begin with.
-_KIND, _ARRAY, _ENTRY = 0xF8, 0x80, 0x88  # Of the seventh byte of an id.
+_KIND = 0xF8  # The bits of the seventh byte of an id that tell arrays and entries from other tasks.
+_ARRAY = 0x80
+_ENTRY = 0x88
 _VARIANT = 0b10 << 62
 
 _BRACES = re.compile(r"\{\{#?\}\}|\{#?\}")
 _WILDCARD = re.compile(r"[*?[]")
-_NO_TIME_S = TaskSpec("").not_before_s  # The same object, because the encoder leaves out only that.
+_NO_TIME_S = TaskSpec("").not_before_s  # The encoder omits a default only if it is the same object.
 _read_block = msgspec.json.Decoder(list[msgspec.Raw]).decode
 _read_text = msgspec.json.Decoder(str).decode
 _read_object = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
@@ -45,8 +48,8 @@ _encode_json = msgspec.json.Encoder().encode
 
 
 def array_id(origin: bytes, digest: bytes) -> bytes:
-    """The id of an array. `origin`: the id of its submission; `digest`: of that, 16 bytes that only schedulers can
-    compute."""
+    """The id of an array. `origin`: the id of its submission; `digest`: 16 bytes that only schedulers can compute from
+    `origin`."""
     number = int.from_bytes(digest)
     high = int.from_bytes(origin[:6]) << 16 | _ARRAY << 8 | number & 0x7FF
     return (high << 64 | _VARIANT | number >> 11 & ~(0b11 << 62) & (1 << 64) - 1).to_bytes(16)
@@ -61,12 +64,12 @@ def is_entry(task_id: bytes) -> bool:
 
 
 def array_prefix_of(task_id: bytes) -> bytes:
-    """What the ids of the entries of an array begin with; the same for the array and each of its entries."""
+    """The common prefix of the ids of an array's entries, given the id of the array or of an entry."""
     return task_id[:6] + bytes((task_id[6] | _ENTRY,)) + task_id[7:ARRAY_PREFIX_BYTES]
 
 
 def array_prefix(entry: bytes) -> bytes:
-    """What the id of an entry's array begins with, which is no other task's beginning."""
+    """The prefix of the id of an entry's array. No other task has this prefix."""
     return entry[:6] + bytes((entry[6] & ~_ENTRY | _ARRAY,)) + entry[7:ARRAY_PREFIX_BYTES]
 
 
@@ -119,7 +122,7 @@ class Entries:
         self._common = replace(spec, array=None, not_before_s=_NO_TIME_S, retry_of=b"")
         fetch = spec.files.fetch if spec.files is not None else ()
         self._has_places = any("{" in text for text in (spec.name, spec.shell, *spec.argv, *fetch))
-        self._block: tuple[int, list[msgspec.Raw]] = (-1, [])  # the one that was unpacked last
+        self._block: tuple[int, list[msgspec.Raw]] = (-1, [])  # the block that was unpacked last, with its index
 
     def spec(self, number: int) -> TaskSpec:
         """The entry with this number. Raises ValueError if its item cannot be read."""

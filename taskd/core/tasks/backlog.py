@@ -1,4 +1,4 @@
-"""What is known of tasks that are only on disk: their ids, sorted by what decides when it is their turn."""
+"""The compact form of tasks that are only on disk: their ids, each with the time that decides its turn."""
 
 from __future__ import annotations
 
@@ -28,15 +28,16 @@ _UNTOUCHED = b"\x90\xc2"  # How a record continues that has no attempt and no wi
 
 
 class ReadyEntries(Struct, array_like=True):
-    """Queued tasks of one shape, priority and queue: the spec of one of them, and the entries of when each was
-    submitted."""
+    """Queued tasks of one scheduling class, priority and queue: the spec of one of them, and the entries of when each
+    was submitted."""
 
     spec: bytes
     entries: bytes
 
 
 class DelayedEntries(Struct, array_like=True):
-    """Tasks of one shape that wait for their time: the spec of one of them, and the entries of when it comes."""
+    """Tasks of one scheduling class that wait for their time: the spec of one of them, and the entries of when it
+    comes."""
 
     state: int
     spec: bytes
@@ -44,14 +45,14 @@ class DelayedEntries(Struct, array_like=True):
 
 
 class WaitingCount(Struct, array_like=True):
-    """Tasks of one shape that wait for other tasks: the spec of one of them, and how many they are."""
+    """Tasks of one scheduling class that wait for other tasks: the spec of one of them, and how many they are."""
 
     spec: bytes
     count: int
 
 
 class Dependent(Struct, array_like=True):
-    """A task that waits for others, or did."""
+    """A task that has dependencies, whether or not it still waits for them."""
 
     id: bytes
     state: int
@@ -59,9 +60,10 @@ class Dependent(Struct, array_like=True):
 
 
 class Backlog(Struct, array_like=True):
-    """Unfinished tasks: those that wait in brief, the others and arrays whole; entries of when some must have begun;
-    and those tasks in brief that name others. Entries of arrays are apart from other tasks in `ready` and `delayed`,
-    and their conditions are those of their array."""
+    """The unfinished tasks, as a new leader loads them. Waiting tasks are in compact form; arrays and all other tasks
+    are whole `rows`. `deadlines` holds the entries of start deadlines, and `dependents` the compact tasks that have
+    dependencies. In `ready` and `delayed`, entries of arrays are grouped apart from other tasks. They have the
+    conditions of their array."""
 
     rows: list[TaskRow]
     ready: list[ReadyEntries]
@@ -74,15 +76,19 @@ class Backlog(Struct, array_like=True):
         """The same tasks in one or more parts, each with at most `size` rows and `size` groups of each kind."""
         longest = max(len(self.rows), len(self.ready), len(self.delayed), len(self.waiting), 1)
         spans = [slice(start, start + size) for start in range(0, longest, size)]
-        parts = [Backlog(self.rows[it], self.ready[it], self.delayed[it], b"", [], self.waiting[it]) for it in spans]
+        parts = [
+            Backlog(self.rows[span], self.ready[span], self.delayed[span], b"", [], self.waiting[span])
+            for span in spans
+        ]
         parts[-1].deadlines = self.deadlines
         parts[-1].dependents = self.dependents
         return parts
 
 
 class _ClassOfSpec(Struct):
-    """What of a spec says which workers fit and when, without the cost of decoding the rest. Sorter.sift looks for each
-    of these names. A field of TaskSpec that is not here counts for nothing after a restart until the task is read."""
+    """The fields of a spec that decide where and when a task runs, without the cost of decoding the rest.
+    BacklogLoader.sift searches for these names. After a restart, any other field of TaskSpec has no effect until the
+    task is read."""
 
     constraints: tuple[str, ...] = ()
     resources: dict[str, int] = {}
@@ -94,7 +100,8 @@ class _ClassOfSpec(Struct):
     parent: bytes = b""
 
 
-# How the spec of a task ends that came in at a worker. No text ends so: these bytes are not UTF-8.
+# The last bytes of the spec of a task that was submitted through a worker. No text ends with them, because they are not
+# UTF-8.
 _FROM_WORKER = b"\xa6origin\xa6worker"
 _decode_class = msgspec.msgpack.Decoder(_ClassOfSpec).decode
 
@@ -103,7 +110,7 @@ Parts = tuple[bytes, int, int, str, str, str, float, bytes, bytes]  # id, state,
 
 
 class BacklogLoader:
-    """Puts unfinished tasks where they belong."""
+    """Builds a Backlog from the rows of unfinished tasks."""
 
     def __init__(self) -> None:
         self.count = 0  # of the tasks looked at
@@ -115,8 +122,8 @@ class BacklogLoader:
         self._dependents: list[Dependent] = []
 
     def sift(self, tasks: Iterable[Parts]) -> Iterator[Parts]:
-        """Take these tasks, which come in the order of their ids, and give out again those that are needed whole.
-        Raises msgspec.DecodeError where one is damaged. A million take 0.7 s, which is most of a restart."""
+        """Add these tasks, which come in the order of their ids, and yield the tasks whose whole row is needed. Raises
+        msgspec.DecodeError if a task is damaged. A million tasks take 0.7 s, which is most of a restart."""
         ready = self._ready
         count = 0
         task_id = b""
@@ -130,12 +137,12 @@ class BacklogLoader:
                 and spec.find(b"resources") < 0
                 and spec.find(b"deadline_s") < 0
                 and (spec.find(b"origin") < 0 or (spec.endswith(_FROM_WORKER) and spec.find(b"after") < 0))
-                and spec[-1] & 0xFE != 0xC2  # How conditions end, without an origin behind them: with a Boolean.
+                and spec[-1] & 0xFE != 0xC2  # A spec that ends with conditions ends with a Boolean.
                 and spec.find(b"on_lost") < 0
                 and spec.find(b"limits") < 0
                 and spec.find(b"parent") < 0
             ):
-                # The last one is is_entry(task_id) without the cost of a call, because arrays are never queued.
+                # The last item is is_entry(task_id) without the cost of a call, because arrays are never queued.
                 key = type, priority, queue, owner, spec.endswith(_FROM_WORKER), task_id[6] >= 0x80
                 group = ready.get(key)
                 if group is None:
@@ -147,7 +154,7 @@ class BacklogLoader:
         self.last_id = task_id
 
     def _takes(self, parts: Parts) -> bool:
-        """One task about which there is more to know; whether it is not needed whole."""
+        """Add a task that has to be decoded. Returns False if its whole row is needed."""
         task_id, state, priority, queue, type, owner, submitted_s, spec, record = parts
         if state not in _IN_BRIEF or is_array(task_id):
             return False
@@ -184,7 +191,7 @@ class BacklogLoader:
         return True
 
     def backlog(self, whole: list[TaskRow]) -> Backlog:
-        """All that were taken, and with them those that are needed whole."""
+        """The backlog of all added tasks, with the rows `whole` of those that `sift` yielded."""
         ready = [ReadyEntries(spec, bytes(entries)) for spec, entries in self._ready.values()]
         delayed = [DelayedEntries(state, spec, bytes(entries)) for state, spec, entries in self._delayed.values()]
         return Backlog(whole, ready, delayed, bytes(self._deadlines), self._dependents, list(self._waiting.values()))

@@ -1,12 +1,12 @@
-"""The ready tasks of one shape, ordered by priority (higher first), then age.
+"""The ready tasks of one scheduling class, ordered by priority (higher first), then age.
 
-Only the head is in memory, so that a million tasks that wait take little more than their ids. What comes after it is
-spilled: tasks stay in memory until their rows are durable, then they are on the disk alone. When the head gets short,
-the next page comes back from there.
+Only the head is in memory, so that a million waiting tasks take little more than their ids. Later tasks are spilled:
+they stay in memory until their rows are durable, and are then only on disk. When the head gets short, the next page is
+read.
 
     head (a heap of tasks)  <  coming (being read)  <  spilled (tasks, not durable yet), on disk (their ids alone)
 
-Age is when a task was submitted, then its id: an entry of both says it in an order of bytes.
+Age is the time of submission, then the id. An entry packs both so that its bytes sort by age.
 """
 
 from __future__ import annotations
@@ -28,15 +28,16 @@ GARBAGE_MIN = 64  # Heap entries of removed tasks: fewer are not worth clearing 
 
 
 class Restriction(NamedTuple):
-    """What the tasks of a side line have in common, in addition to their shape: see leader/placement_rules.py."""
+    """What the tasks of a side queue have in common, in addition to their scheduling class: see
+    leader/placement_rules.py."""
 
-    array: bytes  # for which workers are excluded; or empty
+    array: bytes  # the array for which workers are excluded, or empty
     avoided: frozenset[int]  # the node ids of workers where they have failed
     ancestor_workers: frozenset[int]  # the node ids of workers where their ancestors run
 
 
 class ClassQueue:
-    """The ready tasks of one shape, in the order of their turn."""
+    """The ready tasks of one scheduling class, in the order of their turn."""
 
     __slots__ = (
         "_coming",
@@ -54,13 +55,13 @@ class ClassQueue:
 
     def __init__(self, scheduling_class: SchedulingClass, window: int, restriction: Restriction | None = None) -> None:
         self.scheduling_class = scheduling_class
-        self.restriction = restriction  # of a side line
+        self.restriction = restriction  # of a side queue
         self.parked_by: Cap | None = None
-        self.had_worker = False  # one that could run its tasks
+        self.had_worker = False  # whether a worker has been found that could run its tasks
         self._window = window
         self._heap: list[Rank] = []
         self._waiting: dict[bytes, Task] = {}  # the head, by entry
-        self._limit: Rank | None = None  # of what is outside the head, nothing comes before this
+        self._limit: Rank | None = None  # no task outside the head ranks before this
         self._coming: dict[bytes, int] = {}  # being read: -priority by entry
         self._spilled: dict[bytes, Task] = {}  # by entry
         self._on_disk: dict[int, PackedSet] = {}  # entries by -priority; none is empty
@@ -76,12 +77,12 @@ class ClassQueue:
 
     @property
     def needs_refill(self) -> bool:
-        """Whether the head is short, and there is more."""
+        """Whether the head is short, and more tasks wait outside it."""
         return self._limit is not None and not self._coming and len(self._waiting) <= self._window // 4
 
     @property
     def has_spilled(self) -> bool:
-        """Whether tasks in memory could be on the disk alone."""
+        """Whether some tasks in memory can be evicted."""
         return bool(self._spilled)
 
     def head(self) -> Rank | None:
@@ -123,12 +124,12 @@ class ClassQueue:
             self._spill()
 
     def remove(self, task: Task) -> None:
-        """Take a task out that waits here, in memory."""
+        """Remove a task that is in memory."""
         entry = rank_of(task)[1]
         if self._spilled.pop(entry, None) is not None:
             return
         del self._waiting[entry]
-        # Its place in the heap stays until it comes up, or such places outnumber the others.
+        # The task's heap item stays until it reaches the top, or until such items outnumber the others.
         if len(self._heap) > GARBAGE_MIN + 2 * len(self._waiting):
             self._heap = [rank for rank in self._heap if rank[1] in self._waiting]
             heapify(self._heap)
@@ -136,7 +137,7 @@ class ClassQueue:
     # -- Outside the head ----------------------------------------------------------------------------------------------
 
     def _spill(self) -> None:
-        """Keep half of the head."""
+        """Spill the second half of the head."""
         ranks = sorted({rank for rank in self._heap if rank[1] in self._waiting})
         keep = max(1, self._window // 2)
         self._heap = ranks[:keep]
@@ -153,7 +154,7 @@ class ClassQueue:
         return list(evicted.values())
 
     def load(self, priority: int, entries: bytes) -> None:
-        """Have many tasks that are on the disk alone."""
+        """Add many tasks that are only on disk."""
         packed = self._on_disk_of(-priority)
         packed.extend(entries)
         first = packed.first()
@@ -214,7 +215,7 @@ class ClassQueue:
         return min(map(rank_of, self._spilled.values()))
 
     def _come_back(self) -> None:
-        """Nothing is coming: spilled tasks whose turn it is join the head again."""
+        """Move the spilled tasks whose turn it is back to the head. Only while no page is being read."""
         bound = self._first_on_disk() if self._on_disk else None
         ranks = nsmallest(max(1, self._window // 2), map(rank_of, self._spilled.values())) if self._spilled else []
         for rank in ranks:
@@ -227,16 +228,19 @@ class ClassQueue:
             bound = spilled if bound is None else min(bound, spilled)
         self._limit = bound
 
-    # -- Asking --------------------------------------------------------------------------------------------------------
+    # -- Queries -------------------------------------------------------------------------------------------------------
 
     def count_before(self, rank: Rank) -> int:
-        """How many of those that wait go before this rank. Takes time in proportion to those in memory."""
+        """How many waiting tasks go before this rank. Takes time in proportion to the tasks in memory."""
         waiting = self._waiting
         count = sum(1 for other in {other for other in self._heap if other < rank} if other[1] in waiting)
         count += sum(1 for task in self._spilled.values() if rank_of(task) < rank)
         count += sum(1 for entry, first in self._coming.items() if (first, entry) < rank)
         for first, packed in self._on_disk.items():
-            count += len(packed) if first < rank[0] else packed.count_below(rank[1]) if first == rank[0] else 0
+            if first < rank[0]:
+                count += len(packed)
+            elif first == rank[0]:
+                count += packed.count_below(rank[1])
         return count
 
     def oldest(self) -> bytes | None:
@@ -246,5 +250,5 @@ class ClassQueue:
 
 
 def rank_of(task: Task) -> Rank:
-    """What the queue orders by."""
+    """The sort key of a task in its class queue."""
     return (-task.spec.priority, entry_of(task.spec.submitted_s, task.id))

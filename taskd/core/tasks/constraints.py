@@ -33,7 +33,7 @@ class Constraint(Struct, frozen=True):
 
     @property
     def text(self) -> str:
-        """The one way to write it, so that equal constraints are equal texts."""
+        """The canonical text, so that equal constraints have equal texts."""
         match self.op:
             case "has":
                 return self.key
@@ -74,7 +74,8 @@ def _values(text: str, listed: str) -> tuple[str, ...]:
 
 
 def matches(constraint: Constraint, labels: Mapping[str, str]) -> bool:
-    """Whether a worker with these labels fulfils it. A worker without the label fulfils `!=` and `!key` only."""
+    """Whether a worker with these labels meets the constraint. A worker without the label fulfils `!=` and `!key`
+    only."""
     value = labels.get(constraint.key)
     match constraint.op:
         case "has":
@@ -88,5 +89,5 @@ def matches(constraint: Constraint, labels: Mapping[str, str]) -> bool:
 
 
 def is_label_key(text: str) -> bool:
-    """Whether a label may be called so: letters, digits, and `. _ / -` between them."""
+    """Whether the text is a valid label key: letters, digits, and `. _ / -` between them."""
     return _LABEL_KEY.fullmatch(text) is not None

@@ -1,5 +1,5 @@
-"""How many tasks are unfinished: by queue and state, by owner, and by shape. Updated as tasks move, because counting
-millions takes too long."""
+"""How many tasks are unfinished: by queue and state, by owner, and by scheduling class. Updated as tasks move, because
+counting millions takes too long."""
 
 from __future__ import annotations
 
@@ -9,29 +9,29 @@ from collections.abc import Collection
 from taskd.core.tasks.scheduling_class import SchedulingClassKey, class_key, weight_of
 from taskd.core.tasks.spec import TaskSpec, TaskState
 
-QUEUES_KEPT = 1024  # At least, before those that are empty are forgotten.
+QUEUES_KEPT = 1024  # Empty queues are only forgotten when there are this many queues.
 
 OfQueue = list[int]  # by state
 
 
 class Counts:
-    """The counts of one reign."""
+    """The numbers of unfinished tasks."""
 
     def __init__(self) -> None:
         self.total = 0
         self.scheduling_classes: dict[SchedulingClassKey, int] = {}  # none is zero
-        self.weight = 0  # of all shapes
+        self.weight = 0  # of all scheduling classes
         self.arrays: Counter[str] = Counter()  # by owner
         self.items_bytes: Counter[str] = Counter()  # of arrays, by owner
         self.children: dict[tuple[str, bytes], int] = {}  # by owner and the id of their parent; none is zero
         self._owners: dict[str, int] = {}  # none is zero
         self._classes_by_owner: dict[str, set[SchedulingClassKey]] = {}
-        self._weights: Counter[str] = Counter()  # of shapes, by owner
+        self._weights: Counter[str] = Counter()  # of scheduling classes, by owner
         self._queues: dict[str, OfQueue] = {}
         self._queues_max = QUEUES_KEPT
 
     def add(self, state: TaskState, spec: TaskSpec, number: int = 1) -> None:
-        """Count tasks of one shape in, or with a negative number out."""
+        """Add `number` tasks of one scheduling class. A negative number removes tasks."""
         self.of(spec.queue)[state] += number
         self.total += number
         owner = spec.owner
@@ -75,11 +75,11 @@ class Counts:
         return self._owners.get(owner, 0)
 
     def classes_of(self, owner: str) -> Collection[SchedulingClassKey]:
-        """The shapes of this owner's unfinished tasks."""
+        """The scheduling classes of this owner's unfinished tasks."""
         return self._classes_by_owner.get(owner, ())
 
     def weight_of(self, owner: str) -> int:
-        """How much the shapes of this owner count together."""
+        """How much the scheduling classes of this owner count together."""
         return self._weights[owner]
 
     def of(self, queue: str) -> OfQueue:
@@ -93,7 +93,7 @@ class Counts:
         return found
 
     def as_dict(self) -> dict[tuple[str, str], int]:
-        """What is not zero, by state and queue. Arrays are left out: their entries are counted."""
+        """The counts that are not zero, by state and queue. Arrays are left out: their entries are counted."""
         return {
             (TaskState(state).word, queue): count
             for queue, counts in self._queues.items()

@@ -1,4 +1,4 @@
-"""What new tasks need of the things of which each owner has a share."""
+"""How much new tasks need of each bound that owners share."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from taskd.core.tasks.spec import TaskSpec
 
 
 class Demand(Struct, frozen=True):
-    """Of one owner. Only administrators submit tasks of several owners together, by a retry. The owner of the first
-    task then stands for all."""
+    """The demand of one owner. Only administrators submit tasks of several owners together, by a retry. The owner of
+    the first task then stands for all."""
 
     owner: str
     tasks: int = 0
@@ -35,7 +35,8 @@ class Demand(Struct, frozen=True):
         )
 
     def without(self, part: Demand) -> Demand:
-        """What is left after a part was accepted. The shapes stay, because later parts may have them too."""
+        """What is left after a part was accepted. The scheduling classes stay, because later parts may have them
+        too."""
         return Demand(
             self.owner,
             self.tasks - part.tasks,

@@ -18,6 +18,6 @@ def job_number(count: int, place: int) -> int:
 
 
 def later_number(number: int, counts: int) -> int:
-    """The number that the same leader gives so many counts later."""
+    """The number that the same leader gives `counts` counts after `number`."""
     count, place = divmod(number - FIRST, PLACES)
     return job_number(count + counts, place)

@@ -1,6 +1,6 @@
 """A sorted set of byte strings of one length that needs little more memory than the strings.
 
-It holds what is known of millions of tasks that are only on disk. A dict of ids needs ten times as much.
+The set holds the ids of millions of tasks that are only on disk. A dict of ids needs ten times as much memory.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class PackedSet:
             self._firsts.insert(index + 1, bytes(rest[:width]))
 
     def extend(self, entries: bytes) -> None:
-        """Add many. This is fast if they ascend and come after all existing ones."""
+        """Add many entries. This is fast if they ascend and come after all existing entries."""
         width = self._width
         chunks = self._chunks
         each = [entries[start : start + width] for start in range(0, len(entries), width)]
@@ -120,9 +120,9 @@ class PackedSet:
         self._count -= len(found)
         while left:
             chunk = self._chunks[0]
-            here = min(left, len(chunk))
-            left -= here
-            del chunk[:here]
+            removed = min(left, len(chunk))
+            left -= removed
+            del chunk[:removed]
             self._trim(0)
         return found
 
@@ -135,7 +135,7 @@ class PackedSet:
         return (before + self._place(self._chunks[index], entry)) // self._width
 
     def _trim(self, index: int) -> None:
-        """The start of a chunk may have changed."""
+        """Update `_firsts` after a removal from this chunk, or drop the chunk if it is empty."""
         chunk = self._chunks[index]
         if chunk:
             self._firsts[index] = bytes(chunk[: self._width])
@@ -147,7 +147,7 @@ class PackedSet:
         return max(0, bisect_right(self._firsts, entry) - 1)
 
     def _place(self, chunk: bytearray, entry: bytes) -> int:
-        """Where in a chunk an entry begins, or would."""
+        """The byte offset at which an entry is in a chunk, or would be inserted."""
         width = self._width
         low = 0
         high = len(chunk) // width
@@ -161,8 +161,9 @@ class PackedSet:
 
 
 def take_first(sets: dict[int, PackedSet], count_max: int, bound: tuple[int, bytes] | None) -> dict[bytes, int]:
-    """Take the entries out that go first, of several sets: by the key of the set, then by entry. At most so many, and
-    only what comes before `bound`; in order, each with the key of its set. Sets that get empty are removed."""
+    """Remove the first entries of several sets, ordered by the key of the set and then by entry. Takes at most
+    `count_max` entries, and only those before `bound`. Returns them in order, each with the key of its set. Sets that
+    become empty are removed."""
     taken: dict[bytes, int] = {}
     for key in nsmallest(count_max, sets):  # No set is empty, and a user can make a million of them.
         packed = sets[key]

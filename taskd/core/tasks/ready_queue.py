@@ -1,8 +1,8 @@
-"""Ready tasks: grouped by shape. Tasks of one shape fit the same workers, so placement asks once a shape and not once a
-task. Which task of a shape is next: see class_queue.py.
+"""Ready tasks, grouped by scheduling class. Tasks of one class fit the same workers, so placement checks each class
+once, and not each task. class_queue.py orders the tasks of one class.
 
-A task that must keep away from some workers moves to a side line of its shape, so that the tasks behind it can go to
-these workers. Side lines are small, and always in memory.
+A task that must keep away from some workers moves to a side queue of its scheduling class, so that the tasks behind it
+can go to these workers. Side queues are small, and always in memory.
 """
 
 from __future__ import annotations
@@ -16,42 +16,44 @@ from taskd.core.tasks.scheduling_class import NO_WORKER, Cap, SchedulingClass, S
 from taskd.core.tasks.spec import TaskSpec
 from taskd.core.tasks.task import Task
 
-PAGE_TASKS = 1024  # Read from the disk at once, at most. Taking them in blocks the event loop for about 4 ms.
-# At least, before shapes without waiting tasks are forgotten, with what was learned of their durations.
+PAGE_TASKS = 1024  # The most tasks in one read. Loading them blocks the event loop for about 4 ms.
+# Classes without waiting tasks are only forgotten, with their mean durations, when there are this many classes.
 CLASSES_KEPT = 1024
-WINDOW_MIN = 64  # Tasks of one line in memory.
-LINES_USUAL = 16
+WINDOW_MIN = 64  # The smallest window: tasks of one class queue in memory.
+CLASS_QUEUES_USUAL = 16
 # Beyond these, a task stays where it is, and the tasks behind it wait until it has started.
-SIDE_LINES_MAX = 256
-SIDE_TASKS_MAX = 20_000  # In all side lines together: the unfinished entries of two large arrays.
+SIDE_QUEUES_MAX = 256
+SIDE_TASKS_MAX = 20_000  # In all side queues together: the unfinished entries of two large arrays.
 
 
 class ReadyQueue:
-    """All tasks that could run now if a worker had room.
+    """All tasks that could run now if a worker had capacity.
 
-    Lines with tasks are fresh, or stuck: no worker has room for them that has not got more since. So a long queue in
-    front of busy workers costs nothing but what changes. `window`: tasks in memory at most, by line.
+    A class queue with tasks is fresh or stuck. A stuck queue has found no capacity, and only tries workers that have
+    gained capacity since. So a long queue in front of busy workers costs no time. `window` is the most tasks of one
+    class queue in memory.
     """
 
     def __init__(self, window: int) -> None:
         self.fresh: dict[ClassQueue, None] = {}
         self.stuck: dict[ClassQueue, None] = {}
-        self.to_refill: dict[ClassQueue, None] = {}  # their next pages are wanted
-        self.to_evict: dict[ClassQueue, None] = {}  # they have tasks in memory that could be on the disk alone
+        self.to_refill: dict[ClassQueue, None] = {}  # queues that need their next page
+        self.to_evict: dict[ClassQueue, None] = {}  # queues with tasks that can be evicted
         self.kept_until_s: float | None = None  # UTC; until then tasks that must not run twice are kept back
         self.parked: dict[Cap, dict[ClassQueue, None]] = {}  # by the queue or limit that stops them
-        # The lowest load up to which a line found no room. It would never find any if tasks of other lines waited at
-        # all workers all the time. So these only wait where this line left a slot free.
+        # The lowest load limit at which a class queue found no capacity. That queue would starve if other classes were
+        # always prefetched at all workers. So beyond this load they only go to workers where it left a slot free.
         self.limit_behind = inf
         self._window = window
         self._scheduling_classes: dict[SchedulingClassKey, SchedulingClass] = {}
         self._class_queues: dict[SchedulingClass, ClassQueue] = {}
-        self._side_lines: dict[tuple[SchedulingClass, Restriction], ClassQueue] = {}  # none is empty
-        self._side_line_of: dict[bytes, ClassQueue] = {}  # by task id
+        self._side_queues: dict[tuple[SchedulingClass, Restriction], ClassQueue] = {}  # none is empty
+        self._side_queue_of: dict[bytes, ClassQueue] = {}  # by task id
         self._classes_max = CLASSES_KEPT
 
     def class_of(self, spec: TaskSpec) -> SchedulingClass:
-        """The shape that a spec has, the same object for equal ones. Raises ValueError for a damaged constraint."""
+        """The scheduling class that a spec has, the same object for equal ones. Raises ValueError for a damaged
+        constraint."""
         key = class_key(spec)
         scheduling_class = self._scheduling_classes.get(key)
         if scheduling_class is None:
@@ -69,16 +71,16 @@ class ReadyQueue:
                 }
                 self._classes_max = max(CLASSES_KEPT, 2 * len(self._scheduling_classes))
             scheduling_class = self._scheduling_classes[key] = SchedulingClass(spec)
-            self._class_queues[scheduling_class] = ClassQueue(scheduling_class, self._line_window)
+            self._class_queues[scheduling_class] = ClassQueue(scheduling_class, self._class_window)
         return scheduling_class
 
     @property
-    def _line_window(self) -> int:
-        """All lines together have about as many tasks in memory, however many owners and limits there are."""
-        return min(self._window, max(WINDOW_MIN, self._window // (1 + len(self._class_queues) // LINES_USUAL)))
+    def _class_window(self) -> int:
+        """All class queues together have about as many tasks in memory, however many owners and limits there are."""
+        return min(self._window, max(WINDOW_MIN, self._window // (1 + len(self._class_queues) // CLASS_QUEUES_USUAL)))
 
     def push(self, task: Task) -> None:
-        # A shape that was empty for long may have been forgotten since: then the spec says it again.
+        # A class that was empty for long may have been forgotten. It is then made again from the spec.
         if task.scheduling_class is None or task.scheduling_class not in self._class_queues:
             task.scheduling_class = self.class_of(task.spec)
         class_queue = self._class_queues[task.scheduling_class]
@@ -86,10 +88,10 @@ class ReadyQueue:
         self._look_at(class_queue)
 
     def pop(self, class_queue: ClassQueue) -> Task:
-        """Remove and return the first task of a line."""
+        """Remove and return the first task of a class queue."""
         task = class_queue.pop()
         if class_queue.restriction is not None:
-            del self._side_line_of[task.id]
+            del self._side_queue_of[task.id]
         if not class_queue.is_ready or class_queue.needs_refill:
             self._look_at(class_queue)
         return task
@@ -97,45 +99,45 @@ class ReadyQueue:
     def remove(self, task: Task) -> None:
         """Take out a task that waits, in memory."""
         assert task.scheduling_class is not None
-        class_queue = self._side_line_of.pop(task.id, self._class_queues[task.scheduling_class])
+        class_queue = self._side_queue_of.pop(task.id, self._class_queues[task.scheduling_class])
         class_queue.remove(task)
         self._look_at(class_queue)
 
     def move(self, task: Task, restriction: Restriction | None) -> ClassQueue | None:
-        """Move a task to the side line for this restriction, or (None) back to the line of its shape. Returns that
-        line, or None if side lines are full."""
+        """Move a task to the side queue for this restriction, or (None) back to the class queue of its scheduling
+        class. Returns that class queue, or None if side queues are full."""
         assert task.scheduling_class is not None
         if restriction is None:
             self.remove(task)
             self.push(task)
             return self._class_queues[task.scheduling_class]
         key = (task.scheduling_class, restriction)
-        is_new = key not in self._side_lines
-        if len(self._side_line_of) >= SIDE_TASKS_MAX or (is_new and len(self._side_lines) >= SIDE_LINES_MAX):
+        is_new = key not in self._side_queues
+        if len(self._side_queue_of) >= SIDE_TASKS_MAX or (is_new and len(self._side_queues) >= SIDE_QUEUES_MAX):
             return None
         self.remove(task)
-        if key not in self._side_lines:
-            self._side_lines[key] = ClassQueue(task.scheduling_class, SIDE_TASKS_MAX, restriction)
-        class_queue = self._side_line_of[task.id] = self._side_lines[key]
+        if key not in self._side_queues:
+            self._side_queues[key] = ClassQueue(task.scheduling_class, SIDE_TASKS_MAX, restriction)
+        class_queue = self._side_queue_of[task.id] = self._side_queues[key]
         class_queue.push(task)
         self._look_at(class_queue)
         return class_queue
 
-    def side_lines(self) -> list[ClassQueue]:
-        return list(self._side_lines.values())
+    def side_queues(self) -> list[ClassQueue]:
+        return list(self._side_queues.values())
 
     def class_queues(self) -> list[ClassQueue]:
-        """All lines, also empty ones."""
-        return [*self._class_queues.values(), *self._side_lines.values()]
+        """All class queues, also empty ones."""
+        return [*self._class_queues.values(), *self._side_queues.values()]
 
     def _look_at(self, class_queue: ClassQueue) -> None:
-        """Something was put into a line, or taken out."""
+        """Update the sets that a class queue is in, after a task was added or removed."""
         if not class_queue.is_ready:
             self.fresh.pop(class_queue, None)
             self.stuck.pop(class_queue, None)
             if class_queue.restriction is not None:
-                del self._side_lines[class_queue.scheduling_class, class_queue.restriction]
-            # Such a worker may never come, and the line would be kept for ever. A side line is never used again.
+                del self._side_queues[class_queue.scheduling_class, class_queue.restriction]
+            # A suitable worker may never come, so the empty queue would stay for ever. A side queue is never reused.
             if class_queue.parked_by is not None and (
                 class_queue.parked_by == NO_WORKER or class_queue.restriction is not None
             ):
@@ -148,11 +150,11 @@ class ReadyQueue:
         if class_queue.has_spilled:
             self.to_evict[class_queue] = None
 
-    # -- On the disk alone ---------------------------------------------------------------------------------------------
+    # -- Only on disk --------------------------------------------------------------------------------------------------
 
     def load(self, spec: TaskSpec, entries: bytes) -> None:
-        """Have many tasks of one shape and priority that are on the disk alone."""
-        scheduling_class = self.class_of(spec)  # Which may replace the dictionary that the next line reads.
+        """Add many tasks of one scheduling class and priority that are only on disk."""
+        scheduling_class = self.class_of(spec)  # This call may replace `_class_queues`.
         class_queue = self._class_queues[scheduling_class]
         class_queue.load(spec.priority, entries)
         self._look_at(class_queue)
@@ -175,8 +177,8 @@ class ReadyQueue:
         return True
 
     def next_pages(self, count_max: int) -> list[tuple[ClassQueue, list[bytes]]]:
-        """The entries of tasks that are to be read, by line, for `arrived`: at most so many in all. Lines for which
-        there was no room stay hungry."""
+        """The entries of the tasks to read next, by class queue, for `arrived`. At most `count_max` in all; the
+        remaining queues stay in `to_refill`."""
         pages = []
         while self.to_refill and count_max:
             class_queue = next(iter(self.to_refill))
@@ -197,7 +199,7 @@ class ReadyQueue:
         return came
 
     def oldest_s(self) -> dict[str, float]:
-        """By queue when the oldest task that waits was submitted, UTC."""
+        """For each queue, when its oldest waiting task was submitted, UTC."""
         oldest: dict[str, float] = {}
         for class_queue in self.class_queues():
             entry = class_queue.oldest()
@@ -208,18 +210,18 @@ class ReadyQueue:
                 )
         return oldest
 
-    # -- Room ----------------------------------------------------------------------------------------------------------
+    # -- Capacity ------------------------------------------------------------------------------------------------------
 
     def found_no_room(self, class_queue: ClassQueue, limit: float) -> None:
-        """No worker has room for this line, up to this load. From now on only workers that get more room need to be
-        asked."""
+        """No worker has capacity for this class queue, up to this load. From now on only workers that get more capacity
+        need to be asked."""
         if 0 < limit < self.limit_behind:
             self.limit_behind = limit
         if self.fresh.pop(class_queue, self) is None:
             self.stuck[class_queue] = None
 
     def park(self, class_queue: ClassQueue, cap: Cap) -> None:
-        """This queue or limit, or NO_WORKER, lets none of these tasks begin. They are skipped until that changes."""
+        """Skip a class queue until `cap` (a queue, a limit or NO_WORKER) lets its tasks start again."""
         self.fresh.pop(class_queue, None)
         self.stuck.pop(class_queue, None)
         class_queue.parked_by = cap
@@ -227,32 +229,34 @@ class ReadyQueue:
 
     def unpark(self, caps: Iterable[Cap]) -> None:
         """These queues and limits may let tasks begin again."""
-        for cap in caps if self.parked else ():
+        if not self.parked:
+            return
+        for cap in caps:
             for class_queue in self.parked.pop(cap, ()):
                 class_queue.parked_by = None
                 self._look_at(class_queue)
 
     def unpark_for(self, could_run: Callable[[SchedulingClass], bool]) -> None:
-        """A worker is new, or offers something else: ask again for the lines that only it could run."""
-        for class_queue in [
-            class_queue for class_queue in self.parked.get(NO_WORKER, ()) if could_run(class_queue.scheduling_class)
-        ]:
+        """Unpark the class queues that had no worker, and that a new or changed worker could run."""
+        parked = self.parked.get(NO_WORKER, ())
+        runnable = [class_queue for class_queue in parked if could_run(class_queue.scheduling_class)]
+        for class_queue in runnable:
             del self.parked[NO_WORKER][class_queue]
             class_queue.parked_by = None
             self._look_at(class_queue)
 
     def is_kept_back(self, scheduling_class: SchedulingClass) -> bool:
-        """Whether its tasks may have run, as far as we know, and must not run twice."""
+        """Whether tasks of this class are kept back, because they may have run and must not run twice."""
         return self.kept_until_s is not None and scheduling_class.runs_once
 
     def ask_all_again(self) -> None:
-        """Ask all workers again, because what counts as room has changed."""
+        """Make all stuck class queues fresh, because the conditions of placement have changed."""
         self.fresh |= self.stuck
         self.stuck.clear()
 
     def position(self, task: Task, compare: Callable[[SchedulingClass], int]) -> int:
-        """How many ready tasks come before this one. `compare`: whether all tasks of a shape do (above 0), those of a
-        better rank (0), or none."""
+        """How many ready tasks come before this task. `compare` says which tasks of a class come first: all (above 0),
+        those of a better rank (0), or none (below 0)."""
         rank = rank_of(task)
         count = 0
         for class_queue in self.class_queues():
@@ -262,29 +266,23 @@ class ReadyQueue:
         return count
 
     def first(self, scheduling_class: SchedulingClass) -> bytes:
-        """The id of the task of this shape that goes first; empty if none is in memory."""
+        """The id of the task of this scheduling class that goes first; empty if none is in memory."""
         task = self.first_task(scheduling_class)
         return task.id if task is not None else b""
 
     def first_task(self, scheduling_class: SchedulingClass) -> Task | None:
-        """The task of this shape that goes first; None if none is in memory."""
-        class_queues = [
-            self._class_queues[scheduling_class],
-            *(
-                class_queue
-                for class_queue in self._side_lines.values()
-                if class_queue.scheduling_class is scheduling_class
-            ),
-        ]
+        """The task of this scheduling class that goes first; None if none is in memory."""
+        class_queues = [queue for queue in self._side_queues.values() if queue.scheduling_class is scheduling_class]
+        class_queues.append(self._class_queues[scheduling_class])
         return min(filter(None, map(ClassQueue.first, class_queues)), key=rank_of, default=None)
 
     def waiting(self) -> dict[SchedulingClass, int]:
-        """How many tasks wait, by shape. Takes time in proportion to the number of shapes."""
+        """How many tasks wait, by scheduling class. Takes time in proportion to the number of scheduling classes."""
         counts = {
             scheduling_class: count
             for scheduling_class, class_queue in self._class_queues.items()
             if (count := len(class_queue))
         }
-        for class_queue in self._side_lines.values():
+        for class_queue in self._side_queues.values():
             counts[class_queue.scheduling_class] = counts.get(class_queue.scheduling_class, 0) + len(class_queue)
         return counts

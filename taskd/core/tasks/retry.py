@@ -1,4 +1,4 @@
-"""What follows a failed attempt: another one, and when; or the end. Plain functions."""
+"""Pure functions that decide whether and when a task is tried again."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ def failures(record: Record) -> int:
 
 
 def losses(record: Record) -> int:
-    """Attempts that ran when their worker was lost. One that only waited there hardly crashed the worker. But one that
-    crashes it before the leader hears of its start looks the same, so ten of those count as one. Attempts that were
-    given up because another leader had handed out the task too do not count."""
-    lost = [it for it in record.attempts if it.outcome is Outcome.LOST and it.reason != RAN_TWICE]
+    """How many attempts were lost while they ran. An attempt that only waited at the worker has hardly crashed it. But
+    an attempt that crashes the worker before its start is reported looks the same, so ten of these count as one.
+    Attempts that were given up because another leader also handed out the task do not count."""
+    lost = [attempt for attempt in record.attempts if attempt.outcome is Outcome.LOST and attempt.reason != RAN_TWICE]
     begun = sum(1 for attempt in lost if attempt.started_s)
     return begun + (len(lost) - begun) // UNSTARTED_PER_LOSS
 

@@ -30,7 +30,7 @@ class Access(Struct, frozen=True, omit_defaults=True):
 
 
 class Schedule(Struct, frozen=True, omit_defaults=True):
-    """What is started when. The value of a row of this kind, as JSON."""
+    """Which tasks start at which times. Stored as JSON in the value of a metadata row."""
 
     since_s: int  # When it was added, changed or resumed, UTC. Its runs come after that.
     tasks: msgspec.Raw  # the body of a POST /v1/tasks
@@ -41,7 +41,7 @@ class Schedule(Struct, frozen=True, omit_defaults=True):
     overlap: Literal["skip", "allow"] = "skip"
     paused: bool = False
     ran_s: float = 0.0  # its last run before `since_s`
-    origin: Role = "scheduler"  # the lowest of all requests that have changed it
+    origin: Role = "scheduler"  # the least trusted origin of all requests that have changed it
     access: Access | None = None
     paused_because: str = ""  # Empty unless the leader has paused it.
 
@@ -56,7 +56,7 @@ class Schedule(Struct, frozen=True, omit_defaults=True):
 
 
 class ScheduledRun(Struct, frozen=True):
-    """One run of a schedule. `is_due`: its moment has come; else somebody wants it now."""
+    """One run of a schedule. `is_due`: its time has come; False for a run that a user has requested."""
 
     owner: str
     name: str
@@ -70,9 +70,9 @@ decode_schedule = msgspec.json.Decoder(Schedule).decode
 
 
 def watermark_name(kind: Literal["dealt", "ran"], schedule: ScheduledRun | MetadataRow) -> str:
-    """The mark that has the last moment that was dealt with, because it ran or was left out; or the last that ran. The
-    value of the first one is why it was left out. A leader whose clock was wrong may have set it far ahead, so each
-    change of a schedule begins new ones."""
+    """The name of a watermark of a schedule. "ran" holds the time of the last run. "dealt" holds the last time that ran
+    or was left out, and its value says why it was left out. Each change of a schedule starts new watermarks, because a
+    leader with a wrong clock may have set the old ones far ahead."""
     term = schedule.commit_id.term
     lsn = schedule.commit_id.lsn
     return f"{term.epoch}-{term.node_id}-{lsn} {kind} {schedule.name}"

@@ -1,5 +1,5 @@
-"""What decides whether a task may begin, and where. It is the same for all tasks of one shape, so placement asks once
-for all of them."""
+"""The properties that decide whether and where a task may start. Placement checks them once for all tasks of a
+class."""
 
 from __future__ import annotations
 
@@ -8,21 +8,21 @@ from taskd.core.tasks.constraints import Constraint, parse
 from taskd.core.tasks.spec import TaskSpec
 
 Cap = tuple[str, str]  # ("queue", its name) or ("limit", its name): see leader/policy.py
-NO_WORKER: Cap = ("worker", "")  # Stops the shapes that no known worker could run.
+NO_WORKER: Cap = ("worker", "")  # Stops the scheduling classes that no known worker could run.
 Limits = tuple[tuple[str, int], ...]
 Needs = tuple[tuple[str, int], ...]
 # Owner, limits, type, queue, constraints, resources, and what else it asks for.
 SchedulingClassKey = tuple[str, Limits, str, str, tuple[str, ...], Needs, tuple[object, ...]]
 
-CLASSES_MAX = 4000  # Of all unfinished tasks, because placement may have to look at every shape in one turn.
-# A shape counts once more for so many constraints, resources and limits, and for so many characters of constraints.
-# Reading either takes about as long as making a plain shape.
+CLASSES_MAX = 4000  # Of all unfinished tasks, because placement may have to look at every scheduling class in one turn.
+# A scheduling class counts once more for so many constraints, resources and limits, and for so many characters of
+# constraints. Reading either takes about as long as making a plain scheduling class.
 WEIGHT_TERMS = 6
 WEIGHT_CHARS = 256
 
 
 def class_key(spec: TaskSpec) -> SchedulingClassKey:
-    """A value that is equal for all tasks of one shape."""
+    """A value that is equal for all tasks of one scheduling class."""
     runs_once = spec.on_lost == "fail"
     if not (
         spec.resources or spec.constraints or runs_once or spec.limits or spec.parent or spec.origin != "scheduler"
@@ -35,7 +35,7 @@ def class_key(spec: TaskSpec) -> SchedulingClassKey:
 
 
 def weight_of(key: SchedulingClassKey) -> int:
-    """How many times a shape counts towards CLASSES_MAX."""
+    """How many times a scheduling class counts towards CLASSES_MAX."""
     _, limits, _, _, constraints, needs, _ = key
     terms = len(limits) + len(constraints) + len(needs)
     return 1 + terms // WEIGHT_TERMS + sum(map(len, constraints)) // WEIGHT_CHARS
@@ -73,13 +73,14 @@ class SchedulingClass:
         self.caps: tuple[Cap, ...] = (("queue", spec.queue), *(("limit", name) for name, _ in self.limits))
         self.needs = tuple((name, amount) for name, amount in sorted(spec.resources.items()) if amount > 0)
         self.needs_gpus = spec.resources.get("gpus", 0) > 0
-        self.takes_share = all(name != "cpus" for name, _ in self.needs)  # of cpus: it asks for none
-        self.kinds = kinds_of(spec.type, spec.owner, spec.origin)  # that some workers keep away
+        # It asks for no cpus, so it takes one slot's share.
+        self.takes_share = all(name != "cpus" for name, _ in self.needs)
+        self.kinds = kinds_of(spec.type, spec.owner, spec.origin)  # which some workers refuse (see access.py)
         self.constraints: tuple[Constraint, ...] = tuple(parse(text) for text in spec.constraints)
         self.runs_once = spec.on_lost == "fail"
         self.has_parent = bool(spec.parent)
         self.mean_s: float | None = None  # how long its tasks ran lately; None while unknown
 
     def ran(self, duration_s: float) -> None:
-        """Learn how long its tasks run: a moving mean, quick to follow at first."""
+        """Add a task's duration to the moving mean. The first duration sets the mean."""
         self.mean_s = duration_s if self.mean_s is None else self.mean_s + (duration_s - self.mean_s) * 0.1

@@ -1,4 +1,4 @@
-"""What was asked for (TaskSpec), what became of it (Record), and the words for both. Plain values.
+"""The plain values that describe a task: the request (TaskSpec), its history (Record), and their enumerations.
 
 Times are UTC seconds since 1970, durations seconds, memory bytes. Resource amounts inside the core are integers in
 thousandths (`units`), so that sums stay exact; memory too, in thousandths of a byte.
@@ -33,7 +33,7 @@ class TaskState(IntEnum):
     WAITING = 2  # for other tasks
     QUEUED = 3
     OPEN = 4  # an array whose entries have not all ended
-    ASSIGNED = 5  # handed to a worker, not begun
+    ASSIGNED = 5  # handed to a worker, not started
     RUNNING = 6
     RETRYING = 7  # waiting for its next attempt
     CANCELLING = 8  # cancel wanted, an attempt still open
@@ -53,7 +53,7 @@ class TaskState(IntEnum):
         return "running" if self is TaskState.OPEN else self.name.lower()
 
 
-# For where thousands of tasks pass: Python 3.11 takes as long for `TaskState.QUEUED` as for a call.
+# Aliases for hot paths: Python 3.11 takes as long for `TaskState.QUEUED` as for a call.
 (
     SCHEDULED, WAITING, QUEUED, OPEN, ASSIGNED, RUNNING, RETRYING, CANCELLING, SUCCEEDED, FAILED, CANCELLED, TIMED_OUT,
     EXPIRED,
@@ -67,7 +67,7 @@ TRANSITIONS: dict[TaskState, frozenset[TaskState]] = {
     WAITING: frozenset({SCHEDULED, QUEUED, OPEN, CANCELLED, EXPIRED, SUCCEEDED}),
     OPEN: frozenset({SUCCEEDED, FAILED, CANCELLED}),
     QUEUED: frozenset({ASSIGNED, CANCELLED, EXPIRED, SUCCEEDED}),
-    # Back to QUEUED: taken back unstarted, or lost with a worker. A result can arrive before the word that it began.
+    # Back to QUEUED: taken back unstarted, or lost with a worker. A result can arrive before the report of the start.
     ASSIGNED: _ENDED | {RUNNING, QUEUED, RETRYING, CANCELLING},
     RUNNING: _ENDED | {QUEUED, RETRYING, CANCELLING},
     RETRYING: frozenset({QUEUED, CANCELLED, SUCCEEDED}),
@@ -84,11 +84,11 @@ class Outcome(IntEnum):
     EXIT_NONZERO = 1
     EXCEPTION = 2  # a handler raised, or an HTTP service answered with an error
     SIGNAL = 3  # ended by a signal
-    OOM = 4  # killed for want of memory
+    OOM = 4  # killed because memory ran out
     TIMEOUT = 5
     LOST = 6  # its worker is gone
     SPAWN_FAILED = 7  # could not be started
-    PREEMPTED = 8  # given back before it began
+    PREEMPTED = 8  # given back before it started
 
     @property
     def word(self) -> str:
@@ -183,16 +183,16 @@ class TaskSpec(Struct, frozen=True, omit_defaults=True, gc=False):
     constraints: tuple[str, ...] = ()
     # When.
     not_before_s: float = 0.0
-    deadline_s: float = 0.0  # must have begun by then; 0: none
+    deadline_s: float = 0.0  # must have started by then; 0: none
     timeout_s: float = 0.0  # of one attempt; 0: none
     grace_s: float = 5.0  # between TERM and KILL
-    # Again?
+    # Retries.
     retries: int = 0
     backoff: Backoff = Backoff()
     on_lost: Literal["retry", "fail"] = "retry"
     labels: dict[str, str] = {}
     retry_of: bytes = b""  # id of the task that this one repeats by hand
-    # Secrets of the worker's by variable: names. Runners are given values in their place, which go no further.
+    # The names of the worker's secrets, by variable. Only runners get the values.
     secrets: dict[str, str] = {}
     after: tuple[Condition, ...] = ()  # An entry has those of its array, which have come true.
     array: ArraySpec | None = None
@@ -200,15 +200,15 @@ class TaskSpec(Struct, frozen=True, omit_defaults=True, gc=False):
     files: FilesSpec | None = None
     input: bytes = b""  # standard input of a command. Larger ones are files
     software: str = ""  # what a worker calls by this name is put before the command ([worker.software])
-    # Where the user stood who submitted it: a path, and the inode number of the directory there.
+    # The submitter's working directory: its path and its inode number.
     submit_dir: tuple[str, int] | None = None
     umask: int | None = None  # of the submitter
-    limits: dict[str, int] = {}  # at most so many tasks that name it run at the same time
+    limits: dict[str, int] = {}  # by name: the most tasks with this limit that run at the same time
     many: bool = False  # `params` of a handler are a list: it is called with each of them
     job_number: int = 0  # of a Slurm job; set by the leader that accepts it (see job_numbers.py)
     parent: bytes = b""  # id of the task that submitted it, as the client claims (see leader/parents.py)
-    # Of the node at which it came in, by its certificate: a node with only the worker key may be lying about the owner.
-    # The last field (see backlog.py).
+    # The role of the node that received the submission, from its certificate. A node with only the worker key may lie
+    # about the owner. This field must be the last (see backlog.py).
     origin: Role = "scheduler"
 
 
@@ -269,7 +269,7 @@ class Attempt(Struct, array_like=True, gc=False):
     seal: bytes = b""  # see AttemptKey
 
     def key(self, task_id: bytes) -> AttemptKey:
-        """Its name, as an attempt of this task."""
+        """The key of this attempt, given the id of its task."""
         return AttemptKey(task_id, self.number, self.term, self.lsn, self.seal)
 
     @classmethod
@@ -279,7 +279,7 @@ class Attempt(Struct, array_like=True, gc=False):
 
     @property
     def may_have_begun(self) -> bool:
-        """Whether it began, or this is unknown. False if it was given back without starting."""
+        """Whether it started, or this is unknown. False if it was given back without starting."""
         return self.started_s > 0 or self.outcome is not Outcome.PREEMPTED
 
 
@@ -289,8 +289,9 @@ class Record(Struct, array_like=True, gc=False):
     attempts: list[Attempt]
     cancel_wanted: bool = False
     due_s: float = 0.0  # when a SCHEDULED or RETRYING task becomes ready
-    reason: str = ""  # why it ended so, where the attempts do not say it
-    accepted: CommitId | None = None  # the commit that took it: seen and yet absent, it was purged
+    reason: str = ""  # why the task ended, if its attempts do not show that
+    # The commit that accepted the task. A scheduler that has this commit but no row has purged the task.
+    accepted: CommitId | None = None
     decided: CommitId | None = None  # the commit that ended it
 
     @property
@@ -305,7 +306,7 @@ class Record(Struct, array_like=True, gc=False):
 
     @property
     def may_have_begun(self) -> bool:
-        """Whether any attempt did."""
+        """Whether any attempt may have started."""
         return any(attempt.may_have_begun for attempt in self.attempts)
 
 
@@ -314,7 +315,7 @@ NO_ATTEMPT = Attempt(0, Term(0, 0, 0), 0, 0, 0.0)
 
 
 def deciding_attempt(record: Record) -> Attempt | None:
-    """The attempt that speaks for the task: always the last one, whatever became of others later."""
+    """The attempt whose outcome is the task's result: the last in the list."""
     return record.attempts[-1] if record.attempts else None
 
 
@@ -326,7 +327,7 @@ _decode_report = msgspec.msgpack.Decoder(Report).decode
 
 
 def decode_report(data: bytes) -> Report:
-    """What a worker has said of an attempt. Raises msgspec.DecodeError, whatever is wrong with it."""
+    """Decode a worker's report of an attempt. Raises msgspec.DecodeError for any kind of damage."""
     try:
         return _decode_report(data)
     except (UnicodeDecodeError, RecursionError) as error:

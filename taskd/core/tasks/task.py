@@ -1,4 +1,4 @@
-"""A task, and the only place where its state changes: `move`, by the table in spec.py."""
+"""A task in the leader's memory. Only `Task.move` and `Task.update_from` change its state."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from taskd.protocol.messages import AttemptKey, AttemptProgress, CommitId, TaskR
 
 
 class IllegalTransition(AssertionError):
-    """Our own bug: a state change that the table does not have."""
+    """A bug in taskd: a state change that TRANSITIONS does not allow."""
 
 
 class Task:
@@ -49,24 +49,33 @@ class Task:
         self.changed_s = spec.submitted_s
         self.finished_s = 0.0
         self.key: AttemptKey | None = None  # of the open attempt
-        self.scheduling_class: SchedulingClass | None = (
-            None  # set by the queue: tasks of one shape fit the same workers
-        )
+        self.scheduling_class: SchedulingClass | None = None  # set by the ready queue
         self.run_number = 0  # which Run message carried the open attempt
-        self.is_recalled = False  # the open attempt was asked back
+        self.is_recalled = False  # whether the open attempt was recalled
         self.progress: AttemptProgress | None = None  # of the open attempt; never stored
         self.retried_as = b""  # the id of the newest task that repeats this one by hand
 
     def move(self, state: TaskState, now_s: float) -> None:
-        """Change the state, at UTC `now_s`. The only place that does."""
+        """Change the state, at UTC `now_s`. Raises IllegalTransition if TRANSITIONS does not allow the change."""
         if state not in TRANSITIONS[self.state]:
-            # No more of the record: logs must not hold output or secrets.
+            # Only the numbers, because logs must not hold output or secrets.
             numbers = [attempt.number for attempt in self.record.attempts]
             raise IllegalTransition(f"task {self.id.hex()}: {self.state.name} -> {state.name}, attempts {numbers}")
         self.state = state
         self.changed_s = now_s
         if state >= SUCCEEDED:
             self.finished_s = now_s
+
+    def update_from(self, merged: Task) -> None:
+        """Take all stored fields from the result of a merge. TRANSITIONS does not apply to this change of state."""
+        self.spec = merged.spec
+        self.spec_bytes = merged.spec_bytes
+        self.state = merged.state
+        self.record = merged.record
+        self.key = merged.key
+        self.changed_s = merged.changed_s
+        self.finished_s = merged.finished_s
+        self.retried_as = merged.retried_as
 
     def attempt(self, key: AttemptKey) -> Attempt | None:
         """The attempt with this key, open or closed."""
@@ -84,7 +93,7 @@ class Task:
             record.accepted = commit_id
         if self.finished_s and record.decided is None:
             record.decided = commit_id
-        return TaskRow(
+        return TaskRow(  # Positional arguments, because every change of every task passes here.
             self.id,
             int(self.state),
             spec.priority,
@@ -107,7 +116,7 @@ class Task:
 
     @classmethod
     def from_row(cls, row: TaskRow) -> Task:
-        """The task again. Raises msgspec.DecodeError where the row is damaged."""
+        """Decode a task. Raises msgspec.DecodeError if the row is damaged."""
         task = cls(row.id, decode_spec(row.spec), row.spec, TaskState(row.state), decode_record(row.record))
         task.changed_s = row.changed_s
         task.finished_s = row.finished_s

@@ -1,4 +1,4 @@
-"""When tasks are due: to be ready, or to have begun. Tasks whose time is far off may be only on disk."""
+"""The timers of tasks: start times and start deadlines. Tasks whose time is far off may be only on disk."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ class Due(IntEnum):
     """What is due."""
 
     READY = 1  # a SCHEDULED or RETRYING task becomes ready
-    TOO_LATE = 2  # the deadline to begin
+    TOO_LATE = 2  # the deadline to start
 
 
 READY, TOO_LATE = Due  # Looking them up in the enumeration would cost more than their use.
 
 
 class TaskTimers:
-    """Times of tasks, UTC. Near ones are of tasks in memory, far ones of tasks that are not; once they are due, they
-    are coming: their rows are read. `window`: near ones to be ready, about."""
+    """The timers of all tasks, UTC. A near timer belongs to a task in memory, and a far timer to a task that is only on
+    disk. A far timer that is due is "coming" while its row is read. `window` is about the most near READY timers."""
 
     def __init__(self, window: int) -> None:
         self._window = window
@@ -33,7 +33,7 @@ class TaskTimers:
 
     @property
     def has_far(self) -> bool:
-        """Whether something is known of tasks on the disk alone."""
+        """Whether any timer belongs to a task that is only on disk."""
         far = self._far
         return bool(far[READY]) or bool(far[TOO_LATE]) or bool(self._coming)
 
@@ -55,30 +55,30 @@ class TaskTimers:
         return due_s
 
     def pop_due(self, now_s: float) -> list[tuple[Due, bytes]]:
-        """Remove and return what is due of tasks in memory, a page at most: first those that become ready."""
+        """Remove and return the near timers that are due, READY timers first. At most one page."""
         due: list[tuple[Due, bytes]] = []
         for kind, near in self._near.items():
             due += [(kind, task_id) for task_id in near.pop_due(now_s, PAGE_TASKS - len(due))]
         return due
 
     def has_due(self, now_s: float) -> bool:
-        """Whether something is due of tasks in memory."""
+        """Whether a near timer is due."""
         due_s = earliest(*(near.next() for near in self._near.values()))
         return due_s is not None and due_s <= now_s
 
-    # -- Of tasks on the disk alone ------------------------------------------------------------------------------------
+    # -- Of tasks only on disk -----------------------------------------------------------------------------------------
 
     def load(self, kind: Due, entries: bytes) -> None:
-        """Have many far times."""
+        """Add many far timers."""
         self._far[kind].extend(entries)
 
     @property
     def is_crowded(self) -> bool:
-        """Whether tasks that wait for their time could be on the disk alone."""
+        """Whether so many tasks wait for their time that some should be evicted."""
         return len(self._near[READY]) > self._window
 
     def pop_far(self, is_durable: Callable[[bytes], bool]) -> list[bytes]:
-        """Keep half as many times to be ready as near; returns the tasks whose times are far from now on."""
+        """Make the latest READY timers far, until half a window is near. Returns the ids of the tasks to evict."""
         if not self.is_crowded:
             return []
         near = self._near[READY]
@@ -93,18 +93,18 @@ class TaskTimers:
         return evicted
 
     def evict(self, task_id: bytes) -> None:
-        """A task is on the disk alone from now on: its deadline is far."""
+        """Make the deadline of an evicted task a far timer."""
         due_s = self._near[TOO_LATE].get(task_id)
         if due_s is not None:
             self._near[TOO_LATE].clear(task_id)
             self._far[TOO_LATE].add(entry_of(due_s, task_id))
 
     def load_back(self, kind: Due, task_id: bytes, due_s: float) -> bool:
-        """A task is wanted in memory: forget its far time; whether there was one."""
+        """Remove the far timer of a task that is loaded into memory. Returns whether the timer existed."""
         return self.came(kind, task_id) or self._far[kind].discard(entry_of(due_s, task_id))
 
     def take_far(self, now_s: float) -> list[tuple[Due, bytes]]:
-        """What is due of tasks on the disk alone, to be read; nothing while some are being read."""
+        """The far timers that are due, so that their tasks can be read. Empty while a read is in progress."""
         if self._coming:
             return []
         later = entry_of(now_s, b"\xff" * ID_BYTES)  # It comes after all entries of this moment.
@@ -114,5 +114,5 @@ class TaskTimers:
         return list(self._coming)
 
     def came(self, kind: Due, task_id: bytes) -> bool:
-        """A task is no longer being read; whether it was."""
+        """Note that a task is no longer being read. Returns whether it was."""
         return self._coming.pop((kind, task_id), self) is None
