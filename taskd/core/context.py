@@ -49,8 +49,8 @@ class SchedulerContext:
         self.stats = Stats()
 
 
-# The type of Leader.ensure_loaded.
-Have = Callable[[list[bytes], Callable[[dict[bytes, TaskRow], float], None], float], None]
+# See Leader.ensure_loaded.
+EnsureLoaded = Callable[[list[bytes], Callable[[dict[bytes, TaskRow], float], None], float], None]
 
 
 class LeaderContext:

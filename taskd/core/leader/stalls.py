@@ -1,5 +1,5 @@
-"""Work that does not go on although nothing has failed loudly. These queries change nothing, and they look at the first
-task of each class_queue and at open attempts, never at a whole backlog. Times are UTC seconds."""
+"""Finds work that makes no progress although no error was reported. These queries change nothing. They read the heads
+of class queues and the open attempts, never a whole backlog. Times are UTC seconds."""
 
 from __future__ import annotations
 
@@ -14,8 +14,9 @@ from taskd.core.tasks.spec import ASSIGNED, RUNNING
 from taskd.core.tasks.task import Task
 
 STALLED_S = 15.0
-QUIET_S = 5.0  # After a worker got room, a task needs a moment to start there and to be reported.
-LINES_MAX = 32  # That are compared with each free worker: the oldest ones, parked ones last.
+QUIET_S = 5.0  # After a task has ended, the next one needs a moment to start and to be reported.
+CLASS_QUEUES_MAX = 32  # This many are compared with each free worker: oldest first, parked queues last.
+IDLE_RESERVATION_S = 600.0
 
 
 class Deadlock(Struct, frozen=True):
@@ -30,7 +31,7 @@ class Deadlock(Struct, frozen=True):
 
 
 class StalledTask(Struct, frozen=True):
-    """A task waits although this worker has room for it, and no rule explains that."""
+    """A task waits although this worker has capacity for it, and no rule explains that."""
 
     task: bytes
     owner: str
@@ -38,6 +39,16 @@ class StalledTask(Struct, frozen=True):
     node_id: int
     worker: str
     is_assigned: bool  # The worker has the task and does not start it. Otherwise the leader does not hand it out.
+
+
+class IdleReservation(Struct, frozen=True):
+    """A reservation keeps slots of a worker idle, while other tasks wait for them."""
+
+    task: bytes  # the holder
+    owner: str
+    since_s: float
+    node_id: int
+    idle_slots: int
 
 
 class ExcludedWorker(Struct, frozen=True):
@@ -54,24 +65,27 @@ class ExcludedWorker(Struct, frozen=True):
 # -- Deadlocks ---------------------------------------------------------------------------------------------------------
 
 
-def find_deadlock(leader: Leader) -> Deadlock | None:
-    """The deadlock of the child that has waited longest, if any child is in one."""
+def find_deadlocks(leader: Leader) -> list[Deadlock]:
+    """For each owner, the deadlock of the child that has waited longest. The oldest deadlock comes first."""
     parents = _waiting_parents(leader)
     if not parents:
-        return None
+        return []
     children: dict[SchedulingClass, Task] = {}
     for class_queue in leader.task_cache.queue.class_queues():
         child = class_queue.first() if class_queue.scheduling_class.has_parent else None
-        if child is not None and child.spec.parent not in parents:
-            child = next((task for task in class_queue.in_memory() if task.spec.parent in parents), None)
+        if child is not None and not _is_child(child, parents):
+            child = next((task for task in class_queue.in_memory() if _is_child(task, parents)), None)
         if child is not None:
             children.setdefault(class_queue.scheduling_class, child)
     for worker in leader.registry:
         for task in worker.not_begun:
-            if task.spec.parent in parents and task.scheduling_class is not None:
+            if _is_child(task, parents) and task.scheduling_class is not None:
                 children.setdefault(task.scheduling_class, task)
-    oldest_first = sorted(children.values(), key=lambda task: task.changed_s)
-    return next(filter(None, (_deadlock_of(leader, child, parents) for child in oldest_first)), None)
+    by_owner: dict[str, Deadlock] = {}
+    for child in sorted(children.values(), key=lambda task: task.changed_s):
+        if child.spec.owner not in by_owner and (deadlock := _deadlock_of(leader, child, parents)):
+            by_owner[child.spec.owner] = deadlock
+    return list(by_owner.values())
 
 
 def deadlock_of(leader: Leader, task: Task) -> Deadlock | None:
@@ -87,14 +101,21 @@ def _waiting_parents(leader: Leader) -> dict[bytes, Task]:
     running = (task for worker in leader.registry for task in worker.assigned.values() if task.state is RUNNING)
     at_work = [task for task in running if task.id not in parents]
     while at_work:
-        parent = parents.pop(at_work.pop().spec.parent, None)
-        if parent is not None:
-            at_work.append(parent)
+        task = at_work.pop()
+        if _is_child(task, parents):
+            at_work.append(parents.pop(task.spec.parent))
     return parents
 
 
+def _is_child(task: Task, parents: dict[bytes, Task]) -> bool:
+    """Whether the task names one of these parents, and has the same owner."""
+    parent = parents.get(task.spec.parent)
+    return parent is not None and parent.spec.owner == task.spec.owner
+
+
 def _deadlock_of(leader: Leader, child: Task, parents: dict[bytes, Task]) -> Deadlock | None:
-    if child.spec.parent not in parents or not leader.rules.parents.is_child(child):
+    settings = leader.policy.queues.get(child.spec.queue)
+    if not _is_child(child, parents) or (settings is not None and settings.paused):
         return None
     assert child.scheduling_class is not None
     in_the_way = _holding_the_limit(leader, child.scheduling_class, parents) or _holding_the_workers(
@@ -107,7 +128,7 @@ def _deadlock_of(leader: Leader, child: Task, parents: dict[bytes, Task]) -> Dea
 
 
 def _holding_the_limit(leader: Leader, scheduling_class: SchedulingClass, parents: dict[bytes, Task]) -> list[Task]:
-    """The parents, if only they fill the queue or limit that stops this shape."""
+    """The parents, if only they fill the queue or limit that stops this scheduling class."""
     cap = leader.policy.stopped_by(scheduling_class)
     if cap is None:
         return []
@@ -118,26 +139,29 @@ def _holding_the_limit(leader: Leader, scheduling_class: SchedulingClass, parent
 
 
 def _holding_the_workers(leader: Leader, scheduling_class: SchedulingClass, parents: dict[bytes, Task]) -> list[Task]:
-    """The parents on the workers that could run this shape, if it fits next to them on none."""
+    """The parents on the workers that could run this scheduling class, if it fits next to them on none."""
     holders: list[Task] = []
     for worker in leader.registry:
         if worker.may_take and worker.could_run(scheduling_class):
-            here = [task for task in worker.assigned.values() if task.id in parents]
-            if not worker.short_of(scheduling_class, here):
+            parents_there = [task for task in worker.assigned.values() if task.id in parents]
+            if not worker.short_of(scheduling_class, parents_there):
                 return []
-            holders += here
+            holders += parents_there
     return holders
 
 
-# -- Tasks that wait although a worker has room ------------------------------------------------------------------------
+# -- Tasks that wait although a worker has capacity --------------------------------------------------------------------
 
 
 def stalled_tasks(leader: Leader, now_s: float) -> list[StalledTask]:
-    """For each worker at most one task that has waited for STALLED_S although the worker has room for it."""
+    """For each worker at most one task that has waited for STALLED_S although the worker has capacity for it."""
     if not leader.is_handing_out:
         return []
     workers = [worker for worker in leader.registry if worker.may_take]
-    found = {it.node_id: it for it in (*_not_handed_out(leader, workers, now_s), *_not_started(workers, now_s))}
+    found = {
+        stalled.node_id: stalled
+        for stalled in (*_not_handed_out(leader, workers, now_s), *_not_started(workers, now_s))
+    }
     return list(found.values())
 
 
@@ -145,14 +169,12 @@ def _not_handed_out(leader: Leader, workers: list[KnownWorker], now_s: float) ->
     queue = leader.task_cache.queue
     # Placement will ask these workers in a moment in any case.
     pending = leader.registry.grown.keys() | leader.rules.kept_free.keys()
-    free = [it for it in workers if len(it.assigned) < it.offer.slots and it.node_id not in pending]
-    heads = [
-        (class_queue, task)
-        for class_queue in (queue.class_queues() if free else ())
-        if (task := class_queue.first()) is not None
-    ]
+    free = [worker for worker in workers if len(worker.assigned) < worker.offer.slots and worker.node_id not in pending]
+    if not free:
+        return
+    heads = [(class_queue, task) for class_queue in queue.class_queues() if (task := class_queue.first()) is not None]
     heads.sort(key=lambda head: (head[0].parked_by is not None, head[1].changed_s))
-    for class_queue, task in heads[:LINES_MAX]:
+    for class_queue, task in heads[:CLASS_QUEUES_MAX]:
         if now_s - task.changed_s < STALLED_S or class_queue in queue.fresh:
             continue
         if (
@@ -165,22 +187,37 @@ def _not_handed_out(leader: Leader, workers: list[KnownWorker], now_s: float) ->
         for worker in [worker for worker in free if worker.could_start(class_queue.scheduling_class)]:
             if leader.rules.rule_against(task, worker) is None:
                 free.remove(worker)
-                yield StalledTask(task.id, task.spec.owner, task.changed_s, worker.node_id, worker.name, False)
+                yield StalledTask(
+                    task.id, task.spec.owner, task.changed_s, worker.node_id, worker.name, is_assigned=False
+                )
 
 
 def _not_started(workers: list[KnownWorker], now_s: float) -> Iterator[StalledTask]:
     for worker in workers:
         if now_s - max(worker.reported_s, worker.seen_s) < QUIET_S:
             continue
-        # The oldest one, because a worker starts tasks in order.
+        # The oldest assigned task, because a worker starts tasks in order.
         task = next((task for task in worker.assigned.values() if task.state is ASSIGNED), None)
         if task is None or now_s - task.changed_s < STALLED_S:
             continue
         if task.spec.files is not None or task.spec.after:
             continue  # The worker fetches files or results first, which can take any time.
         assert task.scheduling_class is not None
-        if not worker.short_of(task.scheduling_class, worker.begun):
-            yield StalledTask(task.id, task.spec.owner, task.changed_s, worker.node_id, worker.name, True)
+        if not worker.short_of(task.scheduling_class, worker.begun) and not worker.may_lack_cpus:
+            yield StalledTask(task.id, task.spec.owner, task.changed_s, worker.node_id, worker.name, is_assigned=True)
+
+
+# -- Reservations that keep slots idle ---------------------------------------------------------------------------------
+
+
+def idle_reservations(leader: Leader, now_s: float) -> Iterator[IdleReservation]:
+    """The reservations that have kept waiting tasks from free slots for IDLE_RESERVATION_S."""
+    for worker, reservation in leader.rules.reservations.by_worker.items():
+        holder = reservation.holder
+        since_s = reservation.idle_since_s
+        idle_slots = worker.offer.slots - len(worker.assigned)
+        if holder is not None and since_s is not None and idle_slots > 0 and now_s - since_s >= IDLE_RESERVATION_S:
+            yield IdleReservation(holder.id, holder.spec.owner, since_s, worker.node_id, idle_slots)
 
 
 # -- Workers that are broken for an array ------------------------------------------------------------------------------
@@ -195,5 +232,5 @@ def excluded_workers(leader: Leader) -> list[ExcludedWorker]:
         for node_id, exclusion in results.excluded.items():
             name = leader.registry.name_of(node_id)
             failures = results.failures[node_id]
-            found.append(ExcludedWorker(node_id, name, array, results.owner, failures, exclusion.last_error))
+            found.append(ExcludedWorker(node_id, name, array, results.owner, failures, last_error=exclusion.last_error))
     return found
