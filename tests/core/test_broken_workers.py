@@ -8,7 +8,7 @@ import pytest
 
 from taskd.core import events as ev
 from taskd.core.leader.avoidance import AVOID_S
-from taskd.core.leader.exclusion import FIRST_TRIAL_S
+from taskd.core.leader.exclusion import FIRST_TRIAL_S, RETURN_S
 from taskd.core.leader.explain import WaitReason, explain
 from taskd.core.leader.leader import Leader
 from taskd.core.leader.stalls import ExcludedWorker, excluded_workers, stalled_tasks
@@ -176,7 +176,8 @@ def test_a_worker_is_let_in_again_when_the_others_fail_too() -> None:
     lab.run(10 * FIRST_TRIAL_S)
     assert lab.starts_on(12) == 3
     assert excluded_workers(lab.leader) == [], "nothing has succeeded yet"
-    lab.end_round(Outcome.EXIT_NONZERO)
+    for _ in range(3):
+        lab.end_round(Outcome.EXIT_NONZERO)
     assert lab.starts_on(12) > 3
 
 
@@ -200,14 +201,23 @@ def test_trials_come_at_doubling_intervals_and_a_success_ends_the_exclusion() ->
     assert excluded_workers(lab.leader) == []
 
 
-def test_an_exclusion_ends_if_no_entry_has_started_elsewhere_for_a_minute() -> None:
-    lab = Lab(2, 12, slots=1)
-    lab.submit()
+def test_broken_workers_get_only_trials_while_the_healthy_one_is_busy() -> None:
+    lab = Lab(3, 12, 13, slots=1)
+    (other,) = lab.submit()
     array = submit(lab, 20)
-    lab.run(FIRST_TRIAL_S - 2)
+    lab.run(2 * FIRST_TRIAL_S + 5)
+    assert (lab.starts_on(12), lab.starts_on(13)) == (5, 5)
+    lab.end(other)
+    lab.finish(array)
+    assert lab.record(array).reason.startswith("10 succeeded, 10 failed")
+
+
+def test_one_bad_input_on_the_healthy_worker_does_not_excuse_the_broken_one() -> None:
+    lab = Lab(2, 12, slots=1)
+    submit(lab, 20)
+    lab.run(1.0)
+    lab.end_round(Outcome.EXIT_NONZERO)
     assert lab.starts_on(12) == 3
-    lab.run(4.0)
-    assert lab.record(array).reason == "20 failed"
 
 
 @pytest.mark.parametrize("owner", ["ann", "bob"])
@@ -227,12 +237,15 @@ def test_an_exclusion_holds_when_side_queues_are_full(monkeypatch: pytest.Monkey
     assert lab.starts_on(12) == 3
 
 
-def test_an_excluded_worker_is_used_when_it_is_the_last_one() -> None:
+def test_an_excluded_worker_is_used_when_the_healthy_one_does_not_come_back() -> None:
     lab = Lab(2, 12, slots=1)
     submit(lab, 20)
     lab.end_round()
     lab.ask(lambda call: ev.DrainRequested(call, 11, "upkeep"))
-    lab.run(1.0)
+    lab.run(RETURN_S - 5)
+    assert lab.starts_on(12) == 5, "three failures and two trials"
+    assert stalled_tasks(lab.leader, lab.utc) == []
+    lab.run(10.0)
     assert lab.starts_on(12) == 18
 
 

@@ -190,7 +190,7 @@ def test_a_greater_term_always_exists(election: Election) -> None:
 
 def test_an_unsigned_term_from_a_worker_is_ignored(election: Election) -> None:
     election.peer_up(info(11, "worker"), LATER)
-    with pytest.raises(ValueError, match="no seal"):
+    with pytest.raises(ValueError, match="no signature"):
         election.on_leading(11, Leading(Term(3, 1, 1)), is_proven=False)
     assert election.greatest is None
     assert election.may_claim(LATER)

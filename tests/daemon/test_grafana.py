@@ -30,8 +30,8 @@ def labels_of(family: Metric) -> set[str]:
 
 
 async def test_grafana_uses_only_exported_metrics(head: Shell) -> None:  # noqa: F811
-    array_counts = list(NodeCollector(head, lambda: 0, list, list, hides_types=False).collect())
-    exported = {family.name + suffix: labels_of(family) for family in array_counts for suffix in SUFFIXES[family.type]}
+    families = list(NodeCollector(head, lambda: 0, list, list, hides_types=False).collect())
+    exported = {family.name + suffix: labels_of(family) for family in families for suffix in SUFFIXES[family.type]}
     assert {"taskd_durability", "taskd_commit_seconds_bucket"} <= exported.keys()
     dashboard = json.loads((GRAFANA / "dashboard.json").read_text())
     queries = [f"{it['expr']} {it.get('legendFormat', '')}" for panel in dashboard["panels"] for it in panel["targets"]]

@@ -176,7 +176,7 @@ def test_a_worker_on_which_an_array_fails(fresh: Cluster, tmp_path: Path) -> Non
 def test_a_task_that_holds_the_only_slot_and_waits_for_its_own_task(fresh: Cluster) -> None:
     head, address = start_head(fresh, {"TASKD_WORKER_SLOTS": "1"})
     head.submit({"shell": f"{sys.executable} -m taskd run -n -- true"})
-    assert_shown(head, "deadlock", "hold all slots on head")
+    assert_shown(head, "deadlock", "hold the slots or resources that they need, on head")
     add_worker(fresh, address).start()
     assert_all_well(head)
 

@@ -19,7 +19,8 @@ from taskd.core.tasks.spec import ASSIGNED, RUNNING, SUCCEEDED, Attempt, Outcome
 from taskd.core.tasks.task import Task
 
 FAILURES_MAX = 3
-FIRST_TRIAL_S = 60.0  # Each further wait is twice as long.
+FIRST_TRIAL_S = 60.0  # After a success elsewhere, each further wait is twice as long.
+RETURN_S = 300.0  # How long an array waits for a healthy worker that has left. A reboot takes less.
 ERROR_CHARS_MAX = 200
 NAMED_MAX = 3  # Workers in a sentence.
 
@@ -32,11 +33,12 @@ class Exclusion(Struct):
     is_trial_due: bool = False  # The worker may get one entry.
     last_error: str = ""
 
-    def allow_trial(self, now: float) -> None:
-        """Let the worker get one entry, and double the wait for the next trial."""
+    def allow_trial(self, now: float, *, doubles_wait: bool) -> None:
+        """Let the worker get one entry, and set the time of the next trial."""
         if not self.is_trial_due:
             self.is_trial_due = True
-            self.wait_s *= 2
+            if doubles_wait:
+                self.wait_s *= 2
             self.next_trial = now + self.wait_s
 
 
@@ -62,6 +64,8 @@ class Exclusions:
         self.arrays_with_exclusions: dict[bytes, ArrayResults] = {}
         self.to_recall: list[tuple[KnownWorker, bytes]] = []  # newly excluded workers, each with its array
         self.has_lifted = False  # whether an exclusion has ended since placement last looked
+        self._unavailable_since: dict[int, float] = {}  # by node id, monotonic: workers that take no tasks
+        self._now = 0.0  # monotonic, of the last tick
 
     # -- Results -------------------------------------------------------------------------------------------------------
 
@@ -94,23 +98,24 @@ class Exclusions:
         if node_id in results.successes or results.fails_everywhere:
             return
         results.failures[node_id] += 1
-        if max(results.failures.values()) < FAILURES_MAX:
+        if results.failures[node_id] < FAILURES_MAX:
             return
         if self._fails_everywhere(array, results, task):
             self._blame_the_task(array, results)
-        elif results.failures[node_id] >= FAILURES_MAX:
+        else:
             self._exclude(array, results, attempt, now)
 
     def _fails_everywhere(self, array: bytes, results: ArrayResults, task: Task) -> bool:
-        """Whether the other workers fail too, or none could run the array. An entry that is still open on a worker
-        without failures is waited for, because two workers can be broken."""
-        if results.successes:
+        """Whether every worker that could run the array has failed FAILURES_MAX times. Fewer failures prove nothing:
+        two workers can be broken while the healthy one is busy, and a healthy one can get a bad input."""
+        if results.successes or self.awaits_worker(array):
             return False
         assert task.scheduling_class is not None
-        others = [worker for worker in self._registry if worker.may_take and worker.node_id not in results.failures]
-        if len(results.failures) == 1:
-            return not any(worker.could_run(task.scheduling_class) for worker in others)
-        return not any(any(entries_at(worker, array)) for worker in others)
+        return all(
+            results.failures[worker.node_id] >= FAILURES_MAX
+            for worker in self._registry
+            if worker.may_take and worker.could_run(task.scheduling_class)
+        )
 
     def _blame_the_task(self, array: bytes, results: ArrayResults) -> None:
         """Exclude no worker for this array until an entry has succeeded."""
@@ -136,14 +141,17 @@ class Exclusions:
         for array in [array for array in self._arrays if self._array_counts.get(array) is None]:
             del self._arrays[array]
             self.arrays_with_exclusions.pop(array, None)
-        for array, results in list(self.arrays_with_exclusions.items()):
-            due = [exclusion for exclusion in results.excluded.values() if exclusion.next_trial <= now]
-            if results.successes:
-                for exclusion in due:
-                    exclusion.allow_trial(now)
-            elif due and not self._has_open_entries(array):
-                # The other workers may be busy for days, and nothing shows that the fault is the worker's.
-                self._blame_the_task(array, results)
+        self._now = now
+        self._unavailable_since = {
+            worker.node_id: self._unavailable_since.get(worker.node_id, now)
+            for worker in self._registry
+            if not worker.may_take
+        }
+        for array, results in self.arrays_with_exclusions.items():
+            if results.successes or not self._has_open_entries(array):
+                for exclusion in results.excluded.values():
+                    if exclusion.next_trial <= now:
+                        exclusion.allow_trial(now, doubles_wait=bool(results.successes))
 
     def _has_open_entries(self, array: bytes) -> bool:
         """Whether entries are at workers. Their results will show whose fault the failures are."""
@@ -159,6 +167,18 @@ class Exclusions:
         if results is None:
             return frozenset()
         return frozenset(node_id for node_id, exclusion in results.excluded.items() if not exclusion.is_trial_due)
+
+    def awaits_worker(self, array: bytes) -> bool:
+        """Whether a worker that may be healthy has left only a moment ago: one where an entry has succeeded, or one
+        that has not reached this leader yet. Otherwise a restart would hand the whole array to a broken worker."""
+        results = self._arrays[array]
+        for worker in self._registry:
+            is_expected = worker.info is None and not worker.has_stopped and worker.drain_reason is None
+            if not worker.may_take and (is_expected or worker.node_id in results.successes):
+                since = self._unavailable_since.get(worker.node_id, self._now)
+                if self._now < since + RETURN_S:
+                    return True
+        return False
 
     def may_prefetch(self, array: bytes, worker: KnownWorker) -> bool:
         """Whether entries may wait at this worker. Not before its first success: a broken worker would fail hundreds of

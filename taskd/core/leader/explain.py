@@ -112,6 +112,12 @@ def _deadlock(scheduler: Scheduler, task: Task | None) -> str:
     deadlock = deadlock_of(scheduler.leader, task) if scheduler.leader is not None and task is not None else None
     if deadlock is None:
         return ""
+    if deadlock.cap is not None:
+        kind, name = deadlock.cap
+        return (
+            f"a running task submitted it, and the {kind} {name} is full of tasks with unfinished tasks of their own. "
+            f"If they wait for these, it is a deadlock: cancel one, or give the inner tasks another {kind}"
+        )
     where = ", ".join(deadlock.workers[:NAMED_MAX]) + (", …" if len(deadlock.workers) > NAMED_MAX else "")
     return (
         f"a running task submitted it, and all that it could use is held by tasks with unfinished tasks of their own "

@@ -49,11 +49,14 @@ class PlacementRules:
 
     def barred(self, task: Task) -> frozenset[int]:
         """The node ids of the workers that this task avoids or is excluded from. They never include all workers that
-        could run it: avoidance is dropped first, then exclusion."""
+        could run it: avoidance is dropped first, then exclusion, unless a healthy worker is expected back."""
         excluded = self._excluded(task)
         for node_ids in (excluded | avoided_by(task, self._now_s), excluded):
             if node_ids and self._has_other_worker(task, node_ids):
                 return node_ids
+        entry = task.spec.entry
+        if excluded and entry is not None and self.exclusions.awaits_worker(entry.array):
+            return excluded
         return frozenset()
 
     def _excluded(self, task: Task) -> frozenset[int]:

@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from taskd.core.leader.leader import Leader
 from taskd.core.leader.worker_registry import KnownWorker
-from taskd.core.tasks.scheduling_class import SchedulingClass
+from taskd.core.tasks.scheduling_class import Cap, SchedulingClass
 from taskd.core.tasks.spec import ASSIGNED, RUNNING
 from taskd.core.tasks.task import Task
 
@@ -28,6 +28,7 @@ class Deadlock(Struct, frozen=True):
     since_s: float  # when that child became ready
     parents: tuple[bytes, ...]  # the running tasks that are in its way
     workers: tuple[str, ...]  # where they run
+    cap: Cap | None = None  # the queue or limit that they fill. None: they hold slots or resources.
 
 
 class StalledTask(Struct, frozen=True):
@@ -118,13 +119,15 @@ def _deadlock_of(leader: Leader, child: Task, parents: dict[bytes, Task]) -> Dea
     if not _is_child(child, parents) or (settings is not None and settings.paused):
         return None
     assert child.scheduling_class is not None
-    in_the_way = _holding_the_limit(leader, child.scheduling_class, parents) or _holding_the_workers(
-        leader, child.scheduling_class, parents
-    )
+    in_the_way = _holding_the_limit(leader, child.scheduling_class, parents)
+    cap = leader.policy.stopped_by(child.scheduling_class) if in_the_way else None
+    in_the_way = in_the_way or _holding_the_workers(leader, child.scheduling_class, parents)
     if not in_the_way:
         return None
     workers = sorted({leader.registry.name_of(task.record.attempts[-1].worker) for task in in_the_way})
-    return Deadlock(child.id, child.spec.owner, child.changed_s, tuple(task.id for task in in_the_way), tuple(workers))
+    return Deadlock(
+        child.id, child.spec.owner, child.changed_s, tuple(task.id for task in in_the_way), tuple(workers), cap
+    )
 
 
 def _holding_the_limit(leader: Leader, scheduling_class: SchedulingClass, parents: dict[bytes, Task]) -> list[Task]:

@@ -134,11 +134,18 @@ def _deadlocks(leader: Leader, now_s: float) -> Iterator[Found]:
     for deadlock in find_deadlocks(leader):
         if now_s < deadlock.since_s + DEADLOCK_S:
             continue
+        if deadlock.cap is None:
+            cause = f"hold the slots or resources that they need, on {_listed(deadlock.workers)}"
+            remedy = "add a worker"
+        else:
+            kind, name = deadlock.cap
+            cause = f"fill the {kind} {name}"
+            remedy = f"give the inner tasks another {kind}"
         text = (
-            f"tasks of {deadlock.owner} cannot start, because the tasks that submitted them hold all slots on "
-            f"{_listed(deadlock.workers)}. If those tasks wait for them, this is a deadlock"
+            f"tasks of {deadlock.owner} cannot start, because the tasks that submitted them {cause}. "
+            "If those tasks wait for them, this is a deadlock"
         )
-        advice = f"add slots, or cancel one of those tasks: taskd cancel {id_text(deadlock.parents[0])}"
+        advice = f"{remedy}, or cancel one of those tasks: taskd cancel {id_text(deadlock.parents[0])}"
         yield None, Problem("deadlock", text, advice, subject=deadlock.owner, since_s=deadlock.since_s)
 
 
