@@ -75,7 +75,6 @@ class Files:
             save_private(key_path, self.secret, force=True)
         self.port = 0  # 0: this node is no scheduler
         self.is_reachable = False  # whether the leader's port accepts connections from here
-        self.on_reachable: Callable[[], object] = lambda: None  # called when that changes
         self.config = config  # with finished_age_max from the last reload
         self._directory = directory
         self._node = node
@@ -206,8 +205,11 @@ class Files:
 
     # -- The process ---------------------------------------------------------------------------------------------------
 
-    async def run(self, shell: Shell, mesh: Mesh) -> None:
-        """Start the process when it is needed, and tell it who leads. Runs until cancelled."""
+    async def run(self, shell: Shell, mesh: Mesh, on_reachable: Callable[[], object]) -> None:
+        """Start the file process when it is needed, and notify it of the leader. Runs until cancelled.
+
+        `on_reachable` is called when `is_reachable` has changed.
+        """
         probed = None
         probe_at = 0.0
         while True:
@@ -237,7 +239,7 @@ class Files:
                     self._closed_port = next((port for port in ports if port.node_id == cluster.leader), None)
                 if is_reachable != self.is_reachable:
                     self.is_reachable = is_reachable
-                    self.on_reachable()
+                    on_reachable()
             await shell.subscriptions.wait_for_leader(TELL_S)
 
     def reload(self) -> None:

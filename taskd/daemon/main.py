@@ -19,24 +19,23 @@ from typing import Any
 
 from taskd.config.settings import Config, changes, key_path
 from taskd.config.settings import load as load_config
-from taskd.core import effects as fx
 from taskd.core import events as ev
 from taskd.daemon import logs
-from taskd.daemon.audit import AuditLog
 from taskd.daemon.console_log import greet
 from taskd.daemon.files import Files
 from taskd.daemon.join_log import report_leader
 from taskd.daemon.logs import log
-from taskd.daemon.relay.calls import Calls
 from taskd.daemon.sd_notify import HealthCheck, Notifier, Startup, SystemdReporter
 from taskd.daemon.shell import Shell
 from taskd.daemon.startup import (
-    Background,
-    open_mesh,
-    open_shell,
+    Parts,
+    Resources,
+    assemble,
+    join_cluster,
     open_store,
     scheduler_settings,
     serve_api,
+    start_background_work,
     start_worker,
 )
 from taskd.daemon.state_dir import StateDirectory, choose_socket, identify
@@ -186,81 +185,97 @@ class Daemon:
         return keys
 
     async def _serve(self, stack: AsyncExitStack, state: StateDirectory, keys: Keys) -> int:
+        resources = await self._open_resources(stack, state, keys)
+        if resources is None:
+            return 0
+        parts = await assemble(resources, keys, is_founder=self._is_founder)
+        await join_cluster(parts)
+        start_background_work(parts)
+        await serve_api(parts)
+        reporter = self._report_started(parts)
+        parts.service.problems.watch(lambda: self._reload_problems)
+        parts.background.start(self._reload_when_wanted(parts, reporter))
+        parts.background.start(self._hurry_when_wanted(parts.shell))
+        return await self._until_stopped(parts, reporter)
+
+    async def _open_resources(self, stack: AsyncExitStack, state: StateDirectory, keys: Keys) -> Resources | None:
+        """Open the database, the file store and the runners. Returns None if the daemon is stopped meanwhile."""
         config = self._config
         roles = self._roles
-        name = name_of(self._config)
+        name = name_of(config)
         identity = identify(state, config.node.id, time.time())
-        place = choose_socket(config.node, roles)
-        stack.callback(place.close)
-        opened: tuple[Store, ev.Loaded] | None = None
+        api_socket = choose_socket(config.node, roles)
+        stack.callback(api_socket.close)
+        store: Store | None = None
+        loaded: ev.Loaded | None = None
         if "scheduler" in roles:
-            opened = await open_store(stack, state, self._stop_wanted, config.store.url, identity, self._startup)
+            opened = await open_store(
+                stack, state, self._stop_wanted, config.store.url, identity, startup=self._startup
+            )
             if opened is None:
-                return 0
-        store = opened[0] if opened is not None else None
+                return None
+            store, loaded = opened
         store_id = store.store_id if store is not None else bytes.fromhex(identity.store_id)
         info = NodeInfo(identity.node_id, name, roles, store_id, secrets.randbits(63), VERSION)
-        files = Files(state.main / "files", place.path, config, info)
+        files = Files(state.main / "files", api_socket.path, config, info)
         stack.callback(files.close)
         work: WorkerRunners | None = None
         if "worker" in roles:
-            work = await start_worker(stack, state, store_id, place.path, config, keys, files, name)
-        shell = open_shell(stack, info, config, opened, work, is_founder=self._is_founder)
-        audit = AuditLog(state.main / "audit.log", config.api.audit_bytes_max)
-        stack.callback(audit.close)
-        shell.do[fx.Forged] = audit.forged
-        background = await Background.opened(stack)
-        background.start(shell.run())
-        calls = Calls(background.group)
-        if shell.node.scheduler is not None:
-            shell.node.scheduler.leadership.files_port = files.port
-        mesh = await open_mesh(stack, background, state, config, keys, shell, calls)
-        mesh.is_restarting = work is not None  # Until it is known to be otherwise. After an error tasks continue.
-        background.start(files.run(shell, mesh))
-        if store is not None:
-            assert shell.node.scheduler is not None
-            background.start(files.keep_pruning(store, shell.node.scheduler.metadata))
-        if work is not None:
-            files.on_reachable = lambda: shell.post_event(ev.OfferChanged(work.offer()))
-            background.start(work.gpus.run())
-            background.start(work.usage.run(lambda usage: shell.post_event(ev.UsageMeasured(usage))))
-            background.start(work.keep_pruning())
-            background.start(work.watch_health(lambda: shell.post_event(ev.OfferChanged(work.offer()))))
-            background.start(work.availability.watch(shell, work.offer))
-            # Not earlier: a module may hang, and the service manager would give up on this daemon.
-            background.start(work.pool.load(lambda: shell.post_event(ev.OfferChanged(work.offer()))))
-        service = await serve_api(
-            stack, background, state, config, place.path, shell, store, work, mesh, calls, audit, files
+            work = await start_worker(
+                stack, state, store_id, api_socket.path, config, keys=keys, files=files, name=name
+            )
+        return Resources(
+            stack=stack,
+            config=config,
+            state=state,
+            socket=api_socket.path,
+            info=info,
+            files=files,
+            store=store,
+            loaded=loaded,
+            work=work,
         )
-        service.problems.watch(lambda: self._reload_problems)
-        background.start(report_leader(shell, service.node_name))
-        log("info", "started", node=info.node_id, name=name, roles=",".join(roles), socket=place.path, version=VERSION)
-        # A new process would not bring a database server back.
+
+    def _report_started(self, parts: Parts) -> SystemdReporter:
+        """Report to the log and to the service manager that the daemon is ready."""
+        config = self._config
+        shell = parts.shell
+        info = parts.resources.info
+        path = parts.resources.socket
+        parts.background.start(report_leader(shell, parts.service.node_name))
+        log(
+            "info",
+            "started",
+            node=info.node_id,
+            name=info.name,
+            roles=",".join(info.roles),
+            socket=path,
+            version=VERSION,
+        )
+        # Slow commits to a database server do not count, because a restart of the daemon would not bring it back.
         commit_age_s = shell.commit_age_s if not config.store.url else lambda: 0.0
-        health_check = HealthCheck(place.path, commit_age_s, mesh.silence_s, config.network.peer_timeout_s)
-        manager = SystemdReporter(self._notifier, service, health_check, shell.node.worker)
+        health_check = HealthCheck(path, commit_age_s, parts.mesh.silence_s, config.network.peer_timeout_s)
+        reporter = SystemdReporter(self._notifier, parts.service, health_check, shell.node.worker)
         self._startup.end()
-        background.start(manager.run())
-        background.start(self._reload_when_wanted(shell, work, files, mesh, manager, audit))
-        background.start(self._hurry_when_wanted(shell))
-        return await self._until_stopped(shell, manager, work, mesh)
+        parts.background.start(reporter.run())
+        return reporter
 
     # -- While it runs -------------------------------------------------------------------------------------------------
 
-    async def _until_stopped(
-        self, shell: Shell, manager: SystemdReporter, work: WorkerRunners | None, mesh: Mesh
-    ) -> int:
-        """Wait until the node ends or somebody stops the daemon, then stop in good order. Returns the exit code."""
+    async def _until_stopped(self, parts: Parts, reporter: SystemdReporter) -> int:
+        """Wait until the node ends or the daemon is stopped, then shut down gracefully. Returns the exit code."""
+        shell = parts.shell
+        work = parts.resources.work
         shell.exited.add_done_callback(lambda _: self._stop_wanted.set())
         await self._stop_wanted.wait()
         if not shell.exited.done():
             grace_s = self._config.worker.stop_grace_s
             is_restarting = self._is_restarting
             if not is_restarting:
-                mesh.is_restarting = False
+                parts.mesh.is_restarting = False
                 if work is not None:
                     work.runner.end_tasks()
-            manager.stopping(grace_s + 2 * STOP_MARGIN_S)
+            reporter.stopping(grace_s + 2 * STOP_MARGIN_S)
             log("info", "restarting: commands continue" if is_restarting else "stopping")
             shell.stop(grace_s, keeps_tasks=is_restarting)
             if work is not None:
@@ -281,43 +296,37 @@ class Daemon:
         await self._hurry_wanted.wait()
         shell.post_event(ev.StopHurried())
 
-    async def _reload_when_wanted(
-        self,
-        shell: Shell,
-        work: WorkerRunners | None,
-        files: Files,
-        mesh: Mesh,
-        manager: SystemdReporter,
-        audit: AuditLog,
-    ) -> None:
-        """At SIGHUP, apply the settings that can change while running, and log those that need a restart. Runs until
-        cancelled."""
+    async def _reload_when_wanted(self, parts: Parts, reporter: SystemdReporter) -> None:
+        """At each SIGHUP, read the keys and the settings again. Runs until cancelled."""
         while True:
             await self._reload_wanted.wait()
             self._reload_wanted.clear()
-            manager.reloading()
-            audit.close()
+            reporter.reloading()
+            parts.audit.close()
             self._reload_problems = []
-            self._reload_keys(mesh)
+            self._reload_keys(parts.mesh)
             try:
                 config = self._reload_config()
             except TaskdError as error:
                 self._reload_failed("the configuration is not valid; the old one stays in use", error)
             else:
-                # Compared with the settings at the start of the process, so a key that needs a restart is reported each
-                # time.
-                reloaded, waiting = changes(self._config, config)
-                logs.set_level(config.node.log_level)
-                files.config = config
-                if shell.node.scheduler is not None:
-                    shell.post_event(ev.SettingsChanged(scheduler_settings(config)))
-                if work is not None:
-                    work.change(config.worker)
-                    work.holds_scheduler_key = isinstance(mesh.ring.keys.current, SchedulerKey)
-                    shell.post_event(ev.OfferChanged(work.offer()))
-                log("info", "configuration reloaded", changed=",".join(reloaded), needs_restart=",".join(waiting))
-            files.reload()
-            manager.reloaded()
+                self._apply_settings(parts, config)
+            parts.resources.files.reload()
+            reporter.reloaded()
+
+    def _apply_settings(self, parts: Parts, config: Config) -> None:
+        """Apply the settings that can change while the daemon runs, and log those that need a restart."""
+        # The comparison is with the settings at the start, so a setting that needs a restart is reported each time.
+        reloaded, waiting = changes(self._config, config)
+        logs.set_level(config.node.log_level)
+        parts.resources.files.config = config
+        if parts.shell.node.scheduler is not None:
+            parts.shell.post_event(ev.SettingsChanged(scheduler_settings(config)))
+        if (work := parts.resources.work) is not None:
+            work.change(config.worker)
+            work.holds_scheduler_key = isinstance(parts.mesh.ring.keys.current, SchedulerKey)
+            work.report_offer()
+        log("info", "configuration reloaded", changed=",".join(reloaded), needs_restart=",".join(waiting))
 
     def _reload_failed(self, text: str, error: TaskdError) -> None:
         """This is a problem until the next reload, because the daemon would not start again with these files."""

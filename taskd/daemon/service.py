@@ -1,21 +1,34 @@
-"""The daemon for the API: requests become events of the node, views come from its state, and stored tasks from the
-database.
+"""What the API needs from a daemon. Requests become events of the node, views come from the node's state, and stored
+tasks come from the database.
 """
 
 from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator
 from contextlib import suppress
 
 from msgspec.structs import asdict, astuple, replace
 
 from taskd.api.dispatch import dispatch
 from taskd.api.ids import KEY_WINDOW_MS
-from taskd.api.schema.cluster import ClusterView, FileStore, FreeRequest
+from taskd.api.schema.cluster import (
+    ClusterView,
+    EventFilter,
+    EventView,
+    FileStore,
+    FreeRequest,
+    HandlerView,
+    LimitView,
+    NodeView,
+    OwnWorker,
+    PauseRequest,
+    QueueView,
+    Ready,
+)
 from taskd.api.schema.tasks import Explanation, NodeFit, ProgressView
-from taskd.api.service import ApiRequest, ApiResponse, OwnReads, Receipt, Watch
+from taskd.api.service import ApiRequest, ApiResponse, Caller, HandlerDefaults, OwnReads, ParamsCheck, Receipt, Watch
 from taskd.api.streams import close_stream
 from taskd.api.submit.dependencies import WHOLE_TASKS
 from taskd.api.task_views import change_of
@@ -38,20 +51,21 @@ from taskd.daemon.handler_registry import find_handler
 from taskd.daemon.ids import IdSource
 from taskd.daemon.relay.calls import Calls
 from taskd.daemon.relay.executors import ExecutorEnds
-from taskd.daemon.relay.outputs import ReadOutput, output_request, read_answer
+from taskd.daemon.relay.outputs import output_request, read_answer
 from taskd.daemon.relay.relay import Relay
+from taskd.daemon.schedule_access import AccessCheck
 from taskd.daemon.shell import Shell, monotonic
 from taskd.daemon.status.cluster_problems import ClusterProblems
 from taskd.daemon.status.cluster_view import NO_DATABASE, ClusterViews
 from taskd.daemon.status.live_feed import LiveFeed
+from taskd.daemon.status.metrics import NodeCollector
 from taskd.daemon.status.problems import ProblemList
 from taskd.daemon.subscriptions import TaskWatch
-from taskd.daemon.worker.availability import SetPause
+from taskd.daemon.worker.availability import no_worker
+from taskd.daemon.worker.runners import WorkerRunners
 from taskd.errors import Conflict, DiskFull, NoLeader, Overloaded, Stopping, StoreError, Unavailable
-from taskd.net.mesh import PeerView
 from taskd.protocol.messages import MetadataKind, NodeRow, TaskRow, id_text
-from taskd.runner.supervisor_client import SupervisorClient
-from taskd.store.base import Store
+from taskd.store.base import Query, Store
 
 # During a change of leaders, a read waits for the next leader, because our own copy may be incomplete.
 READ_WAIT_S = 1.0
@@ -63,29 +77,27 @@ WRITTEN_TASKS = 1000  # Tasks of all lists that are being written.
 
 
 class DaemonService:
-    """Implements taskd.api.service.Service, which says what each method is for."""
-
-    has_ended: Callable[[Access], Awaitable[bool]]  # set before the first request
+    """Implements taskd.api.service.Service, which documents each method."""
 
     def __init__(
         self,
         shell: Shell,
         calls: Calls,
-        cluster: str,
-        peers: Callable[[], Sequence[PeerView]],
         files: Files,
-        read_output: ReadOutput | None,
-        metrics: Callable[[], bytes],
-        free_disk_min_bytes: int,
-        backups: Backups | None,
-        audit_log: AuditLog,
-        state_dir: str,
-        set_pause: SetPause,
-        supervisor: SupervisorClient | None,
-        executor_ends: ExecutorEnds,
         *,
+        cluster: str,
+        state_dir: str,
         reads_own: bool,
+        free_disk_min_bytes: int,
+        audit_log: AuditLog,
+        access: AccessCheck,
+        executor_ends: ExecutorEnds,
+        backups: Backups | None,
+        work: WorkerRunners | None,
     ) -> None:
+        """`backups`: None without an SQLite database. `work`: None if this node is not a worker."""
+        peers = shell.mesh.peers
+        supervisor = work.supervisor if work is not None else None
         self._shell = shell
         self._node = shell.node
         self._calls = calls
@@ -96,7 +108,10 @@ class DaemonService:
         cluster_problems = ClusterProblems(shell, self._views, peers, files.copies_problem)
         self.problems = ProblemList(shell, peers, self._views.node_name, cluster_problems)
         self.problems.watch(self._views.problems)
-        self._read_output = read_output
+        self._metrics = NodeCollector(shell, lambda: shell.mesh.reconnects, peers, self.problems.current, reads_own)
+        self._relay = Relay(shell, calls, lambda request: dispatch(request, self, is_relayed=True))
+        self._work = work
+        self._access = access
         self._backups = backups
         self._audit_log = audit_log
         self._free_disk_min_bytes = free_disk_min_bytes
@@ -108,35 +123,15 @@ class DaemonService:
         self.time_slicer = TimeSlicer()
         self.reads_own = reads_own
         self.feed = LiveFeed(shell, self.cluster, reads_own=reads_own)
-        # What others do as it is asked for.
-        self.relay = Relay(shell, calls, lambda request: dispatch(request, self, is_relayed=True)).ask
-        self.now_s = shell.utc
-        self.events = shell.subscriptions.stream
-        self.live = self.feed.read
-        self.metrics = metrics
-        self.archive = files.ask_for
-        self.need_files = files.need
-        self.set_pause = set_pause
-        self.nodes = self._views.nodes
-        self.node_name = self._views.node_name
-        self.ready = self._views.ready
-        self.handlers = self._views.handlers
-        self.queues = self._views.queues
-        self.limits = self._views.limits
-        self.handler = lambda type: find_handler(type, self._scheduler.registry)
-        if (store := shell.store) is not None:
-            self.rows = store.rows
-            self.states = store.states
-            self.scan = store.scan
-            self.list = store.list
-            self.ending_in = store.ending_in
-            self.jobs = store.jobs
 
     # -- The leader ----------------------------------------------------------------------------------------------------
 
     @property
     def leads(self) -> bool:
         return self._shell.leads
+
+    async def relay(self, request: ApiRequest) -> ApiResponse:
+        return await self._relay.ask(request)
 
     async def own_reads(self) -> OwnReads:
         shell = self._shell
@@ -156,6 +151,9 @@ class DaemonService:
 
     def audit(self, request: ApiRequest, response: ApiResponse) -> None:
         self._audit_log.record(request, response, self.now_s())
+
+    def now_s(self) -> float:
+        return self._shell.utc()
 
     def new_task_id(self) -> bytes:
         return self._ids.next(self.now_s())
@@ -187,6 +185,15 @@ class DaemonService:
 
     def key_ids(self) -> list[str]:
         return self._scheduler.seal.key_ids()
+
+    def handler(self, type: str) -> tuple[HandlerDefaults, ParamsCheck | None]:
+        return find_handler(type, self._scheduler.registry)
+
+    async def has_ended(self, access: Access, /) -> bool:
+        return await self._access.has_ended(access)
+
+    async def need_files(self, tasks: list[ev.NewTask], /) -> bool:
+        return await self._files.need(tasks)
 
     async def submit(
         self, tasks: list[ev.NewTask], run: ScheduledRun | None = None, *, may_use_reserve: bool = False
@@ -296,6 +303,9 @@ class DaemonService:
         ids = [task.id for task in tasks]
         return await self._store.existing(ids) if min(ids) <= self._shell.newest_id else set()
 
+    async def archive(self, caller: Caller, method: str, name: str, body: bytes = b"") -> ApiResponse:
+        return await self._files.ask_for(caller, method, name, body)
+
     async def file_store(self) -> FileStore:
         return await self._files.usage()
 
@@ -398,8 +408,8 @@ class DaemonService:
     async def output(
         self, id: bytes, attempt: int, worker: int, stream: str, offset: int, follow: bool
     ) -> AsyncIterator[tuple[int, bytes]]:
-        if worker == self._node.info.node_id and self._read_output is not None:
-            source = self._read_output(id, attempt, stream, offset, follow)
+        if worker == self._node.info.node_id and self._work is not None:
+            source = self._work.read_output(id, attempt, stream, offset, follow)
         else:
             source = read_answer(await self._calls.ask(worker, output_request(id, attempt, stream, offset, follow)))
         try:
@@ -414,6 +424,24 @@ class DaemonService:
 
     # -- Nodes ---------------------------------------------------------------------------------------------------------
 
+    def nodes(self) -> list[NodeView]:
+        return self._views.nodes()
+
+    def node_name(self, node_id: int) -> str:
+        return self._views.node_name(node_id)
+
+    def handlers(self) -> list[HandlerView]:
+        return self._views.handlers()
+
+    def queues(self) -> list[QueueView]:
+        return self._views.queues()
+
+    def limits(self) -> list[LimitView]:
+        return self._views.limits()
+
+    def events(self, wanted: EventFilter) -> AsyncIterator[list[EventView]]:
+        return self._shell.subscriptions.stream(wanted)
+
     async def drain(self, node_id: int, reason: str | None) -> None:
         await self._shell.ask(lambda call: ev.DrainRequested(call, node_id, reason))
 
@@ -423,8 +451,23 @@ class DaemonService:
     # -- Requests for any node -----------------------------------------------------------------------------------------
 
     def cluster(self) -> ClusterView:
-        read = () if self._node.scheduler is None else ("own" if self.reads_own else "all",)
+        visibility = "own" if self.reads_own else "all"
+        read = () if self._node.scheduler is None else (visibility,)
         return replace(self._views.cluster(), read=read).with_problems(self.problems.current())
+
+    def ready(self) -> Ready:
+        return self._views.ready()
+
+    def metrics(self) -> bytes:
+        return self._metrics.text()
+
+    def live(self, caller: Caller, /) -> AsyncIterator[bytes]:
+        return self.feed.read(caller)
+
+    async def set_pause(self, user: str, wanted: PauseRequest | None, /) -> OwnWorker:
+        if self._work is None:
+            return await no_worker(user, wanted)
+        return await self._work.availability.set_pause(user, wanted)
 
     def backup(self) -> AsyncIterator[bytes]:
         if self._shell.store is not None and self._shell.store.is_shared:
@@ -432,3 +475,25 @@ class DaemonService:
         if self._backups is None:
             raise Conflict("this node is a worker only, and keeps nothing that outlives it: ask a scheduler's daemon")
         return self._backups.parts()
+
+    # -- Stored tasks --------------------------------------------------------------------------------------------------
+
+    async def rows(self, ids: list[bytes]) -> list[TaskRow]:
+        return await self._store.rows(ids)
+
+    async def states(self, ids: list[bytes]) -> dict[bytes, int]:
+        return await self._store.states(ids)
+
+    async def ending_in(self, suffix: str, limit: int) -> list[bytes]:
+        return await self._store.ending_in(suffix, limit)
+
+    async def jobs(self, number: int, limit: int) -> list[bytes]:
+        return await self._store.jobs(number, limit)
+
+    async def scan(self, query: Query) -> tuple[list[TaskRow], bytes | None]:
+        return await self._store.scan(query)
+
+    # The last method, because after it the word `list` means this method and not the type.
+
+    async def list(self, query: Query) -> list[TaskRow]:
+        return await self._store.list(query)

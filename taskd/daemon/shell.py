@@ -1,4 +1,5 @@
-"""The shell around the pure node: tells it what happened, and does what it asks for, once per turn of the event loop.
+"""The shell around the pure node: it passes events to the node, and carries out the node's effects once per turn of the
+event loop.
 
 Everything that happens in one turn is collected: one commit, one write per peer, one wake-up. A bug in the node or in
 an effect ends the process before anything else is sent. The next process continues from the disk.
@@ -9,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from operator import attrgetter
 from typing import Any
@@ -29,7 +30,7 @@ from taskd.daemon.subscriptions import Subscriptions
 from taskd.errors import NoRoom, Overloaded, Stopping, StoreError, TaskdError
 from taskd.net.connection import monotonic as monotonic  # noqa: PLC0414  # The clock of the whole daemon.
 from taskd.net.mesh import Mesh
-from taskd.protocol.messages import AttemptEnded, AttemptStarted, Problem, TaskRow, Term
+from taskd.protocol.messages import AttemptEnded, Problem, TaskRow, Term
 from taskd.runner.runner import Runner
 from taskd.store.base import Deposed, Store, StoreUnavailable
 from taskd.store.journal.journal import Journal
@@ -41,6 +42,8 @@ ROOM_CHECK_S = 0.5
 AWAY_S = 2.0  # A shared database that takes longer for a commit counts as away.
 # If no leader has acknowledged outcomes for this long, they are written so that they survive a crash of the machine.
 JOURNAL_SYNC_S = 0.5
+
+EffectHandlers = Mapping[type[fx.Effect], Callable[[Any], None]]
 
 _id_of: Callable[[TaskRow], bytes] = attrgetter("id")
 
@@ -54,25 +57,32 @@ class Answered(Struct, frozen=True):
 
 
 class Shell:
-    """Joins one Node with the outside world. Owns the clock, the commit in progress, and the calls that wait for an
-    answer."""
+    """Connects one Node to the outside world. It owns the clock, the commit in progress, and the calls that wait for an
+    answer. Events are accepted from the start, but effects are carried out only after `connect`."""
 
     def __init__(
         self,
         node: Node,
         subscriptions: Subscriptions,
-        store: Store | None,
-        journal: Journal | None,
+        mesh: Mesh,
+        *,
+        store: Store | None = None,
+        journal: Journal | None = None,
+        runner: Runner | None = None,
         stall_s: float = STALL_S,
     ) -> None:
-        """`stall_s`: after a longer pause of this process, the node first looks around before it decides anything. This
-        is half of the time after which peers give up on a silent node."""
+        """A scheduler needs `store`. A worker needs `journal` and `runner`.
+
+        Args:
+            stall_s: After a longer pause of this process, the node checks its peers before it decides anything. This is
+                half of the time after which peers give up on a silent node.
+        """
         self.node = node
         self.subscriptions = subscriptions
+        self.mesh = mesh
         self.store = store
         self.journal = journal
-        self.mesh: Mesh  # These two are set before the first effect that needs them.
-        self.runner: Runner
+        self.runner = runner
         self.leader: int | None = None
         self.term: Term | None = None
         self.leaderless_since = monotonic()  # only valid while there is no leader
@@ -85,7 +95,7 @@ class Shell:
         self._loop = asyncio.get_running_loop()
         self._alive_at = float("inf")  # when the event loop last showed that it runs; checked once it has started
         self._is_broken = False
-        self._turn_is_due = False
+        self._turn_is_due = True  # `connect` schedules the first turn.
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = float("inf")
         self._commits: asyncio.Queue[fx.Commit] = asyncio.Queue(1)
@@ -98,29 +108,47 @@ class Shell:
         self._unwritten: list[AttemptEnded] = []
         self._unsynced_since: float | None = None
         self._utc_offset_s = 0.0
-        self.do: dict[type[fx.Effect], Callable[[Any], None]] = {
-            fx.Send: self._send_watched if os.environ.get(failpoints.VARIABLE) else self._send,
+        self._handlers = self._own_handlers()
+        self._read_clock()
+        self._clock_jumps = ClockJumps(self._utc_offset_s)
+
+    def connect(self, handlers: EffectHandlers) -> None:
+        """Add the effect handlers of the parts that are built on this shell, and start to carry out effects.
+
+        Raises:
+            AssertionError: An effect that this node can request has no handler, or has two.
+        """
+        if twice := handlers.keys() & self._handlers.keys():
+            raise AssertionError(f"effects with two handlers: {_names(twice)}")
+        self._handlers.update(handlers)
+        if missing := _effects_of(self.node) - self._handlers.keys():
+            raise AssertionError(f"effects without a handler: {_names(missing)}")
+        self._loop.call_soon(self._turn)
+
+    def _own_handlers(self) -> dict[type[fx.Effect], Callable[[Any], None]]:
+        subscriptions = self.subscriptions
+        handlers: dict[type[fx.Effect], Callable[[Any], None]] = {
+            fx.Send: self._send_with_failpoints if os.environ.get(failpoints.VARIABLE) else self._send,
             fx.Disconnect: lambda effect: self.mesh.disconnect(effect.node_id, effect.reason),
-            fx.Commit: self._commit,
             fx.Reply: self._reply,
             fx.Announce: lambda effect: subscriptions.announce(effect.changes),
             fx.AnnounceRows: lambda effect: subscriptions.announce_rows(effect.rows),
             fx.AnnounceNode: lambda effect: subscriptions.announce_node(effect, self.utc()),
             fx.Superseded: lambda effect: subscriptions.announce_superseded(effect, self.utc()),
-            fx.Start: lambda effect: self.runner.start(effect.attempts),
-            fx.Terminate: lambda effect: self.runner.terminate(effect.key),
-            fx.Kill: lambda effect: self.runner.kill(effect.key),
-            fx.WriteJournal: self._write_journal,
-            fx.Forged: lambda effect: None,  # Other parts replace these two.
-            fx.StartRun: lambda effect: None,
             fx.Log: lambda effect: log(effect.level, effect.event, **effect.fields),
             fx.Follow: self._follow,
             fx.Exit: lambda effect: self._exit(effect.status, effect.reason),
         }
         if self._store_reader is not None:
-            self.do.update(dict.fromkeys(fx.Read.__subclasses__(), self._store_reader.want))
-        self._read_clock()
-        self._clock_jumps = ClockJumps(self._utc_offset_s)
+            handlers[fx.Commit] = self._commit
+            handlers.update(dict.fromkeys(fx.Read.__subclasses__(), self._store_reader.want))
+        runner = self.runner
+        if runner is not None and self.journal is not None:
+            handlers[fx.Start] = lambda effect: runner.start(effect.attempts)
+            handlers[fx.Terminate] = lambda effect: runner.terminate(effect.key)
+            handlers[fx.Kill] = lambda effect: runner.kill(effect.key)
+            handlers[fx.WriteJournal] = partial(self._write_journal, self.journal, runner)
+        return handlers
 
     # -- In ------------------------------------------------------------------------------------------------------------
 
@@ -142,10 +170,6 @@ class Shell:
         if not self._turn_is_due:
             self._turn_is_due = True
             self._loop.call_soon(self._turn)
-
-    def progressed(self, started: list[AttemptStarted], ended: list[AttemptEnded]) -> None:
-        """The runners report what has started and ended."""
-        self.post_event(ev.Progressed(started, ended))
 
     def store_lost(self, reason: str) -> None:
         """The store can no longer write, so nothing can be promised."""
@@ -204,10 +228,10 @@ class Shell:
         if self._is_broken:
             return
         now = monotonic()
-        do = self.do
+        handlers = self._handlers
         try:
             for effect in self.node.take_effects(now):
-                do[type(effect)](effect)
+                handlers[type(effect)](effect)
             self._set_timer(now)
         except Exception as error:
             self._break(error)
@@ -237,7 +261,7 @@ class Shell:
     def _send(self, effect: fx.Send) -> None:
         self.mesh.send(effect.node_id, effect.message)
 
-    def _send_watched(self, effect: fx.Send) -> None:
+    def _send_with_failpoints(self, effect: fx.Send) -> None:
         name = type(effect.message).__name__
         failpoints.hit(f"send.before.{name}")
         self._send(effect)
@@ -260,12 +284,11 @@ class Shell:
         else:
             future.set_result(Answered(effect.answer, effect.durability))
 
-    def _write_journal(self, effect: fx.WriteJournal) -> None:
-        assert self.journal is not None
+    def _write_journal(self, journal: Journal, runner: Runner, effect: fx.WriteJournal) -> None:
         failpoints.hit("journal.before")
         self._unwritten += effect.ended
         try:
-            self.journal.append(effect)
+            journal.append(effect)
         except (OSError, StoreError) as error:
             # Outcomes are in memory and on their way to the leader. Only a crash at this moment would cause a second
             # run.
@@ -277,7 +300,7 @@ class Shell:
                 log("info", "the journal can be written again")
             self._journal_fails = False
             if self._unwritten:
-                self.runner.written_down(self._unwritten)
+                runner.written_down(self._unwritten)
                 self._unwritten = []
         failpoints.hit("journal.after")
         if effect.ended and self._unsynced_since is None:
@@ -393,3 +416,20 @@ class Shell:
                 future.set_exception(Stopping())
         if self._timer is not None:
             self._timer.cancel()
+
+
+def _effects_of(node: Node) -> set[type[fx.Effect]]:
+    """The effects that a node with these roles can request. A new effect counts for both roles until it is listed."""
+    reads = set(fx.Read.__subclasses__())
+    # Effects that are defined in other modules never leave the core.
+    public = {effect for effect in fx.Effect.__subclasses__() if effect.__module__ == fx.__name__}
+    effects = (public - {fx.Read}) | reads
+    if node.scheduler is None:
+        effects -= {fx.Commit, *reads}
+    if node.worker is None:
+        effects -= {fx.Start, fx.Terminate, fx.Kill, fx.WriteJournal}
+    return effects
+
+
+def _names(effects: Iterable[type[fx.Effect]]) -> str:
+    return ", ".join(sorted(effect.__name__ for effect in effects))

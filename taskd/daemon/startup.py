@@ -1,6 +1,6 @@
-"""The parts of a daemon, one function for each. `main.py` calls them in this order; the stack closes them in reverse.
+"""The steps that start a daemon. `main.py` calls them in this order, and an exit stack closes the parts in reverse.
 
-Each function returns a part that works, and leaves on the stack what closes it.
+First the disks are opened. Then all parts are constructed and connected. Only then does the daemon use the network.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import contextlib
 import sys
 from collections.abc import Coroutine
 from contextlib import AsyncExitStack
+from dataclasses import dataclass
 from hashlib import blake2b
 from pathlib import Path
 from random import Random
@@ -38,24 +39,22 @@ from taskd.daemon.https import Https
 from taskd.daemon.join_log import report_search
 from taskd.daemon.logs import log
 from taskd.daemon.relay import executors
-from taskd.daemon.relay.calls import Calls
+from taskd.daemon.relay.calls import CallMessage, Calls
 from taskd.daemon.relay.outputs import PREFIX, answer_output
 from taskd.daemon.schedule_access import ACCESS_PATH, AccessCheck
 from taskd.daemon.sd_notify import Startup
 from taskd.daemon.service import DaemonService
 from taskd.daemon.shell import Shell
 from taskd.daemon.state_dir import Identity, StateDirectory
-from taskd.daemon.status.metrics import NodeCollector
 from taskd.daemon.store_reader import watch_leader
 from taskd.daemon.subscriptions import Subscriptions
-from taskd.daemon.worker.availability import no_worker
 from taskd.daemon.worker.runners import WorkerRunners
 from taskd.errors import NoRoom, StoreError, TaskdError
 from taskd.net.discovery import Discovery
 from taskd.net.keyring import Keys
 from taskd.net.mesh import Mesh
 from taskd.net.tls import SchedulerKey
-from taskd.protocol.messages import NodeInfo
+from taskd.protocol.messages import NodeInfo, Role
 from taskd.store.base import Store, StoreUnavailable
 from taskd.store.journal.journal import Journal
 from taskd.store.sqlite.store import SQLiteStore
@@ -84,6 +83,33 @@ class Background:
         task.add_done_callback(self._tasks.discard)
 
 
+@dataclass(frozen=True, kw_only=True)
+class Resources:
+    """What a daemon has opened on its machine before its node exists."""
+
+    stack: AsyncExitStack  # closes all parts
+    config: Config  # as it was at the start of the process
+    state: StateDirectory
+    socket: str  # the path of the API socket
+    info: NodeInfo
+    files: Files
+    store: Store | None  # None: this node is not a scheduler
+    loaded: ev.Loaded | None  # the content of `store`
+    work: WorkerRunners | None  # None: this node is not a worker
+
+
+@dataclass(frozen=True, kw_only=True)
+class Parts:
+    """The connected parts of a daemon."""
+
+    resources: Resources
+    background: Background
+    mesh: Mesh
+    shell: Shell
+    audit: AuditLog
+    service: DaemonService
+
+
 # -- A scheduler's database --------------------------------------------------------------------------------------------
 
 
@@ -93,6 +119,7 @@ async def open_store(
     stop_wanted: asyncio.Event,
     url: str,
     identity: Identity,
+    *,
     startup: Startup,
 ) -> tuple[Store, ev.Loaded] | None:
     """Open the database as soon as its disk has room for that, or its server answers, and read what a scheduler needs
@@ -144,6 +171,7 @@ async def start_worker(
     store_id: bytes,
     socket: str,
     config: Config,
+    *,
     keys: Keys,
     files: Files,
     name: str,
@@ -160,7 +188,7 @@ async def start_worker(
         socket,
         config.worker,
         journal,
-        files,
+        files=files,
         name=name,
         holds_scheduler_key=isinstance(keys.current, SchedulerKey),
     )
@@ -170,43 +198,148 @@ async def start_worker(
     return work
 
 
-# -- The node, and the shell around it ---------------------------------------------------------------------------------
+# -- The node, and the parts around it ---------------------------------------------------------------------------------
 
 
-def open_shell(
-    stack: AsyncExitStack,
-    info: NodeInfo,
-    config: Config,
-    opened: tuple[Store, ev.Loaded] | None,
-    work: WorkerRunners | None,
-    *,
-    is_founder: bool,
-) -> Shell:
-    """Make a node and tell it what its disks hold. `opened`: see open_store. `is_founder`: this process made the
-    cluster key, so there is no other scheduler to look for."""
+async def assemble(resources: Resources, keys: Keys, *, is_founder: bool) -> Parts:
+    """Construct the parts and connect them. Nothing is sent or received yet.
+
+    Args:
+        is_founder: This process has made the cluster key, so no other scheduler can exist.
+    """
+    stack = resources.stack
+    config = resources.config
+    network = config.network
+
+    # The shell and the calls send through the mesh, and the mesh delivers to them, but only after `join_cluster`.
+    def on_event(event: ev.PeerUp | ev.PeerDown | ev.Received | ev.Collided) -> None:
+        if isinstance(event, ev.PeerDown):
+            calls.peer_down(event.node_id)
+        shell.post_event(event)
+
+    def on_call(node_id: int, message: CallMessage, key_role: Role) -> None:
+        calls.on_message(node_id, message, key_role)
+
+    mesh = Mesh(
+        node=resources.info,
+        cluster=config.node.cluster,
+        key=keys,
+        listen=network.listen,
+        join=network.join,
+        heartbeat_s=network.heartbeat_s,
+        peer_timeout_s=network.peer_timeout_s,
+        redial_max_s=network.redial_max_s,
+        random=Random(),  # noqa: S311  # jitter, no secret
+        on_event=on_event,
+        on_call=on_call,
+        log=log,
+    )
+    shell = _open_shell(resources, mesh, is_founder=is_founder)
+    audit = AuditLog(resources.state.main / "audit.log", config.api.audit_bytes_max)
+    stack.callback(audit.close)
+    background = await Background.opened(stack)
+    calls = Calls(background.group, mesh)
+    service = _open_service(resources, shell, calls, audit)
+
+    async def start_scheduled(run: ScheduledRun) -> None:
+        left_out = await start_run(run, service)
+        if left_out is not None:
+            shell.post_event(left_out)
+
+    _connect_scheduler(resources, shell, is_founder=is_founder)
+    if resources.work is not None:
+        resources.work.connect(shell.post_event)
+        resources.work.inputs.connect(lambda request: dispatch(request, service))
+    shell.connect({fx.Forged: audit.forged, fx.StartRun: lambda effect: background.start(start_scheduled(effect.run))})
+    background.start(shell.run())
+    return Parts(resources=resources, background=background, mesh=mesh, shell=shell, audit=audit, service=service)
+
+
+def _open_shell(resources: Resources, mesh: Mesh, *, is_founder: bool) -> Shell:
+    config = resources.config
+    work = resources.work
     subscriptions = Subscriptions()
-    stack.callback(subscriptions.close)
-    store, loaded = opened or (None, None)
-    settings = scheduler_settings(config) if store is not None else None
+    resources.stack.callback(subscriptions.close)
+    settings = scheduler_settings(config) if resources.store is not None else None
     offer = work.offer() if work is not None else None
     random = Random()  # noqa: S311  # jitter, no secret
-    node = Node(info, random, settings, offer, is_founder=is_founder, next_after=next_after)
-    journal = work.journal if work is not None else None
-    shell = Shell(node, subscriptions, store, journal, stall_s=config.network.peer_timeout_s / 2)
-    stack.callback(shell.close)
-    if store is not None and loaded is not None:
-        if isinstance(store, SQLiteStore):
-            store.on_lost = shell.store_lost  # At once, without waiting for a commit that would fail.
-        shell.newest_id = loaded.newest_id
-        shell.post_event(loaded)
-        if loaded.is_empty and not (is_founder or store.is_shared):
-            log("info", "looking for other schedulers", seconds=round(config.scheduler.empty_wait_s))
-    if work is not None:
-        shell.runner = work.runner
-        work.on_progress = shell.progressed
-        work.on_gpus_changed = lambda: shell.post_event(ev.OfferChanged(work.offer()))
-        shell.post_event(work.load_journal())
+    node = Node(resources.info, random, settings, offer, is_founder=is_founder, next_after=next_after)
+    shell = Shell(
+        node,
+        subscriptions,
+        mesh,
+        store=resources.store,
+        journal=work.journal if work is not None else None,
+        runner=work.runner if work is not None else None,
+        stall_s=config.network.peer_timeout_s / 2,
+    )
+    resources.stack.callback(shell.close)
     return shell
+
+
+def _open_service(resources: Resources, shell: Shell, calls: Calls, audit: AuditLog) -> DaemonService:
+    """Construct the service behind the API, and let it answer the calls of other nodes."""
+    config = resources.config
+    store = resources.store
+    work = resources.work
+    free_min_bytes = config.scheduler.free_disk_min_bytes
+    backups = None
+    if isinstance(store, SQLiteStore):
+        backups = Backups(store, resources.info, config.node.cluster, free_min_bytes)
+    authenticator = UnixAuthenticator(config.api.socket_group, config.api.socket_mode)
+    access = AccessCheck(shell, calls, tokens_path(config), authenticator.may_connect)
+    executor_ends = executors.ExecutorEnds(calls, work.python.end_executor if work is not None else None)
+    service = DaemonService(
+        shell,
+        calls,
+        resources.files,
+        cluster=config.node.cluster,
+        state_dir=str(resources.state.path.absolute()),
+        reads_own=config.api.read == "own",
+        free_disk_min_bytes=free_min_bytes,
+        audit_log=audit,
+        access=access,
+        executor_ends=executor_ends,
+        backups=backups,
+        work=work,
+    )
+    service.problems.watch(shell.problems, shell.mesh.problems, resources.files.problems)
+    if work is not None:
+        service.problems.watch(work.problems)
+
+    async def answer(request: ApiRequest) -> ApiResponse:
+        """Answer another node: a relayed request if this node leads, or a request of the leader."""
+        try:
+            if request.path == ACCESS_PATH:
+                return await access.answer(request)
+            if request.path.startswith(executors.PREFIX):
+                return executor_ends.answer(request)
+            if request.path.startswith(PREFIX):
+                return answer_output(request, work.read_output if work is not None else None)
+        except TaskdError as error:
+            return error_response(error)
+        return await dispatch(request, service, is_relayed=True)
+
+    calls.serve(answer)
+    return service
+
+
+def _connect_scheduler(resources: Resources, shell: Shell, *, is_founder: bool) -> None:
+    """Pass the content of the database, the signing keys and the port for files to the scheduler, if there is one."""
+    scheduler = shell.node.scheduler
+    store = resources.store
+    loaded = resources.loaded
+    if scheduler is None or store is None or loaded is None:
+        return
+    if isinstance(store, SQLiteStore):
+        store.watch_writer(shell.store_lost)  # The daemon ends at once, without waiting for a commit that would fail.
+    shell.newest_id = loaded.newest_id
+    shell.post_event(loaded)
+    if loaded.is_empty and not (is_founder or store.is_shared):
+        log("info", "looking for other schedulers", seconds=round(resources.config.scheduler.empty_wait_s))
+    scheduler.leadership.files_port = resources.files.port
+    scheduler.seal.change(*shell.mesh.ring.seal_secrets)
+    shell.mesh.rotation.on_keys = lambda secrets, replaced: shell.post_event(ev.KeysChanged(secrets, replaced))
 
 
 def scheduler_settings(config: Config) -> SchedulerSettings:
@@ -221,145 +354,74 @@ def scheduler_settings(config: Config) -> SchedulerSettings:
 # -- Other nodes -------------------------------------------------------------------------------------------------------
 
 
-async def open_mesh(
-    stack: AsyncExitStack,
-    background: Background,
-    state: StateDirectory,
-    config: Config,
-    keys: Keys,
-    shell: Shell,
-    calls: Calls,
-) -> Mesh:
+async def join_cluster(parts: Parts) -> None:
     """Listen for other nodes and look for schedulers. Raises ConfigError."""
-    info = shell.node.info
-    network = config.network
-
-    def on_event(event: ev.PeerUp | ev.PeerDown | ev.Received | ev.Collided) -> None:
-        if isinstance(event, ev.PeerDown):
-            calls.peer_down(event.node_id)
-        shell.post_event(event)
-
-    mesh = Mesh(
-        node=info,
-        cluster=config.node.cluster,
-        key=keys,
-        listen=network.listen,
-        join=network.join,
-        heartbeat_s=network.heartbeat_s,
-        peer_timeout_s=network.peer_timeout_s,
-        redial_max_s=network.redial_max_s,
-        random=Random(),  # noqa: S311  # jitter, no secret
-        on_event=on_event,
-        on_call=calls.on_message,
-        log=log,
-    )
-    shell.mesh = calls.mesh = mesh
-    if (scheduler := shell.node.scheduler) is not None:
-        scheduler.seal.change(*mesh.ring.seal_secrets)
-        mesh.rotation.on_keys = lambda secrets, replaced: shell.post_event(ev.KeysChanged(secrets, replaced))
-    addresses = Addresses(state.main / "addresses.json", mesh)
+    resources = parts.resources
+    network = resources.config.network
+    mesh = parts.mesh
+    shell = parts.shell
+    addresses = Addresses(resources.state.main / "addresses.json", mesh)
     addresses.load()
     await mesh.start()
-    stack.push_async_callback(mesh.stop, "stopping")
-    background.start(addresses.keep())
-    if scheduler is None:
-        background.start(report_search(shell, mesh, [*(["mDNS"] if network.mdns else []), *network.join]))
+    resources.stack.push_async_callback(mesh.stop, "stopping")
+    # A worker's tasks continue after an error too, so peers expect it back unless it stops for good.
+    mesh.is_restarting = resources.work is not None
+    parts.background.start(addresses.keep())
+    if shell.node.scheduler is None:
+        sources = ["mDNS", *network.join] if network.mdns else list(network.join)
+        parts.background.start(report_search(shell, mesh, sources))
     if network.mdns:
         discovery = Discovery(
-            info, lambda: mesh.ring.fingerprints, mesh, network.interfaces, log, lambda: shell.leader is not None
+            resources.info,
+            lambda: mesh.ring.fingerprints,
+            mesh,
+            network.interfaces,
+            log,
+            lambda: shell.leader is not None,
         )
-        background.start(discovery.run())
-    return mesh
+        parts.background.start(discovery.run())
+
+
+# -- Background work ---------------------------------------------------------------------------------------------------
+
+
+def start_background_work(parts: Parts) -> None:
+    """Start the loops that run until the daemon stops."""
+    start = parts.background.start
+    shell = parts.shell
+    files = parts.resources.files
+    store = parts.resources.store
+    work = parts.resources.work
+    start(files.run(shell, parts.mesh, on_reachable=work.report_offer if work is not None else lambda: None))
+    if work is not None:
+        start(work.gpus.run())
+        start(work.usage.run(lambda usage: shell.post_event(ev.UsageMeasured(usage))))
+        start(work.keep_pruning())
+        start(work.watch_health())
+        start(work.availability.watch(shell, work.offer))
+        # Handlers are loaded in the background: a module may hang, and the service manager would give up on the daemon.
+        start(work.pool.load(work.report_offer))
+    start(parts.service.problems.run(parts.mesh.report))
+    if store is not None:
+        start(files.keep_pruning(store, parts.service.metadata))
+        start(parts.service.feed.run())
+        start(parts.service.watch_disk())
+        if store.is_shared:
+            start(watch_leader(store, shell.post_event, shell.node))
 
 
 # -- Clients -----------------------------------------------------------------------------------------------------------
 
 
-async def serve_api(
-    stack: AsyncExitStack,
-    background: Background,
-    state: StateDirectory,
-    config: Config,
-    socket: str,
-    shell: Shell,
-    store: Store | None,
-    work: WorkerRunners | None,
-    mesh: Mesh,
-    calls: Calls,
-    audit: AuditLog,
-    files: Files,
-) -> DaemonService:
-    """Answer clients on the socket and over HTTPS, and requests that other nodes relay. Raises ConfigError."""
-    cluster = config.node.cluster
-    free_min_bytes = config.scheduler.free_disk_min_bytes
-    read_output = work.read_output if work is not None else None
-    metrics = NodeCollector(
-        shell,
-        lambda: mesh.reconnects,
-        mesh.peers,
-        lambda: service.problems.current(),  # noqa: PLW0108  # The service does not exist yet.
-        hides_types=config.api.read == "own",
-    ).text
-    backups = Backups(store, shell.node.info, cluster, free_min_bytes) if isinstance(store, SQLiteStore) else None
-    executor_ends = executors.ExecutorEnds(calls, work.python.end_executor if work is not None else None)
-    service: DaemonService = DaemonService(
-        shell,
-        calls,
-        cluster,
-        mesh.peers,
-        files,
-        read_output,
-        metrics,
-        free_min_bytes,
-        backups,
-        audit,
-        str(state.path.absolute()),
-        work.availability.set_pause if work is not None else no_worker,
-        work.supervisor if work is not None else None,
-        executor_ends,
-        reads_own=config.api.read == "own",
-    )
-    service.problems.watch(shell.problems, mesh.problems, files.problems)
-    if work is not None:
-        service.problems.watch(work.problems)
-    background.start(service.problems.run(mesh.report))
-    if store is not None:
-        background.start(service.feed.run())
-        background.start(service.watch_disk())
+async def serve_api(parts: Parts) -> None:
+    """Answer clients on the socket and over HTTPS. Raises ConfigError."""
+    stack = parts.resources.stack
+    config = parts.resources.config
     api = config.api
-    access = AccessCheck(
-        shell, calls, tokens_path(config), UnixAuthenticator(api.socket_group, api.socket_mode).may_connect
-    )
-    service.has_ended = access.has_ended
-
-    async def answer(request: ApiRequest) -> ApiResponse:
-        """Answer another node: a relayed request if this node leads, or a request of the leader."""
-        try:
-            if request.path == ACCESS_PATH:
-                return await access.answer(request)
-            if request.path.startswith(executors.PREFIX):
-                return executor_ends.answer(request)
-            if request.path.startswith(PREFIX):
-                return answer_output(request, read_output)
-        except TaskdError as error:
-            return error_response(error)
-        return await dispatch(request, service, is_relayed=True)
-
-    async def start(run: ScheduledRun) -> None:
-        left_out = await start_run(run, service)
-        if left_out is not None:
-            shell.post_event(left_out)
-
-    calls.answer = answer
-    shell.do[fx.StartRun] = lambda effect: background.start(start(effect.run))
-    if store is not None and store.is_shared:
-        background.start(watch_leader(store, shell.post_event, shell.node))
-    if work is not None:
-        work.inputs.ask.set_result(lambda request: dispatch(request, service))
     user_limits = UserLimits(api.requests_per_s_max)
     local = await serve(
-        service,
-        Path(socket),
+        parts.service,
+        Path(parts.resources.socket),
         api.socket_mode,
         api.socket_group,
         body_bytes_max=api.body_bytes_max,
@@ -368,9 +430,8 @@ async def serve_api(
     )
     stack.push_async_callback(local.close)
     if api.listen:
-        https = await asyncio.to_thread(Https, service, config, user_limits)  # It may wait for a lock.
+        https = await asyncio.to_thread(Https, parts.service, config, user_limits)  # It may wait for a lock.
         stack.push_async_callback(https.close)
-        service.problems.watch(https.problems)
+        parts.service.problems.watch(https.problems)
         if not https.open():
-            background.start(https.keep_trying())
-    return service
+            parts.background.start(https.keep_trying())

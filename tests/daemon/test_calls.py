@@ -59,10 +59,11 @@ class Pair:
     """A leader that answers with `answer`, and a worker that asks."""
 
     def __init__(self, answer: Callable[[ApiRequest], Awaitable[ApiResponse]], group: asyncio.TaskGroup) -> None:
-        self.leader, self.worker = Calls(group), Calls(group)
-        self.leader.answer = answer
-        self.to_worker, self.to_leader = Wire(LEADER, WORKER), Wire(WORKER, LEADER)
-        self.leader.mesh, self.worker.mesh = self.to_worker, self.to_leader
+        self.to_worker = Wire(LEADER, WORKER)
+        self.to_leader = Wire(WORKER, LEADER)
+        self.leader = Calls(group, self.to_worker)
+        self.worker = Calls(group, self.to_leader)
+        self.leader.serve(answer)
         self.to_worker.peer, self.to_leader.peer = self.worker, self.leader
 
     async def ask(self, path: str = "/v1/tasks", body: bytes = b"", **query: str) -> ApiResponse:
@@ -304,9 +305,8 @@ class Peers:
     """Any number of peers of one node, of whose messages only its answers are seen."""
 
     def __init__(self, group: asyncio.TaskGroup, answer: Callable[[ApiRequest], Awaitable[ApiResponse]]) -> None:
-        self.calls = Calls(group)
-        self.calls.answer = answer
-        self.calls.mesh = self
+        self.calls = Calls(group, self)
+        self.calls.serve(answer)
         self.statuses: dict[tuple[int, int], int] = {}
 
     def send(self, node_id: int, message: msg.Message) -> bool:

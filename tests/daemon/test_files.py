@@ -145,7 +145,7 @@ async def test_freeing_deletes_only_files_of_that_owner_which_are_not_in_use(fil
     schedules.load([MetadataRow("schedule", "bob", "job", nightly.encode(), 0.0, 0.0, rows[0].commit_id)])
     shell = SimpleNamespace(leader=1, subscriptions=Subscriptions())
     mesh = SimpleNamespace(peers=list, ring=SimpleNamespace(keys=Keys(KEY)))
-    running = asyncio.create_task(files.run(cast("Shell", shell), cast("Mesh", mesh)))
+    running = asyncio.create_task(files.run(cast("Shell", shell), cast("Mesh", mesh), lambda: None))
     store = SQLiteStore(tmp_path / "taskd.db")
     try:
         await store.commit(commit(rows))
@@ -169,8 +169,9 @@ async def test_a_worker_knows_whether_it_can_fetch_files(files: Files, monkeypat
     peers = [peer]
     shell, mesh = SimpleNamespace(leader=2, subscriptions=Subscriptions()), SimpleNamespace(peers=lambda: peers)
     seen: asyncio.Queue[bool] = asyncio.Queue()
-    files.on_reachable = lambda: seen.put_nowait(files.is_reachable)
-    running = asyncio.create_task(files.run(cast("Shell", shell), cast("Mesh", mesh)))
+    running = asyncio.create_task(
+        files.run(cast("Shell", shell), cast("Mesh", mesh), lambda: seen.put_nowait(files.is_reachable))
+    )
     async with asyncio.timeout(20):
         assert await seen.get() is True
         peers[:] = [replace(peer, files_port=free_port())]

@@ -34,11 +34,10 @@ class Stage(Audience):
         super().__init__()
         self.directory = directory / "inputs"
         self.archives: Any = SimpleNamespace(open=self.open_archive)
-        self.inputs = Inputs(self.directory, self.on_progress, self.archives)
+        self.inputs = Inputs(self.directory, self.on_progress, self.archives, lambda begin, _: self.begun.append(begin))
         self.has_files = asyncio.Event()
         self.begun: list[Begin] = []
-        self.inputs.start_now = lambda begin, stored: self.begun.append(begin)
-        self.inputs.ask.set_result(self.answer)
+        self.inputs.connect(self.answer)
         self.asked: list[tuple[str, str]] = []
         self.has_leader = True
 

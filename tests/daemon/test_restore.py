@@ -67,7 +67,7 @@ async def test_it_holds_what_was_there_when_it_was_made(backup, tmp_path):
         assert [row.id for row in await unfinished(store)] == [task_id(1), task_id(2), task_id(3)]
         assert store.store_id.hex() != done.manifest.store_id, "the store that was copied may still live"
         loaded = await store.load()
-        assert (loaded.term, loaded.seen) == (commit_id(3, NODE, 7, 0).term, [commit_id(3, NODE, 7, 5)])
+        assert (loaded.term, loaded.version_vector) == (commit_id(3, NODE, 7, 0).term, [commit_id(3, NODE, 7, 5)])
         assert loaded.is_empty, "it looks for others first, as an empty disk does"
         await store.commit(commit(term=commit_id(4, NODE, 8, 0).term))
         assert not (await store.load()).is_empty, "it has known a leader since"

@@ -25,7 +25,6 @@ from taskd.daemon.service import DaemonService
 from taskd.daemon.shell import Answered, monotonic
 from taskd.daemon.status import cluster_view as views_module
 from taskd.daemon.subscriptions import Subscriptions
-from taskd.daemon.worker.availability import no_worker
 from taskd.errors import DiskFull, NoLeader, Unavailable
 from taskd.net.dial_errors import DialErrors
 from taskd.protocol.messages import HandlerInfo, NodeInfo, NodeRow, TaskRow, Term
@@ -92,7 +91,6 @@ class FakeRoster(list[Any]):
 
 
 class FakeStore:
-    states = scan = list = ending_in = jobs = None  # Passed on as they are.
     is_shared = False
 
     def __init__(self) -> None:
@@ -134,16 +132,26 @@ class Stage:
             leader=None, term=None, is_stopping=False,
             leaderless_since=monotonic(), newest_id=bytes(16), exited=asyncio.get_running_loop().create_future(),
             utc=lambda: self.now_s, ask=self.ask, post_event=self.told.append, lacks_room=False, is_store_away=False,
-            mesh=SimpleNamespace(dial_errors=DialErrors()), leads=False,
+            mesh=SimpleNamespace(dial_errors=DialErrors(), peers=lambda: self.peers), leads=False,
         )  # fmt: skip
         shell: Any = self.shell
         calls: Any = None
         files: Any = SimpleNamespace(ask_for=None, need=AsyncMock(return_value=True), copies_problem=str)
-        audit: Any = None
+        unused: Any = None
         self.service = DaemonService(
-            shell, calls, "lan", lambda: self.peers, files, None, lambda: b"", 1 << 20, None, audit, "/state",
-            no_worker, None, ExecutorEnds(calls, None), reads_own=False,
-        )  # fmt: skip
+            shell,
+            calls,
+            files,
+            cluster="lan",
+            state_dir="/state",
+            reads_own=False,
+            free_disk_min_bytes=1 << 20,
+            audit_log=unused,
+            access=unused,
+            executor_ends=ExecutorEnds(calls, None),
+            backups=None,
+            work=None,
+        )
 
     async def ask(self, make: Any) -> Answered:
         self.told.append(make(1))

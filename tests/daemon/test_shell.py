@@ -98,8 +98,12 @@ class FakeRunner:
     def kill(self, key: msg.AttemptKey) -> None: ...
 
 
+OTHER_HANDLERS = {fx.Forged: lambda effect: None, fx.StartRun: lambda effect: None}
+
+
 @asynccontextmanager
 async def running(shell: Shell) -> AsyncIterator[Shell]:
+    shell.connect(OTHER_HANDLERS)
     work = asyncio.ensure_future(shell.run())
     try:
         yield shell
@@ -127,8 +131,7 @@ async def head(store: FakeStore, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
     monkeypatch.setattr(scheduler, "JOIN_S", 0.0)
     info = msg.NodeInfo(HEAD, "head", ("scheduler",), bytes(16), 1, "1.0")
     node = Node(info, Random(1), SchedulerSettings(), None, is_founder=True)
-    shell = Shell(node, Subscriptions(), store, None)  # type: ignore[arg-type]
-    shell.mesh = FakeMesh()
+    shell = Shell(node, Subscriptions(), FakeMesh(), store=store)  # type: ignore[arg-type]
     async with running(shell):
         shell.post_event(ev.Loaded(None, [], []))
         await until(lambda: shell.leader == HEAD)
@@ -140,8 +143,9 @@ async def worker() -> AsyncIterator[Shell]:
     """A worker that is registered with a leader."""
     offer = msg.Offer(4, {"cpus": 4000}, {}, ("command",))
     info = msg.NodeInfo(WORKER, "worker", ("worker",), b"w" * 16, 1, "1.0")
-    shell = Shell(Node(info, Random(1), None, offer), Subscriptions(), None, FakeJournal())
-    shell.mesh, shell.runner = FakeMesh(), FakeRunner()
+    shell = Shell(
+        Node(info, Random(1), None, offer), Subscriptions(), FakeMesh(), journal=FakeJournal(), runner=FakeRunner()
+    )
     async with running(shell):
         shell.post_event(ev.JournalLoaded(None, [], []))
         shell.post_event(ev.PeerUp(msg.NodeInfo(HEAD, "head", ("scheduler",), bytes(16), 1, "1.0")))
@@ -355,7 +359,7 @@ async def test_standing_still_is_noticed_where_nothing_happens(head: Shell, monk
 
 async def test_what_takes_long_before_the_loop_runs_is_no_standing_still(monkeypatch: pytest.MonkeyPatch) -> None:
     info = msg.NodeInfo(HEAD, "head", ("scheduler",), bytes(16), 1, "1.0")
-    shell = Shell(Node(info, Random(1), SchedulerSettings(), None), Subscriptions(), FakeStore(), None)  # type: ignore[arg-type]
+    shell = Shell(Node(info, Random(1), SchedulerSettings(), None), Subscriptions(), FakeMesh(), store=FakeStore())  # type: ignore[arg-type]
     told = told_to(shell, monkeypatch)
     real = shell_module.monotonic
     monkeypatch.setattr(shell_module, "monotonic", lambda: real() + 60.0)
@@ -415,7 +419,7 @@ async def test_a_journal_that_fails_is_told_once_and_work_goes_on(
     async def run(number: int) -> None:
         worker.post_event(runs(number))
         await until(lambda: len(runner.started) == number)
-        worker.progressed([], [msg.AttemptEnded(runner.started[-1].key, 0, 1.0, 2.0, b"")])
+        worker.post_event(ev.Progressed([], [msg.AttemptEnded(runner.started[-1].key, 0, 1.0, 2.0, b"")]))
         await asyncio.sleep(0)
 
     for number in (1, 2, 3):
@@ -437,7 +441,7 @@ async def test_outcomes_that_nobody_takes_are_made_safe(worker: Shell, monkeypat
     worker.post_event(runs(1))
     await until(lambda: runner.started)
     key = runner.started[0].key
-    worker.progressed([], [msg.AttemptEnded(key, 0, 1.0, 2.0, b"")])
+    worker.post_event(ev.Progressed([], [msg.AttemptEnded(key, 0, 1.0, 2.0, b"")]))
     async with asyncio.timeout(10):
         await worker.journal.syncs.get()
 
@@ -451,12 +455,11 @@ async def test_points_are_passed_in_order(monkeypatch: pytest.MonkeyPatch) -> No
     monkeypatch.setattr(failpoints, "hit", lambda name, **more: hits.append(name))
     store = FakeStore()
     info = msg.NodeInfo(HEAD, "head", ("scheduler",), bytes(16), 1, "1.0")
-    shell = Shell(Node(info, Random(1), SchedulerSettings(), None), Subscriptions(), store, FakeJournal())  # type: ignore[arg-type]
-    shell.mesh = FakeMesh()
-    shell.do[fx.Send](fx.Send(WORKER, msg.Leading(TERM)))
+    shell = Shell(Node(info, Random(1), SchedulerSettings(), None), Subscriptions(), FakeMesh(), store=store, journal=FakeJournal(), runner=FakeRunner())  # type: ignore[arg-type]
+    shell._handlers[fx.Send](fx.Send(WORKER, msg.Leading(TERM)))
     assert hits == ["send.before.Leading"]
     await until(lambda: hits[-1] == "send.after.Leading")
-    shell._write_journal(fx.WriteJournal(None, [], [], []))
+    shell._handlers[fx.WriteJournal](fx.WriteJournal(None, [], [], []))
     assert hits[2:] == ["journal.before", "journal.after"]
     shell._commit(fx.Commit(1))
     writing = asyncio.ensure_future(shell._write_commits(store))  # type: ignore[arg-type]
@@ -496,3 +499,18 @@ async def test_the_lag_of_each_standby_is_told(head: Shell, monkeypatch: pytest.
     assert 'taskd_replication_lag_commits{node="5"} 2.0' in lines
     assert 'taskd_replication_lag_seconds{node="5"} 0.5' in lines
     assert "taskd_standbys_in_sync 1.0" in lines
+
+
+@pytest.mark.parametrize(
+    ("store", "handlers", "error"),
+    [
+        (FakeStore(), {fx.Forged: print}, "without a handler: StartRun$"),
+        (None, OTHER_HANDLERS, "without a handler: Commit, ReadAll, "),
+        (FakeStore(), {**OTHER_HANDLERS, fx.Log: print}, "with two handlers: Log$"),
+    ],
+)
+async def test_each_effect_needs_exactly_one_handler_at_the_start(store: Any, handlers: Any, error: str) -> None:
+    info = msg.NodeInfo(HEAD, "head", ("scheduler",), bytes(16), 1, "1.0")
+    shell = Shell(Node(info, Random(1), SchedulerSettings(), None), Subscriptions(), FakeMesh(), store=store)
+    with pytest.raises(AssertionError, match=error):
+        shell.connect(handlers)

@@ -571,7 +571,7 @@ async def test_when_its_process_is_killed_commits_fail_and_reading_goes_on(path:
 async def test_the_end_of_its_process_is_told_without_a_commit(path: Path):
     lost: asyncio.Future[str] = asyncio.get_running_loop().create_future()
     with opened(path) as store:
-        store.on_lost = lambda reason: lost.done() or lost.set_result(reason)
+        store.watch_writer(lambda reason: lost.done() or lost.set_result(reason))
         await store.commit(commit([task_row(1)]))
         os.kill(store._process.pid, signal.SIGKILL)
         async with asyncio.timeout(10):
@@ -581,7 +581,7 @@ async def test_the_end_of_its_process_is_told_without_a_commit(path: Path):
 async def test_a_store_that_is_closed_was_not_lost(path: Path):
     lost: list[str] = []
     with opened(path) as store:
-        store.on_lost = lost.append
+        store.watch_writer(lost.append)
         await store.commit(commit([task_row(1)]))
     await asyncio.sleep(0)
     assert lost == []

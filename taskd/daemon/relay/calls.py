@@ -80,13 +80,17 @@ async def _not_ready(request: ApiRequest) -> ApiResponse:
 class Calls:
     """All calls of one node, in both directions."""
 
-    def __init__(self, group: asyncio.TaskGroup) -> None:
-        self.mesh: Mesh  # set before the first call
-        self.answer: Answer = _not_ready
+    def __init__(self, group: asyncio.TaskGroup, mesh: Mesh) -> None:
+        self._mesh = mesh
+        self._answer: Answer = _not_ready
         self._group = group
         self._asked: dict[tuple[int, int], _Asked] = {}
         self._inbox = Inbox(self._refuse)
         self._last_call = 0
+
+    def serve(self, answer: Answer) -> None:
+        """Answer the calls of other nodes with this function. Until then, calls are rejected as too early."""
+        self._answer = answer
 
     @property
     def open(self) -> int:
@@ -105,7 +109,7 @@ class Calls:
         call = self._last_call
         asked = self._asked[node_id, call] = _Asked(
             lambda is_whole: self._let_go(node_id, call, is_whole=is_whole),
-            lambda size_bytes: (node_id, call) in self._asked and self.mesh.send(node_id, msg.Taken(call, size_bytes)),
+            lambda size_bytes: (node_id, call) in self._asked and self._mesh.send(node_id, msg.Taken(call, size_bytes)),
         )
         try:
             await self._send_request(node_id, call, request)
@@ -143,19 +147,19 @@ class Calls:
             caller.token,
             request.origin == "worker",
         )
-        if not self.mesh.send(node_id, message):
+        if not self._mesh.send(node_id, message):
             raise PeerLost(f"node {node_id} is not connected")
         while not is_last:
-            await self.mesh.drained(node_id)
+            await self._mesh.drained(node_id)
             part = body[sent : sent + msg.CHUNK_BYTES_MAX]
             sent += len(part)
             is_last = sent >= len(body)
-            self.mesh.send(node_id, msg.RequestPart(call, part, is_last))
+            self._mesh.send(node_id, msg.RequestPart(call, part, is_last))
 
     def _let_go(self, node_id: int, call: int, *, is_whole: bool) -> None:
         """Forget a call, and tell the other node if more of its answer would come."""
         if self._asked.pop((node_id, call), None) is not None and not is_whole:
-            self.mesh.send(node_id, msg.Abandon(call, True))
+            self._mesh.send(node_id, msg.Abandon(call, True))
 
     # -- Messages ------------------------------------------------------------------------------------------------------
 
@@ -205,16 +209,16 @@ class Calls:
     def _answer_whole(self, incoming: Incoming | None, origin: msg.Role) -> None:
         """Start to answer a call that has arrived completely."""
         if incoming is not None:
-            incoming.task = task = self._group.create_task(self._serve(incoming, origin))
+            incoming.task = task = self._group.create_task(self._answer_call(incoming, origin))
             # Not at the end of the coroutine, because a coroutine that is cancelled before its first step never gets
             # there.
             task.add_done_callback(lambda _: self._inbox.remove(incoming))
 
     def _refuse(self, node_id: int, call: int, error: TaskdError) -> None:
         response = error_response(error)
-        self.mesh.send(node_id, msg.Response(call, response.status, response.content_type, response.body, True))
+        self._mesh.send(node_id, msg.Response(call, response.status, response.content_type, response.body, True))
 
-    async def _serve(self, incoming: Incoming, origin: msg.Role) -> None:
+    async def _answer_call(self, incoming: Incoming, origin: msg.Role) -> None:
         node_id = incoming.node_id
         message = incoming.request
         path, _, query = message.target.partition("?")
@@ -234,12 +238,12 @@ class Calls:
             relayed_by=node_id,
         )
         try:
-            await self._send_response(incoming, await self.answer(request))
+            await self._send_response(incoming, await self._answer(request))
         except Exception as error:
             if not isinstance(error, TaskdError | OSError):
                 # A bug that affects one call. Other calls and the daemon continue.
                 log("error", "a call from another node failed", node=node_id, path=path, reason=repr(error))
-            self.mesh.send(node_id, msg.Abandon(message.call, False))  # Shows the caller that the end is missing.
+            self._mesh.send(node_id, msg.Abandon(message.call, False))  # Shows the caller that the end is missing.
 
     async def _send_response(self, incoming: Incoming, response: ApiResponse) -> None:
         node_id = incoming.node_id
@@ -247,7 +251,7 @@ class Calls:
         stream = response.stream
         is_whole = stream is None and len(response.body) <= msg.CHUNK_BYTES_MAX
         body = response.body if is_whole else b""
-        self.mesh.send(node_id, msg.Response(call, response.status, response.content_type, body, is_whole))
+        self._mesh.send(node_id, msg.Response(call, response.status, response.content_type, body, is_whole))
         if is_whole:
             return
         if stream is None:
@@ -258,7 +262,7 @@ class Calls:
                     await self._send_parts(incoming, part)
             finally:
                 await close_stream(stream)
-        self.mesh.send(node_id, msg.ResponsePart(call, b"", True))
+        self._mesh.send(node_id, msg.ResponsePart(call, b"", True))
 
     async def _send_parts(self, incoming: Incoming, body: bytes) -> None:
         """Send bytes of an answer, at the speed of its reader and of the connection."""
@@ -268,5 +272,5 @@ class Calls:
                 incoming.may_go_on.clear()
                 await incoming.may_go_on.wait()
             incoming.ahead_bytes += len(part)
-            await self.mesh.drained(incoming.node_id)
-            self.mesh.send(incoming.node_id, msg.ResponsePart(incoming.request.call, part, False))
+            await self._mesh.drained(incoming.node_id)
+            self._mesh.send(incoming.node_id, msg.ResponsePart(incoming.request.call, part, False))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from datetime import datetime, timedelta
 from pathlib import Path
 
@@ -22,8 +22,6 @@ from taskd.private_files import read_private, save_private
 from taskd.protocol.messages import Offer
 
 CHECK_S = 1.0  # Checked by the clock, not by a timer, because clocks are set and computers sleep.
-
-SetPause = Callable[[str, PauseRequest | None], Awaitable[OwnWorker]]
 
 
 class _Pause(Struct, frozen=True):

@@ -35,11 +35,14 @@ BYTES_MAX = 1 << 30  # Of one file.
 
 
 class Inputs:
-    """Attempts that need files before they begin; see `Kind` in runner/base.py. `start_now` starts them with these."""
+    """Attempts that need files before they start; see `TaskRunner` in runner/base.py."""
 
-    def __init__(self, directory: Path, on_progress: OnProgress, files: Files) -> None:
-        self.start_now: Callable[[Begin, list[int]], None]  # set before the first attempt: Runner.start_with_inputs
-        self.ask: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()  # done when the API is open
+    def __init__(
+        self, directory: Path, on_progress: OnProgress, files: Files, start_now: Callable[[Begin, list[int]], None]
+    ) -> None:
+        """`start_now` starts an attempt whose files are complete. It gets the descriptors of the archives."""
+        self._start_now = start_now
+        self._api: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
         # A file is removed when nothing here names its task any more: no attempt, and not the next entry of an array.
         self.lent: dict[AttemptKey, asyncio.Task[str]] = {}
         self._newest: asyncio.Task[str] | None = None
@@ -54,6 +57,10 @@ class Inputs:
         """Get ready. Raises OSError."""
         self._directory.mkdir(parents=True, exist_ok=True)
         self._directory.chmod(0o711)  # Tasks may run as another user, who can open a file here but not find one.
+
+    def connect(self, api: Answer) -> None:
+        """Fetch the results of earlier tasks from this API. Attempts that need results wait for this call."""
+        self._api.set_result(api)
 
     def keep_only(self, paths: Collection[str]) -> None:
         """Remove the files of an earlier daemon, except those that running tasks still read."""
@@ -120,14 +127,14 @@ class Inputs:
             problem = error_info("NoInputs", f"{what} are not available: {error.message}")
             self._ends.add(ended(key, outcome, Report(error=problem)))
         else:
-            self.start_now(Begin(key, spec), stored)
+            self._start_now(Begin(key, spec), stored)
         finally:
             close_all(stored)
         del self._waiting[key]
 
     async def _fetch(self, path: str, owner: str, after: tuple[Condition, ...]) -> str:
         """Write the file; its path. Raises TaskdError, OSError."""
-        ask = await self.ask
+        ask = await self._api
         caller = Caller(owner, is_admin=False, may_change=False)
         try:
             with open(path, "xb") as file:  # noqa: ASYNC230  # it takes no time to make a new file

@@ -13,7 +13,8 @@ from msgspec.structs import replace
 
 from taskd import paths, user_pool
 from taskd.config.settings import WorkerSection
-from taskd.core.events import JournalLoaded
+from taskd.core import events as ev
+from taskd.core.effects import Begin
 from taskd.core.tasks.access import SUBMITTERS_LABEL, guards
 from taskd.core.tasks.constraints import FILES_LABEL, PYTHON_LABEL
 from taskd.daemon.files import Files
@@ -29,7 +30,7 @@ from taskd.daemon.worker.thread_counts import with_thread_counts
 from taskd.daemon.worker.usage import UsageMeter
 from taskd.errors import ConfigError
 from taskd.protocol.messages import AttemptEnded, AttemptStarted, Offer, Problem
-from taskd.runner.base import OnProgress, WorkerContext, base_environment
+from taskd.runner.base import WorkerContext, base_environment
 from taskd.runner.commands import CommandRunner
 from taskd.runner.handlers.pool import HandlerPool
 from taskd.runner.http import DirectCalls, HttpRunner
@@ -61,16 +62,15 @@ class WorkerRunners:
         socket: str,
         settings: WorkerSection,
         journal: Journal,
-        files: Files,
         *,
+        files: Files,
         name: str,
         holds_scheduler_key: bool,
     ) -> None:
         self._name = name
         self.journal = journal
         self.files = files
-        self.on_progress: OnProgress | None = None  # set before the first attempt is started
-        self.on_gpus_changed: Callable[[], None] = lambda: None  # The offer has other GPUs or labels now.
+        self._post_event: Callable[[ev.Event], None] | None = None  # None until `connect`
         self.availability = Availability(directory / "pause.json")
         self.offered = settings  # the part of the offer that a reload can change
         self.holds_scheduler_key = holds_scheduler_key
@@ -101,7 +101,7 @@ class WorkerRunners:
         self.python = PythonRunner(place, self._progressed, self.supervisor, (files.socket, files.secret), slots, path)
         # The user of tasks cannot reach the state directory of a service, but its cache.
         directory = Path(os.environ.get("CACHE_DIRECTORY", directory))
-        self.inputs = Inputs(directory / f"inputs-{place.worker}", self._progressed, files)
+        self.inputs = Inputs(directory / f"inputs-{place.worker}", self._progressed, files, self._start_with_inputs)
         calls = CallsAsTaskUser(place, self.supervisor) if self.supervisor.is_for_others else DirectCalls()
         self.runner = Runner(
             self.output,
@@ -115,30 +115,46 @@ class WorkerRunners:
             secrets=Secrets(Path(settings.secrets_dir or paths.secrets_directory())),
             steps=(with_thread_counts, self._software.into, self._devices.into),
         )
-        self.inputs.start_now = self.runner.start_with_inputs
         written = (place.directory, place.directory / "running", directory)
         self.health = WorkerHealth(written, self.supervisor, lambda ended: self._report([], ended))
+
+    def connect(self, post_event: Callable[[ev.Event], None]) -> None:
+        """Report to the node from now on, first what the previous daemon has left.
+
+        This is a separate step, because the node is constructed from `offer`, which needs open runners.
+        """
+        self._post_event = post_event
+        post_event(self._load_journal())
+
+    def report_offer(self) -> None:
+        """Send the current offer to the node. Before `connect` the node does not exist, and needs no update."""
+        if self._post_event is not None:
+            self._post_event(ev.OfferChanged(self.offer()))
+
+    def _start_with_inputs(self, begin: Begin, archives: list[int]) -> None:
+        self.runner.start_with_inputs(begin, archives)
 
     def _progressed(self, started: list[AttemptStarted], ended: list[AttemptEnded]) -> None:
         self._report(started, self.health.hold_back(ended))
 
     def _report(self, started: list[AttemptStarted], ended: list[AttemptEnded]) -> None:
-        assert self.on_progress is not None
-        for attempt in ended if self.inputs.lent else ():
-            self.inputs.lent.pop(attempt.key, None)
+        assert self._post_event is not None  # Attempts are started or resumed only after `connect`.
+        if self.inputs.lent:
+            for attempt in ended:
+                self.inputs.lent.pop(attempt.key, None)
         if ended and self._devices.held:
             for attempt in ended:
                 self._devices.release(attempt.key)
             if self._devices.withheld_amount:
                 self._check_gpus()  # Before the node can start another attempt in their place.
-        self.on_progress(started, ended)
+        self._post_event(ev.Progressed(started, ended))
 
     def _check_gpus(self) -> None:
         """A new offer gives back the attempts that wait here, so it is made only if its GPUs or labels differ."""
         if (self._devices.withheld_amount, self.gpus.labels()) != self._offered_gpus:
-            self.on_gpus_changed()
+            self.report_offer()
 
-    def load_journal(self) -> JournalLoaded:
+    def _load_journal(self) -> ev.JournalLoaded:
         """What the last daemon of this worker left, on the disk and running."""
         held = self.runner.resume()
         if held:
@@ -160,12 +176,12 @@ class WorkerRunners:
         self.pool.stop_starting()
         self.health.stop_holding()
 
-    async def watch_health(self, on_offer_changed: Callable[[], object]) -> None:
+    async def watch_health(self) -> None:
         """Close this worker while it cannot run tasks, and give back what has not started. Runs until cancelled."""
 
         def on_change() -> None:
             reason = self.availability.out_of_order = self.health.why_closed
-            on_offer_changed()
+            self.report_offer()
             if reason:
                 self.inputs.give_back()
                 self.pool.give_back()

@@ -80,8 +80,7 @@ class SQLiteStore:
         their_searches.close()
         self.store_id = identity.store_id
         self.path = path
-        # Called with the reason if the writing process ends by itself.
-        self.on_lost: Callable[[str], None] | None = None
+        self._on_lost: Callable[[str], None] | None = None
         self._reader = reader
         self._process = process
         self._commits = Channel(commits, self._why_ended)
@@ -119,6 +118,10 @@ class SQLiteStore:
         raise NotImplementedError
 
     # -- Short reads, on the event loop --------------------------------------------------------------------------------
+
+    def watch_writer(self, on_lost: Callable[[str], None]) -> None:
+        """Call `on_lost` with the reason if the writing process ends by itself."""
+        self._on_lost = on_lost
 
     async def load(self) -> Loaded:
         """What a scheduler needs at start, except tasks. Raises StoreError."""
@@ -309,8 +312,8 @@ class SQLiteStore:
         except subprocess.TimeoutExpired:
             ended = "stopped answering"
         reason = f"the process {self._process.pid} that writes {self.path} {ended}"
-        if self.on_lost is not None and not self._is_closed:
-            self.on_lost(reason)
+        if self._on_lost is not None and not self._is_closed:
+            self._on_lost(reason)
         return reason
 
 
