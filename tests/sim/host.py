@@ -14,7 +14,7 @@ from taskd.core import events as ev
 from taskd.core.node import Node
 from taskd.core.settings import SchedulerSettings
 from taskd.protocol import messages as msg
-from taskd.protocol.messages import Term
+from taskd.protocol.messages import CommitId, Term
 from tests.sim.clients import Relay
 from tests.sim.disk import JournalFile
 from tests.sim.peers import Peers
@@ -84,8 +84,8 @@ class Host:
         self.leader: int | None = None
         self.term: msg.Term | None = None
         self.commit: fx.Commit | None = None  # on its way to the disk
-        self.written: list[fx.Commit] = []  # to a shared database, in our reign
-        self.follows: dict[Term, int] = {}  # what that database had when our reign began
+        self.written: dict[CommitId, fx.Commit] = {}  # to a shared database, in our term
+        self.follows: CommitId | None = None  # the last commit in that database when our term began
         self.asked_at = 0.0  # when that was asked for
         # Faults that wait for their moment.
         self.effects_left: int | None = None  # until a crash in the middle of a turn
@@ -474,11 +474,12 @@ class Host:
                 self.world.referee.on_nothing_written(self, self.asked_at)
                 return None
             if commit.commit_id.lsn == 1:
-                self.written, self.follows = [], shared.version_vector.copy()
+                self.written = {}
+                self.follows = shared.last_commit()
             shared.resend(self)
             if leads := shared.fence(commit.commit_id):
                 return leads
-            self.written.append(commit)
+            self.written[commit.commit_id] = commit
             for lost in shared.lost if commit.commit_id.lsn == 1 else ():
                 self.world.referee.excuse(lost, [shared])
             shared.lost.clear()

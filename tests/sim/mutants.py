@@ -68,6 +68,7 @@ from taskd.core.worker import worker as worker_module
 from taskd.core.worker.run_queue import Allocation, RunQueue
 from taskd.core.worker.worker import Worker
 from taskd.protocol import messages as msg
+from taskd.store.postgres import repair as repair_module
 from tests.sim import disk as disk_module
 from tests.sim.host import Host
 from tests.sim.schedules import Timetable
@@ -190,6 +191,12 @@ def writes_without_a_fence(patch: Patch) -> None:
 def forgets_what_a_shared_database_may_lose(patch: Patch) -> None:
     """A shared database goes back to an earlier state, and its leader does not write its last commits again."""
     patch.set(SharedDatabase, "resend", _nothing)
+
+
+@plant
+def overlooks_lost_commits_of_the_previous_leader(patch: Patch) -> None:
+    """A shared database loses commits of two leaders, and the second one continues as if only its own were lost."""
+    patch.set(repair_module, "_has_lost_earlier_commits", _nothing)
 
 
 @plant

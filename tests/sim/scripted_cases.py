@@ -511,6 +511,26 @@ def forgets_what_a_shared_database_may_lose(world: World) -> None:
     wait(world, 1.0)
 
 
+@coincidence("2")
+def overlooks_lost_commits_of_the_previous_leader(world: World) -> None:
+    """A shared database loses the result that one leader wrote, and the claim of the next leader."""
+    s1, s2 = _share(world, 1, 2)
+    world.add(11, "worker").start()
+    s2.start()
+    wait_for_lead(world, s2)
+    ids = submit(world, [s2], [Plan((2.0,))])
+    wait(world, 1.0)
+    assert world.shared is not None
+    before = world.shared.copy()
+    wait_for_state(world, s2, ids, TaskState.SUCCEEDED)
+    wait(world, 1.0)
+    s1.start()
+    wait_for_lead(world, s1)
+    wait(world, 1.0)
+    world.shared.go_back(before)
+    wait(world, 10.0)
+
+
 def _share(world: World, *node_ids: int) -> list[Host]:
     world.share_database()
     return [world.add(node_id, "scheduler", settings=replace(settings(), is_shared=True)) for node_id in node_ids]

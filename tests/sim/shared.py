@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from taskd.core import effects as fx
 from taskd.core import events as ev
 from taskd.protocol.messages import CommitId, Term
+from taskd.store.postgres.repair import plan_repair
 from tests.sim.disk import Database
 
 if TYPE_CHECKING:
@@ -52,18 +53,23 @@ class SharedDatabase(Database):
         for name in ("term", "rows", "nodes", "metadata", "version_vector", "last_purge"):
             setattr(self, name, getattr(before, name))
 
+    def last_commit(self) -> CommitId:
+        """The row that is the fence in PostgreSQL."""
+        term = self.term or Term(0, 0, 0)
+        return CommitId(term, self.version_vector.get(term, 0))
+
     def resend(self, host: Host) -> None:
-        """Write what was lost of the leader's commits again. It has them in memory. If commits of the leader before
-        it are lost too, its reign ends, so that the next one reads what there is."""
-        vacant = None
-        for commit in host.written:
-            if commit.commit_id is not None and self.fence(commit.commit_id) is None and not self.has(commit.commit_id):
-                if commit.commit_id.lsn == 1 and self.version_vector != host.follows:
-                    vacant = Term(commit.commit_id.term.epoch + 1, host.node_id, 0)
-                self.write(commit)
-                if vacant is None:
-                    self.lost.clear()
-        self.term = vacant or self.term
+        """Write the lost commits of this leader again, by the rule of the real store. The leader has kept them all."""
+        kept = list(host.written)
+        written = kept[-1] if kept else None
+        repair = plan_repair(self.last_commit(), kept, written=written, follows=host.follows)
+        assert not repair.skip_to_lsn
+        for commit_id in repair.resend:
+            self.write(host.written[commit_id])
+        if repair.vacant_term is not None:
+            self.term = repair.vacant_term
+        elif repair.resend:
+            self.lost.clear()
 
     def look(self, host: Host, before: tuple[Term | None, int, int] | None) -> None:
         """Show that a leader lives, and see who leads, twice a second."""

@@ -15,9 +15,20 @@ from msgspec.structs import astuple
 
 from taskd.core.events import Loaded
 from taskd.errors import Conflict, StoreError
-from taskd.protocol.messages import CommitId, TaskRow, Term
+from taskd.protocol.messages import CommitId, Term
 from taskd.store.base import metadata_values, node_values
-from taskd.store.postgres.queries import IN_USE
+from taskd.store.postgres.queries import (
+    COMMIT_ID_COLUMNS,
+    EARLIER_TERMS,
+    IN_USE,
+    LOCK_LAST_COMMIT,
+    METADATA_COLUMNS,
+    NODE_COLUMNS,
+    SET_LAST_COMMIT,
+    TASK_COLUMNS,
+    commit_id_values,
+    read_commit_id,
+)
 from taskd.store.postgres.store import UNFINISHED, PostgresStore
 from taskd.store.searches import COLUMNS
 from taskd.store.sqlite import queries
@@ -25,20 +36,28 @@ from taskd.store.sqlite.changes import INSERT, apply
 from taskd.store.sqlite.schema import explain, open_reader, open_writer, prepare
 from taskd.store.sqlite.wire import Write
 
-_COLUMNS = TaskRow.__struct_fields__
-
 
 async def move(database: Path, url: str, *, is_running: bool) -> int | None:
-    """Copy what the shared database lacks, and mark the old one. Returns how many tasks there are; None if another
-    scheduler has moved them already. `is_running`: the scheduler goes on, and this leaves less for the move itself.
-    Raises Conflict, StoreError, StoreAway."""
+    """Copy what the shared database lacks, and mark the SQLite database as moved.
+
+    Args:
+        is_running: The scheduler keeps running. This only copies, so that the real move has less to do.
+
+    Returns:
+        The number of tasks, or None if another scheduler has already moved them.
+
+    Raises:
+        Conflict: Each database has tasks that the other one lacks.
+        StoreError, StoreUnavailable: One of the databases cannot be used.
+    """
     if not is_running:
         prepare(database)  # This upgrades it.
     store = PostgresStore(url, bytes(16))
     try:
         await store.open(is_moving=True)
         with contextlib.closing(open_reader(database)) as source:
-            ours = queries.load(source)  # First: it does not cover what changes meanwhile, so that is copied again.
+            # The version vector is read first. It does not cover later changes, so the next move copies them again.
+            ours = queries.load(source)
             async with store.writing() as target:
                 has_copied = await _copy(source, ours, target, _place(url), is_running=is_running)
             count: int | None = next(source.execute("SELECT count(*) FROM tasks"))[0] if has_copied else None
@@ -56,16 +75,17 @@ async def _copy(source: apsw.Connection, ours: Loaded, target: Any, place: str, 
     """Copy in one transaction. Returns whether there was anything to move."""
     if ours.term is None:
         raise StoreError("this scheduler has no tasks yet: set `[store] url` and start it")
-    *leads, lsn, _ = await target.fetchrow("SELECT * FROM taskd.reign FOR UPDATE")
+    last = read_commit_id(await target.fetchrow(LOCK_LAST_COMMIT))
+    has_leader = last.term.epoch != 0
     lsns = {commit_id.term: commit_id.lsn for commit_id in ours.version_vector}
-    known = {Term(*it[:3]): it[3] for it in await target.fetch("SELECT * FROM taskd.seen")}
-    if leads[0]:
-        known[Term(*leads)] = lsn
+    known = {commit_id.term: commit_id.lsn for commit_id in map(read_commit_id, await target.fetch(EARLIER_TERMS))}
+    if has_leader:
+        known[last.term] = last.lsn
     knows_more = any(lsn > known.get(term, 0) for term, lsn in lsns.items())
     lacks_some = any(lsn > lsns.get(term, 0) for term, lsn in known.items())
-    if leads[0] and not knows_more:
+    if has_leader and not knows_more:
         return False
-    if leads[0] and lacks_some:
+    if has_leader and lacks_some:
         raise Conflict(
             f"both {place} and this scheduler have tasks that the other one lacks. "
             "To use those of this one: psql -c 'DROP SCHEMA taskd CASCADE', and move again"
@@ -74,7 +94,7 @@ async def _copy(source: apsw.Connection, ours: Loaded, target: Any, place: str, 
         known = {}  # The copy is of another cluster, or a backup was restored since.
     if known:
         # What has ended since is copied again, unless it was purged. The next leader purges what had ended before.
-        ended = {it[0] for it in await target.fetch("SELECT id FROM taskd.tasks WHERE is_open")}
+        ended = {row["id"] for row in await target.fetch("SELECT id FROM taskd.tasks WHERE is_open")}
         ended.difference_update(id for (id,) in source.execute("SELECT id FROM tasks WHERE state < 20"))
         await target.execute("DELETE FROM taskd.tasks WHERE id = ANY ($1)", ended)
     else:
@@ -86,31 +106,38 @@ async def _copy(source: apsw.Connection, ours: Loaded, target: Any, place: str, 
         if known:
             await target.execute("DELETE FROM taskd.tasks WHERE id = ANY ($1)", [row.id for row in rows])
         values = map(astuple, rows)
-        await target.copy_records_to_table("tasks", schema_name="taskd", columns=_COLUMNS, records=values)
+        await target.copy_records_to_table("tasks", schema_name="taskd", columns=list(TASK_COLUMNS), records=values)
         if not after:
             break
     if not known:
         await target.execute("ANALYZE taskd.tasks")
-    reign = (0, 0, 0, UNFINISHED) if is_running else (*astuple(ours.term), lsns.pop(ours.term, 0))
-    await target.execute("UPDATE taskd.reign SET epoch = $1, node_id = $2, boot = $3, lsn = $4", *reign)
-    for table, records in {
-        "seen": [(*astuple(term), lsn) for term, lsn in lsns.items()],
-        "nodes": [node_values(row) for row in ours.nodes],
-        "named": [metadata_values(row) for row in ours.metadata],
-    }.items():
-        await target.execute(f"DELETE FROM taskd.{table}")
-        await target.copy_records_to_table(table, schema_name="taskd", records=records)
+    await _copy_state(ours, target, is_running=is_running)
     return True
+
+
+async def _copy_state(ours: Loaded, target: Any, *, is_running: bool) -> None:
+    """Replace everything in the shared database except the tasks."""
+    assert ours.term is not None
+    lsns = {commit_id.term: commit_id.lsn for commit_id in ours.version_vector}
+    last = CommitId(Term(0, 0, 0), UNFINISHED) if is_running else CommitId(ours.term, lsns.pop(ours.term, 0))
+    await target.execute(SET_LAST_COMMIT, *commit_id_values(last))
+    for table, columns, records in (
+        ("seen", COMMIT_ID_COLUMNS, [commit_id_values(CommitId(term, lsn)) for term, lsn in lsns.items()]),
+        ("nodes", NODE_COLUMNS, [node_values(row) for row in ours.nodes]),
+        ("named", METADATA_COLUMNS, [metadata_values(row) for row in ours.metadata]),
+    ):
+        await target.execute(f"DELETE FROM taskd.{table}")
+        await target.copy_records_to_table(table, schema_name="taskd", columns=list(columns), records=records)
 
 
 async def move_back(copy: Path, url: str, replace: Callable[[], None]) -> int:
     """Write everything into a new database at `copy`, which `replace` then puts into its final place. Returns how many
-    tasks there are. Raises MovedBack, Conflict, StoreError, StoreAway."""
+    tasks there are. Raises MovedBack, Conflict, StoreError, StoreUnavailable."""
     store = PostgresStore(url, bytes(16))
     try:
         await store.open()
         async with store.writing() as connection:
-            if await connection.fetchval(IN_USE):  # What they accept from now on would be lost.
+            if await connection.fetchval(IN_USE):  # Tasks that a scheduler accepts from now on would be lost.
                 raise Conflict(
                     f"a scheduler uses {_place(url)}: first run `sudo systemctl stop taskd@scheduler` on each of them"
                 )
@@ -127,7 +154,7 @@ async def move_back(copy: Path, url: str, replace: Callable[[], None]) -> int:
                     count += 1
             nodes = list(map(node_values, loaded.nodes))
             metadata = list(map(metadata_values, loaded.metadata))
-            version_vector = [(*astuple(commit_id.term), commit_id.lsn) for commit_id in loaded.version_vector]
+            version_vector = list(map(commit_id_values, loaded.version_vector))
             apply(
                 target,
                 Write(
@@ -147,6 +174,6 @@ async def move_back(copy: Path, url: str, replace: Callable[[], None]) -> int:
 
 
 def _place(url: str) -> str:
-    """A database without the password in its URL."""
+    """The URL of a database without user and password."""
     parts = urlsplit(url)
     return f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}{parts.path}"

@@ -1,81 +1,214 @@
-"""The SQL of the store in PostgreSQL."""
+"""The SQL of the PostgreSQL store, and the conversion between its rows and our types."""
 
 # ruff: noqa: S608 - the SQL is made of column names and conditions of our own; values are always bound
 
 from __future__ import annotations
 
-import msgspec
+from collections.abc import Mapping, Sequence
+from typing import Any
 
+import msgspec
+from msgspec.structs import astuple
+
+from taskd.core.effects import Commit
 from taskd.core.tasks.spec import TaskState
-from taskd.protocol.messages import FORGOTTEN_MAX, FORGOTTEN_S
-from taskd.store.base import Query
+from taskd.protocol.messages import FORGOTTEN_MAX, FORGOTTEN_S, CommitId, MetadataRow, NodeRow, TaskRow, Term
+from taskd.store.base import Query, metadata_values, node_values
 from taskd.store.searches import COLUMNS, UNWELL
 
 # See core/tasks/arrays.py.
 IS_ENTRY = "get_byte(id, 6) BETWEEN 136 AND 143"
 IS_ARRAY = "get_byte(id, 6) BETWEEN 128 AND 135"
 
+SEARCH_PARAMETERS = 3  # Every search has these: $1 and $2 are the range of ids, and $3 is a number of rows.
+
+# The columns that a commit writes, with their types. The order is that of TaskRow, `node_values` and `metadata_values`.
+COMMIT_ID_COLUMNS = {"epoch": "int8", "node_id": "int8", "boot": "int8", "lsn": "int8"}
+TASK_COLUMNS = {
+    "id": "bytea",
+    "state": "int",
+    "priority": "int",
+    "queue": "text",
+    "type": "text",
+    "name": "text",
+    "owner": "text",
+    "submitted_s": "float8",
+    "changed_s": "float8",
+    "finished_s": "float8",
+    **COMMIT_ID_COLUMNS,
+    "spec": "bytea",
+    "record": "bytea",
+    "retried_as": "bytea",
+    "job_number": "int8",
+}
+NODE_COLUMNS = {
+    "node_id": "int8",
+    "name": "text",
+    "roles": "text",
+    "drain_reason": "text",
+    "seen_s": "float8",
+    "has_stopped": "bool",
+}
+METADATA_COLUMNS = {
+    "kind": "text",
+    "owner": "text",
+    "name": "text",
+    "value": "bytea",
+    "number": "float8",
+    "changed_s": "float8",
+    **COMMIT_ID_COLUMNS,
+}
+assert tuple(TASK_COLUMNS) == TaskRow.__struct_fields__
+
 _encode = msgspec.msgpack.Encoder().encode
 
+# -- A commit ----------------------------------------------------------------------------------------------------------
 
-def _upsert(table: str, key: str, columns: str, types: str, first: int, changing: str) -> str:
-    """Rows that come as one array for each column, beginning with the parameter `first`."""
-    arrays = ", ".join(f"${first + place}::{type}[]" for place, type in enumerate(types.split()))
-    changes = ", ".join(f"{name} = excluded.{name}" for name in changing.split())
-    return f"""INSERT INTO taskd.{table} ({columns}) SELECT new.* FROM lead CROSS JOIN unnest({arrays}) AS new
-        ON CONFLICT ({key}) DO UPDATE SET {changes}"""
+# The parameters of COMMIT, in the order of `commit_values`. Rows are sent as one array for each column.
+_COMMIT_PARAMETERS = (
+    *COMMIT_ID_COLUMNS,
+    "purged",
+    *(f"tasks.{column}" for column in TASK_COLUMNS),
+    *(f"nodes.{column}" for column in NODE_COLUMNS),
+    *(f"named.{column}" for column in METADATA_COLUMNS),
+)
 
 
-_TASKS = _upsert(
-    "tasks", "id", COLUMNS,
-    "bytea int int text text text text float8 float8 float8 int8 int8 int8 int8 bytea bytea bytea int8", 5,
-    "state changed_s finished_s epoch node_id boot lsn record retried_as",
-)  # fmt: skip
-_NODES = _upsert(
-    "nodes", "node_id", "node_id, name, roles, drain_reason, seen_s, has_stopped", "int8 text text text float8 bool",
-    24, "name roles drain_reason seen_s has_stopped",
-)  # fmt: skip
-_NAMED = _upsert(
-    "named", "kind, owner, name", "kind, owner, name, value, number, changed_s, epoch, node_id, boot, lsn",
-    "text text text bytea float8 float8 int8 int8 int8 int8", 30,
-    "value number changed_s epoch node_id boot lsn",
-)  # fmt: skip
+def commit_values(commit: Commit, commit_id: CommitId) -> tuple[object, ...]:
+    """The values for the parameters of COMMIT."""
+    return (
+        *commit_id_values(commit_id),
+        commit.purged,
+        *_by_column([astuple(row) for row in (*commit.inserted, *commit.updated)], TASK_COLUMNS),
+        *_by_column([node_values(row) for row in commit.nodes], NODE_COLUMNS),
+        *_by_column([metadata_values(row) for row in commit.metadata], METADATA_COLUMNS),
+    )
 
-# Nothing is written unless the first part finds its row. It waits for whoever is about to take the lead.
-COMMIT = f"""WITH lead AS (
-    UPDATE taskd.reign SET lsn = $4 WHERE epoch = $1 AND node_id = $2 AND boot = $3 AND lsn = $4 - 1 RETURNING 1
-), tasks AS ({_TASKS}), nodes AS ({_NODES}), named AS ({_NAMED}), purged AS (
-    DELETE FROM taskd.tasks WHERE id = ANY ($23::bytea[]) AND EXISTS (SELECT FROM lead)
-) SELECT EXISTS (SELECT FROM lead)"""
 
+def _by_column(rows: Sequence[tuple[Any, ...]], columns: Mapping[str, str]) -> Sequence[Sequence[Any]]:
+    return list(zip(*rows, strict=True)) or [()] * len(columns)
+
+
+def _parameter(name: str) -> str:
+    """The placeholder for a parameter of COMMIT, such as $5. PostgreSQL has no named parameters."""
+    return f"${_COMMIT_PARAMETERS.index(name) + 1}"
+
+
+def _upsert(table: str, columns: Mapping[str, str], *, key: Sequence[str], changing: Sequence[str]) -> str:
+    """The part of COMMIT that writes one table. In a row that exists, only the columns in `changing` are replaced."""
+    arrays = ", ".join(f"{_parameter(f'{table}.{column}')}::{type}[]" for column, type in columns.items())
+    changes = ", ".join(f"{column} = excluded.{column}" for column in changing)
+    return f"""INSERT INTO taskd.{table} ({", ".join(columns)})
+        SELECT new.* FROM fence CROSS JOIN unnest({arrays}) AS new
+        ON CONFLICT ({", ".join(key)}) DO UPDATE SET {changes}"""
+
+
+_WRITE_TASKS = _upsert(
+    "tasks",
+    TASK_COLUMNS,
+    key=["id"],
+    changing=["state", "changed_s", "finished_s", *COMMIT_ID_COLUMNS, "record", "retried_as"],
+)
+_WRITE_NODES = _upsert(
+    "nodes", NODE_COLUMNS, key=["node_id"], changing=["name", "roles", "drain_reason", "seen_s", "has_stopped"]
+)
+_WRITE_METADATA = _upsert(
+    "named",
+    METADATA_COLUMNS,
+    key=["kind", "owner", "name"],
+    changing=["value", "number", "changed_s", *COMMIT_ID_COLUMNS],
+)
+
+# Nothing is written unless `fence` finds our previous commit. It waits for a scheduler that is claiming a new term.
+COMMIT = f"""WITH fence AS (
+    UPDATE taskd.reign SET lsn = {_parameter("lsn")}
+    WHERE epoch = {_parameter("epoch")} AND node_id = {_parameter("node_id")} AND boot = {_parameter("boot")}
+        AND lsn = {_parameter("lsn")} - 1
+    RETURNING 1
+), tasks AS ({_WRITE_TASKS}), nodes AS ({_WRITE_NODES}), metadata AS ({_WRITE_METADATA}), purged AS (
+    DELETE FROM taskd.tasks WHERE id = ANY ({_parameter("purged")}::bytea[]) AND EXISTS (SELECT FROM fence)
+) SELECT EXISTS (SELECT FROM fence)"""
+
+# -- Leadership --------------------------------------------------------------------------------------------------------
+
+LAST_COMMIT = "SELECT epoch, node_id, boot, lsn FROM taskd.reign"
+LOCK_LAST_COMMIT = f"{LAST_COMMIT} FOR UPDATE"
+# These three take `commit_id_values`.
+SET_LAST_COMMIT = "UPDATE taskd.reign SET epoch = $1, node_id = $2, boot = $3, lsn = $4"
 SKIP = "UPDATE taskd.reign SET lsn = $4 WHERE epoch = $1 AND node_id = $2 AND boot = $3"
+ADD_EARLIER_TERM = "INSERT INTO taskd.seen (epoch, node_id, boot, lsn) VALUES ($1, $2, $3, $4)"
+EARLIER_TERMS = "SELECT epoch, node_id, boot, lsn FROM taskd.seen"
 
-LOOK = """SELECT epoch, node_id, boot, lsn, signs, current_setting('synchronous_standby_names') <> ''
-    AND current_setting('synchronous_commit') NOT IN ('off', 'local') FROM taskd.reign"""
-# Losing it in a crash does no harm, so it does not wait for the disk.
-SIGN = """WITH quick AS (SELECT set_config('synchronous_commit', 'off', true))
+READ_HEARTBEAT = """SELECT epoch, node_id, boot, lsn, signs, current_setting('synchronous_standby_names') <> ''
+    AND current_setting('synchronous_commit') NOT IN ('off', 'local') AS is_copied FROM taskd.reign"""
+# A heartbeat that is lost in a crash does no harm, so this statement does not wait for the disk.
+WRITE_HEARTBEAT = """WITH quick AS (SELECT set_config('synchronous_commit', 'off', true))
     UPDATE taskd.reign SET signs = signs + 1 FROM quick WHERE epoch = $1 AND node_id = $2 AND boot = $3"""
+# Like every write, this statement waits until all earlier writes are replicated.
+WAIT_FOR_REPLICAS = "UPDATE taskd.reign SET signs = signs + 1"
 
 IN_USE = """SELECT EXISTS (SELECT FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()
     AND application_name = 'taskd')"""
-# Like every commit, it waits until all earlier ones are copied.
-SETTLE = "UPDATE taskd.reign SET signs = signs + 1"
 
-# See NodeRow and NamedRow.
-TIDY = f"""DELETE FROM taskd.nodes WHERE roles = '' AND node_id NOT IN (
+
+def commit_id_values(commit_id: CommitId) -> tuple[int, int, int, int]:
+    """The values of COMMIT_ID_COLUMNS."""
+    term = commit_id.term
+    return term.epoch, term.node_id, term.boot, commit_id.lsn
+
+
+def read_commit_id(row: Mapping[str, Any]) -> CommitId:
+    """The commit id in a row that has COMMIT_ID_COLUMNS."""
+    return CommitId(Term(row["epoch"], row["node_id"], row["boot"]), row["lsn"])
+
+
+# -- Nodes and metadata ------------------------------------------------------------------------------------------------
+
+NODES = f"SELECT {', '.join(NODE_COLUMNS)} FROM taskd.nodes ORDER BY node_id"
+METADATA = f"SELECT {', '.join(METADATA_COLUMNS)} FROM taskd.named"
+# Removes old tombstones: see NodeRow and MetadataRow.
+PRUNE = f"""DELETE FROM taskd.nodes WHERE roles = '' AND node_id NOT IN (
         SELECT node_id FROM taskd.nodes WHERE roles = ''
         AND seen_s >= (SELECT max(seen_s) FROM taskd.nodes) - {FORGOTTEN_S}
         ORDER BY seen_s DESC LIMIT {FORGOTTEN_MAX});
     DELETE FROM taskd.named WHERE value = '' AND (kind <> 'mark' OR number = 'infinity')
         AND changed_s < (SELECT max(changed_s) FROM taskd.named) - {FORGOTTEN_S}"""
 
+
+def read_node(row: Mapping[str, Any]) -> NodeRow:
+    """Convert a row of NODES."""
+    return NodeRow(
+        node_id=row["node_id"],
+        name=row["name"],
+        roles=tuple(row["roles"].split(",")) if row["roles"] else (),
+        drain_reason=row["drain_reason"],
+        seen_s=row["seen_s"],
+        has_stopped=row["has_stopped"],
+    )
+
+
+def read_metadata(row: Mapping[str, Any]) -> MetadataRow:
+    """Convert a row of METADATA."""
+    return MetadataRow(
+        kind=row["kind"],
+        owner=row["owner"],
+        name=row["name"],
+        value=row["value"],
+        number=row["number"],
+        changed_s=row["changed_s"],
+        commit_id=read_commit_id(row),
+    )
+
+
+# -- Tasks -------------------------------------------------------------------------------------------------------------
+
 ROWS = f"SELECT {COLUMNS} FROM taskd.tasks WHERE id = ANY ($1)"
 JOBS = "SELECT id FROM taskd.tasks WHERE job_number > 0 AND job_number = $1 ORDER BY id DESC LIMIT $2"
 BACKLOG = """SELECT id, state, priority, queue, type, owner, submitted_s, spec, record
     FROM taskd.tasks WHERE is_open AND id > $1 ORDER BY id LIMIT $2"""
-ENTRIES = """SELECT state, count(*), (array_agg(id ORDER BY id DESC))[1]
+ENTRIES = """SELECT state, count(*) AS count, (array_agg(id ORDER BY id DESC))[1] AS last_id
     FROM taskd.tasks WHERE id >= $1 AND id < $2 GROUP BY state"""
-# An entry can go when its array is old too, and the array when no entry is left.
+# An entry can be purged when its array is old too. An array can be purged when no entry is left.
 OLD = f"""SELECT id FROM taskd.tasks AS task WHERE id > $1 AND id <= $2 AND finished_s > 0 AND finished_s < $3 AND CASE
     WHEN {IS_ENTRY} THEN NOT EXISTS (
         SELECT FROM taskd.tasks AS array_ WHERE NOT (array_.finished_s > 0 AND array_.finished_s < $3)
@@ -86,7 +219,7 @@ OLD = f"""SELECT id FROM taskd.tasks AS task WHERE id > $1 AND id <= $2 AND fini
         AND entry.id <= set_byte(substr(task.id, 1, 13), 6, get_byte(task.id, 6) + 8) || '\\xffffffff')
     ELSE true END ORDER BY id LIMIT $4"""
 
-# It looks at every id. To compare whole bytes first takes a third of the time.
+# This statement reads every id. Comparing whole bytes first makes it three times as fast.
 ENDING = f"""SELECT id FROM taskd.tasks
     WHERE substr(id, $1) = $2 AND right(encode(id, 'hex'), $3) = $4 AND NOT {IS_ENTRY}
     ORDER BY id DESC LIMIT $5"""
@@ -95,12 +228,12 @@ SUBMITTED_LAST = f"""SELECT id FROM taskd.tasks WHERE id >= $1 AND id < $2 AND o
 
 
 def matching(query: Query) -> tuple[str, list[object]]:
-    """The condition for the tasks of a query with ids from $1 up to $2, and its values from $4 on."""
+    """The condition for the tasks of a query with ids from $1 up to $2, and the values after SEARCH_PARAMETERS."""
     values: list[object] = []
 
     def add(condition: str, value: object) -> None:
         values.append(value)
-        conditions.append(condition.replace("?", f"${len(values) + 3}"))
+        conditions.append(condition.replace("?", f"${SEARCH_PARAMETERS + len(values)}"))
 
     conditions = ["id >= $1 AND id < $2"]
     if not (query.array or query.with_entries):
@@ -116,7 +249,7 @@ def matching(query: Query) -> tuple[str, list[object]]:
         if wanted:
             add(f"{column} = ANY (?)", [text for text in wanted if "\0" not in text])  # No text of a task has a NUL.
     for label in query.labels:
-        # The key, then the value. The caller has to look whether they are labels.
+        # The key, then the value. The caller must check that these bytes really are a label.
         add("is_labelled AND position(?::bytea IN spec) > 0", b"".join(map(_encode, label)))
     if query.states:
         add("state = ANY (?)", query.states)
@@ -128,6 +261,6 @@ def matching(query: Query) -> tuple[str, list[object]]:
 
 
 def end_of_step(condition: str) -> str:
-    """SQL for the lowest id of the next step of a search. It looks at the same index as the search."""
-    index = next((it for it in ("is_open", "is_unwell", "is_labelled") if it in condition.split()), "true")
+    """SQL for the lowest id of the next step of a search. It uses the same index as the search."""
+    index = next((flag for flag in ("is_open", "is_unwell", "is_labelled") if flag in condition.split()), "true")
     return f"SELECT id FROM taskd.tasks WHERE {index} AND id >= $1 AND id < $2 ORDER BY id DESC OFFSET $3 LIMIT 1"

@@ -1,7 +1,7 @@
 """One PostgreSQL database for all schedulers. Only the leader writes; the row in the table `reign` is the fence.
 
-A commit has a number within its term. So it can be sent again when a connection broke, and a database that has lost its
-last commits in a failover gets them again from the leader's memory.
+A commit has a number within its term. So a commit can be sent again after a broken connection, and a database that has
+lost its last commits in a failover gets them again from the leader's memory (repair.py).
 """
 
 # ruff: noqa: S608 - the SQL is made of column names and conditions of our own; values are always bound
@@ -25,9 +25,11 @@ from taskd.core.events import Loaded
 from taskd.core.tasks.arrays import number_of
 from taskd.core.tasks.backlog import Backlog, BacklogLoader
 from taskd.errors import StoreError
-from taskd.protocol.messages import CommitId, MetadataRow, NodeRow, TaskRow, Term
-from taskd.store.base import Deposed, LeaderHeartbeat, Query, StoreUnavailable, metadata_values, node_values
+from taskd.protocol.messages import CommitId, TaskRow, Term
+from taskd.store.base import Deposed, LeaderHeartbeat, Query, StoreUnavailable
 from taskd.store.postgres import queries
+from taskd.store.postgres.queries import commit_id_values, read_commit_id
+from taskd.store.postgres.repair import plan_repair
 from taskd.store.postgres.schema import prepare_tables
 from taskd.store.postgres.servers import SETTINGS, Servers, explained, keep_alive
 from taskd.store.searches import COLUMNS, has_labels, in_front_of_entries, last_id_of, newest_of, page_of, range_of
@@ -35,10 +37,10 @@ from taskd.store.searches import COLUMNS, has_labels, in_front_of_entries, last_
 VERSION_MIN = 15
 READ_S = 30.0  # A read by key takes a millisecond, and searches are done in steps.
 READERS = 8
-KEPT_S = 60.0  # A copy that takes over may lack so much.
+KEPT_S = 60.0  # A replica that takes over may lack the commits of this many seconds.
 KEPT_BYTES = 64 << 20
 PAGE = 5000  # Tasks, or ids, in one answer.
-UNFINISHED = -1  # In place of a commit's number: tasks are being moved here, and nobody can lead.
+UNFINISHED = -1  # In place of a commit's number: tasks are being moved here, and no scheduler can lead.
 MOVING = "the tasks were copied here, but not moved: stop all schedulers, and run `taskd store move` again on each"
 SCANNED = 20_000  # Tasks in one step of a search.
 
@@ -56,20 +58,20 @@ class _KeptCommit(Struct, frozen=True):
 
 class _PooledConnection(asyncpg.Connection):  # type: ignore[misc]
     def get_reset_query(self) -> str:
-        """Nothing. It would be one more round trip for each use."""
+        """No reset, because it would cost one more round trip for each use."""
         return ""
 
 
 class PostgresStore:
-    """See store.base.Store, also for what the methods do. To be made on a running event loop."""
+    """Implements store.base.Store, which documents the methods. It must be constructed on a running event loop."""
 
     is_shared = True
 
     def __init__(self, url: str, store_id: bytes) -> None:
         self.store_id = store_id  # of this node, because the database belongs to all
         self._servers = Servers(url)
-        self._writer = self._pool(1, None, self._greet_writer)  # What waits for a copy must not be cancelled.
-        self._readers = self._pool(READERS, READ_S, self._greet_reader)
+        self._writer = self._pool(1, None, self._init_writer)  # No timeout: a commit may wait for a replica.
+        self._readers = self._pool(READERS, READ_S, self._init_reader)
         self._lock = asyncio.Lock()  # For commits.
         self._kept: deque[_KeptCommit] = deque()
         self._kept_bytes = 0
@@ -77,7 +79,7 @@ class PostgresStore:
         self._follows: CommitId | None = None  # the last commit of the leader before us
         self._shown_lsn = 0
 
-    def _pool(self, size: int, timeout_s: float | None, greet: Callable[[Any], Coroutine[Any, Any, None]]) -> Any:
+    def _pool(self, size: int, timeout_s: float | None, init: Callable[[Any], Coroutine[Any, Any, None]]) -> Any:
         return asyncpg.create_pool(
             connect=self._servers.connect,
             min_size=0,
@@ -87,24 +89,24 @@ class PostgresStore:
             server_settings=SETTINGS,
             connection_class=_PooledConnection,
             target_session_attrs="primary",
-            init=greet,
+            init=init,
         )
 
-    async def _greet_writer(self, connection: Any) -> None:
-        """A new connection may be to another server, which has not everything that we wrote."""
+    async def _init_writer(self, connection: Any) -> None:
+        """A new connection may lead to another server, which may lack some of our commits."""
         keep_alive(connection)
         if self._kept:
             async with self._lock:
                 await self._repair(connection)
 
-    async def _greet_reader(self, connection: Any) -> None:
+    async def _init_reader(self, connection: Any) -> None:
         keep_alive(connection)
         written = self._written
         if written is None:
             return
-        *known, lsn, _ = await connection.fetchrow("SELECT * FROM taskd.reign")
-        # Otherwise this need not wait for the writer, which may wait for a copy for hours.
-        if Term(*known) != written.term or lsn < written.lsn:
+        stored = read_commit_id(await connection.fetchrow(queries.LAST_COMMIT))
+        # Check first, because the writer may be waiting for a replica for hours.
+        if stored.term != written.term or stored.lsn < written.lsn:
             with suppress(Deposed):  # The next commit will find out.
                 async with (await self._writer).acquire() as writer, self._lock:
                     await self._repair(writer)
@@ -121,7 +123,9 @@ class PostgresStore:
             return found
 
     async def open(self, *, is_moving: bool = False) -> int:
-        """Check the server, and create or upgrade the tables. Returns its version. `is_moving`: to bring tasks.
+        """Check the server, and create or upgrade the tables. Returns the major version of the server.
+
+        `is_moving`: the caller is `taskd store move`, so an unfinished move is not an error.
         Raises StoreUnavailable, StoreError."""
         async with explained(), (await self._writer).acquire() as connection:
             version = connection.get_server_version().major
@@ -149,25 +153,15 @@ class PostgresStore:
 
     async def load(self) -> Loaded:
         async with self._reading() as connection, connection.transaction():
-            await connection.execute(queries.TIDY)
-            *leads, leads_lsn, _ = await connection.fetchrow("SELECT * FROM taskd.reign")
-            version_vector = [
-                CommitId(Term(*it[:3]), it[3]) for it in await connection.fetch("SELECT * FROM taskd.seen")
-            ]
-            nodes = [
-                NodeRow(it[0], it[1], tuple(it[2].split(",")) if it[2] else (), it[3], it[4], it[5])
-                for it in await connection.fetch("SELECT * FROM taskd.nodes ORDER BY node_id")
-            ]
-            metadata = [
-                MetadataRow(kind, owner, name, value, number, changed_s, CommitId(Term(*term), lsn))
-                for kind, owner, name, value, number, changed_s, *term, lsn in await connection.fetch(
-                    "SELECT * FROM taskd.named"
-                )
-            ]
+            await connection.execute(queries.PRUNE)
+            last = read_commit_id(await connection.fetchrow(queries.LAST_COMMIT))
+            version_vector = [read_commit_id(row) for row in await connection.fetch(queries.EARLIER_TERMS)]
+            nodes = [queries.read_node(row) for row in await connection.fetch(queries.NODES)]
+            metadata = [queries.read_metadata(row) for row in await connection.fetch(queries.METADATA)]
             newest = await connection.fetchval("SELECT id FROM taskd.tasks ORDER BY id DESC LIMIT 1")
-        term = Term(*leads) if leads[0] else None
+        term = last.term if last.term.epoch else None
         if term is not None:
-            version_vector.append(CommitId(term, leads_lsn))
+            version_vector.append(last)
         return Loaded(
             term, version_vector, nodes, is_empty=not version_vector, metadata=metadata, newest_id=newest or bytes(16)
         )
@@ -175,18 +169,18 @@ class PostgresStore:
     # -- Writing -------------------------------------------------------------------------------------------------------
 
     async def commit(self, commit: Commit) -> None:
-        """It goes on if the caller is cancelled."""
+        """The commit continues if the caller is cancelled."""
         if commit.commit_id is not None:
             await asyncio.shield(asyncio.ensure_future(self._commit(commit, commit.commit_id)))
 
     async def _commit(self, commit: Commit, commit_id: CommitId) -> None:
         async with explained(), (await self._writer).acquire() as connection, self._lock:
-            if not self._kept or self._kept[-1].commit is not commit:  # Otherwise it is tried again.
+            if not self._kept or self._kept[-1].commit is not commit:  # A retry is already kept.
                 self._keep(commit, commit_id)
             if not await self._write(connection, commit, commit_id):
                 await self._repair(connection)
-                # If the connection broke while it was copied, it may be on one server only.
-                await connection.execute(queries.SETTLE)
+                # If the connection broke during replication, the commit may be on one server only.
+                await connection.execute(queries.WAIT_FOR_REPLICAS)
             self._written = commit_id
 
     def _keep(self, commit: Commit, commit_id: CommitId) -> None:
@@ -205,80 +199,66 @@ class PostgresStore:
         self._written = None
 
     async def _write(self, connection: Any, commit: Commit, commit_id: CommitId) -> bool:
-        """Write a commit if the database has the one before it, and nobody else leads. Returns whether it has."""
+        """Write a commit if its predecessor is the last commit in the database. Returns whether it was written."""
         if commit_id.lsn == 1:
             return await self._claim(connection, commit_id.term)
-        rows = [astuple(row) for row in (*commit.inserted, *commit.updated)]
-        nodes = list(map(node_values, commit.nodes))
-        metadata = list(map(metadata_values, commit.metadata))
-        has_written: bool = await connection.fetchval(
-            queries.COMMIT,
-            *astuple(commit_id.term),
-            commit_id.lsn,
-            *_columns(rows, 18),
-            commit.purged,
-            *_columns(nodes, 6),
-            *_columns(metadata, 10),
-        )
+        has_written: bool = await connection.fetchval(queries.COMMIT, *queries.commit_values(commit, commit_id))
         return has_written
 
     async def _claim(self, connection: Any, term: Term) -> bool:
+        """Write the first commit of a term. Returns False if this term or a later one was already claimed."""
         async with connection.transaction():
-            *known, lsn, _ = await connection.fetchrow("SELECT * FROM taskd.reign FOR UPDATE")
-            if Term(*known).rank() >= term.rank() or lsn == UNFINISHED:
+            stored = read_commit_id(await connection.fetchrow(queries.LOCK_LAST_COMMIT))
+            if stored.term.rank() >= term.rank() or stored.lsn == UNFINISHED:
                 return False
-            if self._written is None:  # Otherwise the claim is written again.
-                self._follows = CommitId(Term(*known), lsn)
-            if known[0]:
-                await connection.execute("INSERT INTO taskd.seen VALUES ($1, $2, $3, $4)", *known, lsn)
-            await connection.execute(
-                "UPDATE taskd.reign SET epoch = $1, node_id = $2, boot = $3, lsn = 1", *astuple(term)
-            )
+            if self._written is None:  # A claim that is repeated in a repair must not change `_follows`.
+                self._follows = stored
+            if stored.term.epoch:
+                await connection.execute(queries.ADD_EARLIER_TERM, *commit_id_values(stored))
+            await connection.execute(queries.SET_LAST_COMMIT, *commit_id_values(CommitId(term, 1)))
         return True
 
     async def _repair(self, connection: Any) -> None:
-        """Write those of our last commits that the database lacks. Raises Deposed if another scheduler leads, or if the
-        database lacks more than that: then we have to read what there is."""
+        """Write our recent commits that the database lacks.
+
+        Raises:
+            Deposed: Another scheduler leads, or the database has lost more than we can write again.
+            StoreUnavailable: Another scheduler has claimed a term meanwhile.
+        """
         if not self._kept:  # Another connection has found out that we do not lead.
             return
-        *known, lsn, _ = await connection.fetchrow("SELECT * FROM taskd.reign")
-        leads = Term(*known)
-        ours = self._kept[-1].commit_id.term
-        lacking = [it for it in self._kept if leads != ours or it.commit_id.lsn > lsn]
-        if not lacking:
-            return
-        if leads.rank() > ours.rank():
+        stored = read_commit_id(await connection.fetchrow(queries.LAST_COMMIT))
+        commits = {kept.commit_id: kept.commit for kept in self._kept}
+        repair = plan_repair(stored, list(commits), written=self._written, follows=self._follows)
+        if repair.deposed_by is not None:
             self._forget()
-            raise Deposed(leads)
-        first = lacking[0].commit_id.lsn
-        has_gap = first != (lsn + 1 if leads == ours else 1)
-        has_gap |= leads != ours and self._written is not None and CommitId(leads, lsn) != self._follows
-        if has_gap and lacking[-1].commit_id != self._written:
-            lacking.pop()  # It was promised to nobody, and Deposed means that it is not written.
-        vacant = Term(ours.epoch + 1, ours.node_id, 0)  # No process has this term, so a leader is elected.
+            raise Deposed(repair.deposed_by)
+        if not repair.resend and repair.vacant_term is None:
+            return
+        ours = self._kept[-1].commit_id.term
         async with connection.transaction():
-            if has_gap and first > 1:
+            if repair.skip_to_lsn:
                 await self._claim(connection, ours)
-                await connection.execute(queries.SKIP, *astuple(ours), first - 1)
-            for kept in lacking:
-                if not await self._write(connection, kept.commit, kept.commit_id):
-                    raise StoreUnavailable("another scheduler takes the lead")  # The next attempt will tell.
-            if has_gap:
-                await self._claim(connection, vacant)
-        if has_gap:
+                await connection.execute(queries.SKIP, *commit_id_values(CommitId(ours, repair.skip_to_lsn)))
+            for commit_id in repair.resend:
+                if not await self._write(connection, commits[commit_id], commit_id):
+                    raise StoreUnavailable("another scheduler takes the lead")  # The next try finds out which one.
+            if repair.vacant_term is not None:
+                await self._claim(connection, repair.vacant_term)
+        if repair.vacant_term is not None:
             _log.error("the database has lost commits: recent tasks may be gone or run again")
             self._forget()
-            raise Deposed(vacant)
+            raise Deposed(repair.vacant_term)
 
     async def look(self, ours: Term | None) -> LeaderHeartbeat:
         async with self._reading() as connection:
-            found = await connection.fetchrow(queries.LOOK)
-            sign = LeaderHeartbeat(Term(*found[:3]), *found[3:])
-            has_written = sign.lsn != self._shown_lsn  # That shows that we live, too.
-            if sign.term == ours and sign.term.epoch and not has_written:
-                await connection.execute(queries.SIGN, *astuple(sign.term))
-            self._shown_lsn = sign.lsn
-            return sign
+            row = await connection.fetchrow(queries.READ_HEARTBEAT)
+            last = read_commit_id(row)
+            has_committed = last.lsn != self._shown_lsn  # A commit also shows that the leader is alive.
+            if last.term == ours and last.term.epoch and not has_committed:
+                await connection.execute(queries.WRITE_HEARTBEAT, *astuple(last.term))
+            self._shown_lsn = last.lsn
+            return LeaderHeartbeat(last.term, last.lsn, row["signs"], row["is_copied"])
 
     # -- Reads by id ---------------------------------------------------------------------------------------------------
 
@@ -293,7 +273,7 @@ class PostgresStore:
         return [], None
 
     async def rows(self, ids: Sequence[bytes]) -> list[TaskRow]:
-        found = {row[0]: TaskRow(*row) for row in await self._fetch(queries.ROWS, ids)} if ids else {}
+        found = {row["id"]: TaskRow(*row) for row in await self._fetch(queries.ROWS, ids)} if ids else {}
         return [found[task_id] for task_id in dict.fromkeys(ids) if task_id in found]
 
     async def existing(self, ids: Sequence[bytes]) -> set[bytes]:
@@ -304,18 +284,19 @@ class PostgresStore:
 
     async def ids(self, after: bytes) -> tuple[list[bytes], bytes | None]:
         sql = "SELECT id FROM taskd.tasks WHERE id > $1 ORDER BY id LIMIT $2"
-        found = [it[0] for it in await self._fetch(sql, after, PAGE)]
+        found = [row["id"] for row in await self._fetch(sql, after, PAGE)]
         return found, found[-1] if len(found) == PAGE else None
 
     async def entries(self, array: bytes) -> tuple[dict[int, int], int | None]:
         found = await self._fetch(queries.ENTRIES, *range_of(array))
-        return {it[0]: it[1] for it in found}, max((number_of(it[2]) for it in found), default=None)
+        counts = {row["state"]: row["count"] for row in found}
+        return counts, max((number_of(row["last_id"]) for row in found), default=None)
 
     async def ended_before(self, time_s: float, after: bytes) -> tuple[list[bytes], bytes | None]:
-        found = [it[0] for it in await self._fetch(queries.OLD, after, last_id_of(time_s), time_s, PAGE)]
+        found = [row["id"] for row in await self._fetch(queries.OLD, after, last_id_of(time_s), time_s, PAGE)]
         return found, found[-1] if len(found) == PAGE else None
 
-    # -- Searches of people --------------------------------------------------------------------------------------------
+    # -- Searches by users ---------------------------------------------------------------------------------------------
 
     async def ending_in(self, suffix: str, limit: int = 2) -> list[bytes]:
         digits = suffix.lower()
@@ -324,20 +305,20 @@ class PostgresStore:
         except ValueError:
             return []
         found = await self._fetch(queries.ENDING, 17 - len(whole), whole, len(digits), digits, limit)
-        return [it[0] for it in found]
+        return [row["id"] for row in found]
 
     async def jobs(self, number: int, limit: int) -> list[bytes]:
-        return [it[0] for it in await self._fetch(queries.JOBS, number, limit)]
+        return [row["id"] for row in await self._fetch(queries.JOBS, number, limit)]
 
     async def scan(self, query: Query) -> tuple[list[TaskRow], bytes | None]:
-        """Looks at SCANNED tasks, because a search for something rare would read the whole table."""
+        """Examines at most SCANNED tasks, because a search for something rare would read the whole table."""
         condition, values = queries.matching(query)
         first, top = range_of(query.array)
         before = min(query.before or top, top)
         ends = await self._fetch(queries.end_of_step(condition), first, before, SCANNED)
-        end = ends[0][0] if ends else first
+        end = ends[0]["id"] if ends else first
         sql = f"SELECT {COLUMNS} FROM taskd.tasks WHERE {condition} ORDER BY id DESC LIMIT $3"
-        found = [TaskRow(*it) for it in await self._fetch(sql, end, before, query.limit, *values)]
+        found = [TaskRow(*row) for row in await self._fetch(sql, end, before, query.limit, *values)]
         if len(found) == query.limit:
             end = found[-1].id
         elif not (query.array or query.with_entries):
@@ -350,7 +331,7 @@ class PostgresStore:
         )
 
     async def _submitted_last(self, owner: str, first: bytes, before: bytes) -> Sequence[bytes]:
-        return [it[0] for it in await self._fetch(queries.SUBMITTED_LAST, first, before, owner)]
+        return [row["id"] for row in await self._fetch(queries.SUBMITTED_LAST, first, before, owner)]
 
     def size_bytes(self) -> int:
         return 0
@@ -359,7 +340,7 @@ class PostgresStore:
         return 1 << 62
 
     def close(self) -> None:
-        """Break the connections. What the server is doing goes on."""
+        """Drop the connections. The server finishes the statements that are running."""
         for pool in (self._writer, self._readers):
             with suppress(asyncpg.InterfaceError):  # It was never used.
                 pool.terminate()
@@ -368,8 +349,3 @@ class PostgresStore:
 
     async def list(self, query: Query) -> list[TaskRow]:
         return await page_of(self, query)
-
-
-def _columns(rows: Sequence[tuple[Any, ...]], count: int) -> Sequence[Sequence[Any]]:
-    """One array for each column."""
-    return list(zip(*rows, strict=True)) or [()] * count

@@ -1,0 +1,46 @@
+"""What a leader writes again when a shared database has lost commits."""
+
+from __future__ import annotations
+
+import pytest
+
+from taskd.protocol.messages import CommitId, Term
+from taskd.store.postgres.repair import Repair, plan_repair
+
+EARLIER = Term(1, 1, 1)
+OURS = Term(2, 2, 1)
+LATER = Term(3, 1, 1)
+VACANT = Term(3, 2, 0)
+FOLLOWS = CommitId(EARLIER, 9)
+
+
+def ours(*lsns: int) -> tuple[CommitId, ...]:
+    return tuple(CommitId(OURS, lsn) for lsn in lsns)
+
+
+@pytest.mark.parametrize(
+    ("stored", "kept", "repair"),
+    [
+        pytest.param(CommitId(OURS, 3), ours(2, 3), Repair(), id="nothing is lost"),
+        pytest.param(CommitId(LATER, 1), ours(2, 3), Repair(deposed_by=LATER), id="another scheduler leads"),
+        pytest.param(CommitId(OURS, 1), ours(2, 3), Repair(resend=ours(2, 3)), id="our last commits"),
+        pytest.param(FOLLOWS, ours(1, 2, 3), Repair(resend=ours(1, 2, 3)), id="our whole term"),
+        pytest.param(
+            CommitId(OURS, 1),
+            ours(3),
+            Repair(skip_to_lsn=2, resend=ours(3), vacant_term=VACANT),
+            id="more than we kept",
+        ),
+        pytest.param(
+            CommitId(EARLIER, 8), ours(1, 2, 3), Repair(resend=ours(1, 2, 3), vacant_term=VACANT), id="earlier term"
+        ),
+        pytest.param(
+            CommitId(OURS, 1),
+            ours(3, 4),
+            Repair(skip_to_lsn=2, resend=ours(3), vacant_term=VACANT),
+            id="commit in progress",
+        ),
+    ],
+)
+def test_the_repair_depends_on_what_is_lost(stored: CommitId, kept: tuple[CommitId, ...], repair: Repair) -> None:
+    assert plan_repair(stored, kept, written=CommitId(OURS, 3), follows=FOLLOWS) == repair
