@@ -58,7 +58,7 @@ class LeaderHeartbeat(Struct, frozen=True):
 
     term: Term
     lsn: int  # of its last commit
-    signs: int
+    heartbeats: int  # counts up while the leader has nothing to commit
     is_copied: bool  # Commits wait until they are on two disks.
 
 

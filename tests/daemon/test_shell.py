@@ -455,7 +455,14 @@ async def test_points_are_passed_in_order(monkeypatch: pytest.MonkeyPatch) -> No
     monkeypatch.setattr(failpoints, "hit", lambda name, **more: hits.append(name))
     store = FakeStore()
     info = msg.NodeInfo(HEAD, "head", ("scheduler",), bytes(16), 1, "1.0")
-    shell = Shell(Node(info, Random(1), SchedulerSettings(), None), Subscriptions(), FakeMesh(), store=store, journal=FakeJournal(), runner=FakeRunner())  # type: ignore[arg-type]
+    shell = Shell(
+        Node(info, Random(1), SchedulerSettings(), None),
+        Subscriptions(),
+        FakeMesh(),
+        store=store,
+        journal=FakeJournal(),
+        runner=FakeRunner(),
+    )  # type: ignore[arg-type]
     shell._handlers[fx.Send](fx.Send(WORKER, msg.Leading(TERM)))
     assert hits == ["send.before.Leading"]
     await until(lambda: hits[-1] == "send.after.Leading")

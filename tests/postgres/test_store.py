@@ -41,10 +41,10 @@ SCHEMA = "".join(migrations())
 class Leading(PostgresStore):
     """A store whose node leads from the first commit on."""
 
-    terms = count(1, 2)  # The store takes the next epoch to end a reign.
+    terms = count(1, 2)  # The store takes the next epoch to end a term.
 
     async def commit(self, commit: Commit) -> None:
-        if not hasattr(self, "dot"):
+        if not hasattr(self, "commit_id"):
             self.commit_id = CommitId(Term(next(self.terms), 5, 1), 1)
             await super().commit(Commit(0, commit_id=self.commit_id))
         self.commit_id = CommitId(self.commit_id.term, self.commit_id.lsn + 1)
@@ -111,7 +111,7 @@ async def test_a_commit_that_a_deadlock_broke_can_be_sent_again(server: Server, 
     writing = asyncio.create_task(PostgresStore.commit(store, changed))
     waits = "SELECT EXISTS (SELECT FROM pg_locks WHERE NOT granted)"
     await asyncio.to_thread(eventually, lambda: server.psql(waits) == "t")
-    await admin.execute("SELECT FROM taskd.reign FOR UPDATE; COMMIT")
+    await admin.execute("SELECT FROM taskd.leadership FOR UPDATE; COMMIT")
     with pytest.raises(StoreUnavailable):
         await writing
     await PostgresStore.commit(store, changed)
@@ -138,11 +138,11 @@ async def test_reads_are_answered_while_a_commit_waits_for_a_copy(server: Server
 
 async def test_what_the_database_has_lost_is_written_again(server: Server, store: PostgresStore) -> None:
     await store.commit(commit([task_row(1)]))
-    server.psql("CREATE TABLE taskd.old AS SELECT * FROM taskd.reign")
+    server.psql("CREATE TABLE taskd.old AS SELECT * FROM taskd.leadership")
     await store.commit(commit([task_row(2)]))
     await store.commit(commit([], [task_row(2, S.RUNNING)]))
     server.psql("DELETE FROM taskd.tasks WHERE id <> (SELECT id FROM taskd.tasks ORDER BY id LIMIT 1)")
-    server.psql("UPDATE taskd.reign SET lsn = old.lsn FROM taskd.old")
+    server.psql("UPDATE taskd.leadership SET lsn = old.lsn FROM taskd.old")
     await store.commit(commit([task_row(3)]))
     assert [(row.id, row.state) for row in await store.rows([task_id(2), task_id(3)])] == [
         (task_id(2), S.RUNNING), (task_id(3), S.QUEUED)
@@ -153,12 +153,12 @@ async def test_a_database_that_has_lost_too_much_gets_what_is_still_in_memory(
     server: Server, store: PostgresStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await store.commit(commit([task_row(1)]))
-    server.psql("CREATE TABLE taskd.old AS SELECT * FROM taskd.reign")
+    server.psql("CREATE TABLE taskd.old AS SELECT * FROM taskd.leadership")
     monkeypatch.setattr("taskd.store.postgres.store.KEPT_BYTES", 3 * store._kept_bytes)
     for number in (2, 3, 4):
         await store.commit(commit([task_row(number)]))
     server.psql("DELETE FROM taskd.tasks WHERE id <> (SELECT id FROM taskd.tasks ORDER BY id LIMIT 1)")
-    server.psql("UPDATE taskd.reign SET lsn = old.lsn FROM taskd.old")
+    server.psql("UPDATE taskd.leadership SET lsn = old.lsn FROM taskd.old")
     for number in (5, 6):
         with pytest.raises(Deposed):  # So the leader has to read again what there is.
             await store.commit(commit([task_row(number)]))
@@ -175,11 +175,12 @@ async def test_a_leader_begins_again_if_commits_of_the_one_before_are_lost(
     """Otherwise a task would stay running in the database, and the leader would not know of it."""
     first, second = open_store(), open_store()
     await first.commit(commit([task_row(1, S.RUNNING)]))
-    server.psql("CREATE TABLE taskd.old AS TABLE taskd.reign; CREATE TABLE taskd.old_tasks AS TABLE taskd.tasks")
+    server.psql("CREATE TABLE taskd.old AS TABLE taskd.leadership; CREATE TABLE taskd.old_tasks AS TABLE taskd.tasks")
     if is_older_task_lost:
         await first.commit(commit([], [task_row(1, S.SUCCEEDED)]))
     await second.commit(commit([task_row(2)]))
-    failover = f"""TRUNCATE taskd.reign, taskd.seen, taskd.tasks; INSERT INTO taskd.reign TABLE taskd.old;
+    failover = f"""TRUNCATE taskd.leadership, taskd.version_vector, taskd.tasks;
+        INSERT INTO taskd.leadership TABLE taskd.old;
         INSERT INTO taskd.tasks ({COLUMNS}) SELECT {COLUMNS} FROM taskd.old_tasks"""
     server.psql(failover)
     assert ((await second.look(None)).term.rank() > second.commit_id.term.rank()) == is_older_task_lost

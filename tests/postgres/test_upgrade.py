@@ -20,11 +20,16 @@ from tests.store.samples import commit, task_id, task_row
 WITH_LABELS = (Path(__file__).parent / "schema_without_version.sql").read_text()
 OLD = {
     "the first schema": migrations()[0],
+    "the old names of tables": migrations()[0] + migrations()[1],
     "with labels": WITH_LABELS,
     "with job numbers": WITH_LABELS + "ALTER TABLE taskd.tasks ADD COLUMN job_number int8 NOT NULL DEFAULT 0",
 }
 OLD_TASK = f"""INSERT INTO taskd.tasks VALUES
     ('\\x{task_id(1).hex()}', 0, 0, 'default', 'noop', 'old', 'ann', 1, 1, 0, 1, 1, 1, 1, '', '', '')"""
+
+OLD_STATE = """UPDATE taskd.reign SET epoch = 1, node_id = 5, boot = 1, lsn = 7, signs = 40;
+    INSERT INTO taskd.seen VALUES (1, 6, 1, 3);
+    INSERT INTO taskd.named VALUES ('queue', '', 'gpu', '\\x01', 0, 5, 1, 5, 1, 4)"""
 
 
 @pytest.fixture(scope="module")
@@ -56,7 +61,12 @@ async def test_schedulers_that_start_at_once_upgrade_the_database(
 ) -> None:
     server.psql(OLD[schema])
     server.psql(OLD_TASK)
+    server.psql(OLD_STATE)
     await asyncio.gather(*(store.open() for store in stores))
+    loaded = await stores[1].load()
+    assert loaded.version_vector == [CommitId(Term(1, 6, 1), 3), CommitId(Term(1, 5, 1), 7)]
+    assert [(row.key, row.value) for row in loaded.metadata] == [(("queue", "", "gpu"), b"\x01")]
+    assert (await stores[1].look(None)).heartbeats == 40
     leader, term = stores[0], Term(2, 5, 1)
     await leader.commit(Commit(0, commit_id=CommitId(term, 1)))
     await leader.commit(commit([task_row(2, job_number=10, labels={"a": "b"})], commit_id=CommitId(term, 2)))

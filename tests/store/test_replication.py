@@ -105,7 +105,7 @@ async def test_whether_there_are_strays_is_remembered(open_store: OpenStore):
         ({}, True),
         ({"nodes": [NodeRow(1, "a", (), None, 0.0)]}, True),
         ({"term": Term(1, 1, 1)}, True),
-        ({"seen": [commit_id(1, 1, 1, 0)]}, False),
+        ({"version_vector": [commit_id(1, 1, 1, 0)]}, False),
         ({"inserted": [task_row(1)]}, False),
         ({"taken": [task_row(1, S.SUCCEEDED)]}, False),
         ({"taken": [task_row(1, S.SUCCEEDED)], "has_strays": True}, True),

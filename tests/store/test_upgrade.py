@@ -12,6 +12,7 @@ from taskd.core.tasks.spec import TaskState, decode_record, decode_spec
 from taskd.errors import StoreError
 from taskd.store.base import Query
 from taskd.store.sqlite import schema
+from taskd.store.sqlite.snapshot import adopt, snapshot
 from taskd.store.sqlite.store import SQLiteStore
 
 OLD = Path(__file__).parent / "schema_1.sql"
@@ -54,6 +55,26 @@ async def test_everything_is_still_there(path, caplog):
         assert not loaded.is_empty
     with contextlib.closing(schema.open_reader(path)) as connection:
         assert connection.pragma("user_version") == schema.newest_version()
+
+
+@pytest.mark.parametrize("is_backup", [False, True])
+async def test_the_rows_of_renamed_tables_are_kept(path, monkeypatch, is_backup):
+    version_6 = schema._migrations()[:6]
+    with monkeypatch.context() as older:
+        older.setattr(schema, "_migrations", lambda: version_6)
+        schema.prepare(path)
+    with contextlib.closing(schema.open_writer(path)) as connection:
+        connection.execute("INSERT INTO named VALUES ('queue', '', 'gpu', x'01', 0, 5, 1, 2, 3, 4)")
+        version_vector = list(connection.execute("SELECT epoch, lsn FROM seen"))
+    if is_backup:
+        backup = path.with_name("backup.db")
+        assert snapshot(path, backup).schema == 6
+        adopt(backup)
+        path = backup
+    with contextlib.closing(SQLiteStore(path)) as store:
+        loaded = await store.load()
+    assert [(row.key, row.value) for row in loaded.metadata] == [(("queue", "", "gpu"), b"\x01")]
+    assert [(commit_id.term.epoch, commit_id.lsn) for commit_id in loaded.version_vector] == version_vector != []
 
 
 def test_a_failed_step_leaves_the_old_version(path, monkeypatch):

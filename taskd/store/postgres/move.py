@@ -33,7 +33,7 @@ from taskd.store.postgres.store import UNFINISHED, PostgresStore
 from taskd.store.searches import COLUMNS
 from taskd.store.sqlite import queries
 from taskd.store.sqlite.changes import INSERT, apply
-from taskd.store.sqlite.schema import explain, open_reader, open_writer, prepare
+from taskd.store.sqlite.schema import explain, newest_version, open_reader, open_writer, prepare
 from taskd.store.sqlite.wire import Write
 
 
@@ -56,6 +56,8 @@ async def move(database: Path, url: str, *, is_running: bool) -> int | None:
     try:
         await store.open(is_moving=True)
         with contextlib.closing(open_reader(database)) as source:
+            if source.pragma("user_version") != newest_version():
+                raise StoreError(f"{database} is in use by another version of taskd: restart the scheduler first")
             # The version vector is read first. It does not cover later changes, so the next move copies them again.
             ours = queries.load(source)
             async with store.writing() as target:
@@ -122,9 +124,9 @@ async def _copy_state(ours: Loaded, target: Any, *, is_running: bool) -> None:
     last = CommitId(Term(0, 0, 0), UNFINISHED) if is_running else CommitId(ours.term, lsns.pop(ours.term, 0))
     await target.execute(SET_LAST_COMMIT, *commit_id_values(last))
     for table, columns, records in (
-        ("seen", COMMIT_ID_COLUMNS, [commit_id_values(CommitId(term, lsn)) for term, lsn in lsns.items()]),
+        ("version_vector", COMMIT_ID_COLUMNS, [commit_id_values(CommitId(term, lsn)) for term, lsn in lsns.items()]),
         ("nodes", NODE_COLUMNS, [node_values(row) for row in ours.nodes]),
-        ("named", METADATA_COLUMNS, [metadata_values(row) for row in ours.metadata]),
+        ("metadata", METADATA_COLUMNS, [metadata_values(row) for row in ours.metadata]),
     ):
         await target.execute(f"DELETE FROM taskd.{table}")
         await target.copy_records_to_table(table, schema_name="taskd", columns=list(columns), records=records)

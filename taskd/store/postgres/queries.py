@@ -70,7 +70,7 @@ _COMMIT_PARAMETERS = (
     "purged",
     *(f"tasks.{column}" for column in TASK_COLUMNS),
     *(f"nodes.{column}" for column in NODE_COLUMNS),
-    *(f"named.{column}" for column in METADATA_COLUMNS),
+    *(f"metadata.{column}" for column in METADATA_COLUMNS),
 )
 
 
@@ -113,7 +113,7 @@ _WRITE_NODES = _upsert(
     "nodes", NODE_COLUMNS, key=["node_id"], changing=["name", "roles", "drain_reason", "seen_s", "has_stopped"]
 )
 _WRITE_METADATA = _upsert(
-    "named",
+    "metadata",
     METADATA_COLUMNS,
     key=["kind", "owner", "name"],
     changing=["value", "number", "changed_s", *COMMIT_ID_COLUMNS],
@@ -121,7 +121,7 @@ _WRITE_METADATA = _upsert(
 
 # Nothing is written unless `fence` finds our previous commit. It waits for a scheduler that is claiming a new term.
 COMMIT = f"""WITH fence AS (
-    UPDATE taskd.reign SET lsn = {_parameter("lsn")}
+    UPDATE taskd.leadership SET lsn = {_parameter("lsn")}
     WHERE epoch = {_parameter("epoch")} AND node_id = {_parameter("node_id")} AND boot = {_parameter("boot")}
         AND lsn = {_parameter("lsn")} - 1
     RETURNING 1
@@ -131,21 +131,22 @@ COMMIT = f"""WITH fence AS (
 
 # -- Leadership --------------------------------------------------------------------------------------------------------
 
-LAST_COMMIT = "SELECT epoch, node_id, boot, lsn FROM taskd.reign"
+LAST_COMMIT = "SELECT epoch, node_id, boot, lsn FROM taskd.leadership"
 LOCK_LAST_COMMIT = f"{LAST_COMMIT} FOR UPDATE"
 # These three take `commit_id_values`.
-SET_LAST_COMMIT = "UPDATE taskd.reign SET epoch = $1, node_id = $2, boot = $3, lsn = $4"
-SKIP = "UPDATE taskd.reign SET lsn = $4 WHERE epoch = $1 AND node_id = $2 AND boot = $3"
-ADD_EARLIER_TERM = "INSERT INTO taskd.seen (epoch, node_id, boot, lsn) VALUES ($1, $2, $3, $4)"
-EARLIER_TERMS = "SELECT epoch, node_id, boot, lsn FROM taskd.seen"
+SET_LAST_COMMIT = "UPDATE taskd.leadership SET epoch = $1, node_id = $2, boot = $3, lsn = $4"
+SKIP = "UPDATE taskd.leadership SET lsn = $4 WHERE epoch = $1 AND node_id = $2 AND boot = $3"
+ADD_EARLIER_TERM = "INSERT INTO taskd.version_vector (epoch, node_id, boot, lsn) VALUES ($1, $2, $3, $4)"
+EARLIER_TERMS = "SELECT epoch, node_id, boot, lsn FROM taskd.version_vector"
 
-READ_HEARTBEAT = """SELECT epoch, node_id, boot, lsn, signs, current_setting('synchronous_standby_names') <> ''
-    AND current_setting('synchronous_commit') NOT IN ('off', 'local') AS is_copied FROM taskd.reign"""
+READ_HEARTBEAT = """SELECT epoch, node_id, boot, lsn, heartbeats, current_setting('synchronous_standby_names') <> ''
+    AND current_setting('synchronous_commit') NOT IN ('off', 'local') AS is_copied FROM taskd.leadership"""
 # A heartbeat that is lost in a crash does no harm, so this statement does not wait for the disk.
 WRITE_HEARTBEAT = """WITH quick AS (SELECT set_config('synchronous_commit', 'off', true))
-    UPDATE taskd.reign SET signs = signs + 1 FROM quick WHERE epoch = $1 AND node_id = $2 AND boot = $3"""
+    UPDATE taskd.leadership SET heartbeats = heartbeats + 1 FROM quick
+    WHERE epoch = $1 AND node_id = $2 AND boot = $3"""
 # Like every write, this statement waits until all earlier writes are replicated.
-WAIT_FOR_REPLICAS = "UPDATE taskd.reign SET signs = signs + 1"
+WAIT_FOR_REPLICAS = "UPDATE taskd.leadership SET heartbeats = heartbeats + 1"
 
 IN_USE = """SELECT EXISTS (SELECT FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()
     AND application_name = 'taskd')"""
@@ -165,14 +166,14 @@ def read_commit_id(row: Mapping[str, Any]) -> CommitId:
 # -- Nodes and metadata ------------------------------------------------------------------------------------------------
 
 NODES = f"SELECT {', '.join(NODE_COLUMNS)} FROM taskd.nodes ORDER BY node_id"
-METADATA = f"SELECT {', '.join(METADATA_COLUMNS)} FROM taskd.named"
+METADATA = f"SELECT {', '.join(METADATA_COLUMNS)} FROM taskd.metadata"
 # Removes old tombstones: see NodeRow and MetadataRow.
 PRUNE = f"""DELETE FROM taskd.nodes WHERE roles = '' AND node_id NOT IN (
         SELECT node_id FROM taskd.nodes WHERE roles = ''
         AND seen_s >= (SELECT max(seen_s) FROM taskd.nodes) - {FORGOTTEN_S}
         ORDER BY seen_s DESC LIMIT {FORGOTTEN_MAX});
-    DELETE FROM taskd.named WHERE value = '' AND (kind <> 'mark' OR number = 'infinity')
-        AND changed_s < (SELECT max(changed_s) FROM taskd.named) - {FORGOTTEN_S}"""
+    DELETE FROM taskd.metadata WHERE value = '' AND (kind <> 'mark' OR number = 'infinity')
+        AND changed_s < (SELECT max(changed_s) FROM taskd.metadata) - {FORGOTTEN_S}"""
 
 
 def read_node(row: Mapping[str, Any]) -> NodeRow:

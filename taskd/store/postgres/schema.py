@@ -46,7 +46,7 @@ async def prepare_tables(connection: Any) -> None:
         if version:
             fields = {"from": version, "to": len(steps)}
             _log.info("the database is brought up to date; a large one takes a while", extra={"fields": fields})
-        elif await connection.fetchval(_HAS_TABLE, "taskd_moved_back", "reign"):
+        elif await connection.fetchval(_HAS_TABLE, "taskd_moved_back", "tasks"):
             raise MovedBack()
         for step in steps[version:]:
             await connection.execute(step)
@@ -57,4 +57,4 @@ async def _version(connection: Any) -> int:
     """0 for a database without our tables."""
     if await connection.fetchval(_HAS_TABLE, "taskd", "version"):
         return int(await connection.fetchval("SELECT number FROM taskd.version"))
-    return 1 if await connection.fetchval(_HAS_TABLE, "taskd", "reign") else 0
+    return 1 if await connection.fetchval(_HAS_TABLE, "taskd", "tasks") else 0

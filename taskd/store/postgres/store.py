@@ -1,4 +1,4 @@
-"""One PostgreSQL database for all schedulers. Only the leader writes; the row in the table `reign` is the fence.
+"""One PostgreSQL database for all schedulers. Only the leader writes; the row in the table `leadership` is the fence.
 
 A commit has a number within its term. So a commit can be sent again after a broken connection, and a database that has
 lost its last commits in a failover gets them again from the leader's memory (repair.py).
@@ -141,7 +141,7 @@ class PostgresStore:
                     "sudo -u postgres createdb --owner taskd --encoding UTF8 --template template0 taskd"
                 )
             await prepare_tables(connection)
-            if not is_moving and await connection.fetchval("SELECT lsn FROM taskd.reign") == UNFINISHED:
+            if not is_moving and await connection.fetchval("SELECT lsn FROM taskd.leadership") == UNFINISHED:
                 raise StoreError(MOVING)
         return int(version)
 
@@ -258,7 +258,7 @@ class PostgresStore:
             if last.term == ours and last.term.epoch and not has_committed:
                 await connection.execute(queries.WRITE_HEARTBEAT, *astuple(last.term))
             self._shown_lsn = last.lsn
-            return LeaderHeartbeat(last.term, last.lsn, row["signs"], row["is_copied"])
+            return LeaderHeartbeat(last.term, last.lsn, row["heartbeats"], row["is_copied"])
 
     # -- Reads by id ---------------------------------------------------------------------------------------------------
 

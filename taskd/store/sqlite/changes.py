@@ -29,11 +29,12 @@ _NODE = "INSERT OR REPLACE INTO nodes VALUES (?, ?, ?, ?, ?, ?)"
 _REMOVE_FORGOTTEN = f"""DELETE FROM nodes WHERE roles = '' AND node_id NOT IN (
     SELECT node_id FROM nodes WHERE roles = '' AND seen_s >= (SELECT max(seen_s) FROM nodes) - {FORGOTTEN_S}
     ORDER BY seen_s DESC LIMIT {FORGOTTEN_MAX})"""
-_NAMED = "INSERT OR REPLACE INTO named VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
-_REMOVE_DELETED = f"""DELETE FROM named WHERE value = x'' AND (kind != 'mark' OR number = 9e999)
-    AND changed_s < (SELECT max(changed_s) FROM named) - {FORGOTTEN_S}"""
+_METADATA = "INSERT OR REPLACE INTO metadata VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
+_REMOVE_DELETED = f"""DELETE FROM metadata WHERE value = x'' AND (kind != 'mark' OR number = 9e999)
+    AND changed_s < (SELECT max(changed_s) FROM metadata) - {FORGOTTEN_S}"""
 _META = "INSERT OR REPLACE INTO meta VALUES (?, ?)"
-_SEEN = "INSERT INTO seen VALUES (?, ?, ?, ?) ON CONFLICT DO UPDATE SET lsn = excluded.lsn WHERE excluded.lsn > lsn"
+_VERSION_VECTOR = """INSERT INTO version_vector VALUES (?, ?, ?, ?)
+    ON CONFLICT DO UPDATE SET lsn = excluded.lsn WHERE excluded.lsn > lsn"""
 _NOT_RESTORED = "DELETE FROM meta WHERE key = 'restored'"
 _REMOVE = "DELETE FROM tasks WHERE id IN carray(?)"
 _REMOVE_ABSENT = f"""{WITH_COVER} DELETE FROM tasks
@@ -56,7 +57,7 @@ def apply(connection: apsw.Connection, write: wire.Write) -> None:
         execute_many(_NODE, write.nodes)
         execute(_REMOVE_FORGOTTEN)
     if write.metadata:
-        execute_many(_NAMED, write.metadata)
+        execute_many(_METADATA, write.metadata)
         execute(_REMOVE_DELETED)
     if write.inserted:
         execute_many(INSERT, write.inserted)
@@ -69,7 +70,7 @@ def apply(connection: apsw.Connection, write: wire.Write) -> None:
     for purge in write.purges:
         _purge(connection, purge)
     if write.version_vector:
-        execute_many(_SEEN, write.version_vector)
+        execute_many(_VERSION_VECTOR, write.version_vector)
     if write.last_purge is not None:
         execute(_META, ("purged", write.last_purge))
     if write.has_strays is not None:

@@ -81,18 +81,20 @@ def load(connection: apsw.Connection) -> Loaded:
         )
         version_vector = [
             CommitId(Term(epoch, node_id, boot), lsn)
-            for epoch, node_id, boot, lsn in connection.execute("SELECT epoch, node_id, boot, lsn FROM seen")
+            for epoch, node_id, boot, lsn in connection.execute("SELECT epoch, node_id, boot, lsn FROM version_vector")
         ]
         newest_id = connection.execute("SELECT max(id) FROM tasks").get
         nodes = [
             NodeRow(node_id, name, tuple(roles.split(",")) if roles else (), drain_reason, seen_s, bool(stopped))
             for node_id, name, roles, drain_reason, seen_s, stopped in connection.execute(
-                "SELECT * FROM nodes ORDER BY node_id"
+                "SELECT node_id, name, roles, drain_reason, seen_s, has_stopped FROM nodes ORDER BY node_id"
             )
         ]
         metadata = [
             MetadataRow(kind, owner, name, value, number, changed_s, CommitId(Term(*term), lsn))
-            for kind, owner, name, value, number, changed_s, *term, lsn in connection.execute("SELECT * FROM named")
+            for kind, owner, name, value, number, changed_s, *term, lsn in connection.execute(
+                "SELECT kind, owner, name, value, number, changed_s, epoch, node_id, boot, lsn FROM metadata"
+            )
         ]
     term = _decode_term(meta["term"]) if "term" in meta else None
     purged = _decode_commit_id(meta["purged"]) if "purged" in meta else None
