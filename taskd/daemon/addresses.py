@@ -1,5 +1,5 @@
-"""Keeps addresses over a restart: those of known nodes, so that a flood of unknown clients does not keep workers out,
-and those of schedulers, so that they are found without mDNS.
+"""Keeps addresses across a restart. With the addresses of known nodes, a flood of unknown clients cannot keep workers
+out. With the addresses of schedulers, they are found without mDNS.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ class Addresses:
         now = monotonic()
         now_s = time.time()
         mesh = self._mesh
-        if mesh.port:  # Nobody connects to a worker.
+        if mesh.port:  # A worker accepts no connections.
             for host in mesh.peer_hosts:
                 mesh.handshake_limiter.saw(host, now)
         for peer in mesh.peers():

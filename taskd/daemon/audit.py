@@ -2,7 +2,7 @@
 or not. Forged results of workers are recorded too.
 
 The file is only appended to. The lines also go to the log, except plain submissions, of which there may be thousands
-per second. They say who did what to which tasks, and when. They contain no params, commands, environments or other
+per second. They record who did what to which tasks, and when. They contain no params, commands, environments or other
 bodies. The kernel has the line before the answer is sent, but there is no fsync for each line, so the last second may
 be missing after a crash of the machine.
 """
@@ -43,8 +43,8 @@ class AuditEntry(Struct, frozen=True, omit_defaults=True):
 
 
 class AuditLog:
-    """Write to the file `path`. When it has `bytes_max`, it is renamed to `path`.1 and replaces an older one. 0: write
-    nothing."""
+    """Writes to the file `path`. At `bytes_max`, the file is renamed to `path`.1 and replaces an older one. If
+    `bytes_max` is 0, no file is written."""
 
     def __init__(self, path: Path, bytes_max: int) -> None:
         """Raises OSError."""
@@ -68,15 +68,15 @@ class AuditLog:
         query = {name: text[:TEXT_CHARS_MAX] for name, text in request.query.items()}
         caller = request.caller
         entry = AuditEntry(
-            at,
-            caller.user,
-            caller.is_admin,
-            request.source,
-            request.method,
-            request.path[:TEXT_CHARS_MAX],
-            response.status,
-            query,
-            response.did,
+            at=at,
+            user=caller.user,
+            is_admin=caller.is_admin,
+            source=request.source,
+            method=request.method,
+            path=request.path[:TEXT_CHARS_MAX],
+            status=response.status,
+            query=query,
+            did=response.did,
         )
         if request.path != _SUBMISSION:
             asked = f"{entry.method} {entry.path}"
@@ -105,7 +105,18 @@ class AuditLog:
         at = datetime.now(UTC).isoformat(timespec="milliseconds")
         did = f"{event}: {fields['fence']}"
         if self._bytes_max:
-            self._write(AuditEntry(at, "", False, f"node {fields['node']}", str(fields["message"]), "", 403, did=did))
+            self._write(
+                AuditEntry(
+                    at=at,
+                    user="",
+                    is_admin=False,
+                    source=f"node {fields['node']}",
+                    method=str(fields["message"]),
+                    path="",
+                    status=403,
+                    did=did,
+                )
+            )
 
     def _write(self, entry: AuditEntry) -> None:
         line = _encode(entry) + b"\n"

@@ -71,6 +71,6 @@ class ConsoleFormatter(logging.Formatter):
 def greet(handler: logging.StreamHandler[IO[str]], level: str, format: str, name: str, cluster: str) -> None:
     """Use this form of the log if it goes to a terminal and the whole log was not requested."""
     if format == "auto" and level != "debug" and handler.stream.isatty():
-        greeting = ConsoleFormatter(name, cluster)
-        handler.setFormatter(greeting)
-        handler.addFilter(greeting.filter)
+        formatter = ConsoleFormatter(name, cluster)
+        handler.setFormatter(formatter)
+        handler.addFilter(formatter.filter)

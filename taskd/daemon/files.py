@@ -46,16 +46,16 @@ from taskd.protocol.messages import NodeInfo, Problem, TaskRow
 from taskd.store.base import Query, Store
 
 PORT_DEFAULT = 7712
-TELL_S = 0.5  # How soon the process hears of schedulers that come and go.
+PEER_CHECK_S = 0.5  # How soon the file process learns of schedulers that connect or disconnect.
 PROBE_S = 20.0  # Between two tries of the leader's port for files.
 PROBE_AGAIN_S = 5.0  # The same while it is closed.
 PROBE_TIMEOUT_S = 3.0
 DEFER_S = 10
 RETRY_S = 1.0
-PATIENCE_S = 60.0
+DOWNLOAD_RETRY_TIMEOUT_S = 60.0
 DOWNLOADS_MAX = 3
 PURGE_S = 600.0
-ROWS_MAX = 1000  # That are read at a time.
+ROWS_MAX = 1000  # Rows in one read.
 COUNTS_AT_ONCE = 4  # Requests for the copies of one submission. The process limits our connections.
 IDLE_S = 300.0  # Archives that were used more recently are not freed: their task or result may not be written yet.
 _UNFINISHED = tuple(set(TaskState) - FINAL)
@@ -67,18 +67,18 @@ class Files:
 
     def __init__(self, directory: Path, api_socket: str, config: Config, node: NodeInfo) -> None:
         """Raises ConfigError."""
-        # The keys of tasks are signed with it. It is kept, because they continue while the daemon is restarted.
+        # This secret signs the keys of tasks. It is stored, because tasks continue while the daemon restarts.
         key_path = directory.with_name("files.key")
         self.secret = (read_private(key_path) or "").strip()
         if not self.secret:
             self.secret = secrets.token_hex(32)
             save_private(key_path, self.secret, force=True)
-        self.port = 0  # 0: this node is no scheduler
+        self.port = 0  # 0: this node is not a scheduler
         self.is_reachable = False  # whether the leader's port accepts connections from here
         self.config = config  # with finished_age_max from the last reload
         self._directory = directory
         self._node = node
-        # The user of tasks may not be allowed to use the API, but has the key. The process refuses everybody else.
+        # The user of tasks may not be allowed to use the API, but has a key. The file process rejects other users.
         mode = 0o666 if "worker" in node.roles else config.api.socket_mode
         self.socket = paths.files_socket(api_socket)
         if (path := Path(self.socket)).is_socket():
@@ -88,18 +88,18 @@ class Files:
             self._listeners.append(_open_port(config.network.listen))
             self.port = self._listeners[1].getsockname()[1]
         self._process: subprocess.Popen[bytes] | None = None
-        self._control: socket.socket  # to the process
-        self._cluster = Cluster(None, ())  # A process that runs has been told this.
+        self._control: socket.socket | None = None  # to the file process, while it runs
+        self._cluster = Cluster(None, ())  # the last one that was sent to a running file process
         self._closed_port: FilesPort | None = None  # of the leader, at the last probe of a worker
         self._start_error = ""
-        self._comparison: Comparison | None = None  # the last one of the process
-        self._needed_by: dict[str, bytes] = {}  # by old archive: the task that named it at the last look
+        self._comparison: Comparison | None = None  # the last report of the file process
+        self._needed_by: dict[str, bytes] = {}  # by old archive: the task that needed it at the last purge
         self._deleting = asyncio.Lock()  # Held for one archive, so that no task that needs it is accepted meanwhile.
 
     # -- For tasks -----------------------------------------------------------------------------------------------------
 
     async def open(self, name: str) -> int:
-        """Have an archive on this machine, and open it. The descriptor works even if the cache evicts the archive.
+        """Download an archive if it is missing, and open it. The descriptor works even if the cache evicts the archive.
 
         Raises OSError and TaskdError; Unavailable only after a minute.
         """
@@ -112,7 +112,7 @@ class Files:
         raise DiskFull("the worker's cache is too small for the files of its tasks: raise [node] files_max")
 
     async def _download(self, name: str) -> None:
-        until = monotonic() + PATIENCE_S
+        until = monotonic() + DOWNLOAD_RETRY_TIMEOUT_S
         while (response := await self.ask("GET", name, Range="bytes=0-0")).status >= 400:
             problem = error_of(response)
             if not isinstance(problem, Unavailable) or monotonic() > until:
@@ -140,13 +140,13 @@ class Files:
             return error_response(Unavailable(f"the file process of this machine does not answer: {error!r}"))
 
     async def ask_for(self, caller: Caller, method: str, name: str, body: bytes = b"") -> ApiResponse:
-        """The same for a user of the API."""
+        """Like `ask`, on behalf of a user of the API."""
         return await self.ask(method, name, body, **sender_headers(sender_of(caller)))
 
     async def need(self, tasks: Iterable[NewTask]) -> bool:
         """Keep the files of these tasks from now on, and return whether each has a second copy.
 
-        What this scheduler lacks is fetched from the others. Raises FilesMissing.
+        Files that this scheduler lacks are fetched from the other schedulers. Raises FilesMissing.
         """
         names = {name for task in tasks if task.spec.files is not None for name in task.spec.files.needed}
         if not names:
@@ -160,7 +160,7 @@ class Files:
         return has_copies
 
     async def _have_copies(self, names: set[str]) -> bool:
-        """Have these archives on all connected schedulers. Returns whether each is on two or more."""
+        """Copy these archives to all connected schedulers. Returns whether each has at least two copies."""
         waiting = set(names)
         copied = set()
 
@@ -229,7 +229,7 @@ class Files:
                 for each in self._listeners:
                     asyncio.get_running_loop().add_reader(each, self._start, mesh)
             elif has_changed:
-                self._tell(cluster)
+                self._send(cluster)
             if cluster.leader is not None and (cluster != probed or monotonic() >= probe_at):
                 is_reachable = await asyncio.to_thread(_reaches, cluster, self._node.node_id)
                 probed = cluster
@@ -240,7 +240,7 @@ class Files:
                 if is_reachable != self.is_reachable:
                     self.is_reachable = is_reachable
                     on_reachable()
-            await shell.subscriptions.wait_for_leader(TELL_S)
+            await shell.subscriptions.wait_for_leader(PEER_CHECK_S)
 
     def reload(self) -> None:
         """End the process. The next one has the current keys and settings."""
@@ -266,9 +266,10 @@ class Files:
         loop = asyncio.get_running_loop()
         for each in self._listeners:
             loop.remove_reader(each)
-        self._control, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
-        self._tell(Setup(self._node, mesh.ring.keys.text, str(self._directory), self.config, self.secret))
-        self._tell(self._cluster)
+        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
+        self._control = ours
+        self._send(Setup(self._node, mesh.ring.keys.text, str(self._directory), self.config, self.secret))
+        self._send(self._cluster)
         files = [each.fileno() for each in (theirs, *self._listeners)]
         try:
             self._process = subprocess.Popen(
@@ -284,18 +285,19 @@ class Files:
             self._start_error = str(error)
         else:
             self._start_error = ""
-            loop.add_reader(self._control, self._on_readable)
+            loop.add_reader(ours, self._on_readable, ours)
         theirs.close()
 
-    def _tell(self, what: Setup | Cluster) -> None:
+    def _send(self, message: Setup | Cluster) -> None:
+        assert self._control is not None
         try:
-            self._control.send(msgspec.msgpack.encode(what))
-        except OSError:  # The process has ended, or has long stopped reading. The next one is told at its start.
+            self._control.send(msgspec.msgpack.encode(message))
+        except OSError:  # The process has ended, or has long stopped reading. The next process gets this at its start.
             self.reload()
 
-    def _on_readable(self) -> None:
+    def _on_readable(self, control: socket.socket) -> None:
         try:
-            message = self._control.recv(MESSAGE_BYTES_MAX)
+            message = control.recv(MESSAGE_BYTES_MAX)
         except BlockingIOError:
             return
         except OSError:
@@ -307,8 +309,10 @@ class Files:
 
     def _ended(self) -> None:
         assert self._process is not None
+        assert self._control is not None
         asyncio.get_running_loop().remove_reader(self._control)
         self._control.close()
+        self._control = None
         self._process.kill()  # It may still wait for its disk.
         self._process.wait()
         self._comparison = None
@@ -327,7 +331,7 @@ class Files:
 
     async def purge(self, store: Store, metadata: MetadataTable) -> None:
         """Delete archives that were not used for a long time, unless a task that is still listed or a schedule names
-        them. One that its client has released is only kept for unfinished tasks. Raises OSError, StoreError,
+        them. An archive that its client has released is kept only for unfinished tasks. Raises OSError, StoreError,
         Overloaded."""
         archives = ArchiveStore(self._directory, self.config)
         for name in await _names_of_schedules(metadata):
@@ -343,9 +347,9 @@ class Files:
                     await asyncio.to_thread(archives.purge, name)
 
     async def _needed(self, store: Store, names: set[str], released: set[str]) -> set[str]:
-        """Those of these archives that a listed task names; for released archives, an unfinished task.
+        """The archives in `names` that a stored task needs. For a released archive, only unfinished tasks count.
 
-        The task that was found for an archive is remembered. The tasks are read again only when that one is gone.
+        The task that was found for an archive is remembered. The tasks are read again only when that task is gone.
         """
 
         def is_needed(name: str, state: int) -> bool:
@@ -423,8 +427,8 @@ def _open_port(addresses: Sequence[str]) -> socket.socket:
     except OSError:
         made = listener(host, 0)
     made.setblocking(False)
-    # The kernel shows us a connection when there is something to read. So workers can test the port, and do not start
-    # the process.
+    # The kernel reports a connection only when there is something to read. So workers can probe the port without
+    # starting the file process.
     made.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, DEFER_S)
     return made
 

@@ -1,4 +1,4 @@
-"""What connected workers say about their handlers, for tasks that are submitted: defaults, and which params fit."""
+"""What connected workers offer for a type of handler: the defaults of new tasks, and a check of their params."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from taskd.core.leader.worker_registry import KnownWorker
 from taskd.errors import InvalidRequest
 from taskd.param_schema import SCHEMA_BYTES_MAX, Checker
 
-SCHEMAS_MAX = 8  # Of one type. Preparing the check for 64 KiB of them takes up to 30 ms.
+SCHEMAS_MAX = 8  # For one type. Preparing the check for 64 KiB of schemas takes up to 30 ms.
 CHECKERS_MAX = 1000
 
 _checker = lru_cache(CHECKERS_MAX)(Checker)
 
 
 def find_handler(type: str, registry: Iterable[KnownWorker]) -> tuple[HandlerDefaults, ParamsCheck | None]:
-    """What connected workers say about a type of handler: see Service.handler."""
+    """See Service.handler."""
     found = [
         handler
         for worker in registry
@@ -31,7 +31,7 @@ def find_handler(type: str, registry: Iterable[KnownWorker]) -> tuple[HandlerDef
     defaults = HandlerDefaults(max(handler.retries for handler in found), max(times_s) if all(times_s) else 0.0)
     schemas = {handler.schema for handler in found}
     if len(schemas) > SCHEMAS_MAX or sum(map(len, schemas)) > SCHEMA_BYTES_MAX:
-        return defaults, None  # The worker checks them.
+        return defaults, None  # The worker checks the params.
     checkers = [_checker(schema) for schema in schemas]
 
     def check(params: bytes) -> None:

@@ -1,5 +1,5 @@
 """Serves the API over HTTPS. The scheduler and the worker of one machine share their settings, so both want the same
-port. The first one gets it. The other one takes over when the first is gone, with the same certificate and tokens.
+port. The first daemon gets it. The other takes over when the first is gone, with the same certificate and tokens.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class Https:
             self._certificate, self._key = own_certificate(key_path(config).parent)
         self._server: ApiServer | None = None
         self._is_closed = False
-        self._said = ""
+        self._logged_reason = ""
         self._certificate_error = ""
 
     def open(self) -> bool:
@@ -57,17 +57,17 @@ class Https:
                 sockets = [opened.enter_context(_listen(address)) for address in self._api.listen]
                 opened.pop_all()
         except AlreadyRunning as error:
-            self._say("warning", "HTTPS is off until the port is free", error)
+            self._log_once("warning", "HTTPS is off until the port is free", error)
             return False
         self._server = ApiServer(self._service, self._authenticator, self._api.body_bytes_max, self._user_limits)
         listeners = [TlsListener(made, context, self._server.http) for made in sockets]
         self._server.listeners += listeners
-        log("info", "the API listens", address=",".join(it.address for it in listeners), fingerprint=fingerprint)
+        log("info", "the API listens", address=",".join(each.address for each in listeners), fingerprint=fingerprint)
         return True
 
     async def keep_trying(self) -> None:
         """Serve as soon as the port is free. If the certificate cannot be used at that time, for example because it is
-        being renewed, this waits: an error would end a daemon with running tasks."""
+        being renewed, this method keeps trying: an error would end a daemon with running tasks."""
         while not self._is_closed:
             await asyncio.sleep(RETRY_S)
             self._certificate_error = ""
@@ -75,7 +75,7 @@ class Https:
                 if self._is_closed or self.open():
                     return
             except ConfigError as error:
-                self._say("error", "HTTPS is off until the certificate can be read", error)
+                self._log_once("error", "HTTPS is off until the certificate can be read", error)
                 self._certificate_error = error.message
 
     def problems(self) -> list[Problem]:
@@ -84,13 +84,13 @@ class Https:
             return []
         return [Problem("https", f"HTTPS is off: {self._certificate_error}", "check [api] certificate there")]
 
-    def _say(self, level: str, what: str, error: TaskdError) -> None:
-        if error.message != self._said:
-            self._said = error.message
+    def _log_once(self, level: str, what: str, error: TaskdError) -> None:
+        if error.message != self._logged_reason:
+            self._logged_reason = error.message
             log(level, what, reason=error.message)
 
     async def close(self) -> None:
-        """Stop in good order."""
+        """Stop gracefully."""
         self._is_closed = True
         if self._server is not None:
             await self._server.close()

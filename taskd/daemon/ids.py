@@ -34,7 +34,7 @@ class IdSource:
         else:
             self._counter += 1
         counter = self._counter
-        # 48 bits of time, version 7, 12 bits, variant 2, 30 bits of the counter, a zero, and 31 random ones.
+        # 48 bits of time, version 7, 12 bits, variant 2, 30 bits of the counter, a zero, and 31 random bits.
         high = self._last_ms << 16 | 0x7000 | counter >> 30
         low = 0b10 << 62 | (counter & 0x3FFF_FFFF) << 32 | self._random.getrandbits(_RANDOM_BITS)
         return high.to_bytes(8, "big") + low.to_bytes(8, "big")

@@ -12,13 +12,13 @@ from taskd.daemon.shell import Shell
 from taskd.net.connection import monotonic
 from taskd.net.mesh import Mesh
 
-LONELY_S = 5.0  # Longer than a change of leaders takes.
+NO_LEADER_WARNING_S = 5.0  # Longer than a change of leaders takes.
 REPEAT_S_MAX = 3600.0
 TRIED_MAX = 8  # In one log line.
 
 
 async def report_leader(shell: Shell, name_of: Callable[[int], str]) -> None:
-    """Log each other node that this one follows from now on. Runs until cancelled."""
+    """Log each new leader that this node follows, other than itself. Runs until cancelled."""
     known: int | None = None
     while True:
         leader = shell.leader
@@ -29,12 +29,13 @@ async def report_leader(shell: Shell, name_of: Callable[[int], str]) -> None:
 
 
 async def report_search(shell: Shell, mesh: Mesh, tried: Sequence[str]) -> None:
-    """Log it after a few seconds, then less and less often, until cancelled. `tried`: what the settings name."""
-    wait_s = LONELY_S
+    """Warn while no scheduler is reached: after a few seconds, then less and less often. Runs until cancelled.
+    `tried`: where the settings make this node look for schedulers."""
+    wait_s = NO_LEADER_WARNING_S
     while True:
         await asyncio.sleep(wait_s)
-        if shell.leader is not None or mesh.peers() or monotonic() - shell.leaderless_since < LONELY_S:
-            wait_s = LONELY_S
+        if shell.leader is not None or mesh.peers() or monotonic() - shell.leaderless_since < NO_LEADER_WARNING_S:
+            wait_s = NO_LEADER_WARNING_S
             continue
         places = dict.fromkeys([*tried, *mesh.address_book.where_met(monotonic()).values()])
         log(

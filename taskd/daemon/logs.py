@@ -53,7 +53,7 @@ def set_up(
     root.handlers[:] = [handler]
     root.setLevel(logging.WARNING)  # Libraries: only warnings and errors.
     logging.getLogger("aiohttp.access").setLevel(logging.WARNING)
-    # It warns about every interface that comes and goes. discovery.py logs what matters.
+    # zeroconf warns about every interface that comes and goes. discovery.py logs what matters.
     logging.getLogger("zeroconf").setLevel(logging.ERROR)
     set_level(level)
     return handler

@@ -57,14 +57,14 @@ STOP_MARGIN_S = 10.0  # In addition to the grace period of running tasks. Then t
 
 
 def run(roles: tuple[Role, ...], config_path: Path | None, overrides: dict[str, object]) -> int:
-    """Run a daemon until it is told to stop. Returns the exit code of the process."""
+    """Run a daemon until it is stopped. Returns the exit code of the process."""
     try:
         config = load_config(config_path, os.environ, overrides)
         check_host_name(socket.gethostname())
     except TaskdError as error:
         print(f"taskd: {error.message}", file=sys.stderr)  # noqa: T201  # the log may not be set up yet
         return WRONG_SETTINGS
-    # A service manager that loses patience sends ABRT. The traceback shows what the daemon was doing.
+    # The watchdog of the service manager sends ABRT. The traceback shows what the daemon was doing.
     faulthandler.enable()
     try:
         handler = logs.set_up(config.node.log_level, config.node.log_format, os.environ)
@@ -98,7 +98,7 @@ def _run(main: Callable[[], Coroutine[Any, Any, int]]) -> int:
 
 
 class Daemon:
-    """One process: its roles, its settings, and how to read them again."""
+    """One daemon process: its start, its signals, and its end."""
 
     def __init__(self, roles: tuple[Role, ...], config: Config, reload: Callable[[], Config]) -> None:
         self._roles = roles
@@ -120,7 +120,7 @@ class Daemon:
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._on_stop)
-        # The service manager restarts this daemon. Before this point the signal ends the process, and tasks continue.
+        # USR2 announces a restart. Before this handler is set, the signal ends the process, and tasks continue too.
         loop.add_signal_handler(signal.SIGUSR2, self._on_restart)
         loop.add_signal_handler(signal.SIGHUP, self._on_hangup, sys.stderr.isatty())
         async with AsyncExitStack() as stack:
@@ -150,7 +150,7 @@ class Daemon:
             self._reload_wanted.set()
 
     async def _keys(self) -> Keys | None:
-        """The cluster key. The first scheduler makes it; a worker waits for it. None: told to stop meanwhile."""
+        """The cluster key. The first scheduler makes it; a worker waits for it. None: stopped meanwhile."""
         path = self._key_path
         keys = self._load_keys()
         if keys is None and "scheduler" in self._roles:
@@ -329,7 +329,7 @@ class Daemon:
         log("info", "configuration reloaded", changed=",".join(reloaded), needs_restart=",".join(waiting))
 
     def _reload_failed(self, text: str, error: TaskdError) -> None:
-        """This is a problem until the next reload, because the daemon would not start again with these files."""
+        """Report a problem until the next reload, because the daemon would not start again with these files."""
         log("error", text, reason=error.message)
         advice = "correct it there, then: systemctl reload 'taskd@*'"
         self._reload_problems.append(Problem("configuration", text, advice, subject=text, detail=error.message))
@@ -351,7 +351,7 @@ class Daemon:
 
 
 def check_host_name(name: str) -> None:
-    """Raises ConfigError if other nodes would reject this name as that of a node, or as the label `host`."""
+    """Raises ConfigError if other nodes would reject this name as a node name, or as the label `host`."""
     if not is_printable(name):
         raise ConfigError(
             f"the host name {name!a} has unprintable characters, and other nodes would reject it. "

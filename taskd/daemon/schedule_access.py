@@ -24,7 +24,7 @@ GONE = 410
 
 
 class AccessCheck:
-    """Both sides of the question: the leader's, and that of the node that is asked."""
+    """Both sides of the check: the leader asks (`has_ended`), and the user's node answers (`answer`)."""
 
     def __init__(self, shell: Shell, calls: Calls, tokens: Path, may_connect: Callable[[str], bool]) -> None:
         """`may_connect` returns whether a user of this machine may use the socket."""

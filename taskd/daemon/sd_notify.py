@@ -2,7 +2,7 @@
 
 Ready is reported as soon as the socket answers, or the daemon has to wait for its key or its database. A missing leader
 is only a status. Alive is reported only while the daemon works, so that a process that is alive but stuck is restarted
-like one that has died. It works when a commit in progress ends, connected peers are heard, and its own socket answers.
+like one that has died. A daemon works if its commits end, its peers' data arrives, and its socket answers.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from taskd.daemon.service import DaemonService
 
 STATUS_S = 5.0
 LEADERLESS_STATUS_S = 0.2
-UNWELL_POLL_S = 1.0  # More often than signs of life are due, because most problems pass.
+UNWELL_POLL_S = 1.0  # More often than watchdog pings are due, because most problems pass.
 # A very busy disk may need this long for a commit. A stuck writer never finishes.
 COMMIT_S_MAX = 20.0
 # Times `peer_timeout_s`. If the connection were read at all, it would have been closed by then.
@@ -42,20 +42,20 @@ class Startup:
         self._timer: asyncio.TimerHandle | None = None
 
     def waits_for(self, what: str) -> None:
-        """Report ready, with this in the status. Signs of life follow until `end`."""
+        """Report ready, with this in the status. Watchdog pings follow until `end`."""
         self._notifier.ready(f"waiting for {what}")
         if self._timer is None:
-            self._show_life()
+            self._ping_watchdog()
 
     def end(self) -> None:
-        """The Manager takes over."""
+        """Stop the watchdog pings, because SystemdReporter takes over."""
         if self._timer is not None:
             self._timer.cancel()
 
-    def _show_life(self) -> None:
+    def _ping_watchdog(self) -> None:
         if self._notifier.watchdog_s is not None:
             self._notifier.watchdog()
-            self._timer = asyncio.get_running_loop().call_later(self._notifier.watchdog_s, self._show_life)
+            self._timer = asyncio.get_running_loop().call_later(self._notifier.watchdog_s, self._ping_watchdog)
 
 
 class SystemdReporter:
@@ -68,7 +68,7 @@ class SystemdReporter:
         self._service = service
         self._health_check = health_check
         self._worker = worker
-        self._told = ""
+        self._status = ""
         self._trouble = ""
 
     async def run(self) -> None:
@@ -79,14 +79,14 @@ class SystemdReporter:
         async with asyncio.TaskGroup() as group:
             group.create_task(self._keep_status())
             if self._notifier.watchdog_s is not None:
-                group.create_task(self._show_life(self._notifier.watchdog_s))
+                group.create_task(self._ping_watchdog(self._notifier.watchdog_s))
 
     async def _keep_status(self) -> None:
         while True:
             await asyncio.sleep(STATUS_S if self._service.ready().ready else LEADERLESS_STATUS_S)
-            self._tell_status()
+            self._report_status()
 
-    async def _show_life(self, every_s: float) -> None:
+    async def _ping_watchdog(self, every_s: float) -> None:
         while True:
             trouble = await self._health_check.why_not()
             if not trouble:
@@ -113,20 +113,20 @@ class SystemdReporter:
         text = f"stopping: {_count(running)} to end" if running else "stopping"
         self._notifier.stopping(text, within_s)
 
-    def _tell_status(self) -> None:
+    def _report_status(self) -> None:
         """Report the status if it has changed."""
-        told = self._told
-        if self._text() != told:
-            self._notifier.status(self._told)
+        before = self._status
+        if self._text() != before:
+            self._notifier.status(self._status)
 
     def _text(self) -> str:
-        self._told = status_text(self._service.cluster(), self._worker)
-        return self._told
+        self._status = status_text(self._service.cluster(), self._worker)
+        return self._status
 
 
 def status_text(view: ClusterView, worker: Worker | None) -> str:
     """One line for people: roles, leader, tasks, and problems."""
-    parts = [f"{','.join(view.roles)}: {_standing(view)}"]
+    parts = [f"{','.join(view.roles)}: {_leadership_text(view)}"]
     if view.by_leader:
         waiting = sum(view.tasks.values()) - view.running
         parts.append(f"{_count(view.workers, 'worker')}, {_count(view.running)} running, {waiting} waiting")
@@ -137,12 +137,12 @@ def status_text(view: ClusterView, worker: Worker | None) -> str:
     return "; ".join(parts)
 
 
-def _standing(view: ClusterView) -> str:
+def _leadership_text(view: ClusterView) -> str:
     if view.leader is None:
         return "no leader"
     if view.by_leader:
         return "leads"
-    own = next((it.replication for it in view.replicas if it.node_id == view.node_id), None)
+    own = next((replica.replication for replica in view.replicas if replica.node_id == view.node_id), None)
     copy = {"in_sync": ", in sync", "catching_up": ", catching up"}.get(own or "", "")
     return f"follows {view.leader_name}{copy}"
 
@@ -151,7 +151,7 @@ def _count(count: int, what: str = "task") -> str:
     return f"{count} {what}" if count == 1 else f"{count} {what}s"
 
 
-# -- Signs of life -----------------------------------------------------------------------------------------------------
+# -- Health check ------------------------------------------------------------------------------------------------------
 
 
 class HealthCheck:
@@ -219,7 +219,7 @@ class Notifier:
         return self._send("RELOADING=1", f"MONOTONIC_USEC={now_us}")
 
     def stopping(self, status: str, within_s: float | None = None) -> bool:
-        """The daemon stops in good order, and may need this much time. None: the default of the service manager."""
+        """The daemon stops gracefully, and may need this much time. None: the default of the service manager."""
         more = [] if within_s is None else [f"EXTEND_TIMEOUT_USEC={round(within_s * 1e6)}"]
         return self._send("STOPPING=1", *more, _status(status))
 
@@ -232,7 +232,7 @@ class Notifier:
         return self._send("WATCHDOG=1")
 
     def _send(self, *lines: str) -> bool:
-        """Send a message. Returns whether that worked. Never raises, because the daemon does not depend on it."""
+        """Send a message. Returns whether that worked. Never raises, because the daemon works without messages."""
         if self._address is None:
             return False
         with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as channel:

@@ -61,7 +61,6 @@ from taskd.daemon.status.live_feed import LiveFeed
 from taskd.daemon.status.metrics import NodeCollector
 from taskd.daemon.status.problems import ProblemList
 from taskd.daemon.subscriptions import TaskWatch
-from taskd.daemon.worker.availability import no_worker
 from taskd.daemon.worker.runners import WorkerRunners
 from taskd.errors import Conflict, DiskFull, NoLeader, Overloaded, Stopping, StoreError, Unavailable
 from taskd.protocol.messages import MetadataKind, NodeRow, TaskRow, id_text
@@ -144,9 +143,9 @@ class DaemonService:
         if shell.leader is None or self.leads:
             return OwnReads.ALL
         # If a scheduler is missing, only the leader knows which results may be replaced.
-        here = {self._node.info.node_id, *(peer.node.node_id for peer in self._peers())}
+        connected = {self._node.info.node_id, *(peer.node.node_id for peer in self._peers())}
         schedulers = self._scheduler.nodes.schedulers(self.now_s())
-        sees_all = shell.store.is_shared or all(row.node_id in here for row in schedulers)
+        sees_all = shell.store.is_shared or all(row.node_id in connected for row in schedulers)
         return OwnReads.SETTLED if self._scheduler.is_in_sync and sees_all else OwnReads.NOTHING
 
     def audit(self, request: ApiRequest, response: ApiResponse) -> None:
@@ -199,7 +198,7 @@ class DaemonService:
         self, tasks: list[ev.NewTask], run: ScheduledRun | None = None, *, may_use_reserve: bool = False
     ) -> Receipt:
         """Accept all unknown tasks durably, up to WHOLE_TASKS at once. A longer list is written in parts, with tasks of
-        other users in between. Everything that can refuse it is checked before the first part."""
+        other users in between. All reasons to reject the list are checked before the first part."""
         has_copies = await self.need_files(tasks)
         if not has_copies and self._scheduler.settings.min_replicas and not self._scheduler.lacks_copies:
             raise Unavailable(
@@ -244,7 +243,7 @@ class DaemonService:
 
     async def _demands(self, owner: str, parts: list[list[ev.NewTask]]) -> tuple[list[Demand], int]:
         """What each part needs, and how many tasks at the beginning of the list are already accepted. If a list is sent
-        again, its known tasks need no room."""
+        again, its known tasks do not count against the limits."""
         demands = []
         scheduling_classes: set[SchedulingClassKey] = set()
         accepted = 0
@@ -253,7 +252,7 @@ class DaemonService:
             if accepted == number * PART_TASKS:
                 accepted += next((place for place, task in enumerate(part) if task.id not in found), len(part))
             demand = demand_of(owner, [task.spec for task in part if task.id not in found])
-            # Each shape is named once. Beyond CLASSES_MAX the list is refused in any case.
+            # Each scheduling class is listed once. Beyond CLASSES_MAX the list is refused in any case.
             new_classes = (
                 demand.scheduling_classes - scheduling_classes
                 if len(scheduling_classes) <= CLASSES_MAX
@@ -278,9 +277,8 @@ class DaemonService:
         ev.Submitted."""
         shell = self._shell
         term = self._shell.term
-        with (
-            self._scheduler.outbox.recent_changes.reading()
-        ):  # A task may be accepted and end while the store is asked for it.
+        # A task may be accepted and end while the store is read.
+        with self._scheduler.outbox.recent_changes.reading():
             known = await self._known(tasks)
             if shell.term != term:
                 raise NoLeader()  # What another leader has accepted since is not in `known`.
@@ -291,7 +289,7 @@ class DaemonService:
                     raise Unavailable(f"{NO_DATABASE}. Submit again when it is back")
                 if self._views.disk_full:
                     raise DiskFull(f"{self._views.disk_full}. New tasks are accepted again when there is enough")
-            # Also asked if all are known, because tasks from a moment ago may still have to wait for their copy.
+            # The node is asked even if all tasks are known, because recent tasks may not be replicated yet.
             answered = await shell.ask(lambda call: ev.Submitted(call, new, rest, run, list_id, may_use_reserve))
         known.update(answered.value)
         durability = answered.durability or self._scheduler.durability
@@ -313,15 +311,15 @@ class DaemonService:
         await self._files.free(wanted, self._store, self.metadata)
 
     async def watch_disk(self) -> None:
-        """Look every second whether the disk has enough space for new tasks, until cancelled."""
+        """Check every second whether the disk has enough space for new tasks, until cancelled."""
         while True:
             self.look_at_disk()
             await asyncio.sleep(DISK_CHECK_S)
 
     def look_at_disk(self) -> None:
-        """Also tells the node, if that has changed."""
+        """Check the free space, and notify the node when the disk becomes full or has space again."""
         was_full = bool(self._views.disk_full)
-        with suppress(StoreError):  # Commits will fail too, and say why.
+        with suppress(StoreError):  # Commits will fail too, and report the reason.
             self._views.look_at_disk(self._store.free_bytes(), self._free_disk_min_bytes)
         if bool(self._views.disk_full) != was_full:
             self._shell.post_event(ev.SpaceChanged(not was_full))
@@ -355,9 +353,8 @@ class DaemonService:
         watch = TaskWatch(self._shell.subscriptions)
         try:
             parts = [ids[start : start + FEW] for start in range(0, len(ids), FEW)]
-            left = [
-                it for part in await self.time_slicer.each(lambda part: self._listen(watch, part), parts) for it in part
-            ]
+            unsure = await self.time_slicer.each(lambda part: self._listen(watch, part), parts)
+            left = [task_id for part in unsure for task_id in part]
             for start in range(0, len(left), ROWS_AT_ONCE):
                 await self._look(watch, left[start : start + ROWS_AT_ONCE])
                 await asyncio.sleep(0)
@@ -367,14 +364,14 @@ class DaemonService:
         return watch
 
     def _listen(self, watch: TaskWatch, ids: list[bytes]) -> list[bytes]:
-        """Watch these tasks. Returns those that may have ended already, or not exist."""
+        """Watch these tasks. Returns the ids of tasks that may have already ended, or may not exist."""
         watch.add_open(ids)
         task_cache = self._scheduler.task_cache
         outbox = self._scheduler.outbox
         return [task_id for task_id in ids if not (task_id in task_cache.tasks or task_id in outbox)]
 
     async def _look(self, watch: TaskWatch, ids: list[bytes]) -> None:
-        """Report those that have ended. If one ends while it is read, the watch is told by the hub."""
+        """Report the tasks that have ended. Subscriptions notifies the watch of a task that ends during the read."""
         with self._scheduler.outbox.recent_changes.reading():
             rows = await self._store.rows(ids)
         for row in rows:
@@ -466,8 +463,11 @@ class DaemonService:
 
     async def set_pause(self, user: str, wanted: PauseRequest | None, /) -> OwnWorker:
         if self._work is None:
-            return await no_worker(user, wanted)
-        return await self._work.availability.set_pause(user, wanted)
+            raise Conflict(
+                "this daemon runs no tasks, so there is nothing to pause. Type `taskd pause` on the machine of a "
+                "worker, or `taskd node drain NAME` here"
+            )
+        return await self._work.availability.set_pause(self._shell, self._work.offer, user, wanted)
 
     def backup(self) -> AsyncIterator[bytes]:
         if self._shell.store is not None and self._shell.store.is_shared:

@@ -36,10 +36,10 @@ from taskd.store.base import Deposed, Store, StoreUnavailable
 from taskd.store.journal.journal import Journal
 
 CLOCK_CHECK_S = 0.5
-CLOCK_STEP_S = 0.05  # If UTC moves by more than this against the monotonic clock, somebody has changed it.
+CLOCK_STEP_S = 0.05  # If UTC moves by more than this against the monotonic clock, the clock was set.
 STALL_S = 1.25  # The default.
-ROOM_CHECK_S = 0.5
-AWAY_S = 2.0  # A shared database that takes longer for a commit counts as away.
+COMMIT_RETRY_S = 0.5
+AWAY_S = 2.0  # A shared database that takes longer for a commit counts as unavailable.
 # If no leader has acknowledged outcomes for this long, they are written so that they survive a crash of the machine.
 JOURNAL_SYNC_S = 0.5
 
@@ -49,8 +49,7 @@ _id_of: Callable[[TaskRow], bytes] = attrgetter("id")
 
 
 class Answered(Struct, frozen=True):
-    """The answer to a call, and on how many disks its promise is: "local", "replicated", or empty if it promises
-    nothing."""
+    """The answer to a call, and the durability of its change: "local", "replicated", or empty without a change."""
 
     value: Any
     durability: str
@@ -99,10 +98,10 @@ class Shell:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = float("inf")
         self._commits: asyncio.Queue[fx.Commit] = asyncio.Queue(1)
-        self._store_reader = StoreReader(store, self._hear_read, node) if store is not None else None
+        self._store_reader = StoreReader(store, self._on_read, node) if store is not None else None
         self._calls: dict[int, asyncio.Future[Answered]] = {}
         self._last_call = 0
-        self._commit_begun: float | None = None  # of the commit in progress
+        self._commit_started_at: float | None = None  # of the commit in progress
         self.lacks_room = False  # The commit in progress waits for free space on the disk.
         self._journal_fails = False
         self._unwritten: list[AttemptEnded] = []
@@ -153,16 +152,16 @@ class Shell:
     # -- In ------------------------------------------------------------------------------------------------------------
 
     def post_event(self, event: ev.Event) -> None:
-        """Tell the node what happened. Its effects are carried out before the loop waits again."""
+        """Pass an event to the node. Its effects are carried out before the loop waits again."""
         if self._is_broken:
             return
         now = monotonic()
-        stood_still_s = now - self._alive_at
-        if stood_still_s >= 0:
+        paused_s = now - self._alive_at
+        if paused_s >= 0:
             self._alive_at = now
         try:
-            if stood_still_s > self._stall_s:
-                self.node.handle(ev.Stalled(stood_still_s), now)
+            if paused_s > self._stall_s:
+                self.node.handle(ev.Stalled(paused_s), now)
             self.node.handle(event, now)
         except Exception as error:
             self._break(error)
@@ -172,16 +171,17 @@ class Shell:
             self._loop.call_soon(self._turn)
 
     def store_lost(self, reason: str) -> None:
-        """The store can no longer write, so nothing can be promised."""
+        """End the daemon, because the store can no longer write."""
         self._exit(1, reason)
 
     def stop(self, grace_s: float, *, keeps_tasks: bool) -> None:
-        """Stop in good order. `exited` is set when that is done. `keeps_tasks`: this daemon starts again at once."""
+        """Stop gracefully. `exited` is set afterwards. `keeps_tasks`: this daemon starts again at once."""
         self.is_stopping = True
         self.post_event(ev.StopRequested(grace_s, keeps_tasks))
 
     async def ask(self, make: Callable[[int], ev.Event]) -> Answered:
-        """Tell the node what a client wants, and wait for the Reply. Raises the TaskdError in the reply, Stopping."""
+        """Post the event that `make` builds from a call number, and wait for the node's Reply.
+        Raises the TaskdError in the reply, or Stopping."""
         if self.exited.done():
             raise Stopping()
         self._last_call += 1
@@ -207,14 +207,14 @@ class Shell:
         """UTC as the node knows it."""
         return monotonic() + self._utc_offset_s
 
-    def _hear_read(self, event: ev.Event) -> None:
-        if type(event) is ev.Reloaded:  # Others have written to the shared database.
+    def _on_read(self, event: ev.Event) -> None:
+        if type(event) is ev.Reloaded:  # Other schedulers have written to the shared database.
             self.newest_id = max(self.newest_id, event.loaded.newest_id)
         self.post_event(event)
 
     def commit_age_s(self) -> float:
         """The age of the commit in progress: 0 without one."""
-        return monotonic() - self._commit_begun if self._commit_begun is not None else 0.0
+        return monotonic() - self._commit_started_at if self._commit_started_at is not None else 0.0
 
     @property
     def is_store_away(self) -> bool:
@@ -255,7 +255,8 @@ class Shell:
             self._timer = self._loop.call_later(max(0.0, due - now), self._on_timer)
 
     def _on_timer(self) -> None:
-        self._timer, self._timer_at = None, float("inf")
+        self._timer = None
+        self._timer_at = float("inf")
         self.post_event(ev.Ticked())
 
     def _send(self, effect: fx.Send) -> None:
@@ -337,8 +338,8 @@ class Shell:
     async def _write_commits(self, store: Store) -> None:
         while True:
             commit = await self._commits.get()
-            begun = time.perf_counter()
-            self._commit_begun = monotonic()
+            started_at = time.perf_counter()
+            self._commit_started_at = monotonic()
             failpoints.hit("commit.before")
             try:
                 await self._write(store, commit)
@@ -348,9 +349,9 @@ class Shell:
                 self.post_event(ev.CommitFailed(commit.seq, error.message))
             else:
                 failpoints.hit("commit.after")
-                self.commit_seconds.observe(time.perf_counter() - begun)
+                self.commit_seconds.observe(time.perf_counter() - started_at)
                 self.post_event(ev.Committed(commit.seq))
-            self._commit_begun = None
+            self._commit_started_at = None
 
     async def _write(self, store: Store, commit: fx.Commit) -> None:
         """Commit as soon as the disk has enough space and the database answers. Raises StoreError, Overloaded."""
@@ -363,12 +364,12 @@ class Shell:
                 if not self.lacks_room:
                     log("error", "the disk is full; writing continues when there is free space", reason=error.message)
                 self.lacks_room = True
-                self._commit_begun = monotonic()  # It is not stuck.
+                self._commit_started_at = monotonic()  # The health check must not count this wait.
             except StoreUnavailable as error:
                 if not is_away:
                     log("error", "the database is away; tasks that run continue", reason=error.message)
                 is_away = True
-            await asyncio.sleep(ROOM_CHECK_S)
+            await asyncio.sleep(COMMIT_RETRY_S)
         if self.lacks_room:
             log("info", "the disk has free space again")
         if is_away:
@@ -410,7 +411,7 @@ class Shell:
                 failpoints.hit("journal.sync.after")
 
     def close(self) -> None:
-        """Answer everybody who is still waiting."""
+        """Fail all waiting calls with Stopping."""
         for future in self._calls.values():
             if not future.done():
                 future.set_exception(Stopping())

@@ -59,11 +59,11 @@ from taskd.store.base import Store, StoreUnavailable
 from taskd.store.journal.journal import Journal
 from taskd.store.sqlite.store import SQLiteStore
 
-ROOM_CHECK_S = 0.5
+STORE_RETRY_S = 0.5
 
 
 class Background:
-    """Coroutines that run beside everything else, until the daemon stops. Calls of other nodes run in `group`."""
+    """Coroutines that run in the background until the daemon stops. Calls of other nodes run in `group`."""
 
     def __init__(self, group: asyncio.TaskGroup) -> None:
         self.group = group
@@ -71,13 +71,13 @@ class Background:
 
     @classmethod
     async def opened(cls, stack: AsyncExitStack) -> Background:
-        """Closing it cancels and awaits them."""
+        """When `stack` closes, all coroutines are cancelled and awaited."""
         background = cls(await stack.enter_async_context(asyncio.TaskGroup()))
         stack.callback(lambda: [task.cancel() for task in background._tasks])
         return background
 
     def start(self, coroutine: Coroutine[Any, Any, None]) -> None:
-        """Run it. An error in it ends the daemon."""
+        """Run a coroutine. If it raises an error, the daemon ends."""
         task = self.group.create_task(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -122,9 +122,9 @@ async def open_store(
     *,
     startup: Startup,
 ) -> tuple[Store, ev.Loaded] | None:
-    """Open the database as soon as its disk has room for that, or its server answers, and read what a scheduler needs
-    at start. Returns None if told to stop first. Raises StoreError."""
-    is_told = False
+    """Open the database as soon as its disk has enough space, or its server answers, and read what a scheduler needs
+    at start. Returns None if the daemon is stopped first. Raises StoreError."""
+    is_logged = False
     while not stop_wanted.is_set():
         try:
             async with AsyncExitStack() as opened:
@@ -138,13 +138,13 @@ async def open_store(
                 stack.push_async_exit(opened.pop_all())
                 return store, loaded
         except (NoRoom, StoreUnavailable) as error:
-            if not is_told:
+            if not is_logged:
                 what = "free space on the disk of the database" if isinstance(error, NoRoom) else "the database"
                 log("error", f"waiting for {what}", reason=error.message)
                 startup.waits_for(f"{what}: {error.message}")
-            is_told = True
+            is_logged = True
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(stop_wanted.wait(), ROOM_CHECK_S)
+            await asyncio.wait_for(stop_wanted.wait(), STORE_RETRY_S)
     return None
 
 
@@ -154,7 +154,7 @@ async def _open_shared(stack: AsyncExitStack, url: str, identity: Identity) -> S
         from taskd.store.postgres.store import PostgresStore  # noqa: PLC0415  # asyncpg is optional
     except ModuleNotFoundError as error:
         raise StoreError(f"{error.name} is missing: {sys.executable} -m pip install {error.name}") from None
-    # The same with each start, and no other node's, also of other clusters.
+    # This store id is the same at each start, and differs from that of every other node, even in other clusters.
     own = blake2b(f"{identity.node_id} {identity.first_start}".encode(), digest_size=16)
     store = PostgresStore(url, own.digest())
     stack.callback(store.close)
@@ -343,7 +343,7 @@ def _connect_scheduler(resources: Resources, shell: Shell, *, is_founder: bool) 
 
 
 def scheduler_settings(config: Config) -> SchedulerSettings:
-    """The settings that a leader's decisions depend on. All but two have the same names."""
+    """The settings that a leader's decisions depend on. All but two have the same names in the file."""
     given = asdict(config.scheduler)
     same = {name: given[name] for name in SchedulerSettings.__struct_fields__ if name in given}
     finished_age_max_s = config.scheduler.finished_age_max

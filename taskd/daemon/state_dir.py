@@ -1,8 +1,8 @@
 """The state directory, its locks, the identity of the node, and the place of its socket. One daemon can use a role's
 directory at a time.
 
-Locks are flocks that are held while the process lives. The kernel releases them however it dies, and tasks do not
-inherit them.
+Locks are flocks that are held while the process lives. The kernel releases them however the process dies, and tasks do
+not inherit them.
 """
 
 from __future__ import annotations
@@ -188,7 +188,7 @@ class SocketPlace:
 
 def choose_socket(settings: NodeSection, roles: Sequence[Role]) -> SocketPlace:
     """Reserve the path for this daemon's socket: the configured path, or `taskd.sock` in the configured state
-    directory, or in the default run directory. If another daemon uses that one, `taskd-<role>.sock` in the same
+    directory, or in the default run directory. If another daemon uses that path, `taskd-<role>.sock` in the same
     directory.
 
     Sockets of dead daemons are removed. Raises AlreadyRunning if all paths are in use, ConfigError if one cannot be
@@ -235,7 +235,7 @@ def _claim(path: str) -> SocketPlace | None:
 
 
 def _holder(path: Path) -> str:
-    """The process that holds a lock, and its machine if that is another one, if they can be found out."""
+    """Text that names the process that holds a lock, and its host if it is remote. Empty if they are unknown."""
     try:
         digits, _, host = path.read_text().strip().partition(" ")
     except (OSError, UnicodeDecodeError):

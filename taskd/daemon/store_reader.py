@@ -1,4 +1,4 @@
-"""Reads the database for the node, in the background and a few reads at a time. Each is answered once."""
+"""Reads the database for the node, in the background and a few reads at a time. Each read is answered once."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from taskd.store.base import LeaderHeartbeat, Store, StoreUnavailable
 
 LOOK_S = 0.5
 AGAIN_S = 0.2
-AT_ONCE_MAX = 4  # The store has one process for them, so more of them would only use more memory.
+AT_ONCE_MAX = 4  # The store has one process for reads, so more reads at once would only use more memory.
 
 
 class StoreReader:
-    """Carries out the effects that read, and tells the node the results."""
+    """Runs the node's database reads, and posts each result as an event."""
 
-    def __init__(self, store: Store, tell: Callable[[ev.Event], None], node: Node) -> None:
+    def __init__(self, store: Store, post_event: Callable[[ev.Event], None], node: Node) -> None:
         self._store = store
         self._node = node
-        self._tell = tell
+        self._post_event = post_event
         self._wanted: asyncio.Queue[fx.Read] = asyncio.Queue()  # The node never asks for more than reads.AT_ONCE_MAX.
 
     def want(self, read: fx.Read) -> None:
@@ -34,24 +34,24 @@ class StoreReader:
         """Do the reads, until cancelled."""
         async with asyncio.TaskGroup() as group:
             for _ in range(AT_ONCE_MAX):
-                group.create_task(self._read_on())
+                group.create_task(self._serve_reads())
 
-    async def _read_on(self) -> None:
+    async def _serve_reads(self) -> None:
         while True:
             read = await self._wanted.get()
             try:
-                event = await self._made(read)
+                event = await self._read(read)
                 if self._store.is_shared and (leads := (await self._store.look(None)).term) != term_of(self._node):
-                    self._tell(ev.LeaderSeen(leads))  # What it has written must not be taken for ours.
+                    self._post_event(ev.LeaderSeen(leads))  # Another leader's rows must not count as ours.
             except StoreUnavailable:
                 await asyncio.sleep(AGAIN_S)
                 self.want(read)
                 continue
             except (StoreError, Overloaded) as error:
                 event = ev.ReadFailed(read.call, error.message)
-            self._tell(event)
+            self._post_event(event)
 
-    async def _made(self, read: fx.Read) -> ev.Event:
+    async def _read(self, read: fx.Read) -> ev.Event:
         store = self._store
         match read:
             case fx.ReadAll(call):
@@ -73,18 +73,18 @@ class StoreReader:
         raise TypeError(read)
 
 
-async def watch_leader(store: Store, tell: Callable[[ev.Event], None], node: Node) -> None:
-    """Tell the node who leads according to a shared database, and show there that this node lives, until cancelled."""
+async def watch_leader(store: Store, post_event: Callable[[ev.Event], None], node: Node) -> None:
+    """Report the leader of a shared database to the node, and write heartbeats if it leads. Runs until cancelled."""
     before: LeaderHeartbeat | None = None
     while True:
         try:
-            sign = await store.look(term_of(node))
+            heartbeat = await store.look(term_of(node))
         except (StoreUnavailable, StoreError):
-            tell(ev.LeaderSeen(None))
+            post_event(ev.LeaderSeen(None))
         else:
-            if sign != before and sign.term.epoch:
-                tell(ev.LeaderSeen(sign.term, sign.is_copied))
-            before = sign
+            if heartbeat != before and heartbeat.term.epoch:
+                post_event(ev.LeaderSeen(heartbeat.term, heartbeat.is_copied))
+            before = heartbeat
         await asyncio.sleep(LOOK_S)
 
 

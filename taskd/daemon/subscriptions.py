@@ -1,6 +1,6 @@
-"""Tells clients when their tasks end, and sends all changes to event streams.
+"""Notifies clients when their tasks end, and sends all changes to event streams.
 
-It only passes on what the node announces, which is already durable.
+This module only passes on what the node announces, which is already durable.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class TaskWatch:
 
     @property
     def open(self) -> int:
-        """How many have not ended."""
+        """The number of tasks that have not ended."""
         return len(self._open)
 
     def add_open(self, task_ids: list[bytes]) -> None:
@@ -53,7 +53,7 @@ class TaskWatch:
                 self._subscriptions.subscribe(task_id, self)
 
     def add_ended(self, change: Change) -> None:
-        """Report a task that had already ended, unless the hub has told us meanwhile."""
+        """Report a task that had already ended, unless `on_ended` has reported it meanwhile."""
         if change.id in self._open:
             self.drop([change.id])
             self._ended.append(change)
@@ -65,7 +65,7 @@ class TaskWatch:
             self._subscriptions.unsubscribe(task_id, self)
 
     def on_ended(self, change: Change) -> None:
-        """Called by the hub."""
+        """Called by Subscriptions when one of the tasks has ended."""
         self._open.discard(change.id)
         self._ended.append(change)
         if self._waiter is not None and not self._waiter.done():
@@ -97,7 +97,7 @@ def _resolve(future: asyncio.Future[None]) -> None:
 
 
 async def _wait(future: asyncio.Future[None], timeout_s: float) -> None:
-    """Wait until the future is resolved, here or by others."""
+    """Wait until the future is resolved. The timeout resolves it too."""
     timer = asyncio.get_running_loop().call_later(timeout_s, _resolve, future)
     try:
         await future
@@ -139,9 +139,9 @@ class _EventStream:
             self._pieces.popleft()
             self._unread -= PIECE_COST
         return [
-            _event(one) if isinstance(one, Change) else one
-            for one in part
-            if isinstance(one, EventView) or self.wanted.wants(_KINDS[one.state], one.id)
+            _event(item) if isinstance(item, Change) else item
+            for item in part
+            if isinstance(item, EventView) or self.wanted.wants(_KINDS[item.state], item.id)
         ]
 
 
@@ -155,7 +155,7 @@ class Subscriptions:
         self._leader_waiters: list[asyncio.Future[None]] = []
 
     def subscribe(self, task_id: bytes, watch: TaskWatch) -> None:
-        """Tell a watch when this task ends."""
+        """Notify a watch when this task ends."""
         others = self._watches.get(task_id)
         self._watches[task_id] = watch.alone if others is None else (*others, watch)
 
@@ -172,7 +172,7 @@ class Subscriptions:
         if task_ids:
             asyncio.get_running_loop().call_soon(self.release, task_ids, watch)
         else:
-            watch.alone = ()  # It refers to the watch, so only the garbage collector would free the two.
+            watch.alone = ()  # Breaks the reference cycle, so the watch is freed at once.
 
     def announce(self, changes: list[Change]) -> None:
         """Pass changes on to watches and streams."""
@@ -198,13 +198,13 @@ class Subscriptions:
             self.announce([change_of(row) for row in rows if row.id in watches])
 
     def announce_superseded(self, effect: Superseded, now_s: float) -> None:
-        """Tell the streams that the end of a task was replaced by another one."""
+        """Notify the streams that the end of a task was replaced by another one."""
         if self._streams:
             detail = f"{_words(effect.after)}, not {_words(effect.before)} as was told before"
             self._publish(EventView("task.superseded", now_s, id_text(effect.id), detail=detail), effect.id)
 
     def announce_node(self, effect: AnnounceNode, now_s: float) -> None:
-        """Tell the streams about a node, or about a task there."""
+        """Notify the streams of an event of a node, or of a task on that node."""
         task_id = id_text(effect.task) if effect.task else ""
         event = EventView(effect.kind, now_s, task_id, effect.node_id, effect.detail, effect.owner)
         self._publish(event, effect.task)
@@ -215,7 +215,7 @@ class Subscriptions:
                 stream.add([event], event.at)
 
     async def stream(self, wanted: EventFilter) -> AsyncIterator[list[EventView]]:
-        """The matching events from now on, some at a time. Ends when the hub closes, or with the event `gap` when the
+        """The matching events from now on, some at a time. Ends at `end_streams`, or with the event `gap` when the
         reader is too slow."""
         stream = _EventStream(wanted)
         self._streams.add(stream)

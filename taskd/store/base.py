@@ -42,7 +42,7 @@ class Query(Struct, frozen=True):
 
 
 class StoreUnavailable(Unavailable):
-    """The database does not answer at the moment. It may have done what it was asked."""
+    """The database does not answer at the moment. It may still have carried out the request."""
 
 
 class Deposed(StoreError):
@@ -54,7 +54,7 @@ class Deposed(StoreError):
 
 
 class LeaderHeartbeat(Struct, frozen=True):
-    """What a shared database shows of its leader. It changes twice a second while the leader lives."""
+    """What a shared database shows of its leader. It changes twice a second while the leader is alive."""
 
     term: Term
     lsn: int  # of its last commit
@@ -66,7 +66,7 @@ class Store(Protocol):
     """The database of a scheduler."""
 
     store_id: bytes  # 16 random bytes, made with the database
-    is_shared: bool  # All schedulers have this database. Then commits raise Deposed, and everything StoreUnavailable.
+    is_shared: bool  # All schedulers have this database. Only then can Deposed and StoreUnavailable be raised.
 
     async def load(self) -> Loaded:
         """What a scheduler needs at start, except tasks. Raises StoreError."""
@@ -101,7 +101,7 @@ class Store(Protocol):
         same commit can be tried again after NoRoom and StoreUnavailable."""
 
     async def look(self, ours: Term | None) -> LeaderHeartbeat:
-        """Who leads. For the leader itself (`ours`: its term), this also leaves a sign of life. Only if shared."""
+        """Read the leader's heartbeat. If `ours` is the leading term, also write one. Only for a shared database."""
 
     async def ending_in(self, suffix: str, limit: int = 2) -> list[bytes]:
         """Ids whose hexadecimal form, without hyphens, ends with this text; newest first, at most `limit`. No entries
@@ -128,7 +128,7 @@ class Store(Protocol):
         """Bytes free on the database's disk. Very many if that is not our disk."""
 
     def close(self) -> None:
-        """Close the files in good order."""
+        """Close the files and connections."""
 
 
 def node_values(row: NodeRow) -> tuple[Any, ...]:
@@ -138,5 +138,5 @@ def node_values(row: NodeRow) -> tuple[Any, ...]:
 
 
 def metadata_values(row: MetadataRow) -> tuple[Any, ...]:
-    """The columns of something that users have named."""
+    """The columns of a queue, a schedule or another row of metadata."""
     return *row.key, row.value, row.number, row.changed_s, *astuple(row.commit_id.term), row.commit_id.lsn

@@ -1,4 +1,4 @@
-"""What is the same in all stores when people search for tasks."""
+"""The parts of a search for tasks that all stores share."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from taskd.store.base import DOCTOR_ID_START, Query, Store
 TOP = b"\xff" * 17  # Above every id.
 COLUMNS = ", ".join(TaskRow.__struct_fields__)
 UNWELL = frozenset({TaskState.FAILED, TaskState.TIMED_OUT, TaskState.EXPIRED})
-# In a list of tasks that name each other, arrays have greater ids than a report that comes after them.
+# Rows to read first. In a submitted list with dependencies, arrays can have greater ids than the last task.
 LAST_OF_LIST = 10
 CLOCK_AHEAD_S_MAX = 60.0  # The clock of the last leader may be a little ahead of ours.
 ID_AHEAD_S_MAX = 3600.0  # Clients and other nodes make ids by their own clocks: see api/ids.py.
-FUTURE_ROWS = 200  # Tasks of the future that are skipped in one step.
+FUTURE_ROWS = 200  # Tasks with a submission time in the future are skipped in steps of this size.
 
 
 class _Labels(Struct):
@@ -74,10 +74,9 @@ async def newest_of(
     only_arrays: bool,
     submitted_last: Callable[[str, bytes, bytes], Awaitable[Sequence[bytes]]],
 ) -> bytes | None:
-    """See Store.newest. `submitted_last`: the tasks that an owner submitted last, among others, from one id up to
-    another.
+    """See Store.newest. `submitted_last` returns candidates for an owner's last task within a range of ids.
 
-    That is the task with the greatest id, or one whose id contains the start of the same window. The previous window is
+    The newest task has the greatest id, or an id that contains the start of the same window. The previous window is
     read too, because the clocks of nodes differ.
     """
     latest_s = now_s + CLOCK_AHEAD_S_MAX

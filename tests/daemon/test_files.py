@@ -163,7 +163,7 @@ async def test_freeing_deletes_only_files_of_that_owner_which_are_not_in_use(fil
 async def test_a_worker_knows_whether_it_can_fetch_files(files: Files, monkeypatch: pytest.MonkeyPatch) -> None:
     """Tasks with files go only to workers that can. To find out starts no process."""
     monkeypatch.setattr(files_module, "PROBE_S", 0.0)
-    monkeypatch.setattr(files_module, "TELL_S", 0.01)
+    monkeypatch.setattr(files_module, "PEER_CHECK_S", 0.01)
     leader = NodeInfo(2, "leader", ("scheduler",), b"s" * 16, 1, "1")
     peer = PeerView(leader, "127.0.0.1:7710", "", None, None, 0, files.port)  # It is our own port.
     peers = [peer]

@@ -216,7 +216,7 @@ async def test_a_client_that_goes_away_is_forgotten(head: Shell, store: FakeStor
 async def test_a_commit_waits_for_room_on_a_full_disk(
     head: Shell, store: FakeStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(shell_module, "ROOM_CHECK_S", 0.001)
+    monkeypatch.setattr(shell_module, "COMMIT_RETRY_S", 0.001)
     store.is_held = True
     answer = asyncio.ensure_future(head.ask(submitted(1)))
     await until(lambda: store.commits[-1][0].inserted)

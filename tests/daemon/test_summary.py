@@ -44,7 +44,7 @@ def test_a_task_that_began_and_ended_between_two_looks_is_news() -> None:
 
     def wakes_readers(now_s: float) -> bool:
         made = feed._made
-        feed._look(world.scheduler, now_s)
+        feed._refresh(world.scheduler, now_s)
         return made.is_set()
 
     assert [wakes_readers(100.0), wakes_readers(100.5)] == [True, False]

@@ -50,7 +50,7 @@ class Backups:
                 f"{needed_bytes >> 20} MiB must be free"
             )
         self._is_busy = True
-        begun_s = time.time()
+        started_s = time.time()
         try:
             made = await self._snapshot()
             with self._target.open("rb") as file:
@@ -58,7 +58,7 @@ class Backups:
                 node = self._node
                 manifest = Manifest(
                     format=FORMAT,
-                    made=format_instant(begun_s),
+                    made=format_instant(started_s),
                     version=node.version,
                     cluster=self._cluster,
                     node_id=node.node_id,
@@ -68,11 +68,11 @@ class Backups:
                     bytes=made.bytes,
                     sha256=made.sha256,
                 )
-                yield head(manifest, begun_s)
+                yield head(manifest, started_s)
                 while chunk := await asyncio.to_thread(file.read, READ_BYTES):
                     yield chunk
                 yield tail(manifest)
-            log("info", "backup sent", size_bytes=made.bytes, took_s=round(time.time() - begun_s, 3))
+            log("info", "backup sent", size_bytes=made.bytes, took_s=round(time.time() - started_s, 3))
         finally:
             _remove(self._target)
             self._is_busy = False

@@ -1,4 +1,4 @@
-"""`taskd store`: looks at a shared database, and moves the tasks of a stopped scheduler. Needs asyncpg."""
+"""`taskd store`: checks a shared database, and moves the tasks of a stopped scheduler. Needs asyncpg."""
 
 from __future__ import annotations
 
@@ -18,23 +18,30 @@ from taskd.store.sqlite.schema import open_reader
 
 
 async def check(url: str) -> str:
-    """What an administrator wants to know. Creates the tables if there are none. Raises StoreAway, StoreError."""
+    """A report on the server: its version, the last leader, the round trip, and whether commits are replicated.
+    Creates the tables if they are missing. Raises StoreUnavailable, StoreError."""
     store = PostgresStore(url, bytes(16))
     with contextlib.closing(store):
         version = await store.open()
-        begun_s = time.perf_counter()
+        started_s = time.perf_counter()
         for _ in range(20):
-            sign = await store.look(None)
-        trip_ms = (time.perf_counter() - begun_s) / 20 * 1000
-    leads = f"node {sign.term.node_id} has led last" if sign.term.epoch else "no tasks yet"
-    kept = "replicated: commits wait for a second server" if sign.is_copied else "local: commits wait for no copy"
+            heartbeat = await store.look(None)
+        trip_ms = (time.perf_counter() - started_s) / 20 * 1000
+    leads = f"node {heartbeat.term.node_id} has led last" if heartbeat.term.epoch else "no tasks yet"
+    kept = "replicated: commits wait for a second server" if heartbeat.is_copied else "local: commits wait for no copy"
     return f"ok: PostgreSQL {version}, {leads}\nround trip: {trip_ms:.1f} ms\n{kept}"
 
 
 def move(state_dir: Path, url: str) -> tuple[int | None, bool]:
-    """Move the tasks of the scheduler with this state directory into a shared database. Returns how many; None if
-    another scheduler has moved them already. And whether the scheduler runs: then they were only copied, and the next
-    call is quick. Raises Conflict, ConfigError, StoreError, StoreAway."""
+    """Move the tasks of the scheduler with this state directory into a shared database.
+
+    Returns:
+        The number of tasks, or None if another scheduler has already moved them; and whether the scheduler is running.
+        If it is, the tasks were only copied, and the next call is quick.
+
+    Raises:
+        Conflict, ConfigError, StoreError, StoreUnavailable: The tasks were not moved.
+    """
     database = state_dir / "scheduler" / DATABASE
     with contextlib.suppress(PermissionError):  # StateDirectory explains that.
         if not database.exists():  # Before the lock, which would create an empty state directory.
@@ -50,12 +57,12 @@ def move(state_dir: Path, url: str) -> tuple[int | None, bool]:
 
 
 def move_back(state_dir: Path, url: str) -> int | None:
-    """Move the tasks into the scheduler's own database again. Returns how many; None if another scheduler has them, and
-    this one will copy from there. Raises AlreadyRunning, ConfigError, StoreError, StoreAway."""
+    """Move the tasks into the scheduler's own database again. Returns their number, or None if another scheduler
+    already has them and will replicate them. Raises AlreadyRunning, ConfigError, StoreError, StoreUnavailable."""
     with contextlib.closing(StateDirectory(state_dir, ["scheduler"])) as state:
         database = state.main / DATABASE
         copy = database.with_name("moving-back.db")
-        copy.unlink(missing_ok=True)  # It was interrupted.
+        copy.unlink(missing_ok=True)  # Left by an interrupted move.
 
         def replace() -> None:
             if database.exists():

@@ -17,7 +17,7 @@ from taskd.daemon.state_dir import Identity, StateDirectory, known_identity, wri
 from taskd.errors import Conflict, StoreError
 from taskd.net.keyring import load_keys
 from taskd.net.tls import SchedulerKey
-from taskd.store.sqlite.snapshot import adopt, settle
+from taskd.store.sqlite.snapshot import adopt, checkpoint
 
 DATABASE = "taskd.db"
 _PARTS = ("", "-wal", "-shm", "-journal")  # The files of one SQLite database.
@@ -37,7 +37,7 @@ def restore(backup: Path, state_dir: Path, *, is_forced: bool, is_new_node: bool
     checked first. The previous database is moved, never deleted.
 
     `is_new_node`: the node gets a new id at its next start, because the node of the backup is still in use. Raises
-    AlreadyRunning, Conflict if there is a database and `force` is not set, StoreError, ConfigError.
+    AlreadyRunning, Conflict if there is a database and `is_forced` is not set, StoreError, ConfigError.
     """
     with BackupFile(backup) as source, contextlib.closing(StateDirectory(state_dir, ["scheduler"])) as state:
         directory = state.main
@@ -108,8 +108,8 @@ def _copy(source: BackupFile, directory: Path) -> Path:
 
 
 def move_aside(database: Path) -> Path:
-    """Rename a database, so that nobody opens it by mistake. Its write-ahead log belongs to it and is renamed too."""
-    settle(database)
+    """Rename a database, so that it is not opened by mistake. Its write-ahead log belongs to it and is renamed too."""
+    checkpoint(database)
     number = 1
     while (aside := database.with_name(f"{database.name}.before-restore-{number}")).exists():
         number += 1

@@ -15,7 +15,7 @@ from taskd.errors import Forbidden, TaskdError, Unavailable
 from taskd.net.mesh import Mesh
 from taskd.protocol import messages as msg
 
-TAKEN_BYTES_MIN = msg.ANSWER_BYTES_AHEAD_MAX // 4  # Reported so often that the stream never pauses.
+TAKEN_BYTES_MIN = msg.ANSWER_BYTES_AHEAD_MAX // 4  # Progress is reported this often, so the stream never pauses.
 FIRST_PART_TIMEOUT_S = 120.0  # Longer than any `wait`, so time-outs of the client come first.
 
 Answer = Callable[[ApiRequest], Awaitable[ApiResponse]]
@@ -30,21 +30,21 @@ class BrokenOff(Unavailable):
     """The other node has stopped in the middle of its answer."""
 
 
-class _Asked:
+class _OutgoingCall:
     """A call that this node made, and the stream of its answer. Not a generator, because closing a generator that was
     never read would release nothing."""
 
-    def __init__(self, let_go: Callable[[bool], None], taken: Callable[[int], object]) -> None:
+    def __init__(self, release: Callable[[bool], None], taken: Callable[[int], object]) -> None:
         # None at the end, or an error if the answer broke.
         self.parts: asyncio.Queue[msg.Response | bytes | TaskdError | None] = asyncio.Queue()
-        self.has_begun = False
+        self.has_started = False
         self.waiting_bytes = 0  # received, but not read so far
-        self._unsaid_bytes = 0  # read, but not reported to the other node so far
+        self._unreported_bytes = 0  # read, but not reported to the other node so far
         self._is_over = False
-        self._let_go = let_go
+        self._release = release
         self._taken = taken
 
-    def __aiter__(self) -> _Asked:
+    def __aiter__(self) -> _OutgoingCall:
         return self
 
     async def __anext__(self) -> bytes:
@@ -52,10 +52,10 @@ class _Asked:
         part = None if self._is_over else await self.parts.get()
         if isinstance(part, bytes):
             self.waiting_bytes -= len(part)
-            self._unsaid_bytes += len(part)
-            if self._unsaid_bytes >= TAKEN_BYTES_MIN:
-                self._taken(self._unsaid_bytes)
-                self._unsaid_bytes = 0
+            self._unreported_bytes += len(part)
+            if self._unreported_bytes >= TAKEN_BYTES_MIN:
+                self._taken(self._unreported_bytes)
+                self._unreported_bytes = 0
             return part
         self.end(is_whole=True)
         if part is None:
@@ -66,7 +66,7 @@ class _Asked:
     def end(self, *, is_whole: bool) -> None:
         """Stop reading. Can be called more than once."""
         self._is_over = True
-        self._let_go(is_whole)
+        self._release(is_whole)
 
     async def aclose(self) -> None:
         """Stop reading, even if more would come."""
@@ -84,7 +84,7 @@ class Calls:
         self._mesh = mesh
         self._answer: Answer = _not_ready
         self._group = group
-        self._asked: dict[tuple[int, int], _Asked] = {}
+        self._asked: dict[tuple[int, int], _OutgoingCall] = {}
         self._inbox = Inbox(self._refuse)
         self._last_call = 0
 
@@ -107,8 +107,8 @@ class Calls:
             raise Forbidden(f"the user name {request.caller.user!a} has unprintable characters: rename this user")
         self._last_call += 1
         call = self._last_call
-        asked = self._asked[node_id, call] = _Asked(
-            lambda is_whole: self._let_go(node_id, call, is_whole=is_whole),
+        asked = self._asked[node_id, call] = _OutgoingCall(
+            lambda is_whole: self._release(node_id, call, is_whole=is_whole),
             lambda size_bytes: (node_id, call) in self._asked and self._mesh.send(node_id, msg.Taken(call, size_bytes)),
         )
         try:
@@ -141,11 +141,11 @@ class Calls:
             caller.is_admin,
             request.method,
             target,
-            first,
-            is_last,
-            request.first_id,
-            caller.token,
-            request.origin == "worker",
+            body=first,
+            last=is_last,
+            first_id=request.first_id,
+            token=caller.token,
+            has_worker_origin=request.origin == "worker",
         )
         if not self._mesh.send(node_id, message):
             raise PeerLost(f"node {node_id} is not connected")
@@ -156,8 +156,8 @@ class Calls:
             is_last = sent >= len(body)
             self._mesh.send(node_id, msg.RequestPart(call, part, is_last))
 
-    def _let_go(self, node_id: int, call: int, *, is_whole: bool) -> None:
-        """Forget a call, and tell the other node if more of its answer would come."""
+    def _release(self, node_id: int, call: int, *, is_whole: bool) -> None:
+        """Forget a call, and notify the other node if more of its answer would come."""
         if self._asked.pop((node_id, call), None) is not None and not is_whole:
             self._mesh.send(node_id, msg.Abandon(call, True))
 
@@ -172,24 +172,24 @@ class Calls:
             case msg.Request():
                 self._answer_whole(self._inbox.begin(node_id, message), key_role)
             case msg.RequestPart():
-                self._answer_whole(self._inbox.go_on(node_id, message), key_role)
+                self._answer_whole(self._inbox.add_part(node_id, message), key_role)
             case msg.Taken() if incoming is not None:
                 incoming.ahead_bytes = max(0, incoming.ahead_bytes - message.size_bytes)
-                incoming.may_go_on.set()
+                incoming.may_send.set()
             case msg.Abandon(is_caller=True) if incoming is not None:
                 self._inbox.cancel(incoming)
             case msg.Abandon(is_caller=False) if asked is not None:
                 asked.parts.put_nowait(BrokenOff(f"node {node_id} stopped in the middle of its answer"))
-            case msg.Response() if asked is not None and not asked.has_begun:
-                asked.has_begun = True
+            case msg.Response() if asked is not None and not asked.has_started:
+                asked.has_started = True
                 asked.parts.put_nowait(message)
-            case msg.ResponsePart() if asked is not None and asked.has_begun:
+            case msg.ResponsePart() if asked is not None and asked.has_started:
                 self._on_response_part(node_id, message, asked)
 
-    def _on_response_part(self, node_id: int, message: msg.ResponsePart, asked: _Asked) -> None:
+    def _on_response_part(self, node_id: int, message: msg.ResponsePart, asked: _OutgoingCall) -> None:
         asked.waiting_bytes += len(message.body)
         if asked.waiting_bytes > msg.ANSWER_BYTES_AHEAD_MAX + msg.CHUNK_BYTES_MAX:
-            self._let_go(node_id, message.call, is_whole=False)
+            self._release(node_id, message.call, is_whole=False)
             asked.parts.put_nowait(Unavailable(f"node {node_id} sent more than was asked for"))
             return
         if message.body:
@@ -210,8 +210,7 @@ class Calls:
         """Start to answer a call that has arrived completely."""
         if incoming is not None:
             incoming.task = task = self._group.create_task(self._answer_call(incoming, origin))
-            # Not at the end of the coroutine, because a coroutine that is cancelled before its first step never gets
-            # there.
+            # A callback, because a coroutine that is cancelled before its first step runs no `finally`.
             task.add_done_callback(lambda _: self._inbox.remove(incoming))
 
     def _refuse(self, node_id: int, call: int, error: TaskdError) -> None:
@@ -269,8 +268,8 @@ class Calls:
         for start in range(0, len(body), msg.CHUNK_BYTES_MAX):
             part = body[start : start + msg.CHUNK_BYTES_MAX]
             while incoming.ahead_bytes and incoming.ahead_bytes + len(part) > msg.ANSWER_BYTES_AHEAD_MAX:
-                incoming.may_go_on.clear()
-                await incoming.may_go_on.wait()
+                incoming.may_send.clear()
+                await incoming.may_send.wait()
             incoming.ahead_bytes += len(part)
             await self._mesh.drained(incoming.node_id)
             self._mesh.send(incoming.node_id, msg.ResponsePart(incoming.request.call, part, False))

@@ -1,6 +1,6 @@
 """Ends the idle processes of an Executor that was shut down: the leader sends an internal request to each worker.
 
-The id of an Executor is random, and only its owner and administrators can see it. So it needs no other check.
+The id of an Executor is random, and only its owner and administrators can see it. So the request needs no other check.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ ANSWER_S = 1.0  # The processes of a worker that does not answer end by themselv
 
 
 class ExecutorEnds:
-    """Both sides of that request. `end_here` is None on a node that is not a worker."""
+    """Sends and answers the request. `end_here` is None on a node that is not a worker."""
 
     def __init__(self, calls: Calls, end_here: Callable[[str], None] | None) -> None:
         self._calls = calls
         self._end_here = end_here
 
     async def end(self, executor_id: str, other_workers: Iterable[int]) -> None:
-        """End its processes on this node, and on the workers with these node ids."""
+        """End the Executor's processes on this node, and on the workers with these node ids."""
         request = ApiRequest("DELETE", PREFIX + executor_id, {}, Caller("", is_admin=False))
         self.answer(request)
         await asyncio.gather(*(self._ask(worker, request) for worker in other_workers))

@@ -19,7 +19,7 @@ BODY_BYTES_MAX = 64 << 20
 BODIES_PER_PEER_BYTES_MAX = 128 << 20  # For all calls of one peer, while they are answered.
 BODIES_BYTES_MAX = 256 << 20  # For the calls of all peers. Decoded JSON takes a few times as much.
 # For an incomplete body. Nodes relay a request only when they have all of it, so it arrives in a fraction of a second.
-# An older one gives way to others.
+# An older body is dropped when memory is short.
 BODY_STALE_S = 5.0
 
 
@@ -29,13 +29,13 @@ class Incoming:
     def __init__(self, node_id: int, request: msg.Request) -> None:
         self.node_id = node_id
         self.request = request
-        self.begun_s = asyncio.get_running_loop().time()
+        self.started_s = asyncio.get_running_loop().time()
         self.body: bytes | bytearray = request.body  # One buffer, because many tiny parts would need far more memory.
         self.size_bytes = 0
         self.timer: asyncio.TimerHandle | None = None  # while the body is incomplete
         self.task: asyncio.Task[None] | None = None
         self.ahead_bytes = 0  # of the answer: sent, but not read so far
-        self.may_go_on = asyncio.Event()
+        self.may_send = asyncio.Event()
 
 
 class Inbox:
@@ -68,9 +68,9 @@ class Inbox:
             loop = asyncio.get_running_loop()
             incoming.timer = loop.call_later(BODY_TIMEOUT_S, self._give_up, incoming, TooSlow())
             self._unfinished[incoming] = None
-        return self._grown(incoming, len(request.body), is_whole=request.last)
+        return self._count_bytes(incoming, len(request.body), is_whole=request.last)
 
-    def go_on(self, node_id: int, part: msg.RequestPart) -> Incoming | None:
+    def add_part(self, node_id: int, part: msg.RequestPart) -> Incoming | None:
         """Add more of a call's body. Returns the call if it is complete."""
         incoming = self.get(node_id, part.call)
         if incoming is None or incoming not in self._unfinished:
@@ -78,29 +78,29 @@ class Inbox:
         if not isinstance(incoming.body, bytearray):
             incoming.body = bytearray(incoming.body)
         incoming.body += part.body
-        return self._grown(incoming, len(part.body), is_whole=part.last)
+        return self._count_bytes(incoming, len(part.body), is_whole=part.last)
 
-    def _grown(self, incoming: Incoming, by_bytes: int, *, is_whole: bool) -> Incoming | None:
+    def _count_bytes(self, incoming: Incoming, by_bytes: int, *, is_whole: bool) -> Incoming | None:
         incoming.size_bytes += by_bytes
         self._size_bytes += by_bytes
-        error = self._too_much(incoming) if incoming.size_bytes else None
+        error = self._check_limits(incoming) if incoming.size_bytes else None
         if error is not None:
             self._give_up(incoming, error)
             return None
         if not is_whole:
             return None
-        self._settle(incoming)
+        self._stop_receiving(incoming)
         return incoming
 
-    def _too_much(self, incoming: Incoming) -> TaskdError | None:
-        """Why there is no room for this call. Drops calls that have been incomplete for too long."""
+    def _check_limits(self, incoming: Incoming) -> TaskdError | None:
+        """The error if this call exceeds a limit. Drops calls that have been incomplete for too long."""
         if incoming.size_bytes > BODY_BYTES_MAX:
             return TooLarge(f"a relayed body takes at most {BODY_BYTES_MAX} bytes")
         if sum(other.size_bytes for other in self._calls[incoming.node_id].values()) > BODIES_PER_PEER_BYTES_MAX:
             return Overloaded("the requests of this node that are under way are too large together; try again later")
         while self._size_bytes > BODIES_BYTES_MAX:
             oldest = next(iter(self._unfinished), incoming)
-            age_s = asyncio.get_running_loop().time() - oldest.begun_s
+            age_s = asyncio.get_running_loop().time() - oldest.started_s
             full = Overloaded("the requests that are under way are too large together; try again later")
             if oldest is incoming or age_s < BODY_STALE_S:
                 return full
@@ -119,11 +119,11 @@ class Inbox:
         del calls[incoming.request.call]
         if not calls:
             del self._calls[incoming.node_id]
-        self._settle(incoming)
+        self._stop_receiving(incoming)
         self.open -= 1
         self._size_bytes -= incoming.size_bytes
 
-    def _settle(self, incoming: Incoming) -> None:
+    def _stop_receiving(self, incoming: Incoming) -> None:
         """No more of its body is expected."""
         self._unfinished.pop(incoming, None)
         if incoming.timer is not None:
@@ -131,7 +131,7 @@ class Inbox:
             incoming.timer = None
 
     def cancel(self, incoming: Incoming) -> None:
-        """Nobody wants the answer any more."""
+        """Remove a call whose caller no longer waits, and stop answering it."""
         self.remove(incoming)
         if incoming.task is not None:
             incoming.task.cancel()

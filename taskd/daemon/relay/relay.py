@@ -24,35 +24,38 @@ from taskd.daemon.relay.outputs import error_of
 from taskd.daemon.shell import Shell
 from taskd.errors import NoLeader, Stopping, Unavailable
 
-LEADER_WAIT_S = 10.0  # Longer than any change of leaders. After that, the client is told that there is no leader.
-PAUSE_FIRST_S, PAUSE_MAX_S = 0.05, 0.5  # Before the same leader is asked again.
+LEADER_WAIT_S = 10.0  # Longer than any change of leaders. After that, the client gets the error NoLeader.
+PAUSE_FIRST_S = 0.05  # Before the same leader is asked again. The pause doubles each time.
+PAUSE_MAX_S = 0.5
 END_WAIT_S = 2.0  # If a leader ends its stream of events because it no longer leads, another leader follows.
 
 # What a line is about: the result of a task, or the list of accepted tasks, which is sent once. Counts come often.
 _NAME = re.compile(rb'^\{"(?:id":"[0-9a-f-]{36}"(?!,"count")|ids":)', re.MULTILINE)
-_LAST_WORDS = re.compile(rb'^\{"error":.*\n', re.MULTILINE)
+_ERROR_LINE = re.compile(rb'^\{"error":.*\n', re.MULTILINE)
 
 
 class Relay:
-    """Finds answers for requests of local clients. `here` answers if this node leads."""
+    """Finds answers for requests of local clients. `answer_locally` answers if this node leads."""
 
-    def __init__(self, shell: Shell, calls: Calls, here: Callable[[ApiRequest], Awaitable[ApiResponse]]) -> None:
+    def __init__(
+        self, shell: Shell, calls: Calls, answer_locally: Callable[[ApiRequest], Awaitable[ApiResponse]]
+    ) -> None:
         self.shell = shell
         self.calls = calls
-        self.here = here
+        self.answer_locally = answer_locally
 
     async def ask(self, request: ApiRequest) -> ApiResponse:
         """The answer of the leader. Raises NoLeader if there is none for ten seconds, Unavailable, Stopping."""
-        asking = _Asking(self, request)
-        response = await asking.answer()
+        relayed = _RelayedRequest(self, request)
+        response = await relayed.answer()
         if response.stream is None:
             return response
-        parts = _parts(asking, response)
-        await anext(parts)  # Closing a generator that has not begun would not close the answer of the leader.
+        parts = _parts(relayed, response)
+        await anext(parts)  # Closing a generator that has not started would not close the answer of the leader.
         return ApiResponse(response.status, response.content_type, stream=parts)
 
 
-class _Asking:
+class _RelayedRequest:
     """One request, until it is completely answered."""
 
     def __init__(self, relay: Relay, request: ApiRequest) -> None:
@@ -60,29 +63,29 @@ class _Asking:
         self.shell = relay.shell
         self._relay = relay
         self._clock = asyncio.get_running_loop().time
-        self._begun_s = self._clock()
+        self._started_s = self._clock()
         self._trouble_ends_s: float | None = None
         self._pause_s = PAUSE_FIRST_S
         self._asked: object = None  # the term that was asked last
-        self._useless: object = None  # a term that is not asked again
+        self._broken: object = None  # a term that is not asked again
 
     @property
-    def _reign(self) -> object:
+    def _leadership(self) -> object:
         return (self.shell.leader, self.shell.term)
 
     async def answer(self) -> ApiResponse:
         """The answer of this leader or the next one. Raises NoLeader, Unavailable, Stopping."""
-        request = self.request if self._asked is None else shortened(self.request, self._clock() - self._begun_s)
+        request = self.request if self._asked is None else shortened(self.request, self._clock() - self._started_s)
         while True:
-            begun_s = self._clock()
-            self._asked = self._reign
-            response = await self._ask(request) if self._asked != self._useless else None
+            started_s = self._clock()
+            self._asked = self._leadership
+            response = await self._ask(request) if self._asked != self._broken else None
             if response is not None:
                 self._trouble_ends_s = None  # If a stream breaks later, the time starts again.
                 return response
             if self.shell.exited.done():
                 raise Stopping()
-            await self._wait(begun_s)
+            await self._wait(started_s)
 
     async def _ask(self, request: ApiRequest) -> ApiResponse | None:
         leader = self.shell.leader
@@ -90,46 +93,46 @@ class _Asking:
             if leader is None:
                 return None
             if leader == self.shell.node.info.node_id:
-                response = await self._relay.here(request)
+                response = await self._relay.answer_locally(request)
             else:
                 response = await self._relay.calls.ask(leader, request)
         except PeerLost:
             return None
         except BrokenOff:
-            self._useless = self._asked  # It may be a bug in the leader. Asking again would only repeat it.
+            self._broken = self._asked  # It may be a bug in the leader. Asking again would only repeat it.
             return None
         return None if says_no_leader(response) else response
 
-    async def _wait(self, begun_s: float) -> None:
+    async def _wait(self, started_s: float) -> None:
         """Wait for another leader, or for a moment before the same one is asked again."""
         now_s = self._clock()
-        # A new problem, because the request was being answered.
-        if self._trouble_ends_s is None or now_s - begun_s > LEADER_WAIT_S:
+        # If the request was being answered for a long time, this failure is a new one, and gets the full wait.
+        if self._trouble_ends_s is None or now_s - started_s > LEADER_WAIT_S:
             self._trouble_ends_s = now_s + LEADER_WAIT_S
             self._pause_s = PAUSE_FIRST_S
         left_s = self._trouble_ends_s - now_s
         if left_s <= 0:
             raise NoLeader()
-        if self._reign != self._asked:
+        if self._leadership != self._asked:
             return
-        has_other = self.shell.leader is not None and self._asked != self._useless
+        has_other = self.shell.leader is not None and self._asked != self._broken
         await self.shell.subscriptions.wait_for_leader(min(self._pause_s, left_s) if has_other else left_s)
         self._pause_s = min(2 * self._pause_s, PAUSE_MAX_S)
 
-    async def succeeded(self) -> bool:
+    async def has_leader_changed(self) -> bool:
         """Whether the leader that was asked last no longer leads. Waits a moment for that."""
-        if self._reign == self._asked and not self.shell.exited.done():
+        if self._leadership == self._asked and not self.shell.exited.done():
             await self.shell.subscriptions.wait_for_leader(END_WAIT_S)
-        return self._reign != self._asked and not self.shell.exited.done()
+        return self._leadership != self._asked and not self.shell.exited.done()
 
 
-async def _parts(asking: _Asking, response: ApiResponse) -> AsyncIterator[bytes]:
+async def _parts(relayed: _RelayedRequest, response: ApiResponse) -> AsyncIterator[bytes]:
     """A streamed answer, after an empty part. If it breaks before anything was passed on, the next leader is asked. The
     next leader also continues results and events."""
-    resumes = find_route(asking.request.method, asking.request.path)[0].resumes
+    resumes = find_route(relayed.request.method, relayed.request.path)[0].resumes
     results = _Results() if resumes == "results" and response.content_type == LINES else None
     source = response.stream
-    has_begun = False
+    has_started = False
     assert source is not None
     try:
         yield b""
@@ -137,16 +140,18 @@ async def _parts(asking: _Asking, response: ApiResponse) -> AsyncIterator[bytes]
             try:
                 async for part in source:
                     if passed := part if results is None else results.passed(part):
-                        has_begun = True
+                        has_started = True
                         yield passed
                 is_over = not results.end_early if results is not None else resumes != "events"
-                if is_over or (resumes == "events" and not await asking.succeeded()):  # A slow reader of events.
+                if is_over or (
+                    resumes == "events" and not await relayed.has_leader_changed()
+                ):  # A slow reader of events.
                     return
             except (PeerLost, BrokenOff):
-                if has_begun and results is None and resumes != "events":
+                if has_started and results is None and resumes != "events":
                     raise
             await close_stream(source)
-            response = await asking.answer()
+            response = await relayed.answer()
             if response.stream is None:
                 if results is None and response.status != 200:
                     raise error_of(response)
@@ -154,19 +159,19 @@ async def _parts(asking: _Asking, response: ApiResponse) -> AsyncIterator[bytes]
                 return
             source = response.stream
             if results is not None:
-                results.begin_again()
-            if resumes == "events" and (change := _change(asking)):
+                results.restart()
+            if resumes == "events" and (change := _change(relayed)):
                 yield change
     finally:
         await close_stream(source)
 
 
-def _change(asking: _Asking) -> bytes:
+def _change(relayed: _RelayedRequest) -> bytes:
     """The event that another scheduler leads now, if this request shows it."""
-    shell = asking.shell
+    shell = relayed.shell
     if shell.leader is None or shell.term is None:
         return b""
-    return leader_changed(asking.request, shell.leader, shell.term.epoch, shell.utc())
+    return leader_changed(relayed.request, shell.leader, shell.term.epoch, shell.utc())
 
 
 class _Results:
@@ -178,21 +183,22 @@ class _Results:
         self._is_first = True  # nothing can arrive twice so far
         self._half_line = b""
 
-    def begin_again(self) -> None:
+    def restart(self) -> None:
         """The answer of another leader follows."""
         self._is_first = False
         self.end_early = False
         self._half_line = b""
 
     def passed(self, part: bytes) -> bytes:
-        """What is passed on now."""
+        """The complete lines that the client has not received yet."""
         data = self._half_line + part
         end = data.rfind(b"\n") + 1
         lines = data[:end]
         self._half_line = data[end:]
-        words = _LAST_WORDS.search(lines)
-        if words is not None and read_error(words[0]).error.code == Unavailable.code:
-            self.end_early, lines = True, lines[: words.start()]
+        error_line = _ERROR_LINE.search(lines)
+        if error_line is not None and read_error(error_line[0]).error.code == Unavailable.code:
+            self.end_early = True
+            lines = lines[: error_line.start()]
         if not self._is_first:
             return b"".join(line for line in lines.splitlines(keepends=True) if self._is_new(line))
         self._ids.update(_NAME.findall(lines))

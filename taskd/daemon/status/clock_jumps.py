@@ -1,4 +1,4 @@
-"""Notices that somebody has set this machine's clock. Delays, deadlines and schedules follow that clock."""
+"""Notices that this machine's clock was set. Delays, deadlines and schedules follow that clock."""
 
 from __future__ import annotations
 

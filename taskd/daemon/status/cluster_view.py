@@ -39,6 +39,15 @@ NO_ROOM = "the scheduler's disk is full: free some space"
 NO_DATABASE = "the schedulers' database does not answer: see `taskd store check URL`"
 
 
+class _Link(msgspec.Struct, frozen=True):
+    """How this node reaches another node, or itself."""
+
+    address: str
+    clock_offset_s: float | None
+    round_trip_s: float | None
+    files_port: int
+
+
 class ClusterViews:
     """The cluster as one node sees it."""
 
@@ -83,7 +92,7 @@ class ClusterViews:
                 continue
             for handler in worker.offer.handlers:
                 if not _is_json_object(handler.schema):
-                    continue  # From a malicious worker: it would break this answer for everybody.
+                    continue  # From a malicious worker: the schema would break this answer for all users.
                 key = (handler.type, handler.version, handler.schema, handler.retries, handler.timeout_s)
                 view = found.get(key)
                 if view is None:
@@ -99,26 +108,26 @@ class ClusterViews:
     def schedulers(self) -> list[SchedulerView]:
         """All known schedulers that were not forgotten: the leader first, then by id, which is the order in which they
         would lead."""
-        here = {peer.node.node_id: peer.node.name for peer in self._peers() if "scheduler" in peer.node.roles}
+        connected = {peer.node.node_id: peer.node.name for peer in self._peers() if "scheduler" in peer.node.roles}
         scheduler = self._node.scheduler
         own = self._node.info
         standbys: dict[int, StandbyView] = {}
         if scheduler is not None:
-            here[own.node_id] = own.name
+            connected[own.node_id] = own.name
             standbys = {view.node_id: view for view in scheduler.standbys(monotonic())}
-        self._notice(here)
+        self._notice(connected)
         views = [
-            self._scheduler_view(node_id, name, node_id in here, seen_s, standbys.get(node_id))
+            self._scheduler_view(node_id, name, node_id in connected, seen_s, standbys.get(node_id))
             for node_id, (name, seen_s) in self._noticed.items()
         ]
         return sorted(views, key=lambda view: (view.replication != "leading", view.node_id))
 
-    def _notice(self, here: dict[int, str]) -> None:
-        """Remember which schedulers are connected, and which ones the cluster remembers. The cluster writes this down
-        only now and then, so what this node has noticed may be newer."""
+    def _notice(self, connected: dict[int, str]) -> None:
+        """Remember which schedulers are connected, and which ones the cluster remembers. The cluster stores this
+        only now and then, so this node's own observations may be newer."""
         now_s = self._shell.utc()
         noticed = self._noticed
-        noticed.update((node_id, (name, now_s)) for node_id, name in here.items())
+        noticed.update((node_id, (name, now_s)) for node_id, name in connected.items())
         if self._node.scheduler is not None:
             for row in self._node.scheduler.nodes.values():
                 if not row.roles and noticed.get(row.node_id, ("", row.seen_s))[1] < row.seen_s:
@@ -150,7 +159,7 @@ class ClusterViews:
         if is_self:
             assert scheduler is not None
             if self._shell.leader is None:
-                return None  # There is nobody to be in sync with.
+                return None  # Without a leader, "in sync" has no meaning.
             return "in_sync" if scheduler.is_in_sync else "catching_up"
         if not is_connected:
             return "away"
@@ -195,7 +204,9 @@ class ClusterViews:
         is_self = node_id == self._node.info.node_id
         is_connected = is_self or peer is not None
         has_stopped = worker is not None and worker.has_stopped
-        state = "up" if is_connected else "stopped" if has_stopped else "lost"
+        state = "up"
+        if not is_connected:
+            state = "stopped" if has_stopped else "lost"
         running = 0
         if worker is not None and is_connected and worker.drain_reason is not None:
             state = "draining" if worker.assigned else "drained"
@@ -203,6 +214,7 @@ class ClusterViews:
             running = sum(1 for task in worker.assigned.values() if task.state is not TaskState.ASSIGNED)
         offer = worker.offer if worker is not None else None
         seen_s = max(worker.seen_s if worker is not None else 0.0, (replica and replica.seen) or 0.0)
+        link = self._link(peer, is_self=is_self)
         return NodeView(
             node_id=node_id,
             name=info.name if info is not None else self.node_name(node_id),
@@ -210,7 +222,7 @@ class ClusterViews:
             state=state,
             is_leader=node_id == self._shell.leader,
             version=info.version if info is not None else "",
-            address="local" if is_self else peer.address if peer is not None else "",
+            address=link.address,
             slots=offer.slots if offer is not None else 0,
             running=running,
             waiting=len(worker.assigned) - running if worker is not None else 0,
@@ -220,8 +232,8 @@ class ClusterViews:
             tasks=node_tasks(worker) if worker is not None else [],
             labels=offer.labels if offer is not None else {},
             types=sorted(worker.types) if worker is not None else [],
-            clock_offset_s=0.0 if is_self else peer.clock_offset_s if peer is not None else None,
-            round_trip_s=0.0 if is_self else peer.round_trip_s if peer is not None else None,
+            clock_offset_s=link.clock_offset_s,
+            round_trip_s=link.round_trip_s,
             drain_reason=(worker.drain_reason or "") if worker is not None else "",
             seen=self._shell.utc() if is_connected else seen_s,
             replication=replica.replication if replica is not None else None,
@@ -230,8 +242,16 @@ class ClusterViews:
             may_lead=replica is not None and replica.may_lead,
             fingerprint=peer.fingerprint if peer is not None else "",
             closed=offer.closed if offer is not None and is_connected else "",
-            files_port=peer.files_port if peer else scheduler.leadership.files_port if is_self and scheduler else 0,
+            files_port=link.files_port,
         )
+
+    def _link(self, peer: PeerView | None, *, is_self: bool) -> _Link:
+        if is_self:
+            scheduler = self._node.scheduler
+            return _Link("local", 0.0, 0.0, scheduler.leadership.files_port if scheduler is not None else 0)
+        if peer is not None:
+            return _Link(peer.address, peer.clock_offset_s, peer.round_trip_s, peer.files_port)
+        return _Link("", None, None, 0)
 
     # -- Queues and limits ---------------------------------------------------------------------------------------------
 
@@ -244,9 +264,18 @@ class ClusterViews:
             unfinished[queue] += count
         views = []
         for name in sorted(unfinished.keys() | policy.queues.keys()):
-            it = policy.queues.get(name, NORMAL)
+            queue_settings = policy.queues.get(name, NORMAL)
             running = policy.in_use["queue", name]
-            views.append(QueueView(name, it.at_once, it.paused, it.priority, running, unfinished[name] - running))
+            views.append(
+                QueueView(
+                    name,
+                    queue_settings.at_once,
+                    queue_settings.paused,
+                    queue_settings.priority,
+                    running,
+                    waiting=unfinished[name] - running,
+                )
+            )
         return views
 
     def limits(self) -> list[LimitView]:
@@ -266,12 +295,12 @@ class ClusterViews:
         term = self._shell.term
         scheduler = self._node.scheduler
         tasks: dict[str, int] = {}
-        here: list[KnownWorker] = []
+        connected: list[KnownWorker] = []
         if self._shell.leads and scheduler is not None:
             for (state, _queue), count in scheduler.counts().items():
                 tasks[state] = tasks.get(state, 0) + count
-            here = [worker for worker in scheduler.registry if worker.is_connected]
-        drained = [worker for worker in here if worker.drain_reason is not None]
+            connected = [worker for worker in scheduler.registry if worker.is_connected]
+        drained = [worker for worker in connected if worker.drain_reason is not None]
         replicas = self.schedulers()
         refusal = self.refusal()
         has_copy = scheduler is not None and (
@@ -279,7 +308,6 @@ class ClusterViews:
             if self._shell.leads or scheduler.outbox.is_shared
             else scheduler.is_in_sync
         )
-        it = self._supervisor
         return ClusterView(
             cluster=self._cluster,
             node_id=info.node_id,
@@ -292,8 +320,8 @@ class ClusterViews:
             why="",
             durability="replicated" if has_copy else "local",
             schedulers=sum(1 for view in replicas if view.replication != "away"),
-            workers=len(here),
-            slots=sum(worker.offer.slots for worker in here),
+            workers=len(connected),
+            slots=sum(worker.offer.slots for worker in connected),
             running=tasks.get("running", 0),
             tasks=tasks,
             version=VERSION,
@@ -303,7 +331,7 @@ class ClusterViews:
             workers_drained=len(drained),
             slots_drained=sum(worker.offer.slots for worker in drained),
             state_dir=self._state_dir,
-            supervisor=_supervisor_view(it) if it is not None else None,
+            supervisor=_supervisor_view(self._supervisor) if self._supervisor is not None else None,
             shares_database=scheduler is not None and scheduler.outbox.is_shared,
         )
 
@@ -325,7 +353,7 @@ class ClusterViews:
         return None
 
     def problems(self) -> list[Problem]:
-        """The full disk of a standby. That of the leader is a `refusal`."""
+        """The full disk of a standby. The leader's full disk is a `refusal`."""
         if self._shell.leads or not self.disk_full:
             return []
         return [Problem("disk", self.disk_full, self._disk_advice, subject="database")]
@@ -342,7 +370,7 @@ class ClusterViews:
         self.disk_full = f"{where} is nearly full: {sizes}" if is_full else ""
 
     def why_nobody_leads(self) -> str:
-        """Only for a node without a leader."""
+        """Why this node has no leader. To be called only while it has none."""
         scheduler = self._node.scheduler
         if scheduler is None:
             names = sorted(peer.node.name for peer in self._peers() if "scheduler" in peer.node.roles)

@@ -1,6 +1,6 @@
-"""The digest of `GET /v1/live`, made twice a second for all who look; what it says is in summary.py.
+"""The digest of `GET /v1/live`, made twice a second for all readers. summary.py computes its content.
 
-While nobody looks, only the curves of the last minutes are kept.
+Without readers, only the curves of the last minutes are kept.
 """
 
 from __future__ import annotations
@@ -23,10 +23,11 @@ from taskd.daemon.shell import Shell
 from taskd.daemon.status.summary import digest, why_tasks_wait
 
 PERIOD_S = 0.5  # What a user submits is on the page within a second.
-RATES_S = 2.0  # Tasks a second are counted over at least this time.
+RATES_S = 2.0  # Rates of tasks are averaged over at least this time.
 SAME_S = 5.0  # A digest that has not changed is sent again after this time: readers see that it is still true.
-STEP_S, STEPS = 15, 60  # The curves are of the last 15 minutes.
-RARELY = 100  # The reasons why tasks wait are looked for so rarely that it takes at most a hundredth of a core.
+STEP_S = 15
+STEPS = 60  # The curves cover the last 15 minutes.
+WAITS_PAUSE_FACTOR = 100  # Finding out why tasks wait may use at most a hundredth of a core.
 
 
 class LiveFeed:
@@ -41,7 +42,10 @@ class LiveFeed:
         self._readers = 0
         self._latest: Live | None = None
         self._encoded: dict[tuple[ProblemView, ...], bytes] = {}  # the latest, by what a reader sees of the problems
-        self._looked_s = self._sent_s = self._step_s = self._waits_due_s = 0.0
+        self._refreshed_s = 0.0
+        self._sent_s = 0.0
+        self._step_s = 0.0
+        self._waits_due_s = 0.0
         self._before: tuple[Live, int] | None = None
         self._ended = (0.0, 0, 0)  # when this was counted; how many tasks had ended and failed
         self._rates = (0.0, 0.0)
@@ -60,7 +64,7 @@ class LiveFeed:
             self._wanted.clear()
             scheduler = self._leading
             if scheduler is not None:
-                self._look(scheduler, time.monotonic())
+                self._refresh(scheduler, time.monotonic())
             else:
                 self._curves = LiveCurves(STEP_S, [], [], [], [])
                 self._wake()  # Readers ask the next leader.
@@ -71,8 +75,8 @@ class LiveFeed:
         """Digests as JSON from now on, as long as this node leads. A slow reader misses some."""
         self._readers += 1
         try:
-            if time.monotonic() > self._looked_s + PERIOD_S:
-                self._latest = None  # Nobody has looked for some time.
+            if time.monotonic() > self._refreshed_s + PERIOD_S:
+                self._latest = None  # The last digest is stale, because there were no readers.
                 self._wanted.set()
             while self._leading is not None:
                 made = self._made
@@ -88,17 +92,17 @@ class LiveFeed:
             self._encoded[problems] = encode(replace(live, problems=problems))
         return self._encoded[problems]
 
-    def _look(self, scheduler: Scheduler, now_s: float) -> None:
-        self._looked_s = now_s
+    def _refresh(self, scheduler: Scheduler, now_s: float) -> None:
+        self._refreshed_s = now_s
         cluster = self._cluster()
         if now_s >= self._waits_due_s:
             self._waits = why_tasks_wait(scheduler, cluster.tasks, hides_types=self._reads_own)
-            self._waits_due_s = now_s + RARELY * (time.monotonic() - now_s)
+            self._waits_due_s = now_s + WAITS_PAUSE_FACTOR * (time.monotonic() - now_s)
         self._count_ended(scheduler, now_s)
         live = digest(scheduler, cluster, self._shell.utc(), self._rates, self._waits, self._curves)
         if now_s >= self._step_s:
             self._step_s = now_s + STEP_S - PERIOD_S / 2
-            self._draw_on(live.slots[0], sum(wait.count for wait in live.waits))
+            self._extend_curves(live.slots[0], sum(wait.count for wait in live.waits))
         # A short task may change no figure, but pages ask for their lists when a digest comes.
         same = (replace(live, at=0.0), sum(scheduler.stats.finished.values()))
         if self._latest is None or same != self._before or now_s > self._sent_s + SAME_S:
@@ -108,7 +112,7 @@ class LiveFeed:
             self._encoded = {}
             self._wake()
 
-    def _draw_on(self, running: int, waiting: int) -> None:
+    def _extend_curves(self, running: int, waiting: int) -> None:
         curves = self._curves
         curves.running.append(running)
         curves.waiting.append(waiting)
@@ -118,7 +122,7 @@ class LiveFeed:
             del curve[:-STEPS]
 
     def _count_ended(self, scheduler: Scheduler, now_s: float) -> None:
-        """Learn how many tasks end and fail a second."""
+        """Update the rates: how many tasks end and fail per second."""
         before_s, ended_before, failed_before = self._ended
         if now_s < before_s + RATES_S:
             return

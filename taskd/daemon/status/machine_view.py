@@ -82,5 +82,5 @@ def _running(worker: KnownWorker) -> Iterator[Task]:
 
 
 def _in_slots(worker: KnownWorker) -> Iterator[Task]:
-    """Without the tasks that wait there, which can be thousands. A closed worker has no slots, and no waiting tasks."""
+    """Leaves out the worker's waiting tasks, which can be thousands. A closed worker has no slots, and none wait."""
     return islice(worker.assigned.values(), worker.offer.slots or None)

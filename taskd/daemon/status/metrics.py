@@ -13,6 +13,7 @@ from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
 from taskd.api.schema.problems import ProblemView
+from taskd.core.leader.worker_registry import KnownWorker
 from taskd.core.scheduler import Scheduler
 from taskd.core.stats import Histogram
 from taskd.daemon.shell import Shell, monotonic
@@ -58,7 +59,7 @@ class NodeCollector(Collector):
         yield _histogram("taskd_event_loop_lag_seconds", "How late the event loop wakes.", shell.loop_lag)
         yield _each(
             GaugeMetricFamily("taskd_clock_offset_seconds", "Clocks of peers against ours.", labels=["node"]),
-            (((it.node_name,), it.clock_offset_s) for it in self._peers() if it.clock_offset_s is not None),
+            (((peer.node_name,), peer.clock_offset_s) for peer in self._peers() if peer.clock_offset_s is not None),
         )
         text = "Current problems: all of them on the leader, otherwise those of this node."
         problems = Counter((problem.kind, problem.node) for problem in self._problems())
@@ -142,19 +143,24 @@ class NodeCollector(Collector):
         now_s = self._shell.utc()
         oldest = scheduler.task_cache.queue.oldest_s()
         yield _each(age, (((queue,), max(0.0, now_s - submitted_s)) for queue, submitted_s in oldest.items()))
-        states = Counter(
-            ("worker", "lost" if not it.is_connected else "up" if it.drain_reason is None else "drained")
-            for it in scheduler.registry
-        )
+        states = Counter(("worker", _worker_state(worker)) for worker in scheduler.registry)
         yield _each(GaugeMetricFamily("taskd_nodes", "Known workers.", labels=["role", "state"]), states.items())
-        amounts = [(it, name, amount) for it in scheduler.registry for name, amount in it.offer.capacity.items()]
+        amounts = [
+            (worker, name, amount) for worker in scheduler.registry for name, amount in worker.offer.capacity.items()
+        ]
         labels = ["node", "resource"]
         text = "What a worker offers; memory in bytes."
         capacity = GaugeMetricFamily("taskd_node_resource_capacity", text, labels=labels)
-        yield _each(capacity, (((it.name, name), amount / 1000) for it, name, amount in amounts))
+        yield _each(capacity, (((worker.name, name), amount / 1000) for worker, name, amount in amounts))
         text = "What its tasks have asked for; memory in bytes."
         reserved = GaugeMetricFamily("taskd_node_resource_reserved", text, labels=labels)
-        yield _each(reserved, (((it.name, name), it.used.get(name, 0) / 1000) for it, name, _ in amounts))
+        yield _each(reserved, (((worker.name, name), worker.used.get(name, 0) / 1000) for worker, name, _ in amounts))
+
+
+def _worker_state(worker: KnownWorker) -> str:
+    if not worker.is_connected:
+        return "lost"
+    return "up" if worker.drain_reason is None else "drained"
 
 
 def _each(family: _Family, values: Iterable[tuple[Sequence[str], float]]) -> _Family:

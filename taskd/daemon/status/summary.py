@@ -15,7 +15,7 @@ from taskd.core.scheduler import Scheduler
 from taskd.daemon.status.machine_view import gpus_outside, node_owners, used_amounts, used_totals
 from taskd.protocol.messages import id_text
 
-CLASSES_MAX = 50  # For so many kinds of tasks the reason why they wait is looked for.
+CLASSES_MAX = 50  # The reason for waiting is computed for this many scheduling classes.
 OWNERS_MAX = 100
 AWAY_S = 86_400.0  # Machines that are away are shown for a day.
 UNIT = 1000  # See spec.units.
@@ -41,25 +41,25 @@ def digest(
     """The digest of a leader. `rates`: how many tasks end and fail a second."""
     registry = scheduler.registry
     taken = Counter[str]()
-    here = {worker.name for worker in registry if worker.is_connected}
+    connected = {worker.name for worker in registry if worker.is_connected}
 
     def is_shown(worker: KnownWorker) -> bool:
         # A machine that was given another role has a new id, and its old one has stopped.
-        is_old = worker.has_stopped and worker.name in here
+        is_old = worker.has_stopped and worker.name in connected
         return worker.is_connected or bool(worker.assigned) or (utc - worker.seen_s < AWAY_S and not is_old)
 
     workers = list(filter(is_shown, registry))
     for worker in workers:
         capacity = worker.offer.capacity if worker.is_connected else {}
-        # It may have been given more than fits, so that the next tasks are there when these end.
+        # A worker may have more tasks than fit, because it prefetches the next ones.
         taken.update({name: min(amount, capacity.get(name, 0)) for name, amount in worker.used.items()})
-    nodes = sorted(map(_node, workers), key=lambda it: (it.name, it.node_id))
+    nodes = sorted(map(_node, workers), key=lambda node: (node.name, node.node_id))
     registry.count_totals()
     capacities = Counter(registry.policy.totals)
     capacities["gpus"] += sum(worker.offer.withheld_gpus for worker in workers if worker.is_connected)
     totals = {name: total for name, total in capacities.items() if total and name != "slots"}
-    running = sum(it.running for it in nodes if it.state not in ("lost", "stopped"))
-    free = sum(it.slots - it.running for it in nodes if it.state == "up")
+    running = sum(node.running for node in nodes if node.state not in ("lost", "stopped"))
+    free = sum(node.slots - node.running for node in nodes if node.state == "up")
     return Live(
         at=round(utc, 3),
         cluster=cluster.cluster,
@@ -112,15 +112,15 @@ def _owners(scheduler: Scheduler, running: int) -> list[LiveOwner]:
         progress = scheduler.progress(array.id)
         if progress is not None and progress.to_come:
             waiting[array.spec.owner] += progress.to_come
-    # Short tasks are given to workers before there is a free slot. Of these each owner has the same part.
-    begun = min(1.0, running / max(1, sum(used["slots"] for used in policy.by_owner.values())))
+    # Workers prefetch short tasks. Assume that the same part of each owner's assigned tasks is running.
+    running_part = min(1.0, running / max(1, sum(used["slots"] for used in policy.by_owner.values())))
     found = []
     for name in policy.by_owner.keys() | waiting.keys():
         used = policy.by_owner.get(name, Counter[str]())
-        gpus = begun * used["gpus"] / UNIT
-        share = round(begun * policy.share(name), 3)
-        found.append(LiveOwner(name, round(begun * used["slots"]), share, gpus, waiting[name]))
-    return sorted(found, key=lambda it: (-it.share, -it.waiting, it.owner))[:OWNERS_MAX]
+        gpus = running_part * used["gpus"] / UNIT
+        share = round(running_part * policy.share(name), 3)
+        found.append(LiveOwner(name, round(running_part * used["slots"]), share, gpus, waiting[name]))
+    return sorted(found, key=lambda owner: (-owner.share, -owner.waiting, owner.owner))[:OWNERS_MAX]
 
 
 def _to_come(scheduler: Scheduler) -> Counter[tuple[str, str, str]]:
@@ -129,14 +129,14 @@ def _to_come(scheduler: Scheduler) -> Counter[tuple[str, str, str]]:
     for _, array in scheduler.task_cache.array_counts.with_array():
         progress = scheduler.progress(array.id)
         spec = array.spec
-        # Where an array runs only some of its tasks at once, the others do not wait for the reason that these have.
+        # If an array limits how many entries run at once, its later entries wait for that limit instead.
         if progress is not None and progress.to_come and spec.array is not None and not spec.array.at_once:
             found[spec.type, spec.queue, spec.owner] += progress.to_come
     return found
 
 
 def why_tasks_wait(scheduler: Scheduler, tasks: dict[str, int], *, hides_types: bool) -> list[LiveWait]:
-    """The reasons, those of most tasks first. `tasks`: how many are unfinished, by state."""
+    """The reasons, ordered by their number of tasks. `tasks`: how many are unfinished, by state."""
     waiting = scheduler.task_cache.queue.waiting()
     to_come = _to_come(scheduler)
     scheduling_classes = sorted(waiting, key=lambda scheduling_class: -waiting[scheduling_class])[:CLASSES_MAX]
@@ -167,16 +167,31 @@ def why_tasks_wait(scheduler: Scheduler, tasks: dict[str, int], *, hides_types: 
         first = b"" if hides_types else scheduler.task_cache.queue.first(scheduling_class)
         id = id_text(first) if first else ""
         found.append(
-            LiveWait(type, scheduling_class.queue, waiting[scheduling_class], why.reason, text, never, left_s, id)
+            LiveWait(
+                type,
+                scheduling_class.queue,
+                waiting[scheduling_class],
+                why.reason,
+                text,
+                never=never,
+                left_s=left_s,
+                first=id,
+            )
         )
-    found += [LiveWait("", "", count, *NOT_READY[state], False, None) for state, count in unready.items() if count]
+    found += [
+        LiveWait("", "", count, *NOT_READY[state], never=False, left_s=None)
+        for state, count in unready.items()
+        if count
+    ]
     if rest := sum(waiting.values()) - sum(waiting[scheduling_class] for scheduling_class in scheduling_classes):
-        found.append(LiveWait("", "", rest, "Others", "for reasons that `taskd explain` names", False, None))
-    return sorted(_joined(found), key=lambda wait: (not wait.never, -wait.count))
+        found.append(
+            LiveWait("", "", rest, "Others", "for reasons that `taskd explain` names", never=False, left_s=None)
+        )
+    return sorted(_merged(found), key=lambda wait: (not wait.never, -wait.count))
 
 
-def _joined(waits: Iterable[LiveWait]) -> Iterable[LiveWait]:
-    """One for all that differ in their number and time only."""
+def _merged(waits: Iterable[LiveWait]) -> Iterable[LiveWait]:
+    """Merge the entries that differ only in their count and time."""
     found: dict[tuple[str, ...], LiveWait] = {}
     for wait in waits:
         key = (wait.type, wait.queue, wait.reason, wait.text)

@@ -17,7 +17,7 @@ from taskd.config.hours import minutes_closed
 from taskd.core import events as ev
 from taskd.daemon.logs import log
 from taskd.daemon.shell import Shell
-from taskd.errors import ConfigError, Conflict
+from taskd.errors import ConfigError
 from taskd.private_files import read_private, save_private
 from taskd.protocol.messages import Offer
 
@@ -35,14 +35,14 @@ _decode = msgspec.json.Decoder(_Pause | None).decode
 
 
 class Availability:
-    """Closes the offer of a worker, and opens it again. The file `path` keeps a pause over a restart."""
+    """Closes the offer of a worker, and opens it again. The file `path` keeps a pause across a restart."""
 
     def __init__(self, path: Path) -> None:
         self.out_of_order = ""  # the reason, while the worker cannot run tasks (health.py)
         self._path = path
         self._saving = asyncio.Lock()
         self._hours: tuple[str, ...] = ()
-        self._told = ""  # the reason in the last offer
+        self._offered_reason = ""  # the reason in the last offer
         self._pause: _Pause | None = None
         try:
             self._pause = _decode(read_private(path) or "null")
@@ -52,11 +52,11 @@ class Availability:
     def applied(self, offer: Offer, hours: tuple[str, ...]) -> Offer:
         """The offer as it is now. It has no slots while this worker is closed."""
         self._hours = hours
-        self._told = self._why_closed()
-        return replace(offer, slots=0, closed=self._told) if self._told else offer
+        self._offered_reason = self._why_closed()
+        return replace(offer, slots=0, closed=self._offered_reason) if self._offered_reason else offer
 
     def _why_closed(self) -> str:
-        now = datetime.now()  # what a clock on the wall shows
+        now = datetime.now()  # local time
         if self._pause is not None and time.time() < self._pause.until_s:
             until = datetime.fromtimestamp(self._pause.until_s)
             return f"paused by {self._pause.user} until {_clock(until, now)}"
@@ -66,21 +66,21 @@ class Availability:
         return f"closed until {_clock(now + timedelta(minutes=minutes), now)} by its hours" if minutes else ""
 
     async def watch(self, shell: Shell, offer: Callable[[], Offer]) -> None:
-        """Tell the node when this worker opens or closes, until cancelled. To be started before clients are served."""
-        self._shell = shell
-        self._offer = offer
+        """Send the node a new offer when this worker opens or closes. Runs until cancelled."""
         while True:
             await asyncio.sleep(CHECK_S)
-            if self._why_closed() != self._told:
+            if self._why_closed() != self._offered_reason:
                 shell.post_event(ev.OfferChanged(offer()))
 
-    async def set_pause(self, user: str, wanted: PauseRequest | None) -> OwnWorker:
+    async def set_pause(
+        self, shell: Shell, offer: Callable[[], Offer], user: str, wanted: PauseRequest | None
+    ) -> OwnWorker:
         """Take no new tasks for a while, or take them again (None)."""
         self._pause = _Pause(user, time.time() + wanted.duration) if wanted is not None else None
-        node = self._shell.node
+        node = shell.node
         assert node.worker is not None
-        self._shell.post_event(ev.OfferChanged(self._offer(), ends_running=wanted is not None and wanted.stop))
-        answer = OwnWorker(node.info.name, self._told, node.worker.running_count)
+        shell.post_event(ev.OfferChanged(offer(), ends_running=wanted is not None and wanted.stop))
+        answer = OwnWorker(node.info.name, self._offered_reason, node.worker.running_count)
         async with self._saving:
             try:
                 await asyncio.to_thread(self._save)
@@ -90,14 +90,6 @@ class Availability:
 
     def _save(self) -> None:
         save_private(self._path, msgspec.json.encode(self._pause).decode(), force=True)
-
-
-async def no_worker(user: str, wanted: PauseRequest | None) -> OwnWorker:
-    """In place of `set_pause` on a node that is only a scheduler."""
-    raise Conflict(
-        "this daemon runs no tasks, so there is nothing to pause. Type `taskd pause` on the machine of a worker, or "
-        "`taskd node drain NAME` here"
-    )
 
 
 def _clock(then: datetime, now: datetime) -> str:

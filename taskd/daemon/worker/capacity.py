@@ -1,7 +1,7 @@
-"""Finds out what this machine can give to tasks: processors, memory, GPUs and labels, unless the settings say it.
+"""Finds out what this machine can give to tasks: processors, memory, GPUs and labels, unless the settings name them.
 
-Limits of control groups (cgroup v2) count, because a container or a service may only use a part of the machine. They
-are expected at their usual paths.
+Limits of control groups (cgroup v2) count, because a container or a service may only use a part of the machine. Their
+files are expected at their usual paths.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """Which GPUs, and other devices with names, each attempt has. The leader counts amounts, the worker picks the devices.
 
-An attempt finds them in TASKD_RESOURCE_*. From these variables the next daemon of this worker knows what is taken.
+An attempt finds its devices in TASKD_RESOURCE_*. From these variables the next daemon of this worker knows what is
+taken.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ class Devices:
     @property
     def withheld_amount(self) -> int:
         """The thousandths of GPUs that are not offered. What attempts have of a withheld GPU is offered until they end.
-        Otherwise it would count twice, and another GPU would stay idle."""
+        Otherwise that amount would count twice, and another GPU would stay idle."""
         if not self._withheld:
             return 0
         taken = self._taken("gpus")
@@ -105,10 +106,11 @@ class Devices:
         for name in self._names.keys() & wanted.keys():
             share = min(wanted[name], ONE)
             used = self._taken(name)
-            offered = [it for it in self._names[name] if name != "gpus" or it not in self._withheld]
-            # The fullest with room, else the emptiest: amounts can fit where no single device has room.
-            by_room = sorted(offered, key=lambda it: -used[it] if used[it] + share <= ONE else used[it])
-            picked[name] = Picked(tuple(by_room[: ceil(wanted[name] / ONE)]), share)
+            offered = [device for device in self._names[name] if name != "gpus" or device not in self._withheld]
+            # Prefer the fullest device that has enough free capacity, otherwise the emptiest. The leader counts only
+            # totals, so a task can fit although no single device has enough.
+            best = sorted(offered, key=lambda device: -used[device] if used[device] + share <= ONE else used[device])
+            picked[name] = Picked(tuple(best[: ceil(wanted[name] / ONE)]), share)
         if picked:
             self.held[key] = picked
         return picked

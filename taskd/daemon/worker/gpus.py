@@ -25,7 +25,7 @@ Query = Callable[[QueryGpus, Callable[[GpuReport], None]], None]
 
 
 class GpuMonitor:
-    """Has the supervisor run nvidia-smi, and tells `devices` which GPUs no new task may get.
+    """Runs nvidia-smi through the supervisor, and withholds the GPUs that are in use outside taskd.
 
     Before the first report, no GPU is offered. While nvidia-smi fails, its last report counts.
     """
@@ -76,8 +76,8 @@ class GpuMonitor:
 
     def usage(self) -> tuple[GpuUsage, ...]:
         """The GPUs of this worker that nvidia-smi lists."""
-        metadata = [(name, self._find(name)) for name in self._devices.nvidia_gpus]
-        return tuple(_usage(name, gpu) for name, gpu in metadata if gpu is not None)[:GPUS_MAX]
+        gpus = [(name, self._find(name)) for name in self._devices.nvidia_gpus]
+        return tuple(_usage(name, gpu) for name, gpu in gpus if gpu is not None)[:GPUS_MAX]
 
     async def _ask(self, wait_s: float) -> bool:
         """Returns whether a report came within this time. A later report is used too."""

@@ -32,11 +32,11 @@ CHECK_S = 3.0
 SUPERVISOR_CHECK_S = 8.0  # While all is well. This check costs a fork.
 ANSWER_WAIT_S = 1.0  # A check that takes longer continues, and its last result counts meanwhile.
 DISK_HANGS_S = 30.0  # A healthy disk under heavy load can take many seconds to create a file.
-# Against flapping: a problem leaves when twice as much has been free as is needed, for this long.
+# Against flapping: a problem ends when twice the needed amount has been free for this long.
 RECOVERY_MARGIN = 2
 RECOVERY_S = 5.0
-# If an attempt cannot start although the checks find nothing, the cause has passed, or it is the task or its user.
-# Such an attempt goes back after a pause. After some tries the task fails, so that it does not go round for ever.
+# If an attempt cannot start although the checks find nothing, the cause has passed, or lies in the task or its user.
+# Such an attempt goes back after a pause. After some tries the task fails, so that it is not retried for ever.
 RETRY_S = 2.0
 TRIES_MAX = 3
 TASKS_REMEMBERED_MAX = 10_000
@@ -162,7 +162,7 @@ class _RepeatedCheck:
     """A check that may take long. Only one runs at a time. `start` gets the margin."""
 
     def __init__(self, start: Callable[[int], asyncio.Future[list[Problem]]]) -> None:
-        self.problems: list[Problem] = []  # of the last one that has ended
+        self.problems: list[Problem] = []  # of the last check that has ended
         self._start = start
         self._running: asyncio.Future[list[Problem]] | None = None
         self._started_at = -math.inf
@@ -173,7 +173,7 @@ class _RepeatedCheck:
 
     @property
     def age_s(self) -> float:
-        """Since the last one has started."""
+        """Seconds since the last check started."""
         return monotonic() - self._started_at
 
     def run(self, margin: int) -> asyncio.Future[list[Problem]]:

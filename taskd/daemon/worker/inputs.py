@@ -1,8 +1,8 @@
-"""What a worker fetches before an attempt begins: the files that travel with the task, and TASKD_INPUTS, which says how
-the tasks ended that it waited for.
+"""What a worker fetches before an attempt starts: the files that travel with the task, and the file TASKD_INPUTS with
+the results of the task's dependencies.
 
-The results are streamed to the disk, so that nobody holds them in memory. Attempts of one owner that waited for the
-same tasks share a file: a worker fetches one for all entries of an array.
+The results are streamed to the disk, so that no process holds them in memory. Attempts with the same owner and the
+same dependencies share a file, so a worker fetches only one for all entries of an array.
 """
 
 from __future__ import annotations
@@ -43,7 +43,8 @@ class Inputs:
         """`start_now` starts an attempt whose files are complete. It gets the descriptors of the archives."""
         self._start_now = start_now
         self._api: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
-        # A file is removed when nothing here names its task any more: no attempt, and not the next entry of an array.
+        # A file is removed when the last reference to its download is gone. `lent` has the references of attempts, and
+        # `_newest` keeps the last file for the next entry of an array.
         self.lent: dict[AttemptKey, asyncio.Task[str]] = {}
         self._newest: asyncio.Task[str] | None = None
         self._files = weakref.WeakValueDictionary[tuple[str, tuple[Condition, ...]], asyncio.Task[str]]()
@@ -54,9 +55,9 @@ class Inputs:
         self._is_closed = False
 
     async def open(self) -> None:
-        """Get ready. Raises OSError."""
+        """Create the directory. Raises OSError."""
         self._directory.mkdir(parents=True, exist_ok=True)
-        self._directory.chmod(0o711)  # Tasks may run as another user, who can open a file here but not find one.
+        self._directory.chmod(0o711)  # Tasks may run as another user, who can open files here but not list them.
 
     def connect(self, api: Answer) -> None:
         """Fetch the results of earlier tasks from this API. Attempts that need results wait for this call."""
@@ -79,10 +80,10 @@ class Inputs:
                 weakref.finalize(file, self._remove, path)
             if file is not None:
                 self._newest = self.lent[begin.key] = file
-            self._waiting[begin.key] = asyncio.create_task(self._begin(begin, file))
+            self._waiting[begin.key] = asyncio.create_task(self._start_when_ready(begin, file))
 
     def terminate(self, key: AttemptKey) -> None:
-        """Give an attempt back that has not begun. One that does not wait here is passed over."""
+        """Give back an attempt that waits for its files. Other attempts are ignored."""
         if (waiting := self._waiting.pop(key, None)) is not None:
             waiting.cancel()
             self._ends.add(ended(key, Outcome.PREEMPTED, Report()))
@@ -95,7 +96,7 @@ class Inputs:
             self.terminate(key)
 
     async def close(self) -> None:
-        """Give back what has not begun. The files stay, because tasks may continue."""
+        """Give back the attempts that have not started. The files stay, because tasks may continue."""
         self._is_closed = True
         self.give_back()
         self._ends.close()
@@ -107,7 +108,7 @@ class Inputs:
         if not self._is_closed:
             _unlink(path)
 
-    async def _begin(self, begin: Begin, file: asyncio.Task[str] | None) -> None:
+    async def _start_when_ready(self, begin: Begin, file: asyncio.Task[str] | None) -> None:
         key = begin.key
         spec = begin.spec
         what = "the results of the tasks before it"
@@ -133,7 +134,7 @@ class Inputs:
         del self._waiting[key]
 
     async def _fetch(self, path: str, owner: str, after: tuple[Condition, ...]) -> str:
-        """Write the file; its path. Raises TaskdError, OSError."""
+        """Write the results into the file, and return its path. Raises TaskdError, OSError."""
         ask = await self._api
         caller = Caller(owner, is_admin=False, may_change=False)
         try:
@@ -158,7 +159,7 @@ def _unlink(path: str) -> None:
 async def _copy(response: ApiResponse, file: BinaryIO) -> None:
     if response.status != 200:
         error = error_of(response)
-        raise error if response.status in (429, 503) else NotFound(error.message)  # Asked again, it says the same.
+        raise error if response.status in (429, 503) else NotFound(error.message)  # A retry would fail too.
     part: bytes | None = response.body
     try:
         while part is not None:

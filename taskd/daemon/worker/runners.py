@@ -76,8 +76,8 @@ class WorkerRunners:
         self.holds_scheduler_key = holds_scheduler_key
         settings = self._settings = replace(settings, task_user=task_user(settings))
         is_for_submitters = settings.task_user == SUBMITTER
-        place = WorkerContext(directory, socket, store_id.hex(), is_for_submitters)
-        self.supervisor = _supervisor_client(place, settings)
+        context = WorkerContext(directory, socket, store_id.hex(), is_for_submitters)
+        self.supervisor = _supervisor_client(context, settings)
         self._devices = Devices(settings)
         self._software = Software(settings)
         self.gpus = GpuMonitor(self._devices, self.supervisor.query_gpus, self._check_gpus)
@@ -88,7 +88,7 @@ class WorkerRunners:
         self.output = Output(directory)
         slots = offer(settings, ()).slots
         self.pool = HandlerPool(
-            place,
+            context,
             self._progressed,
             self.supervisor,
             processes=settings.handler_processes or slots,
@@ -98,15 +98,17 @@ class WorkerRunners:
             memory_max=settings.handler_memory_max,
         )
         path = base_environment(settings.environment)["PATH"]
-        self.python = PythonRunner(place, self._progressed, self.supervisor, (files.socket, files.secret), slots, path)
+        self.python = PythonRunner(
+            context, self._progressed, self.supervisor, (files.socket, files.secret), slots, path
+        )
         # The user of tasks cannot reach the state directory of a service, but its cache.
         directory = Path(os.environ.get("CACHE_DIRECTORY", directory))
-        self.inputs = Inputs(directory / f"inputs-{place.worker}", self._progressed, files, self._start_with_inputs)
-        calls = CallsAsTaskUser(place, self.supervisor) if self.supervisor.is_for_others else DirectCalls()
+        self.inputs = Inputs(directory / f"inputs-{context.worker}", self._progressed, files, self._start_with_inputs)
+        calls = CallsAsTaskUser(context, self.supervisor) if self.supervisor.is_for_others else DirectCalls()
         self.runner = Runner(
             self.output,
             self.supervisor,
-            CommandRunner(place, self._progressed, self.output, self.supervisor, (files.socket, files.secret)),
+            CommandRunner(context, self._progressed, self.output, self.supervisor, (files.socket, files.secret)),
             HttpRunner(self._progressed, calls),
             self.python,
             self.pool,
@@ -115,7 +117,7 @@ class WorkerRunners:
             secrets=Secrets(Path(settings.secrets_dir or paths.secrets_directory())),
             steps=(with_thread_counts, self._software.into, self._devices.into),
         )
-        written = (place.directory, place.directory / "running", directory)
+        written = (context.directory, context.directory / "running", directory)
         self.health = WorkerHealth(written, self.supervisor, lambda ended: self._report([], ended))
 
     def connect(self, post_event: Callable[[ev.Event], None]) -> None:
@@ -155,13 +157,13 @@ class WorkerRunners:
             self.report_offer()
 
     def _load_journal(self) -> ev.JournalLoaded:
-        """What the last daemon of this worker left, on the disk and running."""
+        """The journal of this worker's previous daemon, and the attempts that are still running."""
         held = self.runner.resume()
         if held:
             log("info", "tasks continue", tasks=len(held))
         for attempt in held:
             self._devices.hold(attempt.key, attempt.spec)
-        self.inputs.keep_only({path for it in held if (path := it.spec.env.get(INPUTS_VARIABLE))})
+        self.inputs.keep_only({path for attempt in held if (path := attempt.spec.env.get(INPUTS_VARIABLE))})
         return replace(self.journal.load(), held=held)
 
     def change(self, settings: WorkerSection) -> None:
@@ -171,7 +173,7 @@ class WorkerRunners:
         self._software.change(settings)
 
     def stop_starting(self) -> None:
-        """Give back the attempts that wait for their files or for a handler process. Running ones continue."""
+        """Give back the attempts that wait for their files or for a handler process. Running attempts continue."""
         self.inputs.give_back()
         self.pool.stop_starting()
         self.health.stop_holding()
@@ -254,18 +256,18 @@ def _handler_problem(text: str) -> Problem:
     return Problem("handlers", f"problem with handlers: {step}", advice, subject=step, detail=error)
 
 
-def _supervisor_client(place: WorkerContext, settings: WorkerSection) -> SupervisorClient:
+def _supervisor_client(context: WorkerContext, settings: WorkerSection) -> SupervisorClient:
     """The connection to the supervisor, and how to start one if no service does. Raises ConfigError."""
     user = "" if settings.task_user == SELF else settings.task_user
-    connect = Connect(VERSION, place.worker, base_environment(settings.environment), user)
+    connect = Connect(VERSION, context.worker, base_environment(settings.environment), user)
     configure = Configure(
         cpus_are_shared=settings.cpu_limit == "share",
         processes_max=settings.task_processes_max,
         nice=settings.nice,
         output_bytes_max=settings.output_stream_bytes_max,
     )
-    own = SupervisorSettings(str(place.directory.absolute()), user, processes_max=settings.task_processes_max)
-    supervisor = SupervisorClient(place.directory, connect, configure, own)
+    own = SupervisorSettings(str(context.directory.absolute()), user, processes_max=settings.task_processes_max)
+    supervisor = SupervisorClient(context.directory, connect, configure, own)
     if supervisor.is_service:
         return supervisor
     if user == SUBMITTER:
@@ -281,6 +283,6 @@ def _supervisor_client(place: WorkerContext, settings: WorkerSection) -> Supervi
         )
     delegated()  # The supervisor starts in the control group that we move to, and makes groups next to it.
     if user:
-        for above in (place.directory, place.directory.parent):
+        for above in (context.directory, context.directory.parent):
             above.chmod(above.stat().st_mode | 0o111)  # The user of tasks can pass through, but not read.
     return supervisor

@@ -27,7 +27,7 @@ class Software:
         self.change(settings)
 
     def change(self, settings: WorkerSection) -> None:
-        """The settings were read again. What does not exist is not offered."""
+        """The settings were read again. Software that does not exist is not offered."""
         self._path = base_environment(settings.environment)["PATH"]
         self._known = {**settings.software}
         self.problems: list[Problem] = []
@@ -73,7 +73,7 @@ def _job_environment(spec: TaskSpec) -> dict[str, str]:
 
 
 def _is_missing(path: str) -> bool:
-    """Whether nothing is there. Tasks can have what is hidden from us: the service does not see the homes of users."""
+    """Whether a path certainly does not exist. Tasks may see more than the service, such as home directories."""
     try:
         os.stat(path)
     except PermissionError:

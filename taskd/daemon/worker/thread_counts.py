@@ -26,7 +26,7 @@ def with_thread_counts(begin: Begin) -> Begin:
         return begin
     if spec.software == SLURM_JOB:  # Slurm sets none of them, and job scripts rely on that.
         return begin
-    if OPENMP_VARIABLE in spec.env:  # The libraries follow this one only if their own variable is not set.
+    if OPENMP_VARIABLE in spec.env:  # The libraries use this variable only if their own variable is not set.
         return begin
     count = max(1, spec.resources["cpus"] // 1000)
     return Begin(begin.key, replace(spec, env={**dict.fromkeys(THREAD_VARIABLES, str(count)), **spec.env}))

@@ -1,8 +1,8 @@
 """The journal of a worker: started attempts, outcomes until they are acknowledged, and the greatest term.
 
 Appending is one write, which survives the death of the process. `sync` makes it survive a crash of the machine too.
-When the file has grown large, it is rewritten with what still matters. All of it fits into memory, because the core
-limits how many outcomes wait.
+When the file has grown large, it is rewritten with what still matters. That content fits into memory, because the
+core limits how many outcomes wait.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ COPY_BYTES = 1 << 20
 
 
 class _Entry(Struct, array_like=True, frozen=True):
-    """One record. `is_fresh`: forget all earlier ones."""
+    """One record. `is_fresh`: ignore all earlier records."""
 
     is_fresh: bool
     term: Term | None
@@ -54,7 +54,7 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode_entry = msgspec.msgpack.Decoder(_Entry).decode
 
 
-class _Live:
+class _Content:
     """The content of the journal, all records taken together."""
 
     def __init__(self) -> None:
@@ -108,7 +108,7 @@ class Journal:
     damage: Damage | None
     """The damage found when the journal was opened."""
 
-    def __init__(self, path: Path, fd: int, size_bytes: int, live: _Live, damage: Damage | None) -> None:
+    def __init__(self, path: Path, fd: int, size_bytes: int, live: _Content, damage: Damage | None) -> None:
         self.damage = damage
         self._path = path
         self._fd = fd  # -1: closed
@@ -116,8 +116,8 @@ class Journal:
         self._live = live
         self._compact_at_bytes = COMPACT_BYTES
         self._is_behind = False  # a write failed: the file lacks something that is in memory
-        self._is_unsound = False  # an fsync failed: it is unknown what of this file is on disk
-        self._is_entered = False  # whether the directory entry of this file is durable
+        self._has_failed_fsync = False  # then it is unknown which parts of this file are on disk
+        self._is_entry_durable = False  # whether the directory entry of this file is durable
         self._executor = ThreadPoolExecutor(1, thread_name_prefix="journal")
         self._work: asyncio.Future[None] | None = None  # the job in the thread
         self._rewrite: _Rewrite | None = None
@@ -160,7 +160,7 @@ class Journal:
             )
             self._write(pack(_encode(entry)))
         if self._size_bytes >= self._compact_at_bytes and self._work is None:
-            self._begin_rewrite()
+            self._start_rewrite()
 
     async def sync(self) -> None:
         """Make everything written so far survive a crash of the machine too. Raises StoreError."""
@@ -170,14 +170,14 @@ class Journal:
         if self._is_behind:
             self._catch_up()
         try:
-            if self._is_unsound:
+            if self._has_failed_fsync:
                 # Repeating the fsync would report success although the data may be lost, so a new file is needed.
-                await asyncio.shield(self._begin_rewrite())
-            if not self._is_unsound:
-                await asyncio.shield(self._begin_sync())
+                await asyncio.shield(self._start_rewrite())
+            if not self._has_failed_fsync:
+                await asyncio.shield(self._start_sync())
         except OSError as error:
             raise StoreError(f"{self._path} cannot be made safe: {error.strerror}") from error
-        if self._is_unsound:
+        if self._has_failed_fsync:
             raise StoreError(f"{self._path} cannot be made safe: it could not be written anew")
 
     def close(self) -> None:
@@ -205,19 +205,19 @@ class Journal:
         self._is_behind = False
         self._size_bytes += len(data)
 
-    def _begin_sync(self) -> asyncio.Future[None]:
-        work = self._start(_sync, self._fd, None if self._is_entered else self._path.parent)
+    def _start_sync(self) -> asyncio.Future[None]:
+        work = self._start(_sync, self._fd, None if self._is_entry_durable else self._path.parent)
         work.add_done_callback(self._end_sync)
         return work
 
     def _end_sync(self, work: asyncio.Future[None]) -> None:
         is_done = not work.cancelled() and work.exception() is None
-        self._is_unsound = not is_done
-        self._is_entered |= is_done
+        self._has_failed_fsync = not is_done
+        self._is_entry_durable |= is_done
 
     # -- Rewriting -----------------------------------------------------------------------------------------------------
 
-    def _begin_rewrite(self) -> asyncio.Future[None]:
+    def _start_rewrite(self) -> asyncio.Future[None]:
         """Write what still matters to a new file in the thread, then replace the old file."""
         rewrite = self._rewrite = _Rewrite(self._path, self._live.records(), self._size_bytes)
         work = self._start(rewrite.run)
@@ -240,7 +240,8 @@ class Journal:
         self._fd = rewrite.fd
         self._size_bytes = rewrite.size_bytes
         self._compact_at_bytes = max(COMPACT_BYTES, 2 * self._size_bytes)
-        self._is_unsound = self._is_entered = False
+        self._has_failed_fsync = False
+        self._is_entry_durable = False
 
     def _start(self, job: Callable[..., None], *args: object) -> asyncio.Future[None]:
         """Run one job at a time in the thread."""
@@ -296,9 +297,9 @@ class _Rewrite:
         self.size_bytes += len(data)
 
 
-def _read(path: Path) -> tuple[_Live, int, Ending]:
+def _read(path: Path) -> tuple[_Content, int, Ending]:
     """The content of the file, how many of its bytes are valid, and what follows them."""
-    live = _Live()
+    live = _Content()
     with path.open("rb") as file:
         records = Records(file)
         for body in records:
@@ -308,7 +309,7 @@ def _read(path: Path) -> tuple[_Live, int, Ending]:
                 records.reject()
                 break
             if entry.is_fresh:
-                live = _Live()
+                live = _Content()
             live.take(entry)
     return live, records.good_bytes, records.ending
 

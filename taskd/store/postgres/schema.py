@@ -1,4 +1,4 @@
-"""Creates the tables, and brings those of an older taskd up to date. Each file in sql/ makes the next version."""
+"""Creates the tables, and upgrades the tables of an older taskd. Each file in sql/ makes the next version."""
 
 from __future__ import annotations
 

@@ -15,20 +15,33 @@ from taskd.store.base import StoreUnavailable
 
 CONNECT_S = 5.0  # for each server
 
-# jit would compile each call anew, and the planner would read tables whole that were never analysed. The others
-# undo what an administrator may have set for all roles.
+# JIT would compile each statement again, and the planner would scan whole tables that were never analysed. The other
+# settings undo what an administrator may have set for all roles.
 SETTINGS = {
-    "application_name": "taskd", "jit": "off", "enable_seqscan": "off", "plan_cache_mode": "force_generic_plan",
-    "default_transaction_isolation": "read committed", "statement_timeout": "0", "lock_timeout": "0",
+    "application_name": "taskd",
+    "jit": "off",
+    "enable_seqscan": "off",
+    "plan_cache_mode": "force_generic_plan",
+    "default_transaction_isolation": "read committed",
+    "statement_timeout": "0",
+    "lock_timeout": "0",
     "idle_in_transaction_session_timeout": "0",
-}  # fmt: skip
-# What passes. It includes a lack of memory or connections, and deadlocks with people who change our tables.
+}
+# Temporary errors. They include a lack of memory or connections, and deadlocks with people who change our tables.
 _AWAY = (
-    OSError, TimeoutError, asyncpg.InterfaceError, asyncpg.InternalClientError, asyncpg.PostgresConnectionError,
-    asyncpg.OperatorInterventionError, asyncpg.InsufficientResourcesError, asyncpg.InvalidTransactionStateError,
-    asyncpg.TransactionRollbackError, asyncpg.ObjectNotInPrerequisiteStateError, asyncpg.PostgresSystemError,
-)  # fmt: skip
-# Errors that stay until somebody does something about them.
+    OSError,
+    TimeoutError,
+    asyncpg.InterfaceError,
+    asyncpg.InternalClientError,
+    asyncpg.PostgresConnectionError,
+    asyncpg.OperatorInterventionError,
+    asyncpg.InsufficientResourcesError,
+    asyncpg.InvalidTransactionStateError,
+    asyncpg.TransactionRollbackError,
+    asyncpg.ObjectNotInPrerequisiteStateError,
+    asyncpg.PostgresSystemError,
+)
+# Permanent errors, which an administrator must correct.
 _ADVICE = {
     asyncpg.InvalidAuthorizationSpecificationError: "Write HOST:PORT:DATABASE:ROLE:PASSWORD into ~/.pgpass of the user "
     "who runs the scheduler, with the mode 0600; or allow this role in pg_hba.conf",
@@ -44,11 +57,11 @@ class Servers:
     """The servers that a URL names. One of them is the primary."""
 
     def __init__(self, url: str) -> None:
-        self._urls = _each_server(url)  # The one that was the primary last comes first.
+        self._urls = _each_server(url)  # The last known primary comes first.
         self._has_connected = False
 
     async def connect(self, *_: object, **options: Any) -> Any:
-        """Try each server. asyncpg alone would spend all the time on one that does not answer."""
+        """Try each server. asyncpg alone would spend the whole timeout on a server that does not answer."""
         errors: list[Exception] = []
         for url in tuple(self._urls):
             try:
@@ -56,10 +69,11 @@ class Servers:
             except (*_AWAY, ValueError, asyncpg.PostgresError) as error:
                 errors.append(error)
             else:
-                self._urls.sort(key=lambda it: it != url)
+                self._urls.sort(key=lambda other: other != url)
                 self._has_connected = True
                 return connection
-        for lasting in errors:  # Later, an administrator is changing something.
+        # Errors are permanent only before the first connection. Later, an administrator is probably changing something.
+        for lasting in errors:
             if isinstance(lasting, tuple(_ADVICE)) and not self._has_connected:
                 raise _refusal(lasting) from lasting
         raise _away(errors[0]) from errors[0]
@@ -80,7 +94,7 @@ def keep_alive(connection: Any) -> None:
 
 
 def _each_server(url: str) -> list[str]:
-    """One URL for each server that this one names."""
+    """One URL for each server that `url` names."""
     parts = re.fullmatch("(\\w+://(?:[^/?]*@)?)([^/?]*)(.*)", url)
     return [f"{parts[1]}{host}{parts[3]}" for host in parts[2].split(",")] if parts else [url]
 
@@ -103,5 +117,5 @@ def _away(error: Exception) -> StoreUnavailable:
 
 
 def _refusal(error: Exception) -> StoreError:
-    advice = next((it for kind, it in _ADVICE.items() if isinstance(error, kind)), "See docs/shared-database.md")
+    advice = next((text for kind, text in _ADVICE.items() if isinstance(error, kind)), "See docs/shared-database.md")
     return StoreError(f"the database cannot be used: {str(error).splitlines()[0]}. {advice}")

@@ -19,8 +19,8 @@ CHANGING = ("id", "state", "changed_s", "finished_s", "epoch", "node_id", "boot"
 INSERT = f"INSERT INTO tasks VALUES ({', '.join('?' * len(TaskRow.__struct_fields__))})"
 UPDATE = f"UPDATE tasks SET {', '.join(f'{name} = ?{n}' for n, name in enumerate(CHANGING, 1) if n > 1)} WHERE id = ?1"
 
-# The same order as protocol.messages.Dot.rank. The whole row is replaced, so the greatest dot alone decides what is
-# stored.
+# The same order as protocol.messages.CommitId.rank. The whole row is replaced, so the greatest commit id alone decides
+# what is stored.
 _TAKE = f"""{INSERT} ON CONFLICT (id) DO UPDATE
     SET {", ".join(f"{name} = excluded.{name}" for name in TaskRow.__struct_fields__ if name != "id")}
     WHERE (excluded.epoch, -excluded.node_id, excluded.boot, excluded.lsn) > (epoch, -node_id, boot, lsn)"""
@@ -43,7 +43,7 @@ _REMOVE_ALL = f"{WITH_COVER} DELETE FROM tasks WHERE id > :after AND id <= :unti
 
 
 def apply(connection: apsw.Connection, write: wire.Write) -> None:
-    """Apply everything in the commit. Raises apsw.Error, StoreError; then it may be applied partly.
+    """Apply everything in the commit. Raises apsw.Error, StoreError; then the commit may be applied partly.
 
     Rows come first and purges last: if several commits of a leader are combined, a purge is always the last change of a
     task.
@@ -52,7 +52,7 @@ def apply(connection: apsw.Connection, write: wire.Write) -> None:
     execute_many = connection.executemany
     if write.term is not None:
         execute(_META, ("term", write.term))
-        execute(_NOT_RESTORED)  # It now knows a leader, or is one.
+        execute(_NOT_RESTORED)  # This scheduler now knows a leader, or is the leader.
     if write.nodes:
         execute_many(_NODE, write.nodes)
         execute(_REMOVE_FORGOTTEN)

@@ -13,7 +13,7 @@ from taskd.errors import NoRoom, Overloaded, StoreError
 from taskd.store.sqlite import wire
 
 RECEIVE_BYTES = 1 << 18
-WAITING_MAX = 1000  # Unanswered requests. This is far more than people cause, so further ones are refused.
+WAITING_MAX = 1000  # Unanswered requests. This is far above normal use, so further requests are rejected.
 
 
 class Channel:
@@ -27,7 +27,7 @@ class Channel:
         self._waiting: deque[asyncio.Future[wire.Answer]] = deque()
         self._outgoing: deque[memoryview] = deque()
         self._incoming = bytearray()
-        self._ended = ""  # why it ended, once it has
+        self._ended = ""  # why the channel has ended; empty while it is open
 
     async def ask(self, request: Struct) -> wire.Answer:
         """The answer to a request. Raises StoreError if the request cannot be encoded or answered, or the other end is

@@ -1,4 +1,4 @@
-"""The process that commits for a store. Two forks of it do long reads: one for the node itself, one for people.
+"""The process that commits for a store. Two forks of it do long reads: one for the node itself, one for users.
 
 These are not threads, because a thread next to a busy one waits for the interpreter lock at each step of SQLite: see
 docs/decisions/0001-writing-to-sqlite.md. Each process has its own socket and ends when that is closed, so it survives
@@ -103,10 +103,10 @@ class Writer:
         except apsw.IOError as error:
             self._broken = explain(error, self._path)
         except apsw.Error:
-            pass  # A reader holds it, or the disk is full. The log grows, and the next commit tries again.
+            pass  # A reader holds the log, or the disk is full. The log grows, and the next commit tries again.
 
-    def tidy(self) -> None:
-        """Work that nobody waits for. To be called after an answer was sent."""
+    def maintain(self) -> None:
+        """Run a checkpoint and refill the reserve, if needed. To be called after an answer was sent."""
         self.checkpoint()
         self._reserve.fill()
 
@@ -128,7 +128,7 @@ def serve_commits(stream: socket.socket, database: Writer) -> None:
             return wire.Failed(error.message, lacks_room=isinstance(error, NoRoom))
         return wire.Written()
 
-    _serve(stream, answer, then=database.tidy)
+    _serve(stream, answer, then=database.maintain)
 
 
 def serve_reads(stream: socket.socket, path: Path) -> None:
@@ -185,7 +185,7 @@ def _serve(
             try:
                 stream.sendall(wire.frame(answer(body)))
             except OSError:
-                return  # The daemon is gone, so nobody can be told.
+                return  # The daemon is gone.
             then()
 
 

@@ -1,6 +1,6 @@
 """Reads the database. Plain functions on a connection; they raise apsw.Error.
 
-Long reads are split into slices. A slice looks at a limited number of tasks, newest first for people and by id for
+Long reads are split into slices. A slice looks at a limited number of tasks, newest first for users and by id for
 schedulers, and returns where the next one starts. So no reader delays others or keeps the write-ahead log from being
 emptied, however many tasks there are.
 """
@@ -56,8 +56,8 @@ encode_json = msgspec.json.Encoder().encode
 _decode_term = msgspec.json.Decoder(Term).decode
 _decode_commit_id = msgspec.json.Decoder(CommitId).decode
 
-# Whether the given dots, `:cover`, cover the last change of a task. The casts give the columns the same type as in the
-# table. Without them SQLite cannot use the index and would compare each task with every dot.
+# Whether the version vector `:cover` covers the last change of a task. The casts give the columns the same type as in
+# the table. Without them SQLite cannot use the index and would compare each task with every commit id.
 WITH_COVER = """WITH cover (epoch, node_id, boot, lsn) AS MATERIALIZED (
     SELECT CAST(value ->> '$[0][0]' AS INTEGER), CAST(value ->> '$[0][1]' AS INTEGER),
         CAST(value ->> '$[0][2]' AS INTEGER), CAST(value ->> '$[1]' AS INTEGER)
@@ -101,7 +101,16 @@ def load(connection: apsw.Connection) -> Loaded:
     has_strays = meta.get("strays") == b"\x01"
     is_empty = (not version_vector and (has_strays or newest_id is None)) or "restored" in meta
     assert newest_id is None or isinstance(newest_id, bytes)
-    return Loaded(term, version_vector, nodes, purged, is_empty, has_strays, metadata, newest_id or bytes(16))
+    return Loaded(
+        term,
+        version_vector,
+        nodes,
+        purged,
+        is_empty,
+        has_strays=has_strays,
+        metadata=metadata,
+        newest_id=newest_id or bytes(16),
+    )
 
 
 def moved_to(connection: apsw.Connection) -> object:
@@ -129,7 +138,7 @@ def jobs(connection: apsw.Connection, number: int, limit: int) -> list[bytes]:
 
 
 def cover(version_vector: Sequence[CommitId]) -> bytes:
-    """Dots as `:cover` of WITH_COVER."""
+    """A version vector as the parameter `:cover` of WITH_COVER."""
     return encode_json(version_vector)
 
 
@@ -200,8 +209,9 @@ def _end_of_slice(connection: apsw.Connection, index: str, before: bytes, tasks:
 
 def _conditions(query: Query) -> tuple[str, str, list[apsw.SQLiteValue]]:
     """The index to use, further conditions, and their values."""
-    has_entries = query.array or query.with_entries
-    conditions = "" if has_entries else _ONLY_ARRAYS if query.only_arrays else _NO_ENTRIES
+    conditions = ""
+    if not (query.array or query.with_entries):
+        conditions = _ONLY_ARRAYS if query.only_arrays else _NO_ENTRIES
     values: list[apsw.SQLiteValue] = []
     if query.ended_after_s:
         conditions += " AND (finished_s = 0 OR finished_s >= ?)"
@@ -289,7 +299,7 @@ def ended(connection: apsw.Connection, before_s: float, after: bytes, limit: int
     """One slice of the ids of tasks that ended before this time; and `after` of the next. The search stops after
     `limit` ids. Ids contain their time, and no task ends before it was made, so ids later than `before_s` are skipped.
     If the clock that made an id was ahead, the task is found later by that time.
-    If an array must stay, the search continues behind its entries."""
+    If an array must stay, the search continues after its entries."""
     until = last_id_of(before_s)
     end = _upper_end_of_slice(connection, after, until)
     sql = f"""SELECT id FROM tasks {_BY_ID} AND id > ? AND id <= ? AND finished_s > 0 AND finished_s < ?
@@ -297,12 +307,12 @@ def ended(connection: apsw.Connection, before_s: float, after: bytes, limit: int
     found = [id for (id,) in connection.execute(sql, (after, end or until, before_s, limit))]
     if len(found) == limit:
         end = found[-1]
-    can_go = cache(partial(_can_go, connection, before_s))  # Entries of one array begin with the same bytes.
-    next = entry_id(end, NUMBER_MAX) if end and is_entry(end) and not can_go(end[:ARRAY_PREFIX_BYTES]) else end
-    return [id for id in found if can_go(id[:ARRAY_PREFIX_BYTES])], next
+    can_purge = cache(partial(_can_purge, connection, before_s))  # Entries of one array begin with the same bytes.
+    next = entry_id(end, NUMBER_MAX) if end and is_entry(end) and not can_purge(end[:ARRAY_PREFIX_BYTES]) else end
+    return [id for id in found if can_purge(id[:ARRAY_PREFIX_BYTES])], next
 
 
-def _can_go(connection: apsw.Connection, before_s: float, id: bytes) -> bool:
+def _can_purge(connection: apsw.Connection, before_s: float, id: bytes) -> bool:
     """Whether a task that is old enough can be purged: an entry if its array is old too, and then the array."""
     if is_array(id):
         return connection.execute(_FINISHED, range_of(id)).get is None

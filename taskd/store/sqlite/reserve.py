@@ -1,7 +1,7 @@
 """Reserves space next to the database and releases it when the disk is full.
 
 People who fill a disk usually notice and free space again. Until then results and cancellations have to be written, and
-a restarted scheduler has to open its database. The reserve is for that.
+a restarted scheduler has to open its database. The reserve provides the space for both.
 """
 
 from __future__ import annotations
@@ -63,9 +63,9 @@ class Reserve:
 def allocate_shared_memory(database: Path) -> None:
     """Allocate the whole file with the shared index of the write-ahead log.
 
-    SQLite makes it longer by one byte for each 4 KiB. With smaller disk blocks, writing to the rest of a page on a full
-    disk kills the process (SIGBUS). To be called while another process has the database open, and before this one opens
-    it: closing the file releases all locks of this process on it.
+    SQLite extends that file by one byte for each 4 KiB. With smaller disk blocks, writing to the rest of a page on a
+    full disk kills the process (SIGBUS). To be called while another process has the database open, and before this one
+    opens it: closing the file releases all locks of this process on it.
     """
     with contextlib.suppress(OSError):
         _allocate(f"{database}-shm", SHARED_MEMORY_BYTES)

@@ -23,7 +23,7 @@ WRITER_CACHE_KIB = 16 << 10
 WAL_BYTES_KEPT = 64 << 20  # A log that has grown beyond this size is truncated.
 
 _logger = logging.getLogger("taskd")
-_MEND = "restore a backup, or move the file away to start anew"
+_DAMAGE_ADVICE = "restore a backup, or move the file away to start anew"
 
 
 class StoreIdentity(Struct, frozen=True):
@@ -40,8 +40,8 @@ def check_library(version: str, compile_options: tuple[str, ...]) -> None:
     and in two older branches.
     """
     numbers = tuple(int(part) for part in version.split("."))
-    is_mended = numbers >= (3, 51, 3) or (3, 50, 7) <= numbers < (3, 51) or (3, 44, 6) <= numbers < (3, 45)
-    if not is_mended:
+    is_fixed = numbers >= (3, 51, 3) or (3, 50, 7) <= numbers < (3, 51) or (3, 44, 6) <= numbers < (3, 45)
+    if not is_fixed:
         raise StoreError(
             f"SQLite {version} has a bug that can lose committed data (write-ahead log): install a newer apsw, "
             "whose bundled SQLite is 3.51.3 or later"
@@ -103,7 +103,7 @@ def explain(error: apsw.Error, path: Path) -> StoreError:
         text += f", {code}"
     match error:
         case apsw.CorruptError() | apsw.NotADBError():
-            what = f"{path} is damaged or not a database ({text}): {_MEND}"
+            what = f"{path} is damaged or not a database ({text}): {_DAMAGE_ADVICE}"
         case apsw.FullError():
             return NoRoom(f"the disk of {path} is full ({text}): free some space")
         case apsw.ReadOnlyError() | apsw.PermissionsError():
@@ -168,5 +168,5 @@ def _claim(connection: apsw.Connection, path: Path, migrations: list[str]) -> St
         connection.execute("INSERT OR REPLACE INTO meta VALUES ('writer', ?)", (writer,))
         store_id = connection.execute("SELECT value FROM meta WHERE key = 'store_id'").get
     if not isinstance(store_id, bytes) or len(store_id) != 16:
-        raise StoreError(f"{path} is damaged (it has no store id): {_MEND}")
+        raise StoreError(f"{path} is damaged (it has no store id): {_DAMAGE_ADVICE}")
     return StoreIdentity(store_id, writer)

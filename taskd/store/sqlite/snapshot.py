@@ -1,6 +1,6 @@
 """Copies a database while it is in use, in a separate process, and prepares a copy for use as a database.
 
-VACUUM INTO makes the copy from one snapshot. Commits continue meanwhile and are not in it. The backup interface of
+VACUUM INTO makes the copy from one snapshot. Later commits continue, and are not in the copy. The backup interface of
 SQLite would start again after each commit.
 """
 
@@ -71,9 +71,9 @@ def main(arguments: list[str]) -> None:
     os.write(sys.stdout.fileno(), msgspec.json.encode(made))
 
 
-def settle(database: Path) -> None:
-    """Move the write-ahead log of an unused database into it, so that the file is complete. A damaged one stays
-    unchanged."""
+def checkpoint(database: Path) -> None:
+    """Move the write-ahead log of an unused database into it, so that the file is complete. A damaged database
+    stays unchanged."""
     with contextlib.suppress(apsw.Error), contextlib.closing(open_writer(database)) as connection:
         connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
 

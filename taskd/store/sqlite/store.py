@@ -1,7 +1,7 @@
 """The database of a scheduler: SQLite in WAL mode, with an fsync for each commit.
 
 Short reads by key run here, on the event loop, on a read-only connection. Commits and long reads run in separate
-processes (process.py), so that neither an fsync nor a long search blocks the loop. Searches of people have their own
+processes (process.py), so that neither an fsync nor a long search blocks the loop. Searches by users have their own
 process, so they never delay the node's own reads.
 """
 
@@ -85,7 +85,7 @@ class SQLiteStore:
         self._process = process
         self._commits = Channel(commits, self._why_ended)
         self._reads = Channel(reads, self._why_ended)  # for the node itself
-        self._searches = Channel(searches, self._why_ended)  # for people
+        self._searches = Channel(searches, self._why_ended)  # for users
         self._is_closed = False
 
     # -- Writing -------------------------------------------------------------------------------------------------------
@@ -96,20 +96,20 @@ class SQLiteStore:
         After a disk error, or after another process has opened the database, every commit fails.
         """
         write = wire.Write(
-            None if commit.term is None else _encode_json(commit.term),
-            commit.inserted,
-            [_changing(row) for row in commit.updated],
-            [node_values(row) for row in commit.nodes],
-            commit.taken,
-            commit.purged,
-            commit.purges,
-            [
+            term=None if commit.term is None else _encode_json(commit.term),
+            inserted=commit.inserted,
+            updated=[_changing(row) for row in commit.updated],
+            nodes=[node_values(row) for row in commit.nodes],
+            taken=commit.taken,
+            purged=commit.purged,
+            purges=commit.purges,
+            version_vector=[
                 (commit_id.term.epoch, commit_id.term.node_id, commit_id.term.boot, commit_id.lsn)
                 for commit_id in commit.version_vector
             ],
-            None if commit.last_purge is None else _encode_json(commit.last_purge),
-            commit.has_strays,
-            [metadata_values(row) for row in commit.metadata],
+            last_purge=None if commit.last_purge is None else _encode_json(commit.last_purge),
+            has_strays=commit.has_strays,
+            metadata=[metadata_values(row) for row in commit.metadata],
         )
         await self._commits.ask(write)
 
@@ -231,7 +231,7 @@ class SQLiteStore:
         assert isinstance(answer, wire.Rows), answer
         return answer.rows, answer.next or None
 
-    # -- Long reads for people, in another process ---------------------------------------------------------------------
+    # -- Long reads for users, in another process ----------------------------------------------------------------------
 
     async def ending_in(self, suffix: str, limit: int = 2) -> list[bytes]:
         """Ids whose hexadecimal form, without hyphens, ends with this text; newest first, at most `limit`. Raises

@@ -25,7 +25,7 @@ class _Value(Struct, array_like=True, frozen=True, tag=str.lower):
 
 class Write(_Value, frozen=True):
     """Make all of this durable, or nothing: see core.effects.Commit. Rows are arrays of all columns; `updated` rows are
-    arrays of the columns in changes.CHANGING. Terms and dots of `meta` are JSON."""
+    arrays of the columns in changes.CHANGING. `term` and `last_purge` are JSON."""
 
     term: bytes | None
     inserted: list[Any]
@@ -41,7 +41,7 @@ class Write(_Value, frozen=True):
 
 
 class Scan(_Value, frozen=True):
-    """Read one slice of the matching tasks, at most `limit`, whatever the query says."""
+    """Read one slice of the matching tasks, at most `limit`, regardless of the query's own limit."""
 
     query: Query
     limit: int

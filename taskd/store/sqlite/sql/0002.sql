@@ -1,5 +1,5 @@
 -- Version 2: how much of each leader's commits is here, so that schedulers can tell each other what they lack.
--- In meta, `purged` is the last commit that removed tasks, a protocol.messages.Dot as JSON.
+-- In meta, `purged` is the last commit that removed tasks, a protocol.messages.CommitId as JSON.
 
 CREATE TABLE seen (
     epoch   INTEGER NOT NULL,

@@ -1,4 +1,4 @@
--- Version 4: what users have named: queues, schedules, and marks of how far a schedule has come (see protocol.messages.NamedRow).
+-- Version 4: metadata: queues, schedules, and the watermarks of schedules (see protocol.messages.MetadataRow).
 CREATE TABLE named (
     kind TEXT NOT NULL,
     owner TEXT NOT NULL,
