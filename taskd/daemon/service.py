@@ -1,21 +1,34 @@
-"""The daemon for the API: requests become events of the node, views come from its state, and stored tasks from the
-database.
+"""What the API needs from a daemon. Requests become events of the node, views come from the node's state, and stored
+tasks come from the database.
 """
 
 from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator
 from contextlib import suppress
 
 from msgspec.structs import asdict, astuple, replace
 
 from taskd.api.dispatch import dispatch
 from taskd.api.ids import KEY_WINDOW_MS
-from taskd.api.schema.cluster import ClusterView, FileStore, FreeRequest
+from taskd.api.schema.cluster import (
+    ClusterView,
+    EventFilter,
+    EventView,
+    FileStore,
+    FreeRequest,
+    HandlerView,
+    LimitView,
+    NodeView,
+    OwnWorker,
+    PauseRequest,
+    QueueView,
+    Ready,
+)
 from taskd.api.schema.tasks import Explanation, NodeFit, ProgressView
-from taskd.api.service import ApiRequest, ApiResponse, OwnReads, Receipt, Watch
+from taskd.api.service import ApiRequest, ApiResponse, Caller, HandlerDefaults, OwnReads, ParamsCheck, Receipt, Watch
 from taskd.api.streams import close_stream
 from taskd.api.submit.dependencies import WHOLE_TASKS
 from taskd.api.task_views import change_of
@@ -38,20 +51,20 @@ from taskd.daemon.handler_registry import find_handler
 from taskd.daemon.ids import IdSource
 from taskd.daemon.relay.calls import Calls
 from taskd.daemon.relay.executors import ExecutorEnds
-from taskd.daemon.relay.outputs import ReadOutput, output_request, read_answer
+from taskd.daemon.relay.outputs import output_request, read_answer
 from taskd.daemon.relay.relay import Relay
+from taskd.daemon.schedule_access import AccessCheck
 from taskd.daemon.shell import Shell, monotonic
 from taskd.daemon.status.cluster_problems import ClusterProblems
 from taskd.daemon.status.cluster_view import NO_DATABASE, ClusterViews
 from taskd.daemon.status.live_feed import LiveFeed
+from taskd.daemon.status.metrics import NodeCollector
 from taskd.daemon.status.problems import ProblemList
 from taskd.daemon.subscriptions import TaskWatch
-from taskd.daemon.worker.availability import SetPause
+from taskd.daemon.worker.runners import WorkerRunners
 from taskd.errors import Conflict, DiskFull, NoLeader, Overloaded, Stopping, StoreError, Unavailable
-from taskd.net.mesh import PeerView
 from taskd.protocol.messages import MetadataKind, NodeRow, TaskRow, id_text
-from taskd.runner.supervisor_client import SupervisorClient
-from taskd.store.base import Store
+from taskd.store.base import Query, Store
 
 # During a change of leaders, a read waits for the next leader, because our own copy may be incomplete.
 READ_WAIT_S = 1.0
@@ -63,29 +76,27 @@ WRITTEN_TASKS = 1000  # Tasks of all lists that are being written.
 
 
 class DaemonService:
-    """Implements taskd.api.service.Service, which says what each method is for."""
-
-    has_ended: Callable[[Access], Awaitable[bool]]  # set before the first request
+    """Implements taskd.api.service.Service, which documents each method."""
 
     def __init__(
         self,
         shell: Shell,
         calls: Calls,
-        cluster: str,
-        peers: Callable[[], Sequence[PeerView]],
         files: Files,
-        read_output: ReadOutput | None,
-        metrics: Callable[[], bytes],
-        free_disk_min_bytes: int,
-        backups: Backups | None,
-        audit_log: AuditLog,
-        state_dir: str,
-        set_pause: SetPause,
-        supervisor: SupervisorClient | None,
-        executor_ends: ExecutorEnds,
         *,
+        cluster: str,
+        state_dir: str,
         reads_own: bool,
+        free_disk_min_bytes: int,
+        audit_log: AuditLog,
+        access: AccessCheck,
+        executor_ends: ExecutorEnds,
+        backups: Backups | None,
+        work: WorkerRunners | None,
     ) -> None:
+        """`backups`: None without an SQLite database. `work`: None if this node is not a worker."""
+        peers = shell.mesh.peers
+        supervisor = work.supervisor if work is not None else None
         self._shell = shell
         self._node = shell.node
         self._calls = calls
@@ -96,7 +107,10 @@ class DaemonService:
         cluster_problems = ClusterProblems(shell, self._views, peers, files.copies_problem)
         self.problems = ProblemList(shell, peers, self._views.node_name, cluster_problems)
         self.problems.watch(self._views.problems)
-        self._read_output = read_output
+        self._metrics = NodeCollector(shell, lambda: shell.mesh.reconnects, peers, self.problems.current, reads_own)
+        self._relay = Relay(shell, calls, lambda request: dispatch(request, self, is_relayed=True))
+        self._work = work
+        self._access = access
         self._backups = backups
         self._audit_log = audit_log
         self._free_disk_min_bytes = free_disk_min_bytes
@@ -108,35 +122,15 @@ class DaemonService:
         self.time_slicer = TimeSlicer()
         self.reads_own = reads_own
         self.feed = LiveFeed(shell, self.cluster, reads_own=reads_own)
-        # What others do as it is asked for.
-        self.relay = Relay(shell, calls, lambda request: dispatch(request, self, is_relayed=True)).ask
-        self.now_s = shell.utc
-        self.events = shell.subscriptions.stream
-        self.live = self.feed.read
-        self.metrics = metrics
-        self.archive = files.ask_for
-        self.need_files = files.need
-        self.set_pause = set_pause
-        self.nodes = self._views.nodes
-        self.node_name = self._views.node_name
-        self.ready = self._views.ready
-        self.handlers = self._views.handlers
-        self.queues = self._views.queues
-        self.limits = self._views.limits
-        self.handler = lambda type: find_handler(type, self._scheduler.registry)
-        if (store := shell.store) is not None:
-            self.rows = store.rows
-            self.states = store.states
-            self.scan = store.scan
-            self.list = store.list
-            self.ending_in = store.ending_in
-            self.jobs = store.jobs
 
     # -- The leader ----------------------------------------------------------------------------------------------------
 
     @property
     def leads(self) -> bool:
         return self._shell.leads
+
+    async def relay(self, request: ApiRequest) -> ApiResponse:
+        return await self._relay.ask(request)
 
     async def own_reads(self) -> OwnReads:
         shell = self._shell
@@ -149,13 +143,16 @@ class DaemonService:
         if shell.leader is None or self.leads:
             return OwnReads.ALL
         # If a scheduler is missing, only the leader knows which results may be replaced.
-        here = {self._node.info.node_id, *(peer.node.node_id for peer in self._peers())}
+        connected = {self._node.info.node_id, *(peer.node.node_id for peer in self._peers())}
         schedulers = self._scheduler.nodes.schedulers(self.now_s())
-        sees_all = shell.store.is_shared or all(row.node_id in here for row in schedulers)
+        sees_all = shell.store.is_shared or all(row.node_id in connected for row in schedulers)
         return OwnReads.SETTLED if self._scheduler.is_in_sync and sees_all else OwnReads.NOTHING
 
     def audit(self, request: ApiRequest, response: ApiResponse) -> None:
         self._audit_log.record(request, response, self.now_s())
+
+    def now_s(self) -> float:
+        return self._shell.utc()
 
     def new_task_id(self) -> bytes:
         return self._ids.next(self.now_s())
@@ -188,11 +185,20 @@ class DaemonService:
     def key_ids(self) -> list[str]:
         return self._scheduler.signer.key_ids()
 
+    def handler(self, type: str) -> tuple[HandlerDefaults, ParamsCheck | None]:
+        return find_handler(type, self._scheduler.registry)
+
+    async def has_ended(self, access: Access, /) -> bool:
+        return await self._access.has_ended(access)
+
+    async def need_files(self, tasks: list[ev.NewTask], /) -> bool:
+        return await self._files.need(tasks)
+
     async def submit(
         self, tasks: list[ev.NewTask], run: ScheduledRun | None = None, *, may_use_reserve: bool = False
     ) -> Receipt:
         """Accept all unknown tasks durably, up to WHOLE_TASKS at once. A longer list is written in parts, with tasks of
-        other users in between. Everything that can refuse it is checked before the first part."""
+        other users in between. All reasons to reject the list are checked before the first part."""
         has_copies = await self.need_files(tasks)
         if not has_copies and self._scheduler.settings.min_replicas and not self._scheduler.lacks_copies:
             raise Unavailable(
@@ -237,7 +243,7 @@ class DaemonService:
 
     async def _demands(self, owner: str, parts: list[list[ev.NewTask]]) -> tuple[list[Demand], int]:
         """What each part needs, and how many tasks at the beginning of the list are already accepted. If a list is sent
-        again, its known tasks need no room."""
+        again, its known tasks do not count against the limits."""
         demands = []
         scheduling_classes: set[SchedulingClassKey] = set()
         accepted = 0
@@ -246,7 +252,7 @@ class DaemonService:
             if accepted == number * PART_TASKS:
                 accepted += next((place for place, task in enumerate(part) if task.id not in found), len(part))
             demand = demand_of(owner, [task.spec for task in part if task.id not in found])
-            # Each shape is named once. Beyond CLASSES_MAX the list is refused in any case.
+            # Each scheduling class is listed once. Beyond CLASSES_MAX the list is refused in any case.
             new_classes = (
                 demand.scheduling_classes - scheduling_classes
                 if len(scheduling_classes) <= CLASSES_MAX
@@ -271,9 +277,8 @@ class DaemonService:
         ev.Submitted."""
         shell = self._shell
         term = self._shell.term
-        with (
-            self._scheduler.outbox.recent_changes.reading()
-        ):  # A task may be accepted and end while the store is asked for it.
+        # A task may be accepted and end while the store is read.
+        with self._scheduler.outbox.recent_changes.reading():
             known = await self._known(tasks)
             if shell.term != term:
                 raise NoLeader()  # What another leader has accepted since is not in `known`.
@@ -284,7 +289,7 @@ class DaemonService:
                     raise Unavailable(f"{NO_DATABASE}. Submit again when it is back")
                 if self._views.disk_full:
                     raise DiskFull(f"{self._views.disk_full}. New tasks are accepted again when there is enough")
-            # Also asked if all are known, because tasks from a moment ago may still have to wait for their copy.
+            # The node is asked even if all tasks are known, because recent tasks may not be replicated yet.
             answered = await shell.ask(lambda call: ev.Submitted(call, new, rest, run, list_id, may_use_reserve))
         known.update(answered.value)
         durability = answered.durability or self._scheduler.durability
@@ -296,6 +301,9 @@ class DaemonService:
         ids = [task.id for task in tasks]
         return await self._store.existing(ids) if min(ids) <= self._shell.newest_id else set()
 
+    async def archive(self, caller: Caller, method: str, name: str, body: bytes = b"") -> ApiResponse:
+        return await self._files.ask_for(caller, method, name, body)
+
     async def file_store(self) -> FileStore:
         return await self._files.usage()
 
@@ -303,15 +311,15 @@ class DaemonService:
         await self._files.free(wanted, self._store, self.metadata)
 
     async def watch_disk(self) -> None:
-        """Look every second whether the disk has enough space for new tasks, until cancelled."""
+        """Check every second whether the disk has enough space for new tasks, until cancelled."""
         while True:
             self.look_at_disk()
             await asyncio.sleep(DISK_CHECK_S)
 
     def look_at_disk(self) -> None:
-        """Also tells the node, if that has changed."""
+        """Check the free space, and notify the node when the disk becomes full or has space again."""
         was_full = bool(self._views.disk_full)
-        with suppress(StoreError):  # Commits will fail too, and say why.
+        with suppress(StoreError):  # Commits will fail too, and report the reason.
             self._views.look_at_disk(self._store.free_bytes(), self._free_disk_min_bytes)
         if bool(self._views.disk_full) != was_full:
             self._shell.post_event(ev.SpaceChanged(not was_full))
@@ -345,9 +353,8 @@ class DaemonService:
         watch = TaskWatch(self._shell.subscriptions)
         try:
             parts = [ids[start : start + FEW] for start in range(0, len(ids), FEW)]
-            left = [
-                it for part in await self.time_slicer.each(lambda part: self._listen(watch, part), parts) for it in part
-            ]
+            unsure = await self.time_slicer.each(lambda part: self._listen(watch, part), parts)
+            left = [task_id for part in unsure for task_id in part]
             for start in range(0, len(left), ROWS_AT_ONCE):
                 await self._look(watch, left[start : start + ROWS_AT_ONCE])
                 await asyncio.sleep(0)
@@ -357,14 +364,14 @@ class DaemonService:
         return watch
 
     def _listen(self, watch: TaskWatch, ids: list[bytes]) -> list[bytes]:
-        """Watch these tasks. Returns those that may have ended already, or not exist."""
+        """Watch these tasks. Returns the ids of tasks that may have already ended, or may not exist."""
         watch.add_open(ids)
         task_cache = self._scheduler.task_cache
         outbox = self._scheduler.outbox
         return [task_id for task_id in ids if not (task_id in task_cache.tasks or task_id in outbox)]
 
     async def _look(self, watch: TaskWatch, ids: list[bytes]) -> None:
-        """Report those that have ended. If one ends while it is read, the watch is told by the hub."""
+        """Report the tasks that have ended. Subscriptions notifies the watch of a task that ends during the read."""
         with self._scheduler.outbox.recent_changes.reading():
             rows = await self._store.rows(ids)
         for row in rows:
@@ -398,8 +405,8 @@ class DaemonService:
     async def output(
         self, id: bytes, attempt: int, worker: int, stream: str, offset: int, follow: bool
     ) -> AsyncIterator[tuple[int, bytes]]:
-        if worker == self._node.info.node_id and self._read_output is not None:
-            source = self._read_output(id, attempt, stream, offset, follow)
+        if worker == self._node.info.node_id and self._work is not None:
+            source = self._work.read_output(id, attempt, stream, offset, follow)
         else:
             source = read_answer(await self._calls.ask(worker, output_request(id, attempt, stream, offset, follow)))
         try:
@@ -414,6 +421,24 @@ class DaemonService:
 
     # -- Nodes ---------------------------------------------------------------------------------------------------------
 
+    def nodes(self) -> list[NodeView]:
+        return self._views.nodes()
+
+    def node_name(self, node_id: int) -> str:
+        return self._views.node_name(node_id)
+
+    def handlers(self) -> list[HandlerView]:
+        return self._views.handlers()
+
+    def queues(self) -> list[QueueView]:
+        return self._views.queues()
+
+    def limits(self) -> list[LimitView]:
+        return self._views.limits()
+
+    def events(self, wanted: EventFilter) -> AsyncIterator[list[EventView]]:
+        return self._shell.subscriptions.stream(wanted)
+
     async def drain(self, node_id: int, reason: str | None) -> None:
         await self._shell.ask(lambda call: ev.DrainRequested(call, node_id, reason))
 
@@ -423,8 +448,26 @@ class DaemonService:
     # -- Requests for any node -----------------------------------------------------------------------------------------
 
     def cluster(self) -> ClusterView:
-        read = () if self._node.scheduler is None else ("own" if self.reads_own else "all",)
+        visibility = "own" if self.reads_own else "all"
+        read = () if self._node.scheduler is None else (visibility,)
         return replace(self._views.cluster(), read=read).with_problems(self.problems.current())
+
+    def ready(self) -> Ready:
+        return self._views.ready()
+
+    def metrics(self) -> bytes:
+        return self._metrics.text()
+
+    def live(self, caller: Caller, /) -> AsyncIterator[bytes]:
+        return self.feed.read(caller)
+
+    async def set_pause(self, user: str, wanted: PauseRequest | None, /) -> OwnWorker:
+        if self._work is None:
+            raise Conflict(
+                "this daemon runs no tasks, so there is nothing to pause. Type `taskd pause` on the machine of a "
+                "worker, or `taskd node drain NAME` here"
+            )
+        return await self._work.availability.set_pause(self._shell, self._work.offer, user, wanted)
 
     def backup(self) -> AsyncIterator[bytes]:
         if self._shell.store is not None and self._shell.store.is_shared:
@@ -432,3 +475,25 @@ class DaemonService:
         if self._backups is None:
             raise Conflict("this node is a worker only, and keeps nothing that outlives it: ask a scheduler's daemon")
         return self._backups.parts()
+
+    # -- Stored tasks --------------------------------------------------------------------------------------------------
+
+    async def rows(self, ids: list[bytes]) -> list[TaskRow]:
+        return await self._store.rows(ids)
+
+    async def states(self, ids: list[bytes]) -> dict[bytes, int]:
+        return await self._store.states(ids)
+
+    async def ending_in(self, suffix: str, limit: int) -> list[bytes]:
+        return await self._store.ending_in(suffix, limit)
+
+    async def jobs(self, number: int, limit: int) -> list[bytes]:
+        return await self._store.jobs(number, limit)
+
+    async def scan(self, query: Query) -> tuple[list[TaskRow], bytes | None]:
+        return await self._store.scan(query)
+
+    # The last method, because after it the word `list` means this method and not the type.
+
+    async def list(self, query: Query) -> list[TaskRow]:
+        return await self._store.list(query)

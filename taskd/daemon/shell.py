@@ -1,4 +1,5 @@
-"""The shell around the pure node: tells it what happened, and does what it asks for, once per turn of the event loop.
+"""The shell around the pure node: it passes events to the node, and carries out the node's effects once per turn of the
+event loop.
 
 Everything that happens in one turn is collected: one commit, one write per peer, one wake-up. A bug in the node or in
 an effect ends the process before anything else is sent. The next process continues from the disk.
@@ -9,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from operator import attrgetter
 from typing import Any
@@ -29,50 +30,58 @@ from taskd.daemon.subscriptions import Subscriptions
 from taskd.errors import NoRoom, Overloaded, Stopping, StoreError, TaskdError
 from taskd.net.connection import monotonic as monotonic  # noqa: PLC0414  # The clock of the whole daemon.
 from taskd.net.mesh import Mesh
-from taskd.protocol.messages import AttemptEnded, AttemptStarted, Problem, TaskRow, Term
+from taskd.protocol.messages import AttemptEnded, Problem, TaskRow, Term
 from taskd.runner.runner import Runner
 from taskd.store.base import Deposed, Store, StoreUnavailable
 from taskd.store.journal.journal import Journal
 
 CLOCK_CHECK_S = 0.5
-CLOCK_STEP_S = 0.05  # If UTC moves by more than this against the monotonic clock, somebody has changed it.
+CLOCK_STEP_S = 0.05  # If UTC moves by more than this against the monotonic clock, the clock was set.
 STALL_S = 1.25  # The default.
-ROOM_CHECK_S = 0.5
-AWAY_S = 2.0  # A shared database that takes longer for a commit counts as away.
+COMMIT_RETRY_S = 0.5
+AWAY_S = 2.0  # A shared database that takes longer for a commit counts as unavailable.
 # If no leader has acknowledged outcomes for this long, they are written so that they survive a crash of the machine.
 JOURNAL_SYNC_S = 0.5
+
+EffectHandlers = Mapping[type[fx.Effect], Callable[[Any], None]]
 
 _id_of: Callable[[TaskRow], bytes] = attrgetter("id")
 
 
 class Answered(Struct, frozen=True):
-    """The answer to a call, and on how many disks its promise is: "local", "replicated", or empty if it promises
-    nothing."""
+    """The answer to a call, and the durability of its change: "local", "replicated", or empty without a change."""
 
     value: Any
     durability: str
 
 
 class Shell:
-    """Joins one Node with the outside world. Owns the clock, the commit in progress, and the calls that wait for an
-    answer."""
+    """Connects one Node to the outside world. It owns the clock, the commit in progress, and the calls that wait for an
+    answer. Events are accepted from the start, but effects are carried out only after `connect`."""
 
     def __init__(
         self,
         node: Node,
         subscriptions: Subscriptions,
-        store: Store | None,
-        journal: Journal | None,
+        mesh: Mesh,
+        *,
+        store: Store | None = None,
+        journal: Journal | None = None,
+        runner: Runner | None = None,
         stall_s: float = STALL_S,
     ) -> None:
-        """`stall_s`: after a longer pause of this process, the node first looks around before it decides anything. This
-        is half of the time after which peers give up on a silent node."""
+        """A scheduler needs `store`. A worker needs `journal` and `runner`.
+
+        Args:
+            stall_s: After a longer pause of this process, the node checks its peers before it decides anything. This is
+                half of the time after which peers give up on a silent node.
+        """
         self.node = node
         self.subscriptions = subscriptions
+        self.mesh = mesh
         self.store = store
         self.journal = journal
-        self.mesh: Mesh  # These two are set before the first effect that needs them.
-        self.runner: Runner
+        self.runner = runner
         self.leader: int | None = None
         self.term: Term | None = None
         self.leaderless_since = monotonic()  # only valid while there is no leader
@@ -85,56 +94,74 @@ class Shell:
         self._loop = asyncio.get_running_loop()
         self._alive_at = float("inf")  # when the event loop last showed that it runs; checked once it has started
         self._is_broken = False
-        self._turn_is_due = False
+        self._turn_is_due = True  # `connect` schedules the first turn.
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = float("inf")
         self._commits: asyncio.Queue[fx.Commit] = asyncio.Queue(1)
-        self._store_reader = StoreReader(store, self._hear_read, node) if store is not None else None
+        self._store_reader = StoreReader(store, self._on_read, node) if store is not None else None
         self._calls: dict[int, asyncio.Future[Answered]] = {}
         self._last_call = 0
-        self._commit_begun: float | None = None  # of the commit in progress
+        self._commit_started_at: float | None = None  # of the commit in progress
         self.lacks_room = False  # The commit in progress waits for free space on the disk.
         self._journal_fails = False
         self._unwritten: list[AttemptEnded] = []
         self._unsynced_since: float | None = None
         self._utc_offset_s = 0.0
-        self.do: dict[type[fx.Effect], Callable[[Any], None]] = {
-            fx.Send: self._send_watched if os.environ.get(failpoints.VARIABLE) else self._send,
+        self._handlers = self._own_handlers()
+        self._read_clock()
+        self._clock_jumps = ClockJumps(self._utc_offset_s)
+
+    def connect(self, handlers: EffectHandlers) -> None:
+        """Add the effect handlers of the parts that are built on this shell, and start to carry out effects.
+
+        Raises:
+            AssertionError: An effect that this node can request has no handler, or has two.
+        """
+        if twice := handlers.keys() & self._handlers.keys():
+            raise AssertionError(f"effects with two handlers: {_names(twice)}")
+        self._handlers.update(handlers)
+        if missing := _effects_of(self.node) - self._handlers.keys():
+            raise AssertionError(f"effects without a handler: {_names(missing)}")
+        self._loop.call_soon(self._turn)
+
+    def _own_handlers(self) -> dict[type[fx.Effect], Callable[[Any], None]]:
+        subscriptions = self.subscriptions
+        handlers: dict[type[fx.Effect], Callable[[Any], None]] = {
+            fx.Send: self._send_with_failpoints if os.environ.get(failpoints.VARIABLE) else self._send,
             fx.Disconnect: lambda effect: self.mesh.disconnect(effect.node_id, effect.reason),
-            fx.Commit: self._commit,
             fx.Reply: self._reply,
             fx.Announce: lambda effect: subscriptions.announce(effect.changes),
             fx.AnnounceRows: lambda effect: subscriptions.announce_rows(effect.rows),
             fx.AnnounceNode: lambda effect: subscriptions.announce_node(effect, self.utc()),
             fx.Superseded: lambda effect: subscriptions.announce_superseded(effect, self.utc()),
-            fx.Start: lambda effect: self.runner.start(effect.attempts),
-            fx.Terminate: lambda effect: self.runner.terminate(effect.key),
-            fx.Kill: lambda effect: self.runner.kill(effect.key),
-            fx.WriteJournal: self._write_journal,
-            fx.Forged: lambda effect: None,  # Other parts replace these two.
-            fx.StartRun: lambda effect: None,
             fx.Log: lambda effect: log(effect.level, effect.event, **effect.fields),
             fx.Follow: self._follow,
             fx.Exit: lambda effect: self._exit(effect.status, effect.reason),
         }
         if self._store_reader is not None:
-            self.do.update(dict.fromkeys(fx.Read.__subclasses__(), self._store_reader.want))
-        self._read_clock()
-        self._clock_jumps = ClockJumps(self._utc_offset_s)
+            handlers[fx.Commit] = self._commit
+            handlers.update(dict.fromkeys(fx.Read.__subclasses__(), self._store_reader.want))
+        runner = self.runner
+        if runner is not None and self.journal is not None:
+            handlers[fx.Start] = lambda effect: runner.start(effect.attempts)
+            handlers[fx.Terminate] = lambda effect: runner.terminate(effect.key)
+            handlers[fx.Kill] = lambda effect: runner.kill(effect.key)
+            handlers[fx.WriteJournal] = partial(self._write_journal, self.journal, runner)
+        return handlers
 
     # -- In ------------------------------------------------------------------------------------------------------------
 
     def post_event(self, event: ev.Event) -> None:
-        """Tell the node what happened. Its effects are carried out before the loop waits again."""
+        """Pass an event to the node. Its effects are carried out before the loop waits again."""
         if self._is_broken:
             return
         now = monotonic()
-        stood_still_s = now - self._alive_at
-        if stood_still_s >= 0:
+        paused_s = now - self._alive_at
+        if paused_s >= 0:
             self._alive_at = now
         try:
-            if stood_still_s > self._stall_s:
-                self.node.handle(ev.Stalled(stood_still_s), now)
+            if paused_s > self._stall_s:
+                self.node.handle(ev.Stalled(paused_s), now)
             self.node.handle(event, now)
         except Exception as error:
             self._break(error)
@@ -143,21 +170,18 @@ class Shell:
             self._turn_is_due = True
             self._loop.call_soon(self._turn)
 
-    def progressed(self, started: list[AttemptStarted], ended: list[AttemptEnded]) -> None:
-        """The runners report what has started and ended."""
-        self.post_event(ev.Progressed(started, ended))
-
     def store_lost(self, reason: str) -> None:
-        """The store can no longer write, so nothing can be promised."""
+        """End the daemon, because the store can no longer write."""
         self._exit(1, reason)
 
     def stop(self, grace_s: float, *, keeps_tasks: bool) -> None:
-        """Stop in good order. `exited` is set when that is done. `keeps_tasks`: this daemon starts again at once."""
+        """Stop gracefully. `exited` is set afterwards. `keeps_tasks`: this daemon starts again at once."""
         self.is_stopping = True
         self.post_event(ev.StopRequested(grace_s, keeps_tasks))
 
     async def ask(self, make: Callable[[int], ev.Event]) -> Answered:
-        """Tell the node what a client wants, and wait for the Reply. Raises the TaskdError in the reply, Stopping."""
+        """Post the event that `make` builds from a call number, and wait for the node's Reply.
+        Raises the TaskdError in the reply, or Stopping."""
         if self.exited.done():
             raise Stopping()
         self._last_call += 1
@@ -183,14 +207,14 @@ class Shell:
         """UTC as the node knows it."""
         return monotonic() + self._utc_offset_s
 
-    def _hear_read(self, event: ev.Event) -> None:
-        if type(event) is ev.Reloaded:  # Others have written to the shared database.
+    def _on_read(self, event: ev.Event) -> None:
+        if type(event) is ev.Reloaded:  # Other schedulers have written to the shared database.
             self.newest_id = max(self.newest_id, event.loaded.newest_id)
         self.post_event(event)
 
     def commit_age_s(self) -> float:
         """The age of the commit in progress: 0 without one."""
-        return monotonic() - self._commit_begun if self._commit_begun is not None else 0.0
+        return monotonic() - self._commit_started_at if self._commit_started_at is not None else 0.0
 
     @property
     def is_store_away(self) -> bool:
@@ -204,10 +228,10 @@ class Shell:
         if self._is_broken:
             return
         now = monotonic()
-        do = self.do
+        handlers = self._handlers
         try:
             for effect in self.node.take_effects(now):
-                do[type(effect)](effect)
+                handlers[type(effect)](effect)
             self._set_timer(now)
         except Exception as error:
             self._break(error)
@@ -231,13 +255,14 @@ class Shell:
             self._timer = self._loop.call_later(max(0.0, due - now), self._on_timer)
 
     def _on_timer(self) -> None:
-        self._timer, self._timer_at = None, float("inf")
+        self._timer = None
+        self._timer_at = float("inf")
         self.post_event(ev.Ticked())
 
     def _send(self, effect: fx.Send) -> None:
         self.mesh.send(effect.node_id, effect.message)
 
-    def _send_watched(self, effect: fx.Send) -> None:
+    def _send_with_failpoints(self, effect: fx.Send) -> None:
         name = type(effect.message).__name__
         failpoints.hit(f"send.before.{name}")
         self._send(effect)
@@ -260,12 +285,11 @@ class Shell:
         else:
             future.set_result(Answered(effect.answer, effect.durability))
 
-    def _write_journal(self, effect: fx.WriteJournal) -> None:
-        assert self.journal is not None
+    def _write_journal(self, journal: Journal, runner: Runner, effect: fx.WriteJournal) -> None:
         failpoints.hit("journal.before")
         self._unwritten += effect.ended
         try:
-            self.journal.append(effect)
+            journal.append(effect)
         except (OSError, StoreError) as error:
             # Outcomes are in memory and on their way to the leader. Only a crash at this moment would cause a second
             # run.
@@ -277,7 +301,7 @@ class Shell:
                 log("info", "the journal can be written again")
             self._journal_fails = False
             if self._unwritten:
-                self.runner.written_down(self._unwritten)
+                runner.written_down(self._unwritten)
                 self._unwritten = []
         failpoints.hit("journal.after")
         if effect.ended and self._unsynced_since is None:
@@ -314,8 +338,8 @@ class Shell:
     async def _write_commits(self, store: Store) -> None:
         while True:
             commit = await self._commits.get()
-            begun = time.perf_counter()
-            self._commit_begun = monotonic()
+            started_at = time.perf_counter()
+            self._commit_started_at = monotonic()
             failpoints.hit("commit.before")
             try:
                 await self._write(store, commit)
@@ -325,9 +349,9 @@ class Shell:
                 self.post_event(ev.CommitFailed(commit.seq, error.message))
             else:
                 failpoints.hit("commit.after")
-                self.commit_seconds.observe(time.perf_counter() - begun)
+                self.commit_seconds.observe(time.perf_counter() - started_at)
                 self.post_event(ev.Committed(commit.seq))
-            self._commit_begun = None
+            self._commit_started_at = None
 
     async def _write(self, store: Store, commit: fx.Commit) -> None:
         """Commit as soon as the disk has enough space and the database answers. Raises StoreError, Overloaded."""
@@ -340,12 +364,12 @@ class Shell:
                 if not self.lacks_room:
                     log("error", "the disk is full; writing continues when there is free space", reason=error.message)
                 self.lacks_room = True
-                self._commit_begun = monotonic()  # It is not stuck.
+                self._commit_started_at = monotonic()  # The health check must not count this wait.
             except StoreUnavailable as error:
                 if not is_away:
                     log("error", "the database is away; tasks that run continue", reason=error.message)
                 is_away = True
-            await asyncio.sleep(ROOM_CHECK_S)
+            await asyncio.sleep(COMMIT_RETRY_S)
         if self.lacks_room:
             log("info", "the disk has free space again")
         if is_away:
@@ -387,9 +411,26 @@ class Shell:
                 failpoints.hit("journal.sync.after")
 
     def close(self) -> None:
-        """Answer everybody who is still waiting."""
+        """Fail all waiting calls with Stopping."""
         for future in self._calls.values():
             if not future.done():
                 future.set_exception(Stopping())
         if self._timer is not None:
             self._timer.cancel()
+
+
+def _effects_of(node: Node) -> set[type[fx.Effect]]:
+    """The effects that a node with these roles can request. A new effect counts for both roles until it is listed."""
+    reads = set(fx.Read.__subclasses__())
+    # Effects that are defined in other modules never leave the core.
+    public = {effect for effect in fx.Effect.__subclasses__() if effect.__module__ == fx.__name__}
+    effects = (public - {fx.Read}) | reads
+    if node.scheduler is None:
+        effects -= {fx.Commit, *reads}
+    if node.worker is None:
+        effects -= {fx.Start, fx.Terminate, fx.Kill, fx.WriteJournal}
+    return effects
+
+
+def _names(effects: Iterable[type[fx.Effect]]) -> str:
+    return ", ".join(sorted(effect.__name__ for effect in effects))

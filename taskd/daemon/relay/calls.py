@@ -15,7 +15,7 @@ from taskd.errors import Forbidden, TaskdError, Unavailable
 from taskd.net.mesh import Mesh
 from taskd.protocol import messages as msg
 
-TAKEN_BYTES_MIN = msg.ANSWER_BYTES_AHEAD_MAX // 4  # Reported so often that the stream never pauses.
+TAKEN_BYTES_MIN = msg.ANSWER_BYTES_AHEAD_MAX // 4  # Progress is reported this often, so the stream never pauses.
 FIRST_PART_TIMEOUT_S = 120.0  # Longer than any `wait`, so time-outs of the client come first.
 
 Answer = Callable[[ApiRequest], Awaitable[ApiResponse]]
@@ -30,21 +30,21 @@ class BrokenOff(Unavailable):
     """The other node has stopped in the middle of its answer."""
 
 
-class _Asked:
+class _OutgoingCall:
     """A call that this node made, and the stream of its answer. Not a generator, because closing a generator that was
     never read would release nothing."""
 
-    def __init__(self, let_go: Callable[[bool], None], taken: Callable[[int], object]) -> None:
+    def __init__(self, release: Callable[[bool], None], taken: Callable[[int], object]) -> None:
         # None at the end, or an error if the answer broke.
         self.parts: asyncio.Queue[msg.Response | bytes | TaskdError | None] = asyncio.Queue()
-        self.has_begun = False
+        self.has_started = False
         self.waiting_bytes = 0  # received, but not read so far
-        self._unsaid_bytes = 0  # read, but not reported to the other node so far
+        self._unreported_bytes = 0  # read, but not reported to the other node so far
         self._is_over = False
-        self._let_go = let_go
+        self._release = release
         self._taken = taken
 
-    def __aiter__(self) -> _Asked:
+    def __aiter__(self) -> _OutgoingCall:
         return self
 
     async def __anext__(self) -> bytes:
@@ -52,10 +52,10 @@ class _Asked:
         part = None if self._is_over else await self.parts.get()
         if isinstance(part, bytes):
             self.waiting_bytes -= len(part)
-            self._unsaid_bytes += len(part)
-            if self._unsaid_bytes >= TAKEN_BYTES_MIN:
-                self._taken(self._unsaid_bytes)
-                self._unsaid_bytes = 0
+            self._unreported_bytes += len(part)
+            if self._unreported_bytes >= TAKEN_BYTES_MIN:
+                self._taken(self._unreported_bytes)
+                self._unreported_bytes = 0
             return part
         self.end(is_whole=True)
         if part is None:
@@ -66,7 +66,7 @@ class _Asked:
     def end(self, *, is_whole: bool) -> None:
         """Stop reading. Can be called more than once."""
         self._is_over = True
-        self._let_go(is_whole)
+        self._release(is_whole)
 
     async def aclose(self) -> None:
         """Stop reading, even if more would come."""
@@ -80,13 +80,17 @@ async def _not_ready(request: ApiRequest) -> ApiResponse:
 class Calls:
     """All calls of one node, in both directions."""
 
-    def __init__(self, group: asyncio.TaskGroup) -> None:
-        self.mesh: Mesh  # set before the first call
-        self.answer: Answer = _not_ready
+    def __init__(self, group: asyncio.TaskGroup, mesh: Mesh) -> None:
+        self._mesh = mesh
+        self._answer: Answer = _not_ready
         self._group = group
-        self._asked: dict[tuple[int, int], _Asked] = {}
+        self._asked: dict[tuple[int, int], _OutgoingCall] = {}
         self._inbox = Inbox(self._refuse)
         self._last_call = 0
+
+    def serve(self, answer: Answer) -> None:
+        """Answer the calls of other nodes with this function. Until then, calls are rejected as too early."""
+        self._answer = answer
 
     @property
     def open(self) -> int:
@@ -103,9 +107,9 @@ class Calls:
             raise Forbidden(f"the user name {request.caller.user!a} has unprintable characters: rename this user")
         self._last_call += 1
         call = self._last_call
-        asked = self._asked[node_id, call] = _Asked(
-            lambda is_whole: self._let_go(node_id, call, is_whole=is_whole),
-            lambda size_bytes: (node_id, call) in self._asked and self.mesh.send(node_id, msg.Taken(call, size_bytes)),
+        asked = self._asked[node_id, call] = _OutgoingCall(
+            lambda is_whole: self._release(node_id, call, is_whole=is_whole),
+            lambda size_bytes: (node_id, call) in self._asked and self._mesh.send(node_id, msg.Taken(call, size_bytes)),
         )
         try:
             await self._send_request(node_id, call, request)
@@ -137,25 +141,25 @@ class Calls:
             caller.is_admin,
             request.method,
             target,
-            first,
-            is_last,
-            request.first_id,
-            caller.token,
-            request.origin == "worker",
+            body=first,
+            last=is_last,
+            first_id=request.first_id,
+            token=caller.token,
+            has_worker_origin=request.origin == "worker",
         )
-        if not self.mesh.send(node_id, message):
+        if not self._mesh.send(node_id, message):
             raise PeerLost(f"node {node_id} is not connected")
         while not is_last:
-            await self.mesh.drained(node_id)
+            await self._mesh.drained(node_id)
             part = body[sent : sent + msg.CHUNK_BYTES_MAX]
             sent += len(part)
             is_last = sent >= len(body)
-            self.mesh.send(node_id, msg.RequestPart(call, part, is_last))
+            self._mesh.send(node_id, msg.RequestPart(call, part, is_last))
 
-    def _let_go(self, node_id: int, call: int, *, is_whole: bool) -> None:
-        """Forget a call, and tell the other node if more of its answer would come."""
+    def _release(self, node_id: int, call: int, *, is_whole: bool) -> None:
+        """Forget a call, and notify the other node if more of its answer would come."""
         if self._asked.pop((node_id, call), None) is not None and not is_whole:
-            self.mesh.send(node_id, msg.Abandon(call, True))
+            self._mesh.send(node_id, msg.Abandon(call, True))
 
     # -- Messages ------------------------------------------------------------------------------------------------------
 
@@ -168,24 +172,24 @@ class Calls:
             case msg.Request():
                 self._answer_whole(self._inbox.begin(node_id, message), key_role)
             case msg.RequestPart():
-                self._answer_whole(self._inbox.go_on(node_id, message), key_role)
+                self._answer_whole(self._inbox.add_part(node_id, message), key_role)
             case msg.Taken() if incoming is not None:
                 incoming.ahead_bytes = max(0, incoming.ahead_bytes - message.size_bytes)
-                incoming.may_go_on.set()
+                incoming.may_send.set()
             case msg.Abandon(is_caller=True) if incoming is not None:
                 self._inbox.cancel(incoming)
             case msg.Abandon(is_caller=False) if asked is not None:
                 asked.parts.put_nowait(BrokenOff(f"node {node_id} stopped in the middle of its answer"))
-            case msg.Response() if asked is not None and not asked.has_begun:
-                asked.has_begun = True
+            case msg.Response() if asked is not None and not asked.has_started:
+                asked.has_started = True
                 asked.parts.put_nowait(message)
-            case msg.ResponsePart() if asked is not None and asked.has_begun:
+            case msg.ResponsePart() if asked is not None and asked.has_started:
                 self._on_response_part(node_id, message, asked)
 
-    def _on_response_part(self, node_id: int, message: msg.ResponsePart, asked: _Asked) -> None:
+    def _on_response_part(self, node_id: int, message: msg.ResponsePart, asked: _OutgoingCall) -> None:
         asked.waiting_bytes += len(message.body)
         if asked.waiting_bytes > msg.ANSWER_BYTES_AHEAD_MAX + msg.CHUNK_BYTES_MAX:
-            self._let_go(node_id, message.call, is_whole=False)
+            self._release(node_id, message.call, is_whole=False)
             asked.parts.put_nowait(Unavailable(f"node {node_id} sent more than was asked for"))
             return
         if message.body:
@@ -205,16 +209,15 @@ class Calls:
     def _answer_whole(self, incoming: Incoming | None, origin: msg.Role) -> None:
         """Start to answer a call that has arrived completely."""
         if incoming is not None:
-            incoming.task = task = self._group.create_task(self._serve(incoming, origin))
-            # Not at the end of the coroutine, because a coroutine that is cancelled before its first step never gets
-            # there.
+            incoming.task = task = self._group.create_task(self._answer_call(incoming, origin))
+            # A callback, because a coroutine that is cancelled before its first step runs no `finally`.
             task.add_done_callback(lambda _: self._inbox.remove(incoming))
 
     def _refuse(self, node_id: int, call: int, error: TaskdError) -> None:
         response = error_response(error)
-        self.mesh.send(node_id, msg.Response(call, response.status, response.content_type, response.body, True))
+        self._mesh.send(node_id, msg.Response(call, response.status, response.content_type, response.body, True))
 
-    async def _serve(self, incoming: Incoming, origin: msg.Role) -> None:
+    async def _answer_call(self, incoming: Incoming, origin: msg.Role) -> None:
         node_id = incoming.node_id
         message = incoming.request
         path, _, query = message.target.partition("?")
@@ -234,12 +237,12 @@ class Calls:
             relayed_by=node_id,
         )
         try:
-            await self._send_response(incoming, await self.answer(request))
+            await self._send_response(incoming, await self._answer(request))
         except Exception as error:
             if not isinstance(error, TaskdError | OSError):
                 # A bug that affects one call. Other calls and the daemon continue.
                 log("error", "a call from another node failed", node=node_id, path=path, reason=repr(error))
-            self.mesh.send(node_id, msg.Abandon(message.call, False))  # Shows the caller that the end is missing.
+            self._mesh.send(node_id, msg.Abandon(message.call, False))  # Shows the caller that the end is missing.
 
     async def _send_response(self, incoming: Incoming, response: ApiResponse) -> None:
         node_id = incoming.node_id
@@ -247,7 +250,7 @@ class Calls:
         stream = response.stream
         is_whole = stream is None and len(response.body) <= msg.CHUNK_BYTES_MAX
         body = response.body if is_whole else b""
-        self.mesh.send(node_id, msg.Response(call, response.status, response.content_type, body, is_whole))
+        self._mesh.send(node_id, msg.Response(call, response.status, response.content_type, body, is_whole))
         if is_whole:
             return
         if stream is None:
@@ -258,15 +261,15 @@ class Calls:
                     await self._send_parts(incoming, part)
             finally:
                 await close_stream(stream)
-        self.mesh.send(node_id, msg.ResponsePart(call, b"", True))
+        self._mesh.send(node_id, msg.ResponsePart(call, b"", True))
 
     async def _send_parts(self, incoming: Incoming, body: bytes) -> None:
         """Send bytes of an answer, at the speed of its reader and of the connection."""
         for start in range(0, len(body), msg.CHUNK_BYTES_MAX):
             part = body[start : start + msg.CHUNK_BYTES_MAX]
             while incoming.ahead_bytes and incoming.ahead_bytes + len(part) > msg.ANSWER_BYTES_AHEAD_MAX:
-                incoming.may_go_on.clear()
-                await incoming.may_go_on.wait()
+                incoming.may_send.clear()
+                await incoming.may_send.wait()
             incoming.ahead_bytes += len(part)
-            await self.mesh.drained(incoming.node_id)
-            self.mesh.send(incoming.node_id, msg.ResponsePart(incoming.request.call, part, False))
+            await self._mesh.drained(incoming.node_id)
+            self._mesh.send(incoming.node_id, msg.ResponsePart(incoming.request.call, part, False))

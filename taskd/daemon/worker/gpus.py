@@ -26,7 +26,7 @@ Query = Callable[[QueryGpus, Callable[[GpuReport], None]], None]
 
 
 class GpuMonitor:
-    """Has the supervisor run nvidia-smi, and tells `devices` which GPUs no new task may get.
+    """Runs nvidia-smi through the supervisor, and withholds the GPUs that are in use outside taskd.
 
     Before the first report, no GPU is offered. While nvidia-smi fails, its last report counts.
     """

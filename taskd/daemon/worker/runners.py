@@ -13,7 +13,8 @@ from msgspec.structs import replace
 
 from taskd import paths, user_pool
 from taskd.config.settings import WorkerSection
-from taskd.core.events import JournalLoaded
+from taskd.core import events as ev
+from taskd.core.effects import Begin
 from taskd.core.tasks.access import SUBMITTERS_LABEL, guards
 from taskd.core.tasks.constraints import FILES_LABEL, PYTHON_LABEL
 from taskd.daemon.files import Files
@@ -29,7 +30,7 @@ from taskd.daemon.worker.thread_counts import with_thread_counts
 from taskd.daemon.worker.usage import UsageMeter
 from taskd.errors import ConfigError
 from taskd.protocol.messages import AttemptEnded, AttemptStarted, Offer, Problem
-from taskd.runner.base import OnProgress, WorkerContext, base_environment
+from taskd.runner.base import WorkerContext, base_environment
 from taskd.runner.commands import CommandRunner
 from taskd.runner.handlers.pool import HandlerPool
 from taskd.runner.http import DirectCalls, HttpRunner
@@ -61,23 +62,22 @@ class WorkerRunners:
         socket: str,
         settings: WorkerSection,
         journal: Journal,
-        files: Files,
         *,
+        files: Files,
         name: str,
         holds_scheduler_key: bool,
     ) -> None:
         self._name = name
         self.journal = journal
         self.files = files
-        self.on_progress: OnProgress | None = None  # set before the first attempt is started
-        self.on_gpus_changed: Callable[[], None] = lambda: None  # The offer has other GPUs or labels now.
+        self._post_event: Callable[[ev.Event], None] | None = None  # None until `connect`
         self.availability = Availability(directory / "pause.json")
         self.offered = settings  # the part of the offer that a reload can change
         self.holds_scheduler_key = holds_scheduler_key
         settings = self._settings = replace(settings, task_user=task_user(settings))
         is_for_submitters = settings.task_user == SUBMITTER
-        place = WorkerContext(directory, socket, store_id.hex(), is_for_submitters)
-        self.supervisor = _supervisor_client(place, settings)
+        context = WorkerContext(directory, socket, store_id.hex(), is_for_submitters)
+        self.supervisor = _supervisor_client(context, settings)
         self._devices = Devices(settings)
         self._software = Software(settings)
         self.gpus = GpuMonitor(self._devices, self.supervisor.query_gpus, self._check_gpus)
@@ -88,7 +88,7 @@ class WorkerRunners:
         self.output = Output(directory)
         slots = offer(settings, ()).slots
         self.pool = HandlerPool(
-            place,
+            context,
             self._progressed,
             self.supervisor,
             processes=settings.handler_processes or slots,
@@ -98,15 +98,17 @@ class WorkerRunners:
             memory_max=settings.handler_memory_max,
         )
         path = base_environment(settings.environment)["PATH"]
-        self.python = PythonRunner(place, self._progressed, self.supervisor, (files.socket, files.secret), slots, path)
+        self.python = PythonRunner(
+            context, self._progressed, self.supervisor, (files.socket, files.secret), slots, path
+        )
         # The user of tasks cannot reach the state directory of a service, but its cache.
         directory = Path(os.environ.get("CACHE_DIRECTORY", directory))
-        self.inputs = Inputs(directory / f"inputs-{place.worker}", self._progressed, files)
-        calls = CallsAsTaskUser(place, self.supervisor) if self.supervisor.is_for_others else DirectCalls()
+        self.inputs = Inputs(directory / f"inputs-{context.worker}", self._progressed, files, self._start_with_inputs)
+        calls = CallsAsTaskUser(context, self.supervisor) if self.supervisor.is_for_others else DirectCalls()
         self.runner = Runner(
             self.output,
             self.supervisor,
-            CommandRunner(place, self._progressed, self.output, self.supervisor, (files.socket, files.secret)),
+            CommandRunner(context, self._progressed, self.output, self.supervisor, (files.socket, files.secret)),
             HttpRunner(self._progressed, calls),
             self.python,
             self.pool,
@@ -115,37 +117,53 @@ class WorkerRunners:
             secrets=Secrets(Path(settings.secrets_dir or paths.secrets_directory())),
             steps=(with_thread_counts, self._software.into, self._devices.into),
         )
-        self.inputs.start_now = self.runner.start_with_inputs
-        written = (place.directory, place.directory / "running", directory)
+        written = (context.directory, context.directory / "running", directory)
         self.health = WorkerHealth(written, self.supervisor, lambda ended: self._report([], ended))
+
+    def connect(self, post_event: Callable[[ev.Event], None]) -> None:
+        """Report to the node from now on, first what the previous daemon has left.
+
+        This is a separate step, because the node is constructed from `offer`, which needs open runners.
+        """
+        self._post_event = post_event
+        post_event(self._load_journal())
+
+    def report_offer(self) -> None:
+        """Send the current offer to the node. Before `connect` the node does not exist, and needs no update."""
+        if self._post_event is not None:
+            self._post_event(ev.OfferChanged(self.offer()))
+
+    def _start_with_inputs(self, begin: Begin, archives: list[int]) -> None:
+        self.runner.start_with_inputs(begin, archives)
 
     def _progressed(self, started: list[AttemptStarted], ended: list[AttemptEnded]) -> None:
         self._report(started, self.health.hold_back(ended))
 
     def _report(self, started: list[AttemptStarted], ended: list[AttemptEnded]) -> None:
-        assert self.on_progress is not None
-        for attempt in ended if self.inputs.lent else ():
-            self.inputs.lent.pop(attempt.key, None)
+        assert self._post_event is not None  # Attempts are started or resumed only after `connect`.
+        if self.inputs.lent:
+            for attempt in ended:
+                self.inputs.lent.pop(attempt.key, None)
         if ended and self._devices.held:
             for attempt in ended:
                 self._devices.release(attempt.key)
             if self._devices.withheld_amount:
                 self._check_gpus()  # Before the node can start another attempt in their place.
-        self.on_progress(started, ended)
+        self._post_event(ev.Progressed(started, ended))
 
     def _check_gpus(self) -> None:
         """A new offer gives back the attempts that wait here, so it is made only if its GPUs or labels differ."""
         if (self._devices.withheld_amount, self.gpus.labels()) != self._offered_gpus:
-            self.on_gpus_changed()
+            self.report_offer()
 
-    def load_journal(self) -> JournalLoaded:
-        """What the last daemon of this worker left, on the disk and running."""
+    def _load_journal(self) -> ev.JournalLoaded:
+        """The journal of this worker's previous daemon, and the attempts that are still running."""
         held = self.runner.resume()
         if held:
             log("info", "tasks continue", tasks=len(held))
         for attempt in held:
             self._devices.hold(attempt.key, attempt.spec)
-        self.inputs.keep_only({path for it in held if (path := it.spec.env.get(INPUTS_VARIABLE))})
+        self.inputs.keep_only({path for attempt in held if (path := attempt.spec.env.get(INPUTS_VARIABLE))})
         return replace(self.journal.load(), held=held)
 
     def change(self, settings: WorkerSection) -> None:
@@ -155,17 +173,17 @@ class WorkerRunners:
         self._software.change(settings)
 
     def stop_starting(self) -> None:
-        """Give back the attempts that wait for their files or for a handler process. Running ones continue."""
+        """Give back the attempts that wait for their files or for a handler process. Running attempts continue."""
         self.inputs.give_back()
         self.pool.stop_starting()
         self.health.stop_holding()
 
-    async def watch_health(self, on_offer_changed: Callable[[], object]) -> None:
+    async def watch_health(self) -> None:
         """Close this worker while it cannot run tasks, and give back what has not started. Runs until cancelled."""
 
         def on_change() -> None:
             reason = self.availability.out_of_order = self.health.why_closed
-            on_offer_changed()
+            self.report_offer()
             if reason:
                 self.inputs.give_back()
                 self.pool.give_back()
@@ -238,18 +256,18 @@ def _handler_problem(text: str) -> Problem:
     return Problem("handlers", f"problem with handlers: {step}", advice, subject=step, detail=error)
 
 
-def _supervisor_client(place: WorkerContext, settings: WorkerSection) -> SupervisorClient:
+def _supervisor_client(context: WorkerContext, settings: WorkerSection) -> SupervisorClient:
     """The connection to the supervisor, and how to start one if no service does. Raises ConfigError."""
     user = "" if settings.task_user == SELF else settings.task_user
-    connect = Connect(VERSION, place.worker, base_environment(settings.environment), user)
+    connect = Connect(VERSION, context.worker, base_environment(settings.environment), user)
     configure = Configure(
         cpus_are_shared=settings.cpu_limit == "share",
         processes_max=settings.task_processes_max,
         nice=settings.nice,
         output_bytes_max=settings.output_stream_bytes_max,
     )
-    own = SupervisorSettings(str(place.directory.absolute()), user, processes_max=settings.task_processes_max)
-    supervisor = SupervisorClient(place.directory, connect, configure, own)
+    own = SupervisorSettings(str(context.directory.absolute()), user, processes_max=settings.task_processes_max)
+    supervisor = SupervisorClient(context.directory, connect, configure, own)
     if supervisor.is_service:
         return supervisor
     if user == SUBMITTER:
@@ -265,6 +283,6 @@ def _supervisor_client(place: WorkerContext, settings: WorkerSection) -> Supervi
         )
     delegated()  # The supervisor starts in the control group that we move to, and makes groups next to it.
     if user:
-        for above in (place.directory, place.directory.parent):
+        for above in (context.directory, context.directory.parent):
             above.chmod(above.stat().st_mode | 0o111)  # The user of tasks can pass through, but not read.
     return supervisor
