@@ -54,7 +54,7 @@ class Commit(Effect, frozen=True):
     purges: list[Purge] = []
     version_vector: list[CommitId] = []  # the last lsn of each term that has advanced; never lower than before
     last_purge: CommitId | None = None  # None if unchanged
-    has_strays: bool | None = None  # whether rows exist that the version vector does not cover; None if unchanged
+    has_unreplicated: bool | None = None  # whether rows exist that the version vector does not cover; None if unchanged
     metadata: list[MetadataRow] = []
     # None if this commit contains no decisions of this scheduler. In a shared store, the first commit of a term takes
     # the lead, later commits are written only while that term leads, and commits without an id are not written.

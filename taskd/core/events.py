@@ -31,7 +31,7 @@ class Loaded(Event, frozen=True):
         purged: The last commit that purged tasks.
         is_empty: The scheduler was never in sync with a leader, or was restored from a backup and has not known a
             leader since.
-        has_strays: The database may have unreplicated rows, which `version_vector` does not cover.
+        has_unreplicated: The database may have unreplicated rows, which `version_vector` does not cover.
         newest_id: The greatest id of a task. Entries of arrays are not considered (see tasks/arrays.py).
     """
 
@@ -40,7 +40,7 @@ class Loaded(Event, frozen=True):
     nodes: list[msg.NodeRow]
     purged: msg.CommitId | None = None
     is_empty: bool = False
-    has_strays: bool = False
+    has_unreplicated: bool = False
     metadata: list[msg.MetadataRow] = []
     newest_id: bytes = bytes(16)
 

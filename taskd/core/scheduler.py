@@ -134,7 +134,7 @@ class Scheduler:
 
     def on_loaded(self, event: ev.Loaded, now: float) -> None:
         self.election.greatest = event.term
-        self.outbox.load(event.version_vector, event.purged, has_strays=event.has_strays)
+        self.outbox.load(event.version_vector, event.purged, has_unreplicated=event.has_unreplicated)
         self.nodes.load(event.nodes)
         self.metadata.load(event.metadata)
         waits = event.is_empty and not self._is_founder

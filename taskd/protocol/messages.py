@@ -499,13 +499,13 @@ class Denied(Message, frozen=True):
 class Attach(Message, frozen=True):
     """A standby follows the leader of `term` from now on, and has the commits in `version_vector`.
 
-    `has_strays` means that the standby also has unreplicated rows, which the leader may lack. The answer is Wanted if
-    the leader lacks any rows, then Pages, and then Replicate for every commit.
+    `has_unreplicated` means that the standby also has unreplicated rows, which the leader may lack. The answer is
+    Wanted if the leader lacks any rows, then Pages, and then Replicate for every commit.
     """
 
     term: Term
     version_vector: tuple[CommitId, ...]
-    has_strays: bool = False
+    has_unreplicated: bool = False
 
 
 class Wanted(Message, frozen=True):

@@ -65,7 +65,7 @@ class SupervisorClient:
         """`directory` is the worker's state directory. `settings` are for a supervisor that it has to start."""
         self.version = ""  # of the supervisor
         self.pid = 0
-        self.user = ""  # whom tasks run as
+        self.user = ""  # the user that runs tasks
         self.trouble = ""  # why the supervisor does not work at the moment
         self.no_groups_because = ""  # why the supervisor has no control groups to enforce limits
         self.held: dict[str, msg.HeldProcess] = {}  # the supervisor's processes when the worker started

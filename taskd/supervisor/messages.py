@@ -63,7 +63,7 @@ class Connect(SupervisorMessage, frozen=True):
     version: str
     worker: str  # its store id, 32 hexadecimal digits
     environment: dict[str, str]  # of every task, before its own variables
-    user: str = ""  # the user whom the worker expects tasks to run as. Empty: any
+    user: str = ""  # the user that the worker expects to run tasks. Empty: any
 
 
 class Configure(SupervisorMessage, frozen=True):
@@ -157,7 +157,7 @@ class Welcome(SupervisorMessage, frozen=True):
 
     version: str
     pid: int
-    user: str  # whom tasks run as
+    user: str  # the user that runs tasks
     no_groups_because: str = ""  # why there are no control groups. Empty: there are
     held: tuple[HeldProcess, ...] = ()
     killed: int = 0  # processes of an earlier supervisor that were ended

@@ -35,7 +35,7 @@ class TaskIdentity(Struct, frozen=True):
 
     @classmethod
     def named(cls, name: str) -> TaskIdentity:
-        """The user whom root's unit or the settings name. Raises ConfigError for root and for unknown users."""
+        """The user that root's unit or the settings name. Raises ConfigError for root and for unknown users."""
         try:
             return _look_up(name)
         except ValueError as error:

@@ -99,7 +99,7 @@ def test_a_leader_takes_nothing_from_a_standby_with_invalid_rows(row: TaskRow) -
     assert term is not None
     ended = watch(world)
     for message in (
-        msg.Attach(term, (msg.CommitId(TERM, 9),), has_strays=False),
+        msg.Attach(term, (msg.CommitId(TERM, 9),), has_unreplicated=False),
         msg.Page(term, 1, (structs.replace(row, state=99),), (), (msg.CommitId(TERM, 9),), is_last=True),
     ):
         world.post(1, ev.Received(2, [message]))

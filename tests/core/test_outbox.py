@@ -273,9 +273,9 @@ def test_an_outdated_page_does_not_lower_the_version_vector() -> None:
 
 def test_resigning_keeps_the_flag_for_unreplicated_rows() -> None:
     outbox = Outbox()
-    outbox.load([], None, has_strays=True)
+    outbox.load([], None, has_unreplicated=True)
     outbox.begin(TERM)
-    outbox.expect_strays(has_strays=False)
+    outbox.expect_unreplicated(has_unreplicated=False)
     outbox.resign()
-    assert outbox.has_strays
-    assert only_commit(outbox.release()).has_strays is True
+    assert outbox.has_unreplicated
+    assert only_commit(outbox.release()).has_unreplicated is True

@@ -257,7 +257,7 @@ def leave_a_stray(world: World, node_id: int) -> bytes:
     world.crash(node_id)
     row = host.rows[task_id]
     host.version_vector[row.commit_id.term] = row.lsn - 1
-    host.has_strays = True
+    host.has_unreplicated = True
     return task_id
 
 
@@ -271,7 +271,7 @@ def test_unreplicated_rows_of_a_leader_reach_its_standbys(world: World) -> None:
     assert leaders(world) == [1]
     assert task_id in world.hosts[2].rows
     assert same_rows(world, 1, 2)
-    assert not world.hosts[1].has_strays
+    assert not world.hosts[1].has_unreplicated
 
 
 def test_unreplicated_rows_of_a_standby_reach_the_leader(world: World) -> None:
@@ -286,7 +286,7 @@ def test_unreplicated_rows_of_a_standby_reach_the_leader(world: World) -> None:
     assert leaders(world) == [1]
     assert task_id in world.hosts[1].rows
     assert same_rows(world, 1, 2)
-    assert not world.hosts[2].has_strays
+    assert not world.hosts[2].has_unreplicated
 
 
 def test_a_standby_cut_off_while_it_catches_up_knows_that_it_has_holes(world: World) -> None:
@@ -295,10 +295,10 @@ def test_a_standby_cut_off_while_it_catches_up_knows_that_it_has_holes(world: Wo
     world.is_founder = False
     world.holds_commits = True
     standby = world.add(2, "scheduler")
-    while not standby.has_strays:
+    while not standby.has_unreplicated:
         world.run(0.1)
         for node_id, host in world.hosts.items():
-            if host.held_commits and not standby.has_strays:
+            if host.held_commits and not standby.has_unreplicated:
                 world.commit(node_id)
     world.crash(1)
     world.crash(2)
@@ -308,7 +308,7 @@ def test_a_standby_cut_off_while_it_catches_up_knows_that_it_has_holes(world: Wo
     world.restart(1)
     world.run(20.0)
     assert set(ids) <= set(world.hosts[2].rows)
-    assert not world.hosts[2].has_strays
+    assert not world.hosts[2].has_unreplicated
 
 
 def test_when_the_last_standby_dies_everything_goes_on_after_a_moment(world: World) -> None:

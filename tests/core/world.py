@@ -61,7 +61,7 @@ class Host:
         self.held_commits: list[fx.Commit] = []
         self.version_vector: dict[msg.Term, int] = {}
         self.last_purge: msg.CommitId | None = None
-        self.has_strays = False
+        self.has_unreplicated = False
         self.metadata: dict[tuple[str, str, str], msg.MetadataRow] = {}
 
     def write(self, commit: fx.Commit) -> None:
@@ -90,8 +90,8 @@ class Host:
         for commit_id in commit.version_vector:
             self.version_vector[commit_id.term] = max(commit_id.lsn, self.version_vector.get(commit_id.term, 0))
         self.last_purge = commit.last_purge or self.last_purge
-        if commit.has_strays is not None:
-            self.has_strays = commit.has_strays
+        if commit.has_unreplicated is not None:
+            self.has_unreplicated = commit.has_unreplicated
         self.node_rows.update((row.node_id, row) for row in commit.nodes)
         self.metadata.update((row.key, row) for row in commit.metadata)
 
@@ -103,7 +103,7 @@ class Host:
             list(self.node_rows.values()),
             self.last_purge,
             is_empty=not version_vector,
-            has_strays=self.has_strays,
+            has_unreplicated=self.has_unreplicated,
             metadata=list(self.metadata.values()),
         )
 
@@ -271,7 +271,11 @@ class World:
         def make(fresh: Node) -> Host:
             host = Host(fresh)
             host.rows, host.node_rows, host.term, host.journal = old.rows, old.node_rows, old.term, old.journal
-            host.version_vector, host.last_purge, host.has_strays = old.version_vector, old.last_purge, old.has_strays
+            host.version_vector, host.last_purge, host.has_unreplicated = (
+                old.version_vector,
+                old.last_purge,
+                old.has_unreplicated,
+            )
             host.metadata = old.metadata
             host.running, host.began_s, host.untold = old.running, old.began_s, old.untold
             return host

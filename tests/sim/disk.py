@@ -30,13 +30,13 @@ class Database:
         self.metadata: dict[tuple[str, str, str], MetadataRow] = {}
         self.version_vector: dict[Term, int] = {}
         self.last_purge: CommitId | None = None
-        self.has_strays = False
+        self.has_unreplicated = False
 
     def copy(self) -> Database:
         """As a backup has it: the same store, as it is now."""
         twin = Database(self.store_id, self.page)
         twin.term, twin.last_purge = self.term, self.last_purge
-        twin.has_strays, twin.metadata = self.has_strays, self.metadata.copy()
+        twin.has_unreplicated, twin.metadata = self.has_unreplicated, self.metadata.copy()
         twin.rows, twin.nodes, twin.version_vector = self.rows.copy(), self.nodes.copy(), self.version_vector.copy()
         return twin
 
@@ -68,8 +68,8 @@ class Database:
                 self.version_vector[commit_id.term] = commit_id.lsn
         if commit.last_purge is not None:
             self.last_purge = commit.last_purge
-        if commit.has_strays is not None:
-            self.has_strays = commit.has_strays
+        if commit.has_unreplicated is not None:
+            self.has_unreplicated = commit.has_unreplicated
 
     def _purge(self, purge: fx.Purge) -> None:
         present = set(purge.present)
@@ -83,9 +83,9 @@ class Database:
     def loaded(self) -> ev.Loaded:
         """What the daemon reads at start."""
         commit_ids = [CommitId(term, lsn) for term, lsn in self.version_vector.items()]
-        is_empty = not self.version_vector and (self.has_strays or not self.rows)
+        is_empty = not self.version_vector and (self.has_unreplicated or not self.rows)
         nodes, metadata = list(self.nodes.values()), list(self.metadata.values())
-        return ev.Loaded(self.term, commit_ids, nodes, self.last_purge, is_empty, self.has_strays, metadata)
+        return ev.Loaded(self.term, commit_ids, nodes, self.last_purge, is_empty, self.has_unreplicated, metadata)
 
     def read(self, effect: fx.Read) -> ev.ReadDone:
         """Answer a reading as of now."""

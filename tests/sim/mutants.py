@@ -979,7 +979,7 @@ def queues_waiting_tasks_in_a_join(patch: Patch) -> None:
 @mutant
 def forgets_rows_that_came_alone(patch: Patch) -> None:
     """Rows that came without what belongs to them are not remembered as such, and never reach another scheduler."""
-    patch.set(Outbox, "expect_strays", _nothing)
+    patch.set(Outbox, "expect_unreplicated", _nothing)
 
 
 @mutant

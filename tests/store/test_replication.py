@@ -89,14 +89,14 @@ async def test_a_restart_loads_the_version_vector_and_the_last_purge(open_store:
 
 async def test_the_flag_for_unreplicated_rows_is_stored(open_store: OpenStore):
     store = open_store()
-    assert not (await store.load()).has_strays
-    await store.commit(commit(taken=[task_row(1)], has_strays=True))
-    assert (await store.load()).has_strays
+    assert not (await store.load()).has_unreplicated
+    await store.commit(commit(taken=[task_row(1)], has_unreplicated=True))
+    assert (await store.load()).has_unreplicated
     await store.commit(commit(taken=[task_row(2)]))
-    assert (await store.load()).has_strays
-    await store.commit(commit(version_vector=[commit_id(1, 1, 1, 9)], has_strays=False))
+    assert (await store.load()).has_unreplicated
+    await store.commit(commit(version_vector=[commit_id(1, 1, 1, 9)], has_unreplicated=False))
     store.close()
-    assert not (await open_store().load()).has_strays
+    assert not (await open_store().load()).has_unreplicated
 
 
 @pytest.mark.parametrize(
@@ -108,7 +108,7 @@ async def test_the_flag_for_unreplicated_rows_is_stored(open_store: OpenStore):
         ({"version_vector": [commit_id(1, 1, 1, 0)]}, False),
         ({"inserted": [task_row(1)]}, False),
         ({"taken": [task_row(1, S.SUCCEEDED)]}, False),
-        ({"taken": [task_row(1, S.SUCCEEDED)], "has_strays": True}, True),
+        ({"taken": [task_row(1, S.SUCCEEDED)], "has_unreplicated": True}, True),
     ],
 )
 async def test_a_store_is_empty_until_it_has_caught_up_with_a_leader(store: Store, held, is_empty: bool):

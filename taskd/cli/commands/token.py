@@ -74,7 +74,7 @@ def create(
 ) -> None:
     """Make a token, and the file that clients need to use it: URL, fingerprint and token.
 
-    The token is shown only once: this machine keeps a digest of it. Whoever can read the file acts as that user.
+    The token is shown only once: this machine keeps a digest of it. Anyone who can read the file acts as that user.
     """
     from taskd.config.settings import API_PORT_DEFAULT
     from taskd.private_files import save_private

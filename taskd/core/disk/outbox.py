@@ -45,9 +45,9 @@ class Outbox:
         self.version_vector = VersionVector()
         self.recent_changes = RecentChanges(self.version_vector)
         self.last_purge: CommitId | None = None
-        # Strays are unreplicated rows: rows on disk, or being written, that `version_vector` does not cover.
-        self.has_strays = False
-        self._has_old_strays = False  # unreplicated rows from before this process, which `recent_changes` lacks
+        # Unreplicated rows are those on disk, or being written, that `version_vector` does not cover.
+        self.has_unreplicated = False
+        self._has_old_unreplicated = False  # unreplicated rows from before this process, which `recent_changes` lacks
         self.needs_copy = False  # a standby is in sync, or was a moment ago: effects wait for its acknowledgement
         self.is_disk_low = False  # there is not enough free space for new tasks
         self.refuses_local = False  # a reply that would promise local durability becomes an error
@@ -62,13 +62,13 @@ class Outbox:
     # -- Terms ---------------------------------------------------------------------------------------------------------
 
     def load(
-        self, version_vector: Iterable[CommitId], last_purge: CommitId | None, *, has_strays: bool = False
+        self, version_vector: Iterable[CommitId], last_purge: CommitId | None, *, has_unreplicated: bool = False
     ) -> None:
         """Set the state that was read from disk at start-up."""
         self.version_vector = VersionVector(version_vector)
         self.recent_changes = RecentChanges(self.version_vector)
         self.last_purge = last_purge
-        self.has_strays = self._has_old_strays = has_strays
+        self.has_unreplicated = self._has_old_unreplicated = has_unreplicated
 
     def begin(self, term: Term) -> None:
         """Write under a new term from now on, and make it durable with the next commit."""
@@ -101,8 +101,10 @@ class Outbox:
         self._open.greatest = before.greatest
         self._open.nodes = before.nodes
         self._open.metadata = before.metadata
-        if before.has_strays is not None:  # The changes that would have covered the unreplicated rows are dropped.
-            self.has_strays = self._open.has_strays = True
+        if (
+            before.has_unreplicated is not None
+        ):  # The changes that would have covered the unreplicated rows are dropped.
+            self.has_unreplicated = self._open.has_unreplicated = True
         self.term = NO_TERM
         self.lsn = 0
         self.needs_copy = False
@@ -165,13 +167,13 @@ class Outbox:
             if commit_id.lsn > max(self.version_vector.lsn_of(commit_id.term), version_vector.get(commit_id.term, 0)):
                 version_vector[commit_id.term] = commit_id.lsn
 
-    def expect_strays(self, *, has_strays: bool) -> None:
+    def expect_unreplicated(self, *, has_unreplicated: bool) -> None:
         """Record with the next commit whether we have unreplicated rows, which `version_vector` does not cover.
 
         Such rows exist when only a part of another scheduler's rows has arrived.
         """
-        if has_strays != self.has_strays:
-            self.has_strays = self._open.has_strays = has_strays
+        if has_unreplicated != self.has_unreplicated:
+            self.has_unreplicated = self._open.has_unreplicated = has_unreplicated
 
     def remember_purge(self, commit_id: CommitId) -> None:
         """Record the last purge that we have applied."""
@@ -337,8 +339,8 @@ class Outbox:
         batch.version_vector = {
             term: lsn for term, lsn in batch.version_vector.items() if lsn > self.version_vector.lsn_of(term)
         }
-        if batch.has_strays is False and self._has_old_strays:
-            self._has_old_strays = False
+        if batch.has_unreplicated is False and self._has_old_unreplicated:
+            self._has_old_unreplicated = False
             self.recent_changes.forget_before([*self.version_vector.commit_ids(), *batch.commit_ids()])
         for row in batch.taken:
             if not self.recent_changes.is_outdated(row.id, row):
@@ -361,7 +363,7 @@ class Outbox:
             purges=batch.purges,
             version_vector=batch.commit_ids(),
             last_purge=batch.last_purge,
-            has_strays=batch.has_strays,
+            has_unreplicated=batch.has_unreplicated,
             metadata=list(batch.metadata.values()),
             commit_id=commit_id if batch.lsn else None,
         )
@@ -377,7 +379,7 @@ class _Batch:
         "amended",
         "effects",
         "greatest",
-        "has_strays",
+        "has_unreplicated",
         "inserted",
         "last_purge",
         "lsn",
@@ -404,7 +406,7 @@ class _Batch:
         self.purges: list[Purge] = []
         self.version_vector: dict[Term, int] = {}
         self.last_purge: CommitId | None = None
-        self.has_strays: bool | None = None
+        self.has_unreplicated: bool | None = None
 
     def __contains__(self, task_id: bytes) -> bool:
         return task_id in self.inserted or task_id in self.updated
@@ -420,7 +422,7 @@ class _Batch:
             or self.purges
             or self.version_vector
             or self.greatest is not None
-            or self.has_strays is not None
+            or self.has_unreplicated is not None
             or self.metadata
         )
 

@@ -1,6 +1,6 @@
 """A claim to lead: make the term durable, collect the rows of all live schedulers, and load the tasks.
 
-    term durable ─▶ Claim to every live scheduler ─▶ their pages merged ─▶ strays taken in ─▶ tasks loaded ─▶ won
+    term durable ─▶ Claim to every live scheduler ─▶ pages and unreplicated rows merged ─▶ tasks loaded ─▶ won
     in a shared database: term durable ─▶ everything loaded ─▶ won
 
 A scheduler stores the new term before it answers, and then decides nothing in a lower term. So the new leader starts
@@ -35,13 +35,13 @@ class Candidate:
         self._leader = Leader(context)
         self.merger = Merger(context, self._leader.worker_expiry.learn)
         self._won = won
-        self._had_strays = False
+        self._had_unreplicated = False
         # Schedulers that have not yet sent all their pages. Our own id is included until our term is durable.
         self._missing = {self.term.node_id: None}
 
     def start(self, others: list[int]) -> None:
         """Make the term durable, and send the claim to the other schedulers."""
-        self._had_strays = self._outbox.has_strays
+        self._had_unreplicated = self._outbox.has_unreplicated
         self._outbox.begin(self.term)
         self._context.after_commit(partial(self._granted, self.term.node_id))
         if self._outbox.is_shared:
@@ -72,9 +72,9 @@ class Candidate:
             if self._outbox.is_shared:
                 self._context.read(ReadAll, self._reloaded)
                 return
-            if not self._had_strays and not self.merger.leaves_strays:
-                self._outbox.expect_strays(has_strays=False)  # Every scheduler's pages arrived completely.
-            self._context.after_commit(lambda now: self._take_in_strays(b""))
+            if not self._had_unreplicated and not self.merger.leaves_unreplicated:
+                self._outbox.expect_unreplicated(has_unreplicated=False)  # Every scheduler's pages arrived completely.
+            self._context.after_commit(lambda now: self._take_in_unreplicated(b""))
 
     def _reloaded(self, event: Reloaded, now: float) -> None:
         """Load what other schedulers have written to the shared database since our last read."""
@@ -86,21 +86,21 @@ class Candidate:
         self._leader = Leader(self._context)
         self._load(b"")
 
-    def _take_in_strays(self, after: bytes) -> None:
+    def _take_in_unreplicated(self, after: bytes) -> None:
         """Write the unreplicated rows again as commits of our own term, so that the standbys receive them."""
-        if self._outbox.has_strays:
+        if self._outbox.has_unreplicated:
             version_vector = self._outbox.version_vector.commit_ids()
-            self._context.read(lambda call: ReadLacking(call, version_vector, after), self._found_strays)
+            self._context.read(lambda call: ReadLacking(call, version_vector, after), self._found_unreplicated)
         else:
             self._load(b"")
 
-    def _found_strays(self, event: RowsRead, now: float) -> None:
+    def _found_unreplicated(self, event: RowsRead, now: float) -> None:
         outbox = self._outbox
         outbox.take([row.at(outbox.commit_id) for row in event.rows])
         after = event.after
         if after is None:
-            outbox.expect_strays(has_strays=False)
-        self._context.after_commit(lambda now: self._take_in_strays(after or b""))
+            outbox.expect_unreplicated(has_unreplicated=False)
+        self._context.after_commit(lambda now: self._take_in_unreplicated(after or b""))
 
     def _load(self, after: bytes) -> None:
         self._context.read(lambda call: ReadBacklog(call, after), self._loaded)

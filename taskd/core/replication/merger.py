@@ -46,7 +46,7 @@ class Merger:
         self._sources: dict[int, _Source] = {}
         self._pages: deque[tuple[_Source, Page]] = deque()
         self._is_busy = False  # a page is being processed
-        self.leaves_strays = False  # some rows that we took are not covered by a version vector
+        self.leaves_unreplicated = False  # some rows that we took are not covered by a version vector
 
     @property
     def is_busy(self) -> bool:
@@ -61,7 +61,7 @@ class Merger:
         """Stop expecting pages from `sender`. The rows that were already merged stay."""
         source = self._sources.pop(sender, None)
         if source is not None:
-            self.leaves_strays = True
+            self.leaves_unreplicated = True
             self._pages = deque((other, page) for other, page in self._pages if other is not source)
 
     def page(self, sender: int, page: Page, now: float) -> None:
@@ -99,9 +99,9 @@ class Merger:
             )
         if reconciler is None and page.rows:
             if any(not theirs.covers(row.commit_id) for row in page.rows):
-                self.leaves_strays = True  # These rows were already unreplicated at the sender.
-            if self.leaves_strays or not page.is_last:
-                self._outbox.expect_strays(has_strays=True)
+                self.leaves_unreplicated = True  # These rows were already unreplicated at the sender.
+            if self.leaves_unreplicated or not page.is_last:
+                self._outbox.expect_unreplicated(has_unreplicated=True)
         if page.present is not None:
             self._follow_purges(source, page, now)
         else:

@@ -43,7 +43,7 @@ class PageSender:
         last_purge = self._outbox.last_purge
         must_sweep = last_purge is not None and not theirs.covers(last_purge)
         ours = self._outbox.version_vector
-        ids = None if self._outbox.has_strays else self._outbox.recent_changes.beyond(theirs, ours)
+        ids = None if self._outbox.has_unreplicated else self._outbox.recent_changes.beyond(theirs, ours)
         stream = self._streams[receiver] = _Stream(receiver, term, theirs, ours.commit_ids(), must_sweep, ids=ids)
         self._go_on(stream)
 

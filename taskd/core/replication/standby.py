@@ -4,7 +4,7 @@
 
 Rows arrive in any order, in pages (missed changes) and in commits (current changes). Of two versions of a task, the
 version with the newer commit id wins. The standby's version vector advances only after the last page, because commits
-are missing until then. Rows that arrive earlier are unreplicated rows ("strays"), which the next leader requests first.
+are missing until then. Rows that arrive earlier are unreplicated rows, which the next leader requests first.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ class Standby:
 
         def durable(now: float) -> None:
             if self.term == term and self.stage is Stage.ATTACHING:
-                attach = msg.Attach(term, self._outbox.version_vector.commit_ids(), self._outbox.has_strays)
+                attach = msg.Attach(term, self._outbox.version_vector.commit_ids(), self._outbox.has_unreplicated)
                 self._outbox.send(term.node_id, attach)
                 if self._outbox.is_shared:
                     self.stage = Stage.IN_SYNC
@@ -115,7 +115,7 @@ class Standby:
             self._swept = True
         if not page.is_last:
             if page.rows:
-                outbox.expect_strays(has_strays=True)
+                outbox.expect_unreplicated(has_unreplicated=True)
             self._answer(msg.PageTaken(page.term, page.number))
             return
         outbox.see(page.version_vector)
@@ -126,7 +126,7 @@ class Standby:
         self._purged_meanwhile = set()
         if self._swept:
             outbox.remember_purge(msg.CommitId(page.term, given_lsn))
-        outbox.expect_strays(has_strays=self._is_in_parts)
+        outbox.expect_unreplicated(has_unreplicated=self._is_in_parts)
         self.stage = Stage.IN_SYNC
         self.in_sync_since = now
         self._answer(msg.Replicated(page.term, self._streamed_lsn))
@@ -157,13 +157,13 @@ class Standby:
                 self._purged_meanwhile.update(message.purged)
         self._is_in_parts = not message.is_last
         if self._is_in_parts or (message.rows and self.stage is not Stage.IN_SYNC):
-            outbox.expect_strays(has_strays=True)
+            outbox.expect_unreplicated(has_unreplicated=True)
         if not message.is_last:
             return
         self._streamed_lsn = message.lsn
         if self.stage is Stage.IN_SYNC:
             outbox.see([*message.version_vector, commit_id])
-            outbox.expect_strays(has_strays=False)
+            outbox.expect_unreplicated(has_unreplicated=False)
             self._answer(msg.Replicated(message.term, message.lsn))
         else:
             self._covered_meanwhile += message.version_vector

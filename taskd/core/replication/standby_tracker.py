@@ -105,7 +105,7 @@ class StandbyTracker:
             return
         self._standbys[node_id] = _Attached(node, VersionVector(message.version_vector), now)
         self._check_copies(now)
-        if all(map(self._outbox.version_vector.covers, message.version_vector)) and not message.has_strays:
+        if all(map(self._outbox.version_vector.covers, message.version_vector)) and not message.has_unreplicated:
             self._catch_up(node_id, now)
             return
         self._merger.expect(node_id, self._term, lambda now: self._on_merged(node_id, now))

@@ -55,7 +55,9 @@ class NodeCollector(Collector):
         yield GaugeMetricFamily("taskd_is_leader", "Whether this node leads.", value=is_leader)
         epoch = shell.term.epoch if shell.term is not None else 0
         yield GaugeMetricFamily("taskd_leader_epoch", "Epoch of the leader that this node follows.", value=epoch)
-        yield CounterMetricFamily("taskd_peer_reconnects", "Connections made anew.", value=self._reconnects())
+        yield CounterMetricFamily(
+            "taskd_peer_reconnects", "Connections that were opened again.", value=self._reconnects()
+        )
         yield _histogram("taskd_event_loop_lag_seconds", "How late the event loop wakes.", shell.loop_lag)
         yield _each(
             GaugeMetricFamily("taskd_clock_offset_seconds", "Clocks of peers against ours.", labels=["node"]),

@@ -178,7 +178,7 @@ class Journal:
         except OSError as error:
             raise StoreError(f"{self._path} cannot be made safe: {error.strerror}") from error
         if self._has_failed_fsync:
-            raise StoreError(f"{self._path} cannot be made safe: it could not be written anew")
+            raise StoreError(f"{self._path} cannot be made safe: it could not be rewritten")
 
     def close(self) -> None:
         """Close the file. Waits for an fsync in progress."""

@@ -73,8 +73,8 @@ def apply(connection: apsw.Connection, write: wire.Write) -> None:
         execute_many(_VERSION_VECTOR, write.version_vector)
     if write.last_purge is not None:
         execute(_META, ("purged", write.last_purge))
-    if write.has_strays is not None:
-        execute(_META, ("strays", bytes([write.has_strays])))
+    if write.has_unreplicated is not None:
+        execute(_META, ("strays", bytes([write.has_unreplicated])))  # The key has its old name.
 
 
 def _update(connection: apsw.Connection, updated: list[list[apsw.SQLiteValue]]) -> None:

@@ -98,8 +98,8 @@ def load(connection: apsw.Connection) -> Loaded:
         ]
     term = _decode_term(meta["term"]) if "term" in meta else None
     purged = _decode_commit_id(meta["purged"]) if "purged" in meta else None
-    has_strays = meta.get("strays") == b"\x01"
-    is_empty = (not version_vector and (has_strays or newest_id is None)) or "restored" in meta
+    has_unreplicated = meta.get("strays") == b"\x01"
+    is_empty = (not version_vector and (has_unreplicated or newest_id is None)) or "restored" in meta
     assert newest_id is None or isinstance(newest_id, bytes)
     return Loaded(
         term,
@@ -107,7 +107,7 @@ def load(connection: apsw.Connection) -> Loaded:
         nodes,
         purged,
         is_empty,
-        has_strays=has_strays,
+        has_unreplicated=has_unreplicated,
         metadata=metadata,
         newest_id=newest_id or bytes(16),
     )

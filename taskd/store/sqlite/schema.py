@@ -23,7 +23,7 @@ WRITER_CACHE_KIB = 16 << 10
 WAL_BYTES_KEPT = 64 << 20  # A log that has grown beyond this size is truncated.
 
 _logger = logging.getLogger("taskd")
-_DAMAGE_ADVICE = "restore a backup, or move the file away to start anew"
+_DAMAGE_ADVICE = "restore a backup, or move the file away to start with an empty one"
 
 
 class StoreIdentity(Struct, frozen=True):

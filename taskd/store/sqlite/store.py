@@ -108,7 +108,7 @@ class SQLiteStore:
                 for commit_id in commit.version_vector
             ],
             last_purge=None if commit.last_purge is None else _encode_json(commit.last_purge),
-            has_strays=commit.has_strays,
+            has_unreplicated=commit.has_unreplicated,
             metadata=[metadata_values(row) for row in commit.metadata],
         )
         await self._commits.ask(write)

@@ -36,7 +36,7 @@ class Write(_Value, frozen=True):
     purges: list[Purge] = []
     version_vector: list[tuple[int, int, int, int]] = []  # epoch, node_id, boot, lsn
     last_purge: bytes | None = None
-    has_strays: bool | None = None
+    has_unreplicated: bool | None = None
     metadata: list[Any] = []
 
 
