@@ -21,7 +21,7 @@ LINT = $(BIN)/ruff check . && { $(BIN)/ruff format --check --quiet . || { echo "
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: executables help venv demo test test-faults test-guest test-others test-workflows test-postgres test-web web-libs web-pictures check format integration sim fuzz bench bench-run bench-takeover bench-depth bench-scale bench-idle bench-compare bench-jobs bench-event-loop soak soak-real bench-flood bench-bulk bench-hostile-user bench-arrays bench-dashboard bench-executor bench-slurm soak-postgres binary deb clean
+.PHONY: executables help venv demo test test-slow test-guest test-others test-workflows test-postgres test-web web-libs web-pictures check format integration sim fuzz bench bench-run bench-takeover bench-depth bench-scale bench-idle bench-compare bench-jobs bench-event-loop soak soak-real bench-flood bench-bulk bench-hostile-user bench-arrays bench-dashboard bench-executor bench-slurm soak-postgres binary deb clean
 
 help: ## Show this
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -36,13 +36,13 @@ picture: $(VENV)/.runs ## Draw the picture in the README again
 demo: $(VENV)/.runs ## Two schedulers and three workers find each other and do real work; a worker and the leader are killed
 	$(BIN)/python examples/demo.py $(ARGS)
 
-test: $(VENV)/.develops ## Everything: lint, types, layers, units, real daemons, a LAN of network namespaces where permitted
+test: $(VENV)/.develops ## Lint, types, layers, units, one real case of each story, a LAN of network namespaces where permitted
 	@log=$$(mktemp); { $(LINT); } >$$log 2>&1 & lint=$$!; \
 	$(BIN)/pytest -n $(TESTS_AT_ONCE) --dist loadfile --no-loadscope-reorder -r s $(ARGS); tests=$$?; \
 	wait $$lint; lint=$$?; cat $$log; rm $$log; exit $$((tests ? tests : lint))
 
-test-faults: $(VENV)/.develops ## Real clusters whose leaders die and whose links fail, also while files move; some five minutes
-	$(BIN)/pytest -n $(TESTS_AT_ONCE) --dist loadfile -r s -m slow tests/integration $(ARGS)
+test-slow: $(VENV)/.develops ## All other cases: failing leaders, links and machines, all mutants, the installed service; some fifteen minutes
+	$(BIN)/pytest -n $(TESTS_AT_ONCE) --dist loadfile -r s --no-loadscope-reorder -m slow $(ARGS)
 
 test-guest: $(VENV)/.develops ## Limits of tasks in a real cgroup v2: a guest of QEMU's, in a minute or two; skipped where there is none
 	@$(BIN)/python -m tests.guest; code=$$?; [ $$code = 77 ] || exit $$code

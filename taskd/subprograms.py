@@ -22,7 +22,7 @@ INTERNAL_OPTION = "--internal-process"
 # The internal programs. Each of these modules has `main(arguments)`.
 PROGRAMS = {
     "store": "taskd.store.sqlite.process",
-    "snapshot": "taskd.store.sqlite.snapshot",
+    "snapshot": "taskd.store.sqlite.online_backup",
     "handlers": "taskd.runner.handlers.process",
     "http": "taskd.runner.http_program",
     "files": "taskd.fileserver.main",

@@ -26,8 +26,16 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
+@pytest.hookimpl(tryfirst=True)  # Before tests are chosen by their markers.
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Begin with the booted machine, real daemons and the simulator. Otherwise these would run alone at the end."""
+    sampled = set()
+    for item in items:
+        if item.get_closest_marker("sampled"):
+            function = item.nodeid.partition("[")[0]
+            if function in sampled:
+                item.add_marker("slow")
+            sampled.add(function)
+    # Begin with the booted machine, real daemons and the simulator. Otherwise these would run alone at the end.
     items.sort(key=lambda item: (item.path.stem != "test_booted", item.path.parent.name not in ("integration", "sim")))
 
 

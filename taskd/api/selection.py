@@ -24,7 +24,7 @@ from taskd.store.base import Query
 IDS_MAX = 100_000  # In one request.
 ENDINGS_MAX = 100  # Ids given by their end, because each needs a search.
 ENTRIES_NAMED_MAX = 10_000  # By one range of numbers.
-ROWS_AT_ONCE = 200  # In memory: each may have some MiB of params and output.
+ROWS_AT_ONCE = 200  # Rows in memory at once. One row can have several MiB of params and output.
 JOBS_SHOWN = 10  # Of those that have the same number.
 
 _JOB_NUMBER = re.compile(r"[0-9]{9,10}")
@@ -42,7 +42,7 @@ _STATE_WORDS = {
 
 
 def named_ids(request: ApiRequest) -> list[bytes] | None:
-    """The task in the path; None if it is not a complete id."""
+    """The task id in the path of the URL, as a list of one. None if it is not a complete id."""
     task_id = parse_id(request.argument.lower())
     return None if task_id is None else [task_id]
 

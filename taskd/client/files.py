@@ -22,7 +22,7 @@ from functools import partial
 from tarfile import TarInfo
 from typing import Any, BinaryIO
 
-from taskd.client import endpoints, typed_patterns
+from taskd.client import endpoints, remembered_patterns
 from taskd.client.arrays import short_id
 from taskd.client.errors import ApiError
 from taskd.client.http1 import quote
@@ -277,14 +277,14 @@ class TaskFiles:
     def _typed_for(self, detail: TaskDetail) -> list[str] | None:
         """The patterns that this user has typed for a task, or for the task that it retries."""
         for _ in range(RETRIES_FOLLOWED_MAX):
-            typed = typed_patterns.recall(detail.array or detail.id)
+            typed = remembered_patterns.recall(detail.array or detail.id)
             original = detail.retry_of
             if typed is not None or not original:
                 return typed
             try:
                 detail = decode_detail(self.api.request(endpoints.task(original)))
             except ApiError:  # The original task was purged.
-                return typed_patterns.recall(original)
+                return remembered_patterns.recall(original)
         return None
 
     def forget(self, name: str) -> None:
@@ -328,7 +328,7 @@ def _remember_patterns(body: bytes, answer: bytes) -> None:
     tasks = json.loads(body)
     pairs = zip(json.loads(answer)["ids"], tasks if isinstance(tasks, list) else [tasks], strict=True)
     if patterns_by_id := {task_id: task["fetch"] for task_id, task in pairs if task.get("fetch")}:
-        typed_patterns.remember(patterns_by_id)
+        remembered_patterns.remember(patterns_by_id)
 
 
 class FetchedFiles:

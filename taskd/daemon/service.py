@@ -53,7 +53,7 @@ from taskd.daemon.relay.calls import Calls
 from taskd.daemon.relay.executors import ExecutorEnds
 from taskd.daemon.relay.outputs import output_request, read_answer
 from taskd.daemon.relay.relay import Relay
-from taskd.daemon.schedule_access import AccessCheck
+from taskd.daemon.schedule_owner_check import AccessCheck
 from taskd.daemon.shell import Shell, monotonic
 from taskd.daemon.status.cluster_problems import ClusterProblems
 from taskd.daemon.status.cluster_view import NO_DATABASE, ClusterViews

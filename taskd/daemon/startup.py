@@ -41,7 +41,7 @@ from taskd.daemon.logs import log
 from taskd.daemon.relay import executors
 from taskd.daemon.relay.calls import CallMessage, Calls
 from taskd.daemon.relay.outputs import PREFIX, answer_output
-from taskd.daemon.schedule_access import ACCESS_PATH, AccessCheck
+from taskd.daemon.schedule_owner_check import ACCESS_PATH, AccessCheck
 from taskd.daemon.sd_notify import Startup
 from taskd.daemon.service import DaemonService
 from taskd.daemon.shell import Shell

@@ -132,7 +132,7 @@ class Dialer:
             host, port = split_address(address)
             async with asyncio.timeout(DIAL_TIMEOUT_S):
                 await asyncio.get_running_loop().create_connection(lambda: connection, host, port)
-        except (OSError, ValueError, OverflowError):  # Down, silent, or without an address.
+        except (OSError, ValueError, OverflowError):  # The host does not answer, or cannot be resolved.
             self._mesh.dial_errors.note(address, "does not answer", monotonic() + REMEMBERED_S)
             return None
         connection.address = address

@@ -266,7 +266,7 @@ class PythonProcess:
 
     def _on_frames(self, frames: list[bytes]) -> None:
         try:
-            answer = _decode_answer(b"".join(frames))  # There is one for each task.
+            answer = _decode_answer(b"".join(frames))  # The process sends exactly one answer for each task.
         except (msgspec.DecodeError, UnicodeDecodeError):
             answer = None
         if answer is None or self.begin is None:  # A function has written to our socket.

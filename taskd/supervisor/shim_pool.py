@@ -31,7 +31,7 @@ IDLE_MAX = 32  # Shims without work. They count against their user's limit of pr
 
 
 class ShimKey(Struct, frozen=True):
-    """Assignments for which this is equal can use the same shim, one after the other."""
+    """A shim can be reused for the next assignment if both assignments have the same key."""
 
     user: TaskIdentity
     owner: str

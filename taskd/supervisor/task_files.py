@@ -72,7 +72,7 @@ def _result(path: str) -> tuple[bytes, ErrorInfo | None]:
     if not os.path.lexists(path):
         return b"", None
     try:
-        text = _read(path, RESULT_BYTES_MAX + 2)  # a line end, and one byte too many
+        text = _read(path, RESULT_BYTES_MAX + 2)  # +1 for a final newline, +1 to detect a larger result
     except OSError as error:
         problem = "it is a link" if error.errno == errno.ELOOP else error.strerror
         return b"", ErrorInfo("UnreadableResult", f"$TASKD_RESULT_FILE cannot be read: {problem}")

@@ -12,9 +12,9 @@ from taskd.core.leader import task_cache
 from taskd.core.leader.explain import explain
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks import backlog
-from taskd.core.tasks.access import SUBMITTERS_LABEL, guards
 from taskd.core.tasks.spec import Condition, Outcome, Record, TaskSpec, TaskState, decode_spec, encode
 from taskd.core.tasks.task import Task
+from taskd.core.tasks.worker_refusals import SUBMITTERS_LABEL, guards
 from taskd.protocol import messages as msg
 from tests.core.world import World, elsewhere, offer
 from tests.sim.disk import sort_out
@@ -98,7 +98,8 @@ NEEDS: dict[str, object] = {
 
 
 def test_everything_that_a_task_needs_counts_after_a_restart() -> None:
-    """A new field of TaskSpec belongs in one of the two tables. One that placement looks at, in Sorter.sift as well."""
+    """A new field of TaskSpec belongs in one of the two tables. One that placement looks at, in BacklogLoader as
+    well."""
     assert {*TaskSpec.__struct_fields__} == ELSEWHERE | NEEDS.keys()
     plain = TaskSpec("command", submitted_s=1.0)
     for name, value in NEEDS.items():

@@ -8,8 +8,8 @@ from msgspec.structs import replace
 from taskd.core import events as ev
 from taskd.core.leader.explain import WaitReason, WorkerFit, explain
 from taskd.core.settings import SchedulerSettings
-from taskd.core.tasks.access import SUBMITTERS_LABEL, guards
 from taskd.core.tasks.spec import Backoff, Outcome, TaskState
+from taskd.core.tasks.worker_refusals import SUBMITTERS_LABEL, guards
 from taskd.protocol import messages as msg
 from tests.core.world import World, offer
 

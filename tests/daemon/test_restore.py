@@ -15,7 +15,7 @@ from taskd.daemon.admin.restore import restore
 from taskd.daemon.state_dir import StateDirectory, identify
 from taskd.errors import AlreadyRunning, Conflict, StoreError
 from taskd.store.sqlite import schema
-from taskd.store.sqlite.snapshot import snapshot
+from taskd.store.sqlite.online_backup import snapshot
 from taskd.store.sqlite.store import SQLiteStore
 from tests.store.samples import commit, commit_id, task_id, task_row, unfinished
 

@@ -10,6 +10,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.integration.cluster import Cluster, Daemon, eventually
 from tests.integration.load import Load
 from tests.integration.replicas import replicas, store_of
@@ -68,6 +70,7 @@ def test_a_single_scheduler_goes_on_from_its_backup(fresh: Cluster, tmp_path: Pa
     assert (tmp_path / "ended").read_text() == "run\n", "what had ended is not run again"
 
 
+@pytest.mark.slow
 def test_an_old_copy_joins_a_cluster_and_brings_nothing_back(tmp_path: Path) -> None:
     with replicas(tmp_path / "cluster", 2, 1) as made:
         first, second = made.schedulers
@@ -97,6 +100,7 @@ def test_an_old_copy_joins_a_cluster_and_brings_nothing_back(tmp_path: Path) -> 
         eventually(lambda: rows_of(first) == rows_of(second))
 
 
+@pytest.mark.slow
 def test_a_copy_does_not_lead_while_its_original_is_running(fresh: Cluster, tmp_path: Path) -> None:
     settings = {"TASKD_NETWORK_MDNS": "false"}
     node = fresh.add("node", "scheduler", env=settings).start()

@@ -295,6 +295,7 @@ def test_a_program_says_why_it_waits_for_ever(shared: Cluster, monkeypatch, capl
             future.cancel()
 
 
+@pytest.mark.slow
 def test_a_map_survives_the_deaths_of_a_worker_and_of_the_leader(pair: Replicas):
     pair.wait_until_whole()
     first, second = pair.workers
@@ -425,6 +426,7 @@ def test_a_call_runs_again_if_the_file_with_its_result_is_lost(shared: Cluster, 
     assert len(executor.submit(os.urandom, 1 << 20).result()) == 1 << 20
 
 
+@pytest.mark.slow
 def test_a_task_that_only_a_lost_disk_had_is_submitted_again(fresh: Cluster):
     scheduler = fresh.add("alone", "scheduler,worker")
     scheduler.start()

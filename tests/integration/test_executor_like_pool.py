@@ -142,6 +142,7 @@ def programs(draw: st.DrawFn) -> str:
 
 @settings(max_examples=EXAMPLES, suppress_health_check=[HealthCheck.too_slow])
 @given(programs())
+@pytest.mark.slow
 def test_generated_programs_give_the_same_results_with_any_size_of_batch(shared: Cluster, program: str):
     found, expected = run(shared, "-c", program)
     assert found == expected

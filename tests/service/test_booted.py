@@ -49,6 +49,7 @@ def why_not() -> str:
 
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.skipif(bool(why_not()), reason=why_not()),
     pytest.mark.timeout(1200),  # The first time, a Debian is fetched.
 ]

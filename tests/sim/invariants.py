@@ -11,9 +11,9 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from taskd.core import effects as fx
-from taskd.core.tasks.access import SUBMITTERS_LABEL
 from taskd.core.tasks.arrays import is_array
 from taskd.core.tasks.spec import RAN_TWICE, Attempt, Outcome, TaskSpec, TaskState
+from taskd.core.tasks.worker_refusals import SUBMITTERS_LABEL
 from taskd.errors import TaskdError
 from taskd.protocol import messages as msg
 from taskd.protocol.messages import NOTHING_OFFERED, AttemptEnded, AttemptKey, CommitId, TaskRow, Term

@@ -55,7 +55,6 @@ from taskd.core.scheduler import Scheduler
 from taskd.core.settings import SchedulerSettings
 from taskd.core.signing import Signer
 from taskd.core.tasks import scheduling_class as class_module
-from taskd.core.tasks.access import refused_by
 from taskd.core.tasks.arrays import array_prefix_of, number_of
 from taskd.core.tasks.backlog import Backlog
 from taskd.core.tasks.class_queue import ClassQueue
@@ -64,6 +63,7 @@ from taskd.core.tasks.schedule import ScheduledRun
 from taskd.core.tasks.scheduling_class import SchedulingClass
 from taskd.core.tasks.spec import Attempt, Outcome, TaskState, decode_record, encode
 from taskd.core.tasks.task import Task
+from taskd.core.tasks.worker_refusals import refused_by
 from taskd.core.worker import worker as worker_module
 from taskd.core.worker.run_queue import Allocation, RunQueue
 from taskd.core.worker.worker import Worker

@@ -13,9 +13,9 @@ from msgspec.structs import replace
 
 from taskd.core import effects as fx
 from taskd.core import events as ev
-from taskd.core.tasks.access import SUBMITTERS_LABEL
 from taskd.core.tasks.job_numbers import SLURM_JOB
 from taskd.core.tasks.spec import Outcome, TaskSpec, TaskState, encode
+from taskd.core.tasks.worker_refusals import SUBMITTERS_LABEL
 from taskd.protocol import messages as msg
 from tests.sim.disk import covers
 from tests.sim.host import Host

@@ -51,6 +51,7 @@ def test_a_seed_replays_the_same_world_whatever_the_order_of_hashes(seed: int) -
 
 
 @pytest.mark.parametrize("name", [name for name in MUTANTS if name not in SCRIPTED_CASES])
+@pytest.mark.sampled
 def test_each_mutant_is_detected(name: str) -> None:
     result = catch(name)
     assert result is not None, f"{COMMON_SEEDS} worlds do not notice it: write one that does, in scripted_cases.py"
@@ -59,6 +60,7 @@ def test_each_mutant_is_detected(name: str) -> None:
 
 @pytest.mark.parametrize("name", SCRIPTED_CASES)
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.sampled
 def test_a_scripted_case_breaks_an_invariant_only_with_its_mutant(name: str, seed: int) -> None:
     result = play_script(name, seed)
     assert not result.invariant, f"python -m tests.sim --script {name} --seed {seed} --trace: {result.text}"

@@ -9,8 +9,8 @@ from typing import Any
 from taskd.core import effects as fx
 from taskd.core.leader import arrays as arrays_module
 from taskd.core.settings import SchedulerSettings
-from taskd.core.tasks.access import guards
 from taskd.core.tasks.spec import units
+from taskd.core.tasks.worker_refusals import guards
 from taskd.protocol import messages as msg
 from tests.sim.clients import Clients
 from tests.sim.disk import Database

@@ -12,7 +12,7 @@ from taskd.core.tasks.spec import TaskState, decode_record, decode_spec
 from taskd.errors import StoreError
 from taskd.store.base import Query
 from taskd.store.sqlite import schema
-from taskd.store.sqlite.snapshot import adopt, snapshot
+from taskd.store.sqlite.online_backup import adopt, snapshot
 from taskd.store.sqlite.store import SQLiteStore
 
 OLD = Path(__file__).parent / "schema_1.sql"

@@ -28,7 +28,7 @@ FAILURES_AT_ONCE = 100  # Rows in memory: each may have some MiB of params and o
 FAILURES_AGE_S = 86_400.0
 SHARED_S = 3.0  # All requests within this time get the same answer.
 FAILED_STATES = (int(TaskState.FAILED), int(TaskState.TIMED_OUT), int(TaskState.EXPIRED))
-CELLS_MAX = 10_000  # In one answer.
+CELLS_MAX = 10_000  # Entries of an array in one answer of `array_map`.
 LETTERS = {
     TaskState.RUNNING: "r",
     TaskState.CANCELLING: "r",

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from operator import attrgetter
+
+from msgspec.structs import asdict
 
 from taskd.api.ids import KeyedIds
 from taskd.api.service import Service
@@ -14,30 +15,26 @@ from taskd.errors import Conflict
 from taskd.protocol.messages import TaskRow, id_text
 
 ROWS_AT_ONCE = 100  # In memory, and read in less than a millisecond.
-# What a client asked for. Times are left out because they depend on the moment of submission. Defaults of handlers are
-# left out because the workers may have changed since, and `after` because `last` means another task by now.
-_content = attrgetter(
-    "type",
-    "name",
-    "queue",
-    "priority",
-    "argv",
-    "shell",
-    "http",
-    "params",
-    "env",
-    "cwd",
-    "resources",
-    "constraints",
-    "on_lost",
-    "labels",
-    "secrets",
-    "array",
-    "files",
-    "input",
-    "software",
-    "limits",
-)
+# Two submissions of one task may differ in these fields. All others are compared, so a new field is never overlooked.
+_NOT_COMPARED = {
+    "submitted_s",  # Times depend on the moment of submission.
+    "not_before_s",
+    "deadline_s",
+    "retries",  # These can be defaults of handlers, and the workers may have changed since.
+    "timeout_s",
+    "grace_s",
+    "backoff",
+    "after",  # `last` means another task by now.
+    "owner",  # These describe the submitter, who may send the task again from another place.
+    "origin",
+    "parent",
+    "submit_dir",
+    "umask",
+    "entry",  # The leader sets these.
+    "job_number",
+    "retry_of",
+    "many",
+}
 
 
 async def ids_of_key(user: str, key: str, body: bytes, service: Service) -> tuple[Callable[[int], bytes], bool]:
@@ -72,3 +69,7 @@ async def count_known(tasks: list[NewTask], service: Service) -> int:
 
         count += len(await service.time_slicer.each(compare, await service.rows(list(part))))
     return count
+
+
+def _content(spec: TaskSpec) -> dict[str, object]:
+    return {name: value for name, value in asdict(spec).items() if name not in _NOT_COMPARED}

@@ -36,7 +36,7 @@ _key_file = click.option(
 def key() -> None:
     """Show, import or replace the cluster key.
 
-    The first scheduler makes the key. A machine that only works needs no more than the worker key: whoever steals that
+    The first scheduler makes the key. A machine that only works needs no more than the worker key: a thief of that key
     cannot pose as a scheduler.
     """
 

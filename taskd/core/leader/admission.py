@@ -83,7 +83,8 @@ class Admission:
         return sum((rest for rest in self.promised.values() if rest.owner == owner), Demand(owner))
 
     def _tasks(self, owner: str) -> tuple[int, int]:
-        """How many tasks, unfinished or promised, this owner has; and how many all others have."""
+        """The unfinished tasks of this owner, and of all others. Both include admitted tasks that are not stored
+        yet."""
         own = self._counts.of_owner(owner)
         total = self._counts.total
         for rest in self.promised.values():

@@ -14,11 +14,11 @@ from taskd.core.leader.placement_rules import PlacementRule, PlacementRules
 from taskd.core.leader.stalls import deadlock_of
 from taskd.core.leader.worker_registry import KnownWorker, WorkerRegistry
 from taskd.core.scheduler import Scheduler
-from taskd.core.tasks.access import WHY
 from taskd.core.tasks.constraints import FILES_LABEL, matches
 from taskd.core.tasks.scheduling_class import Cap, SchedulingClass
 from taskd.core.tasks.spec import Outcome, TaskState
 from taskd.core.tasks.task import Task
+from taskd.core.tasks.worker_refusals import WHY
 from taskd.protocol.messages import NOTHING_OFFERED
 
 NAMED_MAX = 3  # Workers in a sentence.

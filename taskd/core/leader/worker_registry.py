@@ -8,11 +8,11 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from taskd.core.leader.policy import SchedulingPolicy
-from taskd.core.tasks.access import refused_by
 from taskd.core.tasks.constraints import matches
 from taskd.core.tasks.scheduling_class import SchedulingClass
 from taskd.core.tasks.spec import ASSIGNED
 from taskd.core.tasks.task import Task
+from taskd.core.tasks.worker_refusals import refused_by
 from taskd.protocol.messages import ATTEMPTS_MAX, NOTHING_OFFERED, AttemptKey, NodeInfo, NodeRow, Offer, Usage
 
 # A longer task gains nothing from prefetching, because sending it takes about a millisecond.
@@ -43,7 +43,7 @@ class KnownWorker:
         self.offer = NOTHING_OFFERED
         self.has_new_offer = False  # since placement last looked at the scheduling classes that no worker could run
         self.types: frozenset[str] = frozenset()
-        self.refuses = 0  # the kinds of tasks that it refuses (see tasks/access.py)
+        self.refuses = 0  # the kinds of tasks that it refuses (see tasks/worker_refusals.py)
         self.assigned: dict[bytes, Task] = {}  # in the order given
         self.foreign: dict[AttemptKey, None] = {}  # attempts of leaders whose rows are not merged yet
         self.used: dict[str, int] = {}

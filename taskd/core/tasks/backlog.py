@@ -8,9 +8,9 @@ from struct import Struct as Layout
 import msgspec
 from msgspec import Struct
 
-from taskd.core.tasks.access import kinds_of
 from taskd.core.tasks.arrays import is_array, is_entry
 from taskd.core.tasks.spec import Condition, TaskState, decode_record
+from taskd.core.tasks.worker_refusals import kinds_of
 from taskd.protocol.messages import TaskRow
 
 ID_BYTES = 16

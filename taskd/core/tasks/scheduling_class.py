@@ -3,9 +3,9 @@ class."""
 
 from __future__ import annotations
 
-from taskd.core.tasks.access import kinds_of
 from taskd.core.tasks.constraints import Constraint, parse
 from taskd.core.tasks.spec import TaskSpec
+from taskd.core.tasks.worker_refusals import kinds_of
 
 Cap = tuple[str, str]  # ("queue", its name) or ("limit", its name): see leader/policy.py
 NO_WORKER: Cap = ("worker", "")  # Stops the scheduling classes that no known worker could run.
@@ -75,7 +75,7 @@ class SchedulingClass:
         self.needs_gpus = spec.resources.get("gpus", 0) > 0
         # It asks for no cpus, so it takes one slot's share.
         self.takes_share = all(name != "cpus" for name, _ in self.needs)
-        self.kinds = kinds_of(spec.type, spec.owner, spec.origin)  # which some workers refuse (see access.py)
+        self.kinds = kinds_of(spec.type, spec.owner, spec.origin)  # which some workers refuse (see worker_refusals.py)
         self.constraints: tuple[Constraint, ...] = tuple(parse(text) for text in spec.constraints)
         self.runs_once = spec.on_lost == "fail"
         self.has_parent = bool(spec.parent)

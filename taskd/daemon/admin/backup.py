@@ -18,7 +18,7 @@ from taskd.backup_file import FORMAT, READ_BYTES, Manifest, head, tail
 from taskd.daemon.logs import log
 from taskd.errors import Conflict, DiskFull, StoreError
 from taskd.protocol.messages import NodeInfo
-from taskd.store.sqlite.snapshot import Snapshot
+from taskd.store.sqlite.online_backup import Snapshot
 from taskd.store.sqlite.store import SQLiteStore
 from taskd.values import format_instant
 

@@ -17,7 +17,7 @@ from taskd.daemon.state_dir import Identity, StateDirectory, known_identity, wri
 from taskd.errors import Conflict, StoreError
 from taskd.net.keyring import load_keys
 from taskd.net.tls import SchedulerKey
-from taskd.store.sqlite.snapshot import adopt, checkpoint
+from taskd.store.sqlite.online_backup import adopt, checkpoint
 
 DATABASE = "taskd.db"
 _PARTS = ("", "-wal", "-shm", "-journal")  # The files of one SQLite database.

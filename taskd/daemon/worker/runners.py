@@ -15,8 +15,8 @@ from taskd import paths, user_pool
 from taskd.config.settings import WorkerSection
 from taskd.core import events as ev
 from taskd.core.effects import Begin
-from taskd.core.tasks.access import SUBMITTERS_LABEL, guards
 from taskd.core.tasks.constraints import FILES_LABEL, PYTHON_LABEL
+from taskd.core.tasks.worker_refusals import SUBMITTERS_LABEL, guards
 from taskd.daemon.files import Files
 from taskd.daemon.logs import log
 from taskd.daemon.worker.availability import Availability
@@ -72,7 +72,7 @@ class WorkerRunners:
         self.files = files
         self._post_event: Callable[[ev.Event], None] | None = None  # None until `connect`
         self.availability = Availability(directory / "pause.json")
-        self.offered = settings  # the part of the offer that a reload can change
+        self._current_settings = settings  # The offer is made from these. A reload replaces them.
         self.holds_scheduler_key = holds_scheduler_key
         settings = self._settings = replace(settings, task_user=task_user(settings))
         is_for_submitters = settings.task_user == SUBMITTER
@@ -168,7 +168,7 @@ class WorkerRunners:
 
     def change(self, settings: WorkerSection) -> None:
         """The settings were read again."""
-        self.offered = settings
+        self._current_settings = settings
         self._devices.change(settings)
         self._software.change(settings)
 
@@ -195,7 +195,9 @@ class WorkerRunners:
 
     def offer(self) -> Offer:
         """What this worker can run, with labels for tasks that it refuses."""
-        found = self.availability.applied(offer(self.offered, self.pool.handlers), self.offered.hours)
+        found = self.availability.applied(
+            offer(self._current_settings, self.pool.handlers), self._current_settings.hours
+        )
         pythons = {PYTHON_LABEL + version: "yes" for version in self.python.pythons}
         found = replace(found, labels={"node": self._name} | found.labels | pythons | self._software.labels)
         found = self._devices.applied(replace(found, labels=self.gpus.labels() | found.labels))

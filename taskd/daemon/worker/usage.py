@@ -63,7 +63,7 @@ class UsageMeter:
         lines = [line for line in self._read("proc/stat").splitlines() if line.startswith("cpu")]
         if not lines:
             return 0, 0.0
-        ticks = [int(word) for word in lines[0].split()[1:9]]  # Later fields are contained in these.
+        ticks = [int(word) for word in lines[0].split()[1:9]]  # "user" and "nice" include the later guest fields.
         idle_ticks = sum(ticks[3:5])  # with iowait
         busy_ticks = sum(ticks) - idle_ticks
         load = (busy_ticks - self._busy_ticks) / max(1, sum(ticks) - self._all_ticks)

@@ -77,7 +77,7 @@ class LeftoverTasks:
     """The tasks that async calls have started on this loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, handler_packages: set[str]) -> None:
-        """`handler_packages` are the top-level packages of the handlers: not libraries, even if they are installed."""
+        """Code in `handler_packages` counts as the user's own, even if it is installed like a library."""
         import asyncio  # noqa: PLC0415  # only for async handlers
 
         self._asyncio = asyncio

@@ -48,7 +48,8 @@ class Spawned:
             self._ours = ours.pop_all()
             theirs.pop_all()  # The supervisor gets them.
         variables = dict(environment)
-        if not supervisor.is_for_others:  # Another user cannot read what our executable has unpacked.
+        # Only our own user gets the variables of the loader, because others cannot read the files that they name.
+        if not supervisor.is_for_others:
             variables = subprograms.environment(variables)
         line = CommandLine(tuple(subprograms.command("handlers", *_FILES)), variables)
         supervisor.start(StartProcess(self._name, _encode(line), len(given)), owner, given)
