@@ -69,10 +69,10 @@ class TaskRunner(Protocol):
 
 
 class WorkerContext(Struct, frozen=True):
-    """Where a worker's tasks run: the same for all of them."""
+    """The place and identity of a worker. They are the same for all its tasks."""
 
     directory: Path  # <state>/worker
-    socket: str  # of this daemon's API
+    socket: str  # the path of this daemon's API socket
     worker: str  # this worker's store id, 32 hexadecimal digits
     runs_as_submitter: bool = False  # Commands run as the users who submitted them.
 
@@ -133,7 +133,7 @@ class EndBuffer:
         self._ended.append(attempt)
 
     def lacks_files(self, key: AttemptKey, error: OSError) -> None:
-        """An attempt cannot start, because the worker cannot make or open its files."""
+        """End an attempt that cannot start because the worker cannot create or open its files."""
         self.add(not_started(key, error_info(MACHINE_ERROR, f"the worker cannot make its files: {error}")))
 
     def close(self) -> None:

@@ -38,13 +38,13 @@ from taskd.supervisor.task_files import INPUTS_VARIABLE
 
 CLOSE_S_MAX = 15.0
 KEPT_VARIABLES = ("TASKD_RESOURCE_", INPUTS_VARIABLE)  # Prefixes of the variables that the next worker needs.
-# Python would hold back what it prints to a pipe, and lose it when it is killed, which is when users need it most.
+# Python buffers its output to a pipe. Without this variable, a killed task would lose its last output.
 DEFAULT_VARIABLES = {"PYTHONUNBUFFERED": "1"}
 NOWHERE = ("", 0)  # A directory that no machine has.
 
 
 class Note(Struct, array_like=True, frozen=True):
-    """What the next worker has to know about an attempt. Without secrets."""
+    """The facts about an attempt that the worker needs after a restart. A note contains no secrets."""
 
     key: AttemptKey
     spec: TaskSpec
@@ -65,7 +65,7 @@ class CommandRunner:
         supervisor: SupervisorClient,
         files: tuple[str, str],
     ) -> None:
-        """`files` are the socket of the file process and the secret for keys of tasks."""
+        """`files` has the socket path of the file process, and the secret that signs the keys of tasks."""
         self.keeps_tasks = False  # True: commands continue after `close`.
         self._context = context
         self._on_progress = on_progress
@@ -73,8 +73,8 @@ class CommandRunner:
         self._output = output
         self._files = files
         self._supervisor = supervisor
-        self._running: dict[str, Capture] = {}  # by fencing token
-        self._unwritten: dict[AttemptKey, Capture] = {}  # of attempts whose ends are not in the journal yet
+        self._running: dict[str, Capture] = {}  # the output of running attempts, by fencing token
+        self._unwritten: dict[AttemptKey, Capture] = {}  # the output of attempts whose ends are not in the journal yet
         self._idle: asyncio.Future[None] | None = None  # awaited by close
 
     async def open(self) -> None:
@@ -87,12 +87,12 @@ class CommandRunner:
             self.start_with_files(begin, ())
 
     def terminate(self, key: AttemptKey) -> None:
-        """TERM to all processes of the attempt."""
+        """Send TERM to all processes of the attempt."""
         if (name := key.fence) in self._running:
             self._supervisor.terminate(name)
 
     def kill(self, key: AttemptKey) -> None:
-        """KILL to all that the attempt started."""
+        """Send KILL to all processes that the attempt started."""
         if (name := key.fence) in self._running:
             self._supervisor.kill(name)
 
@@ -217,7 +217,7 @@ def umask(spec: TaskSpec) -> int:
 
 
 def note(key: AttemptKey, spec: TaskSpec) -> Note:
-    """What the next worker has to know."""
+    """The facts about this attempt that the worker needs after a restart."""
     env = {name: value for name, value in spec.env.items() if name.startswith(KEPT_VARIABLES)} if spec.env else {}
     kept = TaskSpec(spec.type, resources=spec.resources, grace_s=spec.grace_s, env=env)
     return Note(key, kept)

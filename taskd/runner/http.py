@@ -35,7 +35,8 @@ from taskd.version import VERSION
 CONNECT_S_MAX = 30.0
 REDIRECTS_MAX = 5
 EXCERPT_BYTES = 1024  # How much of an error response is shown.
-_REFERENCE = re.compile(r"\$\{([A-Za-z_][A-Za-z0-9_]*)\}")  # To a secret, in the text of a header.
+# Matches a reference to a secret, ${NAME}, in the text of a header.
+_REFERENCE = re.compile(r"\$\{([A-Za-z_][A-Za-z0-9_]*)\}")
 _BODYLESS = ("GET", "HEAD", "DELETE")  # These methods have a body only if the task has params.
 
 

@@ -30,10 +30,11 @@ from taskd.supervisor.machine_check import error_type
 from taskd.supervisor.messages import CommandLine, ProcessBegan, ProcessEnded, StartProcess
 
 IDLE_S = 60.0
-IDLE_PROCESSES_MAX = 4  # Each takes about 40 MB. The slots of the worker limit the busy ones.
+IDLE_PROCESSES_MAX = 4  # Each process takes about 40 MB. The number of busy processes is limited by the worker's slots.
 CLOSE_S_MAX = 5.0
 PRINTED_BYTES_MAX = 4096  # How much of the output of a dead process is shown.
-_TRUST_VARIABLES = ("SSL_CERT_FILE", "SSL_CERT_DIR")  # The authorities that the operator has chosen for the daemon.
+# These variables name the certificate authorities that the operator has chosen for the daemon.
+_TRUST_VARIABLES = ("SSL_CERT_FILE", "SSL_CERT_DIR")
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(CallEnded).decode
@@ -101,7 +102,7 @@ class HttpProcess:
         self._calls: dict[int, asyncio.Future[CallEnded]] = {}
         self._last_number = 0
         self._idle_timer: asyncio.TimerHandle | None = None
-        with ExitStack() as opened:  # It closes everything if something fails.
+        with ExitStack() as opened:  # The stack closes all files if a step fails.
             self._printed = own(opened, make_file("taskd-http-output"))
             stdout = own(opened, os.dup(self._printed))
             stderr = own(opened, os.dup(self._printed))

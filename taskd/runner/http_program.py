@@ -31,7 +31,7 @@ class StartCall(Struct, frozen=True, tag=True):
 
 
 class CancelCall(Struct, frozen=True, tag=True):
-    """Close the connection of a call. There is no answer."""
+    """Close the connection of a call. The process does not answer this message."""
 
     number: int
 
@@ -49,7 +49,7 @@ _decode = msgspec.msgpack.Decoder(StartCall | CancelCall).decode
 
 def main(_arguments: list[str]) -> None:
     """Run the program."""
-    linux.prctl(linux.PR_SET_DUMPABLE, 0)  # Other tasks of this user must not read secrets from its memory.
+    linux.prctl(linux.PR_SET_DUMPABLE, 0)  # Other tasks of this user must not read secrets from our memory.
     asyncio.run(_serve(socket.socket(fileno=WORKER_DESCRIPTOR)))
 
 
@@ -61,7 +61,7 @@ async def _serve(worker: socket.socket) -> None:
     async def make(start: StartCall) -> None:
         try:
             ended = CallEnded(start.number, await calls.call(start.key, start.spec))
-        except Exception as error:  # It becomes the error of the task.
+        except Exception as error:  # The exception becomes the error of the task.
             ended = CallEnded(start.number, error=failure_info(error))
         running.pop(start.number, None)
         channel.send(msgspec.msgpack.encode(ended))

@@ -43,14 +43,15 @@ PROGRAM = Path(__file__).with_name("python_program.py")
 START = 'exec(compile(open(4).read(), "taskd", "exec"), {"__name__": "taskd"})'
 VERSIONS = tuple(f"3.{minor}" for minor in range(9, 20))
 IDLE_S = 60.0
-RESERVED_IDLE_S = 5.0  # For a process with reserved memory or GPUs, which other tasks may already need.
-LEAVE_S_MAX = 5.0  # For what libraries do at exit.
+# Idle time after which a process with reserved memory or GPUs exits. Other tasks may already need these resources.
+RESERVED_IDLE_S = 5.0
+LEAVE_S_MAX = 5.0  # Time for the exit hooks of libraries.
 CLOSE_S_MAX = 15.0
-WATCH_S = 1.0  # Between two checks of the size of a call's output.
+WATCH_S = 1.0  # Interval between checks of the size of a call's output.
 
 
 class Params(Struct, frozen=True):
-    """What the worker has to know of a task. The rest is for the process."""
+    """The params of a task that the worker reads. Only the Python process reads the other params."""
 
     python: str = ""  # "3.11", or a path
     executor: str = ""
@@ -58,7 +59,7 @@ class Params(Struct, frozen=True):
 
 
 class ProcessKind(Struct, frozen=True, array_like=True):
-    """Tasks for which this is equal can use the same process."""
+    """Two tasks can use the same process if they have the same ProcessKind."""
 
     owner: str
     origin: str
@@ -102,7 +103,7 @@ class PythonRunner:
         self._processes_max = processes_max
         self.ends = EndBuffer(on_progress)
         self.processes: list[PythonProcess] = []
-        self._count = 0  # of processes that were started
+        self._count = 0  # how many processes were started
 
     async def open(self) -> None:
         """Nothing is started before it is needed."""
@@ -190,21 +191,21 @@ class PythonProcess:
         """Raises OSError."""
         self.kind = kind
         self.begin: Begin | None = None
-        self.is_leaving = False  # It gets no more calls.
+        self.is_leaving = False  # True: the process gets no more calls.
         self._was_signalled = False
-        self.started_s = 0.0  # of the last attempt
+        self.started_s = 0.0  # when the last attempt started
         self._owner = owner
         self._name = name
         self._loop = asyncio.get_running_loop()
         self.gone = self._loop.create_future()
         self._timer: asyncio.TimerHandle | None = None
-        with ExitStack() as ours, ExitStack() as theirs:  # They close everything if something fails.
+        with ExitStack() as ours, ExitStack() as theirs:  # The stacks close all files if a step fails.
             streams = own(ours, make_file("taskd-python-stdout")), own(ours, make_file("taskd-python-stderr"))
             stream, their_stream = socket.socketpair()
             ours.enter_context(stream)
             given = [own(theirs, each) for each in (*map(os.dup, streams), their_stream.detach())]
             given.append(own(theirs, os.open(PROGRAM, os.O_RDONLY | os.O_CLOEXEC)))
-            theirs.pop_all()  # The supervisor gets them.
+            theirs.pop_all()  # The supervisor takes ownership of these descriptors.
             self._files = ours.pop_all()
         self._printed = MemoryCapture(*streams)
         self._channel = FrameChannel(AsyncioWatcher(), FrameStream(stream), self._on_frames, self._on_end)

@@ -29,12 +29,12 @@ import zipfile
 from collections.abc import Callable
 from typing import Any
 
-INLINE_BYTES_MAX = 192 << 10  # Of the outcomes of a task. As base64 they take 256 KiB.
+INLINE_BYTES_MAX = 192 << 10  # Size limit for the outcomes of a task that are sent inline. As base64 they take 256 KiB.
 SOURCE_BYTES_MAX = 1 << 30
 CHARS_MAX = 16 << 10
 FILES_MAX = 64
-WARNINGS_MAX = 20  # Different ones, of one call.
-BUSY = (429, 503, 507)  # The same request can succeed later.
+WARNINGS_MAX = 20  # Distinct warnings that are recorded for one call.
+BUSY = (429, 503, 507)  # After these HTTP statuses, the same request can succeed later.
 RETRY_S = 1.0
 ROOTS_MEMBER = "roots.json"
 MAIN = vars(sys.modules["__main__"])  # The global variables of the client's main program.
@@ -60,11 +60,11 @@ class Process:
         self._copy_of_modules = ""  # the directory with the copy of the client's modules
         self._initial_variables: dict[str, Any] = {}
         self._variables: object = None  # the snapshot that was loaded last
-        self._variable_names: set[str] = set()  # in that snapshot
-        self._imports: dict[tuple[str, str], Any] = {}  # what the main program has from modules, by module and name
+        self._variable_names: set[str] = set()  # the names of the variables in that snapshot
+        self._imports: dict[tuple[str, str], Any] = {}  # objects that the main program has imported, by module and name
         self._fixed_imports: set[tuple[str, str]] = set()  # imports that the initializer may have changed
         self._private_directory = ""  # The working directory, unless it is the user's.
-        self._expected_files: set[str] = set()  # in the private directory
+        self._expected_files: set[str] = set()  # the files that are expected in the private directory
 
     def answer(self, task: dict[str, Any], files: ReceivedFiles) -> dict[str, Any]:
         """Make the calls of a task. Returns how long they took, how they ended, and the first error."""
@@ -106,7 +106,8 @@ class Process:
         if "initial_variables" in work:
             self._initial_variables = self._load_variables(work["initial_variables"], files)
         if "initializer" in work:
-            self._update_variables(work, files)  # First, or they would undo what the initializer does to modules.
+            # Load the variables first. Loaded later, they would undo the initializer's changes to modules.
+            self._update_variables(work, files)
             self._fixed_imports = set(self._imports)
             initializer, arguments = files.load(work["initializer"])
             try:
@@ -116,12 +117,12 @@ class Process:
         self._is_started = True
 
     def _update_variables(self, work: dict[str, Any], files: ReceivedFiles) -> None:
-        """Replace the variables of the last snapshot, if this task has another one."""
+        """Load the variables of this task's snapshot, unless that snapshot is already loaded."""
         if "variables" not in work or work["variables"] == self._variables:
             return
         self._variables = None  # If loading fails halfway, no snapshot is complete.
         for name in self._variable_names - self._initial_variables.keys():
-            MAIN.pop(name, None)  # The main program may have deleted it.
+            MAIN.pop(name, None)  # The main program may have deleted the variable.
         self._variable_names = set(self._load_variables(work["variables"], files))
         self._variables = work["variables"]
 
@@ -219,7 +220,8 @@ class SnapshotUnpickler(pickle.Unpickler):
 
 
 def _update_imported(module: str, name: str, copy: Any) -> Any:
-    """The object of a module that the main program has imported, with the contents that it has at the client."""
+    """The object `name` that the main program has imported from `module`, updated with the contents of the client's
+    copy."""
     try:
         original = getattr(importlib.import_module(module), name)
     except (ImportError, AttributeError):
@@ -242,7 +244,7 @@ def _dumps(value: object) -> bytes:
         return pickle.dumps(value, 5)
     except Exception:
         with contextlib.suppress(ImportError):
-            import cloudpickle  # noqa: PLC0415  # It has come with the modules of the client.
+            import cloudpickle  # noqa: PLC0415  # cloudpickle is sent with the client's modules.
 
             data: bytes = cloudpickle.dumps(value, 5)
             return data
@@ -291,11 +293,11 @@ class WarningRecorder:
     def __init__(self) -> None:
         self._id = os.getpid()
         self._recorded: dict[tuple[str, str, int], tuple[Any, ...]] | None = None
-        self._modules: dict[str, str] = {}  # by file
+        self._modules: dict[str, str] = {}  # module names, by file name
         self._print = warnings.showwarning
         warnings.showwarning = self._show
         warnings.simplefilter("always")
-        for category in (ResourceWarning, ImportWarning):  # They are about this process, not about a call.
+        for category in (ResourceWarning, ImportWarning):  # These warnings are about the process, not about a call.
             warnings.simplefilter("ignore", category)
 
     def begin(self) -> None:
@@ -320,7 +322,7 @@ class WarningRecorder:
             recorded[text, filename, lineno] = _dumps_or_empty(message), text, filename, lineno, self._module(filename)
 
     def _module(self, filename: str) -> str:
-        """Filters can name the module of a warning. Code that has no module here is from the main program."""
+        """The module name of a file, for warning filters. A file without a module here belongs to the main program."""
         if filename not in self._modules:
             files = {
                 getattr(module, "__dict__", {}).get("__file__"): name for name, module in list(sys.modules.items())
@@ -396,7 +398,7 @@ def _make_read_only(directory: str) -> None:
         if _is_below(path, directory):
             raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), os.fspath(path))
 
-    if os.geteuid() == 0:  # Modes do not stop root.
+    if os.geteuid() == 0:  # File permissions do not stop root.
         sys.addaudithook(refuse_changes)
 
 
@@ -411,7 +413,7 @@ def _as_text_or_file(data: bytes, socket_path: str, key: str) -> str:
     if len(data) <= INLINE_BYTES_MAX:
         return base64.b64encode(data).decode()
     name = hashlib.sha256(data).hexdigest()
-    # Without http.client, because its import takes half as long as all others.
+    # The request is written by hand, because importing http.client would add 50% to the import time.
     head = f"PUT /v1/files/{name} HTTP/1.0\r\nHost: taskd\r\nContent-Length: {len(data)}\r\n"
     while True:  # Retry until the daemon, a scheduler and disk space are available.
         with contextlib.suppress(ConnectionError, FileNotFoundError), socket.socket(socket.AF_UNIX) as connection:
@@ -460,7 +462,7 @@ def main() -> None:
         for descriptor in descriptors:
             os.close(descriptor)
         for stream in (sys.stdout, sys.stderr):
-            with contextlib.suppress(Exception):  # A function has closed or replaced it.
+            with contextlib.suppress(Exception):  # A function may have closed or replaced the stream.
                 stream.flush()
         body = json.dumps(answer).encode()
         connection.sendall(len(body).to_bytes(4, "big") + body)

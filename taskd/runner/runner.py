@@ -75,7 +75,7 @@ class Runner:
         self._commands.keeps_tasks = False
 
     def written_down(self, ended: list[AttemptEnded]) -> None:
-        """These ends are in the journal."""
+        """Notify the runners that the ends of these attempts are in the journal."""
         self._commands.written_down(ended)
 
     def start(self, begins: list[Begin]) -> None:

@@ -63,7 +63,7 @@ class SupervisorClient:
         self, directory: Path, connect: msg.Connect, configure: msg.Configure, settings: SupervisorSettings
     ) -> None:
         """`directory` is the worker's state directory. `settings` are for a supervisor that it has to start."""
-        self.version = ""  # of the supervisor
+        self.version = ""  # the supervisor's version
         self.pid = 0
         self.user = ""  # the user that runs tasks
         self.trouble = ""  # why the supervisor does not work at the moment
@@ -78,16 +78,19 @@ class SupervisorClient:
         self._process: subprocess.Popen[bytes] | None = None
         self._owners: dict[str, ProcessOwner] = {}
         self._early: dict[str, msg.ProcessEnded] = {}  # ends that arrived before `resume` was called
-        self._unsent: list[tuple[msg.SupervisorMessage, Sequence[int]]] = []  # for the next supervisor
-        self._signals: dict[str, msg.SupervisorMessage] = {}  # the last one for each process, to send it again
+        # messages and their open files, kept until a supervisor is connected
+        self._unsent: list[tuple[msg.SupervisorMessage, Sequence[int]]] = []
+        # the last signal for each process, kept so that it can be sent again
+        self._signals: dict[str, msg.SupervisorMessage] = {}
         self._abandoned: set[str] = set()  # processes that were reported as lost, and were found again
         self._ended: list[str] = []  # processes whose ends are in the journal
         self._on_gpus: Callable[[msg.GpuReport], None] = lambda report: None
         self._keeper: asyncio.Task[None] | None = None
         self._lost = asyncio.Event()
         self._has_dismissed = False
-        self._protocol = 0  # of the supervisor
-        self._tickets: dict[str, int] = {}  # of processes that are not known to have started
+        self._protocol = 0  # the supervisor's protocol version
+        # start tickets (start_ticket.py) of the processes that are not known to have started
+        self._tickets: dict[str, int] = {}
         self._check: asyncio.Future[list[Problem]] | None = None  # the check that the supervisor has not yet answered
         self._silent_probes = 0
         self._lost_at = 0.0  # monotonic
@@ -211,7 +214,8 @@ class SupervisorClient:
             self._send(msg.CheckMemory(name, limit_bytes))
 
     def query_gpus(self, message: msg.QueryGpus, on_report: Callable[[msg.GpuReport], None]) -> None:
-        """Have nvidia-smi run. A supervisor that is away, or whose last nvidia-smi still runs, sends no report."""
+        """Ask the supervisor to run nvidia-smi. No report comes if the supervisor is disconnected, or if its last
+        nvidia-smi still runs."""
         self._on_gpus = on_report
         if self._channel is not None:
             self._send(message)
@@ -302,11 +306,11 @@ class SupervisorClient:
         self._process = None
 
     async def _reach(self) -> socket.socket:
-        """A connection to a supervisor, which is started if there is none."""
+        """Connect to the supervisor. Starts a supervisor if none is running."""
         while True:
             connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
             connection.setblocking(False)
-            # A path below a long state directory does not fit into an address.
+            # A long state directory does not fit into a Unix socket address, so use a descriptor.
             directory = os.open(self._directory, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
             own = f"/proc/self/fd/{directory}/{SOCKET_NAME}"
             try:
@@ -317,7 +321,7 @@ class SupervisorClient:
                 if self._service:
                     raise
                 if self._process is not None and self._process.poll() is not None:
-                    self._process = None  # The next try starts another one.
+                    self._process = None  # The next try starts a new supervisor.
                     raise ValueError(f"it ended at once; see {self._log_path}") from error
             finally:
                 os.close(directory)

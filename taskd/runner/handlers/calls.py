@@ -57,8 +57,8 @@ class CallRunner:
         self._runner: asyncio.Runner | None = None
         self._task: asyncio.Task[Any] | None = None
         self._tasks: LeftoverTasks | None = None
-        self._has_used_loop = False  # in this call
-        self._began_at = 0.0  # of this call, monotonic
+        self._has_used_loop = False  # whether the current call has used the event loop
+        self._began_at = 0.0  # when the current call started, monotonic
         if any(handler.is_async for handler in handlers.values()):
             self._loop()
 
@@ -136,7 +136,7 @@ class CallRunner:
         return True
 
     def close(self) -> None:
-        """End what async handlers have left on their loop."""
+        """End the asyncio tasks that async handlers have left on their event loop."""
         if self._runner is not None:
             self._runner.close()
 
@@ -205,7 +205,7 @@ class CallRunner:
         return ending
 
     def _wait_for(self, value: Coroutine[Any, Any, Any]) -> Any:
-        """The result of what an async handler has returned."""
+        """Run the coroutine that an async handler has returned, and return its result."""
         loop = self._loop()
         self._has_used_loop = True
         self._task = loop.create_task(_awaited(value))

@@ -41,7 +41,7 @@ from taskd.supervisor.messages import ProcessBegan, ProcessEnded
 FRAME_CALLS_BYTES = 256 << 10  # Larger batches of calls are split into frames, so that the first call can start early.
 LEAVE_S_MAX = 5.0  # Time for exit hooks of handlers, when a process is no longer needed.
 STDERR_TAIL_BYTES = 2000
-# The memory of a call is checked after every tenth of its age, because most calls are short, and at least this often.
+# Memory is checked again after this share of a call's age (most calls are short), or after MEMORY_CHECK_S_MAX.
 MEMORY_CHECK_SHARE = 0.1
 MEMORY_CHECK_S_MAX = 1.0
 
@@ -82,10 +82,10 @@ class Child:
         """`mark` is the name by which the supervisor knows the process. Raises OSError."""
         self.outstanding: dict[int, Begin] = {}  # by call number, in the order sent; the first call is running
         self.is_ready = False
-        self.pid = 0  # not known before it is ready
+        self.pid = 0  # 0 until the process is ready
         self.is_proved = False  # True after the process has completed a call.
         self.wants_recycling = False
-        self.is_leaving = False  # gets no more calls
+        self.is_leaving = False  # True: the process gets no more calls.
         self.is_stuck = False  # Its current call has run for at least STUCK_S (pool.py).
         self.reported_as_started = 0  # the number of the last call that was reported as started
         self.killed_for: int | None = None  # the number of the call that had to be ended
@@ -98,7 +98,7 @@ class Child:
         self.setup = setup
         self._owner = owner
         self._loop = asyncio.get_running_loop()
-        self._last = 0  # the number of the last call given
+        self._last = 0  # the number of the last call that was sent to the process
         self._memory_checked_at = 0.0  # monotonic
         self._leave_timer: asyncio.TimerHandle | None = None
         self._process = process = Spawned(supervisor, environment, mark, self)

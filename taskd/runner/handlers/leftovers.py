@@ -18,12 +18,12 @@ from taskd.supervisor import process_tree
 if TYPE_CHECKING:
     import asyncio
 
-SETTLE_S = 0.1  # For leftovers that are about to end, such as a task that was cancelled and not awaited.
+SETTLE_S = 0.1  # Time for leftovers to end by themselves, such as an asyncio task that was cancelled but not awaited.
 SETTLE_POLL_S = 0.005
-CANCEL_S = 2.0  # For the `finally` blocks of tasks that are cancelled.
-NAMES_MAX = 5  # In a warning.
+CANCEL_S = 2.0  # Time for the `finally` blocks of cancelled asyncio tasks.
+NAMES_MAX = 5  # Names of leftovers that one warning lists.
 _LIBRARY_DIRECTORIES = frozenset({"site-packages", "dist-packages"})
-# In the command lines of the helpers that multiprocessing and joblib start once for each program.
+# These modules mark the helper processes that multiprocessing and joblib start once for each program.
 _HELPER_MODULES = (b"multiprocessing.resource_tracker", b"multiprocessing.forkserver", b"loky.backend.resource_tracker")
 
 
@@ -52,7 +52,8 @@ class LeftoverProcesses:
         process_tree.signal_groups(pids + below, signal.SIGTERM)
 
     def _may_exist(self) -> bool:
-        """A check that is twenty times quicker than /proc. An orphan can only come from a child that has ended."""
+        """Whether leftovers may exist. This is twenty times quicker than reading /proc. An orphan can only come from a
+        child that has ended, so new resource usage of ended children counts too."""
         try:
             os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
         except ChildProcessError:
@@ -87,7 +88,8 @@ class LeftoverTasks:
 
     def find(self, *, has_failed: bool) -> set[asyncio.Task[Any]]:
         """The tasks that still run after SETTLE_S, except those passed to `keep`."""
-        if has_failed:  # Async generators that only the traceback had are closed by new tasks.
+        # Run the loop once: asyncio starts new tasks to close async generators that only the traceback held.
+        if has_failed:
             self._loop.run_until_complete(self._asyncio.sleep(0))
         if tasks := self._asyncio.all_tasks(self._loop) - self._kept:
             self._wait(tasks, SETTLE_S)
@@ -97,7 +99,7 @@ class LeftoverTasks:
     def is_of_library(self, task: asyncio.Task[Any]) -> bool:
         """Whether the coroutine of this task is code of an installed library, such as a connection pool."""
         frame = getattr(task.get_coro(), "cr_frame", None)
-        if frame is None:  # Compiled, for example with Cython.
+        if frame is None:  # The coroutine is compiled, for example with Cython.
             return True
         package = frame.f_globals.get("__name__", "").partition(".")[0]
         is_installed = not _LIBRARY_DIRECTORIES.isdisjoint(PurePath(frame.f_code.co_filename).parts)
@@ -118,7 +120,7 @@ class LeftoverTasks:
 
 
 def processes_warning(names: list[str]) -> str:
-    """For the report of a call whose processes were ended."""
+    """The warning for a call that left these processes running, which were then ended."""
     return (
         f"the handler left processes behind, which were ended together with its process: {_listed(names)}. "
         "Wait for them in the handler, or start them when the module is imported"
@@ -126,7 +128,7 @@ def processes_warning(names: list[str]) -> str:
 
 
 def tasks_warning(tasks: set[asyncio.Task[Any]], *, are_kept: bool) -> str:
-    """For the report of a call that has left these tasks."""
+    """The warning for a call that left these asyncio tasks running."""
     names = _listed([getattr(task.get_coro(), "__qualname__", task.get_name()) for task in tasks])
     if are_kept:
         return (

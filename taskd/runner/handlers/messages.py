@@ -18,7 +18,7 @@ from taskd.handler import Current
 from taskd.protocol.messages import AttemptKey, AttemptProgress, HandlerInfo
 from taskd.supervisor.task_files import INPUTS_VARIABLE
 
-PACKET_BYTES_MAX = 4096  # Of the control socket.
+PACKET_BYTES_MAX = 4096  # Size limit of one message on the control socket.
 
 
 class Setup(Struct, array_like=True, frozen=True):
@@ -52,7 +52,7 @@ class Call(Struct, array_like=True, frozen=True, gc=False):
     secrets: dict[str, str]
     entry: Entry | None = None
     many: bool = False  # True: `params` is a list with the params of several calls.
-    memory_bytes: int = 0  # its limit. 0: none
+    memory_bytes: int = 0  # The memory limit of the call. 0: no limit
 
     def current(self) -> Current:
         """The information about this call that the handler can read."""

@@ -42,7 +42,7 @@ from taskd.runner.supervisor_client import SupervisorClient
 from taskd.supervisor.machine_check import MACHINE_ERROR
 from taskd.supervisor.shim import out_of_memory
 
-CHECK_S = STARTED_AFTER_S  # Between two checks of busy processes.
+CHECK_S = STARTED_AFTER_S  # Interval between checks of busy processes.
 STUCK_S = 0.05  # Queued calls should not wait behind a call that has run for this long.
 STUCK_LOAD = 1000  # When a process is chosen, a stuck call counts as this many calls.
 START_SHARE_MAX = 0.01
@@ -81,7 +81,8 @@ class HandlerPool:
         self._process_manager = ProcessManager(self._start_child, setup, processes)
         self._children_started = 0
         self._waiting: list[Begin] = []  # calls that wait until a process is ready
-        self._unwanted: dict[AttemptKey, bool] = {}  # calls in processes that have to end; True: by KILL
+        # Calls that were sent to a process and have to end. The value is True if the call is to be killed.
+        self._unwanted: dict[AttemptKey, bool] = {}
         self._checker: asyncio.TimerHandle | None = None
         self._is_loading = True
         self._is_stopping = False  # True: no more calls start.
@@ -89,7 +90,7 @@ class HandlerPool:
 
     @property
     def handlers(self) -> tuple[HandlerInfo, ...]:
-        """What the processes can run."""
+        """The handlers that the processes can run."""
         return self._process_manager.handlers
 
     @property
@@ -141,7 +142,7 @@ class HandlerPool:
             self._end_unstarted(begin)
 
     def try_again(self) -> None:
-        """Start the processes that are missing now, because the machine works again."""
+        """Start the missing processes now, because the machine works again."""
         self._process_manager.try_again()
 
     async def close(self) -> None:
@@ -149,7 +150,7 @@ class HandlerPool:
         self._is_closing = True
         self.stop_starting()
         await self._process_manager.close()
-        for child in self._process_manager.children:  # Killed, and held by the kernel.
+        for child in self._process_manager.children:  # These processes were killed, but the kernel has not ended them.
             for begin in child.outstanding.values():
                 problem = error_info("Unkillable", f"process {child.pid} was killed and does not end")
                 self._ends.add(ended(begin.key, Outcome.SIGNAL, Report(signal=signal.SIGKILL, error=problem)))

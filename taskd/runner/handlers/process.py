@@ -52,16 +52,16 @@ from taskd.runner.handlers.messages import (
 from taskd.runner.handlers.shared_memory import SharedPage
 from taskd.runner.output.memory_capture import MemoryCapture
 
-FLUSH_S = 0.002  # Between two batches of results: waking the daemon costs as much as ten short calls.
-SHORT_S = 0.0005  # Calls of types that take longer than this never keep results waiting.
-UNKNOWN_S = 0.01  # The assumed duration of a type before its first calls.
+FLUSH_S = 0.002  # Interval between batches of results. Waking the daemon costs as much as ten short calls.
+SHORT_S = 0.0005  # Pending results are sent before any call whose type usually takes longer than this.
+UNKNOWN_S = 0.01  # The assumed duration of a call whose type has not run yet.
 TICK_S = 0.003  # The watcher's interval. A call that runs for a whole tick counts as slow.
 TICKS_AWAKE = 30  # The watcher goes to sleep when nothing has happened for so many ticks.
-TICKS_PRINTED = 30  # Between two checks of the size of a call's output.
-TICKS_PROGRESS = 330  # Between two reports of progress: a second.
+TICKS_PRINTED = 30  # Ticks between checks of the size of a call's output.
+TICKS_PROGRESS = 330  # Ticks between progress reports: about one second.
 TERMINATE_TRIES = 5  # The watcher waits this many ticks for a call that is about to start.
-MEMORY_CHECK_S = 0.1  # Between two checks of the memory that the process uses.
-EXIT_S = 2  # For atexit hooks and threads that are not daemons, when the process ends without being asked by the pool.
+MEMORY_CHECK_S = 0.1  # Interval between checks of the memory that the process uses.
+EXIT_S = 2  # Time for atexit hooks and non-daemon threads, when the process exits without a request from the pool.
 LEFT_STATUS = 70  # The exit code of a child that a handler forked, if that child returns from the handler.
 _STATM = "/proc/self/statm"
 
@@ -87,7 +87,7 @@ class HandlerProcess:
         self._watcher_sleeps = False
         self._kick_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         self._is_forked = False
-        self._is_leaving = False  # The last result stays in the page.
+        self._is_leaving = False  # True: the last result is not sent, and the pool reads it from the shared page.
         self._terminated = 0  # The number of the call that TERM is meant for.
 
     def run(self) -> None:
@@ -114,7 +114,8 @@ class HandlerProcess:
 
     def _prepare(self, setup: Setup) -> None:
         sys.path[:0] = setup.path
-        atexit.register(terminate_descendants)  # The first hook runs last, after those that stop helpers in good order.
+        # Hooks run in reverse order, so this hook runs after the hooks that stop helper processes gracefully.
+        atexit.register(terminate_descendants)
         loaded, problems = load(setup.modules, setup.skipped, self._page.enter)
         self._printed = MemoryCapture()
         self._caller = CallRunner(loaded, problems, self._printed)
@@ -259,7 +260,7 @@ class HandlerProcess:
         return int(os.pread(self._statm_fd, 200, 0).split()[1]) * self._page_bytes
 
     def _private_bytes(self) -> int:
-        """The memory without pages of files, which limits do not count."""
+        """The memory of this process without file-backed pages, which do not count against limits."""
         _, resident, shared, *_ = os.pread(self._statm_fd, 200, 0).split()
         return (int(resident) - int(shared)) * self._page_bytes
 
@@ -362,7 +363,7 @@ class HandlerProcess:
             for call in waiting:
                 try:
                     self._calls.remove(call)
-                except ValueError:  # The main thread was quicker.
+                except ValueError:  # The main thread has already taken the call.
                     waiting = []
         if is_unread or waiting:
             self._send_control(Taken(number, number))

@@ -17,13 +17,13 @@ from taskd.runner.handlers.messages import Ready, Setup
 from taskd.supervisor.machine_check import MACHINE_ERROR
 
 SKIPPED_MAX = 100  # Loading is given up after this many skipped steps.
-BACKOFF_S_MIN = 0.1  # Between starts that fail.
+BACKOFF_S_MIN = 0.1  # The shortest pause after a process has failed to start.
 BACKOFF_S_MAX = 30.0
 FAILURES_MAX = 3  # After this many failed starts in a row, waiting calls fail.
 PROVED_S = 10.0  # A start counts as successful if the process lived this long, or completed a call.
 LEAVE_S_MAX = 2.0  # Time for the exit hooks of idle processes when the pool closes.
 CLOSE_S_MAX = 15.0
-LOAD_AGAIN_S = 2.0  # While the machine cannot start the process that loads the modules.
+LOAD_AGAIN_S = 2.0  # Retry interval while the machine cannot start the process that loads the modules.
 
 
 class ProcessManager:
@@ -41,7 +41,7 @@ class ProcessManager:
         self._broken: tuple[str, ...] = ()  # steps of loading that end the process
         self._loader: Child | None = None  # the process that finds out which handlers exist
         self._count = count
-        self._failures = 0  # of starts, in a row
+        self._failures = 0  # failed starts in a row
         self._is_filling = False  # Whether missing processes are started. False before loading and after `close`.
         self._filler: asyncio.Handle | None = None
         self._changed = asyncio.Event()
@@ -61,7 +61,8 @@ class ProcessManager:
         """
         self._loop = asyncio.get_running_loop()
         slow: tuple[str, ...] = ()
-        self.problems = [problem for problem in self.problems if problem not in self._too_slow]  # They get another try.
+        # Slow steps get another try.
+        self.problems = [problem for problem in self.problems if problem not in self._too_slow]
         while True:
             skipped = (*self._broken, *slow)
             self._loader = child = self._start_child(msgspec.structs.replace(self._setup, skipped=skipped))
@@ -178,7 +179,7 @@ class ProcessManager:
             self._fail(f"handler processes end before they can be used: {end_of(child)}", _is_machine_at_fault(child))
 
     def try_again(self) -> None:
-        """Start what is missing without a pause, because the machine works again."""
+        """Start the missing processes without a pause, because the machine works again."""
         self._failures = 0
         if self._filler is not None:
             self._filler.cancel()

@@ -18,7 +18,7 @@ import msgspec
 from taskd.ipc.frames import HEAD_BYTES
 from taskd.runner.handlers.messages import Done, decode_done
 
-PAGE_BYTES = 4 << 20  # Of address space; memory only where it was written.
+PAGE_BYTES = 4 << 20  # Size of the mapping. Only the parts that were written use memory.
 # Offsets of eight-byte words.
 _BEGUN, _STARTED, _RESULTS, _STEP, _STDOUT, _STDERR = range(6)
 _WORDS = 8
@@ -86,7 +86,7 @@ class SharedPage:
 
     @property
     def has_results(self) -> bool:
-        """Whether results are kept that were not sent."""
+        """Whether the page has results that were not sent yet."""
         return self._words[_RESULTS] != 0
 
     def frame(self) -> memoryview:

@@ -31,7 +31,7 @@ class Spawned:
     ) -> None:
         self._supervisor = supervisor
         self._name = mark
-        with ExitStack() as ours, ExitStack() as theirs:  # They close everything if something fails.
+        with ExitStack() as ours, ExitStack() as theirs:  # The stacks close all files if a step fails.
             page_fd = own(theirs, SharedPage.make())
             self.page = SharedPage(page_fd)
             ours.callback(self.page.close)
@@ -46,9 +46,9 @@ class Spawned:
             given += own(theirs, their_control.detach()), page_fd
             self.control.setblocking(False)
             self._ours = ours.pop_all()
-            theirs.pop_all()  # The supervisor gets them.
+            theirs.pop_all()  # The supervisor takes ownership of these descriptors.
         variables = dict(environment)
-        # Only our own user gets the variables of the loader, because others cannot read the files that they name.
+        # Pass the loader's variables only to our own user, because other users cannot read the files named there.
         if not supervisor.is_for_others:
             variables = subprograms.environment(variables)
         line = CommandLine(tuple(subprograms.command("handlers", *_FILES)), variables)

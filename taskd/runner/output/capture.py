@@ -51,7 +51,8 @@ class Capture:
         return WrittenOutput(self.sizes["stdout"], self.sizes["stderr"], stdout_tail, stderr_tail)
 
     def is_in_report(self, stream: Stream) -> bool:
-        """Whether the task's record has all of this stream, so that the file is no longer needed. After the end."""
+        """Whether the task's record has all of this stream, so that the file is no longer needed. Only valid after the
+        attempt has ended."""
         return self.sizes[stream] <= (0 if self.keeps_short else OUTPUT_TAIL_BYTES)
 
     def remove(self, stream: Stream) -> None:
@@ -70,7 +71,7 @@ def first_kept(descriptor: int, size: int) -> int:
     """The offset of the first byte that was not dropped. Dropping leaves a hole at the front of a file."""
     try:
         return min(os.lseek(descriptor, 0, os.SEEK_DATA), size)
-    except OSError:  # All of it is one hole.
+    except OSError:  # The whole file is one hole.
         return size
 
 

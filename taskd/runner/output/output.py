@@ -57,7 +57,7 @@ class Output:
         return capture
 
     def release(self, capture: Capture) -> None:
-        """The report of an attempt is in the journal. Keep the outputs that are too long for it."""
+        """Call this when the attempt's report is in the journal. Keeps the outputs that are too long for the report."""
         key = capture.key.task_id, capture.key.number
         for stream in STREAMS:
             if not capture.is_in_report(stream):
@@ -79,7 +79,8 @@ class Output:
         capture = self._captures.get((task_id, number))
         path = self.archive.path(task_id, number, stream) if capture is None else capture.paths[stream]
         try:
-            descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)  # It stays valid when the file is moved or removed.
+            # The descriptor stays valid when the file is moved or removed.
+            descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         except FileNotFoundError:
             return
         try:
@@ -110,5 +111,6 @@ def _read(descriptor: int, offset: int) -> tuple[int, bytes]:
         size = os.fstat(descriptor).st_size
         start = max(offset, first_kept(descriptor, size))
         data = os.pread(descriptor, max(0, min(CHUNK_BYTES, size - start)), start)
-        if first_kept(descriptor, size) <= start:  # Otherwise the shim has dropped it meanwhile, and we have zeros.
+        # Otherwise the shim has just dropped this chunk, and we have read zeros.
+        if first_kept(descriptor, size) <= start:
             return start, data
