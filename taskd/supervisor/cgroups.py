@@ -38,7 +38,7 @@ class Group:
 
     def kill(self) -> None:
         """Kill every process in the group."""
-        # The group is gone, or the kernel is older than 5.14 and signals must suffice.
+        # The write fails if the group is gone, or if the kernel is older than 5.14. Then signals must suffice.
         with contextlib.suppress(OSError):
             _write(self.path / "cgroup.kill", "1")
 
@@ -54,7 +54,7 @@ class Group:
             return 0
 
     def cpu_s(self) -> float:
-        """Processor time of all its processes, waited for or not."""
+        """The CPU time of all processes in the group, including processes that were never waited for."""
         return _fields(self.path / "cpu.stat").get("usage_usec", 0) / 1e6
 
     def remove(self) -> None:
@@ -80,7 +80,7 @@ class Cgroups:
             if limits.memory_bytes is not None and "memory" in self.controllers:
                 _write(group.path / "memory.max", str(limits.memory_bytes))
                 _write(group.path / "memory.oom.group", "1")
-                with contextlib.suppress(FileNotFoundError):  # A kernel without swap.
+                with contextlib.suppress(FileNotFoundError):  # The file is missing if the kernel has no swap.
                     _write(group.path / "memory.swap.max", "0")
             if limits.cpus is not None and "cpu" in self.controllers:
                 _write(group.path / "cpu.weight", str(min(10_000, max(1, round(limits.cpus * 100)))))

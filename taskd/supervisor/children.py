@@ -19,7 +19,7 @@ from taskd.ipc.loop import Loop
 from taskd.supervisor import process_tree
 
 KILL_POLL_S = 0.02
-KILL_S_MAX = 10.0  # A killed process that the kernel holds for longer is left to the kernel.
+KILL_S_MAX = 10.0  # How long to wait for killed processes to end. The kernel may hold them for longer.
 EXCEPTION_STATUS = 70  # EX_SOFTWARE in sysexits.h
 
 _HANDLED_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGCHLD)
@@ -71,7 +71,7 @@ class ChildProcesses:
 
         `on_done` is called with True when all of them are gone, or with False after KILL_S_MAX.
         """
-        self._forked.pop(pid, None)  # From now on it counts as an orphan.
+        self._forked.pop(pid, None)  # From now on the child counts as an orphan.
         deadline = time.monotonic() + KILL_S_MAX
 
         def kill_orphans() -> None:

@@ -113,7 +113,8 @@ def _spawn(
 
 
 def _joining(cgroup: int | None) -> Callable[[], object] | None:
-    """What the new process does before exec. Without such a function, Popen can use vfork, which is much quicker."""
+    """The function that joins the control group before exec, or None. With None, Popen can use vfork, which is much
+    quicker."""
     if cgroup is None:
         return None
     return lambda: os.write(cgroup, b"0")

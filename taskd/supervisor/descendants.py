@@ -15,10 +15,10 @@ class Descendants:
 
     def __init__(self) -> None:
         self.first_pid = 0
-        self.status: int | None = None  # of the first process: its exit code, or minus its signal
-        self.ended_s = 0.0  # of the first process, UTC
+        self.status: int | None = None  # the exit code of the first process, or its negative signal number
+        self.ended_s = 0.0  # when the first process ended, UTC
         self.are_alive = False  # whether any process is left
-        self.cpu_s = 0.0  # of all that have ended
+        self.cpu_s = 0.0  # the CPU time of all processes that have ended
         self.memory_peak_bytes = 0  # 0: unknown
 
     def add_first(self, pid: int) -> None:
@@ -48,8 +48,8 @@ class Descendants:
         process_tree.signal_groups(pids, signal.SIGCONT)
 
     def kill(self) -> None:
-        """Send KILL to all. A process that has just made a new process group can be missed: call this until none is
-        alive."""
+        """Send KILL to all processes. A process that has just made a new process group can be missed, so repeat the
+        call until no process is alive."""
         process_tree.signal_groups(process_tree.descendants(), signal.SIGKILL)
 
     def names(self) -> list[str]:
@@ -69,6 +69,6 @@ class Descendants:
 
     def _count(self, usage: resource.struct_rusage) -> None:
         self.cpu_s += usage.ru_utime + usage.ru_stime
-        # A process begins with the peak of its parent. So a peak that does not exceed ours is not the task's.
+        # A process inherits the memory peak of its parent. So only a peak above the shim's own belongs to the task.
         if usage.ru_maxrss > resource.getrusage(resource.RUSAGE_SELF).ru_maxrss:
             self.memory_peak_bytes = max(self.memory_peak_bytes, usage.ru_maxrss * 1024)

@@ -12,7 +12,7 @@ from operator import itemgetter
 from taskd.core.tasks.spec import ErrorInfo, error_info
 from taskd.values import format_size
 
-# A disk with less free space is nearly full. A directory smaller than this is not blamed.
+# A disk with less free space than this is nearly full. A task whose directory is smaller than this is never ended.
 NEARLY_FULL_BYTES = 16 << 20
 PART_OF_DISK = 64  # On a small disk, the threshold is the disk's size divided by this number.
 PAUSE_S = 5.0  # Time to remove the directory of an ended task, before another task is ended.

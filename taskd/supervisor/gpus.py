@@ -24,7 +24,7 @@ PROGRAM = "nvidia-smi"
 GPU_QUERY = "--query-gpu=index,uuid,memory.total,memory.used,utilization.gpu,name"
 PROCESS_QUERY = "--query-compute-apps=gpu_uuid,pid,process_name"
 OUTPUT_BYTES_MAX = 1 << 20
-QUOTED_CHARS_MAX = 200  # Of the program's output, in an error message.
+QUOTED_CHARS_MAX = 200  # Characters of nvidia-smi's output that an error message quotes.
 # Desktops, and NVIDIA's own server for shared GPUs. They can be listed as compute processes, and they never end.
 IGNORED_PROGRAMS = (
     "X",
@@ -57,8 +57,8 @@ class GpuQueries:
         self._is_running = False
 
     def query(self, environment: dict[str, str], time_max_s: float) -> None:
-        """Start a helper, unless the last one still runs. A helper waits for its nvidia-smi even after it has killed
-        it. So there is at most one process that the kernel does not release."""
+        """Start a helper, unless the previous helper still runs. A helper waits for its nvidia-smi even after killing
+        it, so at most one nvidia-smi can be stuck in the kernel."""
         if self._is_running:
             return
         try:
@@ -94,7 +94,7 @@ class GpuQueries:
 def _query(
     supervisor: int, environment: dict[str, str], become_user: Callable[[], None], time_max_s: float
 ) -> msg.GpuReport:
-    """In the helper. `supervisor` is the process whose descendants belong to tasks."""
+    """Runs in the helper process. The descendants of the process `supervisor` belong to tasks."""
     program = shutil.which(PROGRAM, path=environment.get("PATH", os.defpath))
     if program is None:
         return msg.GpuReport()
@@ -169,12 +169,12 @@ def _is_outside(pid: int | None, program: str, supervisor: int) -> bool:
         return False
     if pid is None:
         return True
-    # In this order, so that a task that ends at this moment does not count.
+    # Check existence last, so that a task that ends at this moment does not count as an outside process.
     return not process_tree.is_descendant(pid, supervisor) and _exists(pid)
 
 
 def _exists(pid: int) -> bool:
-    """Also works where /proc hides the processes of other users."""
+    """Whether a process exists. This also works where /proc hides the processes of other users."""
     try:
         os.kill(pid, 0)  # Signal 0 only checks.
     except PermissionError:
@@ -185,7 +185,7 @@ def _exists(pid: int) -> bool:
 
 
 def _fields(line: str, count: int) -> list[str]:
-    """The last field is a name, which can contain commas. Raises ValueError."""
+    """Split a line into `count` fields. The last field is a name, which can contain commas. Raises ValueError."""
     fields = [field.strip() for field in line.split(",", count - 1)]
     if len(fields) != count:
         raise _unexpected(line)
@@ -193,7 +193,7 @@ def _fields(line: str, count: int) -> list[str]:
 
 
 def _number(text: str) -> int | None:
-    """None for what the driver does not know: "[N/A]", "[Not Supported]" and others."""
+    """Parse a number. None if the driver does not know the value: "[N/A]", "[Not Supported]" and others."""
     is_number = text.isascii() and text.isdecimal() and len(text) < 10
     return int(text) if is_number else None
 

@@ -28,7 +28,7 @@ from taskd.values import format_size
 MACHINE_ERROR = "MachineError"
 
 FREE_BYTES_MIN = 1 << 20
-PART_OF_DISK = 64  # A small disk needs only this part of its size.
+PART_OF_DISK = 64  # On a small disk, the required free space is the disk's size divided by this number.
 FREE_INODES_MIN = 16  # An attempt has three directories and up to six files of taskd.
 FREE_DESCRIPTORS_MIN = 16
 FREE_PROCESSES_MIN = 2  # a shim and its command
@@ -41,7 +41,7 @@ _decode_problems = msgspec.msgpack.Decoder(list[Problem]).decode
 
 
 def error_type(error: Exception) -> str:
-    """The type for the report of an attempt that this exception has kept from starting."""
+    """The error type to report for an attempt that could not start because of this exception."""
     if isinstance(error, OSError) and error.errno in _MACHINE_ERRNOS:
         return MACHINE_ERROR
     return type(error).__name__
@@ -183,7 +183,7 @@ class SupervisorCheck:
 
         def work() -> None:
             self._user.become(processes_max)
-            linux.prctl(linux.PR_SET_DUMPABLE, 0)  # Its memory is a copy of the supervisor's.
+            linux.prctl(linux.PR_SET_DUMPABLE, 0)  # The helper's memory is a copy of the supervisor's.
             found = check_disk(directory, self._path, margin), check_processes(_SUPERVISOR, os.getppid(), margin)
             os.write(write_end, msgspec.msgpack.encode([problem for problem in found if problem]))
 

@@ -47,8 +47,8 @@ class SupervisorSettings(Struct, frozen=True):
     """The settings from root, or from the worker that starts the supervisor."""
 
     directory: str
-    user: str = ""  # that tasks run as. Empty: the supervisor's own
-    allowed_uid: int = 0  # may connect, besides root and the supervisor's own user
+    user: str = ""  # The user that runs tasks. Empty: the supervisor's own user
+    allowed_uid: int = 0  # a user that may connect, in addition to root and the supervisor's own user
     submitters: str = ""  # the group whose members' tasks may run as their submitters
     processes_max: int = 16_384
     socket: str = ""
@@ -62,7 +62,7 @@ class SupervisorServer:
         self._settings = settings
         self._listener = listener
         self._loop = Loop()
-        self._channel: FrameChannel | None = None  # to the worker that was welcomed last
+        self._channel: FrameChannel | None = None  # the connection to the worker that was welcomed last
         self._identity = TaskIdentity.named(settings.user) if settings.user else TaskIdentity.own()
         _require_access(settings.directory, self._identity)
         found = delegated()
@@ -88,9 +88,11 @@ class SupervisorServer:
             self._loop.on_signal(number, self._stop)
         self._check_needed()
         self._collect_garbage()
-        gc.freeze()  # Forked processes share this memory as long as nobody writes to it.
+        gc.freeze()  # Forked processes share this memory as long as no process writes to it.
         self._loop.run()
-        self._listener.close()  # Before the connection: a worker that sees its end connects to the next supervisor.
+        # Close the listener first, because a worker reconnects as soon as its connection closes, and must reach the
+        # next supervisor.
+        self._listener.close()
         self._supervisor.close()
 
     def _collect_garbage(self) -> None:
@@ -239,11 +241,11 @@ def become(settings: SupervisorSettings) -> NoReturn:
 def main(arguments: list[str]) -> None:
     """The program. Its only argument is the JSON of SupervisorSettings."""
     settings = msgspec.json.decode(arguments[0], type=SupervisorSettings)
-    os.chdir("/")  # Tasks could enter our working directory as /proc/self/cwd, even if it is below a private one.
+    os.chdir("/")  # Tasks could enter our working directory through /proc/self/cwd, even below a private directory.
     try:
         prepare()
         most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # Shims lower it again.
+        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # Shims lower the limit again.
         listener = _listening(settings)
         SupervisorServer(settings, listener).run()
     except (OSError, ConfigError) as error:
@@ -261,7 +263,7 @@ def _listening(settings: SupervisorSettings) -> socket.socket:
         os.unlink(settings.socket)
     before = os.umask(0o177)
     try:
-        # A path below a long state directory does not fit into an address.
+        # A long state directory does not fit into a Unix socket address, so use a descriptor.
         parent = os.open(os.path.dirname(settings.socket), os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
         listener.bind(f"/proc/self/fd/{parent}/{os.path.basename(settings.socket)}")
         os.close(parent)
@@ -274,11 +276,12 @@ def _listening(settings: SupervisorSettings) -> socket.socket:
 
 
 def _owner_users(settings: SupervisorSettings, task_user: TaskIdentity) -> OwnerUsers | None:
-    """The pool, for the supervisor of the service only: daemons look for leases in its directory."""
+    """The pool of task users. Only the supervisor of the service has one, because daemons look for leases in its
+    directory."""
     if f"{settings.directory}/users" != user_pool.DIRECTORY:
         return None
     groups = task_user.groups
-    if settings.allowed_uid:  # The group of the daemon's socket, so that tasks can submit tasks.
+    if settings.allowed_uid:  # Add the group of the daemon's socket, so that tasks can submit tasks.
         groups += (pwd.getpwuid(settings.allowed_uid).pw_gid,)
     users = OwnerUsers(user_pool.Leases(), tuple(group for group in groups if group))
     return users if users.exist else None

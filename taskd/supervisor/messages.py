@@ -17,7 +17,7 @@ from msgspec import Struct
 from taskd.files.staging import FileTransfer
 from taskd.protocol.messages import Problem
 
-PROTOCOL = 2  # Supervisors without shims report 0, and those without tickets and CheckMachine 1.
+PROTOCOL = 2  # Version 1 added shims. Version 2 added start tickets and CheckMachine.
 UMASK_DEFAULT = 0o022
 
 Kind = TypeVar("Kind")
@@ -43,7 +43,7 @@ class CommandLine(SupervisorValue, frozen=True):
     """What a shim runs. The supervisor does not decode it, because a user wrote it and it contains secrets."""
 
     argv: tuple[str, ...]
-    environment: dict[str, str]  # added to that of Connect
+    environment: dict[str, str]  # added to `Connect.environment`
     cwd: str = ""  # relative to the private directory, where the command starts by default
     # The submitter's current directory: its path and inode number. The command starts there if this machine has the
     # same directory.
@@ -62,7 +62,7 @@ class Connect(SupervisorMessage, frozen=True):
 
     version: str
     worker: str  # its store id, 32 hexadecimal digits
-    environment: dict[str, str]  # of every task, before its own variables
+    environment: dict[str, str]  # the base environment of every task; a task's own variables are added
     user: str = ""  # the user that the worker expects to run tasks. Empty: any
 
 
@@ -70,28 +70,29 @@ class Configure(SupervisorMessage, frozen=True):
     """The worker's settings for all processes that start from now on."""
 
     cpus_are_shared: bool = False  # A task may use processors that others leave idle.
-    processes_max: int = 16_384  # of all tasks of a user together
+    processes_max: int = 16_384  # limit for the processes of all tasks of one user
     nice: int = 0
-    output_bytes_max: int = 1 << 30  # of one stream of a command. Beyond it, the oldest output is dropped.
+    # Size limit for each output stream of a command. Beyond it, the oldest output is dropped.
+    output_bytes_max: int = 1 << 30
 
 
 class StartProcess(SupervisorMessage, frozen=True):
-    """Start a process. Open files come with this message: for stdout, for stderr, and more. For a command, the others
-    are those of its FileTransfer. Any other process inherits up to six, as descriptors 3, 4 and so on."""
+    """Start a process. The first two open files that come with this message are stdout and stderr. For a command, the
+    remaining files belong to its FileTransfer. Any other process inherits up to six, as descriptors 3, 4 and so on."""
 
     name: str  # the fencing token of an attempt, or a unique name for a process of handlers or functions
     command: bytes  # msgpack of a CommandLine
-    descriptors: int  # how many open files come with it
+    descriptors: int  # how many open files come with this message
     # True for an attempt of a command: it outlives the worker, and its output goes through pipes. Other processes
     # write directly to their files, and are killed when the worker disconnects.
     is_command: bool = False
-    note: bytes = b""  # what the next worker has to know about it, without secrets
+    note: bytes = b""  # data about the process that the worker needs after a restart; contains no secrets
     limits: ProcessLimits | None = None
     user: str = ""  # the submitter, if the process is to run as that user. Empty: the task user
     owner: str = ""
     origin: str = ""
     timeout_s: float = 0.0  # from the start until the command has exited. 0: no limit
-    grace_s: float = 0.0  # between TERM and KILL, after the timeout
+    grace_s: float = 0.0  # time between TERM and KILL, after the timeout
     has_ticket: bool = False  # One more open file follows the others: see start_ticket.py.
 
 
@@ -108,8 +109,8 @@ class KillProcess(SupervisorMessage, frozen=True):
 
 
 class CheckMemory(SupervisorMessage, frozen=True):
-    """Kill a process and its descendants, with the outcome `oom`, if together they use more than this now. It is for
-    handler processes, whose limit changes from call to call."""
+    """Kill a process and its descendants, with the outcome `oom`, if together they now use more memory than the limit.
+    This message is for handler processes, whose limit changes from call to call."""
 
     name: str
     limit_bytes: int
@@ -158,7 +159,7 @@ class Welcome(SupervisorMessage, frozen=True):
     version: str
     pid: int
     user: str  # the user that runs tasks
-    no_groups_because: str = ""  # why there are no control groups. Empty: there are
+    no_groups_because: str = ""  # Why control groups cannot be used. Empty if they can.
     held: tuple[HeldProcess, ...] = ()
     killed: int = 0  # processes of an earlier supervisor that were ended
     submitters: str = ""  # the group whose members' tasks run as their submitters. Empty: none
@@ -172,7 +173,7 @@ class Declined(SupervisorMessage, frozen=True):
 
 
 class ProcessBegan(SupervisorValue, frozen=True):
-    """An attempt runs, or reports progress. Only for those that run for longer than a moment."""
+    """An attempt runs, or reports progress. Not sent for attempts that end within a moment."""
 
     name: str
     started_s: float
@@ -180,7 +181,8 @@ class ProcessBegan(SupervisorValue, frozen=True):
 
 
 class ProcessEnded(SupervisorValue, frozen=True):
-    """A process has ended with all its descendants. For a command, each new worker gets this until one sends Forget."""
+    """A process and all its descendants have ended. For a command, this is sent again to each new worker until a worker
+    sends Forget."""
 
     name: str
     outcome: int  # an Outcome
@@ -248,7 +250,7 @@ _TAGS = {each.__name__.lower() for each in get_args(FromWorker | FromSupervisor)
 
 
 def decode(decoder: msgspec.msgpack.Decoder[Kind], frame: bytes) -> Kind | None:
-    """None for a message of a newer version. Raises msgspec.DecodeError."""
+    """Decode a frame. Returns None for a message of a newer version. Raises msgspec.DecodeError."""
     try:
         return decoder.decode(frame)
     except msgspec.ValidationError:

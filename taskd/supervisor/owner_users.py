@@ -36,10 +36,11 @@ class OwnerUsers:
         return bool(self._identities)
 
     def user_for(self, lease: Lease) -> TaskIdentity | str:
-        """The user of this owner and origin, which is lent now if it has none. Or the reason why there is none."""
+        """The pool user for this owner and origin, which is lent now if necessary. Returns the reason as text if no
+        user is available."""
         try:
             name = self._lent.get(lease)
-            if name is None or self._leases.of(name) != lease:  # An administrator may have freed it.
+            if name is None or self._leases.of(name) != lease:  # An administrator may have freed the user.
                 return self._lend(lease)
         except OSError as error:
             return f"no system user can be lent to its owner: {error}"

@@ -29,7 +29,7 @@ def descendants(parent: int | None = None) -> list[int]:
     """The children of a process, by default of this one, their children, and so on. Parents come first."""
     children_of = _children_finder()
     found = children_of(parent or os.getpid())
-    for pid in found:  # The list grows meanwhile.
+    for pid in found:  # The loop also visits the items that it appends.
         found += children_of(pid)
     return found
 
@@ -110,7 +110,7 @@ def _proportional_bytes(pid: int) -> int | None:
 
 
 def _read_memory(pid: int, name: str) -> bytes:
-    """A file about the memory of a process. A main thread that has exited shows none, so another thread is asked."""
+    """Read a /proc file about the memory of a process. If the main thread has exited, another thread's file is read."""
     for thread in _threads(pid):
         text = _read(pid, f"task/{thread}/{name}")
         if text and not text.startswith(b"0 "):
@@ -138,7 +138,7 @@ def end_leftovers(worker: str) -> int:
 
 def _kill_if_marked(pid: int, mark: bytes) -> bool:
     try:
-        # Opened first, so that the signal cannot reach another process that gets this number.
+        # Open the pidfd first, so that the signal cannot reach another process that reuses this id.
         pidfd = os.pidfd_open(pid)
     except OSError:
         return False
@@ -186,13 +186,13 @@ def _ancestors() -> Iterator[int]:
 
 
 def _parent_of(pid: int) -> int:
-    """0 if the process has ended."""
+    """The id of the parent process. 0 if the process has ended."""
     fields_after_name = _read(pid, "stat").rpartition(b")")[2].split()
     return int(fields_after_name[1]) if fields_after_name else 0
 
 
 def _read(pid: int, name: str) -> bytes:
-    """Empty if the process has ended, or the file may not be read."""
+    """The content of a /proc file of a process. Empty if the process has ended, or the file may not be read."""
     try:
         with open(f"/proc/{pid}/{name}", "rb", buffering=0) as file:
             return file.readall()

@@ -34,9 +34,9 @@ from taskd.supervisor.task_files import AttemptDirectory
 from taskd.supervisor.workdirs import remove_contents
 from taskd.values import format_size
 
-CHECK_S = 1.0  # Between two checks of progress and memory.
-RETRY_S = 1.0  # Between two tries while files cannot be moved, or output cannot be written.
-LEFTOVERS_S = 2.0  # For processes that a command leaves behind, such as `tee` after `exec > >(tee log)`.
+CHECK_S = 1.0  # Interval between checks of progress and memory.
+RETRY_S = 1.0  # Retry interval while files cannot be transferred, or output cannot be written.
+LEFTOVERS_S = 2.0  # Time to wait for processes that a command leaves behind, such as `tee` after `exec > >(tee log)`.
 WARNINGS_MAX = 10
 WARNING_CHARS_MAX = 1000
 NO_FILES = FileTransfer(socket="", key="")
@@ -50,7 +50,7 @@ class ProcessEnvironment(Struct, frozen=True):
 
 
 def serve(supervisor: SupervisorConnection, directory: str, common: ProcessEnvironment) -> None:
-    """Run one assignment after the other, until there is no more or one has left something behind."""
+    """Run assignments in turn, until the connection closes or an assignment leaves something behind."""
     while (assignment := supervisor.next_assignment()) is not None:
         attempt = ShimAttempt(supervisor, AttemptDirectory(directory), common, *assignment)
         supervisor.send(attempt.run())
@@ -94,12 +94,12 @@ class ShimAttempt:
         self._kill_at = math.inf
         self._check_at = time.monotonic() + CHECK_S
 
-        self._signal = 0  # the last one that was meant to end the command while it ran
+        self._signal = 0  # the last signal that was sent to end the running command
         self._must_hurry = False  # True: the supervisor has asked for KILL, or is gone.
         self._ends_as: Outcome | None = None  # overrides the outcome that follows from the exit code
         self._error: ErrorInfo | None = None
         self._warnings: list[str] = []
-        self._notices: set[str] = set()  # that were written to stderr
+        self._notices: set[str] = set()  # notices that were already written to stderr
         self._returned: ReturnedFiles | None = None
         self._missed_submit_dir = False
 
@@ -324,7 +324,7 @@ class ShimAttempt:
             self._send_signal(signal.SIGKILL)
 
     def _wait_a_moment(self) -> bool:
-        """Pause before another try. Returns False if there is no time for one."""
+        """Pause before a retry. Returns False if the attempt has to end at once."""
         if not self._must_hurry:
             self._supervisor.wait(RETRY_S)
             self.processes.reap()
@@ -394,12 +394,13 @@ class ShimAttempt:
             self._fail(error_info("OutputLost", str(problem)))
 
     def _fail(self, error: ErrorInfo) -> None:
-        """End the attempt with this error, unless it already has one."""
+        """End the attempt with this error, unless the attempt already has an error."""
         self._error = self._error or error
         self._send_signal(signal.SIGKILL)
 
     def _warn(self, text: str) -> None:
-        self._warnings[WARNINGS_MAX - 1 :] = []  # The last ones are summaries, so the newest is always kept.
+        # Make room for the newest warning, because the last warnings are summaries.
+        self._warnings[WARNINGS_MAX - 1 :] = []
         self._warnings.append(encodable(text[:WARNING_CHARS_MAX]))
 
 

@@ -27,7 +27,7 @@ from taskd.supervisor.users import TaskIdentity
 from taskd.supervisor.workdirs import Workdirs
 
 IDLE_S_MAX = 5.0
-IDLE_MAX = 32  # Shims without work. They count against their user's limit of processes.
+IDLE_MAX = 32  # Limit for idle shims, because they count against their user's process limit.
 
 
 class ShimKey(Struct, frozen=True):
@@ -57,7 +57,7 @@ class ShimHandle:
         self.directory = directory
         self.pid = pid
         self.channel = channel
-        self.listener: ShimListener | None = None  # while it has an assignment
+        self.listener: ShimListener | None = None  # set while the shim has an assignment
         self.idle_since = 0.0  # monotonic
 
     def send(self, message: shim_msg.ToShim, files: Sequence[int] = ()) -> None:
@@ -103,7 +103,8 @@ class ShimPool:
         while self._idle and (self._idle[0].idle_since <= oldest or len(self._idle) > IDLE_MAX):
             handle = self._idle.pop(0)
             handle.channel.close()
-            self._workdirs.remove(handle.directory, handle.key.user.uid)  # Now, in case the supervisor exits next.
+            # Remove the directory now, in case the supervisor exits before the shim.
+            self._workdirs.remove(handle.directory, handle.key.user.uid)
 
     def _fork(self, key: ShimKey) -> ShimHandle:
         common = replace(key.common, variables={**key.common.variables, **key.user.environment()})
@@ -139,7 +140,7 @@ class ShimPool:
                 listener.on_shim_message(message)
 
     def _on_exit(self, handle: ShimHandle, status: int) -> None:
-        handle.channel.read_rest()  # It may have reported an end before it died.
+        handle.channel.read_rest()  # The shim may have reported an end before it died.
         if handle.listener is not None:
             handle.listener.on_shim_lost(_describe_exit(status))
         else:

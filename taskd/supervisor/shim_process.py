@@ -22,7 +22,8 @@ from taskd.supervisor.users import TaskIdentity
 
 SHIM_NAME = "taskd-shim"
 OOM_SCORE = 500  # From -1000 to 1000. With 500, the kernel kills a task before any daemon.
-OPEN_FILES = 1024  # The usual soft limit. Programs that need more ask for it, and old ones break with more.
+# The usual soft limit. Programs that need more files raise it, and old programs break with a higher limit.
+OPEN_FILES = 1024
 # Signals that programs send to their parent, or people send to all processes of a user. KILL and STOP cannot be caught.
 _HARMLESS_SIGNALS = (
     *(signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGTSTP),
@@ -74,7 +75,8 @@ class SupervisorConnection:
         signal.signal(signal.SIGCHLD, lambda *_: None)
 
     def next_assignment(self) -> tuple[shim_msg.Assign, list[int]] | None:
-        """The next assignment and its open files, or None at the end. Late signals for the last one are skipped."""
+        """The next assignment and its open files, or None at the end. Late signals for the previous assignment are
+        skipped."""
         while not self.is_closed:
             if not self.received:
                 self.wait(None)

@@ -20,7 +20,7 @@ def make_ticket() -> tuple[int, int]:
 
 
 def take_ticket(descriptor: int) -> bool:
-    """Whether the caller is the first to take it. Closes the descriptor."""
+    """Take the ticket, and return whether the caller was the first to do so. Closes the descriptor."""
     try:
         os.eventfd_read(descriptor)
     except BlockingIOError:

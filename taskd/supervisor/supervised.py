@@ -39,7 +39,7 @@ class SupervisedProcess:
         on_end: Callable[[SupervisedProcess, msg.ProcessEnded], None],
     ) -> None:
         self.start = start
-        self.started_s = 0.0  # UTC. 0: no shim has it yet
+        self.started_s = 0.0  # UTC. 0 until the process is assigned to a shim
         self.shim: ShimHandle | None = None
         self._files = files
         self._shims = shims
@@ -122,7 +122,7 @@ class SupervisedProcess:
 
     def _signal(self, message: msg.TerminateProcess | msg.KillProcess) -> None:
         if self.shim is None:
-            self._abort(Outcome.PREEMPTED, Report())  # Its user is still being looked up.
+            self._abort(Outcome.PREEMPTED, Report())  # The user of the process is still being looked up.
         elif not self._is_ending:
             self.shim.send(message)
 
@@ -136,7 +136,7 @@ class SupervisedProcess:
             elif isinstance(message, shim_msg.SendingResults):
                 self._timeout_overdue_at = math.inf
             elif isinstance(message, shim_msg.AssignmentEnded):
-                self.shim = None  # It may get the next assignment.
+                self.shim = None  # The shim is free for the next assignment.
                 self._finish(message.outcome, message.report, message.ended_s)
 
     def on_shim_lost(self, how: str) -> None:
@@ -147,7 +147,7 @@ class SupervisedProcess:
 
     @contextlib.contextmanager
     def _ending_on_error(self) -> Iterator[None]:
-        """A bug of ours must not leave an attempt open for ever."""
+        """End the attempt if the body raises, so that a bug in taskd cannot leave the attempt open for ever."""
         try:
             yield
         except Exception as error:
@@ -183,7 +183,7 @@ class SupervisedProcess:
         self._group = None
         if group is not None:
             outcome, report = self._add_usage(group, outcome, report)
-            group.kill()  # For processes that the shim could not end.
+            group.kill()  # Kill the processes that the shim could not end.
             group.remove()
         if outcome is not Outcome.OK and self._error is not None:
             report = replace(report, error=self._error)
@@ -195,7 +195,8 @@ class SupervisedProcess:
         self._on_end(self, ended)
 
     def _add_usage(self, group: Group, outcome: Outcome, report: Report) -> tuple[Outcome, Report]:
-        """The control group knows the usage better than the shim, and whether the kernel has killed for memory."""
+        """Take the usage from the control group, which is more exact than the shim's, and detect out-of-memory
+        kills."""
         report = replace(
             report,
             cpu_s=group.cpu_s() or report.cpu_s,
@@ -204,6 +205,6 @@ class SupervisedProcess:
         if not group.was_out_of_memory():
             return outcome, report
         limit_bytes = self.start.limits.memory_bytes if self.start.limits is not None else None
-        if limit_bytes:  # The kernel has killed all its processes, so even an exit code of 0 means nothing.
+        if limit_bytes:  # The kernel has killed the whole group, so even an exit code of 0 means nothing.
             return Outcome.OOM, replace(report, error=out_of_memory(limit_bytes))
         return (outcome if outcome is Outcome.OK else Outcome.OOM), report

@@ -35,7 +35,7 @@ from taskd.user_pool import Lease
 NICE_MAX = 19
 ANNOUNCE_S = 0.01  # A process that ends sooner is only reported as ended.
 MONITOR_S = 0.25
-STOP_GRACE_S = 10.0  # Between TERM and KILL when the supervisor itself is stopped.
+STOP_GRACE_S = 10.0  # Time between TERM and KILL when the supervisor itself is stopped.
 
 
 class _Ended(Struct, frozen=True):
@@ -72,7 +72,7 @@ class Supervisor:
         self._send = send
         self._task_user = task_user
         self._owner_users = owner_users
-        self._is_user_named = False  # by the settings of the worker
+        self._is_user_named = False  # whether the worker's settings name the task user
         self._cgroups = cgroups
         self._processes_max = processes_max
         self._users = UserLookup(children, submitters)
@@ -149,7 +149,8 @@ class Supervisor:
         self._common = replace(self._common, settings=settings)
 
     def on_start(self, message: msg.StartProcess, files: list[int]) -> None:
-        """Start a process, unless the worker has withdrawn the request, or one with this name is known."""
+        """Start a process, unless the worker has withdrawn the request, or a process with this name is already
+        known."""
         is_withdrawn = message.has_ticket and not take_ticket(files.pop())
         if is_withdrawn or message.name in self._processes or message.name in self._ended:
             close_all(files)
@@ -193,7 +194,8 @@ class Supervisor:
             process.check_memory(message)
 
     def on_query_gpus(self, message: msg.QueryGpus) -> None:
-        """Run nvidia-smi with the environment of tasks. Their user must not read the variables of this process."""
+        """Run nvidia-smi with the environment of tasks, because the task user must not see the supervisor's
+        variables."""
         self._gpus.query(self._common.variables, message.time_max_s)
 
     def check_machine(self, margin: int, on_done: Callable[[list[Problem]], None]) -> None:
@@ -201,7 +203,7 @@ class Supervisor:
         self._check.run(margin, self._common.settings.processes_max, on_done)
 
     def on_forget(self, message: msg.Forget) -> None:
-        """These ends are in the journal of the worker."""
+        """Forget attempts whose ends are in the worker's journal."""
         for name in message.names:
             self._ended.pop(name, None)
 

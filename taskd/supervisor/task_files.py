@@ -15,7 +15,8 @@ import msgspec
 from taskd.core.tasks.spec import RESULT_BYTES_MAX, ErrorInfo, error_info
 from taskd.protocol.messages import AttemptProgress
 
-INPUTS_VARIABLE = "TASKD_INPUTS"  # Has the path of a file with the results of the tasks that this one waited for.
+# This variable has the path of a file with the results of the tasks that the current task waited for.
+INPUTS_VARIABLE = "TASKD_INPUTS"
 ERROR_BYTES_MAX = 64 << 10  # The rest of an error is not read.
 PROGRESS_BYTES_MAX = 4096  # Only the end of the progress file is read.
 

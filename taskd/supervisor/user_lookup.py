@@ -16,7 +16,8 @@ from taskd.supervisor.users import TaskIdentity, check_submitter
 
 ANSWER_S_MAX = 5.0
 REMEMBERED_S = 60.0
-REFUSAL_REMEMBERED_S = 5.0  # Short, because an administrator may be adding the user to the group right now.
+# How long a refusal is cached. Short, because an administrator may be adding the user to the group right now.
+REFUSAL_REMEMBERED_S = 5.0
 
 OnFound = Callable[[TaskIdentity | str | OSError], None]
 
@@ -33,8 +34,8 @@ class UserLookup:
         self._asking: dict[str, list[OnFound]] = {}
 
     def find(self, name: str, on_found: OnFound) -> None:
-        """Call `on_found` with the user, or with the reason why tasks cannot run as this user. At once if it is
-        known."""
+        """Call `on_found` with the user, or with the reason why tasks cannot run as this user. If the answer is cached,
+        the call happens at once."""
         now = time.monotonic()
         self._known = {each: known for each, known in self._known.items() if known[1] > now}
         if name in self._known:

@@ -46,7 +46,7 @@ class TaskIdentity(Struct, frozen=True):
         """The user of this process."""
         try:
             return _identity(pwd.getpwuid(os.getuid()), tuple(os.getgroups()))
-        except KeyError:  # As in a container that was started with a number.
+        except KeyError:  # The user id has no passwd entry, as in a container started with a numeric user.
             home = os.environ.get("HOME", "/")
             return cls(str(os.getuid()), os.getuid(), os.getgid(), tuple(os.getgroups()), home, "/bin/sh")
 
@@ -70,7 +70,7 @@ class TaskIdentity(Struct, frozen=True):
         os.setresgid(self.gid, self.gid, self.gid)
         os.setresuid(self.uid, self.uid, self.uid)
         linux.prctl(linux.PR_SET_NO_NEW_PRIVS, 1)
-        # The kernel keeps the inheritable capabilities, and the others too if it was asked to keep them.
+        # After the switch, the kernel keeps the inheritable capabilities, and on request all others too.
         linux.drop_capabilities()
 
 
@@ -104,7 +104,7 @@ def check_submitter(name: str, group: str) -> TaskIdentity:
 def _look_up(name: str) -> TaskIdentity:
     try:
         entry = pwd.getpwnam(name)
-    except (KeyError, ValueError):  # The name has a NUL.
+    except (KeyError, ValueError):  # ValueError: the name contains a NUL.
         entry = None
     if entry is None or entry.pw_name != name:  # Some directory services match "ALICE" to "alice".
         raise ValueError("there is no such user on this machine")

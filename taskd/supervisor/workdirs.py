@@ -14,7 +14,7 @@ from collections import defaultdict
 from taskd import linux
 from taskd.supervisor.children import ChildProcesses
 
-REMOVE_S_MAX = 600.0  # A million files take 20 s.
+REMOVE_S_MAX = 600.0  # Time limit for removing directories. A million files take 20 s.
 _NO_GROUP = 65534
 _OPEN_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 
@@ -62,7 +62,7 @@ class Workdirs:
                 os.setgroups(())
                 os.setresgid(_NO_GROUP, _NO_GROUP, _NO_GROUP)
                 os.setresuid(uid, uid, uid)
-            linux.prctl(linux.PR_SET_DUMPABLE, 0)  # Its memory is a copy of the supervisor's.
+            linux.prctl(linux.PR_SET_DUMPABLE, 0)  # The helper's memory is a copy of the supervisor's.
             for path in paths:
                 remove_contents(path)
 
