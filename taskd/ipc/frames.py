@@ -13,7 +13,7 @@ import struct
 from collections import deque
 from collections.abc import Iterable, Sequence
 
-HEAD_BYTES = 4  # Before each frame: its length, big-endian.
+HEAD_BYTES = 4  # Each frame starts with its length, a big-endian number of this size.
 FRAME_BYTES_MAX = 16 << 20
 READ_BYTES = 256 << 10
 _SEND_BYTES = 256 << 10  # Frames are joined up to this size.
@@ -105,7 +105,8 @@ class FrameStream:
                 found = array.array("i")
                 found.frombytes(content[: len(content) - len(content) % found.itemsize])
                 self._descriptors.extend(found)
-        if flags & socket.MSG_CTRUNC:  # Out of descriptors, and it is unknown which frames lost theirs.
+        # This process is out of descriptors, and cannot tell which frames lost their files.
+        if flags & socket.MSG_CTRUNC:
             data = b""
         if not data:
             raise EOFError

@@ -153,7 +153,7 @@ class FrameChannel:
 
     @property
     def is_open(self) -> bool:
-        """False after `close`, and after the end of the other side."""
+        """False after `close`, and after the peer has closed the connection."""
         return self.stream.fileno() >= 0
 
     def send(self, body: bytes, descriptors: Sequence[int] = ()) -> None:
@@ -200,7 +200,8 @@ class FrameChannel:
         self._will_flush = False
         if self.stream.fileno() < 0:
             return
-        with contextlib.suppress(OSError):  # The other end is gone. `receive` finds what it sent before, and the end.
+        # If the peer is gone, `receive` still returns its last frames and then reports the end.
+        with contextlib.suppress(OSError):
             self.stream.flush()
         if self.is_full != self.stream.is_behind:
             self.is_full = self.stream.is_behind
