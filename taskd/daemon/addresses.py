@@ -17,14 +17,14 @@ from taskd.net.connection import monotonic
 from taskd.net.mesh import Mesh
 from taskd.private_files import read_private, save_private
 
-SAVE_EVERY_S = 30.0  # If this process is killed, nodes that came after the last save are unknown again.
+SAVE_EVERY_S = 30.0  # If this process is killed, it forgets the nodes that connected after the last save.
 
 
 class _Kept(Struct):
     """The content of the file."""
 
     hosts: dict[str, float] = {}  # addresses of known nodes, and when a node was last there, UTC
-    schedulers: dict[int, str] = {}  # by node id: where they were reached
+    schedulers: dict[int, str] = {}  # the address at which each scheduler was reached, by node id
 
 
 _decode = msgspec.json.Decoder(_Kept).decode

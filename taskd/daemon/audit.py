@@ -22,7 +22,7 @@ from taskd.core.effects import Forged
 from taskd.daemon.logs import log
 from taskd.net.refusal_log import RefusalLog
 
-TEXT_CHARS_MAX = 1000  # Of a path or a query.
+TEXT_CHARS_MAX = 1000  # Length limit for the path or the query in one entry.
 _SUBMISSION = "/v1/tasks"
 
 _encode = msgspec.json.Encoder().encode

@@ -43,7 +43,7 @@ def check_for_earlier_state(path: Path, roles: Sequence[Role]) -> None:
     for other in sorted(base.iterdir()):
         if other == path or not _has_state(other, missing) or _is_of_another_machine(other):
             continue
-        if _is_in_use(other):  # Probably by a clone of this machine, with the same machine id.
+        if _is_in_use(other):  # Probably in use by a clone of this machine, with the same machine id.
             advice = f"if {other.name} was the name of this machine, stop both daemons and replace {path} by {other}"
             log("warning", "this daemon starts with an empty state directory", advice=advice)
             continue
@@ -65,7 +65,7 @@ def _has_state(directory: Path, roles: Sequence[Role]) -> bool:
 
 
 def _is_of_another_machine(directory: Path) -> bool:
-    """False if that is not known."""
+    """Whether another machine uses this directory. False if unknown."""
     theirs = _read(directory / _MACHINE_NAME)
     ours = _machine()
     return bool(theirs and ours) and theirs != ours
@@ -102,7 +102,7 @@ def _machine() -> str:
 
 
 def _read(path: Path) -> str:
-    """Empty if the file cannot be read."""
+    """The text of a file. Empty if the file cannot be read."""
     try:
         return path.read_text(errors="replace").strip()
     except OSError:

@@ -48,8 +48,8 @@ from taskd.store.base import Query, Store
 
 PORT_DEFAULT = 7712
 PEER_CHECK_S = 0.5  # How soon the file process learns of schedulers that connect or disconnect.
-PROBE_S = 20.0  # Between two tries of the leader's port for files.
-PROBE_AGAIN_S = 5.0  # The same while it is closed.
+PROBE_S = 20.0  # Interval between probes of the leader's file port.
+PROBE_AGAIN_S = 5.0  # Interval between probes while that port is closed.
 PROBE_TIMEOUT_S = 3.0
 DEFER_S = 10
 RETRY_S = 1.0
@@ -57,7 +57,7 @@ DOWNLOAD_RETRY_TIMEOUT_S = 60.0
 DOWNLOADS_MAX = 3
 PURGE_S = 600.0
 ROWS_MAX = 1000  # Rows in one read.
-COUNTS_AT_ONCE = 4  # Requests for the copies of one submission. The process limits our connections.
+COUNTS_AT_ONCE = 4  # Concurrent requests for the copies of one submission. The file process limits our connections.
 IDLE_S = 300.0  # Archives that were used more recently are not freed: their task or result may not be written yet.
 _UNFINISHED = tuple(set(TaskState) - FINAL)
 _NAMES = re.compile(NAME_PATTERN.encode())
@@ -79,23 +79,27 @@ class Files:
         self.config = config  # with finished_age_max from the last reload
         self._directory = directory
         self._node = node
-        # The user of tasks may not be allowed to use the API, but has a key. The file process rejects other users.
+        # The task user may lack access to the API, but tasks have keys. The file process itself rejects other users.
         mode = 0o666 if "worker" in node.roles else config.api.socket_mode
         self.socket = paths.files_socket(api_socket)
         if (path := Path(self.socket)).is_socket():
-            path.unlink()  # The file process of a dead daemon may still listen. The lock of the API socket is ours.
+            # The file process of a dead daemon may still listen here. Removal is safe, because we hold the API socket's
+            # lock.
+            path.unlink()
         self._listeners = [open_socket(path, mode, config.api.socket_group)[0]]
         if "scheduler" in node.roles:
             self._listeners.append(_open_port(config.network.listen))
             self.port = self._listeners[1].getsockname()[1]
         self._process: subprocess.Popen[bytes] | None = None
-        self._control: socket.socket | None = None  # to the file process, while it runs
-        self._cluster = Cluster(None, ())  # the last one that was sent to a running file process
-        self._closed_port: FilesPort | None = None  # of the leader, at the last probe of a worker
+        self._control: socket.socket | None = None  # the connection to the file process, while it runs
+        self._cluster = Cluster(None, ())  # the last Cluster that was sent to a running file process
+        # the leader's file port, if this worker's last probe found it closed
+        self._closed_port: FilesPort | None = None
         self._start_error = ""
         self._comparison: Comparison | None = None  # the last report of the file process
-        self._needed_by: dict[str, bytes] = {}  # by old archive: the task that needed it at the last purge
-        self._deleting = asyncio.Lock()  # Held for one archive, so that no task that needs it is accepted meanwhile.
+        self._needed_by: dict[str, bytes] = {}  # for each old archive, the task that needed it at the last purge
+        # Held while an archive is deleted, so that no task that needs the archive is accepted meanwhile.
+        self._deleting = asyncio.Lock()
 
     # -- For tasks -----------------------------------------------------------------------------------------------------
 
@@ -105,7 +109,7 @@ class Files:
         Raises OSError and TaskdError; Unavailable only after a minute.
         """
         store = ArchiveStore(self._directory, self.config)
-        for _ in range(DOWNLOADS_MAX):  # In a small cache, another download can evict it before we open it.
+        for _ in range(DOWNLOADS_MAX):  # In a small cache, another download can evict the archive before we open it.
             if not store.renew(name):
                 await self._download(name)
             with contextlib.suppress(FileNotFoundError):
@@ -225,7 +229,7 @@ class Files:
             has_changed = cluster != self._cluster
             self._cluster = cluster
             if self._process is None and self.port and ports and self._has_archives():
-                self._start(mesh)  # Its first request starts the processes of the other schedulers.
+                self._start(mesh)  # The first request of our file process makes the other schedulers start theirs.
             elif self._process is None:
                 for each in self._listeners:
                     asyncio.get_running_loop().add_reader(each, self._start, mesh)
@@ -244,7 +248,7 @@ class Files:
             await shell.subscriptions.wait_for_leader(PEER_CHECK_S)
 
     def reload(self) -> None:
-        """End the process. The next one has the current keys and settings."""
+        """End the file process. The next file process starts with the current keys and settings."""
         if self._process is not None:
             self._process.kill()
 
@@ -293,7 +297,8 @@ class Files:
         assert self._control is not None
         try:
             self._control.send(msgspec.msgpack.encode(message))
-        except OSError:  # The process has ended, or has long stopped reading. The next process gets this at its start.
+        except OSError:
+            # The file process has ended or has long stopped reading. The next one gets this message at its start.
             self.reload()
 
     def _on_readable(self, control: socket.socket) -> None:
@@ -314,7 +319,7 @@ class Files:
         asyncio.get_running_loop().remove_reader(self._control)
         self._control.close()
         self._control = None
-        self._process.kill()  # It may still wait for its disk.
+        self._process.kill()  # The process may still be waiting for its disk.
         self._process.wait()
         self._comparison = None
         self._process = None
@@ -399,7 +404,7 @@ async def _names_of_schedules(metadata: MetadataTable) -> set[str]:
 
 
 async def _tasks_that_name(names: set[str], store: Store, query: Query) -> AsyncIterator[tuple[str, TaskRow]]:
-    """Each of these archives with each task that names it. Ends early if the caller empties `names`.
+    """Yield (archive, task) for each task that names one of these archives. Ends early if the caller empties `names`.
 
     The store returns short slices, and a thread searches them, so that the event loop is not blocked.
     """

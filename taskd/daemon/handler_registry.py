@@ -10,7 +10,7 @@ from taskd.core.leader.worker_registry import KnownWorker
 from taskd.errors import InvalidRequest
 from taskd.param_schema import SCHEMA_BYTES_MAX, Checker
 
-SCHEMAS_MAX = 8  # For one type. Preparing the check for 64 KiB of schemas takes up to 30 ms.
+SCHEMAS_MAX = 8  # Schemas checked for one task type. Preparing the check for 64 KiB of schemas takes up to 30 ms.
 CHECKERS_MAX = 1000
 
 _checker = lru_cache(CHECKERS_MAX)(Checker)

@@ -53,7 +53,7 @@ class Https:
         context = server_context(self._certificate, self._key)
         fingerprint = fingerprint_of(self._certificate)
         try:
-            with ExitStack() as opened:  # All of them, or none.
+            with ExitStack() as opened:  # If one address fails, the sockets of the others are closed.
                 sockets = [opened.enter_context(_listen(address)) for address in self._api.listen]
                 opened.pop_all()
         except AlreadyRunning as error:
@@ -79,7 +79,8 @@ class Https:
                 self._certificate_error = error.message
 
     def problems(self) -> list[Problem]:
-        """A certificate that cannot be read. A port that is in use is normal on a machine with two daemons."""
+        """Report a certificate that cannot be read. A port in use is not reported: that is normal with two daemons on
+        one machine."""
         if not self._certificate_error:
             return []
         return [Problem("https", f"HTTPS is off: {self._certificate_error}", "check [api] certificate there")]

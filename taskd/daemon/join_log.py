@@ -14,7 +14,7 @@ from taskd.net.mesh import Mesh
 
 NO_LEADER_WARNING_S = 5.0  # Longer than a change of leaders takes.
 REPEAT_S_MAX = 3600.0
-TRIED_MAX = 8  # In one log line.
+TRIED_MAX = 8  # Addresses that one log line lists as tried.
 
 
 async def report_leader(shell: Shell, name_of: Callable[[int], str]) -> None:

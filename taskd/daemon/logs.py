@@ -16,7 +16,7 @@ from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import IO, Any
 
-VALUE_CHARS_MAX = 2000  # Of one field, for example an error from a peer.
+VALUE_CHARS_MAX = 2000  # Length limit for one field, for example an error from a peer.
 
 _LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
 # The numbers of syslog. journald reads them at the start of a line.
@@ -65,8 +65,8 @@ def set_level(level: str) -> None:
 
 
 class _Handler(logging.StreamHandler[IO[str]]):
-    """Writes lines. For journald, each starts with its level. Errors are ignored, because there is no place left to
-    report them."""
+    """Writes log lines. For journald, each line starts with its level. Write errors are ignored, because they cannot be
+    logged."""
 
     def __init__(self, stream: IO[str], is_journal: bool) -> None:
         super().__init__(stream)

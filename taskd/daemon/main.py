@@ -49,11 +49,13 @@ from taskd.store.base import Store
 from taskd.version import VERSION
 
 KEY_POLL_S = 0.2
-WRONG_SETTINGS = 2  # The same as for a wrong option: retrying is useless, and service managers are configured not to.
+# The exit code for invalid settings, as for a wrong option. Service managers are configured not to restart after it.
+WRONG_SETTINGS = 2
 # New objects before the next garbage collection; the default is 700. There is little garbage in cycles, and checking
 # all tasks again and again took an eighth of the leader's time.
 GARBAGE_THRESHOLD = 50_000
-STOP_MARGIN_S = 10.0  # In addition to the grace period of running tasks. Then the process ends in any case.
+# Time to stop, in addition to the grace period of running tasks. Then the process ends in any case.
+STOP_MARGIN_S = 10.0
 
 
 def run(roles: tuple[Role, ...], config_path: Path | None, overrides: dict[str, object]) -> int:
@@ -111,7 +113,7 @@ class Daemon:
         self._is_restarting = False
         self._reload_problems: list[Problem] = []
         self._stop_wanted = asyncio.Event()
-        self._was_signalled = False  # by TERM or INT
+        self._was_signalled = False  # whether TERM or INT was received
         self._hurry_wanted = asyncio.Event()
         self._reload_wanted = asyncio.Event()
 
@@ -120,7 +122,8 @@ class Daemon:
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._on_stop)
-        # USR2 announces a restart. Before this handler is set, the signal ends the process, and tasks continue too.
+        # USR2 announces a restart. If it arrives before this handler is set, it ends the process, and tasks still
+        # continue.
         loop.add_signal_handler(signal.SIGUSR2, self._on_restart)
         loop.add_signal_handler(signal.SIGHUP, self._on_hangup, sys.stderr.isatty())
         async with AsyncExitStack() as stack:
@@ -158,7 +161,7 @@ class Daemon:
             try:
                 made.save(path)
             except ConfigError:
-                keys = self._load_keys()  # Another first scheduler was faster, so its key is ours.
+                keys = self._load_keys()  # Another scheduler created the key first, so use that key.
                 if keys is None:
                     raise
             else:

@@ -19,7 +19,7 @@ from taskd.errors import ConfigError, Forbidden, TaskdError
 from taskd.tokens import TokenFile
 
 ACCESS_PATH = "/internal/access"
-ANSWER_S_MAX = 2.0  # A run is late by this much if the node, or its directory of users, hangs.
+ANSWER_S_MAX = 2.0  # Time to wait for the user's node. A run is this late if the node or its user database hangs.
 GONE = 410
 
 
@@ -32,7 +32,7 @@ class AccessCheck:
         self._calls = calls
         self._tokens = TokenFile(tokens)
         self._may_connect = may_connect
-        self._lookups = asyncio.Semaphore(2)  # A directory of users that hangs must not take all threads.
+        self._lookups = asyncio.Semaphore(2)  # A user database that hangs must not block all threads.
 
     async def has_ended(self, access: Access) -> bool:
         """Whether the node of this access reports that the token or the user is not accepted any more."""

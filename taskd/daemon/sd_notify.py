@@ -21,10 +21,12 @@ from taskd.daemon.service import DaemonService
 
 STATUS_S = 5.0
 LEADERLESS_STATUS_S = 0.2
-UNWELL_POLL_S = 1.0  # More often than watchdog pings are due, because most problems pass.
+# Check interval while the daemon is unhealthy. Shorter than the watchdog's, because most problems pass.
+UNWELL_POLL_S = 1.0
 # A very busy disk may need this long for a commit. A stuck writer never finishes.
 COMMIT_S_MAX = 20.0
-# Times `peer_timeout_s`. If the connection were read at all, it would have been closed by then.
+# A peer silent for this many times `peer_timeout_s` means that the daemon is stuck: otherwise it would have closed the
+# connection.
 SILENCE_FACTOR = 3.0
 ANSWER_S_MAX = 10.0
 
@@ -261,5 +263,5 @@ def _watchdog_s(environ: Mapping[str, str]) -> float | None:
 
 
 def _status(text: str) -> str:
-    """One line, so that it cannot contain other messages."""
+    """The status as one line, so that it cannot contain other sd_notify messages."""
     return "STATUS=" + "".join(char if char.isprintable() else " " for char in text)[:STATUS_CHARS_MAX]

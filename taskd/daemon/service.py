@@ -70,9 +70,11 @@ from taskd.store.base import Query, Store
 READ_WAIT_S = 1.0
 AWAY_CHECK_S = 1.0
 DISK_CHECK_S = 1.0
-ROWS_AT_ONCE = 200  # In memory: each may have some MiB of params and output.
-PART_TASKS = 500  # Parts of a longer list. Tasks of other users wait for one part, on the leader and on its standby.
-WRITTEN_TASKS = 1000  # Tasks of all lists that are being written.
+ROWS_AT_ONCE = 200  # Rows in memory at once. One row can have several MiB of params and output.
+# A long list is written in parts of this many tasks. Tasks of other users wait for one part, on the leader and on its
+# standby.
+PART_TASKS = 500
+WRITTEN_TASKS = 1000  # Tasks that may be written at once, in all lists together.
 
 
 class DaemonService:
@@ -281,7 +283,7 @@ class DaemonService:
         with self._scheduler.outbox.recent_changes.reading():
             known = await self._known(tasks)
             if shell.term != term:
-                raise NoLeader()  # What another leader has accepted since is not in `known`.
+                raise NoLeader()  # `known` lacks the tasks that another leader has accepted meanwhile.
             new = [task for task in tasks if task.id not in known] if known else tasks
             shell.newest_id = max(shell.newest_id, *(task.id for task in tasks))
             if is_first and (new or rest is not None):
@@ -296,8 +298,8 @@ class DaemonService:
         return Receipt(known, "replicated" if durability == "replicated" else "local")
 
     async def _known(self, tasks: list[ev.NewTask]) -> set[bytes]:
-        """The ids that are durable. Ids are ordered by time, so one above all stored ids is new, and the disk is not
-        read."""
+        """The ids of the tasks that are already stored. Ids are ordered by time, so an id above all stored ids is new
+        and needs no disk read."""
         ids = [task.id for task in tasks]
         return await self._store.existing(ids) if min(ids) <= self._shell.newest_id else set()
 
@@ -377,16 +379,18 @@ class DaemonService:
         for row in rows:
             if TaskState(row.state).is_final:
                 watch.add_ended(change_of(row))
-        if len(rows) < len(ids):  # The caller has checked that entries are to come.
+        # A missing row may be an array entry that is still to come, which the caller has checked.
+        if len(rows) < len(ids):
             unknown = set(ids) - {row.id for row in rows}
             is_new = self._scheduler.outbox.is_outdated
             watch.drop([task_id for task_id in unknown if not (is_entry(task_id) or is_new(task_id, None))])
 
     def is_provisional(self, ended_s: float, decided_by: int) -> bool:
         if self._shell.leader is not None and not self.leads:
-            return False  # Ensured by `own_reads`.
+            return False  # A standby answers reads only if it is in sync and sees all schedulers: see `own_reads`.
         now = monotonic()
-        if now - self._away_checked_s > AWAY_CHECK_S:  # Lists ask for a thousand rows at once.
+        # Cached, because a task list calls this for a thousand rows at once.
+        if now - self._away_checked_s > AWAY_CHECK_S:
             self._away_checked_s = now
             self._away = self._scheduler.away(now)
         return is_doubtful(ended_s, decided_by, self._away)

@@ -37,10 +37,10 @@ from taskd.store.journal.journal import Journal
 
 CLOCK_CHECK_S = 0.5
 CLOCK_STEP_S = 0.05  # If UTC moves by more than this against the monotonic clock, the clock was set.
-STALL_S = 1.25  # The default.
+STALL_S = 1.25  # The default for `stall_s` of Shell.
 COMMIT_RETRY_S = 0.5
 AWAY_S = 2.0  # A shared database that takes longer for a commit counts as unavailable.
-# If no leader has acknowledged outcomes for this long, they are written so that they survive a crash of the machine.
+# If no leader has acknowledged outcomes for this long, the journal is synced, so that they survive a machine crash.
 JOURNAL_SYNC_S = 0.5
 
 EffectHandlers = Mapping[type[fx.Effect], Callable[[Any], None]]
@@ -101,7 +101,7 @@ class Shell:
         self._store_reader = StoreReader(store, self._on_read, node) if store is not None else None
         self._calls: dict[int, asyncio.Future[Answered]] = {}
         self._last_call = 0
-        self._commit_started_at: float | None = None  # of the commit in progress
+        self._commit_started_at: float | None = None  # when the commit in progress started
         self.lacks_room = False  # The commit in progress waits for free space on the disk.
         self._journal_fails = False
         self._unwritten: list[AttemptEnded] = []
@@ -200,7 +200,7 @@ class Shell:
         return self.node.scheduler is not None and self.leader == self.node.info.node_id
 
     def problems(self) -> list[Problem]:
-        """A jump of this machine's clock."""
+        """The problem to report if this machine's clock has jumped."""
         return self._clock_jumps.problems(self._utc_offset_s, monotonic())
 
     def utc(self) -> float:

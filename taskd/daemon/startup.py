@@ -430,7 +430,8 @@ async def serve_api(parts: Parts) -> None:
     )
     stack.push_async_callback(local.close)
     if api.listen:
-        https = await asyncio.to_thread(Https, parts.service, config, user_limits)  # It may wait for a lock.
+        # The constructor may wait for a lock.
+        https = await asyncio.to_thread(Https, parts.service, config, user_limits)
         stack.push_async_callback(https.close)
         parts.service.problems.watch(https.problems)
         if not https.open():

@@ -216,7 +216,7 @@ def choose_socket(settings: NodeSection, roles: Sequence[Role]) -> SocketPlace:
 def _claim(path: str) -> SocketPlace | None:
     """Reserve a path and remove the socket of a dead daemon. None if a live daemon uses it."""
     with _explained(Path(path)), contextlib.ExitStack() as stack:
-        # The lock decides, not an answer: a daemon that has not started to listen does not answer.
+        # Check the lock, not whether the socket answers: a daemon that is still starting does not answer.
         lock = try_lock(Path(path + ".lock"))
         if lock is None:
             return None

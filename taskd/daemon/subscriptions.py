@@ -33,7 +33,7 @@ class TaskWatch:
     """Waits for a set of tasks to end."""
 
     def __init__(self, subscriptions: Subscriptions) -> None:
-        # Shared by all tasks that only this watch waits for: there may be 100,000.
+        # One tuple for all tasks that only this watch waits for, because there may be 100,000 such tasks.
         self.alone: tuple[TaskWatch, ...] = (self,)
         self._subscriptions = subscriptions
         self._open: set[bytes] = set()
@@ -166,7 +166,8 @@ class Subscriptions:
             self._watches[task_id] = others
 
     def release(self, task_ids: set[bytes], watch: TaskWatch) -> None:
-        """Unsubscribe a watch for good, and empty `task_ids`. If there are many, some in each turn of the loop."""
+        """Unsubscribe a watch permanently, and empty `task_ids`. A large set is spread over several turns of the
+        loop."""
         for _ in range(min(len(task_ids), CLOSED_AT_ONCE)):
             self.unsubscribe(task_ids.pop(), watch)
         if task_ids:
@@ -198,7 +199,7 @@ class Subscriptions:
             self.announce([change_of(row) for row in rows if row.id in watches])
 
     def announce_superseded(self, effect: Superseded, now_s: float) -> None:
-        """Notify the streams that the end of a task was replaced by another one."""
+        """Notify the streams that the outcome of a task was replaced by another outcome."""
         if self._streams:
             detail = f"{_words(effect.after)}, not {_words(effect.before)} as was told before"
             self._publish(EventView("task.superseded", now_s, id_text(effect.id), detail=detail), effect.id)

@@ -43,8 +43,8 @@ def move(state_dir: Path, url: str) -> tuple[int | None, bool]:
         Conflict, ConfigError, StoreError, StoreUnavailable: The tasks were not moved.
     """
     database = state_dir / "scheduler" / DATABASE
-    with contextlib.suppress(PermissionError):  # StateDirectory explains that.
-        if not database.exists():  # Before the lock, which would create an empty state directory.
+    with contextlib.suppress(PermissionError):  # StateDirectory reports a permission error below.
+        if not database.exists():  # Check before locking, which would create an empty state directory.
             raise ConfigError(f"{database} does not exist: name the directory of the scheduler with --state-dir")
     try:
         state = StateDirectory(state_dir, ["scheduler"])

@@ -28,7 +28,7 @@ class Restored(Struct, frozen=True):
 
     manifest: Manifest
     directory: Path
-    node_id: int  # 0: a new one is made at the next start
+    node_id: int  # 0: the node gets a new id at its next start
     moved_to: Path | None
 
 
@@ -68,7 +68,7 @@ def restore(backup: Path, state_dir: Path, *, is_forced: bool, is_new_node: bool
 
 
 def require_key(path: Path) -> None:
-    """Raises Conflict unless the scheduler key is there. Otherwise the scheduler would make a new one."""
+    """Raises Conflict if the scheduler key is missing, because the scheduler would then create a new key."""
     keys = load_keys(path)
     if keys is None or not isinstance(keys.current, SchedulerKey):
         raise Conflict(
@@ -122,7 +122,7 @@ def move_aside(database: Path) -> Path:
 
 def make_durable(directory: Path, state_dir: Path) -> None:
     """Make the names of files durable. If root has made them, give them to the daemon's own user."""
-    # Through the open directory, not by path: that user owns it and could replace a path by a link meanwhile.
+    # Use a descriptor, not a path: the daemon's user owns the directory and could replace a path by a link meanwhile.
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
     try:
         if os.geteuid() == 0:

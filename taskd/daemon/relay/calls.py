@@ -15,7 +15,8 @@ from taskd.errors import Forbidden, TaskdError, Unavailable
 from taskd.net.mesh import Mesh
 from taskd.protocol import messages as msg
 
-TAKEN_BYTES_MIN = msg.ANSWER_BYTES_AHEAD_MAX // 4  # Progress is reported this often, so the stream never pauses.
+# The reader reports its progress after this many bytes, so that the stream never pauses.
+TAKEN_BYTES_MIN = msg.ANSWER_BYTES_AHEAD_MAX // 4
 FIRST_PART_TIMEOUT_S = 120.0  # Longer than any `wait`, so time-outs of the client come first.
 
 Answer = Callable[[ApiRequest], Awaitable[ApiResponse]]

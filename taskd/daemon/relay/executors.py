@@ -15,7 +15,8 @@ from taskd.daemon.relay.calls import Calls
 from taskd.errors import TaskdError
 
 PREFIX = "/internal/executors/"
-ANSWER_S = 1.0  # The processes of a worker that does not answer end by themselves a minute later.
+# Time to wait for a worker's answer. Without the request, its processes end by themselves a minute later.
+ANSWER_S = 1.0
 
 
 class ExecutorEnds:
@@ -32,7 +33,7 @@ class ExecutorEnds:
         await asyncio.gather(*(self._ask(worker, request) for worker in other_workers))
 
     def answer(self, request: ApiRequest) -> ApiResponse:
-        """The worker's side."""
+        """Handle the request on the worker."""
         if self._end_here is not None:
             self._end_here(request.path.removeprefix(PREFIX))
         return ApiResponse(body=b"{}")

@@ -14,12 +14,12 @@ from taskd.errors import Overloaded, TaskdError, TooLarge, TooSlow
 from taskd.protocol import messages as msg
 
 CALLS_PER_PEER_MAX = 1024  # Twice the limit of a node's socket.
-CALLS_MAX = 16_384  # For all peers together. Each call takes some kilobytes while it is answered.
+CALLS_MAX = 16_384  # Open calls of all peers together. Each call takes some kilobytes while it is answered.
 BODY_BYTES_MAX = 64 << 20
-BODIES_PER_PEER_BYTES_MAX = 128 << 20  # For all calls of one peer, while they are answered.
-BODIES_BYTES_MAX = 256 << 20  # For the calls of all peers. Decoded JSON takes a few times as much.
-# For an incomplete body. Nodes relay a request only when they have all of it, so it arrives in a fraction of a second.
-# An older body is dropped when memory is short.
+BODIES_PER_PEER_BYTES_MAX = 128 << 20  # Total size of the request bodies of one peer's open calls.
+BODIES_BYTES_MAX = 256 << 20  # The same total for all peers. Decoded JSON takes a few times as much memory.
+# An incomplete body older than this is dropped when memory is short. Nodes relay only complete requests, so a body
+# normally arrives in a fraction of a second.
 BODY_STALE_S = 5.0
 
 
@@ -34,7 +34,7 @@ class Incoming:
         self.size_bytes = 0
         self.timer: asyncio.TimerHandle | None = None  # while the body is incomplete
         self.task: asyncio.Task[None] | None = None
-        self.ahead_bytes = 0  # of the answer: sent, but not read so far
+        self.ahead_bytes = 0  # bytes of the answer that were sent but not read yet
         self.may_send = asyncio.Event()
 
 
@@ -56,7 +56,7 @@ class Inbox:
         """Add a new call. Returns it if it is complete."""
         calls = self._calls.get(node_id, {})
         if request.call in calls:
-            return None  # Each number is used only once, so this cannot be answered.
+            return None  # A call number must be used only once, so this request cannot be answered.
         if len(calls) >= CALLS_PER_PEER_MAX or self.open >= CALLS_MAX:
             whose = f"{len(calls)} calls of this node" if self.open < CALLS_MAX else f"{CALLS_MAX} calls of other nodes"
             self._refuse(node_id, request.call, Overloaded(f"{whose} are under way"))
@@ -124,7 +124,7 @@ class Inbox:
         self._size_bytes -= incoming.size_bytes
 
     def _stop_receiving(self, incoming: Incoming) -> None:
-        """No more of its body is expected."""
+        """Stop waiting for the rest of this call's body."""
         self._unfinished.pop(incoming, None)
         if incoming.timer is not None:
             incoming.timer.cancel()

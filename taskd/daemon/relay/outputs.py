@@ -15,7 +15,7 @@ from taskd.ipc.frames import framed, take_frames
 
 PREFIX = "/internal/output/"
 ReadOutput = Callable[[bytes, int, str, int, bool], AsyncIterator[tuple[int, bytes]]]
-STEP_BYTES = 8 << 10  # Parsed at a time, because a hostile worker can fill an answer with tiny frames.
+STEP_BYTES = 8 << 10  # Bytes parsed at a time, because a hostile worker can fill an answer with tiny frames.
 _OFFSET_BYTES = 8  # Each frame of an answer has an offset, big-endian, and the output from there on.
 _NOBODY = Caller("", False)
 

@@ -25,11 +25,12 @@ from taskd.daemon.shell import Shell
 from taskd.errors import NoLeader, Stopping, Unavailable
 
 LEADER_WAIT_S = 10.0  # Longer than any change of leaders. After that, the client gets the error NoLeader.
-PAUSE_FIRST_S = 0.05  # Before the same leader is asked again. The pause doubles each time.
+PAUSE_FIRST_S = 0.05  # The first pause before the same leader is asked again. The pause doubles each time.
 PAUSE_MAX_S = 0.5
-END_WAIT_S = 2.0  # If a leader ends its stream of events because it no longer leads, another leader follows.
+END_WAIT_S = 2.0  # Time to wait for a new leader after an event stream has ended, in case its sender no longer leads.
 
-# What a line is about: the result of a task, or the list of accepted tasks, which is sent once. Counts come often.
+# Identifies the lines that must be passed on only once: a task's result, and the list of accepted tasks. Lines with
+# counts can repeat, so they do not match.
 _NAME = re.compile(rb'^\{"(?:id":"[0-9a-f-]{36}"(?!,"count")|ids":)', re.MULTILINE)
 _ERROR_LINE = re.compile(rb'^\{"error":.*\n', re.MULTILINE)
 
@@ -99,7 +100,8 @@ class _RelayedRequest:
         except PeerLost:
             return None
         except BrokenOff:
-            self._broken = self._asked  # It may be a bug in the leader. Asking again would only repeat it.
+            # The cause may be a bug in the leader, which another request would only trigger again.
+            self._broken = self._asked
             return None
         return None if says_no_leader(response) else response
 
@@ -145,7 +147,7 @@ async def _parts(relayed: _RelayedRequest, response: ApiResponse) -> AsyncIterat
                 is_over = not results.end_early if results is not None else resumes != "events"
                 if is_over or (
                     resumes == "events" and not await relayed.has_leader_changed()
-                ):  # A slow reader of events.
+                ):  # With the same leader, an event stream ends only because its reader was too slow.
                     return
             except (PeerLost, BrokenOff):
                 if has_started and results is None and resumes != "events":
@@ -167,7 +169,7 @@ async def _parts(relayed: _RelayedRequest, response: ApiResponse) -> AsyncIterat
 
 
 def _change(relayed: _RelayedRequest) -> bytes:
-    """The event that another scheduler leads now, if this request shows it."""
+    """The event that announces a new leader, if this request asks for such events."""
     shell = relayed.shell
     if shell.leader is None or shell.term is None:
         return b""
@@ -178,9 +180,9 @@ class _Results:
     """Passes on complete lines. The result of each task is passed on once, whichever leader sends it."""
 
     def __init__(self) -> None:
-        self.end_early = False  # according to the last line
-        self._ids: set[bytes] = set()  # of the lines that were passed on
-        self._is_first = True  # nothing can arrive twice so far
+        self.end_early = False  # whether the last line was an Unavailable error
+        self._ids: set[bytes] = set()  # the ids of the lines that were passed on
+        self._is_first = True  # True while the first leader answers, so no line can be a duplicate.
         self._half_line = b""
 
     def restart(self) -> None:

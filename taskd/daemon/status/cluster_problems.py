@@ -16,9 +16,10 @@ from taskd.net.mesh import PeerView
 from taskd.protocol.messages import Problem, id_text
 from taskd.values import format_duration
 
-CLOCK_OFFSET_S_MAX = 1.0  # From here on, times from different nodes are confusing.
+CLOCK_OFFSET_S_MAX = 1.0  # With a larger offset between clocks, times from different nodes are confusing.
 RECONNECT_S = 10.0  # A node gets this time to restart, or to find a new leader, before it counts as lost.
-DEADLOCK_S = 15.0  # A parent that submits a task and goes on computing often ends sooner.
+# A deadlock is reported only after this time. A parent that submits a task and keeps computing often ends sooner.
+DEADLOCK_S = 15.0
 NAMED_MAX = 5
 STAGES = {"catching_up": "catching up"}
 ONE_DISK = "no standby is in sync, so accepted tasks are on one disk only"
@@ -27,7 +28,7 @@ Found = tuple[int | None, Problem]  # with the id of the node that has the probl
 
 
 class ClusterProblems:
-    """What this node finds out about others. Most of it is only known to the leader."""
+    """Finds problems of other nodes and of the cluster. Only the leader can find most of them."""
 
     def __init__(
         self,
@@ -86,7 +87,7 @@ class ClusterProblems:
         others = [view for view in self._views.schedulers() if view.replication != "leading"]
         if others and scheduler.durability == "local" and not scheduler.outbox.is_shared:
             stages = ", ".join(f"{it.name} is {STAGES.get(it.replication or '', 'away')}" for it in others)
-            # A refused task is on no disk.
+            # While tasks are refused, it would be wrong to say that they are on one disk.
             what = ONE_DISK if self._views.refusal() is None else "no standby is in sync"
             yield None, Problem("one_copy", f"{what} ({stages})", "taskd cluster status")
         if text := self._files_problem():
@@ -120,7 +121,7 @@ class ClusterProblems:
                 yield peer.node.node_id, Problem("other_version", text, advice)
 
     def _clocks(self) -> Iterator[Found]:
-        own = self._shell.node.info.name  # The reader may have asked another node.
+        own = self._shell.node.info.name  # Name this node, because the user may have asked another one.
         for peer in self._peers():
             offset_s = peer.clock_offset_s or 0.0
             if abs(offset_s) > CLOCK_OFFSET_S_MAX:

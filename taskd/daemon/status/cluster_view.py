@@ -131,7 +131,7 @@ class ClusterViews:
         if self._node.scheduler is not None:
             for row in self._node.scheduler.nodes.values():
                 if not row.roles and noticed.get(row.node_id, ("", row.seen_s))[1] < row.seen_s:
-                    del noticed[row.node_id]  # It was forgotten since.
+                    del noticed[row.node_id]  # The scheduler was forgotten after we last saw it.
                 elif "scheduler" in row.roles and row.seen_s > noticed.get(row.node_id, ("", -1.0))[1]:
                     noticed[row.node_id] = (row.name, row.seen_s)
         self._noticed = {
@@ -353,7 +353,7 @@ class ClusterViews:
         return None
 
     def problems(self) -> list[Problem]:
-        """The full disk of a standby. The leader's full disk is a `refusal`."""
+        """The problem to report if this node is a standby and its disk is full. For the leader, see `refusal`."""
         if self._shell.leads or not self.disk_full:
             return []
         return [Problem("disk", self.disk_full, self._disk_advice, subject="database")]

@@ -22,7 +22,7 @@ from taskd.core.tasks.spec import Outcome
 from taskd.daemon.shell import Shell
 from taskd.daemon.status.summary import digest, why_tasks_wait
 
-PERIOD_S = 0.5  # What a user submits is on the page within a second.
+PERIOD_S = 0.5  # Interval between digests. A submitted task appears on the page within a second.
 RATES_S = 2.0  # Rates of tasks are averaged over at least this time.
 SAME_S = 5.0  # A digest that has not changed is sent again after this time: readers see that it is still true.
 STEP_S = 15
@@ -37,11 +37,12 @@ class LiveFeed:
         self._shell = shell
         self._cluster = cluster
         self._reads_own = reads_own
-        self._wanted = asyncio.Event()  # by a new reader, at once
-        self._made = asyncio.Event()  # replaced by a new one with each digest
+        self._wanted = asyncio.Event()  # set by a new reader, to get a digest at once
+        self._made = asyncio.Event()  # replaced by a new Event with each digest
         self._readers = 0
         self._latest: Live | None = None
-        self._encoded: dict[tuple[ProblemView, ...], bytes] = {}  # the latest, by what a reader sees of the problems
+        # the latest digest as JSON, for each set of problems that a reader may see
+        self._encoded: dict[tuple[ProblemView, ...], bytes] = {}
         self._refreshed_s = 0.0
         self._sent_s = 0.0
         self._step_s = 0.0
@@ -103,7 +104,7 @@ class LiveFeed:
         if now_s >= self._step_s:
             self._step_s = now_s + STEP_S - PERIOD_S / 2
             self._extend_curves(live.slots[0], sum(wait.count for wait in live.waits))
-        # A short task may change no figure, but pages ask for their lists when a digest comes.
+        # Count finished tasks too: a short task may change no figure, but pages reload their lists only on a digest.
         same = (replace(live, at=0.0), sum(scheduler.stats.finished.values()))
         if self._latest is None or same != self._before or now_s > self._sent_s + SAME_S:
             self._before = same

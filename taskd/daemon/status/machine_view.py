@@ -13,8 +13,8 @@ from taskd.core.tasks.spec import ASSIGNED
 from taskd.core.tasks.task import Task
 from taskd.protocol.messages import Usage, id_text
 
-TASKS_MAX = 10  # Listed for one node, so that a list of a thousand nodes stays quick.
-OWNERS_MAX = 5  # For one node.
+TASKS_MAX = 10  # Tasks listed for one node. The limit keeps a list of a thousand nodes quick.
+OWNERS_MAX = 5  # Owners listed for one node.
 
 
 def usage_view(usage: Usage | None) -> UsageView | None:
@@ -82,5 +82,6 @@ def _running(worker: KnownWorker) -> Iterator[Task]:
 
 
 def _in_slots(worker: KnownWorker) -> Iterator[Task]:
-    """Leaves out the worker's waiting tasks, which can be thousands. A closed worker has no slots, and none wait."""
+    """The tasks that occupy the worker's slots, without its waiting tasks, which can be thousands. A closed worker has
+    no slots and no waiting tasks."""
     return islice(worker.assigned.values(), worker.offer.slots or None)

@@ -22,7 +22,7 @@ from taskd.net.mesh import PeerView
 from taskd.protocol.messages import NODE_PROBLEMS_MAX, Problem
 
 CHECK_S = 2.0
-# A worker key is enough to connect thousands of nodes, and the list is in many answers.
+# The list is limited because it is in many answers, and one worker key is enough to connect thousands of nodes.
 LISTED_MAX = 500
 LISTED_CHARS_MAX = 200_000
 BUG = Problem("bug", "a check has failed, so this list may be incomplete", "please report the error in the log there")
@@ -50,7 +50,8 @@ class ProblemList:
         self._node_name = node_name
         self._cluster_problems = cluster_problems
         self._checks: list[Check] = []
-        self._of_tasks: list[Found] = []  # These take too long to find for each request.
+        # Problems of tasks, cached because finding them takes too long for each request.
+        self._of_tasks: list[Found] = []
         self._has_bug = False
         self._first_seen_s: dict[_Key, float] = {}
         self._announced: dict[_Key, ProblemView] = {}
@@ -83,7 +84,7 @@ class ProblemList:
             if len(found) == LISTED_MAX or chars > LISTED_CHARS_MAX:
                 found[None, TOO_MANY.kind, ""] = self._view(None, self._dated(None, TOO_MANY))
                 break
-            # The first one counts, so that a node cannot replace what the leader has found out about it.
+            # The first problem with a key wins, so that a node cannot replace what the leader has found out about it.
             found.setdefault((node_id, problem.kind, problem.subject), self._view(node_id, problem))
             chars += len(problem.text) + len(problem.advice) + len(problem.detail)
         return found
@@ -125,7 +126,7 @@ class ProblemList:
             return []
 
     def _dated(self, node_id: int | None, problem: Problem) -> Problem:
-        """The problem with the time when it was first found, unless its check knows better, and fit to be sent."""
+        """The problem, fit to be sent, with the time when it was first found. A time set by its check is kept."""
         first_seen_s = self._first_seen_s.setdefault((node_id, problem.kind, problem.subject), self._shell.utc())
         return replace(problem, since_s=problem.since_s or first_seen_s).bounded()
 
@@ -151,7 +152,7 @@ class ProblemList:
         self._announced = found
 
     def _publish(self, kind: str, view: ProblemView) -> None:
-        """Events have no history, so the leader's log keeps it."""
+        """Announce the change as an event, and log it, because events are not stored."""
         node_id = self._shell.node.info.node_id if view.node_id is None else view.node_id
         self._shell.subscriptions.announce_node(
             AnnounceNode(kind, node_id, f"{view.kind}: {view.text}"), self._shell.utc()

@@ -19,9 +19,10 @@ CLASSES_MAX = 50  # The reason for waiting is computed for this many scheduling 
 OWNERS_MAX = 100
 AWAY_S = 86_400.0  # Machines that are away are shown for a day.
 UNIT = 1000  # See spec.units.
-# Reasons that pass as other tasks end.
+# Reasons for waiting that go away when other tasks end.
 PASSING = frozenset({"Resources", "Share", "Starting", "Reservation", "WorkerReserved", "WorkerExcluded"})
-UNFIT = "no worker can run it now: `taskd explain` shows its owner why"  # Without types and constraints.
+# This text reveals no task types or constraints.
+UNFIT = "no worker can run it now: `taskd explain` shows its owner why"
 NOT_READY = {
     "waiting": ("Dependency", "they wait for other tasks"),
     "scheduled": ("BeginTime", "their start time has not come yet"),
@@ -44,7 +45,7 @@ def digest(
     connected = {worker.name for worker in registry if worker.is_connected}
 
     def is_shown(worker: KnownWorker) -> bool:
-        # A machine that was given another role has a new id, and its old one has stopped.
+        # A machine whose role has changed has a new node id. Its old id remains as a stopped worker.
         is_old = worker.has_stopped and worker.name in connected
         return worker.is_connected or bool(worker.assigned) or (utc - worker.seen_s < AWAY_S and not is_old)
 

@@ -21,7 +21,8 @@ from taskd.errors import ConfigError
 from taskd.private_files import read_private, save_private
 from taskd.protocol.messages import Offer
 
-CHECK_S = 1.0  # Checked by the clock, not by a timer, because clocks are set and computers sleep.
+# The clock is polled at this interval. A timer would be wrong after the clock is set or the computer sleeps.
+CHECK_S = 1.0
 
 
 class _Pause(Struct, frozen=True):

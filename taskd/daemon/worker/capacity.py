@@ -19,8 +19,8 @@ from taskd.config.settings import WorkerSection
 from taskd.core.tasks.spec import units
 from taskd.protocol.messages import HandlerInfo, Offer
 
-PIDS_DEFAULT = 32_768  # The kernel's limit if there is no lower one.
-GPU_BYTES_MIN = 3 << 30  # Processors of AMD contain a GPU for the screen, with less memory of its own.
+PIDS_DEFAULT = 32_768  # The kernel's process limit, used if no lower limit is found.
+GPU_BYTES_MIN = 3 << 30  # A GPU with less memory of its own is taken to be the display GPU that AMD processors contain.
 _OWN_MEMORY = re.compile(r"^heap_type [12]\nsize_in_bytes (\d+)$", re.MULTILINE)
 
 

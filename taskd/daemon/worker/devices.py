@@ -22,7 +22,7 @@ from taskd.daemon.worker.capacity import amd_gpus, nvidia_gpus, resources
 from taskd.protocol.messages import AttemptKey, Offer
 
 ONE = units(1)
-NONE = "-1"  # Such a GPU does not exist.
+NONE = "-1"  # A GPU number that does not exist. It hides all GPUs from a task.
 
 
 class Picked(Struct, frozen=True):
@@ -55,13 +55,13 @@ class Devices:
         self.nvidia_gpus = () if is_amd else self._names.get("gpus", ())  # the names that nvidia-smi may know
 
     def withhold_gpus(self, names: Iterable[str]) -> None:
-        """Give these GPUs to no new attempt, and all others again. Attempts keep what they have."""
+        """Withhold exactly these GPUs from new attempts. Running attempts keep their GPUs."""
         self._withheld = frozenset(names)
 
     @property
     def withheld_amount(self) -> int:
-        """The thousandths of GPUs that are not offered. What attempts have of a withheld GPU is offered until they end.
-        Otherwise that amount would count twice, and another GPU would stay idle."""
+        """The thousandths of GPUs that are not offered. The share of a withheld GPU that attempts use stays in the
+        offer until they end. Otherwise that share would count twice, and another GPU would stay idle."""
         if not self._withheld:
             return 0
         taken = self._taken("gpus")

@@ -14,8 +14,10 @@ from taskd.protocol.messages import GPUS_MAX, GpuUsage, Problem
 from taskd.supervisor.messages import FoundGpu, GpuReport, QueryGpus
 
 PERIOD_S = 5.0
-QUERY_S_MAX = 10.0  # For one call of nvidia-smi. Without persistence mode, a call takes some seconds on many GPUs.
-START_WAIT_S = 2.0  # A restart must not take so long that the leader gives up the worker's tasks.
+# Time limit for one call of nvidia-smi. Without persistence mode, a call takes seconds on many GPUs.
+QUERY_S_MAX = 10.0
+# Wait for the first report at start-up. Short, or the leader would give up the tasks of a restarting worker.
+START_WAIT_S = 2.0
 MODEL_CHARS_MAX = 64
 MODEL_LABEL = "gpu.model"
 MEMORY_LABEL = "gpu.memory"
@@ -56,7 +58,7 @@ class GpuMonitor:
 
     async def refresh(self) -> None:
         """Ask once, and wait for the report."""
-        wait_s = 2 * self._query_s_max + START_WAIT_S  # A report takes two calls.
+        wait_s = 2 * self._query_s_max + START_WAIT_S  # A report takes two calls of nvidia-smi.
         if not await self._ask(wait_s):
             self._take(GpuReport(error=f"nvidia-smi does not answer within {wait_s:g} s"))
 

@@ -29,10 +29,10 @@ from taskd.runner.supervisor_client import SupervisorClient
 from taskd.supervisor.machine_check import MACHINE_ERROR, check_descriptors, check_disk, check_processes, disk_problem
 
 CHECK_S = 3.0
-SUPERVISOR_CHECK_S = 8.0  # While all is well. This check costs a fork.
-ANSWER_WAIT_S = 1.0  # A check that takes longer continues, and its last result counts meanwhile.
+SUPERVISOR_CHECK_S = 8.0  # Interval between the supervisor's checks while all is well. Each check costs a fork.
+ANSWER_WAIT_S = 1.0  # Time to wait for a check. A slower check continues, and its previous result counts meanwhile.
 DISK_HANGS_S = 30.0  # A healthy disk under heavy load can take many seconds to create a file.
-# Against flapping: a problem ends when twice the needed amount has been free for this long.
+# To avoid flapping, a problem ends only when twice the needed amount has been free for RECOVERY_S.
 RECOVERY_MARGIN = 2
 RECOVERY_S = 5.0
 # If an attempt cannot start although the checks find nothing, the cause has passed, or lies in the task or its user.
@@ -110,7 +110,7 @@ class WorkerHealth:
                 before = self.why_closed
                 self._update(self._collect(own, supervisors, margin))
                 if self.why_closed != before:
-                    on_change()  # First, or the leader would send the attempts here again.
+                    on_change()  # Update the offer first, or the leader would send the attempts here again.
                 if self._held and not self._problems:
                     await asyncio.sleep(RETRY_S)
                 self._release(is_healthy=not (self._problems or unanswered or self._supervisor.trouble))
@@ -162,7 +162,7 @@ class _RepeatedCheck:
     """A check that may take long. Only one runs at a time. `start` gets the margin."""
 
     def __init__(self, start: Callable[[int], asyncio.Future[list[Problem]]]) -> None:
-        self.problems: list[Problem] = []  # of the last check that has ended
+        self.problems: list[Problem] = []  # the result of the last completed check
         self._start = start
         self._running: asyncio.Future[list[Problem]] | None = None
         self._started_at = -math.inf

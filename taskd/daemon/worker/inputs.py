@@ -31,7 +31,7 @@ from taskd.protocol.messages import AttemptKey, id_text
 from taskd.runner.base import EndBuffer, OnProgress, ended
 from taskd.supervisor.task_files import INPUTS_VARIABLE
 
-BYTES_MAX = 1 << 30  # Of one file.
+BYTES_MAX = 1 << 30  # Size limit of one inputs file.
 
 
 class Inputs:
@@ -159,7 +159,8 @@ def _unlink(path: str) -> None:
 async def _copy(response: ApiResponse, file: BinaryIO) -> None:
     if response.status != 200:
         error = error_of(response)
-        raise error if response.status in (429, 503) else NotFound(error.message)  # A retry would fail too.
+        # Other statuses are permanent: a retry would fail too.
+        raise error if response.status in (429, 503) else NotFound(error.message)
     part: bytes | None = response.body
     try:
         while part is not None:

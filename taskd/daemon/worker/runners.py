@@ -49,7 +49,7 @@ from taskd.version import VERSION
 
 SELF = "self"  # A value of task_user: all tasks run as the daemon's own user.
 USUAL_TASK_USER = "taskd-task"
-SWEEP_S = 600.0  # Output is deleted after days, so minutes do not matter.
+SWEEP_S = 600.0  # Interval between deletions of old output. Output is kept for days, so minutes do not matter.
 
 
 class WorkerRunners:
@@ -84,7 +84,8 @@ class WorkerRunners:
         self._offered_gpus: tuple[int, dict[str, str]] = (0, {})  # in the last offer: the withheld amount, and labels
         tasks_directory = Path(user_pool.DIRECTORY).parent if self.supervisor.is_service else directory
         self.usage = UsageMeter(tasks_directory, self.gpus.usage)
-        self._is_open = settings.task_user != "" or self.supervisor.is_service  # to tasks of all users
+        # whether this worker accepts tasks of all users
+        self._is_open = settings.task_user != "" or self.supervisor.is_service
         self.output = Output(directory)
         slots = offer(settings, ()).slots
         self.pool = HandlerPool(
@@ -101,7 +102,7 @@ class WorkerRunners:
         self.python = PythonRunner(
             context, self._progressed, self.supervisor, (files.socket, files.secret), slots, path
         )
-        # The user of tasks cannot reach the state directory of a service, but its cache.
+        # The task user cannot reach the state directory of a service, but can reach its cache directory.
         directory = Path(os.environ.get("CACHE_DIRECTORY", directory))
         self.inputs = Inputs(directory / f"inputs-{context.worker}", self._progressed, files, self._start_with_inputs)
         calls = CallsAsTaskUser(context, self.supervisor) if self.supervisor.is_for_others else DirectCalls()
@@ -148,11 +149,12 @@ class WorkerRunners:
             for attempt in ended:
                 self._devices.release(attempt.key)
             if self._devices.withheld_amount:
-                self._check_gpus()  # Before the node can start another attempt in their place.
+                self._check_gpus()  # Update the offer before the node can start other attempts in the freed slots.
         self._post_event(ev.Progressed(started, ended))
 
     def _check_gpus(self) -> None:
-        """A new offer gives back the attempts that wait here, so it is made only if its GPUs or labels differ."""
+        """Send a new offer only if its GPUs or labels differ, because a new offer gives back the attempts that wait
+        here."""
         if (self._devices.withheld_amount, self.gpus.labels()) != self._offered_gpus:
             self.report_offer()
 
@@ -252,7 +254,7 @@ def task_user(settings: WorkerSection) -> str:
 
 
 def _handler_problem(text: str) -> Problem:
-    """The error of a module may contain anything, even a password, so it is a private detail."""
+    """The problem for a handler module. Its error may contain anything, even a password, so it is a private detail."""
     step, _, error = text.partition(": ")
     advice = "correct it, then restart the worker: systemctl restart taskd@worker"
     return Problem("handlers", f"problem with handlers: {step}", advice, subject=step, detail=error)

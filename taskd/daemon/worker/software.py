@@ -40,7 +40,7 @@ class Software:
                 text = f"the software {name!r} is not offered, because {needed!r} does not exist"
                 advice = "install it or correct [worker.software], then: systemctl reload taskd@worker"
                 self.problems.append(Problem("software", text, advice, subject=name))
-        self._known[SLURM_JOB] = tuple(subprograms.command("slurm-job"))  # Every worker has it.
+        self._known[SLURM_JOB] = tuple(subprograms.command("slurm-job"))  # Every worker offers this software.
         self.labels = {SOFTWARE_LABEL + name: "yes" for name in self._known}
 
     def into(self, begin: Begin) -> Begin | ErrorInfo:

@@ -10,10 +10,11 @@ from pathlib import Path
 
 from taskd.protocol.messages import GpuUsage, Usage
 
-FIRST_S = 0.5  # The load is measured between two readings.
+FIRST_S = 0.5  # Delay before the first report, because measuring the load takes two readings.
 PERIOD_S = 5.0
 REFRESH_S = 60.0  # Small changes are reported after this time.
-# Large changes, as parts of the whole. Of the disk: as a part of the free space, so that the last bytes are exact.
+# A change counts as large if it exceeds this share of the total. For the disk, the share is of the free space, so that
+# reports get more exact as the disk fills.
 LOAD_STEP = 0.1
 MEMORY_STEP = 0.05
 DISK_STEP = 0.1
