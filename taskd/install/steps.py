@@ -11,7 +11,7 @@ from pathlib import Path
 from taskd.errors import ConfigError, TaskdError
 from taskd.install.unit_files import CONFIG, NEEDRESTART, ROLES, STATE, USERS, File, files, settings_file, unit
 
-COMMAND_TIMEOUT_S = 150.0  # Starting waits until the daemon is ready, 90 s at most.
+COMMAND_TIMEOUT_S = 150.0  # `systemctl start` waits until the daemon is ready, 90 s at most.
 _UNITS = "etc/systemd/system"
 _VENDOR_UNITS = "usr/lib/systemd/system"
 _BOOTED = Path("/run/systemd/system")  # The path that sd_booted(3) checks.
@@ -48,7 +48,7 @@ class Installation:
         units = [unit(role) for role in roles]
         self._run("systemctl", *root, "enable", "--quiet", *units)
         if is_now and not self._is_image:
-            # Not the supervisor: the worker replaces an old one when no task is running.
+            # The supervisor is not restarted here: the worker replaces an old supervisor when no task is running.
             self._run("systemctl", "restart" if has_changed else "start", *units)
 
     def remove(self, roles: Sequence[str], is_purge: bool) -> None:
@@ -156,7 +156,7 @@ class Installation:
         return any((wants / unit(role)).is_symlink() for wants in (self._root / _UNITS).glob("*.wants"))
 
     def _is_active(self, role: str) -> bool:
-        """Whether its unit is running or starting, enabled or not."""
+        """Whether the unit of this role is running or starting, enabled or not."""
         if self._is_image or shutil.which("systemctl") is None:
             return False
         return _run("systemctl", "is-active", unit(role)).stdout.strip() not in ("inactive", "failed", "unknown", "")

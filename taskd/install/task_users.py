@@ -11,7 +11,7 @@ import subprocess
 from taskd.errors import Conflict, Forbidden, NotFound
 from taskd.user_pool import NAMES, Leases
 
-TEMPORARY = ("/tmp", "/var/tmp", "/dev/shm")  # noqa: S108  # The private ones of the service are below these.
+TEMPORARY = ("/tmp", "/var/tmp", "/dev/shm")  # noqa: S108  # The service's private /tmp is below these.
 
 
 def free_user(name: str) -> None:
