@@ -24,8 +24,8 @@ from taskd.errors import ConfigError, TaskdError
 from taskd.forwarder.database import connected
 
 POLL_S = 0.5
-AGAIN_S = 2.0  # Before the next attempt after an error, and before rows are sent again that wait for a second copy.
-REPORT_S = 10.0  # Between two lines with the number of submitted tasks.
+AGAIN_S = 2.0  # Pause after an error, and before resending rows whose tasks still wait for a second copy.
+REPORT_S = 10.0  # Interval between log lines with the number of submitted tasks.
 BUILT_IN = ("command", "http", "python")
 REASONS_MAX = 20
 
@@ -128,10 +128,12 @@ class Forwarder:
     def _reason_to_refuse(self, row: Record) -> str:
         """Why this task must not be submitted. Empty if it may be."""
         name = row["type"] or ""
-        # A pattern such as * never means these two: they run programs and reach servers that their sender chooses.
+        # A pattern such as * never matches the built-in types, because they let the sender run any program or reach any
+        # server.
         if name not in self._types and (name in BUILT_IN or not any(fnmatchcase(name, glob) for glob in self._types)):
             return f"tasks of the type {name} are not forwarded: start `taskd forward` with --type {name}"
-        if row["has_surroundings"] and name not in BUILT_IN:  # With a PATH of its own, a handler runs other programs.
+        # A task that sets PATH could make a handler run other programs.
+        if row["has_surroundings"] and name not in BUILT_IN:
             return "env, cwd and secrets are only for commands: use params"
         if (row["id"].int >> 80) / 1000 < time.time() - self._max_age_s:
             return "older than --max-age, so taskd may have run it and forgotten it"
