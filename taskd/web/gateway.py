@@ -65,7 +65,7 @@ class Gateway:
     def __init__(self, daemon: AsyncTransport, say: Callable[[str], None], ui: Path = UI) -> None:
         self._daemon = daemon
         self._say = say
-        # A table, so that no path of a request reaches another file.
+        # Files are looked up in a table, so that the path of a request cannot reach any other file.
         self._files = {f"/{path.relative_to(ui)}": path for path in ui.rglob("*") if path.is_file()}
         self._session = BrowserSession()
         self._users = {0, os.geteuid()}
@@ -177,7 +177,8 @@ class Gateway:
         except OSError as error:
             raise Unavailable(f"the daemon cannot be reached: {error.strerror or 'it does not answer'}") from error
         try:
-            # The token of the access file was rejected. The page would blame its own secret.
+            # The daemon rejected the token of the access file. After a 401, the page would assume that its own secret
+            # is wrong.
             if answer.status == Unauthorized.status:
                 raise BadGateway()
             kept = {name: answer.headers[name] for name in _TO_BROWSER if name in answer.headers}

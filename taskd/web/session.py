@@ -9,7 +9,7 @@ from __future__ import annotations
 from hmac import compare_digest
 from secrets import token_urlsafe
 
-CODE_S = 60.0  # Enough for a browser that starts on a busy machine.
+CODE_S = 60.0  # How long a code is valid: enough for a browser that starts on a busy machine.
 
 
 class BrowserSession:
@@ -21,7 +21,7 @@ class BrowserSession:
         self._code_end_s = 0.0
 
     def new_code(self, now_s: float) -> str:
-        """A code for the next browser. Earlier ones stop working."""
+        """A code for the next browser. Earlier codes stop working."""
         self._code = token_urlsafe(32)
         self._code_end_s = now_s + CODE_S
         return self._code
