@@ -30,7 +30,7 @@ class Deadlines(Generic[Key]):
     def __init__(self) -> None:
         self._entries: dict[Key, tuple[float, int, Key]] = {}
         self._heap: list[tuple[float, int, Key]] = []
-        self._count = 0  # Breaks ties in the order of setting, so that keys are never compared.
+        self._count = 0  # Numbers the entries, so that equal deadlines keep their order and keys are never compared.
 
     def __len__(self) -> int:
         return len(self._entries)

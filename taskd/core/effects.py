@@ -145,10 +145,10 @@ class Change(Struct, frozen=True, gc=False):
     at_s: float
     attempt: int
     worker: int  # node id, 0 for none
-    report: bytes = b""  # of the deciding attempt
+    report: bytes = b""  # the report of the attempt that decided the result
     reason: str = ""
-    decided_by: int = 0  # node id of the leader that ended it
-    name: str = ""  # of the task, as users gave it
+    decided_by: int = 0  # node id of the leader that ended the task
+    name: str = ""  # the name that the user gave the task
     owner: str = ""
 
 

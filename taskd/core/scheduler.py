@@ -160,7 +160,8 @@ class Scheduler:
         leadership = self.leadership
         if leadership.quiesce:
             if isinstance(event, ev.Submitted):
-                # By the end of the wait, other tasks may be new. The caller checks that again when it retries.
+                # Answer NoLeader after the wait, so that the caller retries and checks again which of its tasks are
+                # new.
                 leadership.quiesce.defer(lambda now: self.outbox.at_once(Reply(event.call, NoLeader())))
             else:
                 leadership.quiesce.defer(lambda now: self.on_client(event, now))

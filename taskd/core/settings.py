@@ -8,7 +8,7 @@ STANDBY_GRACE_S = 2.5
 # How long to wait for a node to reconnect after its connection broke. A redial takes at least 0.05 s.
 LOST_WAIT_S = 0.15
 PURGE_S = 60.0
-PURGE_MIN_S = 1.0  # Applies if finished tasks are kept for only seconds.
+PURGE_MIN_S = 1.0  # The shortest time between two purges. It applies if finished tasks are kept for only seconds.
 
 
 class SchedulerSettings(Struct, frozen=True):

@@ -38,8 +38,8 @@ class Stats:
         self.retries = 0
         self.late_results = 0
         self.leader_changes = 0
-        self.wait = Histogram()  # submission to the first dispatch
-        self.duration = Histogram()  # of attempts, as the workers measured them
+        self.wait = Histogram()  # the time from submission to the first dispatch
+        self.duration = Histogram()  # the durations of attempts, as the workers measured them
 
     def count_submitted(self, type: str, queue: str) -> None:
         self.submitted[self._name(type, queue)] += 1

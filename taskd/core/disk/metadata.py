@@ -32,8 +32,8 @@ class MetadataTable:
     def __init__(self, outbox: Outbox) -> None:
         self._outbox = outbox
         self._rows: dict[MetadataKey, MetadataRow] = {}
-        self._bytes: Counter[str] = Counter()  # by owner
-        self._deleted: Deadlines[MetadataKey] = Deadlines()  # when they were deleted, UTC
+        self._bytes: Counter[str] = Counter()  # the size charged to each owner
+        self._deleted: Deadlines[MetadataKey] = Deadlines()  # when each deleted row was deleted, UTC
         self.version = 0  # incremented whenever a queue or a schedule changes
         self._before: dict[MetadataKey, MetadataRow | None] = {}  # the rows that our next commit replaces
         self._commit_id: CommitId | None = None  # the commit that `_before` belongs to

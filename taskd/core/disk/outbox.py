@@ -40,8 +40,8 @@ class Outbox:
     def __init__(self, *, is_shared: bool = False) -> None:
         self.is_shared = is_shared  # Other schedulers write to the same database while we do not lead.
         self.is_store_copied = False  # The shared database writes to two disks.
-        self.term = NO_TERM  # under which our own rows are written
-        self.lsn = 0  # of the open commit, from 1; 0 while we do not lead
+        self.term = NO_TERM  # the term under which our own rows are written
+        self.lsn = 0  # the number of the open commit, from 1; 0 while we do not lead
         self.version_vector = VersionVector()
         self.recent_changes = RecentChanges(self.version_vector)
         self.last_purge: CommitId | None = None
@@ -55,7 +55,8 @@ class Outbox:
         self._copied_lsn = 0  # the last commit of our term that a standby has acknowledged
         self._open = _Batch()
         self._in_flight: _Batch | None = None
-        self._waiting: deque[_Batch] = deque()  # durable on this node, not yet acknowledged by a standby
+        # Batches that are durable on this node, and that no standby has acknowledged yet.
+        self._waiting: deque[_Batch] = deque()
         self._is_broken = False  # a commit failed: this process decides nothing any more
         self._at_once: list[Effect] = []
 
@@ -393,7 +394,7 @@ class _Batch:
     )
 
     def __init__(self) -> None:
-        self.lsn = 0  # in our term; 0 if the batch has no decisions of ours
+        self.lsn = 0  # the commit's number in our term; 0 if the batch has no decisions of ours
         self.effects: list[Effect] = []
         self.greatest: Term | None = None
         self.inserted: dict[bytes, Task] = {}

@@ -10,8 +10,8 @@ from taskd.core.disk.outbox import Outbox
 from taskd.core.effects import Read
 from taskd.core.events import ReadDone
 
-ReadEffect = Callable[[int], Read]  # makes the effect for a call number
-Then = Callable[[Any, float], None]  # is called with the answer and the time
+ReadEffect = Callable[[int], Read]  # A function that makes the Read effect, given a call number.
+Then = Callable[[Any, float], None]  # A callback that gets the answer to a read, and the current time.
 
 AT_ONCE_MAX = 64  # Reads in progress. The shell runs only a few at a time, so it does not need to queue more.
 

@@ -26,7 +26,7 @@ class RecentChanges:
         # OrderedDict, because a plain dict scans all deleted slots to find its oldest entry.
         self._last: OrderedDict[bytes, tuple[CommitId, int]] = OrderedDict()
         self._reads = 0
-        self._reading: dict[int, None] = {}  # in progress, oldest first
+        self._reading: dict[int, None] = {}  # the numbers of the reads in progress, oldest first
 
     def begin_read(self) -> int:
         """Keep all changes from now on, until end_read is called with the returned number."""

@@ -41,12 +41,13 @@ class Election:
     def __init__(self, node: NodeInfo) -> None:
         self.node = node
         self.greatest: Term | None = None  # the greatest term seen, durable or about to be
-        self.followed: Term | None = None  # of the leader that we are connected to
-        self.granted: Term | None = None  # of a candidate whose claim we answered, and that does not lead yet
+        self.followed: Term | None = None  # the term of the leader that we are connected to
+        self.granted: Term | None = None  # the term of a candidate whose claim we answered, and that does not lead yet
         self._granted_until = 0.0
         self._peers: dict[int, _Peer] = {}
         self._joined_at: float | None = None  # until this time we only look for other nodes
-        self._wait_until = 0.0  # a leader may come back, or the scheduler that denied us may lead
+        # We do not claim before this time, because a leader may come back, or the scheduler that denied us may lead.
+        self._wait_until = 0.0
         self._lost_at = -HEARTBEAT_TIMEOUT_S  # when the connection to a leader last broke
 
     # -- Time ----------------------------------------------------------------------------------------------------------

@@ -330,7 +330,7 @@ class Leadership:
                 if standbys.in_sync:
                     self._hand_over(standbys.in_sync[0], now)
                 elif not any(self.election.schedulers()):
-                    self._outbox.at_once(Continue(self.quiesce.end))  # In another round of this turn.
+                    self._outbox.at_once(Continue(self.quiesce.end))  # The quiesce ends in the next round of this turn.
             if self.quiesce.why is QuiesceReason.FINISHING:
                 self._notify_successor(self.leader, now)
         self._broadcast_change(now)

@@ -8,7 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from enum import Enum
 
-# The time to make everything durable, and again for the successor to claim. Then the leader continues.
+# The time limit for each step of a hand-over: making everything durable, and the successor's claim. After a timeout,
+# the leader continues to lead.
 HAND_OVER_S = 1.0
 
 SUCCESSOR_WAIT_S = 5.0  # How long a stopping leader waits for a standby that is connected but not yet in sync.

@@ -13,11 +13,11 @@ from taskd.core.tasks.counts import Counts
 from taskd.core.tasks.demand import Demand, demand_of
 from taskd.core.tasks.scheduling_class import CLASSES_MAX, SchedulingClassKey, limits_of, weight_of
 
-LIMITS_MAX = 1000  # Names of limits in use. One answer of the API lists them all.
+LIMITS_MAX = 1000  # The most distinct limit names in use. One answer of the API lists them all.
 ARRAYS_MAX = 10_000  # Unfinished arrays. Each turn visits the arrays that wait to write entries.
-ITEMS_BYTES_MAX = 256 << 20  # Of all unfinished arrays, because they are in memory.
-# In one day. An array takes the job numbers of all its entries at once, even if it is cancelled. With this bound,
-# arrays need 20 days to make the numbers begin again.
+ITEMS_BYTES_MAX = 256 << 20  # Total size of the items of all unfinished arrays. The items are kept in memory.
+# Entries of Slurm job arrays that are accepted in one day. An array takes the job numbers of all its entries at once,
+# even if it is cancelled. With this bound, arrays need 20 days to make the job numbers wrap around.
 JOB_ENTRIES_MAX = 10_000_000
 DAY_S = 86_400.0
 
@@ -31,7 +31,8 @@ class Admission:
         # Tasks that are admitted but not counted yet. The key is ("list", its id) for the later parts of a list, or
         # ("call", its number) for a retry.
         self.promised: dict[tuple[str, int], Demand] = {}
-        self._job_entries: Counter[str] = Counter()  # by owner, since the day started
+        # Entries of Slurm job arrays that each owner has submitted since the day started.
+        self._job_entries: Counter[str] = Counter()
         self._job_entries_total = 0
         self._day_ends = 0.0  # monotonic
 
@@ -61,7 +62,7 @@ class Admission:
         self.promised["call", event.call] = demand_of(specs[0].owner, specs)
 
     def release(self, event: Submitted) -> None:
-        """The tasks of `reserve` are accepted in this step."""
+        """Undo `reserve`, because the tasks of this submission are accepted in this step."""
         del self.promised["call", event.call]
 
     def room_for_entries(self, owner: str) -> int:

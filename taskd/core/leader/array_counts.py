@@ -17,17 +17,17 @@ from taskd.core.tasks.task import Task
 class ArrayCount(Struct, eq=False):
     """The entries of one array."""
 
-    prefix: bytes  # of the ids of its entries
-    counts: list[int]  # of its rows, by state
+    prefix: bytes  # the common prefix of the ids of the entries
+    counts: list[int]  # the number of entries that have a row, by state
     open: set[int] = set()  # the numbers of unfinished entries
-    array: Task | None = None  # while it is open
+    array: Task | None = None  # the array's own task, while the array is open
     entries: Entries | None = None  # makes the specs of new entries
     # The numbers that still need a row; None until they are known.
     numbers: Iterator[int] | None = None
-    _coming: int | None = None  # the next of these numbers
+    _coming: int | None = None  # the next value of `numbers`
     position: int = -1  # the last number that was taken
     written_ahead: set[int] = set()  # numbers after the position that already have a row
-    to_cancel: list[int] | None = None  # once the array is to be cancelled
+    to_cancel: list[int] | None = None  # the numbers of the entries to cancel; None unless the array is being cancelled
     is_reading: bool = False  # whether a read or a cancellation of its entries is in progress
 
     def needs(self, numbers: Iterator[int], position: int) -> None:
@@ -38,7 +38,7 @@ class ArrayCount(Struct, eq=False):
         self._coming = next(numbers, None)
 
     def next(self) -> int | None:
-        """The next number that needs a row; None if there is none."""
+        """The next entry number that needs a row; None if no number is left."""
         assert self.numbers is not None
         while self._coming in self.written_ahead:
             self.written_ahead.remove(self._coming)
@@ -46,7 +46,7 @@ class ArrayCount(Struct, eq=False):
         return self._coming
 
     def take(self, number: int) -> None:
-        """The next number gets its row now."""
+        """Record that the entry `number`, which `next` returned, gets its row now."""
         assert self.numbers is not None
         self.position = number
         self._coming = next(self.numbers, None)
@@ -94,7 +94,7 @@ class ArrayCounts:
         del self._all[tally.prefix]
 
     def enter(self, task_id: bytes, state: TaskState) -> None:
-        """An entry has got a row, or comes back with another state."""
+        """Count an entry in this state, because the entry has got a row or has changed its state."""
         tally = self.mark_dirty(task_id[:ARRAY_PREFIX_BYTES])
         number = number_of(task_id)
         tally.counts[state] += 1
@@ -104,7 +104,7 @@ class ArrayCounts:
             tally.written_ahead.add(number)
 
     def leave(self, task_id: bytes, state: TaskState) -> None:
-        """An entry is not in this state any more. It comes back with another one, or was purged."""
+        """Stop counting an entry in this state, because the entry changes its state or was purged."""
         tally = self.mark_dirty(task_id[:ARRAY_PREFIX_BYTES])
         tally.counts[state] -= 1
         tally.open.discard(number_of(task_id))

@@ -21,12 +21,13 @@ from taskd.core.tasks.arrays import count_of, entry_id, has_number, is_entry, nu
 from taskd.core.tasks.spec import CANCELLED, CANCELLING, FAILED, RUNNING, SUCCEEDED, TaskSpec, encode
 from taskd.core.tasks.task import Task
 
-WINDOW = 8000  # Unfinished entries of an array at most. This many tasks of one class stay in memory (settings.window).
+# The most unfinished entries of one array. This many tasks of one class stay in memory (settings.window).
+WINDOW = 8000
 BATCH = 1000  # Entries that are written, or cancelled, in one turn.
 
 
 class Progress(Struct, frozen=True):
-    """How far an array is. `to_come`: entries that have no row yet."""
+    """The progress of an array. `to_come` counts the entries that have no row yet."""
 
     total: int
     to_come: int
@@ -154,7 +155,7 @@ class Arrays:
         elif tally.next() is None and not tally.open:
             self._read(tally, array, self._count)
         elif tally.next() is None or count >= free:
-            del self._array_counts.dirty[tally]  # The next entry that ends marks it as dirty again.
+            del self._array_counts.dirty[tally]  # The array is marked as dirty again when its next entry ends.
         return count
 
     def _write(self, tally: ArrayCount, array: Task, number: int, now: float) -> None:
@@ -173,8 +174,9 @@ class Arrays:
     # -- Entries without a row -----------------------------------------------------------------------------------------
 
     def write_absent(self, ids: Iterable[bytes], now: float) -> None:
-        """Write the entries of open arrays among these tasks, which have no row. A worker may report the result of such
-        an entry because another leader was further ahead, or a client may cancel it."""
+        """Write a row for each of these ids that is an entry of an open array. The ids have no rows yet. A worker may
+        report the result of such an entry because another leader was further ahead, or a client may cancel the
+        entry."""
         for task_id in ids:
             tally = self._array_counts.get(task_id) if is_entry(task_id) else None
             array = tally.array if tally is not None else None
@@ -242,7 +244,7 @@ class Arrays:
             self._finish(tally, array, now)
 
     def _has_failed(self, tally: ArrayCount, array: Task) -> bool:
-        """Whether more entries have failed than its owner allows."""
+        """Whether more entries have failed than the array's `max_failures` allows."""
         assert array.spec.array is not None
         most = array.spec.array.max_failures
         return most is not None and _failed(tally.counts) > most

@@ -16,7 +16,7 @@ from taskd.protocol.messages import AttemptKey
 
 
 class AtMostOnceGuard:
-    """Decides how long a new leader keeps such tasks back."""
+    """Decides how long a new leader keeps back the tasks that must not run twice."""
 
     def __init__(self, context: LeaderContext, queue: ReadyQueue, standbys: StandbyTracker) -> None:
         self._context = context

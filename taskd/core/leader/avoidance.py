@@ -8,7 +8,9 @@ from __future__ import annotations
 from taskd.core.tasks.retry import is_failure
 from taskd.core.tasks.task import Task
 
-AVOID_S = 60.0  # Counted from when the retry is ready, because its backoff can be longer than this.
+# How long a retry avoids the workers where its task has failed. The time counts from when the retry is ready, because
+# the backoff can be longer.
+AVOID_S = 60.0
 
 
 def avoided_by(task: Task, now_s: float) -> frozenset[int]:
@@ -19,7 +21,8 @@ def avoided_by(task: Task, now_s: float) -> frozenset[int]:
 
 
 def avoids_since_s(task: Task) -> float:
-    """When a retry became ready, UTC; or when it was first handed out, so that giving it back starts no new wait."""
+    """When a retry starts to avoid workers, UTC: when the retry became ready, or was first handed out. So a retry that
+    a worker gives back does not start a new wait."""
     since_s = task.changed_s
     for attempt in reversed(task.record.attempts):
         if is_failure(attempt.outcome):

@@ -22,8 +22,8 @@ from taskd.core.tasks.spec import CANCELLED, EXPIRED, FAILED, SUCCEEDED, TIMED_O
 from taskd.core.tasks.task import Task
 from taskd.protocol.messages import TaskRow
 
-NAMED_MAX = 3  # Tasks in a sentence.
-AT_ONCE = 1000  # Dependents that go on, or end, in one turn.
+NAMED_MAX = 3  # The most tasks that one message lists by name.
+AT_ONCE = 1000  # Dependent tasks that are released or cancelled in one turn.
 _ENDINGS: dict[int, str] = {
     FAILED: "failed",
     TIMED_OUT: "timed out",
@@ -42,13 +42,17 @@ class Dependencies:
         self._lifecycle = lifecycle
         self._ensure_loaded = ensure_loaded
         self._standbys = standbys
-        self._conditions = PackedSet(2 * ID_BYTES + 1)  # upstream, is_any, dependent; until the dependent has ended
-        self._open = PackedSet(2 * ID_BYTES)  # dependent, upstream; until the upstream has ended
+        # Each entry is (upstream id, is_any, dependent id), and stays until the dependent task has ended.
+        self._conditions = PackedSet(2 * ID_BYTES + 1)
+        # Each entry is (dependent id, upstream id), and stays until the upstream task has ended.
+        self._open = PackedSet(2 * ID_BYTES)
         # Ended upstream tasks: the id, the last condition that was processed, how the task ended (empty for a success),
         # and its spec if that is known.
         self._ended: deque[tuple[bytes, bytes, str, TaskSpec | None]] = deque()
-        self._unread: dict[bytes, None] = {}  # upstreams that may have ended before they were named
-        self._unknown: dict[bytes, None] = {}  # upstreams without a row, as long as another scheduler may have it
+        # Upstream tasks whose state must be read, because they may have ended already.
+        self._unread: dict[bytes, None] = {}
+        # Upstream tasks without a row here; another scheduler may still have the row.
+        self._unknown: dict[bytes, None] = {}
 
     @property
     def is_behind(self) -> bool:
@@ -65,7 +69,7 @@ class Dependencies:
         return f"it waits for the end of {', '.join(map(short, upstreams[:NAMED_MAX]))}{more}"
 
     def is_needed(self, task_id: bytes) -> bool:
-        """Whether an unfinished task names this one. An array and its entries are needed together."""
+        """Whether an unfinished task depends on the task `task_id`. An array and its entries are needed together."""
         if not (is_array(task_id) or is_entry(task_id)):
             return bool(self._conditions.starting_with(task_id, 1))
         return any(
@@ -113,15 +117,16 @@ class Dependencies:
             self._conditions.discard(condition.id + bytes((condition.is_any,)) + task.id)
             self._open.discard(task.id + condition.id)
         if task.state < SUCCEEDED:
-            self._unread[task.id] = None  # It was purged elsewhere.
+            self._unread[task.id] = None  # Another scheduler has purged the task.
         elif self._conditions.starting_with(task.id, 1):
             self._ended.append((task.id, b"", _ENDINGS.get(task.state, ""), task.spec))
-        if task.spec.array is not None:  # Some of its entries may never have come.
+        if task.spec.array is not None:  # Some entries of the array may never have been written.
             conditions = self._conditions.starting_with(array_prefix_of(task.id), ENTRIES_MAX)
             self._unread.update((key[:ID_BYTES], None) for key in conditions)
 
     def _found(self, ids: list[bytes], event: StatesRead, now: float) -> None:
-        """The states of upstreams were read. The lifecycle will report the end of each unfinished one."""
+        """Process the states that were read for upstream tasks. The lifecycle reports later when the unfinished tasks
+        end."""
         for task_id in ids:
             state = event.states.get(task_id)
             if state is not None:
@@ -151,9 +156,10 @@ class Dependencies:
             for dependent, is_any in dependents:
                 task = self._lifecycle.tasks.get(dependent)
                 if task is None or task.state is not WAITING or not self._open.discard(dependent + upstream):
-                    continue  # It has ended meanwhile, or another leader has let it go on.
+                    continue  # The dependent task has ended meanwhile, or another leader has released it.
                 if how and not is_any:
-                    is_own = spec is not None and spec.owner == task.spec.owner  # Names of others may be hidden.
+                    # The names of other users' tasks may be hidden.
+                    is_own = spec is not None and spec.owner == task.spec.owner
                     name = f" ({spec.name})" if spec is not None and is_own and spec.name else ""
                     self._lifecycle.finish(task, CANCELLED, now_s, f"{short(upstream)}{name} {how}")
                 elif not self._open.starting_with(dependent, 1):

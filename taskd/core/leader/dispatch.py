@@ -15,9 +15,12 @@ from taskd.core.tasks.spec import ASSIGNED
 from taskd.core.tasks.task import Task
 from taskd.protocol.messages import Assignment, Recall, Run
 
-STUCK_EVERY_S = RECALL_WAITED_S  # Between two searches for tasks that have waited at a worker for long.
-SHORT_OF_RESOURCES_S = 2 * RECALL_WAITED_S  # Longer than any task behind which other tasks are prefetched.
-RUN_BYTES_MAX = 1 << 20  # Of specs in one Run message: far below a frame, so that no worker waits long for the first.
+STUCK_EVERY_S = RECALL_WAITED_S  # The time between two searches for tasks that have waited at a worker for long.
+# A task that has waited this long at a worker for resources is recalled. Tasks are only prefetched behind tasks that
+# take less time than this.
+SHORT_OF_RESOURCES_S = 2 * RECALL_WAITED_S
+# Bytes of specs in one Run message. This is far below a frame, so that a worker gets its first task soon.
+RUN_BYTES_MAX = 1 << 20
 
 
 class Dispatch:

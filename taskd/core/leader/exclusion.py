@@ -19,10 +19,12 @@ from taskd.core.tasks.spec import ASSIGNED, RUNNING, SUCCEEDED, Attempt, Outcome
 from taskd.core.tasks.task import Task
 
 FAILURES_MAX = 3
-FIRST_TRIAL_S = 60.0  # After a success elsewhere, each further wait is twice as long.
+# The wait before an excluded worker gets its first trial entry. If an entry has succeeded on another worker, each
+# further wait is twice as long.
+FIRST_TRIAL_S = 60.0
 RETURN_S = 300.0  # How long an array waits for a healthy worker that has left. A reboot takes less.
 ERROR_CHARS_MAX = 200
-NAMED_MAX = 3  # Workers in a sentence.
+NAMED_MAX = 3  # The most workers that one message lists by name.
 
 
 class Exclusion(Struct):
@@ -48,10 +50,10 @@ class ArrayResults:
     def __init__(self, owner: str) -> None:
         self.owner = owner
         self.successes: dict[int, int] = {}
-        self.failures: Counter[int] = Counter()  # attempts, on workers without a success
-        self.failed_entries: Counter[int] = Counter()  # entries that had no retry left
+        self.failures: Counter[int] = Counter()  # failed attempts on each worker where no entry has succeeded
+        self.failed_entries: Counter[int] = Counter()  # entries that failed on each worker with no retry left
         self.excluded: dict[int, Exclusion] = {}
-        self.fails_everywhere = False  # If so, no worker is excluded until an entry succeeds.
+        self.fails_everywhere = False  # While True, no worker is excluded. An entry that succeeds resets the flag.
 
 
 class Exclusions:
@@ -64,8 +66,8 @@ class Exclusions:
         self.arrays_with_exclusions: dict[bytes, ArrayResults] = {}
         self.to_recall: list[tuple[KnownWorker, bytes]] = []  # newly excluded workers, each with its array
         self.has_lifted = False  # whether an exclusion has ended since placement last looked
-        self._unavailable_since: dict[int, float] = {}  # by node id, monotonic: workers that take no tasks
-        self._now = 0.0  # monotonic, of the last tick
+        self._unavailable_since: dict[int, float] = {}  # since when each worker takes no tasks (monotonic), by node id
+        self._now = 0.0  # the time of the last tick, monotonic
 
     # -- Results -------------------------------------------------------------------------------------------------------
 
@@ -86,7 +88,7 @@ class Exclusions:
         results.successes[node_id] = 0
         if results.fails_everywhere:
             results.fails_everywhere = False
-            results.failures.clear()  # Those entries would have failed on any worker.
+            results.failures.clear()  # The entries that failed so far would have failed on any worker.
         results.failures.pop(node_id, None)
         self._lift(array, results, [node_id])
 
@@ -154,7 +156,8 @@ class Exclusions:
                         exclusion.allow_trial(now, doubles_wait=bool(results.successes))
 
     def _has_open_entries(self, array: bytes) -> bool:
-        """Whether entries are at workers. Their results will show whose fault the failures are."""
+        """Whether workers still have entries of this array. The results will show whether the workers or the tasks
+        cause the failures."""
         tally = self._array_counts.get(array)
         assert tally is not None
         return bool(tally.counts[ASSIGNED] or tally.counts[RUNNING])

@@ -21,7 +21,7 @@ from taskd.core.tasks.task import Task
 from taskd.core.tasks.worker_refusals import WHY
 from taskd.protocol.messages import NOTHING_OFFERED
 
-NAMED_MAX = 3  # Workers in a sentence.
+NAMED_MAX = 3  # The most workers that one message lists by name.
 _ENDINGS = {
     Outcome.SIGNAL: "was ended by a signal",
     Outcome.OOM: "ran out of memory",
@@ -193,7 +193,7 @@ def _explain_turn(
     position: int | None,
     fits: tuple[WorkerFit, ...],
 ) -> WaitReason:
-    """Why a task waits that some worker may take."""
+    """Why a task waits although at least one worker is allowed to take it."""
     if text := _deadlock(scheduler, task):
         return WaitReason("Deadlock", text, fits=fits)
     if (cap := scheduler.registry.policy.stopped_by(scheduling_class)) is not None:
@@ -277,7 +277,7 @@ def _stopped(cap: Cap, scheduling_class: SchedulingClass, registry: WorkerRegist
 
 
 def _share(scheduler: Scheduler, scheduling_class: SchedulingClass, able: list[KnownWorker]) -> str:
-    """Which owners may go first because they use no more; empty if there are none."""
+    """A text that names the owners who may go first because they use no more than this owner; or an empty text."""
     policy = scheduler.registry.policy
     if not policy.is_fair:
         return ""

@@ -26,5 +26,5 @@ def with_job_number(new: NewTask, common: SchedulerContext, now_s: float) -> New
 
 
 def _place(common: SchedulerContext) -> int:
-    """How many known schedulers have a lower node id than this one. Those that are away count too."""
+    """How many known schedulers have a lower node id than this scheduler. Disconnected schedulers count too."""
     return sum("scheduler" in row.roles and row.node_id < common.node.node_id for row in common.nodes.values())

@@ -51,7 +51,7 @@ class LateResults:
         if forged := [ended.key for ended in late if ended.key not in genuine]:
             self._outbox.after_durable(Forged(sender, "Finished", forged[0], len(forged)))
         is_all_here = self._standbys.is_all_here(now)
-        # Results of tasks that are not in memory: whether their commit is known.
+        # For each result whose task is not in memory: whether we know the commit that created the attempt.
         elsewhere: dict[AttemptEnded, bool] = {}
         for ended in [ended for ended in late if ended.key in genuine]:
             key = ended.key
@@ -76,7 +76,7 @@ class LateResults:
         self._stats.late_results += 1
 
     def _call_off(self, task: Task, key: AttemptKey) -> None:
-        """The open attempt of a task is not needed any more: another one has succeeded."""
+        """Call off the open attempt of a task, because another attempt has succeeded."""
         worker = self._registry.known(task.record.attempts[-1].worker)
         worker.release(task)
         if worker.is_connected:

@@ -56,7 +56,7 @@ class Leader:
         self.task_cache = TaskCache(context)
         self.lifecycle = TaskLifecycle(context, self.task_cache)
         self.rules = PlacementRules(self.task_cache, self.registry)
-        self.is_handing_out = False  # in the last turn
+        self.is_handing_out = False  # whether handing out tasks was allowed in the last turn
         self.admission = Admission(context, self.task_cache.counts)
         self._node = context.common.node
         self._connected = context.common.connected
@@ -68,7 +68,8 @@ class Leader:
         self.standbys = StandbyTracker(context, self.merger, self._merged)
         # These parts process results.
         self.arrays = Arrays(context, self.lifecycle, self.rules.exclusions, self._room_for_entries, self._cancel)
-        self._acknowledged: defaultdict[int, list[msg.AttemptKey]] = defaultdict(list)  # in this turn, by worker
+        # The attempts to acknowledge in this turn, by worker.
+        self._acknowledged: defaultdict[int, list[msg.AttemptKey]] = defaultdict(list)
         self._late = LateResults(
             context,
             self.lifecycle,
@@ -84,7 +85,7 @@ class Leader:
         self._dispatch = Dispatch(context, self.lifecycle, self.registry, self.rules)
         self._awaited: dict[int, None] = {}  # workers whose report placement waits for
         self.schedules = Schedules(context)
-        self._metadata_version = -1  # of the queue settings that are in effect
+        self._metadata_version = -1  # the version of the metadata whose queue settings are in effect
         self._purged_up_to = b""  # the id at which the next search for old tasks starts
         # For each disconnected worker: when its open attempts count as lost.
         self._grace: Deadlines[int] = Deadlines()
@@ -181,7 +182,8 @@ class Leader:
             self._long_task_grace.set(worker.node_id, now + max(grace_s, self.context.settings.long_task_grace_s))
 
     def _has_run_for_long(self, task: Task, now: float) -> bool:
-        """Whether another attempt would throw so much work away that its worker gets more time."""
+        """Whether the task has run so long that its disconnected worker gets more time. A new attempt would waste that
+        work."""
         ran_s = self.context.utc(now) - task.record.attempts[-1].started_s
         return task.state is RUNNING and ran_s > self.context.settings.long_task_grace_s
 
@@ -210,7 +212,7 @@ class Leader:
             self._await(sender, now)
         reported = {*message.held, *message.unacknowledged}
         for task in worker.assigned.values():
-            # Both values belong to an earlier connection.
+            # `run_number` and `is_recalled` refer to the worker's previous connection.
             task.run_number = 0
             task.is_recalled = False
         lost = [task for task in worker.assigned.values() if task.key not in reported]
@@ -281,7 +283,7 @@ class Leader:
             if task is None:
                 late.append(ended)
                 continue
-            # This is the sender, unless the worker came back under another node id.
+            # The attempt's worker is the sender, unless the worker came back under another node id.
             self.registry.known(task.record.attempts[-1].worker).release(task)
             self.lifecycle.ended(task, ended, now_s)
             if task.spec.entry is not None:
@@ -334,7 +336,8 @@ class Leader:
         self._accept(event, now, rows)
 
     def _accept(self, event: ev.Submitted, now: float, rows: Container[bytes] = ()) -> None:
-        """Take the tasks, except those that have a row: the same request came twice, and they have ended since."""
+        """Accept the tasks, except the ids in `rows`. Those tasks were already submitted by an identical request, and
+        have ended since."""
         accept = self.lifecycle.accept
         now_s = self.context.utc(now)
         tasks = [with_job_number(new, self.context.common, now_s) for new in event.tasks]
@@ -535,7 +538,7 @@ class Leader:
             return
 
         def found(event: ev.IdsRead, now: float) -> None:
-            # A merge compares incoming rows with our rows, so these must stay.
+            # A merge compares incoming rows with our rows, so no row may be purged during a merge.
             if self.merger.is_busy:
                 return
             is_needed = self.dependencies.is_needed

@@ -157,7 +157,8 @@ class TaskLifecycle:
             return
         task.record.cancel_wanted = True
         if task.state is OPEN:
-            self.task_cache.array_counts.mark_dirty(array_prefix_of(task.id))  # Its entries are cancelled first.
+            # The array's entries are cancelled first.
+            self.task_cache.array_counts.mark_dirty(array_prefix_of(task.id))
             self._outbox.update(task)
         elif task.key is None:
             self.finish(task, CANCELLED, now_s)
@@ -200,7 +201,7 @@ class TaskLifecycle:
                 AnnounceNode("task.progress", worker, started.progress.line, task.id, task.spec.owner)
             )
         if task is None or task.state is not ASSIGNED:
-            return  # Ended, cancelled or lost in the meantime.
+            return  # The attempt has ended, or was cancelled or lost, in the meantime.
         task.record.attempts[-1].started_s = started.started_s
         self.task_cache.move(task, RUNNING, now_s)
         self._outbox.update(task)

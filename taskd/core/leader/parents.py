@@ -11,7 +11,7 @@ from taskd.core.leader.worker_registry import KnownWorker
 from taskd.core.tasks.spec import RUNNING
 from taskd.core.tasks.task import Task
 
-ANCESTORS_MAX = 16  # Clients choose ids, so false claims can form a cycle.
+ANCESTORS_MAX = 16  # The most ancestors that are followed. Clients choose ids, so false claims can form a cycle.
 
 
 class Parents:
@@ -22,7 +22,8 @@ class Parents:
         self._children = task_cache.counts.children
 
     def ancestors(self, task: Task) -> list[Task]:
-        """The parent of this task, the parent of that parent and so on, as far as they run. Of any owner."""
+        """The parent of this task, its grandparent and so on, up to the first ancestor that is not running. Ancestors
+        may have any owner."""
         ancestors: list[Task] = []
         parent = self._tasks.get(task.spec.parent)
         while parent is not None and parent.key is not None and len(ancestors) < ANCESTORS_MAX:

@@ -20,7 +20,7 @@ from taskd.core.tasks.scheduling_class import NO_WORKER, Cap, SchedulingClass
 from taskd.core.tasks.spec import ASSIGNED
 from taskd.core.tasks.task import Task
 
-RECALL_TASK_S_MIN = 0.02  # Shorter tasks finish sooner where they are than a recall would take.
+RECALL_TASK_S_MIN = 0.02  # Shorter tasks are not recalled, because they finish sooner than a recall would take.
 # Short tasks are recalled too after this wait: they are behind an unusually long task.
 RECALL_WAITED_S = 1.0
 
@@ -107,7 +107,8 @@ class _Round:
         self._limit_max = max((limit for *_, limit, _ in self._heads), default=0.0)
         if self._grown.workers:
             queue.limit_behind = inf  # All class queues are asked again.
-        self._free = _with_free_slots(self._everyone.workers)  # when `limit_behind` last fell
+        # The workers that had free slots when `limit_behind` last decreased.
+        self._free = _with_free_slots(self._everyone.workers)
         self._options: dict[ClassQueue, Options] = {}
 
     def _head_of(self, class_queue: ClassQueue, group: _Group) -> _Head:
@@ -119,7 +120,7 @@ class _Round:
         else:
             limit = load_max(scheduling_class, self._prefetch_s, self._prefetch_max)
         if self._policy.is_capped(scheduling_class):
-            limit = min(limit, 1.0)  # Such tasks are never prefetched.
+            limit = min(limit, 1.0)  # Tasks that a queue or limit may stop are never prefetched.
         share = self._policy.share(scheduling_class.owner) if self._is_shared else 0.0
         return (-self._policy.priority(scheduling_class), share, rank, class_queue, limit, group)
 
@@ -164,7 +165,7 @@ class _Round:
             self._heads.clear()
 
     def _take(self, class_queue: ClassQueue, worker: KnownWorker, options: Options, limit: float) -> Task | None:
-        """Give the first task of a class queue to the first worker of its options, unless a rule is against that."""
+        """Give the first task of a class queue to the first worker in `options`, unless a placement rule forbids it."""
         rules = self._rules
         task = class_queue.first()
         assert task is not None
@@ -185,7 +186,8 @@ class _Round:
         return task
 
     def _set_aside(self, task: Task, class_queue: ClassQueue) -> bool:
-        """Move the first task of a class queue to a side queue, if the tasks behind it may go where it may not."""
+        """Move the first task of a class queue to a side queue, if later tasks may use workers that this task may not
+        use."""
         restriction = self._rules.restriction_of(task)
         if restriction is None or restriction == class_queue.restriction:
             return False

@@ -19,7 +19,7 @@ from taskd.core.tasks.task import Task
 
 
 class PlacementRule(Enum):
-    """The values are reasons of `explain`."""
+    """A rule that keeps a task from a worker. The values are the reasons that `explain` reports."""
 
     AVOIDANCE = "FailedThere"
     EXCLUSION = "WorkerExcluded"
@@ -36,7 +36,7 @@ class PlacementRules:
         self.exclusions = Exclusions(registry, task_cache.array_counts)
         self.reservations = Reservations(task_cache.queue, registry, self.parents, self.barred)
         self.kept_free: dict[int, KnownWorker] = {}  # workers with capacity from which a rule kept a task away
-        self._now_s = 0.0  # UTC, of the last round or tick
+        self._now_s = 0.0  # the time of the last round or tick, UTC
 
     def rule_against(self, task: Task, worker: KnownWorker, limit: float = 1.0) -> PlacementRule | None:
         """The rule that keeps this task from this worker, if any. `limit`: the `load_max` of the task's scheduling
@@ -95,7 +95,7 @@ class PlacementRules:
             self._offer_again()
 
     def tick(self, now: float, now_s: float) -> None:
-        """Once a second. Rules also end with time, or because another worker has left."""
+        """Review the rules once a second, because rules also end with time, or when another worker leaves."""
         self._now_s = now_s
         self.exclusions.tick(now)
         for worker, reservation in self.reservations.by_worker.items():

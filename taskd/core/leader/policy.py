@@ -32,12 +32,13 @@ class SchedulingPolicy:
     """What open attempts use, and which tasks may start next to them."""
 
     def __init__(self, *, is_fair: bool = True) -> None:
-        self.is_fair = is_fair  # The owner who uses least goes first.
+        self.is_fair = is_fair  # whether the owner who uses least goes first
         self.queues: dict[str, QueueSettings] = {}
         self._in_use: Counter[Cap] = Counter()
         self._uncounted: dict[SchedulingClass, int] = {}  # changes that `_add_up` has not applied yet
         self._released: dict[SchedulingClass, None] = {}
-        self.totals: dict[str, int] = {}  # what all workers together offer; empty: to be counted
+        # The resources that all workers offer together; empty if they must be counted again.
+        self.totals: dict[str, int] = {}
         self._owners: dict[str, Counter[str]] = {}
 
     def load(self, rows: Iterable[MetadataRow]) -> None:
@@ -54,7 +55,7 @@ class SchedulingPolicy:
             self._released[scheduling_class] = None
 
     def take_freed(self) -> set[Cap]:
-        """The queues and limits of which attempts have gone since this was last called."""
+        """The queues and limits that have lost an open attempt since the last call of this method."""
         freed = {cap for scheduling_class in self._released for cap in scheduling_class.caps}
         self._released.clear()
         return freed

@@ -23,7 +23,7 @@ class Reconciler:
         self._context = context
         self._outbox = context.outbox
         self._lifecycle = lifecycle
-        self.tasks = lifecycle.tasks  # in memory
+        self.tasks = lifecycle.tasks  # the tasks that are in memory
         self._registry = registry
 
     # -- Attempts that a worker holds ----------------------------------------------------------------------------------

@@ -16,7 +16,9 @@ from taskd.core.tasks.ready_queue import ReadyQueue
 from taskd.core.tasks.scheduling_class import SchedulingClass
 from taskd.core.tasks.task import Task
 
-FIRST_SUSPICION_S = 300.0  # Each further wait of one reservation is twice as long, so the holder starts in the end.
+# A deadlock is suspected if no task ends on the reserved worker for this long. Each further wait of one reservation is
+# twice as long, so the holder starts in the end.
+FIRST_SUSPICION_S = 300.0
 
 
 class Reservation:
@@ -64,12 +66,12 @@ class Reservations:
     ) -> None:
         self.by_worker: dict[KnownWorker, Reservation] = {}
         self.by_class_queue: dict[ClassQueue, Reservation] = {}
-        self.has_changed = False  # since placement last looked
+        self.has_changed = False  # whether a reservation has changed since placement last looked
         self._queue = queue
         self._registry = registry
         self._parents = parents
         self._barred = barred
-        # Of one round of placement:
+        # The state of the current round of placement:
         self._earlier: list[SchedulingClass] = []  # the classes that have had their turn and did not fit
         self._claimed: set[KnownWorker] = set()  # workers that are known to be able to run one of these classes
 
@@ -154,7 +156,7 @@ class Reservations:
             self._reserve(class_queue, limit, [reservation.worker, *asked])
         elif scheduling_class.needs:
             if not self._registry.is_large(scheduling_class):
-                # A small task that only lacks a slot gets the next one that becomes free.
+                # A small task that only lacks a slot gets the next slot that becomes free.
                 asked = [worker for worker in asked if len(worker.assigned) < worker.offer.slots]
             able = [worker for worker in asked if worker not in self._claimed and worker.could_run(scheduling_class)]
             self._reserve(class_queue, limit, [worker for worker in able if not self._is_claimed(worker)])
@@ -210,7 +212,7 @@ class Reservations:
         return able
 
     def _is_held_by_parents(self, worker: KnownWorker, task: Task) -> bool:
-        """Whether the task only fits after tasks have ended that may wait for other tasks."""
+        """Whether the task fits on this worker only after parents have ended, which may be waiting for other tasks."""
         assert task.scheduling_class is not None
         ancestors = [ancestor for ancestor in self._parents.ancestors(task) if ancestor.id in worker.assigned]
         parents = list({*self._parents.running_on(worker), *ancestors})

@@ -14,11 +14,12 @@ from taskd.core.effects import AnnounceNode, StartRun
 from taskd.core.tasks.schedule import MISSED, OVERLAPS, Schedule, ScheduledRun, decode_schedule, watermark_name
 from taskd.protocol.messages import MetadataRow
 
-MISSED_S = 60.0  # A later run counts as missed. Shorter delays are normal, because changes of leaders take seconds.
-AGAIN_S = 10.0  # Between tries while a run cannot be submitted, for example because the cluster is full.
+# A run that is later than this counts as missed. Shorter delays are normal: a change of leaders takes seconds.
+MISSED_S = 60.0
+AGAIN_S = 10.0  # The time between two tries to submit a run, for example while the cluster is full.
 REASON_CHARS_MAX = 500
-AT_ONCE = 5  # Schedules in one turn, because finding the next time of a rare pattern takes milliseconds.
-STUCK_S = 15.0  # A run that could not be submitted for so long is a problem.
+AT_ONCE = 5  # Schedules that are handled in one turn. Finding the next time of a rare cron pattern takes milliseconds.
+STUCK_S = 15.0  # A run that could not be submitted for this long is reported as a problem.
 
 Key = tuple[str, str]  # owner and name
 
@@ -39,8 +40,8 @@ class Schedules:
         self._metadata = context.common.metadata
         self._find = context.common.next_after
         self._known: dict[Key, tuple[MetadataRow, Schedule]] = {}
-        self._version = -1  # of the schedules that are known
-        self._due: Deadlines[Key] = Deadlines()  # UTC
+        self._version = -1  # the version of the metadata from which the schedules were loaded
+        self._due: Deadlines[Key] = Deadlines()  # when each schedule is due next, UTC
         self._asked_s: dict[Key, float] = {}  # when the shell was first asked for a run that is still not submitted
 
     def next(self) -> float | None:
@@ -48,7 +49,7 @@ class Schedules:
         return self._due.next()
 
     def stuck(self, now_s: float) -> list[StuckSchedule]:
-        """The schedules that need a person, by owner and name."""
+        """The stuck schedules, which a user must fix, sorted by owner and name."""
         reasons = {key: self._why_stuck(key, now_s) for key in sorted(self._known)}
         return [StuckSchedule(*key, reason) for key, reason in reasons.items() if reason]
 
@@ -96,7 +97,8 @@ class Schedules:
         if self._version != self._metadata.version:
             self._follow(now_s)
         for key in self._due.pop_due(now_s, AT_ONCE):
-            self._wait(key)  # In a merge another leader may have dealt with it.
+            # Compute the time again, because a merge may show that another leader has handled this run.
+            self._wait(key)
             first_s = self._due.get(key)
             if first_s is not None and first_s <= now_s:
                 self._start(key, first_s, now)

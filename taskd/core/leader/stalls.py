@@ -14,21 +14,21 @@ from taskd.core.tasks.spec import ASSIGNED, RUNNING
 from taskd.core.tasks.task import Task
 
 STALLED_S = 15.0
-QUIET_S = 5.0  # After a task has ended, the next one needs a moment to start and to be reported.
-CLASS_QUEUES_MAX = 32  # This many are compared with each free worker: oldest first, parked queues last.
+QUIET_S = 5.0  # After a task has ended, the next task gets this long to start and to be reported.
+CLASS_QUEUES_MAX = 32  # Class queues that are compared with each free worker: oldest first, parked queues last.
 IDLE_RESERVATION_S = 600.0
 
 
 class Deadlock(Struct, frozen=True):
-    """Tasks that were submitted by running tasks cannot start, because such parents hold all that they could use.
-    The leader cannot see whether a parent really waits: one that only computes ends by itself."""
+    """Child tasks cannot start, because their running parents hold all the capacity that the children could use. The
+    leader cannot see whether a parent really waits. A parent that only computes ends by itself."""
 
     task: bytes  # the child that has waited longest
     owner: str
     since_s: float  # when that child became ready
-    parents: tuple[bytes, ...]  # the running tasks that are in its way
-    workers: tuple[str, ...]  # where they run
-    cap: Cap | None = None  # the queue or limit that they fill. None: they hold slots or resources.
+    parents: tuple[bytes, ...]  # the running tasks that block the child
+    workers: tuple[str, ...]  # the workers that run these parents
+    cap: Cap | None = None  # the queue or limit that the parents fill; None if they hold slots or resources
 
 
 class StalledTask(Struct, frozen=True):
@@ -45,7 +45,7 @@ class StalledTask(Struct, frozen=True):
 class IdleReservation(Struct, frozen=True):
     """A reservation keeps slots of a worker idle, while other tasks wait for them."""
 
-    task: bytes  # the holder
+    task: bytes  # the id of the task that holds the reservation
     owner: str
     since_s: float
     node_id: int
@@ -142,7 +142,8 @@ def _holding_the_limit(leader: Leader, scheduling_class: SchedulingClass, parent
 
 
 def _holding_the_workers(leader: Leader, scheduling_class: SchedulingClass, parents: dict[bytes, Task]) -> list[Task]:
-    """The parents on the workers that could run this scheduling class, if it fits next to them on none."""
+    """The parents that run on the workers that could run this scheduling class. Empty if a task of the class fits next
+    to the parents on any of these workers."""
     holders: list[Task] = []
     for worker in leader.registry:
         if worker.may_take and worker.could_run(scheduling_class):

@@ -47,7 +47,7 @@ class TaskCache:
     def __init__(self, context: LeaderContext) -> None:
         window = context.settings.window
         self.tasks: dict[bytes, Task] = {}  # only the tasks in memory
-        self.counts = Counts()  # of all tasks, including those on disk
+        self.counts = Counts()  # counts all unfinished tasks, including tasks that are only on disk
         self.queue = ReadyQueue(window)
         self.timers = TaskTimers(window)
         self.array_counts = ArrayCounts()
@@ -83,7 +83,8 @@ class TaskCache:
         return tasks
 
     def _count(self, state: TaskState, spec: TaskSpec, entries: bytes) -> None:
-        """Count tasks that are only on disk: either all are entries of arrays, or none is."""
+        """Count tasks that are only on disk. The tasks of one call are either all array entries, or all ordinary
+        tasks."""
         self.counts.add(state, spec, len(entries) // ENTRY_BYTES)
         if is_entry(due_of(entries[:ENTRY_BYTES])[1]):
             for start in range(0, len(entries), ENTRY_BYTES):

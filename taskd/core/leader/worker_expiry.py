@@ -17,7 +17,8 @@ from taskd.protocol import messages as msg
 PRUNE_S = 3600.0
 SEEN_S = 86_400.0  # How often the row of a connected worker is written again.
 AWAY_KEPT_MAX = 2000
-AWAY_SURPLUS = 500  # This many more may be away before the oldest are forgotten together.
+# How many absent workers are tolerated beyond the limit. Then the longest absent are forgotten together.
+AWAY_SURPLUS = 500
 
 
 class WorkerExpiry:
@@ -80,7 +81,7 @@ class WorkerExpiry:
                     self._write(worker)
             elif self._why_kept(worker.node_id) is None:
                 away.append(worker)
-        # These may have the only copy of some tasks.
+        # A scheduler that is away may have the only copy of some tasks.
         schedulers = {row.node_id for row in self._nodes.schedulers(now_s)}
         away = [worker for worker in away if worker.node_id not in schedulers]
         # Drained workers are kept longest.

@@ -18,7 +18,7 @@ from taskd.protocol.messages import ATTEMPTS_MAX, NOTHING_OFFERED, AttemptKey, N
 # A longer task gains nothing from prefetching, because sending it takes about a millisecond.
 PREFETCH_TASK_S_MAX = 1.0
 
-SCHEMAS_BYTES_MAX = 1 << 20  # Of one worker's handlers.
+SCHEMAS_BYTES_MAX = 1 << 20  # Total size of the schemas of one worker's handlers.
 
 
 def bounded(offer: Offer) -> Offer:
@@ -38,22 +38,23 @@ class KnownWorker:
         self.node_id = node_id
         self.name = name
         self.info: NodeInfo | None = None
-        self.is_connected = False  # registered on an open connection
-        self.drain_reason: str | None = None  # None: may get tasks
+        self.is_connected = False  # whether the worker has registered on a connection that is still open
+        self.drain_reason: str | None = None  # why the worker is drained; None if it may get tasks
         self.offer = NOTHING_OFFERED
-        self.has_new_offer = False  # since placement last looked at the scheduling classes that no worker could run
+        # Whether the offer has changed since placement last checked the scheduling classes that no worker could run.
+        self.has_new_offer = False
         self.types: frozenset[str] = frozenset()
         self.refuses = 0  # the kinds of tasks that it refuses (see tasks/worker_refusals.py)
-        self.assigned: dict[bytes, Task] = {}  # in the order given
+        self.assigned: dict[bytes, Task] = {}  # the tasks that the worker has, in the order in which it got them
         self.foreign: dict[AttemptKey, None] = {}  # attempts of leaders whose rows are not merged yet
         self.used: dict[str, int] = {}
-        self.runs_sent = 0  # Run messages since it registered
-        self.seen_s = 0.0  # UTC, when it was last connected
-        self.reported_s = 0.0  # UTC, when it last reported the end of attempts
-        self.has_stopped = False  # it left in good order
-        self.usage: Usage | None = None  # of its machine, only to be shown
-        self._share = 0  # one slot's share of the cpus, which a task takes that asks for none
-        self._with_more_cpus: set[bytes] = set()  # the ids of the tasks that it had when its cpus last shrank
+        self.runs_sent = 0  # Run messages sent since the worker registered
+        self.seen_s = 0.0  # when the worker was last connected, UTC
+        self.reported_s = 0.0  # when the worker last reported the end of attempts, UTC
+        self.has_stopped = False  # whether the worker disconnected in an orderly way
+        self.usage: Usage | None = None  # the measured usage of the worker's machine; only for display
+        self._share = 0  # one slot's share of the cpus; a task that asks for no cpus takes this amount
+        self._with_more_cpus: set[bytes] = set()  # the ids of the tasks that the worker had when its cpus last shrank
         self._registry = registry
         self._grown = registry.grown
         self._policy = registry.policy
@@ -169,7 +170,8 @@ class KnownWorker:
         return load
 
     def short_of(self, scheduling_class: SchedulingClass, tasks: list[Task]) -> list[str]:
-        """What a task of this scheduling class would lack next to these tasks alone: "slots", or names of resources."""
+        """What a task of this scheduling class would lack if the worker ran only `tasks`: "slots", or names of
+        resources."""
         if len(tasks) >= self.offer.slots:
             return ["slots"]
         needed = self._amounts(scheduling_class)
@@ -252,7 +254,7 @@ class WorkerRegistry:
         return worker.name if worker is not None else str(node_id)
 
     def known(self, node_id: int, name: str = "") -> KnownWorker:
-        """The worker of that id. An unknown one is added."""
+        """The worker with this node id. An unknown worker is added."""
         worker = self._workers.get(node_id)
         if worker is None:
             worker = self._workers[node_id] = KnownWorker(node_id, name or str(node_id), self)
@@ -277,7 +279,8 @@ class WorkerRegistry:
                     shares[name] = min(amount // offer.slots, shares.get(name, amount))
 
     def is_large(self, scheduling_class: SchedulingClass) -> bool:
-        """Whether its tasks need more of something than one slot's share, on some worker. As of `count_totals`."""
+        """Whether tasks of this class need more of a resource than one slot's share on some worker. Uses the shares
+        from the last `count_totals`."""
         return any(amount > self._slot_shares.get(name, amount) for name, amount in scheduling_class.needs)
 
     def holders(self) -> dict[str, Counter[str]]:

@@ -29,7 +29,7 @@ class _Source(Struct, eq=False):
     node_id: int
     term: Term
     on_done: Callable[[float], None]
-    number: int = 1  # of the next page
+    number: int = 1  # the number of the next expected page
 
 
 class Merger:

@@ -22,7 +22,8 @@ from taskd.core.events import IdsRead, RowsRead
 from taskd.protocol.messages import CommitId, MetadataRow, NodeRow, Page, PageTaken, TaskRow, Term
 
 PAGE_ROWS = 500
-PAGE_BYTES = 1 << 20  # Of specs and records, unless a single row is larger. Far below the size limit of a frame.
+# Bytes of specs and records in one page, unless a single row is larger. Far below the size limit of a frame.
+PAGE_BYTES = 1 << 20
 
 
 class PageSender:
@@ -164,10 +165,11 @@ class _Stream(Struct, eq=False):
     number: int = 0
     is_sent: bool = False  # page `number` was sent and is not yet acknowledged
     given: int = 0  # the number of tasks sent
-    rows: list[TaskRow] = []  # read, not sent yet
+    rows: list[TaskRow] = []  # rows that were read but not sent yet
     after: bytes | None = b""  # where the table scan continues; None at the end
     swept: bytes = b""  # the ids up to this id were sent
-    metadata: deque[MetadataKey] | None = None  # still to be sent; None until all tasks are sent
+    # The keys of the metadata rows still to be sent; None until all tasks are sent.
+    metadata: deque[MetadataKey] | None = None
 
     def take_rows(self) -> tuple[TaskRow, ...]:
         """The rows of the next page."""

@@ -34,13 +34,13 @@ class Standby:
 
     def __init__(self, outbox: Outbox, sender: PageSender, nodes: KnownNodes, metadata: MetadataTable) -> None:
         self.stage = Stage.IDLE
-        self.term: msg.Term | None = None  # of the leader that we follow
-        self.in_sync_since: float | None = None  # with the last leader that we followed
+        self.term: msg.Term | None = None  # the term of the leader that we follow
+        self.in_sync_since: float | None = None  # since when we are in sync with the last leader that we followed
         self._outbox = outbox
         self._sender = sender
         self._nodes = nodes
         self._metadata = metadata
-        self._page_number = 1  # expected next
+        self._page_number = 1  # the number of the next expected page
         self._streamed_lsn = 0  # the last commit of the leader's term that arrived completely
         self._swept = False
         self._is_in_parts = False  # only a part of the last commit has arrived

@@ -33,7 +33,7 @@ class StandbyStage(Enum):
     MERGING = "merging"
     CATCHING_UP = "catching_up"
     IN_SYNC = "in_sync"
-    STALLED = "stalled"  # connected, and behind for too long
+    STALLED = "stalled"  # The standby is connected, but has been behind for too long.
 
 
 class StandbyView(Struct, frozen=True):
@@ -72,7 +72,7 @@ class StandbyTracker:
         self._standbys: dict[int, _Attached] = {}
         self._expected: set[int] = set()  # standbys expected to follow us since we became leader
         self._in_flight: Commit | None = None  # the commit `last_lsn`, until it is durable on this node
-        self.last_lsn = 0  # of the last commit that was streamed
+        self.last_lsn = 0  # the lsn of the last commit that was streamed
         self._progress_at = 0.0  # when a standby last acknowledged a commit, or had nothing to acknowledge
         self._alone_at: float | None = None  # From this time on, replies no longer wait for a standby.
         self._is_replicated = False  # "durability.replicated" was announced, and still applies

@@ -26,10 +26,10 @@ from taskd.core.tasks.spec import ArraySpec, Entry, TaskSpec
 NUMBER_MAX = (1 << 24) - 1
 ENTRIES_MAX = 1_000_000
 BLOCK_ITEMS = 1000
-BLOCK_BYTES_MAX = 1 << 20  # Of a block of items, unpacked.
-ITEMS_BYTES_MAX = 8 << 20  # Of all blocks of an array, packed.
+BLOCK_BYTES_MAX = 1 << 20  # The size of one block of items, after unpacking.
+ITEMS_BYTES_MAX = 8 << 20  # The total size of all packed blocks of one array.
 
-ARRAY_PREFIX_BYTES = 13  # What the ids of all entries of an array begin with.
+ARRAY_PREFIX_BYTES = 13  # The length of the common prefix of the ids of an array's entries.
 _KIND = 0xF8  # The bits of the seventh byte of an id that tell arrays and entries from other tasks.
 _ARRAY = 0x80
 _ENTRY = 0x88

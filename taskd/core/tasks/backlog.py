@@ -24,20 +24,20 @@ _QUEUED = int(TaskState.QUEUED)
 _WAITING = int(TaskState.WAITING)
 _DELAYED = (int(TaskState.SCHEDULED), int(TaskState.RETRYING))
 _IN_BRIEF = frozenset({_QUEUED, _WAITING, *_DELAYED})
-_UNTOUCHED = b"\x90\xc2"  # How a record continues that has no attempt and no wish to cancel.
+_UNTOUCHED = b"\x90\xc2"  # The msgpack bytes in a record that mean: no attempts, and no request to cancel.
 
 
 class ReadyEntries(Struct, array_like=True):
-    """Queued tasks of one scheduling class, priority and queue: the spec of one of them, and the entries of when each
-    was submitted."""
+    """Queued tasks of one scheduling class, priority and queue. `spec` is the spec of one of these tasks. `entries` has
+    the submission time and the id of each task."""
 
     spec: bytes
     entries: bytes
 
 
 class DelayedEntries(Struct, array_like=True):
-    """Tasks of one scheduling class that wait for their time: the spec of one of them, and the entries of when it
-    comes."""
+    """Tasks of one scheduling class that wait for their start time. `spec` is the spec of one of these tasks. `entries`
+    has the due time and the id of each task."""
 
     state: int
     spec: bytes
@@ -45,7 +45,7 @@ class DelayedEntries(Struct, array_like=True):
 
 
 class WaitingCount(Struct, array_like=True):
-    """Tasks of one scheduling class that wait for other tasks: the spec of one of them, and how many they are."""
+    """Tasks of one scheduling class that wait for other tasks: the spec of one such task, and the number of tasks."""
 
     spec: bytes
     count: int
@@ -113,7 +113,7 @@ class BacklogLoader:
     """Builds a Backlog from the rows of unfinished tasks."""
 
     def __init__(self) -> None:
-        self.count = 0  # of the tasks looked at
+        self.count = 0  # the number of tasks looked at so far
         self.last_id = b""
         self._ready: dict[tuple[object, ...], tuple[bytes, bytearray]] = {}
         self._delayed: dict[tuple[object, ...], tuple[int, bytes, bytearray]] = {}
@@ -133,7 +133,7 @@ class BacklogLoader:
             if (
                 state == _QUEUED
                 and record[1:3] == _UNTOUCHED
-                and spec.find(b"constraints") < 0  # Twice as quick as `in`.
+                and spec.find(b"constraints") < 0  # `find` is twice as fast as `in`.
                 and spec.find(b"resources") < 0
                 and spec.find(b"deadline_s") < 0
                 and (spec.find(b"origin") < 0 or (spec.endswith(_FROM_WORKER) and spec.find(b"after") < 0))

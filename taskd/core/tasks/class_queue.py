@@ -24,7 +24,7 @@ from taskd.core.tasks.task import Task
 
 Rank = tuple[int, bytes]  # (-priority, entry): smaller goes first.
 
-GARBAGE_MIN = 64  # Heap entries of removed tasks: fewer are not worth clearing away.
+GARBAGE_MIN = 64  # The heap is not rebuilt for fewer stale entries (of removed tasks) than this.
 
 
 class Restriction(NamedTuple):
@@ -32,8 +32,8 @@ class Restriction(NamedTuple):
     leader/placement_rules.py."""
 
     array: bytes  # the array for which workers are excluded, or empty
-    avoided: frozenset[int]  # the node ids of workers where they have failed
-    ancestor_workers: frozenset[int]  # the node ids of workers where their ancestors run
+    avoided: frozenset[int]  # the node ids of the workers where the tasks have failed
+    ancestor_workers: frozenset[int]  # the node ids of the workers where the tasks' ancestors run
 
 
 class ClassQueue:
@@ -55,16 +55,17 @@ class ClassQueue:
 
     def __init__(self, scheduling_class: SchedulingClass, window: int, restriction: Restriction | None = None) -> None:
         self.scheduling_class = scheduling_class
-        self.restriction = restriction  # of a side queue
+        self.restriction = restriction  # None unless this is a side queue
         self.parked_by: Cap | None = None
         self.had_worker = False  # whether a worker has been found that could run its tasks
         self._window = window
         self._heap: list[Rank] = []
-        self._waiting: dict[bytes, Task] = {}  # the head, by entry
+        self._waiting: dict[bytes, Task] = {}  # the tasks of the head, by entry
         self._limit: Rank | None = None  # no task outside the head ranks before this
-        self._coming: dict[bytes, int] = {}  # being read: -priority by entry
-        self._spilled: dict[bytes, Task] = {}  # by entry
-        self._on_disk: dict[int, PackedSet] = {}  # entries by -priority; none is empty
+        self._coming: dict[bytes, int] = {}  # for each entry whose task is being read: the negated priority
+        self._spilled: dict[bytes, Task] = {}  # tasks outside the head that are still in memory, by entry
+        # The entries of tasks that are only on disk, by negated priority; no set is empty.
+        self._on_disk: dict[int, PackedSet] = {}
 
     def __len__(self) -> int:
         in_memory = len(self._waiting) + len(self._spilled)
@@ -89,7 +90,7 @@ class ClassQueue:
         """The rank of the task that goes first, or None where none is ready."""
         heap = self._heap
         while heap and heap[0][1] not in self._waiting:
-            heappop(heap)  # Taken out in the meantime.
+            heappop(heap)  # The task was removed in the meantime.
         return heap[0] if heap else None
 
     def first(self) -> Task | None:
@@ -107,10 +108,10 @@ class ClassQueue:
         return list(self._waiting.values())
 
     def pop(self) -> Task:
-        """Remove and return the task that goes first. There must be one."""
+        """Remove and return the task that goes first. The queue must have a ready task."""
         while True:
             task = self._waiting.pop(heappop(self._heap)[1], None)
-            if task is not None:  # Otherwise it was taken out in the meantime.
+            if task is not None:  # Otherwise the task was removed in the meantime.
                 return task
 
     def push(self, task: Task) -> None:
@@ -168,7 +169,7 @@ class ClassQueue:
         return packed
 
     def load_back(self, spec: TaskSpec, task_id: bytes) -> bool:
-        """Forget that a task is only on disk. Returns whether it was."""
+        """Remove a task from the entries that are only on disk. Returns whether the task was among them."""
         entry = entry_of(spec.submitted_s, task_id)
         if self._coming.pop(entry, None) is not None:
             if not self._coming:

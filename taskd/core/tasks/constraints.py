@@ -10,10 +10,10 @@ from msgspec import Struct
 
 Operator = Literal["=", "!=", "in", "has", "lacks"]
 
-VALUES_MAX = 64  # Of one `in`.
-FILES_LABEL = "files"  # Of workers that reach the files at the leader.
-SOFTWARE_LABEL = "software."  # Before the name of each software that a worker has.
-PYTHON_LABEL = "python."  # Before each version of Python that functions can have there.
+VALUES_MAX = 64  # The most values in one `key in a,b` constraint.
+FILES_LABEL = "files"  # The label of workers that can reach the files at the leader.
+SOFTWARE_LABEL = "software."  # The prefix of the label for each software that a worker has.
+PYTHON_LABEL = "python."  # The prefix of the label for each Python version in which a worker can run functions.
 MIXED = "(mixed)"  # The value of a label that differs between the GPUs of a worker. It does not fulfil `!=`.
 
 _KEY = r"[A-Za-z0-9_](?:[A-Za-z0-9._/-]*[A-Za-z0-9_])?"

@@ -11,7 +11,7 @@ from taskd.core.tasks.spec import TaskSpec, TaskState
 
 QUEUES_KEPT = 1024  # Empty queues are only forgotten when there are this many queues.
 
-OfQueue = list[int]  # by state
+OfQueue = list[int]  # The number of tasks of one queue in each state, indexed by state.
 
 
 class Counts:
@@ -19,14 +19,16 @@ class Counts:
 
     def __init__(self) -> None:
         self.total = 0
-        self.scheduling_classes: dict[SchedulingClassKey, int] = {}  # none is zero
-        self.weight = 0  # of all scheduling classes
-        self.arrays: Counter[str] = Counter()  # by owner
-        self.items_bytes: Counter[str] = Counter()  # of arrays, by owner
-        self.children: dict[tuple[str, bytes], int] = {}  # by owner and the id of their parent; none is zero
-        self._owners: dict[str, int] = {}  # none is zero
+        # The number of tasks in each scheduling class; never zero.
+        self.scheduling_classes: dict[SchedulingClassKey, int] = {}
+        self.weight = 0  # the total weight of all scheduling classes
+        self.arrays: Counter[str] = Counter()  # the number of unfinished arrays, by owner
+        self.items_bytes: Counter[str] = Counter()  # the size of the items of arrays, by owner
+        # The number of unfinished children, by owner and parent id; never zero.
+        self.children: dict[tuple[str, bytes], int] = {}
+        self._owners: dict[str, int] = {}  # the number of tasks of each owner; never zero
         self._classes_by_owner: dict[str, set[SchedulingClassKey]] = {}
-        self._weights: Counter[str] = Counter()  # of scheduling classes, by owner
+        self._weights: Counter[str] = Counter()  # the total weight of each owner's scheduling classes
         self._queues: dict[str, OfQueue] = {}
         self._queues_max = QUEUES_KEPT
 

@@ -22,7 +22,7 @@ class Demand(Struct, frozen=True):
     scheduling_classes: frozenset[SchedulingClassKey] = frozenset()
     arrays: int = 0
     items_bytes: int = 0
-    job_entries: int = 0  # of arrays of Slurm jobs: each takes a job number
+    job_entries: int = 0  # the number of entries in arrays of Slurm jobs; each entry takes a job number
 
     def __add__(self, other: Demand) -> Demand:
         return Demand(

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 SLURM_JOB = "slurm-job"  # The software that sbatch asks for. Each task with this software gets a number.
 PLACES = 10
-FIRST = 100_000_000  # Nine digits, so that a number is never taken for the eight characters of a short id.
-COUNTS = ((1 << 31) - FIRST) // PLACES  # Then the numbers begin again, because programs store them in 32 bits.
+# The first job number. It has nine digits, so that a job number is never mistaken for a short id of eight characters.
+FIRST = 100_000_000
+# After this many counts the job numbers wrap around, because programs store them in 32 bits.
+COUNTS = ((1 << 31) - FIRST) // PLACES
 
 
 def job_number(count: int, place: int) -> int:
-    """The number for a count from 0 on. `place`: of the leader among the known schedulers, from 0 on."""
+    """The job number for a count. `place` is the leader's index among the known schedulers. Both start at 0."""
     return FIRST + count % COUNTS * PLACES + place % PLACES
 
 

@@ -10,7 +10,7 @@ from heapq import nsmallest
 from itertools import islice
 from operator import lt
 
-CHUNK_ENTRIES = 1024  # Inserting in the middle moves at most twice as many.
+CHUNK_ENTRIES = 1024  # Entries in one chunk. An insertion in the middle moves at most twice this many entries.
 
 
 class PackedSet:
@@ -19,8 +19,8 @@ class PackedSet:
     def __init__(self, width: int) -> None:
         self._width = width
         self._chunk_bytes = CHUNK_ENTRIES * width
-        self._chunks: list[bytearray] = []  # none is empty
-        self._firsts: list[bytes] = []  # the first entry of each
+        self._chunks: list[bytearray] = []  # no chunk is empty
+        self._firsts: list[bytes] = []  # the first entry of each chunk
         self._count = 0
 
     def __len__(self) -> int:

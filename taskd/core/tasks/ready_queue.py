@@ -21,9 +21,9 @@ PAGE_TASKS = 1024  # The most tasks in one read. Loading them blocks the event l
 CLASSES_KEPT = 1024
 WINDOW_MIN = 64  # The smallest window: tasks of one class queue in memory.
 CLASS_QUEUES_USUAL = 16
-# Beyond these, a task stays where it is, and the tasks behind it wait until it has started.
+# When side queues reach these limits, a task stays in its class queue, and the tasks behind it wait until it starts.
 SIDE_QUEUES_MAX = 256
-SIDE_TASKS_MAX = 20_000  # In all side queues together: the unfinished entries of two large arrays.
+SIDE_TASKS_MAX = 20_000  # Tasks in all side queues together: enough for the unfinished entries of two large arrays.
 
 
 class ReadyQueue:
@@ -40,19 +40,20 @@ class ReadyQueue:
         self.to_refill: dict[ClassQueue, None] = {}  # queues that need their next page
         self.to_evict: dict[ClassQueue, None] = {}  # queues with tasks that can be evicted
         self.kept_until_s: float | None = None  # UTC; until then tasks that must not run twice are kept back
-        self.parked: dict[Cap, dict[ClassQueue, None]] = {}  # by the queue or limit that stops them
+        # Parked class queues, by the queue or limit that stops them.
+        self.parked: dict[Cap, dict[ClassQueue, None]] = {}
         # The lowest load limit at which a class queue found no capacity. That queue would starve if other classes were
         # always prefetched at all workers. So beyond this load they only go to workers where it left a slot free.
         self.limit_behind = inf
         self._window = window
         self._scheduling_classes: dict[SchedulingClassKey, SchedulingClass] = {}
         self._class_queues: dict[SchedulingClass, ClassQueue] = {}
-        self._side_queues: dict[tuple[SchedulingClass, Restriction], ClassQueue] = {}  # none is empty
+        self._side_queues: dict[tuple[SchedulingClass, Restriction], ClassQueue] = {}  # no side queue is empty
         self._side_queue_of: dict[bytes, ClassQueue] = {}  # by task id
         self._classes_max = CLASSES_KEPT
 
     def class_of(self, spec: TaskSpec) -> SchedulingClass:
-        """The scheduling class that a spec has, the same object for equal ones. Raises ValueError for a damaged
+        """The scheduling class of a spec. Equal classes are the same object. Raises ValueError for a damaged
         constraint."""
         key = class_key(spec)
         scheduling_class = self._scheduling_classes.get(key)
@@ -76,7 +77,8 @@ class ReadyQueue:
 
     @property
     def _class_window(self) -> int:
-        """All class queues together have about as many tasks in memory, however many owners and limits there are."""
+        """The window of one class queue. It shrinks as class queues are added, so that the total number of tasks in
+        memory stays about the same."""
         return min(self._window, max(WINDOW_MIN, self._window // (1 + len(self._class_queues) // CLASS_QUEUES_USUAL)))
 
     def push(self, task: Task) -> None:
@@ -168,7 +170,7 @@ class ReadyQueue:
         return evicted
 
     def load_back(self, spec: TaskSpec, task_id: bytes) -> bool:
-        """Forget that a task is only on disk, because it comes back to memory. Returns whether it was."""
+        """Stop counting a task as only on disk, because it is loaded. Returns whether the task was only on disk."""
         scheduling_class = self.class_of(spec)
         class_queue = self._class_queues[scheduling_class]
         if not class_queue.load_back(spec, task_id):

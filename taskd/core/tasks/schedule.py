@@ -14,7 +14,7 @@ from taskd.protocol.messages import CommitId, MetadataRow, Role
 # Why a run is skipped. Any other reason is an error.
 MISSED = "it was missed"
 OVERLAPS = "the run before it had not ended"
-CLOCK_SLACK_S = 60.0  # The clock of an earlier leader may have been ahead by so much without harm.
+CLOCK_SLACK_S = 60.0  # The clock of an earlier leader may have been this many seconds ahead without harm.
 
 NextAfter = Callable[[str, str, float], float | None]
 """The first time (UTC) after a moment that fits a cron pattern in a time zone; None: there is none."""
@@ -25,14 +25,14 @@ class Access(Struct, frozen=True, omit_defaults=True):
 
     node_id: int  # where the request came in
     user: str
-    token: str = ""  # the id of a token of that node. Empty: a user of its socket
+    token: str = ""  # the id of a token of that node; empty if the request came through the node's socket
     key: str = ""  # the id of the cluster key, if the schedule has the origin "worker"
 
 
 class Schedule(Struct, frozen=True, omit_defaults=True):
     """Which tasks start at which times. Stored as JSON in the value of a metadata row."""
 
-    since_s: int  # When it was added, changed or resumed, UTC. Its runs come after that.
+    since_s: int  # When the schedule was added, changed or resumed, UTC. Runs start only after this time.
     tasks: msgspec.Raw  # the body of a POST /v1/tasks
     cron: str = ""
     every_s: int = 0
@@ -40,13 +40,14 @@ class Schedule(Struct, frozen=True, omit_defaults=True):
     missed: Literal["last", "none"] = "last"
     overlap: Literal["skip", "allow"] = "skip"
     paused: bool = False
-    ran_s: float = 0.0  # its last run before `since_s`
+    ran_s: float = 0.0  # the time of the last run before `since_s`
     origin: Role = "scheduler"  # the least trusted origin of all requests that have changed it
     access: Access | None = None
-    paused_because: str = ""  # Empty unless the leader has paused it.
+    paused_because: str = ""  # why the leader has paused the schedule; otherwise empty
 
     def is_in_future(self, dealt_s: float, now_s: float) -> bool:
-        """Whether a clock that was ahead keeps it from running. `dealt_s`: the last moment that ran or was left out."""
+        """Whether the schedule cannot run because a clock was ahead. `dealt_s` is the time of the last run that started
+        or was left out."""
         return max(self.since_s, dealt_s) > now_s + CLOCK_SLACK_S
 
     def next_after(self, moment_s: float, find: NextAfter) -> float | None:
@@ -60,9 +61,9 @@ class ScheduledRun(Struct, frozen=True):
 
     owner: str
     name: str
-    commit_id: CommitId  # of the schedule
+    commit_id: CommitId  # the commit id of the schedule's row
     at_s: float
-    last_s: float = 0.0  # the run before; 0: none
+    last_s: float = 0.0  # the time of the previous run; 0 for none
     is_due: bool = True
 
 

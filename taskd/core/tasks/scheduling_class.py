@@ -14,9 +14,10 @@ Needs = tuple[tuple[str, int], ...]
 # Owner, limits, type, queue, constraints, resources, and what else it asks for.
 SchedulingClassKey = tuple[str, Limits, str, str, tuple[str, ...], Needs, tuple[object, ...]]
 
-CLASSES_MAX = 4000  # Of all unfinished tasks, because placement may have to look at every scheduling class in one turn.
-# A scheduling class counts once more for so many constraints, resources and limits, and for so many characters of
-# constraints. Reading either takes about as long as making a plain scheduling class.
+# The most scheduling classes among all unfinished tasks. Placement may have to look at every class in one turn.
+CLASSES_MAX = 4000
+# The weight of a scheduling class grows by 1 for each WEIGHT_TERMS constraints, resources and limits, and for each
+# WEIGHT_CHARS characters of constraints. Reading either takes about as long as making a plain scheduling class.
 WEIGHT_TERMS = 6
 WEIGHT_CHARS = 256
 
@@ -73,13 +74,14 @@ class SchedulingClass:
         self.caps: tuple[Cap, ...] = (("queue", spec.queue), *(("limit", name) for name, _ in self.limits))
         self.needs = tuple((name, amount) for name, amount in sorted(spec.resources.items()) if amount > 0)
         self.needs_gpus = spec.resources.get("gpus", 0) > 0
-        # It asks for no cpus, so it takes one slot's share.
+        # A task that asks for no cpus takes one slot's share of them.
         self.takes_share = all(name != "cpus" for name, _ in self.needs)
-        self.kinds = kinds_of(spec.type, spec.owner, spec.origin)  # which some workers refuse (see worker_refusals.py)
+        # A bit mask of the kinds of tasks that some workers refuse (see worker_refusals.py).
+        self.kinds = kinds_of(spec.type, spec.owner, spec.origin)
         self.constraints: tuple[Constraint, ...] = tuple(parse(text) for text in spec.constraints)
         self.runs_once = spec.on_lost == "fail"
         self.has_parent = bool(spec.parent)
-        self.mean_s: float | None = None  # how long its tasks ran lately; None while unknown
+        self.mean_s: float | None = None  # the recent mean duration of tasks of this class; None while unknown
 
     def ran(self, duration_s: float) -> None:
         """Add a task's duration to the moving mean. The first duration sets the mean."""

@@ -19,29 +19,30 @@ PARAMS_BYTES_MAX = 1 << 20
 RESULT_BYTES_MAX = 1 << 20
 INPUT_BYTES_MAX = 1 << 20
 OUTPUT_TAIL_BYTES = 64 << 10
-ERROR_TEXT_CHARS_MAX = 16 << 10  # Of the message, and of the traceback. A record keeps up to ten errors.
+# The length limit for an error's message, and for its traceback. A record keeps up to ten errors.
+ERROR_TEXT_CHARS_MAX = 16 << 10
 PRIORITY_MAX = 1_000_000
-LIMIT_MAX = 1_000_000  # Of tasks that run at the same time.
+LIMIT_MAX = 1_000_000  # The highest value of a limit on the tasks that run at the same time.
 RETRIES_MAX = 10_000
-REPORTS_KEPT = 10  # Attempts whose full report stays in the record; of earlier ones the outcome and times remain.
+REPORTS_KEPT = 10  # Attempts whose full report stays in the record. Earlier attempts keep only their outcome and times.
 
 
 class TaskState(IntEnum):
     """Where a task stands. The numbers are stored: never reuse one. From SUCCEEDED on a state is final."""
 
     SCHEDULED = 1  # waiting for its time
-    WAITING = 2  # for other tasks
+    WAITING = 2  # waiting for other tasks
     QUEUED = 3
     OPEN = 4  # an array whose entries have not all ended
     ASSIGNED = 5  # handed to a worker, not started
     RUNNING = 6
     RETRYING = 7  # waiting for its next attempt
-    CANCELLING = 8  # cancel wanted, an attempt still open
+    CANCELLING = 8  # a cancellation was requested, but an attempt is still open
     SUCCEEDED = 20
     FAILED = 21
     CANCELLED = 22
     TIMED_OUT = 23
-    EXPIRED = 24  # it did not start before its deadline
+    EXPIRED = 24  # the task did not start before its deadline
 
     @property
     def is_final(self) -> bool:
@@ -49,7 +50,7 @@ class TaskState(IntEnum):
 
     @property
     def word(self) -> str:
-        """As users read and write it."""
+        """The name of the state, as users read and write it."""
         return "running" if self is TaskState.OPEN else self.name.lower()
 
 
@@ -62,7 +63,8 @@ FINAL = frozenset(state for state in TaskState if state.is_final)
 
 _ENDED = frozenset({SUCCEEDED, FAILED, TIMED_OUT})
 TRANSITIONS: dict[TaskState, frozenset[TaskState]] = {
-    # To SUCCEEDED: an attempt that was given up has succeeded nevertheless, or one of a leader whose clock is ahead.
+    # A task can go straight to SUCCEEDED: an attempt succeeds that was given up, or that a leader handed out early
+    # because its clock was ahead.
     SCHEDULED: frozenset({QUEUED, OPEN, CANCELLED, EXPIRED, SUCCEEDED}),
     WAITING: frozenset({SCHEDULED, QUEUED, OPEN, CANCELLED, EXPIRED, SUCCEEDED}),
     OPEN: frozenset({SUCCEEDED, FAILED, CANCELLED}),
@@ -115,20 +117,23 @@ class Backoff(Struct, frozen=True, omit_defaults=True, gc=False):
 
 
 class Condition(Struct, frozen=True, array_like=True, gc=False):
-    """What a task waits for: another task has succeeded, or `is_any`: it has ended."""
+    """What a task waits for: the task `id` has succeeded or, with `is_any`, has ended in any way."""
 
     id: bytes
     is_any: bool = False
-    is_part: bool = False  # of a retried array: the results of another one that is named include its results
+    # True if `id` is a part of a retried array. The results of another condition then already include the results of
+    # this part.
+    is_part: bool = False
 
 
 class ArraySpec(Struct, frozen=True, omit_defaults=True, gc=False):
     """Many tasks of one kind. What differs between them is in tasks/arrays.py."""
 
-    numbers: tuple[tuple[int, int], ...]  # of its entries, as ranges with both ends, ascending
-    at_once: int = 0  # unfinished entries at most; 0: no limit of its own
+    numbers: tuple[tuple[int, int], ...]  # the entry numbers, as ascending ranges that include both ends
+    at_once: int = 0  # the most unfinished entries at a time; 0: the array sets no limit
     max_failures: int | None = None  # more failed entries than this end the array
-    items: tuple[bytes, ...] = ()  # by number, from 1 on: each block is a compressed JSON list of up to 1,000
+    # The entries' items, from number 1 on, in blocks. Each block is a compressed JSON list of up to 1,000 items.
+    items: tuple[bytes, ...] = ()
 
 
 class Entry(Struct, frozen=True, omit_defaults=True, gc=False):
@@ -136,7 +141,7 @@ class Entry(Struct, frozen=True, omit_defaults=True, gc=False):
 
     array: bytes
     number: int
-    item: str = ""  # of a command
+    item: str = ""  # the entry's item, if the task is a command
     array_job_number: int = 0  # the `job_number` of the array
 
 
@@ -144,8 +149,8 @@ class FilesSpec(Struct, frozen=True, omit_defaults=True, gc=False):
     """Files that travel with a command. An archive is named by the SHA-256 of its bytes."""
 
     send: tuple[str, ...] = ()  # archives that are unpacked where the task begins
-    fetch: tuple[str, ...] = ()  # patterns of the files that it leaves behind for its user
-    input: str = ""  # the file that is its standard input, named in the same way
+    fetch: tuple[str, ...] = ()  # patterns of the files that the task returns to its user
+    input: str = ""  # the SHA-256 name of the file that is the task's standard input
 
     @property
     def needed(self) -> tuple[str, ...]:
@@ -159,7 +164,7 @@ class ReturnedFiles(Struct, frozen=True, gc=False):
     name: str
     bytes: Annotated[int, Meta(ge=0, le=1 << 53)]
     count: Annotated[int, Meta(ge=0, le=1 << 53)]
-    data: builtins.bytes | None = None  # A small archive is here, compressed by gzip, and not in the file store.
+    data: builtins.bytes | None = None  # the gzip data of a small archive, which is not put into the file store
 
 
 class TaskSpec(Struct, frozen=True, omit_defaults=True, gc=False):
@@ -169,7 +174,7 @@ class TaskSpec(Struct, frozen=True, omit_defaults=True, gc=False):
     name: str = ""
     queue: str = "default"
     priority: int = 0  # higher first
-    owner: str = ""  # user who submitted it
+    owner: str = ""  # the user who submitted the task
     submitted_s: float = 0.0
     # What to run: argv or shell for commands, http for calls, params (JSON text) for handlers and calls.
     argv: tuple[str, ...] = ()
@@ -178,35 +183,36 @@ class TaskSpec(Struct, frozen=True, omit_defaults=True, gc=False):
     params: bytes = b""
     env: dict[str, str] = {}
     cwd: str = ""
-    # Where: amounts in thousandths; cpus 0 means "one slot's share".
+    # Where to run. Amounts are in thousandths; cpus 0 means "one slot's share".
     resources: dict[str, int] = {}
     constraints: tuple[str, ...] = ()
-    # When.
+    # When to run.
     not_before_s: float = 0.0
-    deadline_s: float = 0.0  # must have started by then; 0: none
-    timeout_s: float = 0.0  # of one attempt; 0: none
-    grace_s: float = 5.0  # between TERM and KILL
+    deadline_s: float = 0.0  # the task must have started by this time; 0: no deadline
+    timeout_s: float = 0.0  # the time limit of one attempt; 0: no limit
+    grace_s: float = 5.0  # the time between TERM and KILL
     # Retries.
     retries: int = 0
     backoff: Backoff = Backoff()
     on_lost: Literal["retry", "fail"] = "retry"
     labels: dict[str, str] = {}
-    retry_of: bytes = b""  # id of the task that this one repeats by hand
+    retry_of: bytes = b""  # the id of the original task, if this task is a manual retry
     # The names of the worker's secrets, by variable. Only runners get the values.
     secrets: dict[str, str] = {}
-    after: tuple[Condition, ...] = ()  # An entry has those of its array, which have come true.
+    # The task's dependencies. An entry has the conditions of its array, which are already met.
+    after: tuple[Condition, ...] = ()
     array: ArraySpec | None = None
     entry: Entry | None = None
     files: FilesSpec | None = None
-    input: bytes = b""  # standard input of a command. Larger ones are files
-    software: str = ""  # what a worker calls by this name is put before the command ([worker.software])
+    input: bytes = b""  # the standard input of a command; a larger input is sent as a file
+    software: str = ""  # a name from [worker.software]; the worker puts the words configured there before the command
     # The submitter's working directory: its path and its inode number.
     submit_dir: tuple[str, int] | None = None
-    umask: int | None = None  # of the submitter
+    umask: int | None = None  # the submitter's umask
     limits: dict[str, int] = {}  # by name: the most tasks with this limit that run at the same time
-    many: bool = False  # `params` of a handler are a list: it is called with each of them
-    job_number: int = 0  # of a Slurm job; set by the leader that accepts it (see job_numbers.py)
-    parent: bytes = b""  # id of the task that submitted it, as the client claims (see leader/parents.py)
+    many: bool = False  # if True, a handler's `params` are a list, and the handler is called with each item
+    job_number: int = 0  # the number of a Slurm job; set by the leader that accepts the job (see job_numbers.py)
+    parent: bytes = b""  # the id of the task that submitted this task, as the client claims (see leader/parents.py)
     # The role of the node that received the submission, from its certificate. A node with only the worker key may lie
     # about the owner. This field must be the last (see backlog.py).
     origin: Role = "scheduler"
@@ -248,9 +254,10 @@ class Report(Struct, frozen=True, omit_defaults=True):
     memory_peak_bytes: int = 0
     cpu_s: float = 0.0
     files: ReturnedFiles | None = None
-    # It started in its private directory, because the worker lacks the spec's submit_dir or runs it as another user.
+    # The task started in its private directory, because the worker lacks the spec's submit_dir or runs the task as
+    # another user.
     missed_submit_dir: bool = False
-    warnings: tuple[str, ...] = ()  # what its user should know, although it is not an error
+    warnings: tuple[str, ...] = ()  # messages for the task's user that are not errors
 
 
 class Attempt(Struct, array_like=True, gc=False):
@@ -265,7 +272,7 @@ class Attempt(Struct, array_like=True, gc=False):
     ended_s: float = 0.0
     outcome: Outcome | None = None
     report: bytes = b""  # msgpack of a Report
-    reason: str = ""  # why it was lost, in words
+    reason: str = ""  # why the attempt was lost, in words
     signature: bytes = b""  # see AttemptKey
 
     def key(self, task_id: bytes) -> AttemptKey:
@@ -279,7 +286,7 @@ class Attempt(Struct, array_like=True, gc=False):
 
     @property
     def may_have_begun(self) -> bool:
-        """Whether it started, or this is unknown. False if it was given back without starting."""
+        """Whether the attempt has started or may have started. False if it was given back without starting."""
         return self.started_s > 0 or self.outcome is not Outcome.PREEMPTED
 
 
@@ -292,11 +299,11 @@ class Record(Struct, array_like=True, gc=False):
     reason: str = ""  # why the task ended, if its attempts do not show that
     # The commit that accepted the task. A scheduler that has this commit but no row has purged the task.
     accepted: CommitId | None = None
-    decided: CommitId | None = None  # the commit that ended it
+    decided: CommitId | None = None  # the commit that ended the task
 
     @property
     def decided_by(self) -> int:
-        """The node id of the leader that ended it; 0 for none."""
+        """The node id of the leader that ended the task; 0 for none."""
         return self.decided.term.node_id if self.decided is not None else 0
 
     @property

@@ -48,17 +48,17 @@ class Task:
         self.record = record
         self.changed_s = spec.submitted_s
         self.finished_s = 0.0
-        self.key: AttemptKey | None = None  # of the open attempt
+        self.key: AttemptKey | None = None  # the key of the open attempt
         self.scheduling_class: SchedulingClass | None = None  # set by the ready queue
         self.run_number = 0  # which Run message carried the open attempt
         self.is_recalled = False  # whether the open attempt was recalled
-        self.progress: AttemptProgress | None = None  # of the open attempt; never stored
-        self.retried_as = b""  # the id of the newest task that repeats this one by hand
+        self.progress: AttemptProgress | None = None  # the progress that the open attempt has reported; never stored
+        self.retried_as = b""  # the id of the newest manual retry of this task
 
     def move(self, state: TaskState, now_s: float) -> None:
         """Change the state, at UTC `now_s`. Raises IllegalTransition if TRANSITIONS does not allow the change."""
         if state not in TRANSITIONS[self.state]:
-            # Only the numbers, because logs must not hold output or secrets.
+            # The error names only the attempt numbers, because logs must not hold output or secrets.
             numbers = [attempt.number for attempt in self.record.attempts]
             raise IllegalTransition(f"task {self.id.hex()}: {self.state.name} -> {state.name}, attempts {numbers}")
         self.state = state

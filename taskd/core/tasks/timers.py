@@ -18,7 +18,7 @@ class Due(IntEnum):
     TOO_LATE = 2  # the deadline to start
 
 
-READY, TOO_LATE = Due  # Looking them up in the enumeration would cost more than their use.
+READY, TOO_LATE = Due  # Aliases, because looking up an enum member is slow.
 
 
 class TaskTimers:
@@ -43,7 +43,7 @@ class TaskTimers:
         self._near[kind].set(task_id, due_s)
 
     def clear(self, kind: Due, task_id: bytes) -> None:
-        """Forget a time, if there is one."""
+        """Remove a timer, if it exists."""
         self._near[kind].clear(task_id)
 
     def next(self) -> float | None:
@@ -107,12 +107,12 @@ class TaskTimers:
         """The far timers that are due, so that their tasks can be read. Empty while a read is in progress."""
         if self._coming:
             return []
-        later = entry_of(now_s, b"\xff" * ID_BYTES)  # It comes after all entries of this moment.
+        later = entry_of(now_s, b"\xff" * ID_BYTES)  # `later` sorts after all entries with the time `now_s`.
         for kind, far in self._far.items():
             count = min(far.count_below(later), max(1, self._window // 2), PAGE_TASKS)
             self._coming.update(((kind, due_of(entry)[1]), None) for entry in far.take(count))
         return list(self._coming)
 
     def came(self, kind: Due, task_id: bytes) -> bool:
-        """Note that a task is no longer being read. Returns whether it was."""
+        """Note that the read for a timer's task has finished. Returns whether the task was being read."""
         return self._coming.pop((kind, task_id), self) is None

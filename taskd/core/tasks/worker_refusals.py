@@ -10,9 +10,9 @@ from collections.abc import Mapping
 
 ORIGIN_LABEL = "taskd.origin"
 COMMANDS_LABEL = "taskd.commands"
-SUBMITTERS_LABEL = "submitters"  # of a worker that runs commands as the users who submitted them
+SUBMITTERS_LABEL = "submitters"  # The label of a worker that runs commands as the users who submitted them.
 
-FROM_WORKER = 1  # came in at a node that has only the worker key
+FROM_WORKER = 1  # a task that was submitted at a node that has only the worker key
 OF_OTHERS = 2  # a command of a user other than root
 OF_ROOT = 4  # a command of root
 UNPROVEN = 8  # a command whose owner is unverified, because it was submitted through a worker

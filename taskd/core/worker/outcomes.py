@@ -13,7 +13,7 @@ from taskd.protocol.messages import ATTEMPTS_MAX, AttemptEnded, Finished
 REPORT_S = 0.02  # The minimum time between two batches.
 # Outcomes are batched while more attempts wait than this factor times the unreported outcomes, plus one for each slot.
 BACKLOG_FACTOR = 2
-FINISHED_BYTES_MAX = 4 << 20  # Of reports in one message, well below a frame.
+FINISHED_BYTES_MAX = 4 << 20  # Bytes of reports in one Finished message, well below the size limit of a frame.
 
 
 class OutcomeBatch:

@@ -30,7 +30,7 @@ class RunQueue:
     def __init__(self, offer: Offer) -> None:
         self.change(offer)
         self._waiting: deque[AttemptKey] = deque()
-        self._specs: dict[AttemptKey, TaskSpec] = {}  # of the waiting attempts
+        self._specs: dict[AttemptKey, TaskSpec] = {}  # the specs of the waiting attempts
         self._used: Counter[str] = Counter()
         self._short_count = self._short_parts = 0  # the running short calls, and their parts of slots
         self._mean_s: dict[str, float] = {}  # the moving average of the call duration, by handler type
@@ -96,7 +96,7 @@ class RunQueue:
             key = waiting[0]
             spec = specs.get(key)
             if spec is None:
-                waiting.popleft()  # Cancelled or given back.
+                waiting.popleft()  # The attempt was cancelled or given back.
                 continue
             parts = self._parts(spec.type)
             if not self._has_slot(parts, running + len(fitting)):

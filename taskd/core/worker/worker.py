@@ -24,11 +24,11 @@ from taskd.protocol import messages as msg
 from taskd.protocol.messages import NOTHING_OFFERED
 
 INVENTORY_S = 10.0
-PROGRESS_S = 1.0  # Between two messages about the progress of tasks.
+PROGRESS_S = 1.0  # The time between two messages about the progress of tasks.
 # How long a stopping worker waits, after the grace period, for a leader to acknowledge the last outcomes.
 # Unacknowledged outcomes stay in the journal.
 STOP_ACKNOWLEDGED_S = 5.0
-INTERRUPTED_S = 2.0  # From TERM to KILL for a call that has not finished in the grace period of a stop.
+INTERRUPTED_S = 2.0  # The time from TERM to KILL for a call that has not finished in the grace period of a stop.
 # How long a restart waits, after the grace period, for interrupted calls. They end with the worker in any case.
 RESTART_S = INTERRUPTED_S + 1.0
 
@@ -53,13 +53,14 @@ class Worker:
         self.node = node
         self.offer = offer
         self.utc = utc
-        self.term: msg.Term | None = None  # the greatest obeyed
+        self.term: msg.Term | None = None  # the greatest term that this worker has obeyed
         self.leader: int | None = None
         self.is_stopping = False
         self._keeps_tasks = False  # commands keep running during the stop, which is a restart
         self._registered = False
-        self._schedulers: dict[int, None] = {}  # connected ones
-        self._unacknowledged_before: dict[msg.AttemptKey, None] = {}  # when the last inventory was sent
+        self._schedulers: dict[int, None] = {}  # the node ids of the connected schedulers
+        # The outcomes that were unacknowledged when the last inventory was sent.
+        self._unacknowledged_before: dict[msg.AttemptKey, None] = {}
         self._run_queue = RunQueue(offer)
         self._running: dict[msg.AttemptKey, _Running] = {}
         self._unacknowledged: dict[msg.AttemptKey, msg.AttemptEnded] = {}
@@ -72,7 +73,7 @@ class Worker:
         self._has_progress = False  # some progress has not yet been sent to the leader
         self._proof = b""  # the leader's signature of our term, which schedulers require from workers
         self._effects: list[Effect] = []
-        self._ended: list[msg.AttemptEnded] = []  # in this turn
+        self._ended: list[msg.AttemptEnded] = []  # the attempts that ended in this turn
         self._batch = OutcomeBatch()
         self._forgotten: list[msg.AttemptKey] = []
 
@@ -127,7 +128,8 @@ class Worker:
         self._notify_schedulers()
         held = (*self._running, *self._run_queue)
         owed = tuple(self._unacknowledged)[: msg.ATTEMPTS_MAX]
-        for key in held[msg.ATTEMPTS_MAX :]:  # Two leaders that do not know of each other can send us this many.
+        # Two leaders that do not know of each other can together send us more than ATTEMPTS_MAX attempts.
+        for key in held[msg.ATTEMPTS_MAX :]:
             self._run_queue.discard(key)  # The leader runs attempts that Register omits on another worker.
         held = held[: msg.ATTEMPTS_MAX]
         self._effects.append(
@@ -261,12 +263,13 @@ class Worker:
                 self._has_progress |= started.progress != running.progress
                 running.progress = started.progress
             if running.started_s:
-                continue  # Its start is known.
+                continue  # The attempt's start is already known.
             running.started_s = started.started_s
             self._unreported[started.key] = None
             # The shim of a command enforces its time limit, even while the worker is down.
             if running.spec.timeout_s and running.spec.type != "command":
-                # Runners report a start a moment later. That moment counts, but a step of the clock does not.
+                # Runners report a start with a short delay. The delay counts as run time, but a step of the clock does
+                # not.
                 ran_s = min(max(0.0, self.utc(now) - started.started_s), now - running.begun)
                 self._limits.set(("timeout", started.key), now + running.spec.timeout_s - ran_s)
         for ended in event.ended:
