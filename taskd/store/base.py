@@ -34,9 +34,9 @@ class Query(Struct, frozen=True):
     labels: tuple[tuple[str, str], ...] = ()  # all of them must match
     before: bytes = b""  # only ids below this one: the end of the previous page
     limit: int = 100  # 1..10,000
-    skips_retried: bool = False  # leave out tasks that were retried as a newer one
+    skips_retried: bool = False  # leave out tasks that have a retry
     array: bytes = b""  # only the entries of this array; otherwise no entries
-    with_entries: bool = False  # of all arrays
+    with_entries: bool = False  # also list the entries of all arrays
     only_arrays: bool = False
     ended_after_s: float = 0.0  # leave out tasks that ended before this time
 
@@ -57,7 +57,7 @@ class LeaderHeartbeat(Struct, frozen=True):
     """What a shared database shows of its leader. It changes twice a second while the leader is alive."""
 
     term: Term
-    lsn: int  # of its last commit
+    lsn: int  # the number of the leader's last commit
     heartbeats: int  # counts up while the leader has nothing to commit
     is_copied: bool  # Commits wait until they are on two disks.
 
@@ -65,8 +65,9 @@ class LeaderHeartbeat(Struct, frozen=True):
 class Store(Protocol):
     """The database of a scheduler."""
 
-    store_id: bytes  # 16 random bytes, made with the database
-    is_shared: bool  # All schedulers have this database. Only then can Deposed and StoreUnavailable be raised.
+    store_id: bytes  # 16 random bytes, generated when the database is created
+    # Whether all schedulers use this database. Only a shared store raises Deposed and StoreUnavailable.
+    is_shared: bool
 
     async def load(self) -> Loaded:
         """What a scheduler needs at start, except tasks. Raises StoreError."""
@@ -101,7 +102,8 @@ class Store(Protocol):
         same commit can be tried again after NoRoom and StoreUnavailable."""
 
     async def look(self, ours: Term | None) -> LeaderHeartbeat:
-        """Read the leader's heartbeat. If `ours` is the leading term, also write one. Only for a shared database."""
+        """Read the leader's heartbeat. If `ours` is the leading term, also write a heartbeat. Only for a shared
+        database."""
 
     async def ending_in(self, suffix: str, limit: int = 2) -> list[bytes]:
         """Ids whose hexadecimal form, without hyphens, ends with this text; newest first, at most `limit`. No entries
@@ -122,17 +124,17 @@ class Store(Protocol):
         submitted well after `now_s` (UTC), when a clock was ahead."""
 
     def size_bytes(self) -> int:
-        """Bytes on disk, including the write-ahead log. 0 if that is not our disk."""
+        """Bytes on disk, including the write-ahead log. 0 if the database is not on this node's disk."""
 
     def free_bytes(self) -> int:
-        """Bytes free on the database's disk. Very many if that is not our disk."""
+        """Bytes free on the database's disk. A very large number if the database is not on this node's disk."""
 
     def close(self) -> None:
         """Close the files and connections."""
 
 
 def node_values(row: NodeRow) -> tuple[Any, ...]:
-    """The columns of a node. No text in PostgreSQL may have a NUL."""
+    """The column values of a node's row. Text in PostgreSQL cannot contain a NUL."""
     reason = row.drain_reason.replace("\0", "") if row.drain_reason is not None else None
     return row.node_id, row.name, ",".join(row.roles), reason, row.seen_s, row.has_stopped
 

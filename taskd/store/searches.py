@@ -12,7 +12,7 @@ from taskd.core.tasks.spec import TaskState
 from taskd.protocol.messages import TaskRow
 from taskd.store.base import DOCTOR_ID_START, Query, Store
 
-TOP = b"\xff" * 17  # Above every id.
+TOP = b"\xff" * 17  # Sorts after every id.
 COLUMNS = ", ".join(TaskRow.__struct_fields__)
 UNWELL = frozenset({TaskState.FAILED, TaskState.TIMED_OUT, TaskState.EXPIRED})
 # Rows to read first. In a submitted list with dependencies, arrays can have greater ids than the last task.
@@ -40,12 +40,13 @@ def has_labels(spec: bytes, labels: tuple[tuple[str, str], ...]) -> bool:
 
 
 def range_of(array: bytes) -> tuple[bytes, bytes]:
-    """The lowest id that an entry of this array can have, and one above them all. Without an array: of any task."""
+    """The lowest id that an entry of this array can have, and an id above all its entries. Without an array, the range
+    of all task ids."""
     return (entry_id(array, 0), entry_id(array, NUMBER_MAX) + b"\0") if array else (b"", TOP)
 
 
 def in_front_of_entries(end: bytes) -> bytes:
-    """Where the next slice starts if entries are not wanted: an array can have a million of them."""
+    """Where the next slice starts if array entries are skipped. An array can have a million entries."""
     return entry_id(end, 0) if end and is_entry(end) else end
 
 

@@ -38,7 +38,7 @@ class _Entry(Struct, array_like=True, frozen=True):
     begun: list[AttemptKey]
     ended: list[AttemptEnded]
     acknowledged: list[AttemptKey]
-    proof: bytes = b""  # of the term
+    proof: bytes = b""  # the leader's signature of the term
     newest: AttemptKey | None = None
 
 
@@ -111,12 +111,13 @@ class Journal:
     def __init__(self, path: Path, fd: int, size_bytes: int, live: _Content, damage: Damage | None) -> None:
         self.damage = damage
         self._path = path
-        self._fd = fd  # -1: closed
-        self._size_bytes = size_bytes  # of valid records; after a failed write the file may be longer
+        self._fd = fd  # -1 after the file is closed
+        # The total size of the valid records; after a failed write the file may be longer.
+        self._size_bytes = size_bytes
         self._live = live
         self._compact_at_bytes = COMPACT_BYTES
         self._is_behind = False  # a write failed: the file lacks something that is in memory
-        self._has_failed_fsync = False  # then it is unknown which parts of this file are on disk
+        self._has_failed_fsync = False  # after a failed fsync, it is unknown which parts of this file are on disk
         self._is_entry_durable = False  # whether the directory entry of this file is durable
         self._executor = ThreadPoolExecutor(1, thread_name_prefix="journal")
         self._work: asyncio.Future[None] | None = None  # the job in the thread
@@ -226,7 +227,7 @@ class Journal:
 
     def _end_rewrite(self, rewrite: _Rewrite, work: asyncio.Future[None]) -> None:
         if self._fd < 0:
-            return  # Closed meanwhile, together with the new file.
+            return  # The journal was closed meanwhile, together with the new file.
         self._rewrite = None
         try:
             work.result()
@@ -256,8 +257,8 @@ class Journal:
 
 
 class _Rewrite:
-    """A new file that will replace the journal. It is made durable first, so that no outcome is safe in the old file
-    but not in the new one."""
+    """A new file that will replace the journal. The new file is made durable before the replacement, so that every
+    outcome that was durable stays durable."""
 
     def __init__(self, path: Path, records: Iterator[bytes], old_bytes: int) -> None:
         """`records` replace the first `old_bytes` of the old file."""

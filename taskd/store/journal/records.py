@@ -35,8 +35,8 @@ def pack(body: bytes) -> bytes:
 
 
 class Records:
-    """Reads the records of a file from its start. `good_bytes` is the end of the last valid one, `ending` is what
-    follows. Both are final when the iteration has ended."""
+    """Reads the records of a file from its start. `good_bytes` is the end of the last valid record, and `ending` is
+    what follows that record. Both are final when the iteration has ended."""
 
     def __init__(self, file: BinaryIO) -> None:
         self.good_bytes = 0

@@ -51,7 +51,7 @@ async def move(database: Path, url: str, *, is_running: bool) -> int | None:
         StoreError, StoreUnavailable: One of the databases cannot be used.
     """
     if not is_running:
-        prepare(database)  # This upgrades it.
+        prepare(database)  # `prepare` upgrades the SQLite database to the newest schema.
     store = PostgresStore(url, bytes(16))
     try:
         await store.open(is_moving=True)
@@ -93,9 +93,10 @@ async def _copy(source: apsw.Connection, ours: Loaded, target: Any, place: str, 
             "To use those of this one: psql -c 'DROP SCHEMA taskd CASCADE', and move again"
         )
     if lacks_some:
-        known = {}  # The copy is of another cluster, or a backup was restored since.
+        known = {}  # The shared database holds a copy of another cluster, or a backup was restored since the copy.
     if known:
-        # What has ended since is copied again, unless it was purged. The next leader purges what had ended before.
+        # Delete the tasks that have ended since the last copy. They are copied again, unless they were purged. The next
+        # leader purges the tasks that had ended earlier.
         ended = {row["id"] for row in await target.fetch("SELECT id FROM taskd.tasks WHERE is_open")}
         ended.difference_update(id for (id,) in source.execute("SELECT id FROM tasks WHERE state < 20"))
         await target.execute("DELETE FROM taskd.tasks WHERE id = ANY ($1)", ended)

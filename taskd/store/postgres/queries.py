@@ -133,7 +133,7 @@ COMMIT = f"""WITH fence AS (
 
 LAST_COMMIT = "SELECT epoch, node_id, boot, lsn FROM taskd.leadership"
 LOCK_LAST_COMMIT = f"{LAST_COMMIT} FOR UPDATE"
-# These three take `commit_id_values`.
+# The next three statements take `commit_id_values` as their parameters.
 SET_LAST_COMMIT = "UPDATE taskd.leadership SET epoch = $1, node_id = $2, boot = $3, lsn = $4"
 SKIP = "UPDATE taskd.leadership SET lsn = $4 WHERE epoch = $1 AND node_id = $2 AND boot = $3"
 ADD_EARLIER_TERM = "INSERT INTO taskd.version_vector (epoch, node_id, boot, lsn) VALUES ($1, $2, $3, $4)"
@@ -250,7 +250,8 @@ def matching(query: Query) -> tuple[str, list[object]]:
         if wanted:
             add(f"{column} = ANY (?)", [text for text in wanted if "\0" not in text])  # No text of a task has a NUL.
     for label in query.labels:
-        # The key, then the value. The caller must check that these bytes really are a label.
+        # Search the spec for the label's key followed by its value. The caller must check that these bytes really are a
+        # label.
         add("is_labelled AND position(?::bytea IN spec) > 0", b"".join(map(_encode, label)))
     if query.states:
         add("state = ANY (?)", query.states)

@@ -54,7 +54,7 @@ async def prepare_tables(connection: Any) -> None:
 
 
 async def _version(connection: Any) -> int:
-    """0 for a database without our tables."""
+    """The version of the schema; 0 for a database without our tables."""
     if await connection.fetchval(_HAS_TABLE, "taskd", "version"):
         return int(await connection.fetchval("SELECT number FROM taskd.version"))
     return 1 if await connection.fetchval(_HAS_TABLE, "taskd", "tasks") else 0

@@ -13,7 +13,7 @@ import asyncpg
 from taskd.errors import NoRoom, StoreError
 from taskd.store.base import StoreUnavailable
 
-CONNECT_S = 5.0  # for each server
+CONNECT_S = 5.0  # The timeout for connecting to one server.
 
 # JIT would compile each statement again, and the planner would scan whole tables that were never analysed. The other
 # settings undo what an administrator may have set for all roles.

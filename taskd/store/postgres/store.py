@@ -35,9 +35,10 @@ from taskd.store.postgres.servers import SETTINGS, Servers, explained, keep_aliv
 from taskd.store.searches import COLUMNS, has_labels, in_front_of_entries, last_id_of, newest_of, page_of, range_of
 
 VERSION_MIN = 15
-READ_S = 30.0  # A read by key takes a millisecond, and searches are done in steps.
+READ_S = 30.0  # The timeout of a read. A read by key takes a millisecond, and searches are done in steps.
 READERS = 8
-KEPT_S = 60.0  # A replica that takes over may lack the commits of this many seconds.
+# How long the leader keeps its commits in memory, because a replica that takes over may lack recent commits.
+KEPT_S = 60.0
 KEPT_BYTES = 64 << 20
 PAGE = 5000  # Tasks, or ids, in one answer.
 UNFINISHED = -1  # In place of a commit's number: tasks are being moved here, and no scheduler can lead.
@@ -68,11 +69,11 @@ class PostgresStore:
     is_shared = True
 
     def __init__(self, url: str, store_id: bytes) -> None:
-        self.store_id = store_id  # of this node, because the database belongs to all
+        self.store_id = store_id  # identifies this node's store, not the database, which all schedulers share
         self._servers = Servers(url)
         self._writer = self._pool(1, None, self._init_writer)  # No timeout: a commit may wait for a replica.
         self._readers = self._pool(READERS, READ_S, self._init_reader)
-        self._lock = asyncio.Lock()  # For commits.
+        self._lock = asyncio.Lock()  # serializes commits
         self._kept: deque[_KeptCommit] = deque()
         self._kept_bytes = 0
         self._written: CommitId | None = None  # our last commit that is durable
@@ -107,7 +108,7 @@ class PostgresStore:
         stored = read_commit_id(await connection.fetchrow(queries.LAST_COMMIT))
         # Check first, because the writer may be waiting for a replica for hours.
         if stored.term != written.term or stored.lsn < written.lsn:
-            with suppress(Deposed):  # The next commit will find out.
+            with suppress(Deposed):  # The next commit raises Deposed again.
                 async with (await self._writer).acquire() as writer, self._lock:
                     await self._repair(writer)
 
@@ -175,7 +176,8 @@ class PostgresStore:
 
     async def _commit(self, commit: Commit, commit_id: CommitId) -> None:
         async with explained(), (await self._writer).acquire() as connection, self._lock:
-            if not self._kept or self._kept[-1].commit is not commit:  # A retry is already kept.
+            # A commit that is being retried is already in `_kept`.
+            if not self._kept or self._kept[-1].commit is not commit:
                 self._keep(commit, commit_id)
             if not await self._write(connection, commit, commit_id):
                 await self._repair(connection)
@@ -225,7 +227,7 @@ class PostgresStore:
             Deposed: Another scheduler leads, or the database has lost more than we can write again.
             StoreUnavailable: Another scheduler has claimed a term meanwhile.
         """
-        if not self._kept:  # Another connection has found out that we do not lead.
+        if not self._kept:  # Another connection has already found that we do not lead.
             return
         stored = read_commit_id(await connection.fetchrow(queries.LAST_COMMIT))
         commits = {kept.commit_id: kept.commit for kept in self._kept}
@@ -242,7 +244,8 @@ class PostgresStore:
                 await connection.execute(queries.SKIP, *commit_id_values(CommitId(ours, repair.skip_to_lsn)))
             for commit_id in repair.resend:
                 if not await self._write(connection, commits[commit_id], commit_id):
-                    raise StoreUnavailable("another scheduler takes the lead")  # The next try finds out which one.
+                    # The next try finds out which scheduler leads.
+                    raise StoreUnavailable("another scheduler takes the lead")
             if repair.vacant_term is not None:
                 await self._claim(connection, repair.vacant_term)
         if repair.vacant_term is not None:
@@ -269,7 +272,7 @@ class PostgresStore:
         return backlog_loader.backlog(await self.rows(whole)), backlog_loader.last_id if len(found) == PAGE else None
 
     async def lacking(self, version_vector: Sequence[CommitId], after: bytes) -> tuple[list[TaskRow], bytes | None]:
-        """No scheduler lacks anything."""
+        """Returns no rows, because all schedulers share this database."""
         return [], None
 
     async def rows(self, ids: Sequence[bytes]) -> list[TaskRow]:
@@ -342,7 +345,7 @@ class PostgresStore:
     def close(self) -> None:
         """Drop the connections. The server finishes the statements that are running."""
         for pool in (self._writer, self._readers):
-            with suppress(asyncpg.InterfaceError):  # It was never used.
+            with suppress(asyncpg.InterfaceError):  # The pool was never used.
                 pool.terminate()
 
     # The last method, because after it the word `list` means this method and not the type.

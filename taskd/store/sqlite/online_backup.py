@@ -22,7 +22,7 @@ from msgspec import Struct
 from taskd.errors import StoreError
 from taskd.store.sqlite.schema import APPLICATION_ID, explain, newest_version, open_reader, open_writer
 
-NICE = 10  # Serving has priority.
+NICE = 10  # The backup process runs at a lower priority than the daemon.
 READ_BYTES = 1 << 20
 _PR_SET_PDEATHSIG = 1
 
@@ -98,7 +98,7 @@ def adopt(path: Path) -> None:
             problem = connection.execute("PRAGMA integrity_check(1)").get
             if problem != "ok":
                 raise StoreError(f"the database in it is damaged: {problem}")
-            connection.pragma("journal_mode", "delete")  # Everything in one file.
+            connection.pragma("journal_mode", "delete")  # Without a write-ahead log, the whole database is in one file.
             connection.pragma("synchronous", "full")
             with connection:
                 connection.execute("DELETE FROM meta WHERE key = 'writer'")

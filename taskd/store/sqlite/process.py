@@ -26,7 +26,9 @@ from taskd.store.sqlite import changes, queries, wire
 from taskd.store.sqlite.reserve import Reserve, allocate_shared_memory
 from taskd.store.sqlite.schema import explain, open_reader, open_writer
 
-CHECKPOINT_PAGES = 1000  # When the log has this many pages. The next commit waits for it: 2 to 5 ms, rarely 8.
+# A checkpoint runs when the write-ahead log has this many pages. The next commit waits for the checkpoint: 2 to 5 ms,
+# rarely 8.
+CHECKPOINT_PAGES = 1000
 
 
 class Writer:

@@ -25,13 +25,13 @@ from taskd.store.base import Query
 from taskd.store.searches import COLUMNS, TOP, UNWELL, has_labels, in_front_of_entries, last_id_of, range_of
 
 SLICE_TASKS = 20_000  # Tasks in one slice: about 10 ms.
-SLICE_IDS = 100_000  # The same if only ids are needed, which come from the index alone.
+SLICE_IDS = 100_000  # Tasks in one slice if only their ids are needed, which come from the index alone.
 SLICE_BYTES = 4 << 20  # Bytes of specs and records in one slice. A single row may be larger.
-UNFINISHED_ROWS = 10_000  # Rows in one answer: some 30 ms.
-LACKING_ROWS = 500  # Rows in one answer that goes to another scheduler as one message,
-LACKING_BYTES = 1 << 20  # and bytes of specs and records in it. A single row may be larger.
-FETCH_IDS = 2000  # In one request.
-IDS = 20_000  # In one answer.
+UNFINISHED_ROWS = 10_000  # Unfinished tasks in one answer: about 30 ms.
+LACKING_ROWS = 500  # Rows in one answer of `lacking`, which goes to another scheduler as one message.
+LACKING_BYTES = 1 << 20  # Bytes of specs and records in one answer of `lacking`. A single row may be larger.
+FETCH_IDS = 2000  # Ids in one request to read tasks.
+IDS = 20_000  # Ids in one answer of `ids`.
 
 _GET = f"SELECT {COLUMNS} FROM carray(?) CROSS JOIN tasks ON id = value"  # CROSS JOIN keeps the order of the array.
 _STATES = "SELECT id, state FROM carray(?) CROSS JOIN tasks ON id = value"
@@ -75,7 +75,7 @@ _LACKING = f"""{WITH_COVER} SELECT {COLUMNS} FROM tasks INDEXED BY sqlite_autoin
 
 def load(connection: apsw.Connection) -> Loaded:
     """What a scheduler needs at start, except tasks. Also raises msgspec.DecodeError if the database is damaged."""
-    with connection:  # One snapshot.
+    with connection:  # The transaction gives all reads the same snapshot.
         meta = dict(
             connection.execute("SELECT key, value FROM meta WHERE key IN ('term', 'purged', 'strays', 'restored')")
         )
@@ -180,7 +180,7 @@ def scan_ids(connection: apsw.Connection, suffix: str, before: bytes, limit: int
 
 
 def count(connection: apsw.Connection, before: bytes, array: bytes) -> tuple[dict[int, int], bytes]:
-    """One slice of the counts of an array's entries by state; and `before` of the next."""
+    """One slice of the counts of an array's entries by state; and `before` of the next slice."""
     first, top = range_of(array)
     before = before or top
     end = max(first, _end_of_slice(connection, _BY_ID, before, SLICE_TASKS))
@@ -270,7 +270,7 @@ def backlog(connection: apsw.Connection, after: bytes) -> tuple[Backlog, bytes]:
 def lacking(
     connection: apsw.Connection, version_vector: Sequence[CommitId], after: bytes
 ) -> tuple[list[TaskRow], bytes]:
-    """One slice of the tasks whose last change is not covered by `version_vector`; and `after` of the next."""
+    """One slice of the tasks whose last change is not covered by `version_vector`; and `after` of the next slice."""
     end = _upper_end_of_slice(connection, after, TOP)
     values = {"cover": cover(version_vector), "after": after, "until": end or TOP, "limit": LACKING_ROWS}
     rows, is_cut = _rows(connection.execute(_LACKING, values), LACKING_BYTES)
@@ -289,7 +289,7 @@ def states(connection: apsw.Connection, ids: list[bytes]) -> dict[bytes, int]:
 
 
 def ids(connection: apsw.Connection, after: bytes) -> tuple[list[bytes], bytes]:
-    """One slice of all ids; and `after` of the next."""
+    """One slice of all ids; and `after` of the next slice."""
     found = connection.execute(f"SELECT id FROM tasks {_BY_ID} AND id > ? ORDER BY id LIMIT ?", (after, IDS))
     ids = [id for (id,) in found]
     return ids, ids[-1] if len(ids) == IDS else b""
@@ -313,7 +313,7 @@ def ended(connection: apsw.Connection, before_s: float, after: bytes, limit: int
 
 
 def _can_purge(connection: apsw.Connection, before_s: float, id: bytes) -> bool:
-    """Whether a task that is old enough can be purged: an entry if its array is old too, and then the array."""
+    """Whether an old task can be purged. An entry can if its array is old too. An array can if no entry is left."""
     if is_array(id):
         return connection.execute(_FINISHED, range_of(id)).get is None
     if not is_entry(id):

@@ -12,7 +12,7 @@ import time
 from pathlib import Path
 
 RESERVE_BYTES = 64 << 20
-PART_OF_DISK = 16  # The reserve uses at most this part of a small disk.
+PART_OF_DISK = 16  # On a small disk, the reserve uses at most 1/16 of the disk.
 OPENING_BYTES = 1 << 20
 LOOK_EVERY_S = 1.0
 SHARED_MEMORY_BYTES = 256 << 10  # Enough for a write-ahead log of 256 MiB.

@@ -17,7 +17,8 @@ from taskd.errors import NoRoom, StoreError
 from taskd.store.sqlite.reserve import Reserve
 
 APPLICATION_ID = 0x7461736B  # "task": identifies our files.
-PAGE_BYTES = 8192  # Large rows are 10 to 30 % faster than with 4096, small ones the same.
+# The page size. Large rows are 10 to 30 % faster than with 4096 bytes, and small rows are equally fast.
+PAGE_BYTES = 8192
 BUSY_S = 10.0  # How long to wait for another program, for example a backup, that has locked the database.
 WRITER_CACHE_KIB = 16 << 10
 WAL_BYTES_KEPT = 64 << 20  # A log that has grown beyond this size is truncated.
@@ -29,8 +30,9 @@ _DAMAGE_ADVICE = "restore a backup, or move the file away to start with an empty
 class StoreIdentity(Struct, frozen=True):
     """The result of opening a database."""
 
-    store_id: bytes  # 16 random bytes, made with the database
-    writer: bytes  # 16 random bytes, new at each opening. Only the process that has them may write
+    store_id: bytes  # 16 random bytes, generated when the database is created
+    # 16 random bytes, new each time the database is opened. Only the process that has these bytes may write.
+    writer: bytes
 
 
 def check_library(version: str, compile_options: tuple[str, ...]) -> None:
@@ -122,7 +124,8 @@ def explain(error: apsw.Error, path: Path) -> StoreError:
 def _open(path: Path, flags: int) -> apsw.Connection:
     connection = apsw.Connection(os.fspath(path), flags=flags)
     connection.set_busy_timeout(round(BUSY_S * 1000))
-    connection.transaction_mode = "IMMEDIATE"  # So that waiting for another program happens at the start.
+    # A transaction then waits for another program's lock at its start, not in the middle.
+    connection.transaction_mode = "IMMEDIATE"
     return connection
 
 
@@ -155,7 +158,8 @@ def _claim(connection: apsw.Connection, path: Path, migrations: list[str]) -> St
     writer = secrets.token_bytes(16)
     with connection:  # One transaction, so a crash leaves the old or the new version.
         version = connection.pragma("user_version")
-        if 0 < version < len(migrations):  # About 2 s for a million tasks, while everything waits.
+        # An upgrade takes about 2 s for a million tasks, and everything waits for it.
+        if 0 < version < len(migrations):
             fields = {"path": path, "size_bytes": path.stat().st_size, "from": version, "to": len(migrations)}
             _logger.info("the database is brought up to date; a large one takes a while", extra={"fields": fields})
         for migration in migrations[version:]:

@@ -36,11 +36,12 @@ from taskd.store.sqlite.schema import explain, open_reader, prepare
 
 CLOSE_S = 30.0  # Time for the last commit and checkpoint. Then the process is killed, which loses nothing durable.
 EXIT_S = 0.1  # When a process dies, its sockets close a moment before its exit status is known.
-SOCKET_BYTES = 1 << 20  # Requested size; the kernel may grant less. A usual commit is sent in one write.
+# The requested size of socket buffers; the kernel may grant less. A usual commit is sent in one write.
+SOCKET_BYTES = 1 << 20
 
 ROWS_ON_LOOP = 200
 ENDED_IDS_MAX = 5000
-ENDED_SLICES_MAX = 10  # About 50 ms.
+ENDED_SLICES_MAX = 10  # Slices that one call of `ended_before` reads: about 50 ms.
 
 _changing = attrgetter(*CHANGING)
 _encode_json = msgspec.json.Encoder().encode
@@ -84,8 +85,8 @@ class SQLiteStore:
         self._reader = reader
         self._process = process
         self._commits = Channel(commits, self._why_ended)
-        self._reads = Channel(reads, self._why_ended)  # for the node itself
-        self._searches = Channel(searches, self._why_ended)  # for users
+        self._reads = Channel(reads, self._why_ended)  # the node's own long reads
+        self._searches = Channel(searches, self._why_ended)  # searches by users
         self._is_closed = False
 
     # -- Writing -------------------------------------------------------------------------------------------------------
@@ -318,7 +319,7 @@ class SQLiteStore:
 
 
 def _socket_pair(undo: contextlib.ExitStack) -> tuple[socket.socket, socket.socket]:
-    """Our end, which never blocks, and the other end."""
+    """A pair of sockets: our non-blocking end, and the end for the store's process."""
     ours, theirs = socket.socketpair()
     undo.callback(ours.close)
     undo.callback(theirs.close)

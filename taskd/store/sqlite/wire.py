@@ -14,7 +14,8 @@ from taskd.core.tasks.backlog import Backlog
 from taskd.protocol.messages import CommitId, TaskRow
 from taskd.store.base import Query
 
-LENGTH = struct.Struct(">Q")  # Eight bytes, because the size of a commit has no limit of its own.
+# The length prefix of a message. It has eight bytes, because the size of a commit has no limit of its own.
+LENGTH = struct.Struct(">Q")
 
 _encoder = msgspec.msgpack.Encoder()
 
