@@ -73,7 +73,8 @@ def _items(source: str, null: bool) -> Iterator[str]:
         empty = 0
         for number, raw in enumerate(file.read().split(b"\0") if null else _lines(file), 1):
             if raw and empty:
-                text = "to leave it out: grep '\\S' FILE | taskd submit --each-line - ..."  # Also before a \\r.
+                # The pattern \S also drops lines that have only a CR.
+                text = "to leave it out: grep '\\S' FILE | taskd submit --each-line - ..."
                 raise ValueError(f"line {empty} is empty; {text}")
             if b"\0" in raw:
                 raise ValueError(f"line {number} contains a NUL character: for the output of find -print0, add -0")

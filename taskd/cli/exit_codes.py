@@ -41,7 +41,7 @@ def text_of(result: Json) -> str:
         return "was cancelled" + (f": {reason}" if reason else "")
     if result["exit_code"]:
         return f"exit code {result['exit_code']}" + (f": {clean(reason)}" if reason else "")
-    if reason:  # Why there is no further attempt. The end of the last attempt was not the cause.
+    if reason:  # `reason` explains why the task got no further attempt. The end of the last attempt was not the cause.
         return clean(reason)
     if error and error.get("type"):
         message = clean(error.get("message") or "", "\n\t")

@@ -24,7 +24,8 @@ if TYPE_CHECKING:
 LARGE_BYTES = 16 << 20
 IN_MEMORY_BYTES = 1 << 20
 SILENCE_S = 3.0  # After this time without input, print what the command is waiting for.
-INTERPRETER = re.compile(r"(.*/)?(python|bash$|sh$|perl$|Rscript$|julia$|node$)")  # The next word is a program.
+# Matches interpreters. The word after an interpreter is a program file.
+INTERPRETER = re.compile(r"(.*/)?(python|bash$|sh$|perl$|Rscript$|julia$|node$)")
 NETWORKS = ("nfs", "cifs", "smb", "fuse.", "ceph", "lustre", "gpfs", "beegfs", "afs", "9p")
 QUOTE = "Quote a pattern, so that your shell does not replace it: --fetch 'result-*.csv'"
 SEND = "--send takes one file or directory, not a pattern. Give it several times, or send the directory"
@@ -42,7 +43,7 @@ def is_input(file: TextIO | None) -> bool:
     try:
         mode = os.fstat(file.fileno()).st_mode if file is not None else 0
     except (OSError, ValueError):
-        return False  # Closed meanwhile.
+        return False  # The file was closed meanwhile.
     return stat.S_ISREG(mode) or stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode)
 
 

@@ -25,7 +25,7 @@ from taskd.streams import TerminalFilter, discard
 BOTH = ("stdout", "stderr")
 SILENCE_S = 1.0  # After this time without output, the reason why a task is waiting is shown.
 ASK_AGAIN_S = 5.0
-_BRIEF = frozenset({"Starting", "Running", "Ended"})  # Reasons that pass too quickly to be read.
+_BRIEF = frozenset({"Starting", "Running", "Ended"})  # These reasons for waiting pass too quickly to be read.
 
 raw_option = click.option("--raw", "is_raw", is_flag=True, help="Pass control characters on to the terminal.")
 

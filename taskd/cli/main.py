@@ -89,7 +89,7 @@ INSTEAD = {
     "delete": "remove",
     "edit": "add",
 }
-# The default commands of these groups.
+# The subcommand that runs if one of these groups is called without a subcommand.
 ALONE = {"cluster": "status", "node": "list", "queue": "list", "schedule": "list"}
 COMMANDS = {name: entry for section in SECTIONS.values() for name, entry in section.items()}
 
@@ -206,7 +206,8 @@ def _print_error(error: Exception) -> int:
         return 1
     if isinstance(error, UnicodeEncodeError):  # Arguments and variables are bytes, and requests are UTF-8.
         before = error.object[max(0, error.start - 40) : error.end]
-        text = before.rpartition('"')[2].encode("utf-8", "surrogateescape")  # Without the JSON around it.
+        # Drop the JSON in front of the invalid text.
+        text = before.rpartition('"')[2].encode("utf-8", "surrogateescape")
         click.echo(f"taskd: this is not UTF-8 text: {text.decode('utf-8', 'backslashreplace')}", err=True)
         return WRONG_CALL
     click.echo(

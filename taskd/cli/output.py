@@ -14,8 +14,8 @@ import click
 from taskd.client.arrays import short_id
 from taskd.client.request import Json
 
-GAP_CHARS = 2  # Between two columns of a table.
-FLEXIBLE_CHARS_MIN = 16  # A narrower column would be useless.
+GAP_CHARS = 2  # Spaces between two columns of a table.
+FLEXIBLE_CHARS_MIN = 16  # The least width of a table's flexible column. A narrower column would be useless.
 WRAPPED_CHARS_MIN = 16
 
 

@@ -11,7 +11,8 @@ from taskd.cli.output import clean, duration_text, wrapped
 from taskd.client.request import Json
 
 NODES_NAMED_MAX = 3
-AGE_S_MIN = 60.0  # The age of a younger problem is not worth reading, and would change with each refresh of the screen.
+# A problem's age is shown from this age on. A lower age is not worth reading, and would change with each refresh.
+AGE_S_MIN = 60.0
 
 
 class ProblemText(NamedTuple):

@@ -16,7 +16,7 @@ from taskd.cli.output import clean
 from taskd.client.arrays import is_array
 
 ENDED = ("succeeded", "failed", "cancelled")
-LINE_S = 10.0  # Between two lines in a file or pipe.
+LINE_S = 10.0  # The time between two progress lines in a file or pipe.
 BAR_CHARS = 20
 
 
@@ -43,7 +43,7 @@ class ProgressLine:
         self._is_quiet = is_quiet
         self._has_line = False  # whether the terminal shows a line that will be overwritten
         self.is_shown = not is_quiet and (any(map(is_array, ids)) or (len(ids) > 1 and self._is_terminal))
-        self._counts: dict[str, Mapping[str, int]] = {}  # of arrays, by id
+        self._counts: dict[str, Mapping[str, int]] = {}  # the entries of each array by state, keyed by the array's id
         self._sum = Counter(total=len(ids))
         self._before = 0  # the number of tasks that had ended when the first count arrived
         self._begun_s = time.monotonic()

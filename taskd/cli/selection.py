@@ -30,7 +30,7 @@ STATES = (
     "timed_out",
     "expired",
 )
-RECENT_TASKS = 50  # Offered by shell completion.
+RECENT_TASKS = 50  # How many recent tasks shell completion offers.
 
 Function = Callable[..., Any]
 

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from taskd.client.async_transport import AsyncTransport
     from taskd.client.files import FetchedFiles
 
-# For commands that wait, because a scheduler may restart meanwhile. Other commands fail at once.
+# How long commands that wait retry a request, because a scheduler may restart meanwhile. Other commands fail at once.
 RETRY_TIMEOUT_S = 30.0
 
 

@@ -14,8 +14,8 @@ from taskd.cli.problems import problem_texts
 from taskd.client.request import Json
 
 BAR_CHARS = 10
-SHORT_BAR_CHARS = 5  # where long bars do not fit
-GAP_CHARS = 3  # between two machines on one line
+SHORT_BAR_CHARS = 5  # The width of a bar where long bars do not fit.
+GAP_CHARS = 3  # Spaces between two machines on one line.
 LISTED = 5  # How many problems, waits and failures are listed when the height is not limited.
 
 Part = tuple[str, str | None]  # a text and its colour

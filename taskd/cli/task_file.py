@@ -14,7 +14,8 @@ import click
 from taskd.client.request import Json
 from taskd.client.submission import OPTION_NAMES
 
-ARRAY_FIELDS = {"array.numbers", "array.items", "array.at_once", "array.max_failures"}  # TOML takes such names too.
+# TOML also accepts these dotted names for the fields of `array`.
+ARRAY_FIELDS = {"array.numbers", "array.items", "array.at_once", "array.max_failures"}
 FIELDS = OPTION_NAMES | {"argv", "shell", "type", "params", "http", "array"} | ARRAY_FIELDS
 
 

@@ -26,7 +26,8 @@ from taskd.client.streams import ResultMultiplexer
 from taskd.client.submission import groups_of
 
 FAILURES_SHOWN_MAX = 10
-BROKEN_WORKERS = re.compile(r"\d+ failed, all on .+, where none succeeded")  # In the `reason` of an array.
+# Matches the `reason` of an array whose failures were all on broken workers.
+BROKEN_WORKERS = re.compile(r"\d+ failed, all on .+, where none succeeded")
 
 
 class Waiting:

@@ -71,7 +71,8 @@ async def _serve(session: Session, port: int, may_open: bool) -> None:
 
 
 async def _open_browser(address: str, files: ExitStack) -> bool:
-    """Start a browser, and return whether that worked. It gets a file, because all users can read its arguments."""
+    """Start a browser, and return whether that worked. The address is passed in a file, because all users can read the
+    arguments of a process."""
     from taskd.web.session import CODE_S
 
     try:

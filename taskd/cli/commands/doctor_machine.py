@@ -23,10 +23,11 @@ if TYPE_CHECKING:
 # Warn when free space is below this multiple of the limit at which a scheduler stops taking tasks.
 DISK_WARN_FACTOR = 4
 SYNCS = 9  # The result is the median of this many writes.
-SYNC_WARN_S = 0.05  # Each submission waits for one write to disk.
+SYNC_WARN_S = 0.05  # A slower write to disk causes a warning, because each submission waits for one write.
 SYNC_FAIL_S = 1.0
 PORT_WAIT_S = 1.0
-LISTEN_S = 2.5  # If a daemon on this machine uses mDNS too, the first answer takes 1.2 s.
+# How long to listen for mDNS answers. If a daemon on this machine uses mDNS too, the first answer takes 1.2 s.
+LISTEN_S = 2.5
 
 OK = "ok"
 NOTE = "note"  # Something is missing, although nothing is wrong.
@@ -207,7 +208,7 @@ def _interfaces(settings: Config) -> Finding:
 
 
 def _discovery(settings: Config) -> Finding:
-    """Whether mDNS finds schedulers on the LAN. If there is one on this machine, it must be among them."""
+    """Whether mDNS finds schedulers on the LAN. A scheduler on this machine must be among them."""
     if not settings.network.mdns:
         return Finding(OK, "discovery", "mDNS is off; schedulers are found by [network] join only")
     from taskd.net.discovery import hears_schedulers, lan_addresses

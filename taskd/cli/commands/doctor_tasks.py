@@ -23,10 +23,12 @@ from taskd.client.models import decode_result
 from taskd.client.request import Deadline, Json
 from taskd.errors import TaskdError
 
-TIME_S_MAX = 30.0  # Longer than a worker needs to find out that it is out of order.
+# The time limit for the test tasks. It is longer than a worker needs to find out that it is out of order.
+TIME_S_MAX = 30.0
 WAIT_S = 2.0  # The interval at which the tasks of busy workers are given up.
 CANCEL_S_MAX = 5.0
-FILE_BYTES = 16 << 10  # A smaller file would return in the report of the task, not through the file store.
+# The size of the test file. A smaller file would return in the task's report, not through the file store.
+FILE_BYTES = 16 << 10
 SENT = "sent.bin"
 RETURNED = "returned.bin"
 NAMES_SHOWN_MAX = 10
@@ -65,7 +67,8 @@ class _Trial:
         self._submitted: list[str] = []
         self._open: dict[str, Json] = {}  # workers without a verdict, by the id of their task
         self._why_open: dict[str, str] = {}  # the last explanation, by the id of the task
-        self._verdicts: defaultdict[tuple[str, str], list[str]] = defaultdict(list)  # names by level and reason
+        # The names of workers, by level and reason.
+        self._verdicts: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
         self._is_over = False
 
     def run(self, workers: list[Json]) -> None:
@@ -133,7 +136,8 @@ class _Trial:
         (archive,) = self._files.named({"send": [self._directory / SENT]})["send"]
         self._files.upload(archive)
         tasks = [_task(task_id, worker, archive) for task_id, worker in self._open.items()]
-        self._submitted = list(self._open)  # Before the request, because it may arrive although it is interrupted.
+        # Record the ids first, because an interrupted request may still reach the daemon.
+        self._submitted = list(self._open)
         self._session.ask(endpoints.submit(endpoints.encode(tasks)))
 
     def _take_result(self, line: bytes) -> None:

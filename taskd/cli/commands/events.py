@@ -19,8 +19,10 @@ from taskd.errors import TaskdError
 
 SUBJECT_CHARS = len("durability")
 WORD_CHARS = len("replicated")  # the length of the longest state
-NAMES_TIMEOUT_S = 2.0  # An event without the name of its node is better than a late event.
-REOPEN_S = 0.2  # A daemon that stops ends its streams before it removes its socket.
+# The timeout for looking up a node's name. An event without the name is better than a late event.
+NAMES_TIMEOUT_S = 2.0
+# The pause before a new stream is opened. A daemon that stops ends its streams before it removes its socket.
+REOPEN_S = 0.2
 # {} is the node. Other events have a detail from the daemon.
 SENTENCES = {
     "leader.changed": "{} is the leader now",

@@ -17,7 +17,7 @@ from taskd.client import endpoints
 from taskd.client.request import Json
 
 COUNT = 30
-REASON_CHARS_MAX = 80  # `taskd show` prints the rest.
+REASON_CHARS_MAX = 80  # A longer reason is cut off. `taskd show` prints the whole reason.
 
 
 @click.command(

@@ -95,5 +95,6 @@ def logs(
 
 
 def _explain_silence(session: Session, task_id: str, printer: Printer) -> None:
-    if not printer.has_written and sys.stderr.isatty():  # Its program may not exist, for example.
+    # Explain the empty output: for example, the task's program may not exist.
+    if not printer.has_written and sys.stderr.isatty():
         note(f"no output; {clean(session.ask(endpoints.explain(task_id))['text'])}")

@@ -107,7 +107,7 @@ def _note_text(found: Json, now_s: float) -> str:
     """Why a node is not up, or takes no new tasks."""
     is_away = found["state"] in ("lost", "stopped") and found["seen"]
     parts = [f"last seen {duration_text(now_s - found['seen'])} ago" if is_away else "", clean(found["drain_reason"])]
-    parts.append(clean(found.get("closed", "")))  # Older daemons do not send it.
+    parts.append(clean(found.get("closed", "")))  # Older daemons do not send the field "closed".
     if outside := [gpu["name"] for gpu in _gpus(found) if gpu["is_used_outside"]]:
         parts.append(outside_text(outside))
     return ", ".join(part for part in parts if part)

@@ -79,7 +79,7 @@ class Run:
     def run(self) -> int:
         """Submit the task, print its output, and return its exit code. Raises ApiError, NoDaemon."""
         numbers = [signal.SIGINT, signal.SIGTERM, signal.SIGQUIT]
-        if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # as under nohup
+        if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # nohup ignores SIGHUP, and it stays ignored.
             numbers.append(signal.SIGHUP)
         before = {number: signal.signal(number, self._on_signal) for number in numbers}
         try:
@@ -122,13 +122,13 @@ class Run:
 
         A second signal, or a signal while files are being uploaded, ends this command at once.
         """
-        if self._signal and number == signal.SIGHUP:  # The shell and the terminal each send one.
+        if self._signal and number == signal.SIGHUP:  # The shell and the terminal each send a SIGHUP.
             return
         if self._signal or (self._session.returned and self._session.returned.files.is_sending):
             raise KeyboardInterrupt
         self._signal = number
         if self._is_submitted:
-            # Not with sys.stderr, because the signal may have interrupted a write to it.
+            # Do not use sys.stderr here, because the signal may have interrupted a write to that stream.
             text = f"taskd: cancelling task {short(self._id)}; press Ctrl-C again to leave it running\n"
             with contextlib.suppress(OSError):  # After HUP, the terminal is gone.
                 os.write(2, text.encode())

@@ -69,7 +69,8 @@ def show(session: Session, task_id: str, as_json: bool) -> None:
     elif task["state"] in ("queued", "scheduled", "retrying", "assigned", "waiting"):
         note(f"why it waits: taskd explain {name_of(task)}")
     elif task["state"] == "running":
-        with suppress(TaskdError, TimeoutError):  # Only the leader knows. There may be none at the moment.
+        # Only the leader can answer, and the cluster may have no leader at the moment.
+        with suppress(TaskdError, TimeoutError):
             why = session.ask(endpoints.explain(task["id"]), Deadline(LEADER_S))
             if why["reason"] == "WorkerAway" and why["until"] is not None:
                 then = "fails" if task["on_lost"] == "fail" else "runs elsewhere"
@@ -140,7 +141,8 @@ def _history(task: Json) -> str:
     """A remark if a task has more attempts than usual."""
     attempts = task["attempts"]
     if any(later["number"] <= earlier["number"] for earlier, later in pairwise(attempts)):
-        return f"{DIVIDED}; the last attempt counts"  # Both sides counted on from the same attempt.
+        # Both sides of the network partition continued from the same attempt number.
+        return f"{DIVIDED}; the last attempt counts"
     if sum(attempt["outcome"] not in UNCOUNTED for attempt in attempts) > task["retries"] + 1:
         return f"{TOO_OFTEN}; the last attempt counts"
     return ""

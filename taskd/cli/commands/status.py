@@ -114,7 +114,7 @@ def _ticks(session: Session) -> Generator[tuple[Json, list[Json]]]:
     asked_s = -inf
     for line in session.lines(endpoints.live(), QUIET_S):
         if line is None and not _is_led(session.ask(endpoints.cluster())):
-            return  # Otherwise nothing changes.
+            return  # Without a leader, the stream would report no further changes.
         live = json.loads(line[5:]) if line and line.startswith(b"data:") else {}
         if "health" not in live:
             continue  # Another kind of event: the leader has changed.

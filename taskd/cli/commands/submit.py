@@ -24,7 +24,8 @@ from taskd.client.errors import ApiError
 from taskd.client.request import Json
 from taskd.errors import TaskdError
 
-RETRY_TIMEOUT_S = 10.0  # Sending a submission again is safe, because it contains the ids.
+# How long a failed submission is retried. A retry is safe, because the submission contains the task ids.
+RETRY_TIMEOUT_S = 10.0
 
 
 _WORK = (
