@@ -25,7 +25,7 @@ BLOBS_MAX = 1 + BUFFERS_MAX  # A batch may have as many blobs as a single call c
 class PickledCall(Struct, frozen=True, gc=False):
     """A call as it was when it was submitted."""
 
-    name: str  # of the function, for the list of tasks
+    name: str  # the name of the function, shown in the list of tasks
     function: Pickled
     arguments: Pickled  # positional and keyword arguments
     variables: VariableSnapshot
@@ -42,11 +42,13 @@ class CallBatch(futures.Future[Outcomes]):
         self.task_id = ""
         self.submissions = 0
         self.new_bytes = 0
-        self.task_blobs: list[Blob] = []  # Held until the task has ended, so that their files are not released.
+        # The blobs are held until the task has ended, so that their files are not released.
+        self.task_blobs: list[Blob] = []
         self._on_cancel = on_cancel
         self._lock = threading.Lock()  # guards the attributes below
-        self._calls: list[PickledCall] = []  # Kept until the end, because the task may have to be submitted again.
-        self._futures: list[Future[Any]] = []  # One for each call, except in a `map`.
+        # The calls are kept until the task has ended, because the task may have to be submitted again.
+        self._calls: list[PickledCall] = []
+        self._futures: list[Future[Any]] = []  # One future for each call, except in a `map`.
         self._cancelled: set[Future[Any]] = set()  # futures that were cancelled after the batch was sent
         self._blobs: set[Blob] = set()
         self._is_closed = False
@@ -75,7 +77,7 @@ class CallBatch(futures.Future[Outcomes]):
         return not blobs or len(self._blobs.union(blobs)) <= BLOBS_MAX
 
     def close(self) -> list[PickledCall]:
-        """The calls to send. No others are added from now on."""
+        """Return the calls to send. No calls can be added from now on."""
         with self._lock:
             self._is_closed = True
             return self._calls
@@ -133,7 +135,7 @@ class CallBatch(futures.Future[Outcomes]):
             futures.Future.cancel(future)
         try:
             value = self.result().pop()
-        except BaseException as error:  # Whatever the function has raised.
+        except BaseException as error:  # The user's function may have raised anything.
             if future.set_running_or_notify_cancel():
                 future.set_exception(error.with_traceback(None))
         else:

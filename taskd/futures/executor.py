@@ -99,7 +99,7 @@ class Executor(futures.Executor):
         # A task is timed and retried as a whole, so with these options each call is a task.
         self._batch_size = 1 if task_options.get("timeout") or task_options.get("retries") else None
         self._workers_wanted = max_workers
-        self._max_workers = 1  # Dask reads it.
+        self._max_workers = 1  # Dask reads this attribute.
         self._client = Client(socket, access=access, retry_timeout=RETRY_TIMEOUT_S)
         try:
             self._count_workers()

@@ -43,7 +43,7 @@ class Variable(Struct, frozen=True):
     """A global variable at the time of a snapshot."""
 
     value: object
-    digest: bytes  # of its contents, to notice changes in place
+    digest: bytes  # a hash of the variable's contents, to notice changes in place
     is_small: bool
 
 
@@ -231,7 +231,7 @@ def _imported_objects() -> dict[int, tuple[str, str, object]]:
 
 
 def _is_plain(value: object, own_modules: Mapping[str, ModuleType]) -> bool:
-    """Whether its items or its `__dict__` are all that an object has."""
+    """Whether the whole state of an object is in its items or its `__dict__`."""
     kind = type(value)
     if kind in (dict, list, set, object, SimpleNamespace):
         return True

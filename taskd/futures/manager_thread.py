@@ -30,7 +30,8 @@ Value = TypeVar("Value")
 SILENCE_S = 3.0  # After this time without results, ask once whether any machine can run the tasks.
 STREAMS_MAX = 40  # Above this number of open responses, one request asks for all missing results.
 SUBMISSIONS_MAX = 10  # The most submissions of one batch, if the cluster keeps losing its task or its files.
-# Multiplied by the number of earlier resubmissions. After a change of leaders, uploads briefly go to the former leader.
+# The pause before a batch is submitted again, multiplied by the number of earlier resubmissions. After a change of
+# leaders, uploads briefly go to the former leader.
 RESUBMIT_PAUSE_S = 0.5
 # The timeout of the request that ends the processes. If it fails, idle processes end by themselves after a minute.
 END_PROCESSES_S = 3.0
@@ -54,19 +55,19 @@ class ManagerThread:
         self._paused_until_s = 0.0  # No stream is opened before this monotonic time.
         self._has_explained = False
         self._has_submitted = False
-        self._open: dict[str, CallBatch] = {}  # by the id of the task, until that has ended
+        self._open: dict[str, CallBatch] = {}  # the batches whose task has not ended, by task id
         self._closed = threading.Event()
         # This lock guards all attributes below, and each `map`. It is the only lock, and it is reentrant, because the
         # garbage collector can close an Executor or the iterator of a `map` at any moment.
         self.lock = threading.RLock()
-        self._unfinished = 0  # batches
+        self._unfinished = 0  # the number of unfinished batches
         self._new: list[CallBatch] = []
         self._cancelled: list[CallBatch] = []
         self._cancels_queued = False
         self._is_closing = False
         self._is_interrupted = False
         self._thread: threading.Thread | None = None
-        self._wakeup_socket: socket.socket | None = None  # while the thread sleeps
+        self._wakeup_socket: socket.socket | None = None  # set only while the thread sleeps
 
     @property
     def is_idle(self) -> bool:
@@ -263,7 +264,8 @@ class ManagerThread:
     # -- Results, and what a change of leaders can lose ----------------------------------------------------------------
 
     def _on_result(self, batch: CallBatch, result: Result) -> None:
-        if result.state == "cancelled":  # By another program, or by `shutdown` before it had started.
+        # Another program has cancelled the task, or `shutdown` did before the task had started.
+        if result.state == "cancelled":
             batch.finish(None)
         elif result.result is not None:
             self._on_outcomes(batch, result)
@@ -308,7 +310,8 @@ class ManagerThread:
     def _on_rejected(self, ids: list[str], error: ApiError) -> None:
         if error.code == "files_missing":
             self._codec.on_files_lost(FILE_NAME.findall(error.message))
-        elif not (error.code == "not_found" and self._may_run_twice):  # A leader had the only copy of a task.
+        # "not_found" means that a former leader had the only copy of a task.
+        elif not (error.code == "not_found" and self._may_run_twice):
             self._fail(ids, error)
         for task_id in ids:
             if (batch := self._open.pop(task_id, None)) is not None:

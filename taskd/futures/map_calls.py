@@ -38,7 +38,7 @@ class MapCalls:
         self._batch_ended = threading.Condition(manager.lock)  # Its lock guards the attributes below.
         self._unsent: deque[PickledCall] = deque()
         self._batches: deque[CallBatch] = deque()  # batches whose values were not yielded yet
-        self._running = 0  # batches
+        self._running = 0  # the number of running batches
         self._held_bytes = 0
         self._is_reading = False
         self._is_stopped = False

@@ -1,4 +1,4 @@
-"""The user's own modules, which travel to the workers with the calls. Libraries are expected there."""
+"""The user's own modules, which travel to the workers with the calls. Libraries must be installed on the workers."""
 
 from __future__ import annotations
 
@@ -30,7 +30,8 @@ LARGEST_SHOWN = 3
 ALWAYS = ("cloudpickle",)
 MAIN = ("__main__", "__mp_main__")
 ROOTS_MEMBER = "roots.json"
-LIBRARIES_ROOT = "/site-packages"  # In the archive, for installed packages. Workers never use their own directory.
+# The directory of installed packages inside the archive. Workers never use their own directory for it.
+LIBRARIES_ROOT = "/site-packages"
 
 _IMPORT = re.compile(r"^[ \t]*(?:import|from) +(\w+)", re.MULTILINE)
 _LIBRARY = os.path.dirname(os.__file__)
@@ -114,7 +115,7 @@ def pack(names: Iterable[str]) -> bytes:
     number, by which a worker recognises a shared directory. Raises TooLarge, ModuleNotFoundError.
     """
     roots: dict[str, int] = {}
-    paths: dict[str, str] = {}  # by the name in the archive
+    paths: dict[str, str] = {}  # the path of each file, by its name in the archive
     for name in sorted({name.partition(".")[0] for name in (*names, *ALWAYS)}):
         spec = importlib.util.find_spec(name)
         if spec is None:

@@ -18,7 +18,7 @@ from cloudpickle import cloudpickle
 from taskd.client.errors import TaskFailed
 from taskd.client.models import Result
 
-# These are written by runner/python_program.py.
+# runner/python_program.py writes these three forms.
 WireError = tuple[bytes, str, str, str]  # a pickle or nothing, the type, the message and the traceback
 WireWarning = tuple[bytes, str, str, int, str]  # a pickle or nothing, the text, the file, the line and the module
 WireOutcome = tuple[bytes | WireError, list[WireWarning]]  # with the pickle of the value if the call has returned
@@ -29,7 +29,8 @@ READ_ONLY_NOTE = (
 )
 
 _FRAME_WITHOUT_CODE = re.compile(r'(?m)^  File "(.+)", line (\d+), in .+$(?!\n    )')
-_shown_warnings: dict[str, dict[Any, Any]] = {}  # By file: the registry in which `warnings` notes what it has shown.
+# For each source file, the registry in which `warnings` notes what it has shown.
+_shown_warnings: dict[str, dict[Any, Any]] = {}
 
 
 class WorkerCrashed(BrokenProcessPool):
@@ -67,7 +68,7 @@ class Outcomes:
         traceback = _FRAME_WITHOUT_CODE.sub(_with_source_line, traceback)
         try:
             error: BaseException = _load(pickled)
-        except (Exception, SystemExit):  # Whatever the user's class does.
+        except (Exception, SystemExit):  # The user's exception class may raise anything.
             error = TaskFailed(
                 f"{kind}: {message}", self._task_id, error_type=kind, error_message=message, traceback=traceback
             )
@@ -97,7 +98,7 @@ def _issue(pickled: bytes, text: str, file: str, line: int, module: str) -> None
     """Issue a warning from a worker. The filters of this program decide whether it is shown, ignored or raised."""
     try:
         warning = _load(pickled)
-    except Exception:  # Whatever the user's class does.
+    except Exception:  # The user's warning class may raise anything.
         warning = UserWarning(text)
     warnings.warn_explicit(warning, type(warning), file, line, module, _shown_warnings.setdefault(file, {}))
 

@@ -32,7 +32,7 @@ def make_class(
         namespace["__orig_bases__"] = bases
     library_metaclass = next(cls for cls in metaclass.__mro__ if issubclass(cls, type) and cls not in copied)
     if library_metaclass not in (type, abc.ABCMeta):
-        namespace.pop("__slots__", None)  # Other metaclasses make their own.
+        namespace.pop("__slots__", None)  # Other metaclasses make their own `__slots__`.
     parents = {parent for base in resolved for parent in base.__mro__ if parent in copied}
     hooks = {parent: vars(parent)["__init_subclass__"] for parent in parents if "__init_subclass__" in vars(parent)}
     for parent in hooks:

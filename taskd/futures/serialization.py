@@ -27,9 +27,10 @@ from taskd.files.archive import Sink
 from taskd.futures import rebuild
 from taskd.futures.blobs import Blob, BlobCache
 
-PROTOCOL = 5  # Python 3.9 reads it, and it keeps the data of arrays apart from the pickle.
+PROTOCOL = 5  # Python 3.9 can read protocol 5, which keeps the data of arrays apart from the pickle.
 FUNCTION_BYTES_MAX = 8 << 10  # The largest pickle that is repeated in each task. A larger pickle is sent as a file.
-ARGUMENTS_BYTES_MAX = 256 << 10  # The same limit for a pickle or an array that is in one task only.
+# A pickle or an array that is in one task only is sent as a file if it is larger than this.
+ARGUMENTS_BYTES_MAX = 256 << 10
 BUFFERS_MAX = 8  # The most arrays of one pickle that are sent as files, because a task has a limited number of files.
 
 # Objects of libraries that must not be copied, by module and name: the generators behind functions such as

@@ -23,7 +23,8 @@ from taskd.futures.module_upload import OwnModules
 from taskd.futures.outcomes import Outcomes
 from taskd.futures.serialization import ARGUMENTS_BYTES_MAX, PROTOCOL, Pickled
 
-FILE_NAME = re.compile(NAME_PATTERN)  # A pickle in base64 begins with a "g", so it is never such a name.
+# Matches the name of a file. A pickle in base64 begins with a "g", so it never matches.
+FILE_NAME = re.compile(NAME_PATTERN)
 DOWNLOADS_MAX = 3  # Attempts to download one result. A change of leaders breaks a download off.
 
 
@@ -106,7 +107,7 @@ class TaskCodec:
             self._uploaded.difference_update(names)
 
     def decode(self, result: Result) -> Outcomes:
-        """The outcomes in the result of a task. Large ones are downloaded."""
+        """The outcomes in the result of a task. Large results are downloaded."""
         text = result.result["calls"]
         data = self._download(text) if FILE_NAME.fullmatch(text) else b64decode(text)
         return Outcomes(result.id, result.result["took"], pickle.loads(data))  # noqa: S301  # see docs/security.md
