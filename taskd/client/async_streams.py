@@ -24,7 +24,7 @@ class AsyncResultMultiplexer:
         self._deadline = deadline
         self._readers: set[asyncio.Task[None]] = set()
         self._arrived: asyncio.Queue[list[Result] | asyncio.Task[None]] = asyncio.Queue()  # results, and ended readers
-        self._refused = 0  # readers that wait because the daemon is full
+        self._refused = 0  # the number of readers that wait because the daemon is full
         self._full_retry_budget = RetryBudget(transport.retry_timeout_s)
 
     async def results(self) -> AsyncGenerator[Result, None]:
@@ -70,7 +70,7 @@ class AsyncResultMultiplexer:
                     elif not data:
                         break
             except TimeoutError:
-                self._deadline.left_s()  # Raises, unless this was one step of a long wait.
+                self._deadline.left_s()  # Raises TimeoutError, unless the timeout was only one step of a long wait.
                 continue
             except (ConnectionLost, ApiError) as error:
                 await asyncio.sleep(retry_budget.pause_s(error, self._deadline))

@@ -94,7 +94,7 @@ class _Fingerprint(aiohttp.Fingerprint):
         try:
             super().check(transport)
         except aiohttp.ServerFingerprintMismatch:
-            # Not at once, because aiohttp still uses the transport.
+            # Abort later, because aiohttp still uses the transport.
             asyncio.get_running_loop().call_soon(transport.abort)
             raise
 

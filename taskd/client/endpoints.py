@@ -79,7 +79,7 @@ schedules = partial(HttpRequest, "GET", "/v1/schedules")  # this user's schedule
 failures = partial(HttpRequest, "GET", "/v1/failures")  # the newest failures that were not retried, by cause
 # Server-sent events: a summary of the cluster about once a second, as long as something changes.
 live = partial(HttpRequest, "GET", "/v1/live")
-# This scheduler's state, as a stream. A few hundred MiB take about a second.
+# A backup of this scheduler's state, as a stream. A few hundred MiB take about a second.
 backup = partial(HttpRequest, "GET", "/v1/backup", is_repeatable=False, timeout_s=None)
 end_pause = partial(HttpRequest, "POST", "/v1/node/resume", b"{}")  # the worker that is asked starts tasks again
 

@@ -41,8 +41,10 @@ REMEMBERED_MAX = 1000
 INPUT_BYTES_MAX = 1 << 20  # A larger input is a file, so that the leader does not have to keep it in memory.
 ENTRY_INPUT_BYTES_MAX = 32 << 10  # The limit is lower for arrays, because each entry has a copy.
 RETRIES_FOLLOWED_MAX = 20
-UPLOAD_ROUNDS_MAX = 6  # Per submission. Several are needed if the leader changes meanwhile.
-# Multiplied by the number of earlier rounds. After a change of leaders, uploads briefly go to the former leader.
+# The most rounds of uploads for one submission. Several are needed if the leader changes meanwhile.
+UPLOAD_ROUNDS_MAX = 6
+# The pause before files are uploaded again, multiplied by the number of earlier rounds. After a change of leaders,
+# uploads briefly go to the former leader.
 RESEND_PAUSE_S = 0.5
 
 Packer = Callable[[Sink], object]  # Writes an archive, or an input.
@@ -154,7 +156,7 @@ class TaskFiles:
             except (ApiError, InvalidRequest):
                 if tries_left < UPLOAD_ROUNDS_MAX or (new := self._name(what, pack)) == name:
                     raise
-                # The files have changed meanwhile. The task was not accepted yet, so it can have the new ones.
+                # The files have changed meanwhile. The task was not accepted yet, so it can use the new files.
                 call = call._replace(body=call.body.replace(name.encode(), new.encode()))
         self.is_sending = False
         return self.submit(call, tries_left - 1)
@@ -269,7 +271,7 @@ class TaskFiles:
         returned = FetchedFiles(self, typed or detail.fetch, to, is_trusted=force or bool(typed))
         for result in map(decode_result, self.api.lines(endpoints.results(detail.array or detail.id))):
             if wanted is None or result.index in wanted:
-                if result.is_success or result.files:  # Otherwise its failure explains what is missing.
+                if result.is_success or result.files:  # Otherwise the task's failure explains why files are missing.
                     returned.warnings.update(result.warnings)
                 returned.take(result)
         return returned
@@ -341,8 +343,8 @@ class FetchedFiles:
     def __init__(
         self, files: TaskFiles, patterns: Sequence[str], to: str | os.PathLike[str], *, is_trusted: bool = True
     ) -> None:
-        self.written: dict[str, None] = {}  # paths, in this order
-        self.problem = ""  # about the last file that was not written
+        self.written: dict[str, None] = {}  # the paths that were written, in order
+        self.problem = ""  # why the last rejected file was not written
         self.gaps = Counter[str]()  # how many tasks have no files, by reason
         self.warnings = Counter[str]()  # how many tasks have each warning
         self.files = files

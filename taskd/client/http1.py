@@ -23,7 +23,7 @@ _PLAIN = frozenset(b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456
 
 def encode_request(method: str, target: str, body: bytes = b"", header: str = "", size: int = 0) -> bytes:
     """A request as bytes. `target` is a quoted path with its query, `body` is JSON, `header` one more line.
-    `size`: of a body that follows."""
+    `size` is the length of a body that is sent separately, after these bytes."""
     head = f"{method} {target} HTTP/1.1\r\nHost: taskd\r\nUser-Agent: taskd/{VERSION}\r\n{header}"
     if body or method != "GET":
         head += f"Content-Type: application/json\r\nContent-Length: {len(body) or size}\r\n"
@@ -50,7 +50,7 @@ class ResponseReader:
 
     def __init__(self) -> None:
         self.status = 0
-        self.headers: dict[str, str] = {}  # by name in lower case
+        self.headers: dict[str, str] = {}  # keyed by the header's name in lower case
         self.is_complete = False
         self.is_reusable = False  # when complete: whether the connection can be used again
         self._ends_with_connection = False
@@ -77,7 +77,7 @@ class ResponseReader:
 
     def _read(self) -> Generator[None, None, None]:
         code = "1"
-        while code.startswith("1"):  # An interim response. The final one follows.
+        while code.startswith("1"):  # An interim response. The final response follows.
             head = yield from self._until(b"\r\n\r\n", HEAD_BYTES_MAX)
             status_line, *lines = head.split("\r\n")
             version, _, rest = status_line.partition(" ")

@@ -9,8 +9,8 @@ import time
 from collections.abc import Callable
 
 _COUNTER_BITS = 42  # The counter starts at a random value in each millisecond, and keeps the ids of a source in order.
-# The lowest 32 bits start in the lower half. So the daemon can number the tasks of a request from the id of the request
-# on, and never reaches the next id.
+# Only 31 of the lowest 32 bits of an id are random, and the top bit is 0. So the daemon can number the tasks of a
+# request by counting up from the request's id, and never reaches the next id.
 _RANDOM_BITS = 31
 
 

@@ -205,14 +205,14 @@ class Task(View, frozen=True):
     reason: str = ""
     labels: dict[str, str] = {}
     command: str = ""
-    provisional: bool = False  # a scheduler was away when it ended, and may bring another result
-    retried_as: str | None = None  # the newest task that repeats this one
-    count: dict[str, int] | None = None  # of the entries of an array: total, to_come, and by state
+    provisional: bool = False  # a scheduler was away when the task ended, and may bring another result
+    retried_as: str | None = None  # the id of the newest retry of this task
+    count: dict[str, int] | None = None  # for an array, the numbers of its entries: total, to_come, and by state
     index: int | None = None  # the number of an entry of `array`
     array: str | None = None
     progress: Progress | None = None
-    job_number: int | None = None  # of a Slurm job; it can be used in place of the id
-    array_job_number: int | None = None  # of an entry: the `job_number` of its array
+    job_number: int | None = None  # the number of a Slurm job, which can be used in place of the id
+    array_job_number: int | None = None  # for an entry of an array, the `job_number` of the array
 
     @property
     def is_finished(self) -> bool:
@@ -228,7 +228,7 @@ class TaskDetail(Task, frozen=True):
     http: dict[str, Any] | None = None
     params: Any = None
     env: dict[str, str] = {}
-    secrets: dict[str, str] = {}  # names, never values
+    secrets: dict[str, str] = {}  # the names of the secrets, never their values
     cwd: str = ""
     submit_dir: str = ""
     resources: dict[str, float] = {}
@@ -252,7 +252,7 @@ class TaskDetail(Task, frozen=True):
     send: list[str] = []
     fetch: list[str] = []
     input_bytes: int = 0  # the size of the standard input, if that is a part of the task
-    input_file: str = ""  # otherwise the name of the file with the input
+    input_file: str = ""  # the name of the file with the standard input, if the input is not a part of the task
     software: str = ""
     limits: list[str] = []
 
@@ -299,7 +299,7 @@ class Explanation(View, frozen=True):
     position: int | None = None
     until: float | None = None
     nodes: list[NodeFit] = []
-    problems: tuple[Problem, ...] = ()  # of the whole cluster, while the task waits
+    problems: tuple[Problem, ...] = ()  # problems of the whole cluster, while the task waits
 
 
 class Gpu(View, frozen=True):
@@ -310,7 +310,7 @@ class Gpu(View, frozen=True):
     memory: int | None = None
     memory_used: int | None = None
     load: float | None = None
-    is_used_outside: bool = False  # by a program that taskd did not start, so no new task gets it
+    is_used_outside: bool = False  # a program that taskd did not start uses the GPU, so no new task gets it
 
 
 class MachineUsage(View, frozen=True):
@@ -347,7 +347,7 @@ class Node(View, frozen=True):
     running: int = 0
     waiting: int = 0
     capacity: dict[str, float] = {}
-    reserved: dict[str, float] = {}  # what its tasks have asked for
+    reserved: dict[str, float] = {}  # the resources that the node's tasks have asked for
     usage: MachineUsage | None = None  # measured on the machine
     tasks: list[RunningTask] = []  # the ten tasks that have run longest
     labels: dict[str, str] = {}
@@ -355,13 +355,14 @@ class Node(View, frozen=True):
     clock_offset_s: float | None = None
     round_trip_s: float | None = None
     drain_reason: str = ""
-    closed: str = ""  # why it takes no new tasks for some time
+    closed: str = ""  # why the node takes no new tasks for some time
     seen: float = 0.0
-    replication: str | None = None  # of schedulers: leading, in_sync, catching_up, away
+    replication: str | None = None  # for a scheduler: leading, in_sync, catching_up or away
     lag_commits: int | None = None
     lag_s: float | None = None
     may_lead: bool = False
-    fingerprint: str = ""  # of the cluster key of its connection to the node that was asked
+    # The fingerprint of the cluster key that this node uses on its connection to the node that was asked.
+    fingerprint: str = ""
     files_port: int = 0
 
 
@@ -429,7 +430,7 @@ class Cluster(View, frozen=True):
     supervisor: Supervisor | None = None
     read: tuple[str, ...] = ()
     shares_database: bool = False  # The schedulers have one PostgreSQL database.
-    problems: tuple[Problem, ...] = ()  # `health` is ok if there are none; `why` has their texts in one line
+    problems: tuple[Problem, ...] = ()  # `health` is ok if this is empty; `why` has the problems' texts in one line
 
 
 class Handler(View, frozen=True):

@@ -14,19 +14,21 @@ from taskd.client.errors import ApiError, ConnectionLost, NoDaemon, ProtocolErro
 Json = dict[str, Any]  # a JSON object in a request or a response
 
 TIMEOUT_S = 30.0  # A daemon that is silent for this long, when it should answer at once, counts as dead.
-# The default of the Python clients. It is longer than a scheduler's restart or a leader election.
+# How long the Python clients retry a request by default: longer than a scheduler's restart or a leader election.
 RETRY_TIMEOUT_S = 10.0
-IDLE_MAX = 8  # Connections that Client keeps for later calls.
+IDLE_MAX = 8  # The most idle connections that Client keeps for later calls.
 CALLS_MAX = 32  # Concurrent requests of one AsyncClient, each on its own connection. More would not be faster.
-FINISH_S = 0.1  # An answer usually ends right after its last line. If not, a new connection is cheaper.
+# How long to wait for the end of a response after its last line. After this time, a new connection is cheaper.
+FINISH_S = 0.1
 ERROR_BYTES_MAX = 1 << 20  # How much of the body of an error response is read.
-LINE_BYTES_MAX = 64 << 20  # A result and its error are a few MiB, even with every character escaped.
+# The longest line in a response. A result and its error are a few MiB, even with every character escaped.
+LINE_BYTES_MAX = 64 << 20
 DELAY_FIRST_S = 0.05
 DELAY_MAX_S = 1.0
-FULL_DELAY_S = 0.2  # Between two attempts to submit to a daemon that is full.
+FULL_DELAY_S = 0.2  # The time between two attempts to submit to a daemon that is full.
 # The least time allowed for a response, even after the caller's deadline, because polls have a timeout of 0.
 ANSWER_S = 1.0
-RECEIVED_S = 0.001  # Enough to read data that has already arrived.
+RECEIVED_S = 0.001  # A timeout that is just long enough to read data that has already arrived.
 STEP_S_MAX = 86_400.0  # The system limits one wait for a socket, so longer waits are made in steps.
 
 CLOSED = "the client is closed"  # The ValueError for calls after close().

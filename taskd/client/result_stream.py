@@ -202,7 +202,7 @@ class ResultReader(Generic[Decoded]):
     def _on_other_line(self, line: bytes) -> None:
         document = json.loads(line)
         if "ids" in document:
-            self._submission = None  # Accepted: from now on only waits are needed.
+            self._submission = None  # The tasks are accepted, so further requests only wait for results.
         if news := document.get("count") or document.get("progress"):
             self.has_progressed = True
             if self._on_news is not None:

@@ -129,10 +129,10 @@ class Batch:
 
     def __init__(self, is_open: bool = False) -> None:
         self.is_open = is_open
-        self.tasks: dict[Any, bytes] = {}  # by handle
+        self.tasks: dict[Any, bytes] = {}  # the JSON of each task, by its handle
 
     def close(self) -> bytes:
-        """The body of the request. Raises ValueError if the tasks do not fit into one."""
+        """The body of the request. Raises ValueError if the tasks do not fit into one request."""
         self.is_open = False
         return next((body for _, body in lists_of(self.tasks.values(), is_linked=True)), b"[]")
 
@@ -191,7 +191,7 @@ def _block_json(items: list[Any]) -> bytes:
     try:
         return to_json(items, "each")
     except ValueError:
-        for item in items:  # The index within the block is not that of the entry, so name only the param.
+        for item in items:  # The index within the block is not the entry's number, so name only the param.
             to_json(item, "params")
         raise
 

@@ -126,7 +126,7 @@ class Stream:
         self.close()
 
     def __del__(self) -> None:
-        self.close()  # For iterators over results that were never started.
+        self.close()  # An iterator over results that was never started does not close its stream.
 
     def _release_if_complete(self) -> None:
         if self._reader.is_complete and self._connection is not None:
