@@ -30,7 +30,7 @@ LARGEST_SHOWN = 3
 ALWAYS = ("cloudpickle",)
 MAIN = ("__main__", "__mp_main__")
 ROOTS_MEMBER = "roots.json"
-# The directory of installed packages inside the archive. Workers never use their own directory for it.
+# The directory of installed packages inside the archive. A worker never treats it as a shared directory.
 LIBRARIES_ROOT = "/site-packages"
 
 _IMPORT = re.compile(r"^[ \t]*(?:import|from) +(\w+)", re.MULTILINE)
