@@ -22,12 +22,12 @@ from taskd.core.tasks.spec import CANCELLED, QUEUED, SUCCEEDED, ArraySpec, Condi
 from taskd.errors import NotFound
 from taskd.protocol.messages import TaskRow, id_text
 
-ROWS_IN_PART = 50  # Each may have a result of 1 MiB.
+ROWS_IN_PART = 50  # Rows read for one part of the answer. One row can have a result of 1 MiB.
 STATES_AT_ONCE = 1000
 
 
 class Link(Struct, frozen=True):
-    """An array of a chain."""
+    """One array in a chain: the original array, or an array that retries some of its entries."""
 
     id: bytes
     state: int
@@ -66,7 +66,7 @@ async def _lines(chain: list[Link], service: Service, caller: Caller) -> AsyncIt
 
 
 def numbers_of(chain: list[Link]) -> Iterator[int]:
-    """All numbers, in order."""
+    """The entry numbers of all arrays in the chain, in order and without duplicates."""
     return (number for number, _ in groupby(merge(*(numbers_from(link.array, 0) for link in chain))))
 
 
@@ -76,11 +76,11 @@ def newest(chain: list[Link], number: int) -> tuple[bytes, Link]:
 
 
 class Chains:
-    """The chains that a request is about. Each is a list, newest array first."""
+    """Finds and caches the chains that one request needs. A chain is a list of arrays, newest first."""
 
     def __init__(self, service: Service) -> None:
         self._service = service
-        self._known: dict[bytes, list[Link]] = {}  # by each of their arrays
+        self._known: dict[bytes, list[Link]] = {}  # the chain of each array, by array id
 
     async def of(self, array: bytes) -> list[Link]:
         """The chain of an array. Raises NotFound."""

@@ -16,7 +16,7 @@ from taskd.api.service import ApiResponse
 from taskd.errors import InvalidRequest, TaskdError, TooLarge
 
 LINES = "application/x-ndjson"
-TASKS_MAX = 100_000  # In one request.
+TASKS_MAX = 100_000  # Tasks in one request.
 
 _Answer = TypeVar("_Answer")
 _encoder = msgspec.json.Encoder()
@@ -35,7 +35,7 @@ def decode(decoder: msgspec.json.Decoder[_Answer], body: bytes | msgspec.Raw) ->
     `[17].name`."""
     body = bytes(body)
     try:
-        # Parts that are passed on undecoded (params) are not checked otherwise: this covers them too.
+        # Check the UTF-8 of the whole body, because params are passed on undecoded and get no other check.
         if not body.isascii():
             body.decode()
         decoded = decoder.decode(body)
@@ -57,7 +57,7 @@ def decode_part(decoder: msgspec.json.Decoder[_Answer], part: msgspec.Raw) -> _A
     try:
         return decoder.decode(part)
     except (msgspec.DecodeError, RecursionError):
-        return decode(decoder, part)  # It finds the same error, and names the field.
+        return decode(decoder, part)  # `decode` raises the same error, with the name of the field.
 
 
 def refuse_duplicates(pairs: list[tuple[str, object]]) -> None:
@@ -70,7 +70,7 @@ def refuse_duplicates(pairs: list[tuple[str, object]]) -> None:
 class _Counted(Struct, gc=False):
     """Counts the objects in a list without keeping their fields."""
 
-    left: ClassVar[int] = 0  # how many more are allowed
+    left: ClassVar[int] = 0  # how many more objects the list may have
 
     def __post_init__(self) -> None:
         _Counted.left -= 1
@@ -112,7 +112,7 @@ def split_list(body: bytes) -> list[msgspec.Raw]:
 
 
 def locate(error: TaskdError, place: int) -> None:
-    """Add to an error which task of a list it is about."""
+    """Prefix the error's field with the index of the wrong task in the list, as in `[17].name`."""
     error.field = f"[{place}].{error.field}" if error.field else f"[{place}]"
 
 
@@ -134,7 +134,7 @@ read_error = msgspec.json.Decoder(ErrorAnswer).decode
 
 
 def error_body(error: TaskdError) -> bytes:
-    """The form of every error."""
+    """The JSON body of an error answer. All errors have this form."""
     return encode(ErrorAnswer(ErrorBody(error.code, error.message, error.field)))
 
 
@@ -144,5 +144,5 @@ def error_line(error: TaskdError) -> bytes:
 
 
 def answer(value: object, status: int = 200, did: str = "") -> ApiResponse:
-    """A JSON answer. `did` is for the audit file."""
+    """A JSON answer. `did` describes for the audit file what the request did."""
     return ApiResponse(status, body=encode(value), did=did)

@@ -21,7 +21,7 @@ from taskd.api.visibility import seen_by
 from taskd.core.tasks.spec import TaskState
 from taskd.errors import Forbidden, InvalidRequest, NoLeader, NotFound, Stopping, TaskdError, TooLarge
 
-TARGET_CHARS_MAX = 8192  # Path and query together: as much as a relayed request can carry.
+TARGET_CHARS_MAX = 8192  # Length of path and query together. A relayed request cannot carry more.
 
 _log = logging.getLogger("taskd.api")
 
@@ -71,7 +71,7 @@ def says_no_leader(response: ApiResponse) -> bool:
 
 
 async def _of_the_leader(route: Route, request: ApiRequest, service: Service) -> ApiResponse:
-    """Answer a local request that is for the leader."""
+    """Answer a local client's request for the leader: on this node if possible, otherwise by relaying it."""
     if route.makes_tasks:
         request = replace(request, first_id=service.new_task_id())
     if route.resumes == "events":
@@ -137,7 +137,7 @@ def _check(route: Route, request: ApiRequest, *, is_relayed: bool) -> None:
 
 
 def _unexpected(request: ApiRequest) -> TaskdError:
-    """Log the current error with a reference that its answer contains."""
+    """Log the current exception with a random reference. Returns an error for the client with the same reference."""
     reference = secrets.token_hex(4)
     _log.exception("request failed: reference=%s method=%s path=%s", reference, request.method, request.path)
     return TaskdError(f"something went wrong inside taskd; its log has the details under the reference {reference}")

@@ -11,17 +11,17 @@ from taskd.errors import InvalidRequest
 
 FUTURE_S_MAX = 3600.0  # How far a client's own id may be ahead of the leader's clock.
 
-# A key is remembered for a day. Ids that are made from it contain the quarter of an hour in which it was first used.
-# The clock of the leader at that time may have been ahead of ours.
+# An Idempotency-Key is remembered for a day. Task ids made from a key contain the quarter of an hour (the window) in
+# which the key was first used. The leader at that time may have had a clock that was ahead of ours.
 KEY_WINDOW_MS = 15 * 60 * 1000
 KEY_WINDOWS = 97
-KEY_WINDOWS_AHEAD = 4  # FUTURE_S_MAX
+KEY_WINDOWS_AHEAD = 4  # FUTURE_S_MAX, counted in windows.
 
 _HYPHENS = (8, 13, 18, 23)
 _VERSION_7 = 0x70
 _VARIANT = 0x80
-_LOW_BITS = (1 << 62) - 1  # In the second half of an id, below the variant.
-_INDEX_BITS = 17  # For the place in a submission. The 57 bits of the key's digest above it keep keys apart.
+_LOW_BITS = (1 << 62) - 1  # Mask for the bits below the variant, in the second half of an id.
+_INDEX_BITS = 17  # Bits for a task's index in its submission. Above them, 57 bits of the key's digest keep keys apart.
 
 
 def parse_id(text: str) -> bytes | None:
@@ -104,7 +104,7 @@ class KeyedIds:
         return [self._first_of(window).to_bytes(16) for window in range(last, first - 1, -1)]
 
     def adopt(self, known: bytes) -> None:
-        """Continue with the ids of a candidate that exists."""
+        """Make all further ids from `known`, an id from `candidates` that belongs to an existing task."""
         self._first = int.from_bytes(known)
 
     def id(self, index: int) -> bytes:

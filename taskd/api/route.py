@@ -29,15 +29,15 @@ class Route(Struct, frozen=True):
     parameters: tuple[Parameter, ...] = ()
     body: object = None
     body_may_be_empty: bool = False
-    by_leader: bool = True  # False: the node that is asked answers, and only for its own clients
-    # The node that is asked also answers other nodes. Only for answers that do not depend on what a node claims about
-    # its users.
+    by_leader: bool = True  # False: the node that is asked answers itself, and only to its own clients
+    # True: the node that is asked also answers other nodes. Use this only if the answer does not depend on what a node
+    # claims about its users.
     by_node_for_nodes: bool = False
     makes_tasks: bool = False
     changes: bool = False  # The request changes something, so it goes into the audit file.
-    gives_all: bool = False  # returns everything that the cluster keeps, so it goes into the audit file too
-    # Set if the request only reads tasks. Returns their ids, or None for any tasks. A standby may know enough to
-    # answer.
+    gives_all: bool = False  # The answer has all data of the cluster, so the request goes into the audit file too.
+    # Set if the request only reads tasks, so that a standby may be able to answer it. The function returns the ids of
+    # these tasks, or None if the request can read any task.
     reads: Callable[[ApiRequest], list[bytes] | None] | None = None
     # If set, a broken stream continues with the next leader. For `results`, each line is passed on only once. `events`
     # continue from that moment.

@@ -1,5 +1,5 @@
-"""Finds the tasks that a request means: one by its id, the end of it or its job number, or several by ids or
-properties."""
+"""Finds the tasks that a request refers to: one task by its id, the end of its id or its job number; or several tasks
+by ids or properties."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from taskd.errors import Ambiguous, Forbidden, InvalidRequest, NotFound, TooLarg
 from taskd.protocol.messages import TaskRow, id_text
 from taskd.store.base import Query
 
-IDS_MAX = 100_000  # In one request.
-ENDINGS_MAX = 100  # Ids given by their end, because each needs a search.
-ENTRIES_NAMED_MAX = 10_000  # By one range of numbers.
+IDS_MAX = 100_000  # Task ids in one request.
+ENDINGS_MAX = 100  # Shortened ids (only the last digits) in one request. Few, because each needs a search.
+ENTRIES_NAMED_MAX = 10_000  # Array entries that one range such as `ID.1-20` can name.
 ROWS_AT_ONCE = 200  # Rows in memory at once. One row can have several MiB of params and output.
-JOBS_SHOWN = 10  # Of those that have the same number.
+JOBS_SHOWN = 10  # Slurm jobs that an error lists if several have the same job number.
 
 _JOB_NUMBER = re.compile(r"[0-9]{9,10}")
 _ENDING = re.compile(r"[0-9a-f-]{4,36}")
@@ -48,7 +48,7 @@ def named_ids(request: ApiRequest) -> list[bytes] | None:
 
 
 def unnamed(request: ApiRequest) -> list[bytes] | None:
-    """For requests that can mean any task: None."""
+    """The `Route.reads` of requests that can read any task. Always returns None."""
     return None
 
 
@@ -90,7 +90,8 @@ async def _find_each(text: str, request: ApiRequest, service: Service, field: st
 
 
 async def _find_task(text: str, request: ApiRequest, service: Service, field: str, *, only_arrays: bool) -> bytes:
-    """`only_arrays`: `last` means the newest array."""
+    """The id for a full id, the end of an id, a job number or `last`. With `only_arrays`, `last` is the newest
+    array."""
     if text == "last":
         newest = await service.newest(request.caller.user, only_arrays=only_arrays)
         if newest is None:
@@ -249,7 +250,7 @@ async def _by_ids(
     if before:
         ids = [task_id for task_id in ids if task_id < before]
     batches = [ids[start : start + ROWS_AT_ONCE] for start in range(0, len(ids), ROWS_AT_ONCE)]
-    for batch in batches:  # All are checked before the first one is changed.
+    for batch in batches:  # Check all tasks before the first task is changed.
         _check_all(batch, await rows_of(batch, service), request)
         await asyncio.sleep(0)
     for batch in batches:

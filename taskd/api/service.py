@@ -36,11 +36,12 @@ class Caller(Struct, frozen=True):
 
     user: str
     is_admin: bool  # root, the daemon's own user, a member of taskd-admin, a token with that role
-    may_change: bool = True  # else only read
-    is_remote: bool = False  # with a token, over HTTPS
-    origin: Role = "scheduler"  # "worker" for a task with this origin, which can submit only such tasks
-    token: str = ""  # the id of that token
-    may_pause: bool = False  # this node's worker: a local member of [worker] pause_group
+    may_change: bool = True  # False: the caller may only read
+    is_remote: bool = False  # the caller came over HTTPS, with a token
+    # "worker" if the caller is a task with that origin. The tasks that it submits then get that origin too.
+    origin: Role = "scheduler"
+    token: str = ""  # the id of a remote caller's token
+    may_pause: bool = False  # may pause this node's worker, as a local member of [worker] pause_group
 
 
 class ApiRequest(Struct, frozen=True):
@@ -60,7 +61,7 @@ class ApiRequest(Struct, frozen=True):
     source: str = ""  # for the audit file: the process at our socket, or the node that relayed the request
     # "worker": relayed by a node that has only the worker key, so the identity of the caller is unverified.
     origin: Role = "scheduler"
-    relayed_by: int | None = None  # the id of that node, whichever key it has
+    relayed_by: int | None = None  # the id of the node that relayed the request, with either key
 
     @property
     def may_use_reserve(self) -> bool:
@@ -79,7 +80,7 @@ class ApiResponse(Struct, frozen=True):
 
 
 class HandlerDefaults(Struct, frozen=True):
-    """What a handler sets for tasks that do not set it."""
+    """A handler's values for tasks that do not set their own."""
 
     retries: int = 0
     timeout_s: float = 0.0  # 0: none
@@ -115,7 +116,8 @@ class Service(Protocol):
         """Whether this node is the leader, and so answers itself."""
 
     async def relay(self, request: ApiRequest) -> ApiResponse:
-        """Ask the leader, or the next one if there is none or it goes away meanwhile. Raises NoLeader, Unavailable."""
+        """Send the request to the leader. If no scheduler leads, or the leader goes away, ask the next leader. Raises
+        NoLeader, Unavailable."""
 
     async def own_reads(self) -> OwnReads:
         """What this node may answer itself while it does not lead. Waits a moment if there may soon be a leader."""
@@ -129,8 +131,8 @@ class Service(Protocol):
     def audit(self, request: ApiRequest, response: ApiResponse) -> None:
         """Record a request that changes something or returns everything."""
 
-    # The following methods are called only while `leads`. Those that read tasks are also called if `own_reads` allows
-    # it.
+    # The following methods are called only while `leads` is true. Methods that read tasks are also called if
+    # `own_reads` allows it.
 
     def handler(self, type: str) -> tuple[HandlerDefaults, ParamsCheck | None]:
         """The defaults of a type of handler, and the check for its params.
@@ -164,8 +166,9 @@ class Service(Protocol):
     async def submit(
         self, tasks: list[NewTask], run: ScheduledRun | None = None, *, may_use_reserve: bool = False
     ) -> Receipt:
-        """Accept all tasks that are not known, durably. Raises Overloaded, DiskFull and FilesMissing before that. After
-        NoLeader and Unavailable it is unknown which were accepted; if they are sent again, those are known."""
+        """Durably accept all tasks that do not exist yet. Overloaded, DiskFull and FilesMissing are raised before any
+        task is accepted. After NoLeader or Unavailable, some tasks may have been accepted; a second call reports them
+        as known."""
 
     async def cancel(self, ids: list[bytes]) -> list[bytes]:
         """Cancel these tasks. Returns those that were unfinished. Raises NoLeader."""
@@ -186,7 +189,7 @@ class Service(Protocol):
         """How many entries an open array has, as in TaskView.count; None if it is not open."""
 
     def reported(self, id: bytes, user: str = "") -> ProgressView | None:
-        """The progress that a running task has reported, if it is a task of this user (empty: of anybody)."""
+        """The progress that a running task has reported, if the task belongs to `user` (empty: to any user)."""
 
     async def count(self, array: TaskRow) -> dict[str, int]:
         """Like `progress`, for an array that may have ended."""
@@ -208,8 +211,8 @@ class Service(Protocol):
         """Watch for the end of these tasks, including those that have already ended. The watch has to be closed."""
 
     def is_provisional(self, ended_s: float, decided_by: int) -> bool:
-        """Whether the end of a task may still be replaced, because the leader with this node id decided it while a
-        scheduler was away that is still away."""
+        """Whether a task's final state may still be replaced. That is the case if the leader `decided_by` ended the
+        task while another scheduler was away, and that scheduler has not returned."""
 
     async def explain(self, id: bytes) -> Explanation | None:
         """Why a task is waiting. None if it is not in memory (finished or unknown)."""
@@ -260,8 +263,7 @@ class Service(Protocol):
         Raises Conflict if this node is not a scheduler or is already making a backup, DiskFull, StoreError."""
 
     def set_pause(self, user: str, wanted: PauseRequest | None, /) -> Awaitable[OwnWorker]:
-        """Let this node's worker take no new tasks for a while, or take them again (None). Raises Conflict if it has
-        none."""
+        """Pause this node's worker for a while, or end the pause (None). Raises Conflict if this node has no worker."""
 
     async def archive(self, caller: Caller, method: str, name: str, body: bytes = b"") -> ApiResponse:
         """Store or get files of tasks, up to the size of a request."""
@@ -278,7 +280,8 @@ class Service(Protocol):
     # The following are called under the same conditions as `rows`.
 
     async def scan(self, query: Query) -> tuple[list[TaskRow], bytes | None]:
-        """Some tasks, newest first, after a short search; and `before` of the next search, None at the end."""
+        """The tasks that one short search finds, newest first, and the `Query.before` for the next search (None at the
+        end)."""
 
     # The last method, because after it the word `list` means this method and not the type.
 
@@ -307,7 +310,7 @@ class Watch(Protocol):
 
     @property
     def open(self) -> int:
-        """How many have not ended. Unknown ids are not counted."""
+        """How many watched tasks have not ended. Unknown ids are not counted."""
 
     def close(self) -> None:
         """Stop waiting."""

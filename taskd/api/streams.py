@@ -15,7 +15,7 @@ _Part = TypeVar("_Part")
 
 
 async def close_stream(stream: AsyncIterator[Any]) -> None:
-    """Close a stream. Generators need it, other iterators may not have it."""
+    """Close a stream if it has `aclose`. Generators must be closed; other iterators may lack the method."""
     aclose = getattr(stream, "aclose", None)
     if aclose is not None:
         await aclose()
@@ -33,7 +33,7 @@ async def begin(source: AsyncIterator[bytes], unexpected: Callable[[], TaskdErro
 async def _begun(source: AsyncIterator[bytes], unexpected: Callable[[], TaskdError]) -> AsyncIterator[bytes]:
     try:
         first = await anext(source, b"")
-        yield b""  # For `begin`. Closing a generator that was never read would leave the source open.
+        yield b""  # `begin` reads this part. Closing a generator that was never read would leave the source open.
         if first:
             yield first
         async for part in source:
@@ -51,7 +51,8 @@ async def server_sent(source: AsyncIterator[_Part], text: Callable[[_Part], byte
     """Server-sent events: the `text` of each part."""
     first = asyncio.create_task(_next(source))
     try:
-        # A stream starts to listen with its first step, so nothing after the first line is missed.
+        # Let the source take its first step, in which it starts to listen. Then the client misses no event after the
+        # first line.
         await asyncio.sleep(0)
         yield b"retry: %d\n\n" % RECONNECT_MS
         part = await first

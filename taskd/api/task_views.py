@@ -47,7 +47,7 @@ COMMAND_CHARS_MAX = 200
 HIDDEN = "(hidden)"
 
 _NO_REPORT = Report()
-_FILES = b"files"  # The name of this field, in a report that has it.
+_FILES = b"files"  # An encoded report contains this field name if the task returned files.
 _WORDS: dict[int, str] = {state: state.word for state in TaskState}
 _WAITING_FOR_A_TIME = frozenset({TaskState.SCHEDULED, TaskState.RETRYING})
 _read_json = msgspec.json.Decoder(msgspec.Raw).decode
@@ -124,7 +124,8 @@ def _reason(state: int, record: Record, last: Attempt | None, failure: _Failure)
 def last_line(output: bytes) -> str:
     """The last line that contains text, shortened."""
     raw = output.rstrip().rpartition(b"\n")[2].lstrip()
-    return _shortened(raw[: 4 * (COMMAND_CHARS_MAX + 1)].decode(errors="replace").strip())  # Four bytes a character.
+    # UTF-8 has up to four bytes per character.
+    return _shortened(raw[: 4 * (COMMAND_CHARS_MAX + 1)].decode(errors="replace").strip())
 
 
 def _shortened(text: str) -> str:
@@ -135,7 +136,7 @@ def _failure(report: bytes) -> _Failure:
     try:
         return _decode_failure(report) if report else _NO_FAILURE
     except (msgspec.DecodeError, UnicodeDecodeError):
-        return _NO_FAILURE  # The page of the task itself reports this (_report).
+        return _NO_FAILURE  # The detail view of the task shows that the report is unreadable (see `_report`).
 
 
 def command_text(spec: TaskSpec) -> str:
@@ -148,7 +149,7 @@ def command_text(spec: TaskSpec) -> str:
     elif spec.http is not None:
         text = f"{spec.http.method} {spec.http.url}"
     elif spec.params in (b"", b"{}") or spec.type == "python":  # The params of a function name its files.
-        text = spec.type or HIDDEN  # See visibility.py.
+        text = spec.type or HIDDEN  # A hidden task has an empty type: see visibility.py.
     else:
         text = f"{spec.type} {spec.params[: COMMAND_CHARS_MAX * 4].decode(errors='replace')}"
     text = " ".join(text[: COMMAND_CHARS_MAX * 4].split())
@@ -292,7 +293,7 @@ def attempt_views(task_id: bytes, record: Record, service: Service) -> list[Atte
 
 
 def change_of(row: TaskRow) -> Change:
-    """The change that a row stands for."""
+    """The current state of a row, as the Change that a watch would report."""
     record = decode_record(row.record)
     last = deciding_attempt(record) or NO_ATTEMPT
     state = TaskState(row.state)
@@ -339,7 +340,8 @@ def _result(change: Change, row: TaskRow | None, service: Service, caller: Calle
     return TaskResult(
         id_text(change.id),
         _WORDS[change.state],
-        _json(report.result.replace(b"\n", b" ").replace(b"\r", b" ")),  # It may become part of a line.
+        # No line breaks, because the result may become part of one line in a stream.
+        _json(report.result.replace(b"\n", b" ").replace(b"\r", b" ")),
         report.exit_code,
         report.signal,
         _error(report.error),
@@ -360,7 +362,8 @@ def cause_of(result: TaskResult) -> str:
     if result.exit_code and result.reason:
         return f"exit code {result.exit_code}: {result.reason}"
     if result.state == "failed" and result.reason:
-        return result.reason  # Why there is no other attempt; the end of the last attempt was not the cause.
+        # The reason says why no further attempt was made. The last attempt's error was not the cause.
+        return result.reason
     if result.error is not None:
         return f"{result.error.type}: {result.error.message}".rstrip(": ")
     if result.signal and result.state == "failed":
@@ -393,5 +396,5 @@ def _json(text: bytes) -> msgspec.Raw | None:
             text.decode()
         return _read_json(text)
     except (msgspec.DecodeError, UnicodeDecodeError):
-        # It must not break the answer that contains it.
+        # Invalid JSON from a task must not break the whole answer, so it is sent as a string.
         return msgspec.Raw(encode(text.decode(errors="replace")))

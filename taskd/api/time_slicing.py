@@ -13,7 +13,7 @@ from time import perf_counter
 from typing import TypeVar, cast
 
 STEP_S = 0.001
-FEW = 50  # So few items take less than a step together, and need not wait for their turn.
+FEW = 50  # Up to this many items are processed at once, because together they take less than one step.
 # Limits for lists of tasks, in bytes of JSON. In memory they take about ten times as much. A user can have one long
 # list in progress, or several short lists.
 LISTS_BYTES_MAX = 32 << 20
@@ -27,7 +27,8 @@ class TimeSlicer:
     """Work on one event loop. However many requests have long work, each turn of the loop does one step."""
 
     def __init__(self) -> None:
-        self.lists = FairShare(LISTS_BYTES_MAX, USER_LISTS_BYTES_MAX)  # For submissions, until they are durable.
+        # Memory for submitted lists until they are durable.
+        self.lists = FairShare(LISTS_BYTES_MAX, USER_LISTS_BYTES_MAX)
         self._turn = asyncio.Lock()  # Fair: the longest waiter is next.
         self._shared: dict[object, tuple[float, asyncio.Task[object]]] = {}
 

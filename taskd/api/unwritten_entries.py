@@ -84,7 +84,7 @@ async def watch_all(ids: list[bytes], service: Service) -> Watch:
 
 
 class _EntriesWatch:
-    """Waits for tasks (`wanted`), and for the arrays of those that may never get a row."""
+    """Waits for the `wanted` tasks. For entries that may never get a row, it also waits for their arrays."""
 
     def __init__(self, watch: Watch, wanted: set[bytes], arrays: dict[bytes, list[bytes]]) -> None:
         self._watch = watch

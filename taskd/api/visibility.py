@@ -82,7 +82,7 @@ class _OwnView:
         self.relay = service.relay
         self.own_reads = service.own_reads
         self.audit = service.audit
-        # Changes. The endpoints check the owner first.
+        # Methods that change something. The endpoints check the owner first.
         self.submit = service.submit
         self.cancel = service.cancel
         self.set_metadata = service.set_metadata
@@ -92,10 +92,10 @@ class _OwnView:
         self.need_files = service.need_files
         self.archive = service.archive
         self.backup = service.backup
-        # Only for administrators.
+        # Methods that only administrators can reach.
         self.file_store = service.file_store
         self.free_files = service.free_files
-        # Ids and states, which everybody may know.
+        # Methods that return only ids and states, which every user may know.
         self.new_task_id = service.new_task_id
         self.digests = service.digests
         self.ending_in = service.ending_in
@@ -107,7 +107,7 @@ class _OwnView:
         self.count = service.count
         self.is_provisional = service.is_provisional
         self.now_s = service.now_s
-        # The cluster.
+        # Methods about the cluster.
         self.node_name = service.node_name
         self.handler = service.handler
         self.handlers = service.handlers
@@ -118,7 +118,7 @@ class _OwnView:
         self.metrics = service.metrics
         self.node_id = service.node_id
         self.key_ids = service.key_ids
-        self.live = service.live  # It has no names or messages of tasks.
+        self.live = service.live  # The digest has no names or messages of tasks.
 
     @property
     def leads(self) -> bool:
@@ -185,7 +185,7 @@ class _OwnView:
         rows, before = await self._service.scan(possible) if possible is not None else ([], None)
         return [visible(row, self._user) for row in rows], before
 
-    # The last method, as in Service.
+    # `list` must be the last method, because it hides the built-in type `list`.
 
     async def list(self, query: Query) -> list[TaskRow]:
         possible = self._possible(query)

@@ -32,7 +32,8 @@ from taskd.api.streams import EVENTS_TYPE, server_sent
 from taskd.errors import Ambiguous, Forbidden, InvalidRequest, NotFound, TaskdError
 from taskd.version import VERSION
 
-LEADER_TIMEOUT_S = 2.0  # People wait for this answer, and it is useful even without the leader's view.
+# How long to wait for the leader's view of the cluster. A person is waiting, and this node's own view is useful too.
+LEADER_TIMEOUT_S = 2.0
 TAR_TYPE = "application/x-tar"
 METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 LEADER_CHANGED = "leader.changed"
@@ -137,7 +138,7 @@ async def _find_view(request: ApiRequest, service: Service) -> ClusterView:
                 read=tuple(dict.fromkeys(seen.read + own.read)),
             )
     except (TaskdError, TimeoutError, msgspec.DecodeError):
-        pass  # This answer is most important when something is wrong.
+        pass  # Fall back to this node's own view: the status is needed most when something is wrong.
     own = service.cluster()
     if own.leader is None or own.by_leader:
         return own
@@ -164,7 +165,7 @@ async def events(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 def leader_changed(request: ApiRequest, leader: int, epoch: int, at_s: float) -> bytes:
-    """The event that another scheduler leads now, as this request would show it; empty if it would not."""
+    """The event "another scheduler leads now", encoded for this request. Empty if the request's filters exclude it."""
     kinds = KIND.read(request.query)
     if TASK.read(request.query) or (kinds and not LEADER_CHANGED.startswith(kinds)):
         return b""

@@ -24,9 +24,9 @@ from taskd.protocol.messages import TaskRow
 from taskd.store.base import DOCTOR_ID_START, Query
 
 FAILURES_MAX = 1000
-FAILURES_AT_ONCE = 100  # Rows in memory: each may have some MiB of params and output.
+FAILURES_AT_ONCE = 100  # Rows in memory at once. One row can have several MiB of params and output.
 FAILURES_AGE_S = 86_400.0
-SHARED_S = 3.0  # All requests within this time get the same answer.
+SHARED_S = 3.0  # Requests for failures that arrive within this time share one answer.
 FAILED_STATES = (int(TaskState.FAILED), int(TaskState.TIMED_OUT), int(TaskState.EXPIRED))
 CELLS_MAX = 10_000  # Entries of an array in one answer of `array_map`.
 LETTERS = {
@@ -75,7 +75,7 @@ async def _failures(service: Service) -> ApiResponse:
     while before is not None and seen < FAILURES_MAX:
         rows, before = await service.scan(replace(query, before=before))
         seen += len(rows)
-        # An array has failed because its entries have.
+        # Skip arrays: an array fails only because its entries fail, and the entries are listed.
         lately = [row for row in rows if row.finished_s > since_s and not is_array(row.id)]
         lately = [row for row in lately if not row.id.startswith(DOCTOR_ID_START)]
         left = [row for row in lately if not await _is_retried_entry(row, chains)]
@@ -87,7 +87,8 @@ async def _failures(service: Service) -> ApiResponse:
 
 
 async def _is_retried_entry(row: TaskRow, chains: Chains) -> bool:
-    """A retry of entries marks only their array, so the store cannot leave these entries out."""
+    """Whether this row is an array entry that was retried. The store cannot filter such entries, because a retry marks
+    only their array."""
     entry = decode_spec(row.spec).entry if is_entry(row.id) else None
     if entry is None:
         return False

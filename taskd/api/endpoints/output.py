@@ -31,11 +31,12 @@ from taskd.protocol.messages import id_text
 
 StreamName = Literal["stdout", "stderr"]
 
-# There is no event when a task starts, so its row is read again: soon at first, then more rarely.
+# No event reports that a task has started, so its row is polled: often at first, then more rarely.
 POLL_S_MIN = 0.02
 POLL_S_MAX = 0.5
 _MAY_LEAVE_NOTHING = frozenset({Outcome.LOST, Outcome.PREEMPTED})
-PARTS_WAITING_MAX = 8  # Of both streams together, for a reader that is slower than the task.
+# Parts of stdout and stderr together that are buffered for a reader that is slower than the task.
+PARTS_WAITING_MAX = 8
 
 STREAM = Choice("stream", "Which stream; `both` answers lines of JSON", ("stdout", "stderr", "both"), "stdout")
 AS_LINES = Flag("lines", "Answer lines of JSON for one stream too. They count missing bytes apart from the data")
@@ -148,10 +149,10 @@ def _recorded(attempt: Attempt, stream: StreamName) -> tuple[bytes | None, int]:
 
 
 class _WorkerReader:
-    """Reads one stream of an attempt from its worker. `offset` is how far it has come."""
+    """Reads one stream of an attempt from its worker. `offset` is the position reached in the stream."""
 
     def __init__(self, wanted: _WantedOutput, attempt: Attempt, offset: int, service: Service) -> None:
-        self.offset = offset  # If it is below 0, the worker's first chunk replaces it.
+        self.offset = offset  # A negative offset is replaced by the offset of the worker's first chunk.
         self.is_known = False  # The worker has this output.
         self._wanted = wanted
         self._attempt = attempt
@@ -187,10 +188,10 @@ async def _followed(wanted: _WantedOutput, service: Service) -> _Parts:
     with closing(await watch_all([wanted.task_id], service)) as watch:
         yield OutputPart(wanted.stream, b"", 0)
         while True:
-            was_open = watch.open > 0  # Read before the row, so the row includes everything that has ended by then.
+            was_open = watch.open > 0  # Read before the row, so that the row shows every end that the watch has seen.
             state, attempt = await _read_state(wanted, number, service)
             if attempt is not None and attempt.outcome is not None:
-                if not is_whole or attempt.report:  # The report shows whether really everything has come.
+                if not is_whole or attempt.report:  # The report shows whether any output is still missing.
                     async with aclosing(_rest(wanted, attempt, offset, _MAY_LEAVE_NOTHING, service)) as parts:
                         async for part in parts:
                             yield part
@@ -208,7 +209,8 @@ async def _followed(wanted: _WantedOutput, service: Service) -> _Parts:
             if attempt is not None and not is_whole:
                 number = attempt.number
                 reader = _WorkerReader(wanted, attempt, offset, service)
-                # A worker that does not answer will be back soon or be lost. The row will show it.
+                # If the worker does not answer, it will soon return or count as lost. A later read of the row shows
+                # which.
                 with suppress(Unavailable, NotFound):
                     async with aclosing(reader.parts(follow=True)) as parts:
                         async for part in parts:

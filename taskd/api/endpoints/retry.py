@@ -26,7 +26,7 @@ from taskd.core.tasks.spec import FINAL, OPEN, SUCCEEDED, ArraySpec, TaskSpec, T
 from taskd.errors import Conflict, TooLarge
 from taskd.protocol.messages import TaskRow, id_text
 
-SELECTED_BYTES_MAX = 64 << 20  # In one call.
+SELECTED_BYTES_MAX = 64 << 20  # Total size of the task specs that one call of `retry_selected` retries.
 
 _selection = msgspec.json.Decoder(Selection)
 
@@ -94,7 +94,8 @@ class _Repeats:
 
     async def collect(self, rows: list[TaskRow], *, are_named: bool) -> str:
         """Add the tasks to run again. If an array has nothing left to retry, returns the reason."""
-        wanted: dict[bytes, set[int] | None] = {}  # numbers, by the newest array of their chain; None: all
+        # Entry numbers to retry (None: all), by the id of the newest array in their chain.
+        wanted: dict[bytes, set[int] | None] = {}
         upstreams: set[bytes] = set()
         for row in rows:  # The list grows: an unsuccessful array is retried before a task that waits for it.
             await asyncio.sleep(0)
@@ -135,7 +136,7 @@ class _Repeats:
             text = f"the tasks that did not succeed are in {len(ranges):,} places, more than {RANGES_MAX:,}"
             raise TooLarge(f"{text}: retry some by their numbers first, such as ID.1-10000")
         wanted = set().union(*(range((first - 1) // BLOCK_ITEMS, -(-last // BLOCK_ITEMS)) for first, last in ranges))
-        # Each array has only the blocks it needed.
+        # Each array stores only the item blocks of its own entries, so collect the blocks from the whole chain.
         blocks = enumerate(zip(*(link.array.items for link in chain), strict=True))
         items = tuple(max(same) if place in wanted else b"" for place, same in blocks)
         array = replace(chain[0].array, numbers=tuple(ranges), items=items)
@@ -154,7 +155,8 @@ class _Repeats:
             not_before_s=NO_TIME_S,
             deadline_s=self._now_s + (spec.deadline_s - spec.submitted_s) if spec.deadline_s else NO_TIME_S,
             retry_of=old,
-            origin=spec.origin if self._origin == "scheduler" else self._origin,  # Never raised for a retry.
+            # A retry never gets a more trusted origin than the old task had.
+            origin=spec.origin if self._origin == "scheduler" else self._origin,
             array=array,
         )
         return new
@@ -176,7 +178,7 @@ class _Repeats:
 
 
 async def _already_made(request: ApiRequest, service: Service) -> dict[bytes, bytes]:
-    """The new tasks that this request has made, if it was answered before, by the ids of the old ones."""
+    """Maps old task ids to the new tasks that an earlier copy of this request has already made."""
     ids = RequestIds(request.first_id, service.now_s())
     made: dict[bytes, bytes] = {}
     size = 1

@@ -90,7 +90,8 @@ async def delete_schedule(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 async def run_schedule(request: ApiRequest, service: Service) -> ApiResponse:
-    """Start a run now. Its moment is that of the request, so a request that is relayed again makes the same tasks."""
+    """Start a run now. The run gets the time of the request, so a request that is relayed again makes the same
+    tasks."""
     row = _find(request, service)
     RequestIds(request.first_id, service.now_s())  # Rejects an id from a clock that is far ahead.
     schedule = decode_schedule(row.value)
@@ -206,7 +207,7 @@ def _are_same_tasks(one: msgspec.Raw, other: msgspec.Raw) -> bool:
     try:
         return bool(json.loads(bytes(one)) == json.loads(bytes(other)))
     except (ValueError, RecursionError):
-        return True  # The safe answer: it renews nothing.
+        return True  # "Same tasks" is the safe answer, because it does not renew the schedule's access.
 
 
 def _lowest(origin: Role, other: Role) -> Role:
@@ -220,7 +221,7 @@ async def _view(row: MetadataRow, service: Service) -> ScheduleView:
     states = await _states(row, schedule, last_s, service) if last_s else {}
     # An unfinished state if there is one, otherwise the worst final state.
     state = max(states.values(), key=lambda state: (state < SUCCEEDED, state), default=None)
-    # None if that run was started.
+    # The last run that was due. If it is later than the last run that started, it was skipped.
     watermark = service.metadata.get("mark", row.owner, watermark_name("dealt", row))
     skipped = None
     reason = ""
@@ -252,8 +253,8 @@ async def _view(row: MetadataRow, service: Service) -> ScheduleView:
 
 
 async def start_run(run: ScheduledRun, service: Service) -> RunLeftOut | None:
-    """Submit the tasks of a run that is due. Returns why it is left out. None: it was started, its schedule was paused,
-    or the leader is to try again later."""
+    """Submit the tasks of a run that is due. Returns the reason if the run is left out. Returns None if the run was
+    started, the schedule was paused, or the leader should try again later."""
     row = service.metadata.get("schedule", run.owner, run.name)
     if row is None or row.commit_id != run.commit_id:
         return None
@@ -276,7 +277,7 @@ async def start_run(run: ScheduledRun, service: Service) -> RunLeftOut | None:
 
 
 async def _why_access_ended(access: Access | None, service: Service) -> str:
-    """Empty if the access still exists."""
+    """Why the user, token or key behind a schedule is no longer accepted. Empty if it is still accepted."""
     if access is None:
         return ""
     if access.key and access.key not in service.key_ids():
@@ -300,7 +301,7 @@ async def _pause(row: MetadataRow, reason: str, service: Service) -> None:
 
 
 async def _submit(run: ScheduledRun, row: MetadataRow, service: Service, origin: Role) -> Accepted:
-    """`origin` is that of the request for this run. Raises TaskdError."""
+    """Submit the tasks of a run. `origin` is the origin of the request that starts the run. Raises TaskdError."""
     schedule = decode_schedule(row.value)
     request = _submission(bytes(schedule.tasks), run.owner, _lowest(origin, schedule.origin))
     tasks = await new_tasks(request, service, _ids(row, run.at_s, service)[0])
@@ -323,7 +324,7 @@ def _last_s(row: MetadataRow, schedule: Schedule, service: Service) -> float:
 
 
 async def _states(row: MetadataRow, schedule: Schedule, at_s: float, service: Service) -> dict[bytes, int]:
-    """The states of the tasks of a run, by id. Arrays get ids of their own."""
+    """The states of the tasks of a run, by id. An array's id is derived from the id that a plain task would get."""
     wanted = []
     for id_of in _ids(row, at_s, service):
         for place, part in enumerate(split_list(bytes(schedule.tasks))):

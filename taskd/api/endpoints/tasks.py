@@ -37,14 +37,15 @@ from taskd.errors import Conflict, InvalidRequest, TaskdError, TooLarge
 from taskd.protocol.messages import id_text
 from taskd.store.base import Query
 
-PLAN_MAX = 1000  # In one dry run, because the answer is many times as large as the request.
-SELECTED_MAX = 100_000  # In one call. The answer says where the next call continues.
+PLAN_MAX = 1000  # Tasks in one dry run. Few, because the answer is many times as large as the request.
+SELECTED_MAX = 100_000  # Tasks that one call cancels or retries. The answer's cursor shows where to continue.
 PAGE_MAX = 1000
-LISTED_AT_ONCE = 50  # Rows in memory: each may have some MiB of params and output, of which lists show nothing.
+# Rows in memory at once. One row can have several MiB of params and output, which lists do not show.
+LISTED_AT_ONCE = 50
 SEARCH_S_MAX = 60.0
 TICK_S = 0.5
 KEY_CHARS_MAX = 255
-SHORT_BYTES = 4 << 10  # A list up to this size need not wait for its turn.
+SHORT_BYTES = 4 << 10  # A list of tasks up to this size does not wait for memory in `TimeSlicer.lists`.
 
 WAIT = Span("wait", "Wait up to this time for all tasks to end, and return the results", WAIT_S_MAX)
 STREAM = Flag("stream", "Return lines of JSON: what was accepted, then each result as it arrives")
@@ -102,7 +103,7 @@ async def submit(request: ApiRequest, service: Service) -> ApiResponse:
         existing = sum(await time_slicer.each(is_older, range(len(tasks)))) if known else 0
         if existing > compared:  # Another request with the same ids was faster.
             await count_known(tasks, service)
-        tasks.reverse()  # Freed one by one, because freeing a long list at once takes 40 ms.
+        tasks.reverse()  # The next line frees the tasks one by one: freeing a long list at once takes 40 ms.
         ids = await time_slicer.each(lambda _: tasks.pop().id, range(len(tasks)))
         accepted = Accepted(await time_slicer.each(id_text, ids), receipt.durability, existing)
     did = f"submitted {_some(accepted.ids)}"
@@ -144,7 +145,7 @@ async def list_tasks(request: ApiRequest, service: Service) -> ApiResponse:
         labels=tuple(_label(text) for text in LABEL.read(request.query)),
         before=find_cursor(CURSOR.read(request.query)),
         array=await find_array(IN.read(request.query), request, service),
-        limit=min(limit + 1, LISTED_AT_ONCE),  # One more shows whether there is another page.
+        limit=min(limit + 1, LISTED_AT_ONCE),  # One extra row shows whether another page follows.
     )
     if (ended_within_s := ENDED_WITHIN.read(request.query)) is not None:
         query = replace(query, ended_after_s=service.now_s() - ended_within_s)
@@ -198,7 +199,7 @@ async def explain(request: ApiRequest, service: Service) -> ApiResponse:
     if why is None and is_entry(row.id) and row.state not in FINAL:
         why = await explain_to_come(row.id, service)
     if why is None:
-        # It has ended. Read it again, because that may have happened just now.
+        # The task has ended, perhaps just now, so read its row again.
         row = (await service.rows([row.id]) or [row])[0]
         result = result_of_row(row, service, request.caller)
         cause = cause_of(result)

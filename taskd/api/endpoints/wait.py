@@ -28,9 +28,9 @@ from taskd.protocol.messages import id_text
 WAIT_S_MAX = 86400.0
 # After this time the answer is started, so that no proxy takes the silence for a dead connection.
 SILENCE_S_MAX = 60.0
-RESULTS_BYTES_MAX = 64 << 20  # Of results in one answer. A stream has no limit.
-COUNT_S = 1.0  # Between two lines about an array, or about the only task.
-COUNTED_MAX = 100  # Arrays in one request with such lines.
+RESULTS_BYTES_MAX = 64 << 20  # Total size of the results in one answer. A stream has no limit.
+COUNT_S = 1.0  # Time between two progress lines in a stream, for an array or for the only awaited task.
+COUNTED_MAX = 100  # Arrays in one request that get progress lines.
 RESULTS_AT_ONCE = 256  # Lines in one part of a stream.
 
 WAIT_PATH = "/v1/tasks/wait"
@@ -111,8 +111,8 @@ async def now_or_later(parts: AsyncIterator[bytes], wait_s: float) -> ApiRespons
 async def waited(
     ids: list[bytes], wait_s: float, service: Service, caller: Caller, accepted: Accepted | None
 ) -> AsyncIterator[bytes]:
-    """One JSON text, after an empty part that shows that the tasks exist. `accepted`: the answer to their submission,
-    which the results are added to."""
+    """Yield an empty part once the tasks are known to exist, then one JSON text with their results. If `accepted` (the
+    answer to their submission) is given, the results are added to that answer."""
     changes: dict[bytes, Change] = {}
     size = 0
     with closing(await watch_all(ids, service)) as watch:
@@ -144,8 +144,8 @@ async def waited(
 async def lines(
     ids: list[bytes], wait_s: float | None, service: Service, caller: Caller, head: bytes
 ) -> AsyncIterator[bytes]:
-    """`head`, then one line for each task as it ends. When the time is up, the rest is missing. When the daemon stops,
-    the last line says so."""
+    """Yield `head`, then one line for each task as it ends. Tasks that have not ended in time get no line. If the
+    daemon stops, the last line reports that."""
     missing = len(ids)
     clock = asyncio.get_running_loop().time
     next_s = 0.0
@@ -200,7 +200,7 @@ async def _ended(
     clock = asyncio.get_running_loop().time
     end = clock() + (WAIT_S_MAX if wait_s is None else wait_s)
     while True:
-        # Read before asking, so that tasks that end from now on are in one of the next batches.
+        # Read `open` before the next batch, so that a task that ends in between is not missed.
         is_last = not watch.open
         left_s = end - clock()
         if wait_s is None and left_s <= 0:

@@ -44,7 +44,7 @@ EVENT_KINDS = (
 
 class GpuView(Wire, frozen=True, omit_defaults=False):
     """One GPU, as nvidia-smi reports it. Memory is in bytes, `load` from 0 to 1; null if the driver does not know.
-    `is_used_outside`: a program that taskd did not start computes on it, so no new task gets it."""
+    `is_used_outside`: a program that taskd did not start uses this GPU, so no new task gets it."""
 
     name: str
     model: str
@@ -55,8 +55,9 @@ class GpuView(Wire, frozen=True, omit_defaults=False):
 
 
 class UsageView(Wire, frozen=True, omit_defaults=False):
-    """What is really used of a whole machine, by tasks and by all other programs. `cpu_load` is from 0 to 1, for all
-    `cpus` together. Sizes are bytes. `disk_free` is of the disk where tasks run. Small changes arrive a minute late."""
+    """The measured usage of a whole machine, by tasks and by all other programs. `cpu_load` is from 0 to 1, for all
+    `cpus` together. Sizes are bytes. `disk_free` refers to the disk where tasks run. Small changes arrive a minute
+    late."""
 
     cpus: int
     cpu_load: float
@@ -67,7 +68,7 @@ class UsageView(Wire, frozen=True, omit_defaults=False):
 
 
 class NodeTask(Wire, frozen=True, omit_defaults=False):
-    """A task that runs on a node. `name` and `command` are empty where users only see what is theirs."""
+    """A task that runs on a node. `name` and `command` are empty if users may see only their own tasks."""
 
     id: str
     owner: str
@@ -76,8 +77,9 @@ class NodeTask(Wire, frozen=True, omit_defaults=False):
 
 
 class NodeView(Wire, frozen=True, omit_defaults=False):
-    """One node of the cluster, as the leader sees it. `reserved`: what its tasks have asked for, of its `capacity`.
-    `usage`: what is measured there; null if it is not a connected worker. `tasks`: the ten that have run longest."""
+    """One node of the cluster, as the leader sees it. `reserved`: the part of `capacity` that its tasks have asked for.
+    `usage`: the measured usage; null unless the node is a connected worker. `tasks`: the ten tasks that have run
+    longest."""
 
     node_id: int
     name: str
@@ -88,7 +90,7 @@ class NodeView(Wire, frozen=True, omit_defaults=False):
     address: str
     slots: int
     running: int
-    waiting: int  # assigned to it, not started
+    waiting: int  # tasks that are assigned to the node but have not started
     capacity: dict[str, float]
     reserved: dict[str, float]
     labels: dict[str, str]
@@ -102,15 +104,15 @@ class NodeView(Wire, frozen=True, omit_defaults=False):
     lag_commits: int | None = None
     lag_s: float | None = None
     may_lead: bool = False
-    fingerprint: str = ""  # of the cluster key that its connection to the answering node uses
-    files_port: int = 0  # of a scheduler: the TCP port for files of tasks
-    closed: str = ""  # why it takes no new tasks for some time, such as "paused by alice until 17:30"
+    fingerprint: str = ""  # identifies the cluster key of the connection between this node and the answering node
+    files_port: int = 0  # the TCP port on which a scheduler serves the files of tasks
+    closed: str = ""  # why the node takes no new tasks for now, such as "paused by alice until 17:30"
     usage: UsageView | None = None
     tasks: list[NodeTask] = msgspec.field(default_factory=list)
 
 
 class PauseRequest(Wire, frozen=True):
-    """For how many seconds the worker of this node starts no new tasks. `stop` also ends those that run there."""
+    """For how many seconds the worker of this node starts no new tasks. `stop` also ends its running tasks."""
 
     duration: Annotated[float, Meta(ge=1, le=30 * 86400)] = 8 * 3600.0
     stop: bool = False
@@ -141,7 +143,7 @@ class SchedulerView(Wire, frozen=True, omit_defaults=False, forbid_unknown_field
     replication: Replication | None
     lag_commits: int | None
     lag_s: float | None
-    may_lead: bool  # would lead if it had the lowest id
+    may_lead: bool  # the scheduler would lead if it had the lowest node id
     seen: float | None = None
     copied: int | None = None
 
@@ -170,7 +172,7 @@ class ClusterView(Wire, frozen=True, omit_defaults=False, forbid_unknown_fields=
     """
 
     cluster: str
-    node_id: int  # of the node that was asked
+    node_id: int  # the id of the node that was asked
     name: str
     roles: list[str]
     leader: int | None
@@ -208,8 +210,8 @@ class ClusterView(Wire, frozen=True, omit_defaults=False, forbid_unknown_fields=
 
 
 class QueueRequest(Wire, frozen=True):
-    """The whole settings of a queue; what is missing has its default. `at_once`: so many of its tasks run at the same
-    time; null: as many as fit. Queues with a higher `priority` go first."""
+    """All settings of a queue; a missing field gets its default. `at_once`: how many of the queue's tasks may run at
+    the same time; null: as many as fit. Queues with a higher `priority` go first."""
 
     at_once: Annotated[int, Meta(ge=1, le=LIMIT_MAX)] | None = None
     paused: bool = False
@@ -234,7 +236,7 @@ class Queues(Wire, frozen=True, omit_defaults=False):
 
 
 class LimitView(Wire, frozen=True, omit_defaults=False):
-    """A limit that unfinished tasks name: how many of them run, in all and by owner."""
+    """A limit that unfinished tasks use, and how many of these tasks run, in total and by owner."""
 
     name: str
     running: int
@@ -248,8 +250,8 @@ class Limits(Wire, frozen=True, omit_defaults=False):
 
 
 class OwnerFiles(Wire, frozen=True, omit_defaults=False):
-    """What one owner has in the file store, with uploads that are in progress. The owner can send files up to
-    `bytes_max`, which depends on what the others have. `owner` is empty for files whose sender is unknown."""
+    """One owner's usage of the file store, including uploads in progress. The owner can send files up to `bytes_max`,
+    which depends on the usage of other owners. `owner` is empty for files whose sender is unknown."""
 
     owner: str
     bytes: int
@@ -299,13 +301,13 @@ class EventView(Wire, frozen=True, omit_defaults=False):
     id: str = ""
     node_id: int | None = None
     detail: str = ""
-    owner: str = ""  # of the task or schedule that the detail is about
+    owner: str = ""  # the owner of the task or schedule that `detail` is about
 
 
 class EventFilter(Struct, frozen=True):
     """Which events a stream should contain. Empty fields match everything. Every stream gets `gap` events."""
 
-    kinds: tuple[str, ...] = ()  # or prefixes of them
+    kinds: tuple[str, ...] = ()  # event kinds, or prefixes of kinds
     tasks: frozenset[bytes] = frozenset()
 
     def wants_kind(self, kind: str) -> bool:

@@ -16,7 +16,7 @@ _TYPES = {
     "object": "an object",
     "bytes": "text in base64",
 }
-_PATTERNS = {  # the patterns in tasks.py
+_PATTERNS = {  # The regular expressions of tasks.py, in words.
     "^https?://": "begin with http:// or https://",
     f"^{NAME_PATTERN}$": "be a SHA-256",
     "^/": "be an absolute path",

@@ -12,9 +12,9 @@ from taskd.api.schema.wire import Wire
 
 
 class LiveNode(Wire, frozen=True, omit_defaults=False):
-    """A machine with a worker. `running`: slots in use. `note`: why it takes no new tasks, if it does not.
-    `used`: the measured load of its cpus, memory and gpus, from 0 to 1. `owners`: who has how many of its slots.
-    `gpus_outside`: the GPUs that are in use outside taskd."""
+    """A machine with a worker. `running`: slots in use. `note`: why the worker takes no new tasks, if so. `used`: the
+    measured load of its cpus, memory and gpus, from 0 to 1. `owners`: the slots in use, by owner. `gpus_outside`: the
+    GPUs that are in use outside taskd."""
 
     node_id: int
     name: str
@@ -28,8 +28,8 @@ class LiveNode(Wire, frozen=True, omit_defaults=False):
 
 
 class LiveOwner(Wire, frozen=True, omit_defaults=False):
-    """What the tasks of a user take now, and how many are ready and wait. `share`: the largest part (0 to 1) that they
-    take of anything: slots, cpus, memory or GPUs. The next free slot is for the user who has least."""
+    """What one user's tasks use now, and how many of them are ready and waiting. `share`: the user's largest share (0
+    to 1) of slots, cpus, memory or GPUs. The next free slot goes to the user with the smallest share."""
 
     owner: str
     running: int
@@ -43,7 +43,7 @@ class LiveWait(Wire, frozen=True, omit_defaults=False):
     machine could run them, even when idle. `left_s`: about how long until the last of them begins. `first`: the id of
     one of them, if known."""
 
-    type: str  # empty where users only see what is theirs
+    type: str  # empty if users may see only their own tasks
     queue: str
     count: int
     reason: str
@@ -54,7 +54,8 @@ class LiveWait(Wire, frozen=True, omit_defaults=False):
 
 
 class LiveCurves(Wire, frozen=True, omit_defaults=False):
-    """The last minutes, oldest first, a number every `step_s` seconds. `ended` and `failed` are tasks a second."""
+    """The history of the last minutes, oldest first, with one number every `step_s` seconds. `ended` and `failed` are
+    tasks per second."""
 
     step_s: int
     running: list[int]
@@ -64,8 +65,8 @@ class LiveCurves(Wire, frozen=True, omit_defaults=False):
 
 
 class Live(Wire, frozen=True, omit_defaults=False):
-    """The cluster now, as the leader counts it; the same for all who look, except for the details of
-    `problems`. It has no names or messages of tasks.
+    """The current state of the cluster, as the leader counts it. All users get the same digest, except for the details
+    of `problems`. The digest has no names or messages of tasks.
 
     `tasks`: unfinished tasks by state. `ended` and `failed`: tasks a second, lately. `slots` and `reserved`: what
     tasks have asked for, and what there is. `used`: what all programs really use of the machines, and what these have.

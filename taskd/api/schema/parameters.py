@@ -19,7 +19,7 @@ _NO = frozenset({"0", "false", "no"})
 
 
 def parsed(read: Callable[[_Text], _Value], text: _Text, field: str) -> _Value:
-    """What `read` makes of a text. Raises InvalidRequest where it raises ValueError."""
+    """Return `read(text)`. A ValueError becomes an InvalidRequest about `field`."""
     try:
         return read(text)
     except ValueError as error:
@@ -33,7 +33,7 @@ class Parameter(Struct, frozen=True):
     summary: str
 
     def schema(self) -> Schema:
-        """Its JSON Schema."""
+        """The JSON Schema of this parameter."""
         raise NotImplementedError
 
 
@@ -44,7 +44,7 @@ class Flag(Parameter, frozen=True):
         return {"type": "boolean", "default": False}
 
     def read(self, query: Mapping[str, str]) -> bool:
-        """Its value. Raises InvalidRequest."""
+        """The value of this flag in the query. Raises InvalidRequest."""
         text = query.get(self.name, "0").lower()
         if text in _YES:
             return True
@@ -65,7 +65,7 @@ class WholeNumber(Parameter, frozen=True):
         return schema if self.default is None else {**schema, "default": self.default}
 
     def read(self, query: Mapping[str, str]) -> int | None:
-        """Its value, or the default. Raises InvalidRequest."""
+        """The number in the query, or the default. Raises InvalidRequest."""
         text = query.get(self.name)
         if text is None:
             return self.default

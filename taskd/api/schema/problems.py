@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from taskd.api.schema.wire import Wire
 
-NO_LEADER = "no_leader"  # The kind of problem with which the cluster is down.
+NO_LEADER = "no_leader"  # A problem of this kind means that the cluster is down.
 
 
 class ProblemView(Wire, frozen=True, omit_defaults=False, forbid_unknown_fields=False):

@@ -21,7 +21,7 @@ class ScheduleRequest(Wire, frozen=True):
     After a downtime the last missed run starts (`missed`), or none. While a run has unfinished tasks, the next one is
     skipped (`overlap`), unless that is allowed."""
 
-    tasks: Annotated[msgspec.Raw, Meta(extra_json_schema=_BODY)]  # what a POST /v1/tasks takes
+    tasks: Annotated[msgspec.Raw, Meta(extra_json_schema=_BODY)]  # the same JSON as the body of POST /v1/tasks
     cron: Annotated[str, Meta(max_length=255)] = ""
     every: Duration = 0.0
     zone: Annotated[str, Meta(max_length=63)] = "UTC"

@@ -16,7 +16,7 @@ from taskd.api.schema.wire import Wire
 from taskd.core.tasks.spec import PRIORITY_MAX, RETRIES_MAX, ReturnedFiles
 from taskd.files.archive import NAME_PATTERN
 
-FILES_MAX = 56  # In `send`. A worker passes them on as open files, at most 64 at once.
+FILES_MAX = 56  # Archives in `send`. A worker passes them on as open files, at most 64 at once.
 
 Name = Annotated[str, Meta(max_length=255)]
 Duration = Annotated[float, Meta(ge=0, le=10 * 366 * 86400)] | Annotated[str, Meta(max_length=64)]
@@ -56,8 +56,8 @@ class ArrayRequest(Wire, frozen=True):
     numbers: str = ""
     items: msgspec.Raw = msgspec.field(default_factory=msgspec.Raw)
     packed: tuple[bytes, ...] = ()
-    at_once: Annotated[int, Meta(ge=0, le=10_000)] = 0  # unfinished tasks; 0: no limit
-    max_failures: Annotated[int, Meta(ge=0, le=1_000_000)] | None = None  # more than these cancel the rest
+    at_once: Annotated[int, Meta(ge=0, le=10_000)] = 0  # limit on unfinished entries; 0: no limit
+    max_failures: Annotated[int, Meta(ge=0, le=1_000_000)] | None = None  # more failures cancel the other entries
 
 
 class SubmitDirectory(Wire, frozen=True):
@@ -93,27 +93,29 @@ class Submission(Wire, frozen=True):
     constraints: Annotated[tuple[Name, ...], Meta(max_length=32)] = ()
     delay: Duration = 0.0
     at: Instant = 0.0
-    deadline: Duration = 0.0  # from submission: the task must have started by then
-    timeout: Duration | msgspec.UnsetType = msgspec.UNSET  # 0: none; missing: as the handler says, or none
+    deadline: Duration = 0.0  # the task must start within this time after its submission
+    timeout: Duration | msgspec.UnsetType = msgspec.UNSET  # 0: no timeout; missing: the handler's timeout, if any
     grace: Duration = 5.0
-    # Missing: as the handler says, or 0.
+    # If this field is missing, the handler's `retries` applies, or 0.
     retries: Annotated[int, Meta(ge=0, le=RETRIES_MAX)] | msgspec.UnsetType = msgspec.UNSET
     backoff: BackoffRequest = BackoffRequest()
     on_lost: Literal["retry", "fail"] = "retry"
     env: dict[Name, str] = {}
-    # By variable (or ${VARIABLE} in headers): the name of the secret.
+    # Maps an environment variable (or a ${VARIABLE} in HTTP headers) to the name of a secret.
     secrets: Annotated[dict[Name, Name], Meta(max_length=32)] = {}
     cwd: Annotated[str, Meta(max_length=4096)] = ""
     submit_dir: SubmitDirectory | None = None
-    umask: Annotated[int, Meta(ge=0, le=0o777)] | None = None  # of a command or function; null: 18, which is 0o022
-    # Of a command: names of archives that are unpacked where it starts, and patterns of the files that it returns.
-    # Of a function: all files that its params name.
+    # The umask of a command or function. Null means 0o022 (18 in JSON).
+    umask: Annotated[int, Meta(ge=0, le=0o777)] | None = None
+    # For a command, `send` names archives to unpack in its working directory, and `fetch` has patterns of the files to
+    # return. For a function, `send` lists all files that its params name.
     send: Annotated[tuple[ArchiveName, ...], Meta(max_length=FILES_MAX)] = ()
     fetch: Annotated[tuple[Annotated[str, Meta(min_length=1, max_length=255)], ...], Meta(max_length=100)] = ()
-    # Standard input of a command: up to 1 MiB as base64, or the name of a file that was stored in the same way.
+    # Standard input of a command: up to 1 MiB as base64 (`input`), or the name of a file that was uploaded like an
+    # archive (`input_file`).
     input: bytes = b""
     input_file: ArchiveName = ""
-    software: Name = ""  # what workers have under this name ([worker.software]), to run the command with
+    software: Name = ""  # the name of an entry in the worker's [worker.software], to run the command with
     labels: Annotated[dict[Name, Name], Meta(max_length=64)] = {}
     # Tasks that must have succeeded before, or ended (`any:ID`). `@name` is an earlier task of the same list.
     after: Annotated[tuple[Name, ...], Meta(max_length=1000)] = ()
@@ -133,7 +135,8 @@ class Selection(Wire, frozen=True):
     owners: tuple[Name, ...] = ()
     names: tuple[Name, ...] = ()
     labels: dict[Name, Name] = {}
-    within: Name = msgspec.field(default="", name="in")  # the id of an array: its entries, which are left out otherwise
+    # The id of an array: selects its entries, which are left out otherwise.
+    within: Name = msgspec.field(default="", name="in")
     cursor: Annotated[str, Meta(max_length=36)] = ""  # where an earlier call stopped
 
 
@@ -161,7 +164,7 @@ class Accepted(Wire, frozen=True, omit_defaults=False):
 
     ids: list[str]
     durability: Literal["local", "replicated"] = "local"
-    existing: int = 0  # how many of them were already known by an id or key of the client
+    existing: int = 0  # how many of the tasks existed already, found by the client's ids or Idempotency-Key
 
 
 class ErrorView(Wire, frozen=True):
@@ -193,8 +196,8 @@ class AttemptView(Wire, frozen=True, omit_defaults=False):
     stderr_bytes: int = 0
     memory_peak_bytes: int = 0
     cpu_s: float = 0.0
-    missed_submit_dir: bool = False  # It started in its private directory instead.
-    warnings: tuple[str, ...] = ()  # for example, that processes which it left behind were killed
+    missed_submit_dir: bool = False  # The attempt started in its private directory, not in `submit_dir`.
+    warnings: tuple[str, ...] = ()  # for example, that leftover processes of the attempt were killed
 
 
 class TaskResult(Wire, frozen=True, omit_defaults=False):
@@ -206,15 +209,15 @@ class TaskResult(Wire, frozen=True, omit_defaults=False):
     exit_code: int | None = None
     signal: int | None = None
     error: ErrorView | None = None
-    reason: str = ""  # why it ended like this; for a failed command, its last line on stderr
+    reason: str = ""  # why the task ended in this state; for a failed command, its last line on stderr
     attempts: int = 0
-    provisional: bool = False  # it ended while a scheduler was away, which may have another result
+    provisional: bool = False  # the task ended while a scheduler was away, and that scheduler may have another result
     name: str = ""
-    index: int | None = None  # of an entry of an array: its number
-    array: str | None = None  # and the array
+    index: int | None = None  # for an entry of an array: the entry's number
+    array: str | None = None  # for an entry of an array: the array's id
     files: ReturnedFiles | None = None
     retried_as: str | None = None
-    warnings: tuple[str, ...] = ()  # of its last attempt
+    warnings: tuple[str, ...] = ()  # the warnings of the last attempt
 
 
 class ProgressView(Wire, frozen=True, omit_defaults=False):
@@ -238,23 +241,23 @@ class TaskView(Wire, frozen=True, omit_defaults=False):
     changed: float
     finished: float | None
     attempt: int  # number of attempts so far
-    worker: int | None  # of the newest attempt
+    worker: int | None  # the node id of the newest attempt's worker
     worker_name: str | None
     started: float | None
     exit_code: int | None
-    reason: str  # why it ended like this; for a failed command, its last line on stderr
+    reason: str  # why the task ended in this state; for a failed command, its last line on stderr
     labels: dict[str, str]
     command: str  # the command line, URL or type of the handler, shortened
-    provisional: bool = False  # it ended while a scheduler was away, which may have another result
+    provisional: bool = False  # the task ended while a scheduler was away, and that scheduler may have another result
     # The newest task that is a retry of this one; searches for a state leave out retried tasks.
     retried_as: str | None = None
-    # Of an array: its tasks, as total, to_come, queued, running, succeeded, failed, cancelled.
+    # For an array: the counts of its entries (total, to_come, queued, running, succeeded, failed, cancelled).
     count: dict[str, int] | None = None
-    array: str | None = None  # of an entry of an array: the array
-    index: int | None = None  # and its number
-    progress: ProgressView | None = None  # while it runs, if it reports any
-    job_number: int | None = None  # of a Slurm job; it can be used in place of the id
-    array_job_number: int | None = None  # of an entry: the `job_number` of its array
+    array: str | None = None  # for an entry of an array: the array's id
+    index: int | None = None  # for an entry of an array: the entry's number
+    progress: ProgressView | None = None  # what the running task last reported, if anything
+    job_number: int | None = None  # the number of a Slurm job, which can be used in place of the id
+    array_job_number: int | None = None  # for an entry of an array: the array's `job_number`
 
 
 class TaskDetail(TaskView, frozen=True):
@@ -264,7 +267,7 @@ class TaskDetail(TaskView, frozen=True):
     shell: str = ""
     http: HttpTarget | None = None
     params: msgspec.Raw | None = None
-    env: dict[str, str] = {}  # values only for the owner and administrators
+    env: dict[str, str] = {}  # only the owner and administrators see the values
     secrets: dict[str, str] = {}  # names, not values
     cwd: str = ""
     submit_dir: str = ""
@@ -283,13 +286,13 @@ class TaskDetail(TaskView, frozen=True):
     error: ErrorView | None = None
     result: msgspec.Raw | None = None
     attempts: list[AttemptView] = []
-    after: list[str] = []  # what it waits for: "ID", or "any:ID" if it need not succeed
+    after: list[str] = []  # the tasks that this task waits for: "ID", or "any:ID" if that task need not succeed
     array_spec: dict[str, str | int | None] | None = None  # numbers, at_once, max_failures
-    item: str | None = None  # of an entry
-    send: list[str] = []  # names only for the owner and administrators
+    item: str | None = None  # for an entry of an array: the entry's item
+    send: list[str] = []  # only the owner and administrators see the names of the archives
     fetch: list[str] = []
     input_bytes: int = 0
-    input_file: str = ""  # only for the owner and administrators
+    input_file: str = ""  # shown only to the owner and administrators
     software: str = ""
     limits: list[str] = []
 
@@ -365,10 +368,10 @@ class Explanation(Wire, frozen=True, omit_defaults=False):
     state: str
     reason: str
     text: str
-    position: int | None  # how many ready tasks are before it, among those that a connected worker could run
-    until: float | None  # when this will change by itself, if known
+    position: int | None  # how many ready tasks are ahead of this task, among those that a connected worker could run
+    until: float | None  # when the reason will end by itself, if known
     nodes: list[NodeFit]
-    problems: tuple[ProblemView, ...] = ()  # of the whole cluster, while the task waits
+    problems: tuple[ProblemView, ...] = ()  # problems of the whole cluster; listed only while the task waits
 
 
 class ErrorBody(Wire, frozen=True):
@@ -380,6 +383,6 @@ class ErrorBody(Wire, frozen=True):
 
 
 class ErrorAnswer(Wire, frozen=True):
-    """The form of every error."""
+    """The body of every error answer."""
 
     error: ErrorBody

@@ -38,12 +38,13 @@ from taskd.errors import (
 )
 
 BODY_BYTES_MAX = 16 << 20
-IDLE_TIMEOUT_S = 75.0  # For the head of a request, from the start of the connection or the last answer.
-LINE_BYTES_MAX = 8190  # Of the first line of a request, and of one header.
+IDLE_TIMEOUT_S = 75.0  # Time for a request's headers to arrive, from the start of the connection or the last answer.
+LINE_BYTES_MAX = 8190  # Length of the request line, and of one header.
 LINGER_S = 2.0  # How long to read the rest of a refused body, so that the client sees the reason.
-CONNECTIONS_MAX = 512  # Half of what a process may usually open. The rest is for peers, files and tasks.
+CONNECTIONS_MAX = 512  # Half of the usual limit on open files. The rest is for peers, files and tasks.
 USER_CONNECTIONS_MAX = 256  # Per user, except administrators, so that one user cannot lock out the others.
-# TLS connections that have not shown a token. The other half is for authenticated connections.
+# Limit on TLS connections that have not shown a token. The other half of CONNECTIONS_MAX stays free for authenticated
+# connections.
 ANONYMOUS_MAX = USER_CONNECTIONS_MAX
 GRACE_S = 5.0
 
@@ -88,12 +89,12 @@ class ApiServer:
         user_limits: UserLimits | None,
     ) -> None:
         self.listeners: list[asyncio.Server | TlsListener] = []
-        self.file: Path | None = None  # of the Unix socket
+        self.file: Path | None = None  # the path of the Unix socket
         self._service = service
         self._body_bytes_max = body_bytes_max
         self._user_limits = user_limits if user_limits is not None else UserLimits(0)
         self.http = _Http(self._handle, entrance)  # makes the protocol object for a new connection
-        # Answers in progress, by the scopes that can end them.
+        # The timeout scopes of answers in progress. `close` ends an answer by moving its deadline.
         self._requests: set[asyncio.Timeout] = set()
         self._streams: set[asyncio.Timeout] = set()
 
@@ -104,7 +105,7 @@ class ApiServer:
             listener.close()
         if self.file is not None:
             with suppress(OSError):
-                self.file.unlink()  # So that clients look for another daemon.
+                self.file.unlink()  # Without the socket file, clients look for another daemon.
         now = asyncio.get_running_loop().time()
         for scope in self._streams:
             scope.reschedule(now)
@@ -120,7 +121,7 @@ class ApiServer:
     async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
         scope = asyncio.timeout(None)
         self._requests.add(scope)
-        held = AsyncExitStack()  # memory for the body
+        held = AsyncExitStack()  # holds the memory that is reserved for the request body
         try:
             async with scope:
                 response = await self._answer(request, held)
@@ -255,7 +256,7 @@ class _Connection(web.RequestHandler):
         self.refusal: TaskdError | None = None
         self.source = ""
         self._http = http
-        self._user = ""  # the key under which it is counted
+        self._user = ""  # this connection's key in `_Http.by_user`
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Identify the caller. If there are too many connections, answer with an error and close at once."""
@@ -263,7 +264,7 @@ class _Connection(web.RequestHandler):
             self.caller, self.source = self._http.entrance.greet(transport)
         except Forbidden as error:
             self.refusal = error
-        except OSError as error:  # Already closed.
+        except OSError as error:  # The connection is already closed.
             self.refusal = Forbidden(f"the socket does not say who you are: {error}")
         super().connection_made(transport)
         caller = self.caller
@@ -301,7 +302,7 @@ class _Connection(web.RequestHandler):
         exc: BaseException | None = None,
         message: str | None = None,
     ) -> web.StreamResponse:
-        """An error of the HTTP parser, in the form of all errors."""
+        """Answer an error of the HTTP parser with the API's usual JSON error."""
         if request.writer.output_size > 0 or isinstance(exc, ConnectionError):
             raise ConnectionError("the answer was broken off") from exc
         if status >= 500:

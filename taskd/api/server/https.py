@@ -20,8 +20,9 @@ from taskd.private_files import changing, read_private, save_private
 
 HANDSHAKE_S = 5.0
 SHUTDOWN_S = 2.0
-HANDSHAKES_MAX = 256  # As many as one client may open at once: a burst of calls is not an attack.
-PAUSE_S = 0.002  # Time for handshakes to finish when there are too many, before one is dropped for the next.
+# Handshakes in progress. One client may open this many connections at once, so a burst of calls is not an attack.
+HANDSHAKES_MAX = 256
+PAUSE_S = 0.002  # At HANDSHAKES_MAX, wait this long for a handshake to finish before dropping one.
 TROUBLE_PAUSE_S = 0.5  # Pause when this process cannot open more files or has no memory.
 CERTIFICATE_NAME = "api.crt"
 KEY_NAME = "api.key"
@@ -51,7 +52,7 @@ class TlsListener:
             task.cancel()
 
     async def wait_closed(self) -> None:
-        """Wait until it is closed."""
+        """Wait until the listener is closed."""
         await asyncio.gather(self._accepting, *self._tasks, return_exceptions=True)
         self._listener.close()
 

@@ -10,7 +10,7 @@ from typing import Generic, TypeVar
 
 from taskd.api.time_slicing import FairShare
 
-BURST_S = 2.0  # Seconds at the full rate that can be used at once.
+BURST_S = 2.0  # A user's burst is this many seconds' worth of requests.
 USERS_KEPT = 1024
 # Memory for large bodies, from their first bytes until the request is answered. Further bodies are not read until
 # memory is free.
@@ -27,7 +27,7 @@ class RateLimit:
     def __init__(self, per_s: float, burst: float) -> None:
         self._per_s = per_s
         self._burst = max(1.0, burst)
-        # How many more are allowed, and when that was computed.
+        # By user or address: how many more requests are allowed, and when that number was computed.
         self._left: dict[str, tuple[float, float]] = {}
 
     def take(self, user: str, now: float) -> bool:
@@ -64,7 +64,7 @@ class AnonymousConnections(Generic[Connection]):
 
     @property
     def is_full(self) -> bool:
-        """Whether one more would be too many."""
+        """Whether the limit on anonymous connections is reached."""
         return len(self._addresses) >= self._at_most
 
     def add(self, connection: Connection, address: str) -> None:

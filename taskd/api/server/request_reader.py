@@ -11,9 +11,10 @@ from aiohttp import web
 from taskd.api.time_slicing import FairShare
 from taskd.errors import InvalidRequest, Overloaded, TooLarge, TooSlow
 
-BODY_TIMEOUT_S = 60.0  # For the whole body. A local client sends 16 MiB in a fraction of a second.
+BODY_TIMEOUT_S = 60.0  # Time for the whole body to arrive. A local client sends 16 MiB in a fraction of a second.
 QUERY_FIELDS_MAX = 64
-# Bodies up to this size are not counted. For all connections together these are 128 MiB.
+# Bodies up to this size do not count against the memory limits. On all connections together, such bodies take at most
+# 128 MiB.
 SMALL_BYTES = 256 << 10
 
 
@@ -33,15 +34,15 @@ def target_of(request: web.BaseRequest) -> tuple[str, dict[str, str]]:
             query[name] = f"{query[name]},{value}" if name in query else value
     key = request.headers.get("Idempotency-Key")
     if key is not None and path == "/v1/tasks" and request.method == "POST":
-        query["idempotency_key"] = key  # Headers are not sent to the leader.
+        query["idempotency_key"] = key  # Move the key into the query, because headers are not relayed to the leader.
     return path, query
 
 
 async def read_body(
     request: web.BaseRequest, bytes_max: int, user: str, bodies: FairShare, held: AsyncExitStack
 ) -> bytes:
-    """The whole body. A large one waits for memory, which `held` gives back. Raises TooLarge, TooSlow, Overloaded,
-    InvalidRequest."""
+    """Read the whole body. A large body first waits for memory, which is released when `held` is closed. Raises
+    TooLarge, TooSlow, Overloaded, InvalidRequest."""
     content = request.content
     if not request.body_exists:
         return b""

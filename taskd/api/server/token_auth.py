@@ -14,7 +14,7 @@ from taskd.api.service import Caller
 from taskd.errors import ConfigError, Overloaded, Unauthorized
 from taskd.tokens import Token, TokenFile, digest
 
-GUESSES_BURST = 20.0  # Wrong tokens from one address. Valid ones are always accepted.
+GUESSES_BURST = 20.0  # Wrong tokens that one address may send at once. Valid tokens are always accepted.
 GUESSES_PER_S = 1.0
 TOKEN_CHARS_MAX = 200
 
@@ -31,7 +31,7 @@ class TokenAuthenticator:
         self._guesses = RateLimit(GUESSES_PER_S, GUESSES_BURST)  # by address
 
     def greet(self, transport: asyncio.BaseTransport) -> tuple[None, str]:
-        """No caller, because only a token identifies one, and the address of a new connection."""
+        """Returns None as the caller (only a token identifies a caller), and the address of the new connection."""
         peer = transport.get_extra_info("peername")
         return None, plain_host(peer[0]) if peer else "unknown"
 
@@ -63,7 +63,7 @@ class TokenAuthenticator:
         if scheme.lower() != "bearer" or not 0 < len(secret) <= TOKEN_CHARS_MAX:
             return None, "send a token made with `taskd token create`, as the header `Authorization: Bearer ...`"
         self._refresh()
-        # Looked up by its digest, so the time that this takes reveals nothing about the token.
+        # The token is looked up by its digest, so the lookup time reveals nothing about the token.
         token = self._tokens.get(digest(secret))
         if token is None:
             return None, "this token is unknown or was revoked"

@@ -52,7 +52,7 @@ class UnixAuthenticator:
         return self.admit(peer), source_of(peer)
 
     def is_accepted(self, authorization: str | None) -> bool:
-        """Always, because the kernel has identified the caller."""
+        """Always True, because the kernel has identified the caller."""
         return True
 
     def admit(self, peer: socket.socket) -> Caller:
@@ -78,7 +78,7 @@ class UnixAuthenticator:
         try:
             entry = pwd.getpwnam(user)
         except (KeyError, ValueError):  # ValueError: the name has a NUL.
-            return user == "root" or user.isdecimal()  # See user_name: there never was an entry.
+            return user == "root" or user.isdecimal()  # `user_name` returns these names without a passwd entry.
         if entry.pw_uid in (0, self._own_uid) or self._is_open_to_others:
             return True
         groups = os.getgrouplist(user, entry.pw_gid)
@@ -96,7 +96,8 @@ class UnixAuthenticator:
 
 
 def _owner_of(pool_user: str) -> Caller:
-    """A task counts as its owner, but never as an administrator. Raises Forbidden, OSError."""
+    """The caller for a task that runs as this pool user: the task's owner, but never as an administrator. Raises
+    Forbidden, OSError."""
     lease = user_pool.Leases().of(pool_user)
     if lease is None:
         raise Forbidden(f"the user {pool_user} is not lent to any owner of tasks")
@@ -128,6 +129,6 @@ def group_id(name: str) -> int | None:
 def _groups(peer: socket.socket, user: str, gid: int) -> set[int | None]:
     try:
         packed = peer.getsockopt(socket.SOL_SOCKET, _SO_PEERGROUPS, _GROUPS_BYTES_MAX)
-    except OSError:  # An older kernel, another number, or more groups than fit.
+    except OSError:  # The kernel is too old or uses another option number, or the process has too many groups.
         return {gid, *os.getgrouplist(user, gid)}
     return {gid, *struct.unpack(f"{len(packed) // 4}I", packed)}

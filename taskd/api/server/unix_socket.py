@@ -20,7 +20,7 @@ def open_socket(path: Path, mode: int, group: str) -> tuple[socket.socket, int]:
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        # The file gets the mode of the socket, so there is no moment in which others can connect.
+        # The file inherits the socket's mode, so other users cannot connect before the final mode is set.
         os.fchmod(listener.fileno(), 0o600)
         listener.bind(os.fspath(path))
         mode = _set_access(path, mode, group)

@@ -23,9 +23,9 @@ from taskd.core.tasks.spec import ArraySpec, encode
 from taskd.errors import InvalidRequest, TooLarge
 
 RANGES_MAX = 30_000
-COMMAS_MAX = 100_000  # In `items`, because decoding more takes too long.
-ENTRY_BYTES_MAX = 64 << 10  # Of one task of an array, because the leader makes a thousand at once.
-CHECKED_PARAMS = 1000  # Those of later tasks are checked by the worker.
+COMMAS_MAX = 100_000  # Commas in the JSON of `items`, because decoding more items takes too long.
+ENTRY_BYTES_MAX = 64 << 10  # Size of one entry of an array. Small, because the leader makes a thousand at once.
+CHECKED_PARAMS = 1000  # Entries whose params are checked at submission. The worker checks those of later entries.
 LITERAL = "For the braces themselves, write {{}}"
 
 _RANGE = re.compile(r" *([0-9]{1,8})(?:-([0-9]{1,8}))? *")
@@ -36,8 +36,8 @@ _list = msgspec.json.Decoder(list[msgspec.Raw])
 
 
 def array_ids(origin: bytes, service: Service) -> list[bytes]:
-    """The id of an array that was submitted with this id, then the one that it has if the cluster key was replaced
-    since."""
+    """The possible ids of an array that was submitted with the id `origin`: first under the current cluster key, then
+    under the previous key."""
     return [arrays.array_id(origin, digest) for digest in service.digests(origin.hex())]
 
 
@@ -157,7 +157,7 @@ async def _read_items(asked: ArrayRequest, task: NewTask) -> ArraySpec:
 
 
 def _blocks(asked: ArrayRequest) -> Iterator[tuple[bytes, list[msgspec.Raw]]]:
-    """The blocks of items, and what is in each."""
+    """Each packed block of items, together with its unpacked items."""
     for place, block in enumerate(asked.packed):
         yield block, parsed(arrays.unpacked, block, f"array.packed[{place}]")
     if asked.packed:

@@ -18,7 +18,7 @@ from taskd.core.events import NewTask
 from taskd.core.tasks.spec import encode
 from taskd.errors import InvalidRequest, TaskdError, TooLarge
 
-WHOLE_TASKS = 2000  # A list up to this size is taken whole or not at all. A longer one is written in parts.
+WHOLE_TASKS = 2000  # A list of up to this many tasks is accepted atomically. A longer list is written in parts.
 
 
 async def complete(
@@ -33,8 +33,8 @@ async def complete(
     `linked` has the arrays and the tasks with `after`, by their index in the submission. `own_ids` has the indexes of
     the tasks whose ids the client chose.
     """
-    names: dict[str, int] = {}  # of the tasks so far, with the place of the last one
-    found: dict[str, list[bytes]] = {}  # other tasks
+    names: dict[str, int] = {}  # the index of the last task so far with each name
+    found: dict[str, list[bytes]] = {}  # ids to wait for, by the text that names a task outside this submission
     chains = Chains(service)
 
     async def find(name: str, place: int, field: str) -> list[bytes]:

@@ -14,7 +14,7 @@ from taskd.core.tasks.spec import TaskSpec, decode_spec
 from taskd.errors import Conflict
 from taskd.protocol.messages import TaskRow, id_text
 
-ROWS_AT_ONCE = 100  # In memory, and read in less than a millisecond.
+ROWS_AT_ONCE = 100  # Rows in memory at once. Reading them takes less than a millisecond.
 # Two submissions of one task may differ in these fields. All others are compared, so a new field is never overlooked.
 _NOT_COMPARED = {
     "submitted_s",  # Times depend on the moment of submission.
@@ -24,7 +24,7 @@ _NOT_COMPARED = {
     "timeout_s",
     "grace_s",
     "backoff",
-    "after",  # `last` means another task by now.
+    "after",  # `last` may refer to another task the second time.
     "owner",  # These describe the submitter, who may send the task again from another place.
     "origin",
     "parent",

@@ -16,7 +16,7 @@ checked: set[str] = set()  # Names that were checked before: thousands of tasks 
 
 
 def check_name(name: str, field: str) -> None:
-    """Raises InvalidRequest for what cannot be a name."""
+    """Raise InvalidRequest if `name` is not a valid name."""
     if _NAME.fullmatch(name) is None or not name.isprintable() or len(name) > NAME_CHARS_MAX:
         raise InvalidRequest(f"{name!r}: printable characters without commas are allowed", field=field)
     if len(checked) >= _NAMES_KEPT:

@@ -29,9 +29,9 @@ from taskd.protocol.messages import Role
 from taskd.values import duration_s, instant_s, size_bytes
 
 ARGUMENT_BYTES_MAX = (128 << 10) - 1  # The limit of Linux for a single argument or variable (MAX_ARG_STRLEN).
-ARGUMENTS_BYTES_MAX = 1 << 20  # For a command and its variables together: half of what Linux allows by default.
+ARGUMENTS_BYTES_MAX = 1 << 20  # Size of a command and its environment together: half of Linux's default limit.
 MEMORY_BYTES_MIN = 1 << 20  # A smaller number probably lacks its unit: Slurm counts in megabytes.
-SPEC_BYTES_MAX = 4 << 20  # So that any task fits into a frame several times.
+SPEC_BYTES_MAX = 4 << 20  # Size of one encoded task. A frame can hold several tasks of this size.
 
 _VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,254}")
 _SECRET = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
@@ -48,7 +48,7 @@ _UNSET = msgspec.UNSET
 _PLAIN = Submission()
 _PLAIN_GRACE = _PLAIN.grace
 _PLAIN_BACKOFF = _PLAIN.backoff
-# The same objects as the defaults, because the encoder leaves out only those.
+# Reuse the default objects of TaskSpec, because the encoder omits a field only if it is the very same object.
 _DEFAULT = TaskSpec(type="")
 NO_TIME_S = _DEFAULT.timeout_s
 _GRACE_S = _DEFAULT.grace_s
