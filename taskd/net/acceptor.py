@@ -17,10 +17,12 @@ from taskd.net.connection import monotonic, plain_host
 from taskd.net.handshake_limits import Bucket
 
 BACKLOG = 1024
-ACCEPTS_A_TURN = 8  # Few, because clients that submit tasks meanwhile wait for several turns of the loop.
-ACCEPTS_PER_S = 4000.0  # Each takes about 20 µs if it is refused.
+# Connections accepted in one turn of the event loop. Few, because a client that submits tasks meanwhile has to wait for
+# several turns.
+ACCEPTS_A_TURN = 8
+ACCEPTS_PER_S = 4000.0  # Refusing one connection takes about 20 µs.
 ACCEPTS_BURST = 400.0
-PAUSE_S = 0.005  # Pause when the rate above is exceeded.
+PAUSE_S = 0.005  # Pause when ACCEPTS_PER_S is exceeded.
 TROUBLE_PAUSE_S = 0.5  # Pause when this process cannot open more files or has no memory.
 # SO_LINGER: closing sends a reset, so that the kernel keeps nothing of the connection.
 _RESET = struct.pack("ii", 1, 0)

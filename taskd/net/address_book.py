@@ -14,16 +14,16 @@ from msgspec import Struct
 
 UNMET_MAX = 64  # Nodes that were announced but never connected.
 MET_MAX = 1000
-NAMES_MAX = 4  # Announcements of one node id.
-ADDRESSES_MAX = 16  # Of one announcement.
-MET_KEPT_S = 86_400.0  # How long an address is tried again after a restart.
+NAMES_MAX = 4  # Announcements that are kept for one node id.
+ADDRESSES_MAX = 16  # Addresses that are kept from one announcement.
+MET_KEPT_S = 86_400.0  # How long after a node's last connection its address is still dialled when we restart.
 MET_S = 600.0  # How long a node is dialled after its last connection, even without an announcement.
 
 
 class _Hint(Struct):
     """What is known about one node id."""
 
-    # By announcement, oldest first: its addresses and their expiry time.
+    # By the name of each announcement, oldest first: its addresses, and when they expire.
     named: dict[str, tuple[tuple[str, ...], float]] = {}
     met_at: float | None = None
     met_name: str = ""  # the name under which this node announces itself
@@ -31,7 +31,7 @@ class _Hint(Struct):
 
 
 class AddressBook:
-    """Hints by node id."""
+    """The possible addresses of each node id."""
 
     def __init__(self) -> None:
         self._met: OrderedDict[int, _Hint] = OrderedDict()

@@ -25,9 +25,9 @@ BANNER_BYTES_MAX = 64
 HANDSHAKE_TIMEOUT_S = 5.0
 CLOSE_S = 1.0
 GOODBYE_CHARS_MAX = 1000
-STEP_S = 0.01  # After so much work, a peer's next messages wait for the next turn of the event loop.
+STEP_S = 0.01  # After this much work on a peer's messages, the rest waits for the next turn of the event loop.
 BUFFERED_BYTES_MAX = 64 << 20  # Unsent data for a slow peer. Beyond this limit the connection is closed.
-BUFFERED_BYTES_HIGH = 1 << 20  # Above this limit, bodies of relayed calls wait.
+BUFFERED_BYTES_HIGH = 1 << 20  # While more data than this is unsent, the bodies of relayed calls wait.
 _UNKNOWN_KEY_NAME = "CALLBACK_FAILED"  # OpenSSL's reason if a client asks for a key that the keyring lacks.
 
 
@@ -66,17 +66,17 @@ class Connection(asyncio.Protocol):
         self.address = ""
         self.host = ""  # IP address of the peer
         self.session: PeerSession | None = None
-        self.fingerprint = ""  # of the cluster key that both sides use
+        self.fingerprint = ""  # identifies the cluster key that both sides use
         self.key_role: Role = "worker"  # the role whose key the peer has proved to have
-        self.files_port = 0  # as reported by a scheduler
-        self.problems: tuple[Problem, ...] = ()  # that the peer has reported
+        self.files_port = 0  # the peer's file port, if it is a scheduler and has reported one
+        self.problems: tuple[Problem, ...] = ()  # the problems that the peer has reported
         self.heard_at = 0.0
         self.greeted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._mesh = mesh
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
-        self._early = bytearray()  # received before the session could read it
+        self._early = bytearray()  # bytes that arrived before the session could read them
         self._banner: asyncio.Future[tuple[str, ...]] = self._loop.create_future()
         self._is_encrypted = False
         self._has_other_key = False
@@ -103,7 +103,8 @@ class Connection(asyncio.Protocol):
 
     @property
     def source(self) -> str:
-        """The source for counting refusals: an address, or also the node if it has shown its certificate."""
+        """The key under which refusals are counted: the peer's address, and its node id once it has shown a
+        certificate."""
         source = source_of(self.host)
         return f"{source} node {self.session.certified_id}" if self.session is not None else source
 
@@ -124,7 +125,7 @@ class Connection(asyncio.Protocol):
         self.address = address_text(peer[0], peer[1]) if peer else "?"
         self.host = plain_host(peer[0]) if peer else ""
         if not self.is_dialled:
-            self._transport.pause_reading()  # Until TLS can read.
+            self._transport.pause_reading()  # Reading resumes when the TLS handshake starts.
 
     async def secure(self) -> None:
         """Exchange the banner, do the TLS handshake, and start the session. Never raises: errors go to the mesh."""
@@ -146,7 +147,7 @@ class Connection(asyncio.Protocol):
                     ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S,
                 )
             tls = transport.get_extra_info("ssl_object") if transport is not None else None
-            if transport is None or tls is None:  # On uvloop, if it has closed at this very moment.
+            if transport is None or tls is None:  # uvloop returns None if the connection has just closed.
                 raise Refused("broke off the handshake: perhaps it has another cluster key")
             self._transport = transport
             transport.set_write_buffer_limits(high=BUFFERED_BYTES_HIGH)
@@ -231,7 +232,8 @@ class Connection(asyncio.Protocol):
             messages = session.receive(data, self.heard_at) if data else []
         except (ProtocolError, Refused) as error:
             self._send_own()  # Our hello, if still unsent, lets the peer detect the same mismatch.
-            if session.is_itself:  # Not a refusal: if all machines share one taskd.toml, it also names this machine.
+            # We dialled ourselves. That is not a refusal: a taskd.toml that all machines share also names this machine.
+            if session.is_itself:
                 self._flush()
                 self.close(error.message)
                 return
@@ -279,7 +281,9 @@ class Connection(asyncio.Protocol):
         due = self.session.next_deadline()
         if self._timer is not None:
             if due >= self._timer_at:
-                return  # The timer checks the deadline when it fires. Moving it for every message would cost more.
+                # Keep the timer: it checks the deadline when it fires, which is cheaper than moving it for every
+                # message.
+                return
             self._timer.cancel()
         self._timer_at = due
         self._timer = self._loop.call_later(max(0.0, due - monotonic()), self._on_timer)
@@ -366,7 +370,8 @@ class Connection(asyncio.Protocol):
         """Close at once. The mesh is notified once, with the first reason."""
         if self._reason is not None:
             return
-        if self.is_dialled and self.mismatch == "other_key":  # Regardless of how the scheduler ended the handshake.
+        # Report the key mismatch, however the scheduler ended the handshake.
+        if self.is_dialled and self.mismatch == "other_key":
             reason = "has another cluster key"
             is_refusal = True
         self._reason = (reason, is_refusal)
@@ -376,7 +381,7 @@ class Connection(asyncio.Protocol):
         self.resume_writing()
         if self._transport is not None:
             if self.session is None:
-                self._transport.abort()  # Nothing was promised to an unknown peer.
+                self._transport.abort()  # The peer is not identified, so unsent data can be dropped.
             else:
                 self._transport.close()
                 # A peer that does not read must not keep the connection open.
@@ -393,7 +398,7 @@ class Connection(asyncio.Protocol):
     def _give_up_banner(self, reason: str) -> None:
         if not self._banner.done():
             self._banner.set_exception(Refused(reason))
-            self._banner.exception()  # Mark it as retrieved: the future may have no waiter.
+            self._banner.exception()  # Mark the exception as retrieved: the future may have no waiter.
 
 
 def _tls_reason(error: ssl.SSLError) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 REMEMBERED_S = 120.0
-REMEMBERED_MAX = 5  # Bounded, because any machine on the network can cause an entry.
+REMEMBERED_MAX = 5  # Addresses that are remembered. Few, because any machine on the network can cause an entry.
 
 
 class DialErrors:

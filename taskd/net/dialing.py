@@ -17,13 +17,17 @@ from taskd.net.dial_errors import REMEMBERED_S
 from taskd.net.handshake_limits import Bucket
 
 DIAL_TIMEOUT_S = 3.0
-DIAL_STAGGER_S = 0.1  # Before the next address of a node is also tried.
+DIAL_STAGGER_S = 0.1  # Delay before the next address of the same node is tried in parallel.
 REDIAL_MIN_S = 0.05
-REDIAL_OFTEN_S = 10.0  # After a peer was lost: a restarted node is back within seconds, and may have to lead soon.
+# For this long after losing a peer, redial often: a restarted node is back within seconds, and may have to lead soon.
+REDIAL_OFTEN_S = 10.0
 REDIAL_OFTEN_MAX_S = 0.3
-UNMET_REDIAL_MAX_S = 30.0  # A scheduler that starts announces itself, and is then tried at once.
-ITSELF_REDIAL_S = 60.0  # An address that leads to ourselves may belong to another machine later.
-UNMET_PER_S = 10.0  # Limit for connections to nodes that were never connected, all together.
+# Longest pause between attempts for a node that was never connected. It can be long, because a scheduler that starts
+# announces itself and is then dialled at once.
+UNMET_REDIAL_MAX_S = 30.0
+# Pause before redialling an address that led to this node itself. It may belong to another machine later.
+ITSELF_REDIAL_S = 60.0
+UNMET_PER_S = 10.0  # Attempts per second, for all nodes together that were never connected.
 UNMET_BURST = 100.0
 
 
@@ -48,7 +52,7 @@ class Dialer:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     def start(self, target: int | str) -> None:
-        """Connect to this target from now on; at once, if it was waiting for its next attempt."""
+        """Keep dialling this target from now on. If it is waiting for its next attempt, dial at once."""
         if target in self._tasks:
             if self._mesh.open_to(target) is None:
                 self._wake[target].set()

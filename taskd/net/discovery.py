@@ -47,9 +47,9 @@ RESOLVING_MAX = 64  # Names that are being looked up. Any machine on the LAN can
 NAMES_MAX = 256  # Announcements that are remembered.
 ADDRESSES_PER_NAME_MAX = 8
 GUARD_S = 1.0
-HEARD_PER_S_MAX = 1000  # New or changed records. A LAN full of printers has some hundreds in all.
+HEARD_PER_S_MAX = 1000  # New or changed mDNS records per second. A LAN full of printers has a few hundred in total.
 HEARD_KEPT_MAX = 20_000  # Names of any service that the mDNS library remembers.
-_NAME = re.compile(r"[0-9a-f]{32}")  # A store id.
+_NAME = re.compile(r"[0-9a-f]{32}")  # A node announces itself under its store id.
 # Bridges and tunnels of containers and virtual machines. No other machine of the LAN is behind them.
 _VIRTUAL = re.compile(r"(docker|veth|br-|virbr|vnet|cni|flannel|cali|podman|lxc|lxd|kube|vmnet|vboxnet|tap|zt)")
 
@@ -83,7 +83,7 @@ def lan_addresses(wanted: Sequence[str] = (), adapters: Adapters | None = None) 
         elif address.is_loopback:
             loopback.append(text)
         elif not _VIRTUAL.match(interface) and not (address.version == 6 and address.is_link_local):
-            found.append(text)  # A link-local address needs the name of an interface.
+            found.append(text)  # IPv6 link-local addresses are left out, because they need an interface name.
     return sorted(set(found or loopback))
 
 
@@ -138,7 +138,7 @@ class Discovery:
         has_leader: Callable[[], bool],
     ) -> None:
         self._node = node
-        self._fingerprints = fingerprints  # of the accepted cluster keys
+        self._fingerprints = fingerprints  # returns the fingerprints of the accepted cluster keys
         self._mesh = mesh
         self._interfaces = interfaces
         self._log = log

@@ -11,19 +11,19 @@ from __future__ import annotations
 import ipaddress
 from collections import OrderedDict
 
-HALF_OPEN_MAX = 128  # Accepted connections without a hello so far, all together.
+HALF_OPEN_MAX = 128  # Accepted connections that have not sent a hello yet, from all addresses together.
 HALF_OPEN_PER_SOURCE_MAX = 32
 STRANGERS_PER_S = 40.0  # Handshakes of all unknown addresses together: about a tenth of a CPU.
 STRANGERS_BURST = 160.0
-SOURCE_PER_S = 10.0  # Of one unknown address.
+SOURCE_PER_S = 10.0  # Handshakes of one unknown address.
 SOURCE_BURST = 40.0
-KNOWN_PER_S = 20.0  # Of one address of a known node.
+KNOWN_PER_S = 20.0  # Handshakes of one address at which a node of our cluster is known.
 KNOWN_BURST = 100.0
-GREETED_PER_S = 50.0  # Valid hellos of one address that are refunded.
+GREETED_PER_S = 50.0  # Handshakes of one address that are returned to its budget after a valid hello.
 GREETED_BURST = 2000.0
 KNOWN_S = 86_400.0  # How long an address is known after a node was last seen there.
-SOURCES_MAX = 4096  # Addresses of each kind that are remembered.
-IPV6_PREFIX = 64  # One machine can use any number of addresses in such a network.
+SOURCES_MAX = 4096  # Addresses that each table of HandshakeLimiter remembers.
+IPV6_PREFIX = 64  # An IPv6 network of this size counts as one source, because one machine can use all its addresses.
 
 
 class Bucket:
@@ -59,8 +59,9 @@ class HandshakeLimiter:
 
     def __init__(self, now: float) -> None:
         self._all_strangers = Bucket(STRANGERS_PER_S, STRANGERS_BURST, now)
-        self._sources: OrderedDict[str, Bucket] = OrderedDict()  # of unknown addresses, least recently used first
-        self._hosts: OrderedDict[str, Bucket] = OrderedDict()  # of known addresses
+        # Budgets of unknown addresses, least recently used first.
+        self._sources: OrderedDict[str, Bucket] = OrderedDict()
+        self._hosts: OrderedDict[str, Bucket] = OrderedDict()  # budgets of known addresses
         self._known: OrderedDict[str, float] = OrderedDict()  # address: when a node was last seen there
         self._greeted: OrderedDict[str, Bucket] = OrderedDict()
 

@@ -30,7 +30,7 @@ from taskd.values import format_instant, instant_s
 _PREVIOUS = "previous until "
 _REPLACES = "replaces "
 _REPLACED = re.compile(r"([0-9a-f]{16})(?::([A-Za-z0-9_-]{43}))?")
-REPLACED_MAX = 8  # The latest replaced keys are kept. A daemon that misses more changes needs a restart.
+REPLACED_MAX = 8  # Replaced keys that the file remembers. A daemon that misses more key changes needs a restart.
 _SNI = ".taskd"  # The server name in a handshake is a fingerprint and this suffix.
 
 
@@ -75,7 +75,7 @@ class Keys(Struct, frozen=True):
 
     @property
     def fingerprints(self) -> tuple[str, ...]:
-        """The keys in this file, the current one first."""
+        """The fingerprints of the current and the previous key, in this order."""
         return tuple(key.fingerprint for key in (self.current, self.previous) if key is not None)
 
     @property
@@ -96,7 +96,7 @@ class Keys(Struct, frozen=True):
         return Keys(key, self.current, until_s, self._all[1:][:REPLACED_MAX])
 
     def without_previous(self) -> Keys:
-        """Only the current key."""
+        """The same content after the previous key has expired: that key joins the replaced keys."""
         return Keys(self.current, replaced=self._all[1:][:REPLACED_MAX])
 
     def valid(self, now_s: float) -> tuple[Key, ...]:

@@ -35,12 +35,13 @@ from taskd.net.rotation import Rotation
 from taskd.protocol import messages as msg
 
 PORT_DEFAULT = 7710
-# TLS with certificates on both sides is the protection, not the address.
+# Listening on all addresses is safe, because both sides must show a TLS certificate.
 ALL_ADDRESSES = ("", "*", "::", "0.0.0.0")  # noqa: S104
-PEERS_MAX = 4096  # Connected at the same time, because one worker key can be used for any number of nodes.
+# Peers connected at the same time. Limited, because one worker key can be used for any number of nodes.
+PEERS_MAX = 4096
 PEERS_PER_HOST_MAX = 1536
-BOOTS_KEPT = 8192  # Nodes that were connected once, to count reconnects.
-TWINS_MAX = 4  # Nodes with our own node id that are checked at the same time.
+BOOTS_KEPT = 8192  # Nodes that are remembered after they have connected, to count reconnects.
+TWINS_MAX = 4  # A twin is another node with our own node id. This many twins are checked at the same time.
 TWIN_REDIAL_S = 10.0
 
 _CALLS = (msg.Request, msg.RequestPart, msg.Response, msg.ResponsePart, msg.Taken, msg.Abandon)
@@ -52,12 +53,12 @@ class PeerView(Struct, frozen=True):
 
     node: msg.NodeInfo
     address: str
-    fingerprint: str  # of the cluster key that opened its connection
+    fingerprint: str  # identifies the cluster key that opened the peer's connection
     round_trip_s: float | None
     clock_offset_s: float | None
     buffered_bytes: int
     files_port: int  # 0: none
-    problems: tuple[msg.Problem, ...] = ()  # that it has reported
+    problems: tuple[msg.Problem, ...] = ()  # the problems that the peer has reported
 
     @property
     def node_name(self) -> str:
@@ -88,7 +89,7 @@ class Mesh:
         self.rotation = Rotation(key, node, self._connections, log)
         self.heartbeat_s = heartbeat_s
         self.peer_timeout_s = peer_timeout_s
-        self.reconnects = 0  # since the start of the process
+        self.reconnects = 0  # reconnects of peers since this process started
         self.port = 0
         self.hosts: tuple[str, ...] = ()  # addresses that we listen on; empty: all
         self._listen = listen
@@ -107,13 +108,13 @@ class Mesh:
         self._acceptors: list[Acceptor] = []
         self._half_open: dict[Connection, None] = {}  # oldest first
         self._open: dict[int, Connection] = {}
-        self.peer_hosts: Counter[str] = Counter()  # of open connections
+        self.peer_hosts: Counter[str] = Counter()  # number of open connections, by host
         self._known_boots: dict[int, int] = {}
         # Peers that were asked whether they are alive, and the number of the ping.
         self._probes: dict[int, tuple[Connection, int]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._twins: set[tuple[str, ...]] = set()  # the addresses of each node that announces our node id
-        self.is_restarting = False  # This node comes back at once.
+        self.is_restarting = False  # This node is stopping only to start again at once.
         self._is_stopping = False
 
     # -- Starting and stopping -----------------------------------------------------------------------------------------
@@ -232,7 +233,7 @@ class Mesh:
             connection.send(msg.Problems(self._reported))
 
     def problems(self) -> list[msg.Problem]:
-        """Other nodes that cannot connect to this one."""
+        """Problems about other nodes that cannot connect to this node."""
         return self._refused_nodes.problems(monotonic())
 
     def silence_s(self) -> float:

@@ -15,8 +15,9 @@ from taskd.net.dialing import split_address
 from taskd.protocol.messages import SCHEDULER_HINTS_MAX, SchedulerPlace, Schedulers
 
 RESEND_S = 60.0
-HINT_LIFETIME_S = 600.0  # A hint expires after this time unless it is repeated: many schedulers may be gone by then.
-HINT_NAME = "told by a scheduler"  # The name of these hints. Hints from mDNS have the name of their record.
+HINT_LIFETIME_S = 600.0  # A hint expires after this time unless it is repeated, because its scheduler may be gone.
+# The name of hints from peers in the address book. Hints from mDNS have the name of their record.
+HINT_NAME = "told by a scheduler"
 
 
 class PeerExchange:

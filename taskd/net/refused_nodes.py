@@ -12,7 +12,8 @@ from taskd.protocol.messages import Problem
 from taskd.protocol.session import Mismatch
 
 REMEMBERED_S = 45.0  # Longer than the longest pause between two tries (dialing.py).
-REMEMBERED_MAX = 5  # For each cause, because any machine on the network can claim to have another key.
+# Hosts remembered for each cause. Few, because any machine on the network can claim to have another key.
+REMEMBERED_MAX = 5
 
 _ADVICE: dict[Mismatch, str] = {
     "other_key": "run `taskd key show --role worker` on a scheduler, and `taskd key import --force` on that machine",

@@ -11,9 +11,9 @@ from taskd.net.connection import Connection
 from taskd.net.keyring import KeyRing, Keys
 from taskd.protocol.messages import NodeInfo
 
-GRACE_CHECK_S = 60.0  # The clock may be changed while we wait.
+GRACE_CHECK_S = 60.0  # Check the expiry at least this often, because the clock may be changed while we wait.
 CLOSE_EVERY_S = 0.05  # The pause between closing two connections that use an expired key.
-CLOSE_WITHIN_S = 1.0  # The time to close all of them if an operator revoked the key, which may be stolen.
+CLOSE_WITHIN_S = 1.0  # Time to close all connections of a key that an operator has revoked: it may be stolen.
 
 
 class Rotation:
@@ -37,7 +37,7 @@ class Rotation:
             self._timer = asyncio.get_running_loop().call_later(min(left_s, GRACE_CHECK_S), self._check)
 
     def stop(self) -> None:
-        """Stop waiting."""
+        """Cancel the timer."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

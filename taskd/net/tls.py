@@ -217,7 +217,7 @@ def parse_base64(text: str) -> bytes:
 
 
 class Credentials:
-    """TLS of one node for the whole life of its process."""
+    """The TLS contexts and the certificate of one node, for the whole life of its process."""
 
     def __init__(self, key: Key, node: NodeInfo) -> None:
         self.fingerprint = key.fingerprint
