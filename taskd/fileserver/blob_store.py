@@ -32,16 +32,17 @@ from taskd.private_files import sync_directory
 
 NAME = re.compile(NAME_PATTERN)
 UNNAMED_S = 3600.0
-FOR_EVER_S = 3660 * 86_400.0  # If finished tasks are never deleted, their archives are not either.
-RELEASED_S = 0.0  # The time of last use of an archive that its client has released.
+FOR_EVER_S = 3660 * 86_400.0  # If finished tasks are kept for ever, their archives are kept this long.
+RELEASED_S = 0.0  # A released archive gets this time of last use, so that it counts as expired.
 USER_SHARE = 0.75  # One user's share of the space that the others leave, so the next user always finds space.
-USERS_SENT_SHARE = 0.85  # Of the store, for what all users send. Administrators can send more.
-SENT_SHARE = 0.9  # Of the store. The rest is for results, so that they fit even when submissions fill it.
-SOURCE_SHARE = 0.25  # Of the store, for one machine that has only a worker key.
+USERS_SENT_SHARE = 0.85  # The part of the store that users' uploads may fill. Administrators can send more.
+# The part of the store that any uploads may fill. The rest is for results, so that they always find space.
+SENT_SHARE = 0.9
+SOURCE_SHARE = 0.25  # The part of the store that one machine with only a worker key may fill.
 FILE_BYTES = 4096  # What a file takes in addition to its content, so that the number of archives is bounded too.
 SENDER_SUFFIX = ".sender"
 RECOUNT_S = 5.0  # How often a full store checks which archives the daemon has purged.
-OWNERS_SHOWN_MAX = 1000  # A worker key can invent any number of them.
+OWNERS_SHOWN_MAX = 1000  # Owners in the usage report. Limited, because a worker key can invent any number of owners.
 FREE_ADVICE = (
     "Wait until old files are deleted, or ask an administrator to raise files_max or to delete files: "
     "taskd cluster files --free OWNER"
@@ -58,12 +59,12 @@ class Sender(NamedTuple):
 
     @property
     def is_limited(self) -> bool:
-        """Whether the shares of users apply."""
+        """Whether the limits for ordinary users (USER_SHARE, USERS_SENT_SHARE) apply to this sender."""
         return bool(self.user) and not self.is_admin
 
     @property
     def text(self) -> str:
-        """One line of ASCII, for a file or an HTTP header."""
+        """This sender as one line of ASCII, for a file or an HTTP header."""
         return json.dumps(self)
 
 
@@ -89,7 +90,7 @@ class ArchiveStore:
         self._is_cache = is_cache
         self.count_max = self._bytes_max // FILE_BYTES
         self._sizes: dict[str, tuple[int, Sender]] = {}  # by file name: the size on disk, and the sender
-        # Bytes by (machine, user), in which None stands for all.
+        # Bytes used, by (machine, user). None stands for all machines or all users.
         self._taken: Counter[tuple[str | None, str | None]] = Counter()
         self._counted_at = 0.0
 
@@ -122,7 +123,7 @@ class ArchiveStore:
             try:
                 status = path.stat()
             except FileNotFoundError:
-                continue  # Purged at this moment.
+                continue  # The archive was purged just now.
             found.append((path.name, status.st_mtime, status.st_size))
         return sorted(found, key=lambda archive: archive[1])
 
@@ -174,7 +175,7 @@ class ArchiveStore:
         return time.time() + UNNAMED_S - self._keep_s
 
     def usage(self) -> FileStore:
-        """What the store holds, with the archives that are arriving. Only the file process knows this."""
+        """The usage of the store, including uploads in progress. Only the file process knows about those."""
         self._recount()
         sizes: Counter[str] = Counter()
         senders: defaultdict[str, set[Sender]] = defaultdict(set)
@@ -321,7 +322,8 @@ class Upload:
         self.used_s = used_s
         self.is_kept = False
         self._sender = sender
-        # Private, whatever the umask is: a task could open its descriptor again through /proc, for writing.
+        # Make the file private, regardless of the umask. Otherwise a task could reopen its descriptor for writing,
+        # through /proc.
         self._file = open(os.open(self.temporary, _NEW_FILE, 0o600), "wb")  # noqa: SIM115  # `drop` closes it
         self._writer = HashingWriter(self._file)
         self._lock = threading.Lock()  # A cancelled request may call `drop` while a thread still writes.
@@ -332,7 +334,8 @@ class Upload:
             self._writer.write(part)
 
     def keep(self) -> None:
-        """Make it durable under its name. Raises Conflict if the bytes are not those of the name, DiskFull, OSError."""
+        """Make the archive durable under its name. Raises Conflict if its SHA-256 differs from the name, DiskFull,
+        OSError."""
         with self._lock, _explained():
             if self._writer.name != self.path.name:
                 raise Conflict(f"these are not the bytes of {self.path.name}: send the files again")
@@ -346,7 +349,8 @@ class Upload:
             self.is_kept = True
 
     def _write_sender(self) -> None:
-        """Replace the file in one step, because the same archive can arrive twice at once while it is being sent on.
+        """Write the .sender file atomically, because the same archive can arrive twice at once while it is being sent
+        on.
 
         Without fsync: a power cut can only make this archive count for no user.
         """

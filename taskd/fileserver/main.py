@@ -48,20 +48,21 @@ from taskd.net.keyring import KeyRing, parse_keys
 from taskd.protocol.messages import NodeInfo
 
 NICE = 10
-IDLE_S = 75.0  # For the head of a request.
-LINGER_S = 600.0  # For a body that we refuse. Simple clients read the answer only when they have sent everything.
-CONNECTIONS_MAX = 250  # Of one machine, or of one local user. Another file process opens at most CALLS_MAX.
-UPLOADS_MAX = 8  # Per user, to the leader. Slow uploads must not use up the connections of all users.
-FROM_WORKERS = "tasks that were submitted on workers"  # They count as one machine with a worker key.
+IDLE_S = 75.0  # Time for the headers of a request to arrive.
+# How long to keep reading a refused body. Simple clients read the answer only after they have sent everything.
+LINGER_S = 600.0
+CONNECTIONS_MAX = 250  # Connections from one machine or one local user. Another file process opens at most CALLS_MAX.
+UPLOADS_MAX = 8  # Concurrent uploads of one user to the leader. Slow uploads must not use up all connections.
+FROM_WORKERS = "tasks that were submitted on workers"  # All such tasks together count as one machine with a worker key.
 COUNT_COPIES_S = 5.0  # A submission waits this long for copies of its files.
-USER_CHARS_MAX = 256  # A worker key can invent names, and they are stored.
+USER_CHARS_MAX = 256  # Length of a user name. Limited, because a worker key can invent names, and they are stored.
 MESSAGE_BYTES_MAX = 1 << 18
 
 # Headers from the daemon and from other file processes.
 USER_HEADER = "X-Taskd-User"  # The user who is charged for the archive, percent-encoded.
-_ADMIN_HEADER = "X-Taskd-Admin"  # That user is an administrator.
-_WORKER_HEADER = "X-Taskd-Worker-Origin"  # A worker key may have invented that user.
-_RESULT_HEADER = "X-Taskd-Result"  # A task sends this archive.
+_ADMIN_HEADER = "X-Taskd-Admin"  # The user in USER_HEADER is an administrator.
+_WORKER_HEADER = "X-Taskd-Worker-Origin"  # A worker key may have invented the user in USER_HEADER.
+_RESULT_HEADER = "X-Taskd-Result"  # The archive is the result of a task.
 
 
 class Setup(Struct, frozen=True):
@@ -71,7 +72,7 @@ class Setup(Struct, frozen=True):
     keys: str  # the content of the key file
     directory: str
     config: Config
-    secret: str  # with which the keys of tasks are signed
+    secret: str  # signs the keys with which tasks use files.sock
 
 
 class FilesConnection(web.RequestHandler):
@@ -88,22 +89,22 @@ class FilesConnection(web.RequestHandler):
             auto_decompress=False,
             **options,
         )
-        self.source = ""  # a user of this machine, or the address of another one
+        self.source = ""  # the uid of a local user, or the address of another machine
         self.node_id = 0  # 0: a process of this machine
         self.is_scheduler = False
-        self.has_worker_key = False  # and no other
+        self.has_worker_key = False  # the peer has only the worker key
         self.caller: Caller | None = None  # a user of this machine who may use the API
         self._file_process = process
         self._tls: ssl.SSLObject | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Find out who it is. Connections above the limit are closed."""
+        """Identify the peer. Connections above the limit are closed."""
         super().connection_made(transport)
         assert isinstance(transport, asyncio.Transport)
         try:
             self._identify(transport.get_extra_info("socket"), transport.get_extra_info("ssl_object"))
         except Forbidden:
-            pass  # The peer may still have the key of a task.
+            pass  # The peer may not use the API, but may still show the key of a task.
         except (Refused, OSError):
             transport.abort()
         self._file_process.connections[self.source] += 1
@@ -132,13 +133,13 @@ class FilesConnection(web.RequestHandler):
             raise Forbidden("this cluster key is no longer accepted") from None
 
     def connection_lost(self, exc: BaseException | None) -> None:
-        """It is closed."""
+        """Stop counting this connection."""
         super().connection_lost(exc)
         self._file_process.connections -= Counter((self.source,))
 
 
 class FileProcess:
-    """The whole process."""
+    """The state and the HTTP handlers of the file process."""
 
     def __init__(self, setup: Setup) -> None:
         self.ring = KeyRing(parse_keys(setup.keys), setup.node)
@@ -161,7 +162,7 @@ class FileProcess:
         loop = asyncio.get_running_loop()
         self._store.open()
         http = web.Server(self._handle, handler_cancellation=True)
-        serving: list[object] = [  # Kept until the end.
+        serving: list[object] = [  # References that keep the servers alive until the end.
             await loop.create_unix_server(lambda: FilesConnection(self, http), sock=local),
         ]
         if remote is not None and (tls := self.ring.current.server) is not None:
@@ -193,7 +194,8 @@ class FileProcess:
             if request.method != "PUT":
                 raise Forbidden("a task may only store its results")
         if client.is_scheduler and not name and request.method == "GET":
-            if client.node_id == self._others.cluster.leader:  # The leader asks often if we lack an archive.
+            # The leader asks for our list often while we lack an archive, so compare now.
+            if client.node_id == self._others.cluster.leader:
                 self._copies.compare_now.set()
             return web.Response(body=await self._copies.listing())
         # The daemon is an administrator, except when it acts for a user.
@@ -221,7 +223,8 @@ class FileProcess:
     async def _get(
         self, request: web.BaseRequest, client: FilesConnection, name: str, used_s: float | None
     ) -> web.StreamResponse:
-        if request.method == "GET" and not client.is_scheduler:  # A scheduler asks each other scheduler itself.
+        # Do not fetch for a scheduler: it asks every other scheduler itself.
+        if request.method == "GET" and not client.is_scheduler:
             await self._copies.fetch(name)
         if used_s is not None:
             self._store.renew(name, used_s)
@@ -229,7 +232,8 @@ class FileProcess:
             self._store.renew(name)
         headers = {}
         if client.is_scheduler:
-            # Look first. An archive that arrives while we answer would otherwise be sent without its sender.
+            # Check that the archive exists before reading its sender. Otherwise an archive that arrives in between
+            # would be sent without its sender.
             if not self._store.path(name).exists():
                 raise NotFound
             headers[replication.SENDER_HEADER] = self._store.sender(name).text
@@ -336,11 +340,12 @@ async def _serve(control: socket.socket, local: socket.socket, remote: socket.so
     setup = msgspec.msgpack.decode(control.recv(MESSAGE_BYTES_MAX), type=Setup)
     control.setblocking(False)
     await FileProcess(setup).serve(control, local, remote)
-    os._exit(0)  # Exit at once, because the next daemon needs the socket and the port. It removes partial files.
+    # Exit at once, because the next daemon needs the socket and the port. The next file process removes partial files.
+    os._exit(0)
 
 
 def main(arguments: list[str]) -> None:
-    """The descriptors of the control socket, of files.sock and, on a scheduler, of the file port."""
+    """`arguments` are the descriptors of the control socket, of files.sock and, on a scheduler, of the file port."""
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)  # The daemon handles these, and then closes the control socket.
     os.nice(NICE)

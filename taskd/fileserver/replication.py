@@ -20,12 +20,16 @@ from taskd.fileserver.blob_store import NAME, RELEASED_S, ArchiveStore, Upload, 
 from taskd.fileserver.schedulers import CONNECT_S, Cluster, FilesPort, OtherSchedulers
 
 SILENCE_S = 60.0  # A transfer without progress is given up after this time.
-COPY_BYTES_PER_S_MIN = 1 << 20  # A slower standby has to fetch the archive later.
-RELEASE_S = 5.0  # A slower standby learns from the next comparison that an archive was released.
+# A copy to a standby is given up below this speed. The standby fetches the archive later.
+COPY_BYTES_PER_S_MIN = 1 << 20
+# Time for a standby to confirm a release. A slower standby learns of the release from the next comparison.
+RELEASE_S = 5.0
 COMPARE_S = 60.0
-COMPARE_AGAIN_S = 2.0  # While copies are missing.
-USED_HEADER = "X-Taskd-Used"  # To a standby: the time of last use at the leader.
-SENDER_HEADER = "X-Taskd-Sender"  # To another scheduler: who is charged, so that shares hold under the next leader.
+COMPARE_AGAIN_S = 2.0  # Pause between two comparisons while copies are missing.
+USED_HEADER = "X-Taskd-Used"  # Sent to a standby: when the archive was last used on the leader.
+# Sent to another scheduler: who is charged for the archive, so that the users' shares still apply under the next
+# leader.
+SENDER_HEADER = "X-Taskd-Sender"
 
 _Result = TypeVar("_Result")
 
@@ -106,7 +110,7 @@ class Copies:
                         return await self.fill(upload, response.content)
                     if response.status != HTTPStatus.NOT_FOUND:
                         problem = Unavailable(f"{port.name} does not send the files {name}: {response.status}")
-            except (Unavailable, Conflict) as error:  # Conflict: its copy is damaged.
+            except (Unavailable, Conflict) as error:  # Conflict: that scheduler's copy is damaged.
                 problem = error
             except TooSlow:
                 problem = Unavailable(f"{port.name} has stopped sending the files {name}")
@@ -119,7 +123,7 @@ class Copies:
         return 1 + sum(are_there)
 
     async def _send(self, port: FilesPort, name: str) -> bool:
-        """Whether this standby has the archive now."""
+        """Send an archive to a standby. Returns whether the standby has the archive now."""
         path = self._store.path(name)
         with contextlib.suppress(TaskdError, OSError):
             status = path.stat()
@@ -156,7 +160,8 @@ class Copies:
             report(Comparison(cluster, problem))
             fetched = 0
             for name in sorted(lacking, key=lacking.__getitem__, reverse=True):
-                with contextlib.suppress(TaskdError, OSError):  # The next comparison reports it again.
+                # If this fails, the next comparison finds the archive again.
+                with contextlib.suppress(TaskdError, OSError):
                     await self.fetch(name, lacking[name])
                     fetched += 1
             if not fetched:
@@ -165,7 +170,8 @@ class Copies:
 
     async def _compare(self, port: FilesPort, lacking: dict[str, float]) -> str:
         """Add to `lacking` what only that scheduler has, with its time of last use. Returns the difference in words."""
-        # List ours first. Otherwise an archive that arrives in between would seem to be missing there.
+        # List our own archives first. Otherwise an archive that arrives in between would seem to be missing on the
+        # other scheduler.
         ours = {name: used_s for name, used_s, _ in await asyncio.to_thread(self._store.all)}
         on_their_way = set(self._copying)
         try:

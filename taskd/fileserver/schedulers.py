@@ -13,7 +13,7 @@ from yarl import URL
 from taskd.errors import NoLeader, Refused, Unavailable
 from taskd.net.keyring import KeyRing, server_name
 
-CONNECT_S = 10.0  # The file process there may have to start first.
+CONNECT_S = 10.0  # Long, because the other scheduler's file process may have to start first.
 CALLS_MAX = 200  # Connections to one scheduler.
 PART_BYTES = 1 << 20
 
@@ -97,7 +97,7 @@ class OtherSchedulers:
                     del self._reading[response]
         except (Refused, aiohttp.ClientError, ConnectionError, TimeoutError) as error:
             raise Unavailable(f"{problem}: {str(error) or 'no answer'}") from error
-        except (AssertionError, RuntimeError) as error:  # That is how aiohttp notices that its session was closed.
+        except (AssertionError, RuntimeError) as error:  # aiohttp raises these errors if its session was closed.
             if not session.closed:
                 raise
             raise Unavailable(f"{problem}: it is gone") from error
