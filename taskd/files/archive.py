@@ -25,19 +25,20 @@ from taskd.errors import InvalidRequest, ProtocolError
 from taskd.files.patterns import matches, may_contain_match
 
 NAME_PATTERN = "[0-9a-f]{64}"  # The name of an archive, as a regular expression.
-NAMES_MAX = 100_000  # Of files and directories in one archive.
-DEPTH_MAX = 200  # Of nested directories.
-PATH_BYTES_MAX = 4096  # Linux accepts no longer ones.
+NAMES_MAX = 100_000  # Files and directories in one archive.
+DEPTH_MAX = 200  # Levels of nested directories in one archive.
+PATH_BYTES_MAX = 4096  # Linux rejects longer paths.
 INLINE_BYTES_MAX = 64 << 10  # An archive up to this size may travel inside the report of its attempt, compressed.
 GZIP = 16 + 15  # The `wbits` with which zlib reads and writes the format of gzip.
 READ_BYTES = 256 << 10
 NS_PER_S = 10**9
-EXTENSION_BYTES_MAX = 16 << 10  # Of a pax header, or of a long name of GNU tar.
-TIME_S_MAX = 1 << 33  # A later time of a file would be an error.
+EXTENSION_BYTES_MAX = 16 << 10  # Size of one pax header, or of one long name in GNU tar.
+TIME_S_MAX = 1 << 33  # Later modification times are reduced to this value, because setting them would fail.
 OURS = ".taskd-"  # The prefix of a file's temporary name, until the file is complete.
-PAX_KEYS_MAX = 100  # For one member.
+PAX_KEYS_MAX = 100  # Keys in the pax headers of one archive member.
 
-_GNU_KEYS = {tarfile.GNUTYPE_LONGNAME: "path", tarfile.GNUTYPE_LONGLINK: "linkpath"}  # as pax calls them
+# GNU header types, with the pax key that has the same meaning.
+_GNU_KEYS = {tarfile.GNUTYPE_LONGNAME: "path", tarfile.GNUTYPE_LONGLINK: "linkpath"}
 _PAX_RECORD = re.compile(rb"([0-9]{1,8}) ([^=]+)=")
 _NUMBER = re.compile(r"-?[0-9]{1,20}(\.[0-9]{0,30})?")
 
@@ -63,7 +64,7 @@ class HashingWriter:
 
     @property
     def name(self) -> str:
-        """64 hexadecimal digits."""
+        """The name of the archive so far: its SHA-256, as 64 hexadecimal digits."""
         return self._hash.hexdigest()
 
     def write(self, data: bytes, /) -> None:
@@ -78,9 +79,9 @@ class HashingWriter:
 
 
 def write(paths: Sequence[str], file: Sink) -> None:
-    """Write the archive of files and directories. Each arrives under its last name; `.` is what the directory contains.
-    A HashingWriter computes its name. Files may change, so compare the name again when the archive is written again.
-    Raises InvalidRequest, OSError."""
+    """Write the archive of files and directories. Each path is stored under its base name; `.` stores the directory's
+    contents. Pass a HashingWriter to compute the archive's name. Files may change, so compare the name if you write the
+    archive a second time. Raises InvalidRequest, OSError."""
     tops = sorted((os.path.basename(path.rstrip("/")), path) for path in paths)
     trees = (tree(os.path.realpath(path, strict=True), _raise, "" if top in (".", "..") else top) for top, path in tops)
     _pack(chain.from_iterable(trees), file, _raise)
@@ -154,7 +155,7 @@ def _raise(error: Exception) -> None:
 
 
 def state_of(status: os.stat_result) -> State:
-    """What changes with the content or the mode of a file, even if a program restores its modification time."""
+    """A value that changes with the content or the mode of a file, even if a program restores its modification time."""
     return status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
 
 
@@ -176,7 +177,7 @@ def tree(path: str, on_problem: OnProblem, top: str = "", name: str = "") -> Ite
             try:
                 yield from tree(f"{path}/{entry}", on_problem, top, f"{name}/{entry}".lstrip("/"))
             except FileNotFoundError:
-                pass  # Removed in the meantime.
+                pass  # The file was removed in the meantime.
             except PermissionError as error:
                 on_problem(error)
 
@@ -207,7 +208,7 @@ def _add(info: tarfile.TarInfo, name: str, path: str, status: os.stat_result, fi
         if _leads_out(name, info.linkname):
             raise InvalidRequest(f"{path!r} is a link that leads out of the directory: replace it by a copy")
     elif stat.S_ISDIR(status.st_mode):
-        # Without its modification time, which also changes with files that are not packed.
+        # A directory's modification time is not stored, because files that are not packed change it too.
         info.type = tarfile.DIRTYPE
         info.mode = 0o755
     else:
@@ -216,7 +217,7 @@ def _add(info: tarfile.TarInfo, name: str, path: str, status: os.stat_result, fi
         seconds, nanoseconds = divmod(max(0, status.st_mtime_ns), NS_PER_S)
         info.mtime = seconds
         info.pax_headers = {"mtime": f"{seconds}.{nanoseconds:09}"}  # `make` compares fractions of seconds too.
-    # Something else may be there by now: do not follow a link, and do not wait for a pipe.
+    # The file may have been replaced by now: do not follow a link, and do not wait for a pipe.
     flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
     with open(os.open(path, flags), "rb") if info.isreg() else io.BytesIO() as source:
         file.write(info.tobuf(tarfile.PAX_FORMAT, "utf-8", "surrogateescape"))
@@ -325,7 +326,9 @@ def _write_file(name: str, directory_fd: int, member: tarfile.TarInfo, content: 
 
 def _members(file: BinaryIO) -> Iterator[tarfile.TarInfo]:
     """The members of an archive. The caller reads the content of each, or seeks behind it. Raises ProtocolError."""
-    directories: set[int] = set()  # hashes of their names. They are made even if they are not members.
+    # Hashes of the names of all parent directories. They count as files, because unpacking creates them even if they
+    # are not members.
+    directories: set[int] = set()
     for count, member in enumerate(_headers(file), 1):
         name = member.name
         parts = [part for part in name.split("/") if part not in ("", ".")]

@@ -12,7 +12,7 @@ from itertools import product
 from operator import add
 
 ANY_DIRECTORIES = "**"
-ITEMS_MAX = 4  # `{}` in one pattern. Each doubles the work.
+ITEMS_MAX = 4  # Occurrences of `{}` in one pattern. Each occurrence doubles the work.
 
 
 def matches(name: str, patterns: Sequence[str]) -> bool:
@@ -26,7 +26,7 @@ def may_contain_match(directory: str, patterns: Sequence[str]) -> bool:
 
 
 def for_any_entry(pattern: str) -> list[str]:
-    """Patterns that match at least what this one matches in any entry of an array. An item can contain slashes."""
+    """Patterns that match at least what `pattern` matches in any entry of an array. An item can contain slashes."""
     parts = pattern.replace("{#}", "*").split("{}", ITEMS_MAX)
     return ["".join(map(add, parts, (*items, ""))) for items in product(("*", "*/**/*"), repeat=len(parts) - 1)]
 
@@ -36,7 +36,7 @@ def _follow(name: str, pattern: str) -> tuple[bool, bool]:
     steps = [step for step in pattern.split("/") if step not in ("", ".")]
     if steps[-1:] == [ANY_DIRECTORIES]:
         steps.append("*")
-    places = _with_empty_matches({0}, steps)  # How many steps the path so far can have used.
+    places = _with_empty_matches({0}, steps)  # The positions in `steps` that the path so far can have reached.
     for part in name.split("/"):
         if len(steps) in places:
             break
@@ -47,7 +47,7 @@ def _follow(name: str, pattern: str) -> tuple[bool, bool]:
 
 
 def _with_empty_matches(places: set[int], steps: list[str]) -> set[int]:
-    """`**` also matches no directory at all."""
+    """Add the position after each `**` in `places`, because `**` also matches no directory at all."""
     for place, step in enumerate(steps):
         if step == ANY_DIRECTORIES and place in places:
             places.add(place + 1)

@@ -20,16 +20,19 @@ from taskd.core.tasks.spec import ReturnedFiles
 from taskd.errors import InvalidRequest, TaskdError
 from taskd.files.archive import GZIP, INLINE_BYTES_MAX, HashingWriter, Sink, State, pack_results, state_of, unpack
 
-BUSY = (429, 503, 507)  # The same request can succeed later.
-COMPRESSED_BYTES_MAX = 4096  # Of an archive in a report: no more than its file would take on a disk.
-SPARE_BYTES = 32 << 20  # Large files must leave this much free. With less, the disk guard may end the largest task.
+BUSY = (429, 503, 507)  # HTTP statuses after which the same request can succeed later.
+# Compressed size of an archive inside a report: no more than its file would take on a disk.
+COMPRESSED_BYTES_MAX = 4096
+# Disk space that large files must leave free. With less, the disk guard may end the largest task.
+SPARE_BYTES = 32 << 20
 
 
 class FileTransfer(Struct, array_like=True, frozen=True):
-    """How the files of a command are transferred. The shim gets them open: first the archives, then any input."""
+    """How the files of a command are transferred. The shim gets them as open descriptors: first the archives, then any
+    input."""
 
-    socket: str  # of this machine's file process, for the results
-    key: str  # for that socket
+    socket: str  # the socket of this machine's file process, to which the results are sent
+    key: str  # the task's key for `socket` (see keys.py)
     fetch: tuple[str, ...] = ()  # patterns of the files to return
     has_input: bool = False
 
@@ -109,7 +112,7 @@ class Staging:
             self._wait(problem)
 
     def _put(self, archive: HashingWriter) -> tuple[int, bytes]:
-        """The status and the body of the answer."""
+        """Send the archive once. Returns the status and the body of the answer."""
         head = (
             f"PUT /v1/files/{archive.name} HTTP/1.0\r\n"
             "Host: taskd\r\n"
@@ -126,7 +129,7 @@ class Staging:
                     raise TaskdError("a file changed while it was sent: copy it into the task's directory first")
             _, _, status = answer.readline().partition(b" ")
             while answer.readline().strip():
-                pass  # The headers.
+                pass  # Skip the headers.
             return int(status[:3] or 503), b"" if status.startswith(b"200") else answer.read()
 
 
@@ -142,7 +145,8 @@ class _SmallCopy(HashingWriter):
 
 
 def _state_behind_link(name: str, directory_fd: int) -> State:
-    """Results follow links, so a link that was sent has changed only if its target has."""
+    """The state of a file, or of a link's target. Results follow links, so a link that was sent has changed only if its
+    target has."""
     try:
         return state_of(os.stat(name, dir_fd=directory_fd))
     except OSError:
