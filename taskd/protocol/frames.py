@@ -32,7 +32,7 @@ class FrameReader:
         """`first_bytes_max` limits the first frame, whose sender is not known yet."""
         self._bytes_max = first_bytes_max
         self._buffer = bytearray()
-        self._needed = _HEAD_BYTES  # bytes needed for the next step; until then nothing is parsed
+        self._needed = _HEAD_BYTES  # nothing is parsed until the buffer has this many bytes
 
     def feed(self, data: bytes | bytearray | memoryview) -> list[Message]:
         """The messages that this data completes. Raises ProtocolError if it is not a valid frame."""

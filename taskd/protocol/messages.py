@@ -17,7 +17,7 @@ PROTOCOL_VERSION = 6  # Nodes with another version are refused: see "Versions" i
 TaskId = Annotated[bytes, Meta(min_length=16, max_length=16)]
 StoreId = Annotated[bytes, Meta(min_length=16, max_length=16)]
 Unsigned = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
-# No cluster changes its leader that often: a higher number is corruption or an attack.
+# No cluster changes its leader 2**48 times, so a higher epoch means corruption or an attack.
 Epoch = Annotated[int, Meta(ge=0, le=(1 << 48) - 1)]
 # UTC seconds until the year 5138. NaN or a far-off time would crash the code that formats it as a date.
 Moment = Annotated[float, Meta(ge=0, le=1e11)]
@@ -28,24 +28,25 @@ Name = Annotated[str, Meta(max_length=255)]
 # No control characters, line breaks, or marks that change the direction of text. This is not str.isprintable, which
 # depends on the version of Python: all nodes must agree.
 _PRINTABLE = r"\A[^\x00-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\ud800-\udfff]*\Z"
-# For names that enter the cluster. Stored rows use Name, because one old row must not stop replication for ever.
+# PrintableName is for names that enter the cluster. Stored rows use Name, because one old row must not stop replication
+# for ever.
 PrintableName = Annotated[str, Meta(max_length=255, pattern=_PRINTABLE)]
 Text = Annotated[str, Meta(max_length=4096)]
 Role = Literal["scheduler", "worker"]
 
-CHUNK_BYTES_MAX = 1 << 20  # Of one part of a relayed body: small enough that heartbeats fit between two parts.
+CHUNK_BYTES_MAX = 1 << 20  # Size of one part of a relayed body: small enough that heartbeats fit between two parts.
 SCHEDULER_HINTS_MAX = 32
 # Attempts on one worker, running or waiting, and in each list of its messages. An event loop handles this many in less
 # than 50 ms.
 ATTEMPTS_MAX = 2000
-GPUS_MAX = 64  # In the Usage of one worker.
+GPUS_MAX = 64  # GPUs in the Usage message of one worker.
 PROGRESS_CHARS_MAX = 200  # A task's progress text fits on one line.
 NODE_PROBLEMS_MAX = 20
 PROBLEM_CHARS_MAX = 1000
 FORGOTTEN_S = 7 * 86_400.0
 FORGOTTEN_MAX = 1000
 METADATA_BYTES_MAX = 256 << 10
-ANSWER_BYTES_AHEAD_MAX = 4 << 20  # Of a relayed answer that its reader has not read yet.
+ANSWER_BYTES_AHEAD_MAX = 4 << 20  # Bytes of a relayed answer that may be sent before the caller has read them.
 
 
 class Part(Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
@@ -143,7 +144,7 @@ class TaskRow(Part, frozen=True):
     owner: Name
     submitted_s: float
     changed_s: float
-    finished_s: float  # 0 while it has not finished
+    finished_s: float  # 0 while the task has not finished
     # The commit id of this row's last change.
     epoch: Epoch
     node_id: Unsigned
@@ -152,7 +153,7 @@ class TaskRow(Part, frozen=True):
     spec: bytes  # msgpack of a TaskSpec
     record: bytes  # msgpack of a Record
     retried_as: bytes = b""  # id of the newest task that a user started as a retry of this one
-    job_number: Annotated[int, Meta(ge=0, lt=1 << 31)] = 0  # of a Slurm job
+    job_number: Annotated[int, Meta(ge=0, lt=1 << 31)] = 0  # the number of a Slurm job; 0 for other tasks
 
     @property
     def commit_id(self) -> CommitId:
@@ -233,9 +234,10 @@ class Offer(Part, frozen=True):
     labels: Annotated[dict[PrintableName, PrintableName], Meta(max_length=1000)]
     types: Annotated[tuple[PrintableName, ...], Meta(max_length=100)]  # Built-in types: command, http.
     handlers: Annotated[tuple[HandlerInfo, ...], Meta(max_length=4096)] = ()
-    # Why the worker takes no tasks now, to follow "is": "paused by alice until 17:30". `slots` is then 0.
+    # Why the worker takes no tasks now, such as "paused by alice until 17:30". The text follows the word "is" in
+    # messages. While it is set, `slots` is 0.
     closed: Text = ""
-    withheld_gpus: Unsigned = 0  # In use outside taskd, and therefore not in `capacity`.
+    withheld_gpus: Unsigned = 0  # GPUs that are in use outside taskd, and therefore not in `capacity`.
 
     @property
     def full_capacity(self) -> dict[str, int]:
@@ -292,7 +294,7 @@ class GpuUsage(Part, frozen=True):
     memory_bytes: Unsigned | None
     memory_used_bytes: Unsigned | None
     load: Fraction | None
-    is_used_outside: bool  # by a program that taskd did not start
+    is_used_outside: bool  # a program that taskd did not start uses this GPU
 
 
 class Assignment(Part, frozen=True):
@@ -332,7 +334,7 @@ class AttemptEnded(Part, frozen=True):
 
     key: AttemptKey
     outcome: Annotated[int, Meta(ge=0, le=255)]
-    started_s: Moment  # 0 if it never started.
+    started_s: Moment  # 0 if the attempt never started.
     ended_s: Moment
     report: bytes = b""
 
@@ -613,7 +615,7 @@ class Started(Message, frozen=True):
 
 
 class Finished(Message, frozen=True):
-    """Outcomes. They are sent again after every reconnect until they are acknowledged."""
+    """The outcomes of attempts. They are sent again after every reconnect until they are acknowledged."""
 
     attempts: Attempts[AttemptEnded]
 
@@ -632,7 +634,7 @@ class Usage(Message, frozen=True):
     cpu_load: Fraction
     memory_bytes: Unsigned
     memory_available_bytes: Unsigned
-    disk_free_bytes: Unsigned | None  # where tasks run
+    disk_free_bytes: Unsigned | None  # free space on the disk where tasks run
     gpus: Annotated[tuple[GpuUsage, ...], Meta(max_length=GPUS_MAX)] = ()
 
 
@@ -684,7 +686,8 @@ _NOW_AND_THEN = 500
 _OFTEN = 10_000
 _DATA = 50_000
 
-# At most twenty heartbeats per second are normal, and more at once after a stall.
+# Each rule has the roles that may send, the limit per second, and the kinds of messages. The limit for pings allows for
+# up to twenty heartbeats per second, and for a burst after a stall.
 _RULES: tuple[tuple[frozenset[Role], int, tuple[type[Message], ...]], ...] = (
     (_BOTH, _SELDOM, (Hello, Goodbye, Problems)),
     (_BOTH, _NOW_AND_THEN, (Ping, Pong, Leading)),

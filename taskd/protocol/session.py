@@ -23,9 +23,9 @@ LATE_HEARTBEATS = 1.5  # After this many heartbeat intervals without a ping, the
 MEASURE_HEARTBEATS = 8
 PING_MOMENTS = 2  # Pings are due at this many moments in each heartbeat interval.
 WINDOW_S = 1.0
-GREETING_BYTES_MAX = 64 << 10  # For everything up to and including the Hello.
-BYTES_PER_S_MAX = 256 << 20  # From one peer. Anything beyond is read in the next second.
-ROUND_TRIPS_KEPT = 8  # The shortest of these gives the best estimate of the clock difference.
+GREETING_BYTES_MAX = 64 << 10  # Bytes that a peer may send up to and including its Hello.
+BYTES_PER_S_MAX = 256 << 20  # Bytes per second from one peer. Further bytes are read in the next second.
+ROUND_TRIPS_KEPT = 8  # The shortest of the kept round trips gives the best estimate of the clock difference.
 
 _OWN = frozenset({msg.Hello, msg.Ping, msg.Pong, msg.Goodbye})  # Messages for the session itself.
 
@@ -91,10 +91,10 @@ class PeerSession:
         self.peer: msg.NodeInfo | None = None
         self.goodbye: str | None = None
         self.taken_by = ""  # the name of another node that has our node id: the peer itself, or a node that it knows
-        self.is_copy = False  # that node runs from a copy of our disk
+        self.is_copy = False  # the node `taken_by` runs from a copy of our disk
         self.mismatch: Mismatch | None = None  # why the peer's hello was refused
         self.is_itself = False  # the peer is this same process
-        self.answered = 0  # the greatest number of our pings that was answered
+        self.answered = 0  # the number of our newest ping that the peer has answered
         self.round_trip_s: float | None = None
         self.clock_offset_s: float | None = None
         self._node = node
@@ -112,8 +112,9 @@ class PeerSession:
         self._ping_due = now + heartbeat_s
         self._ping_number = 0
         self._pinged = now
-        self._ping_sent: tuple[int, float, float] | None = None  # number, now, UTC
-        self._round_trips: list[tuple[float, float]] = []  # seconds, difference of the peer's clock
+        # Our last ping: its number, monotonic time and UTC time.
+        self._ping_sent: tuple[int, float, float] | None = None
+        self._round_trips: list[tuple[float, float]] = []  # each round trip in seconds, with the peer's clock offset
         self._outgoing: list[bytes] = [encode(msg.Hello(msg.PROTOCOL_VERSION, cluster, node))]
 
     def to_send(self) -> list[bytes]:
@@ -209,7 +210,8 @@ class PeerSession:
         _, sent, sent_utc = self._ping_sent
         self._ping_sent = None
         round_trip_s = now - sent
-        # The peer read its clock somewhere in between: half-way is the best guess (RFC 5905, without its filters).
+        # The peer read its clock at some time during the round trip. Half-way is the best guess (RFC 5905, without its
+        # filters).
         self._round_trips.append((round_trip_s, message.sent_s - (sent_utc + round_trip_s / 2)))
         del self._round_trips[:-ROUND_TRIPS_KEPT]
         self.round_trip_s, self.clock_offset_s = min(self._round_trips)
