@@ -29,7 +29,8 @@ def minutes_closed(hours: Iterable[str], local: datetime) -> int:
         assert found is not None, text
         first, last, start, end = found.groups()
         begins = _minutes(start or "00:00")
-        length = (_minutes(end or "24:00") - begins - 1) % _DAY_MINUTES + 1  # Equal times: a whole day.
+        # If start and end are equal, the range lasts a whole day.
+        length = (_minutes(end or "24:00") - begins - 1) % _DAY_MINUTES + 1
         first_day = _DAYS.index(first)
         for day in range(first_day, first_day + (_DAYS.index(last or first) - first_day) % 7 + 1):
             since = (minute - day * _DAY_MINUTES - begins) % _WEEK_MINUTES

@@ -17,7 +17,8 @@ from msgspec import Struct
 from taskd.values import duration_s, format_duration, format_size, size_bytes
 
 PATH_BYTES_MAX = 4095  # PATH_MAX of Linux, without its closing zero.
-# Part of every cluster key. If a user gives a key instead of the path of its file, errors must not show the key.
+# Every cluster key contains this text. If a user gives a key instead of the path of its file, errors must not show the
+# key.
 KEY_MARK = "-key-v1:"
 _SWITCH = {**dict.fromkeys(("true", "yes", "on", "1"), True), **dict.fromkeys(("false", "no", "off", "0"), False)}
 _ADDRESS = re.compile(r"(?:\[(?P<ip6>[0-9A-Fa-f:.]+(?:%[\w.-]+)?)\]|(?P<host>[^\s:\[\]/]*))(?::(?P<port>[0-9]{1,5}))?")
@@ -80,7 +81,7 @@ def _within(
         try:
             return parse(text)
         except ValueError:
-            raise ValueError from None  # `allowed` is explanation enough.
+            raise ValueError from None  # The error needs no text of its own: `allowed` explains enough.
 
     def read(value: Any) -> Any:
         found = from_text(value) if has_unit and isinstance(value, str) else value

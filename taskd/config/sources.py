@@ -15,8 +15,10 @@ from taskd.config.rules import KEY_MARK, Rule, did_you_mean
 from taskd.errors import ConfigError
 
 FILE_BYTES_MAX = 1 << 20  # A larger file is probably not a configuration file.
-LINE_DOTS_MAX = 2000  # The parser's memory grows with the square of a key's parts. 256 addresses have 768 dots.
-SHOWN_CHARS_MAX = 80  # Of a wrong value in an error.
+# Dots in one line. The TOML parser's memory grows with the square of the number of a key's dotted parts. A valid list
+# of 256 addresses has 768 dots.
+LINE_DOTS_MAX = 2000
+SHOWN_CHARS_MAX = 80  # Characters of a wrong value that an error shows.
 # Variables of clients, tasks and tests. They are not settings, but a daemon may inherit them.
 OTHER_VARIABLES = frozenset({
     "TASKD_ACCESS", "TASKD_ARRAY_ID", "TASKD_ATTEMPT", "TASKD_DEBUG", "TASKD_ERROR_FILE", "TASKD_FAILPOINT",
@@ -58,7 +60,7 @@ class Sources:
             return
         try:
             sections = tomllib.loads(raw.decode())
-        # From TOML, from UTF-8, or from a number with thousands of digits.
+        # The cause is invalid TOML, invalid UTF-8, or a number with thousands of digits.
         except (ValueError, RecursionError) as error:
             self._problem("", f"{path}: is not valid TOML: {_printable(str(error))}")
             return
