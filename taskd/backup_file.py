@@ -29,11 +29,11 @@ class Manifest(Struct, frozen=True):
 
     format: int
     made: str  # ISO 8601, UTC
-    version: str  # of the taskd that made the backup
+    version: str  # the version of taskd that made the backup
     cluster: str
     node_id: int
     node_name: str
-    store_id: str  # of the database that was copied, 32 hexadecimal digits
+    store_id: str  # the id of the database that was copied, 32 hexadecimal digits
     schema: int  # version of the database
     bytes: int
     sha256: str

@@ -13,7 +13,7 @@ from zoneinfo import ZoneInfo
 
 from cronsim import CronSim, CronSimError
 
-# Names in other programs, and what to write here.
+# Shortcuts that other cron programs accept, and the pattern to write in taskd instead.
 INSTEAD = {"@hourly": "0 * * * *", "@daily": "0 0 * * *", "@weekly": "0 0 * * sun", "@monthly": "0 0 1 * *"}
 EXAMPLE = "'30 2 * * *' is 02:30 every night: minute, hour, day, month, day of the week"
 
@@ -40,7 +40,7 @@ def find_next(pattern: str, zone: str, moment_s: float) -> float:
         reasons = {1: " (put the whole pattern in quotes)", 6: " (there is none for seconds)"}
         raise ValueError(f"{pattern!r} does not have five fields{reasons.get(len(fields), '')}. Example: {EXAMPLE}")
     if "*" in fields[1] or "/" in fields[1]:
-        fields.insert(0, "0")  # With seconds, cronsim goes by elapsed time.
+        fields.insert(0, "0")  # With a field for seconds, cronsim counts elapsed time.
     else:
         fields[0] = fields[0].replace("*", "0-59")  # A star in the minutes would also make cronsim use elapsed time.
     try:

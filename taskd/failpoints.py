@@ -23,7 +23,7 @@ class _Trap:
             raise ValueError(f"{VARIABLE} must be NAME or NAME:COUNT, COUNT from 1 on, not {wanted!r}")
 
     def hit(self, name: str, *, with_parent: bool = False) -> None:
-        """See the function with the same name."""
+        """Like the module's function `hit`."""
         if name != self._name:
             return
         self._hits_left -= 1
@@ -35,7 +35,7 @@ class _Trap:
 
 
 def hit(name: str, *, with_parent: bool = False) -> None:
-    """The process has reached the point `name`. If that kills it, `with_parent` first kills its parent."""
+    """Mark the failpoint `name`. If the process is killed here and `with_parent` is set, its parent is killed first."""
 
 
 if os.environ.get(VARIABLE):

@@ -39,7 +39,7 @@ class HandlerError(Exception):
 
 
 class Input(msgspec.Struct, frozen=True):
-    """How a task ended that the running task waited for. An array gives one Input for each entry.
+    """The outcome of a task that the running task waited for. An array gives one Input for each entry.
 
     Attributes:
         id: The id of the task.
@@ -134,7 +134,8 @@ def checked_fraction(fraction: float | None) -> float | None:
 _running: contextvars.ContextVar[Callable[[], Current]] = handler_call
 _secrets: contextvars.ContextVar[Mapping[str, str]] = contextvars.ContextVar("taskd_secrets", default={})  # noqa: B039  # never changed
 enter_secrets = _secrets.set  # For handler processes: sets the secrets of the current call.
-enter = _running.set  # For handler processes: sets the function that describes the current call. It is rarely called.
+# Handler processes call this to set the function that describes the current call. That function is rarely called.
+enter = _running.set
 
 
 def current() -> Current:
@@ -213,7 +214,10 @@ class Handler:
 
     @cached_property
     def parameters(self) -> Parameters:
-        """Made on first use, because a hint may name a class further down in its module. Raises UnusableHint."""
+        """The parameters, read on first use because a hint may name a class further down in its module.
+
+        Raises UnusableHint.
+        """
         return Parameters(self.function, takes_params=self._takes_params)
 
 

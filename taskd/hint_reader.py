@@ -1,4 +1,4 @@
-"""One type hint: it turns the JSON of a parameter into a value.
+"""Reads the JSON of one parameter into a value, according to its type hint.
 
 msgspec reads the JSON, unless the hint uses pydantic; then pydantic does. A hint that neither can use is an error.
 """
@@ -23,7 +23,7 @@ from taskd.json_form import class_name, to_json
 
 _PYDANTIC_PACKAGES = ("pydantic", "pydantic_core", "annotated_types")
 _PYDANTIC_VERSION_MIN = (2, 12)  # The first version whose `validate_json` has `extra`.
-_SCALAR_NAMES = {str: "string", int: "integer", float: "number"}  # in JSON Schema
+_SCALAR_NAMES = {str: "string", int: "integer", float: "number"}  # the names of these types in JSON Schema
 
 
 class HintReader:
@@ -140,7 +140,7 @@ def _without_paths_next_to_text(hint: Any) -> Any:
     return typing.Union[others]  # noqa: UP007  # made at run time
 
 
-class _EnumStandIn(abc.ABC):  # for `register`
+class _EnumStandIn(abc.ABC):  # An ABC, because `_stand_in_for_enum` needs `register`.
     """Replaces an enum that msgspec refuses, so that msgspec asks `_from_json` for the member."""
 
     members: ClassVar[list[enum.Enum]]
@@ -155,7 +155,7 @@ class _EnumStandIn(abc.ABC):  # for `register`
 
 
 def _stand_in_for_enum(hint: Any) -> Any:
-    """msgspec reads an enum only if its values are all text or all integers."""
+    """Replace an enum by an _EnumStandIn unless its values are all text or all integers, as msgspec requires."""
     if not _is_subclass(hint, enum.Enum):
         return hint
     members = list(hint.__members__.values())
@@ -200,7 +200,8 @@ def _schema_of(kind: type) -> dict[str, Any]:
 
 
 def _from_json(hint: Any, value: Any) -> Any:
-    """Raises TypeError and ValueError, which msgspec reports together with the place."""
+    """msgspec's hook for types that it does not know. Raises TypeError and ValueError, which msgspec reports together
+    with the place."""
     kind = typing.get_origin(hint) or hint
     if kind is object:
         return value
@@ -255,7 +256,8 @@ def _pydantic_reader(hint: Any, parts: list[Any]) -> Callable[[Any], Any]:
         raise TypeError(f"pydantic {pydantic.VERSION} is too old; install 2.12 or newer")
     # By default pydantic drops unknown fields silently. "forbid" would overrule every model in the hint.
     extra = None if any(map(_sets_extra, parts)) else "forbid"
-    # Inside a list, because pydantic accepts no `config` for a bare model. A model keeps its own configuration.
+    # The hint is wrapped in a list, because pydantic accepts no `config` for a bare model. A model keeps its own
+    # configuration.
     try:
         adapter = pydantic.TypeAdapter(list[hint], config={"val_json_bytes": "base64"})
     except pydantic.PydanticSchemaGenerationError:

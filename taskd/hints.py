@@ -19,8 +19,8 @@ from taskd.hint_reader import HintReader, decoder_for, is_pydantic_field, schema
 from taskd.param_schema import SCHEMA_BYTES_MAX, Checker, wrong_params
 
 _NO_PARAMS = b"{}"
-_REQUIRED = inspect.Parameter.empty  # As a default: the parameter has none.
-_OMITTED = object()  # As a default: the function does not get this keyword.
+_REQUIRED = inspect.Parameter.empty  # The `default` of a parameter that has no default.
+_OMITTED = object()  # The `default` of a keyword that is not passed to the function if the params lack it.
 _split = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
@@ -39,7 +39,7 @@ class Parameters:
         """With `takes_params`, the first parameter gets all params as one value. Raises UnusableHint."""
         self._takes_params = takes_params
         self._named: dict[str, _Parameter] = {}
-        self._extra: HintReader | None = None  # of **keywords
+        self._extra: HintReader | None = None  # reads the values for **keywords, if the function has them
         declared = list(inspect.signature(function).parameters.values())
         if takes_params:
             whole = _parameters_for(function, declared[0])[0].reader if declared else HintReader(Any)
@@ -54,7 +54,8 @@ class Parameters:
             self._decode = decoder_for(kind)
         schema = schema_for(kind)
         _allow_combined_flags(schema, readers)
-        # msgspec silently drops unknown fields of dataclasses and TypedDicts, so these also get the leader's check.
+        # msgspec silently drops unknown fields of dataclasses and TypedDicts. So params with such types also go through
+        # the Checker that the leader uses.
         needs_check = _close_objects(schema, keeps_root_open=self._extra is not None)
         text = msgspec.json.encode(schema)
         self._checker = Checker(text) if needs_check else None
@@ -148,7 +149,7 @@ class _Parameter:
     name: str
     reader: HintReader
     default: Any
-    takes_other_names: bool = False  # as **keywords does
+    takes_other_names: bool = False  # the parameter accepts any further names, as **keywords does
 
 
 def _parameters_for(function: Callable[..., Any], declared: inspect.Parameter) -> list[_Parameter]:

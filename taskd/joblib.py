@@ -28,7 +28,7 @@ from taskd.futures.executor import Executor
 
 # Options that joblib passes to every backend. They matter only on a single machine.
 FOR_ONE_MACHINE = ("prefer", "require", "max_nbytes", "temp_folder", "mmap_mode", "verbose", "context")
-# Options whose effect depends on the moment at which the Executor is made.
+# An Executor with one of these options is not reused, because their effect depends on when it is made.
 FOR_ONE_USE = ("initializer", "send", "after")
 
 _reusable: dict[str, Executor] = {}  # the last Executor, by its arguments

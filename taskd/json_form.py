@@ -62,7 +62,8 @@ def _refuse_equal_keys(text: bytes) -> None:
     """Keys such as 1 and "1", or Path("a") and "a", become the same text, and a reader keeps only one of them."""
     if b',"' not in text:  # No object has a second key.
         return
-    if len(msgspec.json.encode(msgspec.json.decode(text))) < len(text):  # Only then is the slow search needed.
+    # Decoding drops repeated keys, so the slow search is needed only if the text gets shorter.
+    if len(msgspec.json.encode(msgspec.json.decode(text))) < len(text):
         json.loads(text, object_pairs_hook=_refuse_repeated_key)
 
 

@@ -20,10 +20,10 @@ DEPTH_MAX = 32
 ROUNDS_MAX = 3  # How many levels of a recursive definition are checked.
 NODES_MAX = 2000  # Parts of a schema that are looked at.
 OBJECTS_MAX = 200  # Objects with named fields. Each becomes a class, which takes 50 microseconds to make.
-VALUES_MAX = 1000  # Of an enumeration.
-SHOWN_NAMES_MAX = 20  # Known names in the message about an unknown one.
+VALUES_MAX = 1000  # Values in one enumeration.
+SHOWN_NAMES_MAX = 20  # Valid parameter names that the error about an unknown name lists.
 
-_NOTHING = b"{}"  # What a task without params is called with.
+_NOTHING = b"{}"  # The params of a task that has none.
 _INT_MIN = -(1 << 63)  # The range of bounds that msgspec accepts.
 _INT_MAX = (1 << 63) - 1
 
@@ -38,7 +38,7 @@ class Checker:
 
     def __init__(self, schema: bytes) -> None:
         self._decode: Callable[[bytes], Any] | None = None
-        self._names: tuple[str, ...] | None = None  # of the params, where they are known
+        self._names: tuple[str, ...] | None = None  # the names of the params, if the schema lists them
         if len(schema) > SCHEMA_BYTES_MAX:
             return
         try:
@@ -69,7 +69,7 @@ def wrong_params(error: Exception, names: tuple[str, ...] | None = None) -> str:
     """Reword an error of msgspec about params. `names` are the parameters that the handler knows."""
     if isinstance(error, RecursionError):
         return "params: nested too deeply"
-    if not isinstance(error, msgspec.ValidationError):  # No JSON at all.
+    if not isinstance(error, msgspec.ValidationError):  # The params are not valid JSON.
         # The wording differs between versions of msgspec, and is not always readable.
         return "params: no valid UTF-8" if "utf-8" in str(error).lower() else f"params: {error}"
     found = _PLACE.fullmatch(str(error))
@@ -109,7 +109,7 @@ class _Builder:
     def __init__(self, root: Any) -> None:
         definitions = root.get("$defs") if isinstance(root, dict) else None
         self._definitions: dict[str, Any] = definitions if isinstance(definitions, dict) else {}
-        self._open: Counter[str] = Counter()  # definitions that are being made
+        self._open: Counter[str] = Counter()  # the definitions that are being converted, to detect recursion
         self._nodes = 0
         self._objects = 0
 
@@ -162,7 +162,7 @@ class _Builder:
             case "integer" | "number":
                 return _limited(_SCALARS[kind], _number_bounds(schema))
             case "string" if schema.get("format") == "decimal":
-                return str | float  # A handler takes both.
+                return str | float  # A handler accepts a Decimal as text or as a number.
             case "string" if "contentEncoding" not in schema:
                 return _limited(str, _length_bounds(schema, "minLength", "maxLength"))
         return _SCALARS.get(kind, Any) if isinstance(kind, str) else Any
@@ -199,7 +199,7 @@ class _Builder:
     def _array(self, schema: dict[str, Any], depth: int) -> Any:
         bounds = _length_bounds(schema, "minItems", "maxItems")
         if schema.get("uniqueItems"):
-            bounds.pop("max_length", None)  # A set in the handler counts equal items once.
+            bounds.pop("max_length", None)  # The handler gets a set, so a longer list with duplicates may still fit.
         prefix = schema.get("prefixItems")
         if not isinstance(prefix, list):
             item: Any = self.type_of(schema.get("items"), depth + 1)
@@ -207,7 +207,7 @@ class _Builder:
         if prefix and bounds == {"min_length": len(prefix), "max_length": len(prefix)}:
             items = tuple(self.type_of(part, depth + 1) for part in prefix)
             return tuple[items]  # type: ignore[valid-type]  # made at run time
-        return _limited(list[Any], bounds)  # Some may be missing, or more may follow.
+        return _limited(list[Any], bounds)  # Some of the `prefixItems` may be missing, or more items may follow.
 
     # -- Alternatives --------------------------------------------------------------------------------------------------
 

@@ -15,12 +15,12 @@ from taskd.errors import ConfigError, NoDaemon
 
 CONFIG_NAME = "taskd.toml"
 KEY_NAME = "cluster.key"
-# For the first daemon on a machine. If it is in use, a daemon uses the socket name of its role.
+# The socket of the first daemon on a machine. If this name is in use, a daemon uses the socket name of its role.
 SOCKET_NAME = "taskd.sock"
 ROLE_SOCKET_NAMES = {"scheduler": "taskd-scheduler.sock", "worker": "taskd-worker.sock"}
 SOCKET_NAMES = (SOCKET_NAME, *ROLE_SOCKET_NAMES.values())
 SOCKET_VARIABLE = "TASKD_SOCKET"
-ACCESS_VARIABLE = "TASKD_ACCESS"  # A file with the access to a daemon on another machine.
+ACCESS_VARIABLE = "TASKD_ACCESS"  # Names the access file for a daemon on another machine.
 
 NAMED = f"with --socket or {SOCKET_VARIABLE}"
 
@@ -169,7 +169,7 @@ def answers(path: str) -> bool:
         try:
             probe.connect(path)
         except (BlockingIOError, TimeoutError):
-            return True  # Its queue of connections is full: it is busy, not dead.
+            return True  # The listener's queue of connections is full: the process is busy, not dead.
         except PermissionError:
             raise
         except OSError:

@@ -14,7 +14,7 @@ from pathlib import Path
 from taskd.errors import ConfigError
 
 FILE_CHARS_MAX = 1 << 20
-LOCK_WAIT_S = 5.0  # Such a lock is only held while a small file is written.
+LOCK_WAIT_S = 5.0  # Time to wait for the lock of `changing`, which is only held while a small file is written.
 
 
 def read_private(path: Path) -> str | None:
@@ -83,7 +83,7 @@ def sync_directory(directory: Path) -> None:
 
 
 def _give(file: int, directory: Path) -> None:
-    """In the directory of a service's user, root gives new files to that user."""
+    """If root creates a file in the directory of a service's user, make that user the file's owner."""
     if os.geteuid() == 0:
         owner = directory.stat()
         os.fchown(file, owner.st_uid, owner.st_gid)
@@ -101,7 +101,7 @@ def try_lock(path: Path) -> int | None:
     file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        with contextlib.suppress(OSError):  # The disk is full. The process id is only for people.
+        with contextlib.suppress(OSError):  # A full disk is harmless here: only people read the process id.
             os.ftruncate(file, 0)
             os.write(file, os.fsencode(f"{os.getpid()} {os.uname().nodename}\n"))
         _give(file, path.parent)

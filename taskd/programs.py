@@ -75,7 +75,7 @@ def _cause(error: OSError, program: str) -> str:
 
 
 def _missing_part(program: str) -> str:
-    """The file exists, but the kernel reports that something else does not."""
+    """Explain why the kernel reports "no such file" although the program exists."""
     interpreter = _interpreter(program)
     if not interpreter:
         return "its dynamic loader does not exist on this worker: it was built for another system"

@@ -8,8 +8,8 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Any
 
-# In a call of a handler: the function that returns its `Current`. One process makes many calls, so these have no
-# TASKD_TASK_ID.
+# During a call of a handler, this holds the function that returns the call's `Current`. Handlers have no TASKD_TASK_ID,
+# because one process makes many calls.
 handler_call: ContextVar[Callable[[], Any]] = ContextVar("taskd_running")
 
 

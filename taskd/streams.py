@@ -54,7 +54,7 @@ class TerminalFilter:
 
     def __init__(self) -> None:
         self._decoder = codecs.getincrementaldecoder("utf-8")("backslashreplace")
-        self._begun = ""  # a sequence without its end
+        self._begun = ""  # the start of a control sequence whose end has not arrived
 
     def feed(self, data: bytes) -> bytes:
         """Take in bytes and return what can be printed. An incomplete sequence or character is held back."""

@@ -33,12 +33,13 @@ PROGRAMS = {
 
 _LOADER_PREFIX = "_PYI_"
 _LIBRARIES = "LD_LIBRARY_PATH"
-_LIBRARIES_BEFORE = "LD_LIBRARY_PATH_ORIG"  # The value before the loader has set it.
+_LIBRARIES_BEFORE = "LD_LIBRARY_PATH_ORIG"  # The loader saves the original LD_LIBRARY_PATH here.
 
 _PR_SET_PDEATHSIG = 1
 
-# Not with -m, because processes that `multiprocessing` starts for a handler would then load this program again. The
-# directory is added at the end of the path, so that files next to the package do not hide Python's own modules.
+# The code that starts an internal program. `python -m` is not used, because processes that `multiprocessing` starts for
+# a handler would then load this program again. The package's directory is added at the end of the path, so that files
+# next to the package do not hide Python's own modules.
 _START = (
     "import sys; sys.path.append(sys.argv.pop(1)); "
     "from importlib import import_module; import_module(sys.argv.pop(1)).main(sys.argv[1:])"
@@ -64,7 +65,7 @@ def command(program: str, *arguments: object) -> list[str]:
 
 
 def environment(base: Mapping[str, str]) -> dict[str, str]:
-    """`base` for such a process, with the variables that the loader of the executable needs."""
+    """The environment for an internal program: `base`, plus the variables that the loader of the executable needs."""
     return {**base, **_loader_variables}
 
 
@@ -100,7 +101,8 @@ def main() -> None:
 
     # The signatures differ only in the names of parameters, which no caller uses as keywords.
     util.spawnv_passfds = _spawn  # type: ignore[assignment]
-    # As after `python -c`. Otherwise such processes would look for a file with this name, which does not exist.
+    # Remove `__main__.__file__`, as under `python -c`. Otherwise processes of `multiprocessing` would look for that
+    # file, which does not exist.
     vars(sys.modules["__main__"]).pop("__file__", None)
     freeze_support()  # Processes that handlers start with `multiprocessing` end here.
     if is_internal:
@@ -114,7 +116,7 @@ def main() -> None:
 
 def _spawn(path: bytes, args: list[bytes | str], passfds: Sequence[int]) -> int:
     """Start a process for `multiprocessing`, with the variables that it needs to find the unpacked modules."""
-    # A duplicate in the same place is inherited. Everything else is closed as usual.
+    # Duplicating a descriptor onto itself makes the child inherit it. All other descriptors are closed as usual.
     inherited = [(os.POSIX_SPAWN_DUP2, fd, fd) for fd in passfds]
     return os.posix_spawn(path, args, environment(os.environ), file_actions=inherited)
 

@@ -17,7 +17,7 @@ from taskd.private_files import changing, read_private, save_private
 
 Role = Literal["user", "admin", "read-only"]
 
-PREFIX = "taskd_"  # So that people, and tools that look for leaked secrets, recognise a token.
+PREFIX = "taskd_"  # The prefix lets people, and tools that look for leaked secrets, recognise a token.
 SECRET_BYTES = 32
 TOKENS_MAX = 1000
 
@@ -39,7 +39,7 @@ class Token(Struct, frozen=True):
         return self.sha256[:16]
 
     def is_over(self, now_s: float) -> bool:
-        """Whether it has expired."""
+        """Whether the token has expired."""
         return bool(self.expires_s) and self.expires_s <= now_s
 
 

@@ -17,11 +17,12 @@ from taskd.private_files import sync_directory
 
 DIRECTORY = "/var/lib/taskd-tasks/users"
 NAMES = tuple(f"taskd-task-{number:02}" for number in range(1, 65))  # systemd/sysusers.conf makes them.
-FROM_WORKERS_MAX = 48  # A worker key can invent owners, and must not use up the pool.
+# Pool users that can be lent to the origin "worker". A worker key can invent owners, and must not use up the pool.
+FROM_WORKERS_MAX = 48
 
 
 class Lease(NamedTuple):
-    """Whose tasks a user runs. `origin` is "scheduler" or "worker"."""
+    """The owner and origin of the tasks that a pool user runs. `origin` is "scheduler" or "worker"."""
 
     owner: str
     origin: str

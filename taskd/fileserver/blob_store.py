@@ -36,7 +36,7 @@ FOR_EVER_S = 3660 * 86_400.0  # If finished tasks are kept for ever, their archi
 RELEASED_S = 0.0  # A released archive gets this time of last use, so that it counts as expired.
 USER_SHARE = 0.75  # One user's share of the space that the others leave, so the next user always finds space.
 USERS_SENT_SHARE = 0.85  # The part of the store that users' uploads may fill. Administrators can send more.
-# The part of the store that any uploads may fill. The rest is for results, so that they always find space.
+# The part of the store that submitted files may fill. The rest is for results, so that they still fit.
 SENT_SHARE = 0.9
 SOURCE_SHARE = 0.25  # The part of the store that one machine with only a worker key may fill.
 FILE_BYTES = 4096  # What a file takes in addition to its content, so that the number of archives is bounded too.
