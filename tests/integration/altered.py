@@ -1,7 +1,8 @@
 """`python -m tests.integration.altered`: taskd with another version, with a clock that a test sets, or with a bug.
 
 ALTERED_VERSION and ALTERED_PROTOCOL are the versions. ALTERED_CLOCK names a file with the seconds to add to UTC.
-With ALTERED_RUN_QUEUE, the worker accepts tasks and never starts them.
+With ALTERED_RUN_QUEUE, the worker accepts tasks and never starts them. ALTERED_IDLE_S is the time after which
+an idle reservation is a problem.
 """
 
 from __future__ import annotations
@@ -12,12 +13,14 @@ import time
 from pathlib import Path
 
 from taskd import version
+from taskd.core.leader import stalls
 from taskd.core.worker.run_queue import RunQueue
 from taskd.protocol import messages
 
 if __name__ == "__main__":
     version.VERSION = os.environ.get("ALTERED_VERSION", version.VERSION)
     messages.PROTOCOL_VERSION = int(os.environ.get("ALTERED_PROTOCOL", messages.PROTOCOL_VERSION))
+    stalls.IDLE_RESERVATION_S = float(os.environ.get("ALTERED_IDLE_S", stalls.IDLE_RESERVATION_S))
     if clock := os.environ.get("ALTERED_CLOCK"):
         real_time = time.time
         time.time = lambda: real_time() + float(Path(clock).read_text())

@@ -200,3 +200,37 @@ def test_a_gpu_driver_that_fails(fresh: Cluster, tmp_path: Path) -> None:
     assert_shown(head, "gpu", "Driver/library version mismatch")
     program.write_text("#!/bin/sh\ncase $1 in --query-gpu*) echo 0, GPU-1, 8192, 0, 0, T4; esac")
     assert_leaves(head, "gpu")
+
+
+def test_a_worker_of_another_cluster_and_a_cluster_without_workers(fresh: Cluster) -> None:
+    address = f"127.0.0.1:{free_port()}"
+    head = fresh.add("head", "scheduler", "--listen", address, env=NO_MDNS).start()
+    worker = add_worker(fresh, address).start(wait=False, env={"TASKD_NODE_CLUSTER": "other"})
+    assert_shown(head, "other_cluster", "belongs to the cluster 'other'")
+    assert_shown(head, "no_worker", "no worker is connected")
+    worker.stop()
+    worker.start()
+    assert_all_well(head)
+
+
+@pytest.mark.usefixtures("altered")
+def test_a_worker_whose_clock_is_ahead(fresh: Cluster, tmp_path: Path) -> None:
+    (tmp_path / "clock").write_text("120")
+    head, address = start_head(fresh)
+    worker = add_worker(fresh, address).start(env={"ALTERED_CLOCK": str(tmp_path / "clock")})
+    assert_shown(head, "clock_offset", "the clock is 2m ahead of that of head")
+    worker.stop()
+    worker.start()
+    assert_all_well(head)
+
+
+@pytest.mark.usefixtures("altered")
+def test_a_reservation_that_keeps_a_slot_idle(fresh: Cluster) -> None:
+    head, _ = start_head(fresh, {"TASKD_WORKER_SLOTS": "2", "TASKD_WORKER_CPUS": "2", "ALTERED_IDLE_S": "3"})
+    (endless,) = head.submit({"argv": ["sleep", "infinity"]})
+    eventually(lambda: head.ok("GET", f"/v1/tasks/{endless}")["state"] == "running")
+    waiting = head.submit({"argv": ["true"], "cpus": 2, "priority": 1}, {"argv": ["true"]})
+    assert_shown(head, "idle_reservation", "a slot stays idle while tasks wait")
+    head.ok("POST", f"/v1/tasks/{endless}/cancel")
+    head.wait(waiting)
+    assert_all_well(head)
