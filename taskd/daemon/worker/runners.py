@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import importlib.metadata
 import os
 import pwd
 import time
 from collections.abc import AsyncIterator, Callable
+from functools import cache
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -29,6 +31,7 @@ from taskd.daemon.worker.software import Software
 from taskd.daemon.worker.thread_counts import with_thread_counts
 from taskd.daemon.worker.usage import UsageMeter
 from taskd.errors import ConfigError
+from taskd.handler import ENTRY_POINTS
 from taskd.protocol.messages import AttemptEnded, AttemptStarted, Offer, Problem
 from taskd.runner.base import WorkerContext, base_environment
 from taskd.runner.commands import CommandRunner
@@ -217,10 +220,16 @@ class WorkerRunners:
         """Why this worker cannot run some tasks, or any."""
         return [
             *self.health.problems(),
-            *map(_handler_problem, self.pool.problems),
+            *self._handler_problems(),
             *self._software.problems,
             *self.gpus.problems(),
         ]
+
+    def _handler_problems(self) -> list[Problem]:
+        """A worker without handlers still starts a process to look for them. If that fails, nothing is missing."""
+        if self.pool.problems and (self._settings.handlers or _has_installed_handlers()):
+            return [_handler_problem(text) for text in self.pool.problems]
+        return []
 
     def read_output(
         self, task_id: bytes, attempt: int, stream: str, offset: int, follow: bool
@@ -251,6 +260,11 @@ def task_user(settings: WorkerSection) -> str:
         return ""
     log("info", "tasks do not run as root; [worker] task_user sets their user", user=USUAL_TASK_USER)
     return USUAL_TASK_USER
+
+
+@cache
+def _has_installed_handlers() -> bool:
+    return bool(importlib.metadata.entry_points(group=ENTRY_POINTS))
 
 
 def _handler_problem(text: str) -> Problem:
