@@ -125,11 +125,14 @@ async def test_reads_are_answered_while_a_commit_waits_for_a_copy(server: Server
     server.psql("ALTER SYSTEM SET synchronous_standby_names = 'gone'")
     server.psql("SELECT pg_reload_conf()")
     try:
-        writing = asyncio.create_task(store.commit(commit([task_row(2)])))
-        waits = "SELECT EXISTS (SELECT FROM pg_stat_activity WHERE wait_event = 'SyncRep')"
-        await asyncio.to_thread(eventually, lambda: server.psql(waits) == "t")
+        waiting = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
+        for number in range(2, 1000):  # Until the server has read its configuration.
+            writing = asyncio.create_task(store.commit(commit([task_row(number)])))
+            await asyncio.to_thread(eventually, lambda task=writing: task.done() or server.psql(waiting))
+            if not writing.done():
+                break
         async with asyncio.timeout(20):  # Each read has a connection of its own.
-            found = await asyncio.gather(*(store.existing([task_id(1), task_id(2)]) for _ in range(4)))
+            found = await asyncio.gather(*(store.existing([task_id(1), task_id(number)]) for _ in range(4)))
         assert found == [{task_id(1)}] * 4
     finally:
         server.psql("ALTER SYSTEM RESET synchronous_standby_names")
