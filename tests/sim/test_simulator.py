@@ -31,6 +31,8 @@ def test_every_invariant_holds_in_random_worlds(first: int) -> None:
         pytest.param(3034, id="a retry comes twice while its rows are read"),
         pytest.param(3897, id="a shared database loses the last commits of two leaders"),
         pytest.param(5591, id="a merge purges a task that counted for its queue"),
+        pytest.param(6309, id="a merge resumes a drained worker"),
+        pytest.param(7759, id="a standby leads after it has followed only a part of a purge"),
     ],
 )
 def test_seeds_that_once_broke_an_invariant_pass(seed: int) -> None:

@@ -306,6 +306,6 @@ class WorkerRegistry:
     def load_row(self, row: NodeRow) -> None:
         """Remember a worker from before the restart."""
         worker = self.known(row.node_id, row.name)
-        worker.drain_reason = row.drain_reason
+        worker.drain(row.drain_reason)  # Another leader may have resumed the worker, so placement must look again.
         worker.seen_s = row.seen_s
         worker.has_stopped = row.has_stopped

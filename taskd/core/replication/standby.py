@@ -42,7 +42,6 @@ class Standby:
         self._metadata = metadata
         self._page_number = 1  # the number of the next expected page
         self._streamed_lsn = 0  # the last commit of the leader's term that arrived completely
-        self._swept = False
         self._is_in_parts = False  # only a part of the last commit has arrived
         # Changes that arrive while we catch up. Pages that were read earlier do not include them.
         self._covered_meanwhile: list[msg.CommitId] = []
@@ -61,7 +60,6 @@ class Standby:
         self.in_sync_since = None
         self._page_number = 1
         self._streamed_lsn = 0
-        self._swept = False
         self._is_in_parts = False
         self._covered_meanwhile = []
         self._purged_meanwhile = set()
@@ -110,22 +108,21 @@ class Standby:
         for node in page.nodes:
             self._nodes.write(node)
         self._metadata.learn(page.metadata)
+        given_lsn = VersionVector(page.version_vector).lsn_of(page.term)
         if page.present is not None:
             outbox.follow_purge(Purge(page.after, page.until, page.present, page.version_vector))
-            self._swept = True
+            # With each page, because this node may lead before the last one. It must then pass on these purges.
+            outbox.remember_purge(msg.CommitId(page.term, given_lsn))
         if not page.is_last:
             if page.rows:
                 outbox.expect_unreplicated(has_unreplicated=True)
             self._answer(msg.PageTaken(page.term, page.number))
             return
         outbox.see(page.version_vector)
-        given_lsn = VersionVector(page.version_vector).lsn_of(page.term)
         self._streamed_lsn = max(self._streamed_lsn, given_lsn)
         outbox.see([*self._covered_meanwhile, msg.CommitId(page.term, self._streamed_lsn)])
         self._covered_meanwhile = []
         self._purged_meanwhile = set()
-        if self._swept:
-            outbox.remember_purge(msg.CommitId(page.term, given_lsn))
         outbox.expect_unreplicated(has_unreplicated=self._is_in_parts)
         self.stage = Stage.IN_SYNC
         self.in_sync_since = now
