@@ -16,6 +16,7 @@ TUTORIAL = Path(__file__).parents[2] / "docs" / "tutorial.md"
 SMALLER = {"1-300": "1-3", "10_000_000": "10_000", "--retries 2": "--retries 0"}
 
 
+@pytest.mark.slow
 def test_the_tutorial(shared: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its program and its commands from step 3 on, with 3 simulations instead of 300. The second one fails first."""
     text = TUTORIAL.read_text()

@@ -6,9 +6,12 @@ import signal
 import subprocess
 import sys
 
+import pytest
+
 from tests.integration.replicas import Replicas
 
 
+@pytest.mark.slow
 def test_a_watched_status_names_the_next_leader(pair: Replicas) -> None:
     pair.wait_until_whole()
     command = [sys.executable, "-m", "taskd", "status", "-w", "--socket", str(pair.workers[0].socket)]

@@ -19,6 +19,7 @@ SEEDS = 100
 
 
 @pytest.mark.parametrize("first", range(0, SEEDS, 10))
+@pytest.mark.sampled
 def test_every_invariant_holds_in_random_worlds(first: int) -> None:
     for seed in range(first, first + 10):
         result = run(seed)
