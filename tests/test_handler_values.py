@@ -405,7 +405,12 @@ def test_the_hint_decides_the_type(hint: Any, sent: Any, argument: Any) -> None:
         (Speed, 2.0, "params.value: expected one of [0.5, 1.0]"),
         (Speed, True, "params.value: expected one of [0.5, 1.0]"),
         (dict[int, int], {"a": 1}, "params.value (a key): expected `int`, got `str`"),
-        (Access, 4, "params.value: invalid enum value 4"),
+        pytest.param(
+            Access,
+            4,
+            "params.value: invalid enum value 4",
+            marks=pytest.mark.skipif(sys.version_info < (3, 11, 4), reason="Python's Flag drops unknown bits"),
+        ),
         (Page, {"number": 0}, "params.value.number: input should be greater than 0"),
         (list[Order], [{}], "params.value[0].amount: field required"),
         (Annotated[int, pydantic.Field(gt=0)], 0, "params.value: input should be greater than 0"),

@@ -26,7 +26,7 @@ from tests.client.fake_daemon import FakeDaemon, problem
 @pytest.fixture
 def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The folders of a user who is not root."""
-    monkeypatch.setattr(os, "geteuid", lambda: 1000)
+    monkeypatch.setattr(os, "geteuid", lambda: os.getuid() or 1000)
     for name, folder in (("XDG_CONFIG_HOME", "config"), ("XDG_STATE_HOME", "state"), ("XDG_RUNTIME_DIR", "run")):
         monkeypatch.setenv(name, str(tmp_path / folder))
     monkeypatch.setattr(doctor_machine, "is_in_memory", lambda path: False)  # Where tests run, /tmp may be.

@@ -49,7 +49,8 @@ def built(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
     subprocess.run([sys.executable, "-c", code, str(directory)], cwd=source, capture_output=True, check=True)
     sdist = next(directory.glob("*.tar.gz"))
     with tarfile.open(sdist) as archive:
-        archive.extractall(directory / "unpacked", filter="data")
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Python has it from 3.11.4 on.
+        archive.extractall(directory / "unpacked")
     unpacked = next((directory / "unpacked").iterdir())
     code = code.replace("build_sdist", "build_wheel")
     subprocess.run([sys.executable, "-c", code, str(directory)], cwd=unpacked, capture_output=True, check=True)

@@ -133,7 +133,7 @@ async def test_each_task_has_empty_directories_of_its_own_that_go_with_it(stage:
         directory, *found = end.stdout.split()
         assert found == [*["700", stage.user or TaskIdentity.own().name] * 2, "0"]
         assert end.outcome is Outcome.OK
-        await until(lambda directory=directory: not os.listdir(os.path.dirname(directory)))
+        await until(lambda directory=directory: is_empty(os.path.dirname(directory)))
     assert end.report.result == b""
 
 
@@ -373,3 +373,8 @@ async def test_a_hundred_at_once(stage: Stage) -> None:
     assert {stage.ended[key].outcome for key in keys} == {Outcome.OK}
     assert stage.processes() == []
     assert len(os.listdir("/proc/self/fd")) == opened
+
+
+def is_empty(directory: str) -> bool:
+    """False also while a task has left the directory unreadable."""
+    return os.access(directory, os.R_OK) and not os.listdir(directory)
