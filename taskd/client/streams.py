@@ -86,7 +86,7 @@ class ResultMultiplexer:
             self._open_streams()
             open_streams = [stream for stream in self._streams if stream.is_open]
         if len(open_streams) == 1:
-            return open_streams[0]  # There is no other stream, so its read can block.
+            return open_streams[0]  # This is the only stream, so its read can block.
         # Without a deadline, `silence_s` is None for all streams, and the wait has no limit.
         while not (ready := readable(open_streams, max(stream.silence_s or 0.0 for stream in open_streams) or None)):
             self._deadline.left_s()  # Raises, unless this was one step of a long wait.

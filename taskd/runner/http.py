@@ -214,7 +214,7 @@ def _headers(key: AttemptKey, call: HttpCall, secrets: dict[str, str]) -> CIMult
 
 
 def _redirect(call: HttpCall, url: URL, response: aiohttp.ClientResponse) -> URL | None:
-    """The URL to follow. None if there is no redirect, or if it would change the request or the origin."""
+    """The URL to follow. None without a redirect, or if it would change the request or the origin."""
     repeats = response.status in (307, 308) or (response.status in (301, 302, 303) and call.method.upper() == "GET")
     location = response.headers.get("Location")
     if not repeats or location is None:
