@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from difflib import get_close_matches
 from itertools import takewhile
 
@@ -118,7 +118,7 @@ def _deadlock(scheduler: Scheduler, task: Task | None) -> str:
             f"a running task submitted it, and the {kind} {name} is full of tasks with unfinished tasks of their own. "
             f"If they wait for these, it is a deadlock: cancel one, or give the inner tasks another {kind}"
         )
-    where = ", ".join(deadlock.workers[:NAMED_MAX]) + (", …" if len(deadlock.workers) > NAMED_MAX else "")
+    where = _listed(deadlock.workers)
     return (
         f"a running task submitted it, and all that it could use is held by tasks with unfinished tasks of their own "
         f"({len(deadlock.parents)} on {where}). If they wait for these, it is a deadlock: cancel one, or add slots"
@@ -174,8 +174,7 @@ def explain_ready(scheduler: Scheduler, scheduling_class: SchedulingClass, task:
             if worker.offer.closed and worker.drain_reason is None
         ]
         if closed:
-            more = ", …" if len(closed) > NAMED_MAX else ""
-            return WaitReason("WorkerClosed", ", ".join(closed[:NAMED_MAX]) + more, position, fits=fits)
+            return WaitReason("WorkerClosed", _listed(closed), position, fits=fits)
         return WaitReason("NoMatchingNode", "every worker that could run it is drained", position, fits=fits)
     if queue.is_kept_back(scheduling_class):
         text = "another scheduler is away and may know that it has run, and on_lost is fail"
@@ -222,8 +221,7 @@ def _gpus_outside(workers: list[KnownWorker], scheduling_class: SchedulingClass,
     ]
     if not names or not scheduling_class.needs_gpus:
         return ""
-    more = ", …" if len(names) > NAMED_MAX else ""
-    return f"GPUs are in use outside taskd on {', '.join(names[:NAMED_MAX])}{more}"
+    return f"GPUs are in use outside taskd on {_listed(names)}"
 
 
 def _explain_rules(
@@ -362,3 +360,9 @@ def _come_first(position: int) -> str:
 
 def _amount(name: str, units: int) -> str:
     return f"{round(units / 1000 / (1 << 30), 2):,} GiB" if name == "memory" else f"{units / 1000:g}"
+
+
+def _listed(texts: Sequence[str]) -> str:
+    """The first NAMED_MAX texts, and an ellipsis if there are more."""
+    more = ", …" if len(texts) > NAMED_MAX else ""
+    return ", ".join(texts[:NAMED_MAX]) + more
