@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-import binascii
-import json
 import os
 import sys
 import time
-from collections import Counter
 from collections.abc import Collection, Mapping
-from typing import NamedTuple
 
 import click
 
@@ -18,7 +14,8 @@ from taskd.cli.output import clean, short, warn
 from taskd.cli.session import Session
 from taskd.client import endpoints
 from taskd.client.errors import ApiError, ConnectionLost
-from taskd.client.request import IDLE_MAX, HttpRequest, RetryBudget, is_worth_repeating
+from taskd.client.output_stream import follow_output, read_output
+from taskd.client.request import IDLE_MAX
 from taskd.streams import TerminalFilter, discard
 
 BOTH = ("stdout", "stderr")
@@ -42,57 +39,16 @@ def follow(
     """Print the output of all attempts of a task until it has ended, or that of one `attempt`. Unless `is_quiet`, also
     print why the task waits.
 
-    If the connection breaks, the output is read again, and the part that was already printed is left out. Raises
-    ApiError, NoDaemon.
+    Raises ApiError, NoDaemon.
     """
-    call = _request(task_id, streams, attempt, follow=True)
-    retry_budget = RetryBudget(session.transport.retry_timeout_s)
     waiting = _Waiting(session, task_id)
-    printed = Counter[tuple[int, str]]()  # the offset in each stream of each attempt
-    while True:
-        read = Counter[tuple[int, str]]()  # the offsets that were read on this connection
-        try:
-            for line in session.lines(call, SILENCE_S):
-                if line is None:
-                    if not is_quiet:
-                        waiting.report()
-                    continue
-                part = _decode(line)
-                key = (part.attempt, part.stream)
-                start = read[key] + part.missing
-                printer.report_missing(part.stream, max(0, start - printed[key]))
-                printer.write(part.stream, part.data[max(0, printed[key] - start) :])
-                read[key] = start + len(part.data)
-                printed[key] = max(printed[key], read[key])
-                retry_budget.restore()
-            printer.end()
-            return
-        except (ConnectionLost, ApiError) as error:
-            delay_s = None
-            if is_worth_repeating(error, is_repeatable=True, has_answered=True):
-                delay_s = retry_budget.next_delay_s(time.monotonic())
-            if delay_s is None:
-                raise
-            time.sleep(delay_s)
-
-
-class _OutputLine(NamedTuple):
-    stream: str
-    data: bytes
-    attempt: int
-    missing: int  # bytes before `data` that the worker has not kept
-
-
-def _request(task_id: str, streams: Collection[str], attempt: int | None, *, follow: bool = False) -> HttpRequest:
-    stream = "both" if len(streams) > 1 else next(iter(streams))
-    return endpoints.output(task_id, stream, follow=follow, attempt=attempt, as_lines=True)
-
-
-def _decode(line: bytes) -> _OutputLine:
-    """Decode a line of output without msgspec, whose import would slow down each `taskd run`."""
-    part = json.loads(line)
-    data = binascii.a2b_base64(part["data"])
-    return _OutputLine(part["stream"], data, part.get("attempt", 0), part.get("missing", 0))
+    for part in follow_output(session.transport, task_id, streams, attempt, silence_s=SILENCE_S):
+        if part is not None:
+            printer.report_missing(part.stream, part.missing)
+            printer.write(part.stream, part.data)
+        elif not is_quiet:
+            waiting.report()
+    printer.end()
 
 
 class _Waiting:
@@ -106,11 +62,14 @@ class _Waiting:
         self._last_text = ""
 
     def report(self) -> None:
-        """Call this after each second without output. Raises ApiError, NoDaemon."""
+        """Call this after each second without output. Raises NoDaemon."""
         now_s = time.monotonic()
         if self._seen_running >= SEEN_RUNNING_MAX or now_s < self._ask_at_s:
             return
-        why = self._session.ask(endpoints.explain(self._id))
+        try:
+            why = self._session.ask(endpoints.explain(self._id))
+        except (ConnectionLost, ApiError):
+            return  # The stream of output reports errors that last.
         is_setup = why["reason"] == "Setup"
         if why["state"] in ("running", "cancelling") and not is_setup:
             self._seen_running += 1
@@ -125,7 +84,7 @@ def print_output(
     session: Session, task_id: str, printer: Printer, streams: Collection[str] = BOTH, attempt: int | None = None
 ) -> None:
     """Print the output so far."""
-    for part in map(_decode, session.transport.lines(_request(task_id, streams, attempt))):
+    for part in read_output(session.transport, task_id, streams, attempt):
         printer.report_missing(part.stream, part.missing)
         printer.write(part.stream, part.data)
     printer.end()
@@ -146,7 +105,7 @@ def save_output(session: Session, tasks: Mapping[str, str], streams: Collection[
             path = f"{tasks[task_id]}.{name}"
             try:
                 with open(path, "wb") as file:
-                    for part in map(_decode, session.transport.lines(_request(task_id, [name], attempt))):
+                    for part in read_output(session.transport, task_id, [name], attempt):
                         file.write(part.data)
                         if part.missing:
                             warn(f"{path}: {_missing_text(name, part.missing)}")

@@ -16,7 +16,7 @@ from taskd.cli.output import warn
 from taskd.client import endpoints
 from taskd.client.arrays import spread
 from taskd.client.errors import ApiError
-from taskd.client.request import ENDLESS, Deadline, HttpRequest, Json, LineSplitter
+from taskd.client.request import ENDLESS, Deadline, HttpRequest, Json
 from taskd.client.transport import Transport
 from taskd.errors import TaskdError
 from taskd.paths import ROLE_SOCKET_NAMES
@@ -92,20 +92,6 @@ class Session:
             cursor = page["cursor"]
             if limit is not None:
                 limit -= len(page["tasks"])
-
-    def lines(self, call: HttpRequest, quiet_s: float) -> Iterator[bytes | None]:
-        """The lines of a stream as they arrive, and None after each `quiet_s` seconds without data."""
-        lines = LineSplitter()
-        with self.transport.open(call) as stream:
-            while True:
-                try:
-                    data = stream.read(quiet_s)
-                except TimeoutError:
-                    yield None
-                    continue
-                if not data:
-                    return
-                yield from lines.feed(data)
 
     def __enter__(self) -> Session:
         return self

@@ -218,6 +218,20 @@ class Transport(AnyTransport):
             while data := stream.read(call.timeout_s):
                 yield from lines.feed(data)
 
+    def lines_or_silence(self, call: HttpRequest, quiet_s: float) -> Iterator[bytes | None]:
+        """The lines of a stream as they arrive, and None after each `quiet_s` seconds without data."""
+        lines = LineSplitter()
+        with self.open(call) as stream:
+            while True:
+                try:
+                    data = stream.read(quiet_s)
+                except TimeoutError:
+                    yield None
+                    continue
+                if not data:
+                    return
+                yield from lines.feed(data)
+
     def close(self) -> None:
         """Close all connections, also those of open streams. Calls from now on raise ValueError."""
         with self._lock:

@@ -112,7 +112,7 @@ def _ticks(session: Session) -> Generator[tuple[Json, list[Json]]]:
     """Yield the summary and the failures until the stream ends or the cluster has no leader."""
     failures: list[Json] = []
     asked_s = -inf
-    for line in session.lines(endpoints.live(), QUIET_S):
+    for line in session.transport.lines_or_silence(endpoints.live(), QUIET_S):
         if line is None and not _is_led(session.ask(endpoints.cluster())):
             return  # Without a leader, the stream would report no further changes.
         live = json.loads(line[5:]) if line and line.startswith(b"data:") else {}

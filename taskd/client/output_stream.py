@@ -1,0 +1,81 @@
+"""Reads the output of a task as it is written, without msgspec, whose import would slow down each `taskd run`."""
+
+from __future__ import annotations
+
+import binascii
+import json
+import time
+from collections import Counter
+from collections.abc import Collection, Iterator
+from typing import NamedTuple
+
+from taskd.client import endpoints
+from taskd.client.errors import ApiError, ConnectionLost
+from taskd.client.request import HttpRequest, RetryBudget, is_worth_repeating
+from taskd.client.transport import Transport
+
+
+class OutputLine(NamedTuple):
+    """Bytes that an attempt wrote to `stream`. The worker has not kept the `missing` bytes before them."""
+
+    stream: str
+    data: bytes
+    attempt: int
+    missing: int
+
+
+def read_output(
+    transport: Transport, task_id: str, streams: Collection[str], attempt: int | None
+) -> Iterator[OutputLine]:
+    """The output so far."""
+    return map(_decode, transport.lines(_request(task_id, streams, attempt, follow=False)))
+
+
+def follow_output(
+    transport: Transport, task_id: str, streams: Collection[str], attempt: int | None = None, *, silence_s: float
+) -> Iterator[OutputLine | None]:
+    """The output of all attempts, or of one, until the task has ended. None stands for `silence_s` without output.
+
+    If the connection breaks, the output is read again, and the part that was already yielded is left out.
+
+    Raises:
+        ApiError, NoDaemon: The request is refused, or the daemon stays away.
+    """
+    call = _request(task_id, streams, attempt, follow=True)
+    retry_budget = RetryBudget(transport.retry_timeout_s)
+    yielded = Counter[tuple[int, str]]()  # the offset in each stream of each attempt
+    while True:
+        read = Counter[tuple[int, str]]()  # the offsets that were read on this connection
+        try:
+            for line in transport.lines_or_silence(call, silence_s):
+                if line is None:
+                    yield None
+                    continue
+                part = _decode(line)
+                key = (part.attempt, part.stream)
+                start = read[key] + part.missing
+                yield part._replace(
+                    data=part.data[max(0, yielded[key] - start) :], missing=max(0, start - yielded[key])
+                )
+                read[key] = start + len(part.data)
+                yielded[key] = max(yielded[key], read[key])
+                retry_budget.restore()
+            return
+        except (ConnectionLost, ApiError) as error:
+            delay_s = None
+            if is_worth_repeating(error, is_repeatable=True, has_answered=True):
+                delay_s = retry_budget.next_delay_s(time.monotonic())
+            if delay_s is None:
+                raise
+            time.sleep(delay_s)
+
+
+def _request(task_id: str, streams: Collection[str], attempt: int | None, *, follow: bool) -> HttpRequest:
+    stream = "both" if len(streams) > 1 else next(iter(streams))
+    return endpoints.output(task_id, stream, follow=follow, attempt=attempt, as_lines=True)
+
+
+def _decode(line: bytes) -> OutputLine:
+    part = json.loads(line)
+    data = binascii.a2b_base64(part["data"])
+    return OutputLine(part["stream"], data, part.get("attempt", 0), part.get("missing", 0))
