@@ -1,4 +1,4 @@
-"""`make bench-slurm`: many calls of sbatch, and squeue and sacct with a million ended tasks."""
+"""`make bench-slurm`: many calls of sbatch, and squeue and sacct with 10,000 jobs or a million ended tasks."""
 
 from __future__ import annotations
 
@@ -11,6 +11,8 @@ from bench import client, figures
 from bench.ceilings import median
 from bench.figures import Figure, seconds
 from bench.run import HANDLERS, NOOP
+from taskd.slurm.commands.sbatch import JobScript, job_of
+from taskd.slurm.parser import GivenOptions
 from tests.integration.cluster import Daemon, cluster
 from tests.slurm.users import environment_at
 
@@ -36,6 +38,19 @@ def numbers(directory: Path, scale: float) -> Iterator[Figure]:
         assert sorted(shell("squeue -h -o %i", environment_at(made.head), directory)) == sorted(found)
 
 
+def long_lists(directory: Path, scale: float) -> Iterator[Figure]:
+    """10,000 jobs wait, and are then cancelled. They are submitted in lists, because sbatch would take ten minutes."""
+    task, _ = job_of(JobScript("", "wrap", ()), GivenOptions(), {})
+    with cluster(directory) as made:
+        environment = environment_at(made.head)
+        made.head.ok("PUT", "/v1/queues/default", {"paused": True})
+        for _ in range(max(1, int(10 * scale))):
+            made.head.ok("POST", "/v1/tasks", [task] * 1000)
+        by_number = "sacct -nX -j $(squeue -h -o %i | head -n 1000 | paste -sd,)"
+        for line in ("squeue -h", "sacct -nX", by_number, "scancel --me", "sacct -nX"):
+            yield Figure(line, seconds(shell, line, environment, directory), "s")
+
+
 def history(directory: Path, scale: float) -> Iterator[Figure]:
     """Ten jobs ended before the million, and ten afterwards."""
     jobs = "for n in $(seq 10); do sbatch --wait --wrap true; done"
@@ -50,4 +65,4 @@ def history(directory: Path, scale: float) -> Iterator[Figure]:
 
 
 if __name__ == "__main__":
-    figures.main("slurm", __doc__, [numbers, history])
+    figures.main("slurm", __doc__, [numbers, long_lists, history])

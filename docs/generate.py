@@ -37,6 +37,8 @@ from taskd.futures import batches, module_upload
 from taskd.net import mesh
 from taskd.protocol import messages
 from taskd.runner import secrets
+from taskd.slurm.commands import sacct, sbatch, scancel, scontrol, sinfo, squeue, srun
+from taskd.slurm.options import STEP_VARIABLES
 from taskd.values import format_duration, format_size
 
 ROOT = Path(__file__).parent.parent
@@ -221,6 +223,35 @@ def limits_page() -> Iterator[str]:
         yield table(["what", "limit"], rows)
 
 
+def slurm_commands_page() -> Iterator[str]:
+    for module in (sbatch, srun, squeue, sacct, scancel, scontrol, sinfo):
+        command = module.COMMAND
+        yield f"## {command.name}"
+        yield f"`{command.name} [OPTION...] {command.arguments}`".replace(" `", "`")
+        yield escaped(command.summary)
+        working = [option for option in command.options if option.help]
+        refused = [option for option in command.options if option.refusal]
+        if module is srun:
+            yield "It has the options of `sbatch` that are not only for scripts, and these:"
+            working = [option for option in working if option not in sbatch.COMMAND.options]
+            refused = [option for option in refused if option not in sbatch.COMMAND.options]
+        variables = STEP_VARIABLES if module is srun else {option: option.variable for option in working}
+        rows = [
+            (f"`{it.usage}`", escaped(it.help), f"`{variables[it]}`" if variables.get(it) else "") for it in working
+        ]
+        yield table(("option", "effect", "variable"), rows)
+        if refused:
+            yield table(("refused", "what to do"), [(f"`--{it.name}`", escaped(it.refusal)) for it in refused])
+        ignored = [f"`--{option.name}`" for option in command.options if not (option.help or option.refusal)]
+        yield f"Accepted without effect: {', '.join(ignored)}."
+        if module in (squeue, sinfo):
+            columns = [(f"`%{it.letter}`" if it.letter else "", ", ".join(it.names), it.title) for it in module.COLUMNS]
+            yield table(("`--format`", "`--Format`", "header"), [[escaped(text) for text in row] for row in columns])
+        if module is sacct:
+            yield f"The columns are {', '.join(field.name for field in sacct.FIELDS)}."
+            yield f"These columns are always empty: {', '.join(sacct.NOT_MEASURED)}."
+
+
 def agents_page() -> Iterator[str]:
     yield "## Exit codes"
     yield from exit_codes_page()
@@ -241,6 +272,7 @@ PAGES = {
     "limits.md": limits_page,
     "python-api.md": python_api_page,
     "settings.md": settings_page,
+    "slurm-commands.md": slurm_commands_page,
 }
 
 

@@ -22,7 +22,7 @@ from taskd.api.service import ApiRequest, ApiResponse, Caller, Service
 from taskd.api.submit.arrays import read_range
 from taskd.api.task_views import parameters_of, result_of_row
 from taskd.core.tasks.arrays import NUMBER_MAX, Entries, entry_id, has_number, is_array, number_of, numbers_from
-from taskd.core.tasks.spec import CANCELLED, QUEUED, SUCCEEDED, ArraySpec, Condition, TaskSpec, TaskState, decode_spec
+from taskd.core.tasks.spec import CANCELLED, QUEUED, SUCCEEDED, ArraySpec, TaskSpec, TaskState, decode_spec
 from taskd.errors import InvalidRequest, NotFound
 from taskd.protocol.messages import TaskRow, id_text
 
@@ -169,13 +169,3 @@ class Chains:
             found = task_id
             task_id = rows[0].retried_as
         return found
-
-
-def conditions(upstreams: Iterable[tuple[list[bytes], bool]]) -> tuple[Condition, ...]:
-    """The conditions of a task. Each item is a list from `Chains.upstreams`, with its `is_any`."""
-    after: dict[bytes, Condition] = {}
-    for ids, is_any in upstreams:
-        for place, task_id in enumerate(ids):
-            old = after.get(task_id, Condition(task_id, is_any=True, is_part=True))
-            after[task_id] = Condition(task_id, old.is_any and is_any, old.is_part and place > 0)
-    return tuple(after.values())

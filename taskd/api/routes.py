@@ -11,10 +11,11 @@ from urllib.parse import unquote
 
 from taskd.api import array_results, selection
 from taskd.api.bodies import LINES
-from taskd.api.endpoints import checkpoint, cluster, live, output, queues, retry, schedules, tasks, wait
+from taskd.api.endpoints import checkpoint, cluster, jobs, live, output, queues, retry, schedules, tasks, wait
 from taskd.api.openapi import describe
 from taskd.api.route import Route
 from taskd.api.schema import cluster as ct
+from taskd.api.schema import jobs as jt
 from taskd.api.schema import live as lt
 from taskd.api.schema import schedules as st
 from taskd.api.schema import tasks as t
@@ -118,6 +119,18 @@ ROUTES: tuple[Route, ...] = (
     Route(
         "GET", "/v1/tasks/{id}/files", files.returned_files, "The files that a task has returned, as a tar file",
         {TAR: ()}, by_leader=False, errors=(*_TASK_ERRORS, 503, 507),
+    ),
+    Route(
+        "POST", "/v1/jobs/list", jobs.list_jobs, "List Slurm jobs and the entries of their arrays, a line for each",
+        {LINES: (jt.JobView,)}, body=jt.JobSelection, errors=(413,),
+    ),
+    Route(
+        "POST", "/v1/jobs/signal", jobs.signal_jobs, "Send a signal to running Slurm jobs",
+        {JSON: (t.AffectedTasks,)}, body=jt.SignalRequest, errors=(413,), changes=True,
+    ),
+    Route(
+        "POST", "/v1/jobs/requeue", jobs.requeue_jobs, "End running attempts of Slurm jobs, so that the jobs run again",
+        {JSON: (t.AffectedTasks,)}, body=jt.JobAttempts, errors=(409, 413), changes=True,
     ),
     Route(
         "GET", "/v1/files", files.file_store, "How much of the file store each owner has", {JSON: (ct.FileStore,)},

@@ -27,7 +27,8 @@ from taskd.api.time_slicing import TimeSlicer
 from taskd.core.effects import Change
 from taskd.core.events import NewTask
 from taskd.core.tasks.schedule import Access, ScheduledRun
-from taskd.protocol.messages import MetadataKind, MetadataRow, Role, TaskRow
+from taskd.core.tasks.spec import TaskSpec
+from taskd.protocol.messages import AttemptKey, MetadataKind, MetadataRow, Role, SignalTarget, TaskRow
 from taskd.store.base import Query
 
 
@@ -180,6 +181,15 @@ class Service(Protocol):
 
     async def cancel(self, ids: list[bytes]) -> list[bytes]:
         """Cancel these tasks. Returns those that were unfinished. Raises NoLeader."""
+
+    async def requeue(self, keys: list[AttemptKey]) -> list[bytes]:
+        """Ask workers to end these attempts as preempted. Returns the ids of the tasks whose worker was asked."""
+
+    async def send_signal(self, keys: list[AttemptKey], number: int, target: SignalTarget) -> list[bytes]:
+        """Ask workers to send a signal to these attempts. Returns the ids of the tasks whose worker was asked."""
+
+    def explain_spec(self, spec: TaskSpec) -> Explanation:
+        """Why ready tasks like this one wait, or would wait. The answer has no id and no position."""
 
     async def drain(self, node_id: int, reason: str | None) -> None:
         """Give a node no new tasks (`reason`), or use it again (None). Raises NotFound, NoLeader."""

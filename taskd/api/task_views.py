@@ -9,6 +9,7 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from taskd.api.bodies import encode
+from taskd.api.conditions import condition_texts
 from taskd.api.schema.tasks import (
     AttemptView,
     BackoffRequest,
@@ -57,19 +58,21 @@ _WAITING_FOR_A_TIME = frozenset({TaskState.SCHEDULED, TaskState.RETRYING})
 _read_json = msgspec.json.Decoder(msgspec.Raw).decode
 
 
-class _Failure(msgspec.Struct):
+class BriefReport(msgspec.Struct):
     """The part of a Report that lists show. Decoding skips the result."""
 
     exit_code: int | None = None
     signal: int | None = None
     error: ErrorInfo | None = None
     stderr_tail: bytes = b""
+    cpu_s: float = 0.0
+    memory_peak_bytes: int = 0
 
 
 PARAMS_SHOWN_BYTES_MAX = 1024  # Larger params of a handler are not columns of a table.
 _decode_object = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
-_NO_FAILURE = _Failure()
-_decode_failure = msgspec.msgpack.Decoder(_Failure).decode
+_NO_BRIEF_REPORT = BriefReport()
+_decode_brief_report = msgspec.msgpack.Decoder(BriefReport).decode
 
 
 # -- Lists -------------------------------------------------------------------------------------------------------------
@@ -84,7 +87,7 @@ def task_view(row: TaskRow, service: Service) -> TaskView:
 
 def _common(row: TaskRow, spec: TaskSpec, record: Record, service: Service) -> dict[str, Any]:
     last = deciding_attempt(record)
-    failure = _failure(last.report) if last is not None else _NO_FAILURE
+    reason, report = reason_and_report(row.state, record, last)
     return {
         "id": id_text(row.id),
         "type": row.type,
@@ -100,8 +103,8 @@ def _common(row: TaskRow, spec: TaskSpec, record: Record, service: Service) -> d
         "worker": last.worker if last is not None else None,
         "worker_name": service.node_name(last.worker) if last is not None else None,
         "started": (last.started_s or None) if last is not None else None,
-        "exit_code": failure.exit_code,
-        "reason": _reason(row.state, record, last, failure),
+        "exit_code": report.exit_code,
+        "reason": reason,
         "labels": spec.labels,
         "command": command_text(spec),
         "retried_as": id_text(row.retried_as) if row.retried_as else None,
@@ -115,7 +118,13 @@ def _common(row: TaskRow, spec: TaskSpec, record: Record, service: Service) -> d
     }
 
 
-def _reason(state: int, record: Record, last: Attempt | None, failure: _Failure) -> str:
+def reason_and_report(state: int, record: Record, last: Attempt | None) -> tuple[str, BriefReport]:
+    """Why a task ended, and the report of its attempt `last`."""
+    report = _brief_report(last.report) if last is not None else _NO_BRIEF_REPORT
+    return _reason(state, record, last, report), report
+
+
+def _reason(state: int, record: Record, last: Attempt | None, failure: BriefReport) -> str:
     """Why a task ended, or why its newest attempt was lost. For a failed program this is its last line on stderr."""
     reason = record.reason or (last.reason if last is not None else "")
     if reason or state != TaskState.FAILED:
@@ -138,11 +147,11 @@ def _shortened(text: str) -> str:
     return text if len(text) <= COMMAND_CHARS_MAX else text[: COMMAND_CHARS_MAX - 1] + "…"
 
 
-def _failure(report: bytes) -> _Failure:
+def _brief_report(report: bytes) -> BriefReport:
     try:
-        return _decode_failure(report) if report else _NO_FAILURE
+        return _decode_brief_report(report) if report else _NO_BRIEF_REPORT
     except (msgspec.DecodeError, UnicodeDecodeError):
-        return _NO_FAILURE  # The detail view of the task shows that the report is unreadable (see `_report`).
+        return _NO_BRIEF_REPORT  # The detail view of the task shows that the report is unreadable (see `_report`).
 
 
 def command_text(spec: TaskSpec) -> str:
@@ -249,6 +258,7 @@ def _spec_fields(spec: TaskSpec) -> dict[str, Any]:
         "cwd": spec.cwd,
         "submit_dir": spec.submit_dir[0] if spec.submit_dir is not None else "",
         "resources": {name: amount / 1000 for name, amount in spec.resources.items()},
+        "exclusive": spec.exclusive,
         "constraints": list(spec.constraints),
         "not_before": spec.not_before_s or None,
         "deadline": spec.deadline_s or None,
@@ -258,7 +268,7 @@ def _spec_fields(spec: TaskSpec) -> dict[str, Any]:
         "backoff": BackoffRequest(backoff.initial_s, backoff.factor, backoff.max_s, backoff.jitter),
         "on_lost": spec.on_lost,
         "retry_of": id_text(spec.retry_of) if spec.retry_of else None,
-        "after": [("any:" if condition.is_any else "") + id_text(condition.id) for condition in spec.after],
+        "after": [text for condition in spec.after for text in condition_texts(condition)],
         "array_spec": None if spec.array is None else _array_spec(spec.array),
         "parameters": spec.entry.parameters if spec.entry is not None else {},
         "item": spec.entry.item if spec.entry is not None else None,

@@ -45,6 +45,7 @@ def visible(row: TaskRow, user: str) -> TaskRow:
         array=ArraySpec(spec.array.numbers) if spec.array is not None else None,
         entry=replace(spec.entry, item="", parameters={}) if spec.entry is not None else None,
         job_number=spec.job_number,
+        exclusive=spec.exclusive,
     )
     attempts = [replace(attempt, report=b"", reason="") for attempt in record.attempts[-1:]]
     record = replace(record, attempts=attempts, reason="")
@@ -85,6 +86,8 @@ class _OwnView:
         # Methods that change something. The endpoints check the owner first.
         self.submit = service.submit
         self.cancel = service.cancel
+        self.requeue = service.requeue
+        self.send_signal = service.send_signal
         self.set_metadata = service.set_metadata
         self.drain = service.drain
         self.forget = service.forget
@@ -110,6 +113,7 @@ class _OwnView:
         self.now_s = service.now_s
         # Methods about the cluster.
         self.node_name = service.node_name
+        self.explain_spec = service.explain_spec
         self.handler = service.handler
         self.handlers = service.handlers
         self.queues = service.queues

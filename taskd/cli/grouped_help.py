@@ -64,7 +64,7 @@ class GroupedCommand(click.Command):
         "What to run": ("shell", "type", "params", "http", "http_method", "http_header", "from_json", "from_toml"),
         "Many times": ("each", "array", "each_line", "null", "at_once", "max_failures"),
         "Files and variables": ("project", "send", "data", "fetch", "input", "no_input", "cwd", "env", "secret"),
-        "Where": ("cpus", "memory", "gpus", "resource", "software", "constraint"),
+        "Where": ("cpus", "memory", "gpus", "resource", "exclusive", "software", "constraint"),
         "When": ("after", "after_files", "queue", "limit", "priority", "delay", "at", "deadline"),
         "When it fails": ("timeout", "grace", "retries", "resume", "backoff", "on_lost"),
         "To find it again": ("name", "label", "notify", "idempotency_key"),

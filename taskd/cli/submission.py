@@ -43,6 +43,7 @@ _OPTIONS = (
     click.option("--memory", type=SIZE, metavar="SIZE", help="Memory to reserve, such as 2GiB."),
     click.option("--gpus", type=QUANTITY, metavar="N", help="GPUs to reserve: 1, 2, or a part of one."),
     click.option("--resource", "resources", multiple=True, type=AMOUNT, help="Another resource to reserve."),
+    click.option("--exclusive", is_flag=True, default=None, help="Run alone on a worker, with all its CPUs and GPUs."),
     click.option(
         "--constraint",
         "constraints",
@@ -51,7 +52,10 @@ _OPTIONS = (
         help="Labels that the worker must have: distro=debian, arch!=arm64.",
     ),
     click.option(
-        "--after", multiple=True, metavar="ID", help="Wait until this task has succeeded; any:ID: until it has ended."
+        "--after",
+        multiple=True,
+        metavar="ID",
+        help="Wait until this task has succeeded; any:ID: has ended; failed:ID: has not succeeded.",
     ),
     click.option(
         "--after-files", is_flag=True, default=None, help="Put the files that those tasks have returned into inputs/."
@@ -108,6 +112,7 @@ _FIELDS = (
     "memory",
     "gpus",
     "resources",
+    "exclusive",
     "constraints",
     "after",
     "after_files",
@@ -201,8 +206,8 @@ def conditions(session: Session, options: Json) -> Json:
     texts = wanted.split(",") if wanted else []
     for text in texts:
         kind, colon, task = text.rpartition(":")
-        if kind not in ("", "any"):
-            raise click.UsageError(f"--after {text}: write --after {task}, or --after any:{task} even if it fails")
+        if kind not in ("", "any", "failed"):
+            raise click.UsageError(f"--after {text}: write --after {task}, --after any:{task} or --after failed:{task}")
         found += [kind + colon + task_id for task_id in session.whole_ids([task])]
     return {**options, "after": found} if found else options
 

@@ -64,7 +64,7 @@ class Chunk(NamedTuple):
     calls: dict[str, int] | None = None
 
 
-_LINK = re.compile(rb'"after": ?\[[^]]*"(?:any:)?@')  # Finds a task that waits for an earlier task of its list.
+_LINK = re.compile(rb'"after": ?\[[^]]*"(?:any:|failed:)?@')  # Finds a task that waits for an earlier task of its list.
 
 Selection = Mapping[str, Sequence[str] | Mapping[str, str]]  # ids, states, queues, types, labels
 
@@ -196,6 +196,22 @@ def output(
 def cancel(selection: Selection) -> HttpRequest:
     """Cancel all tasks of a selection."""
     return HttpRequest("POST", "/v1/tasks/cancel", encode(selection))
+
+
+def jobs(selection: Mapping[str, object]) -> HttpRequest:
+    """A line for each selected Slurm job."""
+    return HttpRequest("POST", "/v1/jobs/list", encode(selection))
+
+
+def signal_jobs(attempts: Mapping[str, int], number: int, target: str) -> HttpRequest:
+    """Send a signal to Slurm jobs. `attempts` has the number of each job's running attempt. Must not be sent twice."""
+    body = encode({"attempts": attempts, "signal": number, "target": target})
+    return HttpRequest("POST", "/v1/jobs/signal", body, is_repeatable=False)
+
+
+def requeue_jobs(attempts: Mapping[str, int]) -> HttpRequest:
+    """End these attempts of Slurm jobs, so that the jobs run again."""
+    return HttpRequest("POST", "/v1/jobs/requeue", encode({"attempts": attempts}))
 
 
 def retry_plan(selection: Selection) -> HttpRequest:

@@ -32,6 +32,11 @@ class TaskReference(Generic[_Client]):
         """A value for the option `after`. The other task starts when this task has ended, even if it failed."""
         return f"any:{self.id}"
 
+    @property
+    def on_failure(self) -> str:
+        """A value for the option `after`. The other task starts only if this task ends without success."""
+        return f"failed:{self.id}"
+
     def __repr__(self) -> str:
         state = f" {self.known_result.state}" if self.known_result is not None else ""
         return f"<{type(self).__name__} {self.id}{state}>"

@@ -40,6 +40,7 @@ class Options(TypedDict, total=False):
         memory: The memory to reserve: bytes, or text such as "2GiB".
         gpus: The number of GPUs to reserve, or a fraction of one GPU.
         resources: The amounts of other resources to reserve, by name.
+        exclusive: Run alone on a worker, with all its CPUs and GPUs.
         constraints: Conditions on the labels of the worker, such as "distro=debian" or "arch!=arm64".
         delay: The duration after the submission before which the task does not start.
         at: The earliest start: a datetime (local time if it has no zone), ISO 8601 text, or UTC seconds since 1970.
@@ -79,6 +80,7 @@ class Options(TypedDict, total=False):
     memory: int | str
     gpus: float
     resources: Mapping[str, float]
+    exclusive: bool
     constraints: Sequence[str]
     delay: Duration
     at: Instant

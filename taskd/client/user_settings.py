@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import tomllib
+from collections.abc import Callable
 from functools import lru_cache
 from pathlib import Path
 
@@ -28,11 +29,20 @@ def notify_address(wanted: object) -> str:
         if problem := _problem_of(wanted):
             raise ConfigError(f"notify: {problem}")
         return wanted
+    return configured_address(_problem_of)
+
+
+def configured_address(problem_of: Callable[[str], str]) -> str:
+    """The address in the user's settings. `problem_of` returns what is wrong with an address, or an empty text.
+
+    Raises:
+        ConfigError: The address is missing or invalid.
+    """
     path = Path(paths.client_settings_file())
     address = _read(path).get("notify")
     if address is None:
         raise ConfigError(f"no address for notifications is set. {_advice(path)}")
-    problem = _problem_of(address) if isinstance(address, str) else "the address must be text in quotes"
+    problem = problem_of(address) if isinstance(address, str) else "the address must be text in quotes"
     if problem:
         raise ConfigError(f"{problem}. {_advice(path)}")
     return str(address)

@@ -6,7 +6,17 @@ from msgspec import Struct
 
 from taskd.core.tasks.schedule import ScheduledRun
 from taskd.core.tasks.spec import TaskSpec, TaskState
-from taskd.protocol.messages import AttemptEnded, AttemptKey, CommitId, Message, MetadataRow, NodeRow, TaskRow, Term
+from taskd.protocol.messages import (
+    AttemptEnded,
+    AttemptKey,
+    CommitId,
+    Message,
+    MetadataRow,
+    NodeRow,
+    SignalTarget,
+    TaskRow,
+    Term,
+)
 
 
 class Effect(Struct, frozen=True):
@@ -213,6 +223,14 @@ class Kill(Effect, frozen=True):
     """End an attempt: KILL to its whole group."""
 
     key: AttemptKey
+
+
+class SendSignal(Effect, frozen=True):
+    """Send a signal to processes of a command. Unlike Terminate, this does not change the outcome of the attempt."""
+
+    key: AttemptKey
+    number: int
+    target: SignalTarget
 
 
 class WriteJournal(Effect, frozen=True):

@@ -261,6 +261,26 @@ class CancelRequested(Event, frozen=True):
     ids: list[bytes]
 
 
+class RequeueRequested(Event, frozen=True):
+    """A client asks to end these attempts, so that their tasks run again.
+
+    The reply has the ids of the tasks for which a worker was asked. Nothing is stored, so a change of leaders can
+    lose the request.
+    """
+
+    call: int
+    keys: list[msg.AttemptKey]
+
+
+class SignalRequested(Event, frozen=True):
+    """A client asks to send a signal to these attempts. The reply is that of RequeueRequested."""
+
+    call: int
+    keys: list[msg.AttemptKey]
+    number: int
+    target: msg.SignalTarget
+
+
 class MetadataChangeRequested(Event, frozen=True):
     """A client sets a queue or a schedule to `value`, which is JSON. An empty value deletes the queue or schedule."""
 

@@ -30,7 +30,15 @@ from taskd.core.tasks.task import Task
 from taskd.errors import NoLeader, Stopping, Unavailable
 from taskd.protocol import messages as msg
 
-ClientRequest = ev.Submitted | ev.CancelRequested | ev.DrainRequested | ev.ForgetRequested | ev.MetadataChangeRequested
+ClientRequest = (
+    ev.Submitted
+    | ev.CancelRequested
+    | ev.RequeueRequested
+    | ev.SignalRequested
+    | ev.DrainRequested
+    | ev.ForgetRequested
+    | ev.MetadataChangeRequested
+)
 
 
 class Scheduler:

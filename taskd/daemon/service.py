@@ -47,13 +47,13 @@ from taskd.core import events as ev
 from taskd.core.disk.metadata import MetadataTable
 from taskd.core.disk.nodes import is_doubtful
 from taskd.core.leader.arrays import progress_of
-from taskd.core.leader.explain import explain
+from taskd.core.leader.explain import WaitReason, explain, explain_ready
 from taskd.core.scheduler import Scheduler
 from taskd.core.tasks.arrays import is_entry
 from taskd.core.tasks.demand import Demand, demand_of
 from taskd.core.tasks.schedule import Access, ScheduledRun
 from taskd.core.tasks.scheduling_class import CLASSES_MAX, SchedulingClassKey
-from taskd.core.tasks.spec import TaskState, decode_spec
+from taskd.core.tasks.spec import TaskSpec, TaskState, decode_spec
 from taskd.daemon.admin.backup import Backups
 from taskd.daemon.audit import AuditLog
 from taskd.daemon.files import Files
@@ -73,7 +73,7 @@ from taskd.daemon.status.problems import ProblemList
 from taskd.daemon.subscriptions import TaskWatch
 from taskd.daemon.worker.runners import WorkerRunners
 from taskd.errors import Conflict, DiskFull, NoLeader, Overloaded, Stopping, StoreError, Unavailable
-from taskd.protocol.messages import MetadataKind, NodeRow, TaskRow, id_text
+from taskd.protocol.messages import AttemptKey, MetadataKind, NodeRow, SignalTarget, TaskRow, id_text
 from taskd.store.base import Query, Store
 
 # During a change of leaders, a read waits for the next leader, because our own copy may be incomplete.
@@ -343,6 +343,16 @@ class DaemonService:
         found: list[bytes] = (await self._shell.ask(lambda call: ev.CancelRequested(call, ids))).value
         return found
 
+    async def requeue(self, keys: list[AttemptKey]) -> list[bytes]:
+        reached: list[bytes] = (await self._shell.ask(lambda call: ev.RequeueRequested(call, keys))).value
+        return reached
+
+    async def send_signal(self, keys: list[AttemptKey], number: int, target: SignalTarget) -> list[bytes]:
+        reached: list[bytes] = (
+            await self._shell.ask(lambda call: ev.SignalRequested(call, keys, number, target))
+        ).value
+        return reached
+
     def progress(self, array: bytes) -> dict[str, int] | None:
         progress = self._scheduler.progress(array)
         return None if progress is None else asdict(progress)
@@ -415,9 +425,11 @@ class DaemonService:
             if not unfinished or not self.leads:
                 return None
             task = self._scheduler.task_cache.looked_up(unfinished[0])
-        why = explain(self._scheduler, task)
-        nodes = [NodeFit(fit.node_id, fit.name, fit.fits, fit.ever, fit.why, fit.is_connected) for fit in why.fits]
-        return Explanation(id_text(id), task.state.word, why.reason, why.text, why.position, why.until_s, nodes)
+        return _explanation(id_text(id), task.state, explain(self._scheduler, task))
+
+    def explain_spec(self, spec: TaskSpec) -> Explanation:
+        scheduling_class = self._scheduler.task_cache.queue.class_of(spec)
+        return _explanation("", TaskState.QUEUED, explain_ready(self._scheduler, scheduling_class))
 
     async def output(
         self, id: bytes, attempt: int, worker: int, stream: str, offset: int, follow: bool
@@ -514,3 +526,8 @@ class DaemonService:
 
     async def list(self, query: Query) -> list[TaskRow]:
         return await self._store.list(query)
+
+
+def _explanation(task_id: str, state: TaskState, why: WaitReason) -> Explanation:
+    nodes = [NodeFit(fit.node_id, fit.name, fit.fits, fit.ever, fit.why, fit.is_connected) for fit in why.fits]
+    return Explanation(task_id, state.word, why.reason, why.text, why.position, why.until_s, nodes)

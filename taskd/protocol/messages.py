@@ -12,7 +12,7 @@ from typing import Annotated, Literal, TypeVar, Union
 
 from msgspec import Meta, Struct, structs
 
-PROTOCOL_VERSION = 7  # Nodes with another version are refused: see "Versions" in docs/protocol.md.
+PROTOCOL_VERSION = 8  # Nodes with another version are refused: see "Versions" in docs/protocol.md.
 
 TaskId = Annotated[bytes, Meta(min_length=16, max_length=16)]
 StoreId = Annotated[bytes, Meta(min_length=16, max_length=16)]
@@ -32,6 +32,8 @@ _PRINTABLE = r"\A[^\x00-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u206
 # for ever.
 PrintableName = Annotated[str, Meta(max_length=255, pattern=_PRINTABLE)]
 Text = Annotated[str, Meta(max_length=4096)]
+SignalNumber = Annotated[int, Meta(ge=1, le=64)]
+SignalTarget = Literal["all", "script", "steps"]  # all processes of an attempt, or a part of a Slurm job
 Role = Literal["scheduler", "worker"]
 
 CHUNK_BYTES_MAX = 1 << 20  # Size of one part of a relayed body: small enough that heartbeats fit between two parts.
@@ -671,6 +673,22 @@ class Recall(Message, frozen=True):
     keys: tuple[AttemptKey, ...]
 
 
+class Preempt(Message, frozen=True):
+    """End this attempt as Cancel does, but report it as preempted, so that its task runs again."""
+
+    term: Term
+    key: AttemptKey
+
+
+class Signal(Message, frozen=True):
+    """Send a signal to processes of this attempt, if it is a running command. There is no answer."""
+
+    term: Term
+    key: AttemptKey
+    number: SignalNumber
+    target: SignalTarget
+
+
 class Acknowledged(Message, frozen=True):
     """These outcomes are recorded. The worker may forget them."""
 
@@ -699,7 +717,7 @@ _RULES: tuple[tuple[frozenset[Role], int, tuple[type[Message], ...]], ...] = (
     (_SCHEDULER, _SELDOM, (Claim, Attach, Wanted, HandOver, Registered)),
     (_SCHEDULER, _NOW_AND_THEN, (Schedulers, Denied)),
     (_SCHEDULER, _OFTEN, (Page, PageTaken)),
-    (_SCHEDULER, _DATA, (Replicate, Replicated, Run, Cancel, Recall, Acknowledged)),
+    (_SCHEDULER, _DATA, (Replicate, Replicated, Run, Cancel, Recall, Preempt, Signal, Acknowledged)),
     (_WORKER, _SELDOM, (Register, Inventory, Usage)),
     (_WORKER, _NOW_AND_THEN, (Offering,)),
     (_WORKER, _DATA, (Started, Finished)),

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 import msgspec
 from msgspec import Struct, structs
 
-from taskd.core.effects import Begin
+from taskd.core.effects import Begin, SendSignal
 from taskd.core.events import RunningAttempt
 from taskd.core.tasks.spec import REPORTS_KEPT, ErrorInfo, Outcome, Report, TaskSpec, decode_report, error_info
 from taskd.files.keys import task_key
@@ -34,6 +34,7 @@ from taskd.supervisor.messages import (
     ProcessBegan,
     ProcessEnded,
     ProcessLimits,
+    SignalProcess,
     StartProcess,
 )
 from taskd.supervisor.task_files import INPUTS_VARIABLE
@@ -101,6 +102,11 @@ class CommandRunner:
         """Send KILL to all processes that the attempt started."""
         if (name := key.fence) in self._running:
             self._supervisor.kill(name)
+
+    def send_signal(self, effect: SendSignal) -> None:
+        """Send a signal to processes of the attempt."""
+        if (name := effect.key.fence) in self._running:
+            self._supervisor.send_signal(SignalProcess(name, effect.number, effect.target))
 
     async def close(self) -> None:
         """Unless `keeps_tasks` is set, kill the running commands and wait for them. Then report all ends."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
 
-from taskd.core.effects import Begin
+from taskd.core.effects import Begin, SendSignal
 from taskd.core.events import RunningAttempt
 from taskd.core.tasks.spec import NOTIFY, ErrorInfo
 from taskd.protocol.messages import AttemptEnded, AttemptKey
@@ -132,6 +132,10 @@ class Runner:
         """Kill an attempt. An unknown attempt is ignored."""
         for kind in self._kinds:
             kind.kill(key)
+
+    def send_signal(self, effect: SendSignal) -> None:
+        """Send a signal to a running command. Any other attempt is ignored."""
+        self._commands.send_signal(effect)
 
     async def close(self) -> None:
         """Kill the running attempts, except commands that continue. Report their ends, and release all resources."""

@@ -223,6 +223,10 @@ class SupervisorClient:
         """Kill a process and its descendants."""
         self._signal(name, msg.KillProcess(name))
 
+    def send_signal(self, message: msg.SignalProcess) -> None:
+        """Send a signal to processes of a command, at most once."""
+        self._send(message)
+
     def check_memory(self, name: str, limit_bytes: int) -> None:
         """Kill a process and its descendants if together they use more memory than this now."""
         if self._channel is not None:

@@ -1,115 +1,209 @@
-"""The first process of a job. It opens the output files, runs the script, and signals it before the time limit.
+"""The first process of a job. It sets up the environment and the output files, and runs the script.
 
-It gets the job from its standard input, and stays as the parent of the script. It needs only the standard library.
+It stays as the parent of the script, sends the signal of --signal, and ends as the script has ended. It needs only the
+standard library.
 """
 
 from __future__ import annotations
 
-import json
+import math
 import os
+import pwd
 import re
 import resource
+import shlex
 import signal
 import sys
-import zlib
+import time
+from collections.abc import Mapping
 from contextlib import suppress
-from functools import cache
-from io import FileIO
 from typing import NoReturn
 
+from taskd import job_processes
 from taskd.exec_wrapper import end_like, spawn
 from taskd.programs import status_of, why_not_started
+from taskd.slurm.allocation import JobAllocation
+from taskd.slurm.installation import write_commands
+from taskd.slurm.job_input import ERROR_VARIABLE, INPUT_VARIABLE, OUTPUT_VARIABLE, JobInput
+from taskd.slurm.output_files import OutputFiles, file_name
 
-STEPS = ".slurm_steps"  # The processes srun, in the task's directory.
+CLUSTER_NAME = "taskd"
 COPIED_BYTES_MAX = 1 << 20  # The end of each output file, for `taskd logs`.
+LIMIT_MARGIN_S = 5.0  # The worker's time limit starts a little before this process does.
+# Tasks are not bound to CPUs. If mpirun bound its ranks, all jobs of a machine would share the first cores.
+MPI_DEFAULTS = {"OMPI_MCA_hwloc_base_binding_policy": "none", "PRTE_MCA_hwloc_default_binding_policy": "none"}
 
 
 def main(_: list[str]) -> NoReturn:
-    """Run the job that sbatch has put together."""
-    job, private = json.loads(zlib.decompress(sys.stdin.buffer.read())), os.environ["TASKD_TASK_DIR"]
-    os.environ.update(job["environment"] | _identity())
-    _set_open_files(job.get("open_files"))
-    steps = open(f"{private}/{STEPS}", "x+")  # noqa: SIM115  # as long as this process
-    with open(f"{private}/slurm_script", "x", encoding="utf-8", errors="surrogateescape", newline="") as script:
-        os.fchmod(script.fileno(), 0o700)
-        script.write(job["script"])
-    files = streams(job["output"], job["error"], appends=job["appends"])
-    actions = [(os.POSIX_SPAWN_DUP2, file.fileno(), number) for number, file in files.items()]
-    source = filled(job["input"]) or os.devnull
+    """Run the job that is on the standard input."""
+    started = time.monotonic()
+    job = JobInput.decode(sys.stdin.buffer.read())
+    task_directory = os.environ["TASKD_TASK_DIR"]
+    state_directory = job_processes.state_directory(task_directory)
+    write_commands(f"{state_directory}/bin")
+    allocation = JobAllocation.of_this_job()
+    allocation.save(state_directory)
+    script = _write_script(job.script, state_directory)
+    os.environ.update(_environment(job, allocation, commands=f"{state_directory}/bin"))
+
+    paths = {1: _path_in(OUTPUT_VARIABLE), 2: _path_in(ERROR_VARIABLE)}
+    output_files = OutputFiles(appends=job.appends)
+    opened = {stream: output_files.open(path) if path else None for stream, path in paths.items()}
+    files = {stream: file for stream, file in opened.items() if file is not None}
+    error_file = files.get(2, 2)
+    source = _path_in(INPUT_VARIABLE) or os.devnull
     try:
-        pid = spawn([script.name, *job["arguments"]], [(os.POSIX_SPAWN_OPEN, 0, source, os.O_RDONLY, 0), *actions])
+        files[0] = os.open(source, os.O_RDONLY)
     except OSError as error:
-        text = f"taskd: {why_not_started(error, script.name)}"
-        if 2 in files:
-            os.write(files[2].fileno(), f"{text}\n".encode())
-        print(text, file=sys.stderr)
-        sys.exit(status_of(error))
-    if job["signal"] and signal.sigtimedwait({signal.SIGCHLD}, job["signal_after_s"]) is None:
-        for process in [pid] if job["signals_script"] else map(int, steps.read().split()):
-            with suppress(ProcessLookupError):
-                os.kill(process, job["signal"])
-    status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
-    for file in {*files.values()}:
-        file.seek(max(0, file.seek(0, os.SEEK_END) - COPIED_BYTES_MAX))
-        # If there is one file for both streams, the reason of a failure is in it.
-        os.write(2 if file is files.get(2) and (job["error"] or status) else 1, file.read())
+        _fail(f"the file of --input cannot be read: {source}: {error.strerror}", 1, error_file)
+    _set_limits(job.limits)
+    try:
+        pid = spawn([script, *job.arguments], [(os.POSIX_SPAWN_DUP2, file, stream) for stream, file in files.items()])
+    except OSError as error:
+        _fail(why_not_started(error, script), status_of(error), error_file)
+
+    job_processes.write_pid_file(task_directory, "script", [pid])
+    status = _wait_for_script(pid, job, started, error_file)
+    _copy_to_log({stream: path for stream, path in paths.items() if stream in files}, has_failed=status != 0)
     end_like(status)
 
 
-def _set_open_files(wanted: int | None) -> None:
-    """Take the submitter's `ulimit -n`, as far as this machine allows."""
-    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if wanted is not None:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (min(wanted, hard_limit), hard_limit))
+def _write_script(text: str, directory: str) -> str:
+    with open(f"{directory}/slurm_script", "x", encoding="utf-8", errors="surrogateescape", newline="") as file:
+        os.fchmod(file.fileno(), 0o700)
+        file.write(text)
+    return file.name
 
 
-def _identity() -> dict[str, str]:
-    """The variables SLURM_* that depend on where the job runs. The worker has set the numbers of job and array."""
-    host = os.uname().nodename
-    found = {
+def _environment(job: JobInput, allocation: JobAllocation, commands: str) -> dict[str, str]:
+    """The variables of the script. This process has those of the worker, and those that sbatch has given the task."""
+    of_task = {name: value for name, value in os.environ.items() if name.startswith(("SLURM_", "TASKD_"))}
+    variables = MPI_DEFAULTS | dict(os.environ)
+    if job.needs_login:
+        from taskd.slurm.login import login_environment
+
+        variables |= login_environment()
+    variables |= job.environment
+    if not os.access(variables.get("TMPDIR", ""), os.W_OK):  # The submitter's directory may be missing here.
+        variables["TMPDIR"] = os.environ["TMPDIR"]
+    variables["PATH"] = f"{commands}:{variables.get('PATH', os.defpath)}"
+    if re.match(r"#!.*bash.*[ \t](-[a-z]*l|--login)", job.script):
+        variables["BASH_ENV"] = _write_bash_env(commands, variables.get("BASH_ENV", ""))
+    variables["PWD"] = os.environ["PWD"]
+    return variables | of_task | _of_machine(allocation)
+
+
+def _write_bash_env(commands: str, earlier: str) -> str:
+    """Write a file that puts Slurm's commands back into PATH, which Debian's /etc/profile resets for `bash -l`."""
+    with open(f"{commands}/../bash_env", "x") as file:
+        file.write(f"PATH={shlex.quote(commands)}:$PATH\nexport BASH_ENV={shlex.quote(earlier)}\n")
+        file.write('if [ -r "$BASH_ENV" ]; then . "$BASH_ENV"; fi\n')
+    return file.name
+
+
+def _of_machine(allocation: JobAllocation) -> dict[str, str]:
+    """The variables that depend on where the job runs."""
+    environ = os.environ
+    host = allocation.host
+    fitting_tasks = max(1, allocation.cpus // max(1, int(environ.get("SLURM_CPUS_PER_TASK", "1"))))
+    variables = {
+        "ENVIRONMENT": "BATCH",
+        "HOSTNAME": host,
         "SLURMD_NODENAME": host,
-        "SLURM_JOBID": os.environ["SLURM_JOB_ID"],
-        "SLURM_JOB_NODELIST": host,
         "SLURM_NODELIST": host,
+        "SLURM_JOB_NODELIST": host,
+        "SLURM_TOPOLOGY_ADDR": host,
+        "SLURM_TOPOLOGY_ADDR_PATTERN": "node",
+        "SLURM_CLUSTER_NAME": CLUSTER_NAME,
+        "SLURM_JOBID": environ["SLURM_JOB_ID"],
+        "SLURM_JOB_USER": _user_name(),
+        "SLURM_JOB_UID": str(os.getuid()),
+        "SLURM_JOB_GID": str(os.getgid()),
+        "SLURM_JOB_CPUS_PER_NODE": str(allocation.cpus),
+        # Open MPI and MPICH take their slots from this variable.
+        "SLURM_TASKS_PER_NODE": environ.get("SLURM_NTASKS_PER_NODE") or environ.get("SLURM_NTASKS", str(fitting_tasks)),
         "SLURM_JOB_NUM_NODES": "1",
         "SLURM_NNODES": "1",
         "SLURM_NODEID": "0",
         "SLURM_PROCID": "0",
         "SLURM_LOCALID": "0",
+        "SLURM_GTIDS": "0",
+        "SLURM_PRIO_PROCESS": "0",
+        "SLURM_TASK_PID": str(os.getpid()),
     }
-    if "TASKD_INDEX" in os.environ:
-        found["SLURM_ARRAY_TASK_ID"] = os.environ["TASKD_INDEX"]
-    return found
+    if "TASKD_INDEX" in environ:
+        variables["SLURM_ARRAY_TASK_ID"] = environ["TASKD_INDEX"]
+    if allocation.gpus:
+        variables["SLURM_JOB_GPUS"] = ",".join(allocation.gpus)
+        variables["GPU_DEVICE_ORDINAL"] = ",".join(allocation.gpus)
+        variables["SLURM_GPUS_ON_NODE"] = str(len(allocation.gpus))
+    return variables
 
 
-def filled(pattern: str, task: int = 0) -> str:
-    """The name of a file from a pattern such as `%x-%4a.out`. `task`: which of those that srun starts."""
-    environ, job = os.environ, os.environ["SLURM_JOB_ID"]
-    values = {
-        "%": "%", "j": job, "J": job, "A": environ.get("SLURM_ARRAY_JOB_ID", job), "N": os.uname().nodename, "n": "0",
-        "a": environ.get("SLURM_ARRAY_TASK_ID", "4294967294"), "s": "batch", "t": str(task),
-        "x": environ.get("SLURM_JOB_NAME", ""), "u": environ.get("USER", ""),
-    }  # fmt: skip
-    return re.sub(r"%(\d*)([%AajJNnstux])", lambda found: values[found[2]].zfill(int(found[1] or 0)), pattern)
-
-
-def streams(output: str, error: str, *, appends: bool, task: int = 0) -> dict[int, FileIO]:
-    """The files for standard output and standard error, by their numbers."""
-    first = _open(filled(output, task), appends) if output else None
-    second = _open(filled(error, task), appends) if error else first
-    return {number: file for number, file in ((1, first), (2, second)) if file is not None}
-
-
-@cache  # Tasks of srun, and both streams, may have one file.
-def _open(path: str, appends: bool) -> FileIO | None:
-    """None: it cannot be written here, so the output stays where `taskd logs` finds it."""
-    if not os.path.isabs(path) and os.path.samefile(".", os.environ["TASKD_TASK_DIR"]):
-        return None  # This directory is removed at the end.
-    flags = os.O_RDWR | os.O_CREAT | os.O_APPEND | (0 if appends else os.O_TRUNC)
-    with suppress(OSError):
-        os.mkdir(os.path.dirname(path))  # Such as logs/: Slurm would lose the output.
+def _user_name() -> str:
     try:
-        return FileIO(os.open(path, flags, 0o666), "r+")
-    except OSError as error:
-        print(f"taskd: {path}: {error.strerror}; so the output is here", file=sys.stderr)
-        return None
+        return pwd.getpwuid(os.getuid()).pw_name
+    except KeyError:
+        return str(os.getuid())
+
+
+def _path_in(variable: str) -> str:
+    """The file for one of the standard streams. Empty for a job of srun, whose output goes to its submitter."""
+    return file_name(os.environ.get(variable, ""), os.environ)
+
+
+def _set_limits(wanted: Mapping[str, int]) -> None:
+    """Take the submitter's soft limits, as far as the hard limits of this machine allow."""
+    for name, soft_limit in wanted.items():
+        kind = vars(resource)[f"RLIMIT_{name}"]
+        _, hard_limit = resource.getrlimit(kind)
+        finite = [limit for limit in (soft_limit, hard_limit) if limit != resource.RLIM_INFINITY]
+        resource.setrlimit(kind, (min(finite, default=resource.RLIM_INFINITY), hard_limit))
+
+
+def _fail(text: str, status: int, error_file: int) -> NoReturn:
+    for file in {error_file, 2}:
+        os.write(file, os.fsencode(f"taskd: {text}\n"))
+    sys.exit(status)
+
+
+def _wait_for_script(pid: int, job: JobInput, started: float, error_file: int) -> int:
+    """Return the exit code of the script, or its negative signal number. `spawn` has blocked all signals."""
+    limit_at = started + job.time_limit_s if job.time_limit_s else math.inf
+    warn_at = limit_at - job.signal_before_s if job.signal else math.inf
+    awaited = {signal.SIGCHLD, signal.SIGTERM}
+    while True:
+        if warn_at == math.inf:
+            event: signal.struct_siginfo | None = signal.sigwaitinfo(awaited)
+        else:
+            event = signal.sigtimedwait(awaited, max(0.0, warn_at - time.monotonic()))
+        if event is None:
+            warn_at = math.inf
+            target: job_processes.Target = "script" if job.signals_script else "steps"
+            job_processes.send_signal(os.environ["TASKD_TASK_DIR"], target, job.signal)
+        elif event.si_signo == signal.SIGTERM:
+            if event.si_pid == os.getppid():
+                _report_cancellation(error_file, is_time_up=time.monotonic() > limit_at - LIMIT_MARGIN_S)
+        elif (ended := os.waitpid(pid, os.WNOHANG))[0]:
+            return os.waitstatus_to_exitcode(ended[1])
+
+
+def _report_cancellation(error_file: int, *, is_time_up: bool) -> None:
+    """Write the line for which users and programs search the output of a job that has stopped early."""
+    job = f"JOB {os.environ['SLURM_JOB_ID']} ON {os.environ['SLURMD_NODENAME']}"
+    cause = " DUE TO TIME LIMIT" if is_time_up else ""
+    line = f"slurmstepd: error: *** {job} CANCELLED AT {time.strftime('%Y-%m-%dT%H:%M:%S')}{cause} ***\n"
+    with suppress(OSError):
+        os.write(error_file, line.encode())
+
+
+def _copy_to_log(paths: Mapping[int, str], *, has_failed: bool) -> None:
+    """Copy the ends of the output files to our own streams, where `taskd logs` finds them."""
+    streams = {path: stream for stream, path in paths.items()}
+    if len(streams) < len(paths):  # The one file has both streams. The reason of a failure is taken from stderr.
+        streams[paths[1]] = 2 if has_failed else 1
+    for path, stream in streams.items():
+        if os.path.isfile(path):
+            with suppress(OSError), open(path, "rb") as file:
+                file.seek(max(0, file.seek(0, os.SEEK_END) - COPIED_BYTES_MAX))
+                os.write(stream, file.read(COPIED_BYTES_MAX))

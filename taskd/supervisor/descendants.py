@@ -52,6 +52,10 @@ class Descendants:
         call until no process is alive."""
         process_tree.signal_groups(process_tree.descendants(), signal.SIGKILL)
 
+    def send_signal(self, number: int) -> None:
+        """Send a signal to all processes."""
+        process_tree.signal_groups(process_tree.descendants(), number)
+
     def names(self) -> list[str]:
         """The names of the remaining processes."""
         return [name for pid in process_tree.descendants() if (name := process_tree.name_of(pid))]

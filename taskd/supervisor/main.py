@@ -184,8 +184,8 @@ class SupervisorServer:
             self._supervisor.on_kill(message)
         elif isinstance(message, msg.QueryGpus):
             self._supervisor.on_query_gpus(message)
-        elif isinstance(message, msg.CheckMemory):
-            self._supervisor.on_check_memory(message)
+        elif isinstance(message, msg.CheckMemory | msg.SignalProcess):
+            self._supervisor.pass_to_shim(message)
         else:
             self._supervisor.on_forget(message)
 

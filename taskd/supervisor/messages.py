@@ -15,7 +15,7 @@ import msgspec
 from msgspec import Struct
 
 from taskd.files.staging import FileTransfer
-from taskd.protocol.messages import Problem
+from taskd.protocol.messages import Problem, SignalTarget
 
 # Version 1 added shims, version 2 start tickets and CheckMachine, and version 3 data and projects.
 PROTOCOL = 3
@@ -119,6 +119,14 @@ class KillProcess(SupervisorMessage, frozen=True):
     """Kill a process and its descendants."""
 
     name: str
+
+
+class SignalProcess(SupervisorMessage, frozen=True):
+    """Send a user's signal to processes of a command."""
+
+    name: str
+    number: int
+    target: SignalTarget
 
 
 class CheckMemory(SupervisorMessage, frozen=True):
@@ -247,6 +255,7 @@ FromWorker = (
     | StartProcess
     | TerminateProcess
     | KillProcess
+    | SignalProcess
     | CheckMemory
     | Forget
     | Leave

@@ -19,6 +19,7 @@ from collections.abc import Callable, Sequence
 
 from msgspec import Struct
 
+from taskd import job_processes
 from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, ReturnedFiles, encodable, error_info
 from taskd.errors import TaskdError
 from taskd.files.staging import FileTransfer, Staging, StoredFiles
@@ -379,12 +380,20 @@ class ShimAttempt:
                 self._must_hurry = True
             elif isinstance(message, msg.CheckMemory):
                 self._check_memory(message.limit_bytes)
+            elif isinstance(message, msg.SignalProcess):
+                self._pass_signal(message)
             else:
                 self._send_signal(signal.SIGTERM)
         if self._supervisor.is_closed:
             self._must_hurry = True  # The worker reports this attempt as lost, so it will run elsewhere.
         if self._must_hurry:
             self._send_signal(signal.SIGKILL)
+
+    def _pass_signal(self, message: msg.SignalProcess) -> None:
+        if message.target == "all":
+            self.processes.send_signal(message.number)
+        else:
+            job_processes.send_signal(self._directory.work, message.target, message.number)
 
     def _wait_a_moment(self) -> bool:
         """Pause before a retry. Returns False if the attempt has to end at once."""

@@ -9,6 +9,7 @@ from taskd.supervisor.messages import (
     CacheKey,
     CheckMemory,
     KillProcess,
+    SignalProcess,
     StartProcess,
     SupervisorMessage,
     TerminateProcess,
@@ -58,7 +59,7 @@ class ShimIdle(SupervisorMessage, frozen=True):
     """Nothing is left of the last assignment, so the shim can take another one."""
 
 
-ToShim = Assign | TerminateProcess | KillProcess | CheckMemory
+ToShim = Assign | TerminateProcess | KillProcess | SignalProcess | CheckMemory
 FromShim = SetupStep | SetupEnded | ProgressRead | SendingResults | AssignmentEnded | ShimIdle
 
 TO_SHIM: msgspec.msgpack.Decoder[ToShim] = msgspec.msgpack.Decoder(ToShim)

@@ -195,10 +195,10 @@ class Supervisor:
         if (process := self._processes.get(message.name)) is not None:
             process.kill()
 
-    def on_check_memory(self, message: msg.CheckMemory) -> None:
-        """Kill a process and its descendants if they exceed this limit."""
+    def pass_to_shim(self, message: msg.CheckMemory | msg.SignalProcess) -> None:
+        """Pass a request on to the shim of its process."""
         if (process := self._processes.get(message.name)) is not None:
-            process.check_memory(message)
+            process.pass_to_shim(message)
 
     def on_query_gpus(self, message: msg.QueryGpus) -> None:
         """Run nvidia-smi with the environment of tasks, because the task user must not see the supervisor's

@@ -45,9 +45,28 @@ from taskd.core.events import NewTask
 from taskd.core.signing import Signer
 from taskd.core.tasks.arrays import Entries, array_prefix_of, entry_id, is_array, is_entry
 from taskd.core.tasks.schedule import Access, ScheduledRun, watermark_name
-from taskd.core.tasks.spec import Attempt, Outcome, Record, Report, TaskState, decode_record, decode_spec, encode
+from taskd.core.tasks.spec import (
+    Attempt,
+    Outcome,
+    Record,
+    Report,
+    TaskSpec,
+    TaskState,
+    decode_record,
+    decode_spec,
+    encode,
+)
 from taskd.errors import Conflict, InvalidRequest, NoLeader, NotFound, Stopping, TaskdError
-from taskd.protocol.messages import CommitId, MetadataKind, MetadataRow, TaskRow, Term, id_text
+from taskd.protocol.messages import (
+    AttemptKey,
+    CommitId,
+    MetadataKind,
+    MetadataRow,
+    SignalTarget,
+    TaskRow,
+    Term,
+    id_text,
+)
 from taskd.store.base import Query
 
 NOW_S = 1_800_000_000.0
@@ -417,6 +436,15 @@ class FakeService:
             return None
         fit = NodeFit(8, "worker-a", False, True, "all 2 slots are busy")
         return Explanation(id_text(id), TaskState(row.state).word, "Resources", self.why, 0, None, [fit])
+
+    def explain_spec(self, spec: TaskSpec) -> Explanation:
+        return Explanation("", "queued", "Resources", "every worker is busy", None, None, [])
+
+    async def requeue(self, keys: list[AttemptKey]) -> list[bytes]:
+        return [key.task_id for key in keys]
+
+    async def send_signal(self, keys: list[AttemptKey], number: int, target: SignalTarget) -> list[bytes]:
+        return [key.task_id for key in keys]
 
     async def end_executor(self, executor_id: str) -> None:
         """There are no workers here."""

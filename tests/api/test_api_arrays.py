@@ -377,7 +377,7 @@ async def test_retried_tasks_wait_for_retried_tasks(service: FakeService) -> Non
         new_scan, new_report = sorted(map(raw_id, json.loads(response.body)["ids"]), key=is_array, reverse=True)
         spec = decode_spec(service.tasks[new_scan].spec)
         assert (spec.array, spec.after) == (ArraySpec(((2, 4),)), (Condition(raw_id(fetch)),))
-        after = (Condition(new_scan), Condition(raw_id(fetch), is_any=True))
+        after = (Condition(new_scan), Condition(raw_id(fetch), allows_failure=True))
         assert decode_spec(service.tasks[new_report].spec).after == after
         assert len(service.tasks) == 7
     # When nothing is left, it waits for what has succeeded.

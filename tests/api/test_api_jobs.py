@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, cast
 
 import pytest
 from msgspec.structs import replace
@@ -59,3 +59,40 @@ async def test_a_number_of_two_jobs_is_refused_with_both_ids(
     status, answer = await service.ask(method, target, body)
     assert (status, answer["error"]["code"]) == (409, "ambiguous")
     assert all(task_id in answer["error"]["message"] for task_id in ids)
+
+
+async def list_jobs(service: FakeService, **selection: Any) -> list[dict[str, Any]]:
+    status, lines = await service.ask("POST", "/v1/jobs/list", selection, BOB)
+    assert status == 200
+    return cast(list[dict[str, Any]], lines)
+
+
+async def test_one_request_lists_jobs_with_their_reasons_and_without_variables_of_others(service: FakeService) -> None:
+    await add_job(service, labels={"slurm": "job"}, cpus=2, env={"SLURM_EXPORT_ENV": "PASSWORD=1"})
+    await service.add({"argv": ["other"]})
+    for selection in ({}, {"numbers": [NUMBER, 5]}, {"ended_within": 0}):
+        (job,) = await list_jobs(service, **selection)
+        assert (job["number"], job["resources"], job["wait_reason"], job["env"]) == (
+            NUMBER,
+            {"cpus": 2},
+            "Resources",
+            {},
+        )
+    assert await list_jobs(service, numbers=[NUMBER], owners=["me"]) == []
+
+
+@pytest.mark.parametrize(("path", "fields"), [("signal", {"signal": 10}), ("requeue", {})])
+async def test_only_its_owner_may_signal_or_requeue_a_job(service: FakeService, path: str, fields: Any) -> None:
+    job = await add_job(service)
+    other = await service.add({"argv": ["other"]})
+    assert (await service.ask("POST", f"/v1/jobs/{path}", {"attempts": {job: 1}, **fields}, BOB))[0] == 403
+    assert (await service.ask("POST", f"/v1/jobs/{path}", {"attempts": {other: 1}, **fields}))[0] == 400
+    status, answer = await service.ask("POST", f"/v1/jobs/{path}", {"attempts": {job: 1}, **fields})
+    assert (status, answer["ids"]) == (200, [])
+
+
+async def test_a_task_may_wait_for_a_failure(service: FakeService) -> None:
+    job = await add_job(service)
+    for after in ([f"failed:{job}"], [job, f"failed:{job}"]):
+        _, task = await service.ask("GET", f"/v1/tasks/{await service.add({'argv': ['true'], 'after': after})}")
+        assert task["after"] == after

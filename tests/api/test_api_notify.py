@@ -34,7 +34,10 @@ async def test_tasks_of_one_request_share_a_notify_task_that_is_accepted_with_th
     assert [id_text(task.id) for task in accepted[:-1]] == ids
     spec = accepted[-1].spec
     assert (spec.type, spec.name, spec.labels) == ("notify", "", {})
-    assert spec.after == (Condition(raw_id(ids[0]), is_any=True), Condition(raw_id(ids[2]), is_any=True))
+    assert spec.after == (
+        Condition(raw_id(ids[0]), allows_failure=True),
+        Condition(raw_id(ids[2]), allows_failure=True),
+    )
 
 
 async def test_a_request_that_is_sent_again_adds_no_second_message(service: FakeService) -> None:
@@ -75,7 +78,7 @@ async def test_a_retry_brings_one_new_message_even_if_the_old_message_has_failed
     _, answer = await service.ask("POST", "/v1/tasks/retry", {"states": ["failed"]})
     assert answer["retry_of"] == ids
     task, message = service.submissions[-1]
-    assert (message.spec.after, message.spec.retry_of) == ((Condition(task.id, is_any=True),), raw_id(sender))
+    assert (message.spec.after, message.spec.retry_of) == ((Condition(task.id, allows_failure=True),), raw_id(sender))
 
 
 async def test_a_failed_message_can_be_retried_alone(service: FakeService) -> None:

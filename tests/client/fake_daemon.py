@@ -282,7 +282,8 @@ class FakeDaemon:
     async def _plan(self, request: web.Request) -> web.StreamResponse:
         document = json.loads(await request.read())
         tasks = document if isinstance(document, list) else [document]
-        return web.json_response({"tasks": [{**detail(self._new("", task)), "id": ""} for task in tasks]})
+        planned = [{**detail(self._new("", task)), "id": ""} for task in tasks]
+        return web.json_response({"tasks": planned, "explanation": EXPLANATION})
 
     def _new(self, task_id: str, asked: Json) -> Json:
         return {"id": task_id, "state": "queued", "asked": asked, "written": [], "finished": None}
@@ -781,6 +782,7 @@ def detail(task: Json) -> Json:
         "cpu_s": 0.5,
     }  # fmt: skip
     return {
+        "job_number": None,
         **view(task), "argv": asked.get("argv", []), "shell": asked.get("shell", ""), "http": asked.get("http"),
         "params": asked.get("params"), "env": asked.get("env", {}), "cwd": asked.get("cwd", ""), "resources": {},
         "constraints": [], "not_before": None, "deadline": None, "timeout": 0.0, "grace": 5.0, "retries": 0,

@@ -73,9 +73,9 @@ def test_tasks_from_workers_are_sorted_out_without_being_read(monkeypatch: pytes
 
 
 @pytest.mark.parametrize("origin", ["worker", "scheduler"])
-@pytest.mark.parametrize("is_any", [False, True])
-def test_queued_tasks_still_name_their_upstreams(origin: msg.Role, is_any: bool) -> None:
-    after = (Condition(bytes(16)), Condition(b"\x01" * 16, is_any))
+@pytest.mark.parametrize("allows_failure", [False, True])
+def test_queued_tasks_still_name_their_upstreams(origin: msg.Role, allows_failure: bool) -> None:
+    after = (Condition(bytes(16)), Condition(b"\x01" * 16, allows_failure))
     spec = TaskSpec("command", argv=("true",), submitted_s=1.0, after=after, origin=origin)
     task = Task(b"\x02" * 16, spec, encode(spec), TaskState.QUEUED, Record([]))
     found = sort_out([task.row(msg.CommitId(msg.Term(1, 1, 1), 1))])
@@ -93,7 +93,7 @@ ELSEWHERE = {
 }  # fmt: skip
 NEEDS: dict[str, object] = {
     "constraints": ("gpu",), "resources": {"gpus": 1000}, "deadline_s": 9.0, "origin": "worker", "on_lost": "fail",
-    "limits": {"matlab": 5}, "parent": bytes(16),
+    "limits": {"matlab": 5}, "parent": bytes(16), "exclusive": True,
 }  # fmt: skip
 
 

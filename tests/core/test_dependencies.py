@@ -17,8 +17,8 @@ def world() -> World:
     return World().cluster(offer=offer(8))
 
 
-def after(*ids: bytes, is_any: bool = False) -> tuple[Condition, ...]:
-    return tuple(Condition(task_id, is_any) for task_id in ids)
+def after(*ids: bytes, allows_failure: bool = False) -> tuple[Condition, ...]:
+    return tuple(Condition(task_id, allows_failure) for task_id in ids)
 
 
 def test_a_task_starts_when_all_its_dependencies_have_succeeded(world: World) -> None:
@@ -39,7 +39,7 @@ def test_a_failure_ends_its_dependents_and_is_named_as_the_cause(world: World) -
     (second,) = world.submit(after=after(first), name="scan")
     (third,) = world.submit(after=after(second))
     (foreign,) = world.submit(after=after(first), owner="bob")  # Names of others may be hidden ([api] read).
-    (cleaner,) = world.submit(after=after(first, is_any=True))
+    (cleaner,) = world.submit(after=after(first, allows_failure=True))
     world.end(first, Outcome.EXIT_NONZERO)
     assert world.state(second) is world.state(third) is TaskState.CANCELLED
     assert world.record(second).reason == f"{first.hex()[-8:]} (fetch) failed"
@@ -137,3 +137,20 @@ def test_dependencies_of_an_unfinished_task_are_not_purged() -> None:
     world.end(report)
     world.run(300.0)
     assert not world.hosts[1].rows
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+def test_a_task_for_a_failure_runs_after_any_end_but_success(world: World, is_late: bool) -> None:
+    upstreams = good, bad, unwanted = world.submit(3)
+
+    def submit_dependents() -> list[bytes]:
+        return [world.submit(after=(Condition(it, allows_failure=True, allows_success=False),))[0] for it in upstreams]
+
+    dependents = [] if is_late else submit_dependents()
+    world.end(good)
+    world.end(bad, Outcome.EXIT_NONZERO)
+    world.cancel(unwanted)
+    world.end(unwanted, Outcome.SIGNAL)
+    dependents = dependents or submit_dependents()
+    assert list(map(world.state, dependents)) == [TaskState.CANCELLED, TaskState.RUNNING, TaskState.RUNNING]
+    assert world.record(dependents[0]).reason.endswith("succeeded, and this task waited for a failure")

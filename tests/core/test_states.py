@@ -179,7 +179,7 @@ def succeeded_late() -> None:
 def waiting() -> None:
     world = World().cluster(0)
     (first,) = world.submit()
-    after = (Condition(first, is_any=True),)
+    after = (Condition(first, allows_failure=True),)
     soon = world.utc + 2
     world.submit(after=after, deadline_s=soon)
     (known_elsewhere,) = world.submit(after=after)

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from taskd.cli.main import run
-from taskd.slurm.sbatch import sbatch
+from taskd.slurm.commands import sbatch
 from tests.integration.cluster import Cluster, eventually
 from tests.integration.lan import lan, why_not
 from tests.integration.replicas import replicas
@@ -100,12 +100,28 @@ def test_sacct_lists_the_jobs_that_fit_its_options_oldest_first(slurm: Slurm):
     assert (len(end), cpus) == (len("2027-01-20T12:34:56"), "1")
 
 
-def test_a_person_is_warned_if_no_machine_can_run_a_job(slurm: Slurm):
-    ours, theirs = os.openpty()
-    with open(ours) as screen, open(theirs) as terminal:
-        words = ["sbatch", "--parsable", "-c", "9999", "--wrap", "true"]
-        slurm("scancel", subprocess.check_output(words, stderr=terminal, text=True, timeout=60).strip())
-        assert "no connected worker could ever run it" in screen.readline()
+def test_a_job_that_no_machine_can_run_is_refused(slurm: Slurm):
+    done = subprocess.run(["sbatch", "-c", "9999", "--wrap", "true"], capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stdout) == (1, "")
+    assert "no connected worker could ever run it" in done.stderr
+
+
+def test_squeue_gives_the_true_reason(slurm: Slurm):
+    slurm("taskd", "queue", "pause", "held")
+    paused = slurm("sbatch", "--parsable", "-p", "held", "--wrap", "true").strip()
+    late = slurm("sbatch", "--parsable", "--begin=now+1hour", "--wrap", "true").strip()
+    last = slurm("sbatch", "--parsable", "-d", f"afterok:{late}", "--wrap", "true").strip()
+    found = slurm("squeue", "-h", "-j", f"{paused},{late},{last}", "-O", "StateCompact,Reason")
+    assert found.split() == ["PD", "QueuePaused", "PD", "BeginTime", "PD", "Dependency"]
+    assert "held down" in slurm("sinfo", "-o", "%P %a")
+    slurm("scancel", paused, late, last)
+
+
+def test_afternotok_starts_a_job_only_after_a_failure(slurm: Slurm):
+    good, bad = (slurm("sbatch", "--parsable", "--wrap", line).strip() for line in ("true", "false"))
+    for first, state in ((good, "CANCELLED"), (bad, "COMPLETED")):
+        job = slurm("sbatch", "--parsable", "-d", f"afternotok:{first}", "--wrap", "true").strip()
+        assert eventually(partial(ended, slurm, job)) == [f"{job}|{state}|0:0"]
 
 
 def test_taskd_takes_the_numbers_of_jobs(slurm: Slurm):
@@ -157,7 +173,7 @@ def test_jobs_on_both_sides_of_a_divided_network_have_different_numbers(
         made.wait_leader(2, made.schedulers[1], made.workers[1])
         for count, side in product(range(60), made.schedulers):
             monkeypatch.setenv("TASKD_SOCKET", str(side.socket))
-            sbatch(["--parsable", "--wrap", f"echo {side.home.name}-{count}"])
+            sbatch.run(["--parsable", "--wrap", f"echo {side.home.name}-{count}"])
             names[capsys.readouterr().out.strip()] = f"{side.home.name}-{count}"
         assert len(names) == 120
         network.heal()

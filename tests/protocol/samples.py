@@ -101,6 +101,8 @@ BY_KIND: dict[type[msg.Message], st.SearchStrategy[msg.Message]] = {
     msg.Run: st.builds(msg.Run, terms, st.lists(assignments, max_size=4).map(tuple)),
     msg.Cancel: st.builds(msg.Cancel, terms, many_keys),
     msg.Recall: st.builds(msg.Recall, terms, many_keys),
+    msg.Preempt: st.builds(msg.Preempt, terms, keys),
+    msg.Signal: st.builds(msg.Signal, terms, keys, st.integers(1, 64), st.sampled_from(["all", "script", "steps"])),
     msg.Acknowledged: st.builds(msg.Acknowledged, terms, many_keys),
 }
 messages = st.one_of(list(BY_KIND.values()))
@@ -144,5 +146,7 @@ ONE_OF_EACH: tuple[msg.Message, ...] = (
     msg.Run(_TERM, (msg.Assignment(_KEYS[0], b""),)),
     msg.Cancel(_TERM, _KEYS),
     msg.Recall(_TERM, _KEYS),
+    msg.Preempt(_TERM, _KEYS[0]),
+    msg.Signal(_TERM, _KEYS[0], 10, "steps"),
     msg.Acknowledged(_TERM, _KEYS),
 )

@@ -6,7 +6,7 @@ new leader, always with the same ids.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -155,6 +155,13 @@ class Relay:
         self._serving[call] = (wish, origin)
         if wish.kind == "cancel":
             return self.host.tell(ev.CancelRequested(call, wish.ids))
+        if wish.kind in ("requeue", "signal"):
+            tasks = self.host.node.scheduler.task_cache.tasks if self.host.node.scheduler is not None else {}
+            keys = [key for task_id in wish.ids if task_id in tasks and (key := tasks[task_id].key) is not None]
+            if wish.kind == "signal":
+                return self.host.tell(ev.SignalRequested(call, keys, 10, "all"))
+            self.world.clients.requeued.update(keys)
+            return self.host.tell(ev.RequeueRequested(call, keys))
         if wish.kind == "schedule":
             return self.host.tell(self.world.schedules.event(call, wish, self.host))
         if wish.kind == "queue":
@@ -245,6 +252,7 @@ class Clients:
         self.answers: list[Answer] = []
         self.ids: list[bytes] = []
         self.unwanted: dict[bytes, None] = {}  # tasks that somebody wanted cancelled
+        self.requeued: set[msg.AttemptKey] = set()
         self.drained: dict[int, None] = {}
         self.given_up = 0
         self._open: dict[Wish, None] = {}
@@ -295,6 +303,10 @@ class Clients:
         """Cancel tasks."""
         self.unwanted.update(dict.fromkeys(ids))
         return self._want(Wish(len(self.wishes), "cancel", self.world.engine.now + patience_s, ids=ids), host)
+
+    def interrupt(self, kind: Literal["requeue", "signal"], ids: list[bytes]) -> Wish:
+        """Requeue the open attempts of these tasks, or send them a signal that they ignore."""
+        return self._want(Wish(len(self.wishes), kind, self.world.engine.now + 1.0, ids=ids), None)
 
     def drain(self, node_id: int, reason: str | None, patience_s: float = 20.0, host: Host | None = None) -> Wish:
         """Drain a worker, or use it again."""

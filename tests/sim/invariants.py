@@ -705,7 +705,7 @@ class InvariantChecker:
         process = supervisor.running.get(key) or (supervisor.ended[key][0] if key in supervisor.ended else None)
         if ended.outcome == Outcome.LOST and key not in self.crashed and (process or key in self.ended):
             raise Violation("17", f"{host.name} calls {key} lost, and its supervisor has kept it")
-        is_wanted = host.is_to_end_tasks or host.is_to_move_tasks
+        is_wanted = host.is_to_end_tasks or host.is_to_move_tasks or key in self.world.clients.requeued
         if process is not None and process.survives and ended.outcome == Outcome.PREEMPTED and not is_wanted:
             raise Violation("17", f"{host.name} ends {key}, and nobody has stopped it")
 
@@ -719,6 +719,8 @@ class InvariantChecker:
         if spec.type == NOTIFY:
             return
         specs = [it for it in specs if it.type != NOTIFY]
+        if len(specs) > 1 and any(it.exclusive for it in specs):
+            raise Violation("18", f"{host.name} runs another attempt beside an exclusive one")
         cpus = sum(it.resources.get("cpus", 0) for it in specs)
         if len(specs) > offer.slots or cpus > offer.capacity["cpus"]:
             raise Violation("18", f"{host.name} runs {len(specs)} attempts on {offer.slots} slots, with {cpus} cpus")

@@ -27,7 +27,6 @@ from taskd.core.election.candidate import Candidate
 from taskd.core.election.election import Election
 from taskd.core.election.leadership import Leadership
 from taskd.core.election.quiesce import Quiesce
-from taskd.core.leader import dependencies as dependencies_module
 from taskd.core.leader import leader as leader_module
 from taskd.core.leader import placement as placement_module
 from taskd.core.leader import placement_rules as rules_module
@@ -62,7 +61,7 @@ from taskd.core.tasks.class_queue import ClassQueue
 from taskd.core.tasks.ready_queue import ReadyQueue
 from taskd.core.tasks.schedule import ScheduledRun
 from taskd.core.tasks.scheduling_class import SchedulingClass
-from taskd.core.tasks.spec import Attempt, Outcome, TaskState, decode_record, encode
+from taskd.core.tasks.spec import Attempt, Condition, Outcome, TaskState, decode_record, encode
 from taskd.core.tasks.task import Task
 from taskd.core.tasks.worker_refusals import refused_by
 from taskd.core.worker import run_queue as run_queue_module
@@ -936,7 +935,21 @@ def fills_the_window_after_cancel(patch: Patch) -> None:
 @mutant
 def releases_after_a_failure(patch: Patch) -> None:
     """A task that needs the success of another one runs when that has failed."""
-    patch.set(dependencies_module, "_ENDINGS", {})
+    patch.set(Condition, "holds", lambda condition, has_succeeded: condition.allows_success or not has_succeeded)
+
+
+@mutant
+def releases_after_a_success(patch: Patch) -> None:
+    """A task that waits for the failure of another one runs when that has succeeded."""
+    holds = Condition.holds
+    patch.set(Condition, "holds", lambda condition, has_succeeded: has_succeeded or holds(condition, has_succeeded))
+
+
+@mutant
+def shares_an_exclusive_worker(patch: Patch) -> None:
+    """An exclusive task takes only the CPUs that it names."""
+    patch.set(registry_module.KnownWorker, "needs_of", lambda worker, scheduling_class: scheduling_class.needs)
+    patch.set(RunQueue, "_with_whole_worker", lambda run_queue, spec: spec)
 
 
 @mutant

@@ -17,7 +17,7 @@ from taskd.core import events as ev
 from taskd.core.leader.exclusion import FAILURES_MAX
 from taskd.core.leader.stalls import stalled_tasks
 from taskd.core.tasks.arrays import entry_id
-from taskd.core.tasks.spec import NOTIFY, NOTIFYING_MAX, ArraySpec, Backoff, TaskSpec, TaskState, encode
+from taskd.core.tasks.spec import NOTIFY, NOTIFYING_MAX, ArraySpec, Backoff, TaskSpec, TaskState, encode, units
 from tests.sim.sweeps import new_array
 from tests.sim.trace_format import short
 from tests.sim.violation import Violation
@@ -74,6 +74,8 @@ class Placement:
         memory = self.random.choice((0, MEMORY // 3, MEMORY))
         earlier = self.world.clients.ids[-5:]
         parent = self.random.choice(earlier) if earlier and self.random.random() < 0.3 else b""
+        if len(self.world.clients.ids) % 11 == 7:
+            return replace(spec, resources={"cpus": units(1)}, exclusive=True, parent=parent)
         return replace(spec, resources={"memory": memory} if memory else {}, parent=parent)
 
     def check_no_stall(self, *, are_workers_well: bool) -> None:

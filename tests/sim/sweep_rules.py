@@ -47,7 +47,7 @@ def holds(condition: Condition, find: Find) -> bool | None:
     row = find(condition.id)
     if row is None or not is_final(row):
         return None
-    return condition.is_any or row.state == TaskState.SUCCEEDED
+    return condition.allows_success if row.state == TaskState.SUCCEEDED else condition.allows_failure
 
 
 class SweepRules:
@@ -103,10 +103,12 @@ class SweepRules:
                 raise Violation("13", f"{host.name} cancels {short(row.id)}, and it may still wait for {upstreams}")
 
     def _has_come_true(self, condition: Condition, find: Find, is_gone: bool) -> bool:
-        if holds(condition, find) or (condition.is_any and is_gone):
+        if holds(condition, find) or (condition.allows_failure and condition.allows_success and is_gone):
             return True
         told = self._checker.told.get(condition.id)  # It may have been purged by another leader since.
-        return find(condition.id) is None and told is not None and told[0] == TaskState.SUCCEEDED
+        if find(condition.id) is not None or told is None:
+            return False
+        return condition.allows_success if told[0] == TaskState.SUCCEEDED else condition.allows_failure
 
     def _is_gone(self, host: Host, condition: Condition, find: Find) -> bool:
         """Whether a task was purged, or will never come."""

@@ -87,5 +87,6 @@ def _draw_conditions(world: World, earlier: list[bytes]) -> tuple[Condition, ...
         kind = random.random()
         candidates = earlier if earlier and kind < 0.6 else older
         upstream = random.choice(candidates) if candidates and kind < 0.97 else world.new_id()
-        conditions[upstream] = Condition(upstream, random.random() < 0.4)
+        ends = random.random()
+        conditions[upstream] = Condition(upstream, allows_failure=ends < 0.4, allows_success=ends >= 0.15)
     return tuple(conditions.values())

@@ -4,110 +4,165 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from collections.abc import Mapping
+from pathlib import Path
 
 import pytest
 
+from taskd import paths
+from taskd.client.request import Json
 from taskd.errors import InvalidRequest
-from taskd.slurm.sbatch import environment, given_by, task_of
-from taskd.slurm.syntax import SBATCH, SlurmOptions, ids_of, limit_s, parse
+from taskd.slurm.commands.sbatch import JobScript, all_options, job_of
+from taskd.slurm.job_input import JobInput
+from taskd.slurm.mail import notification_fields
+from taskd.slurm.options import SBATCH
 
 JOB = 100000420
 MAIN = "import sys; from taskd.slurm.main import main; main(sys.argv[1:])"
 
 
-def asked(words: str) -> dict[str, object]:
-    return task_of(SlurmOptions({"job-name": "job"} | parse(words.split(), SBATCH)[0]))
+def job_for(words: str, header: str = "", environ: Mapping[str, str] | None = None) -> tuple[Json, JobInput]:
+    script = JobScript(f"#!/bin/sh\n{header}\n", "/home/ann/job.sh", ())
+    return job_of(script, all_options(script.text, SBATCH.parse(words.split())[0], environ or {}), environ or {})
 
 
 @pytest.mark.parametrize(
     ("words", "fields"),
     [
-        ("", {"cpus": 1, "memory": 0, "queue": "default", "timeout": 0, "on_lost": "retry", "array": None}),
+        ("", {"cpus": 1, "memory": 0, "queue": "default", "timeout": 0, "on_lost": "retry", "name": "job.sh"}),
         ("-n2 -c 3 --mem-per-cpu=1G", {"cpus": 6, "memory": 6 << 30}),
         ("--mem 500 -t 90 -p gpu,long", {"memory": 500 << 20, "timeout": 5400, "queue": "gpu"}),
-        ("--mem=4gb", {"memory": 4 << 30}),
-        ("--gres=gpu:a100:2,fpga:1", {"gpus": 2, "resources": {"fpga": 1}, "constraints": ["a100"]}),
+        ("--mem=4gb -N 1-4 -n 8 --overcommit", {"memory": 4 << 30, "cpus": 1}),
+        ("--gres=gpu:a100:2,fpga", {"gpus": 2, "resources": {"fpga": 1}, "constraints": ["a100"]}),
         ("-G 2 --cpus-per-gpu=4 --ntasks-per-gpu=1", {"gpus": 2, "cpus": 8}),
         ("--gpus-per-task=1 -n 3", {"gpus": 3, "cpus": 3}),
-        ("-a 1-5:2,8%4", {"array": {"numbers": "1,3,5,8", "at_once": 4}}),
-        ("-a 1-300", {"array": {"numbers": "1-300", "at_once": 0}}),
-        ("-C ssd&intel -x old,older -w lab8,big", {
-            "constraints": ["ssd", "intel", "host in lab8,big", "host!=old", "host!=older"],
-        }),
-        (f"-d afterok:{JOB}:{JOB + 1}_7,afterany:{JOB}", {
-            "after": [f"{JOB}", f"{JOB + 1}.7", f"any:{JOB}"],
-        }),
-        ("--nice --no-requeue -A physics", {
-            "priority": -100, "on_lost": "fail", "labels": {"slurm": "job", "account": "physics"},
-        }),
+        ("--gpus-per-task=1 --gpus=2", {"gpus": 2, "cpus": 2}),
+        ("--ntasks-per-gpu=2 -n 4", {"gpus": 2, "cpus": 4}),
+        ("--exclusive --mem-per-cpu=1G", {"exclusive": True, "memory": 0}),
+        ("-a 1-5:2,6%4", {"array": {"numbers": "1,3,5-6", "at_once": 4}}),
+        (
+            "-N1 -C ssd&(a|b) -x n[1-2] -w lab8,big",
+            {"constraints": ["ssd", "a|b", "node in lab8,big", "node not in n1,n2"]},
+        ),
+        (f"-d afterok:{JOB}:{JOB}_7,afterany:{JOB}", {"after": [f"{JOB}", f"{JOB}.7", f"any:{JOB}"]}),
+        (f"-d afternotok:{JOB},{JOB}_7", {"after": [f"failed:{JOB}", f"failed:{JOB}.7"]}),
+        ("--nice --no-requeue", {"priority": -100, "on_lost": "fail"}),
+        ("-A physics", {"labels": {"slurm": "job", "account": "physics"}}),
     ],
-)  # fmt: skip
+)
 def test_options_become_fields_of_a_task(words, fields):
-    task = asked(words)
+    task, _ = job_for(words)
     assert {name: task[name] for name in fields} == fields
 
 
+def test_hundreds_of_excluded_hosts_fit_into_constraints():
+    constraints = job_for("-x lab[001-300]")[0]["constraints"]
+    assert max(map(len, constraints)) <= 255
+    assert sum(constraint.count("lab") for constraint in constraints) == 300
+
+
 @pytest.mark.parametrize(
-    ("words", "text"),
+    ("words", "advice"),
     [
-        ("-N 2", "one machine"),
+        ("-N 2", "write --nodes=1"),
+        ("-n 4 --ntasks-per-node=2", "give only one of them"),
+        ("--gpus=8 --gpus-per-node=4", "give only --gpus"),
+        ("-w lab[1-2]", "add --nodes=1"),
         ("--hold", "taskd queue pause"),
-        ("-d afternotok:100000420", "afterok, afterany or singleton"),
-        ("-C a|b", "joined? by &|join labels"),
-        ("--mem=1.5G", "not a size such as"),
-        ("-t soon", "not a time limit"),
+        (f"-d after:{JOB}", "write afterany"),
+        (f"-d aftercorr:{JOB}", "write afterok"),
+        (f"-d afterok:{JOB}?afterok:{JOB}", "join them by commas"),
+        ("-d afterok:", "write afterok:JOB"),
+        ("-C a*2", "write labels"),
+        ("--mem=1.5G", "such as 500M"),
+        ("--mem=1G --mem-per-cpu=1G", "keep only one"),
+        ("--gres=tmpspace:10G", "Disk space cannot be reserved"),
+        ("-t soon", "such as 90"),
+        ("-t 60 --deadline=now+10minutes", "shorten --time"),
     ],
 )
-def test_options_that_would_change_the_result_are_refused(words, text):
-    with pytest.raises(InvalidRequest, match=text):
-        asked(words)
+def test_what_cannot_work_is_refused_with_advice(words, advice):
+    with pytest.raises(InvalidRequest, match=advice):
+        job_for(words)
 
 
 def test_the_limit_of_a_singleton_belongs_to_its_user_and_does_not_show_its_name():
-    first, same, other = (asked(f"-d singleton -J {name}")["limits"] for name in ("secret", "secret", "other"))
+    first, same, other = (job_for(f"-d singleton -J {name}")[0]["limits"] for name in ("secret", "secret", "other"))
     assert first == same != other
     assert "secret" not in str(first)
     assert "'own/singleton-" in str(first)
 
 
-def test_directives_end_at_the_first_command():
-    script = "#!/bin/sh\n#SBATCH -J one --mem=1G  # a lot\n\n# text\n#SBATCH -p a\nls\n#SBATCH -J two\n"
-    assert given_by(script) == {"job-name": "one", "mem": "1G", "partition": "a"}
-
-
-@pytest.mark.parametrize(("script", "text"), [("ls\n", "#!/bin/bash"), ("#!/bin/sh\r\nls\r\n", "DOS")])
-def test_a_script_that_cannot_run_is_refused(script, text):
-    with pytest.raises(InvalidRequest, match=text):
-        given_by(script)
-
-
 @pytest.mark.parametrize(
-    ("export", "expected"),
+    ("header", "name"),
     [
-        ("", {"A": "1", "PATH": "/bin"}),
-        ("NONE", {"PATH": "/bin"}),
-        ("ALL,B=2", {"A": "1", "B": "2", "PATH": "/bin"}),
-        ("B=2,A", {"A": "1", "B": "2", "PATH": "/bin"}),
+        ("#SBATCH -J one  # a long\n      # comment\n\n#SBATCH -J two", "two"),
+        ("#SBATCH -J one\nls\n#SBATCH -J two", "one"),
+        ("#SBATCH -J one\n  #SBATCH -J two\n##SBATCH -J three", "one"),
+        ("#SBATCH --job-name='it is #1'", "it is #1"),
+        ("#SBATCH --job-name=a\\ b# it's a comment", "a b"),
     ],
 )
-def test_the_environment_is_that_of_the_user(export, expected):
-    given = {"A": "1", "PATH": "/bin", "SLURM_JOB_ID": "5", "TASKD_SOCKET": "/x"}
-    found = environment(SlurmOptions({"job-name": "job", "export": export}), given)
-    assert {name: value for name, value in found.items() if not name.startswith("SLURM_")} == expected
-    assert "SLURM_JOB_ID" not in found
+def test_the_header_is_read_as_slurm_reads_it(header, name):
+    assert job_for("", header)[0]["name"] == name
 
 
 @pytest.mark.parametrize(
-    ("text", "minutes"),
-    [("90", 90), ("0:30", 1), ("1:30:00", 90), ("2-12", 3600), ("1-0:30", 1470), ("UNLIMITED", 0)],
+    ("script", "advice"),
+    [
+        ("ls\n", "#!/bin/bash"),
+        ("#!/bin/sh\r\nls\r\n", "dos2unix"),
+        ("#!/bin/sh\n#SBATCH -J my job\n", "'job' in an #SBATCH line"),
+        ("#!/bin/sh\n#SBATCH -J 'my\n", "line 2"),
+        ("#!/bin/sh\n#SBATCH hetjob\n", "a job of its own"),
+        ("#!/bin/sh\n#PBS -t 1-9\n", "write them as #SBATCH lines"),
+    ],
 )
-def test_time_limits(text, minutes):
-    assert limit_s(text) == minutes * 60
+def test_a_script_that_cannot_run_is_refused(script, advice):
+    with pytest.raises(InvalidRequest, match=advice):
+        all_options(script, SBATCH.parse([])[0], {})
 
 
-@pytest.mark.parametrize("text", [f"{JOB}_7", f"{JOB}_[7]", f"{JOB}_7.batch"])
-def test_all_ways_to_name_an_entry(text):
-    assert ids_of(text) == [f"{JOB}.7"]
+def test_variables_override_the_script_and_the_command_line_overrides_both():
+    header = "#SBATCH -p script -J script -t 1 --mem=1G --no-requeue"
+    task, _ = job_for(
+        "-J line --mem-per-cpu=5 --requeue", header, {"SBATCH_PARTITION": "set", "SBATCH_JOB_NAME": "set"}
+    )
+    found = [task[name] for name in ("timeout", "queue", "name", "memory", "on_lost")]
+    assert found == [60, "set", "line", 5 << 20, "retry"]
+
+
+@pytest.mark.parametrize(
+    ("export", "expected", "needs_login"),
+    [
+        ("ALL", {"A": "1", "PATH": "/bin"}, False),
+        ("NONE", {}, True),
+        ("all,B='2,3'", {"A": "1", "B": "2,3", "PATH": "/bin"}, False),
+        ("B=2,A", {"A": "1", "B": "2"}, True),
+    ],
+)
+def test_the_environment_is_that_of_the_user_without_that_of_another_job(export, expected, needs_login):
+    environ = {"A": "1", "PATH": "/bin", "SLURM_JOB_ID": "5", "SLURM_NTASKS": "9", "TASKD_SOCKET": "/x"}
+    _, job = job_for(f"--export={export}", environ=environ)
+    assert (job.environment, job.needs_login) == (expected, needs_login)
+
+
+def test_mail_goes_to_the_address_for_notifications(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys):
+    def fields(words: str) -> Json:
+        return notification_fields(SBATCH.parse(words.split())[0], "sbatch")
+
+    settings = tmp_path / "client.toml"
+    monkeypatch.setattr(paths, "client_settings_file", lambda: str(settings))
+    assert fields("--mail-type=END") == {}
+    assert "no message will be sent" in capsys.readouterr().err
+    settings.touch(0o600)
+    settings.write_text('notify = "mailto://mail.lab?from=taskd@lab&to=ann@lab"')
+    assert fields("--mail-type=BEGIN,fail --mail-user=bob@lab") == {
+        "notify": "mailto://mail.lab?from=taskd@lab&to=bob@lab",
+        "notify_on": "failure",
+    }
+    assert fields("--mail-type=END --mail-type=FAIL")["notify_on"] == "end"
+    assert fields("--mail-type=NONE") == {}
 
 
 def test_a_missing_script_is_named_without_numbers_of_errors():

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from taskd.client import endpoints
-from taskd.slurm.sbatch import sbatch
+from taskd.slurm.commands import sbatch
 from tests.client.fake_daemon import FakeDaemon
 
 WAIT = "POST /v1/tasks/wait"
@@ -25,7 +25,7 @@ def daemon(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeDaem
 def start_sbatch() -> Future[int]:
     """Submit a job that runs until `FakeDaemon.release`, and wait for it in a thread."""
     threads = ThreadPoolExecutor(1)
-    exit_code = threads.submit(sbatch, ["--wait", "--quiet", "--job-name=hold", "--wrap=true"])
+    exit_code = threads.submit(sbatch.run, ["--wait", "--quiet", "--job-name=hold", "--wrap=true"])
     threads.shutdown(wait=False)
     return exit_code
 

@@ -10,8 +10,9 @@ from graphlib import TopologicalSorter
 import msgspec
 from msgspec.structs import replace
 
-from taskd.api.array_results import Chains, Link, conditions, numbers_of
+from taskd.api.array_results import Chains, Link, numbers_of
 from taskd.api.bodies import answer, decode
+from taskd.api.conditions import conditions
 from taskd.api.endpoints.tasks import SELECTED_MAX, some_tasks
 from taskd.api.ids import RequestIds
 from taskd.api.schema.tasks import FileReplacement, RetriedTasks, RetryPlan, RetryRequest, Selection
@@ -178,7 +179,7 @@ class _Repeats:
                 why = f"it is being retried as {id_text(row.retried_as)[-8:]}"
             elif row.id not in self._made:
                 self._add(row.id, spec)
-            arrays = {after.id for after in spec.after if is_array(after.id) and not after.is_any} - upstreams
+            arrays = {after.id for after in spec.after if is_array(after.id) and not after.allows_failure} - upstreams
             upstreams |= arrays
             found = [one for one in await self._service.rows(list(arrays)) if one.owner == row.owner] if arrays else []
             rows += [one for one in found if one.retried_as or one.state in FINAL - {SUCCEEDED}]
@@ -248,7 +249,7 @@ class _Repeats:
                 rows = await rows_of([upstream], self._service)
                 newest = await self._chains.upstreams(rows[0]) if rows else [upstream]
                 found[upstream] = [old if is_array(old) else self._made.get(old, old) for old in newest]
-            self.new[task_id] = replace(spec, after=conditions((found[after.id], after.is_any) for after in spec.after))
+            self.new[task_id] = replace(spec, after=conditions((found[after.id], after) for after in spec.after))
         upstreams = {task_id: [condition.id for condition in spec.after] for task_id, spec in self.new.items()}
         order = TopologicalSorter(upstreams).static_order()
         return [(task_id, self.new[task_id]) for task_id in order if task_id in self.new]

@@ -137,7 +137,8 @@ async def plan(request: ApiRequest, service: Service) -> ApiResponse:
     tasks = await new_tasks(request, service, lambda place: bytes(16))
     count = sum(count_of(task.spec.array) if task.spec.array is not None else 1 for task in tasks)
     commands = _first_commands(tasks[0]) if len(tasks) == 1 else []
-    return answer(Plan([planned(task, service) for task in tasks], count, commands))
+    explanation = service.explain_spec(tasks[0].spec) if len(tasks) == 1 else None
+    return answer(Plan([planned(task, service) for task in tasks], count, commands, explanation))
 
 
 def _first_commands(task: NewTask) -> list[str]:

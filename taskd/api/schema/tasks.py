@@ -115,6 +115,7 @@ class Submission(Wire, frozen=True):
     memory: Size = 0
     gpus: Amount = 0.0
     resources: Annotated[dict[Name, Amount], Meta(max_length=32)] = {}
+    exclusive: bool = False  # The task runs alone on its worker, with all CPUs and GPUs.
     constraints: Annotated[tuple[Name, ...], Meta(max_length=32)] = ()
     delay: Duration = 0.0
     at: Instant = 0.0
@@ -152,10 +153,12 @@ class Submission(Wire, frozen=True):
     input_file: ArchiveName = ""
     software: Name = ""  # the name of an entry in the worker's [worker.software], to run the command with
     labels: Annotated[dict[Name, Name], Meta(max_length=64)] = {}
-    # Tasks that must have succeeded before, or ended (`any:ID`). `@name` is an earlier task of the same list.
+    # Tasks that must have succeeded before, or ended (`any:ID`), or ended without success (`failed:ID`). `@name` is an
+    # earlier task of the same list.
     after: Annotated[tuple[Name, ...], Meta(max_length=1000)] = ()
     # An Apprise URL that gets a message at the end. Tasks of one request with the same URL share one message.
     notify: str = ""
+    notify_on: Literal["end", "failure"] = "end"  # `failure`: no message is sent if all tasks have succeeded.
     array: ArrayRequest | None = None
     many: bool = False  # The params are a list, and one process calls the handler with each of them.
     parent: Annotated[str, Meta(max_length=36)] = ""  # the id of the running task that submits this one
@@ -330,6 +333,7 @@ class TaskDetail(TaskView, frozen=True):
     cwd: str = ""
     submit_dir: str = ""
     resources: dict[str, float] = {}  # memory in bytes
+    exclusive: bool = False
     constraints: list[str] = []
     not_before: float | None = None
     deadline: float | None = None
@@ -344,7 +348,7 @@ class TaskDetail(TaskView, frozen=True):
     error: ErrorView | None = None
     result: msgspec.Raw | None = None
     attempts: list[AttemptView] = []
-    after: list[str] = []  # the tasks that this task waits for: "ID", or "any:ID" if that task need not succeed
+    after: list[str] = []  # the tasks that this task waits for: "ID", "any:ID" or "failed:ID"
     array_spec: dict[str, str | int | None] | None = None  # numbers, at_once, max_failures, and any names with commas
     parameters: dict[str, str] = {}  # for an entry of an array with `names`: its values
     item: str | None = None  # for an entry of an array: the entry's item
@@ -376,6 +380,7 @@ class Plan(Wire, frozen=True, omit_defaults=False):
     tasks: list[TaskDetail]
     count: int = 0  # how many tasks would run. An array counts with its entries.
     commands: list[str] = []  # for one array of commands: the first 20 as lines for a shell
+    explanation: Explanation | None = None  # for a single task: why it would wait if it were ready now
 
 
 class Attempts(Wire, frozen=True, omit_defaults=False):

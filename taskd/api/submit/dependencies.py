@@ -7,8 +7,9 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from taskd.api.array_results import Chains, conditions
+from taskd.api.array_results import Chains
 from taskd.api.bodies import has_list, locate
+from taskd.api.conditions import conditions, read_condition
 from taskd.api.ids import parse_id
 from taskd.api.schema.tasks import Submission
 from taskd.api.selection import find_row
@@ -59,11 +60,12 @@ async def complete(
         try:
             if submission.array is not None:
                 tasks[place] = await new_array(tasks[place], submission, check, service)
-            names_of = [text.removeprefix("any:") for text in submission.after]
-            upstreams = [await find(name, place, f"after[{number}]") for number, name in enumerate(names_of)]
+            upstreams = [
+                (await find(name, place, f"after[{number}]"), condition)
+                for number, (name, condition) in enumerate(map(read_condition, submission.after))
+            ]
             if upstreams:
-                are_any = [text.startswith("any:") for text in submission.after]
-                spec = replace(tasks[place].spec, after=conditions(zip(upstreams, are_any, strict=True)))
+                spec = replace(tasks[place].spec, after=conditions(upstreams))
                 tasks[place] = NewTask(tasks[place].id, spec, encode(spec))
             if submission.after_files:
                 check_sources(tasks[place].spec.owner, await _earlier_specs(tasks[place].spec, tasks, service))

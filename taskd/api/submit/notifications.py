@@ -71,7 +71,7 @@ def _notify_task(tasks: list[NewTask], notification: Notification) -> NewTask:
         retries=RETRIES,
         backoff=BACKOFF,
         retry_of=first.notify.task,
-        after=tuple(Condition(task.id, is_any=True) for task in tasks),
+        after=tuple(Condition(task.id, allows_failure=True) for task in tasks),
         notify=notification,
         origin=first.origin,
     )

@@ -171,7 +171,7 @@ def _spec(task: Submission, owner: str, origin: Role, now_s: float, defaults: Ha
         params,
         _env(task) if task.env else task.env,
         directory_of(task, files) if task.cwd else "",
-        _resources(task) if task.cpus or task.memory or task.gpus or task.resources else {},
+        _resources(task) if task.cpus or task.memory or task.gpus or task.resources or task.exclusive else {},
         _constraints(constraints) if constraints else (),
         not_before_s,
         _deadline_s(task, now_s, not_before_s) if task.deadline else NO_TIME_S,
@@ -195,17 +195,20 @@ def _spec(task: Submission, owner: str, origin: Role, now_s: float, defaults: Ha
         task.many,
         0,
         _parent(task.parent) if task.parent else b"",
-        _notification(task.notify) if task.notify else None,
+        _notification(task) if task.notify or task.notify_on != "end" else None,
+        task.exclusive,
         origin,
     )
 
 
-def _notification(address: str) -> Notification:
+def _notification(task: Submission) -> Notification:
+    if not task.notify:
+        raise InvalidRequest("this needs an address in `notify`", field="notify_on")
     try:
-        check_form(address)
+        check_form(task.notify)
     except ValueError as error:
         raise InvalidRequest(str(error), field="notify") from None
-    return Notification(address)
+    return Notification(task.notify, only_failures=task.notify_on == "failure")
 
 
 def _parent(text: str) -> bytes:
@@ -312,8 +315,8 @@ def _check_url(target: HttpTarget) -> None:
 
 def _resources(task: Submission) -> dict[str, int]:
     resources: dict[str, int] = {}
-    if task.cpus:
-        resources["cpus"] = _amount(task.cpus, "cpus")
+    if task.cpus or task.exclusive:
+        resources["cpus"] = _amount(task.cpus or 1, "cpus")
     if task.memory:
         size = task.memory if isinstance(task.memory, int) else parsed(size_bytes, task.memory, "memory")
         if 0 < size < MEMORY_BYTES_MIN:

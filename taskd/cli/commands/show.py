@@ -121,6 +121,7 @@ def _what(task: Json) -> list[tuple[str, str]]:
         ("owner", task["owner"]),
         ("labels", pairs_text(task["labels"])),
         ("needs", amounts_text(task["resources"])),
+        ("exclusive", "takes its whole worker" if task.get("exclusive") else ""),
         ("only where", ", ".join(text for text in task["constraints"] if text not in implied)),
         ("returns", _cut(", ".join(task.get("fetch", [])))),
         ("each gets", _cut(", ".join(task.get("send_each", [])))),

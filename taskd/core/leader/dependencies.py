@@ -24,7 +24,10 @@ from taskd.protocol.messages import TaskRow
 
 NAMED_MAX = 3  # The most tasks that one message lists by name.
 AT_ONCE = 1000  # Dependent tasks that are released or cancelled in one turn.
+PURGED = 0  # In place of the state of an upstream task that has no row any more.
 _ENDINGS: dict[int, str] = {
+    PURGED: "does not exist any more",
+    SUCCEEDED: "succeeded, and this task waited for a failure",
     FAILED: "failed",
     TIMED_OUT: "timed out",
     CANCELLED: "was cancelled",
@@ -42,13 +45,12 @@ class Dependencies:
         self._lifecycle = lifecycle
         self._ensure_loaded = ensure_loaded
         self._standbys = standbys
-        # Each entry is (upstream id, is_any, dependent id), and stays until the dependent task has ended.
+        # Each entry is (upstream id, allowed ends, dependent id), and stays until the dependent task has ended.
         self._conditions = PackedSet(2 * ID_BYTES + 1)
         # Each entry is (dependent id, upstream id), and stays until the upstream task has ended.
         self._open = PackedSet(2 * ID_BYTES)
-        # Ended upstream tasks: the id, the last condition that was processed, how the task ended (empty for a success),
-        # and its spec if that is known.
-        self._ended: deque[tuple[bytes, bytes, str, TaskSpec | None]] = deque()
+        # Ended upstream tasks: the id, the last condition that was processed, the state, and the spec if it is known.
+        self._ended: deque[tuple[bytes, bytes, int, TaskSpec | None]] = deque()
         # Upstream tasks whose state must be read, because they may have ended already.
         self._unread: dict[bytes, None] = {}
         # Upstream tasks without a row here; another scheduler may still have the row.
@@ -79,7 +81,7 @@ class Dependencies:
     def enter(self, task_id: bytes, state: int, after: Iterable[Condition]) -> None:
         """Register the conditions of an unfinished task."""
         for condition in after:
-            self._conditions.add(condition.id + bytes((condition.is_any,)) + task_id)
+            self._conditions.add(_pack(condition, task_id))
             if state == WAITING:
                 self._open.add(task_id + condition.id)
                 self._unread[condition.id] = None
@@ -114,12 +116,12 @@ class Dependencies:
             self.enter(task.id, task.state, after)
             return
         for condition in after:
-            self._conditions.discard(condition.id + bytes((condition.is_any,)) + task.id)
+            self._conditions.discard(_pack(condition, task.id))
             self._open.discard(task.id + condition.id)
         if task.state < SUCCEEDED:
             self._unread[task.id] = None  # Another scheduler has purged the task.
         elif self._conditions.starting_with(task.id, 1):
-            self._ended.append((task.id, b"", _ENDINGS.get(task.state, ""), task.spec))
+            self._ended.append((task.id, b"", task.state, task.spec))
         if task.spec.array is not None:  # Some entries of the array may never have been written.
             conditions = self._conditions.starting_with(array_prefix_of(task.id), ENTRIES_MAX)
             self._unread.update((key[:ID_BYTES], None) for key in conditions)
@@ -131,42 +133,55 @@ class Dependencies:
             state = event.states.get(task_id)
             if state is not None:
                 if state >= SUCCEEDED:
-                    self._ended.append((task_id, b"", _ENDINGS.get(state, ""), None))
+                    self._ended.append((task_id, b"", state, None))
             elif self._context.outbox.is_outdated(task_id, None):
                 self._unread[task_id] = None
             elif is_entry(task_id) and array_prefix_of(task_id) in self._lifecycle.task_cache.array_counts.expected:
                 pass  # The entry is not written yet.
             elif self._standbys.is_all_here(now):
-                self._ended.append((task_id, b"", "does not exist any more", None))
+                self._ended.append((task_id, b"", PURGED, None))
             else:
                 self._unknown[task_id] = None
 
     def _notify_dependents(
-        self, upstream: bytes, after: bytes, how: str, spec: TaskSpec | None, count: int, now: float
+        self, upstream: bytes, after: bytes, state: int, spec: TaskSpec | None, count: int, now: float
     ) -> int:
         """Notify the next `count` dependents of an upstream task that has ended. Returns how many were found."""
         keys = self._conditions.starting_with(upstream, count, after)
         if len(keys) == count:
-            self._ended.appendleft((upstream, keys[-1], how, spec))
-        dependents = [(key[ID_BYTES + 1 :], bool(key[ID_BYTES])) for key in keys]
-        dependents = [(dependent, is_any) for dependent, is_any in dependents if dependent + upstream in self._open]
+            self._ended.appendleft((upstream, keys[-1], state, spec))
+        dependents = [
+            (condition, task_id) for condition, task_id in map(_unpack, keys) if task_id + upstream in self._open
+        ]
+        has_succeeded = None if state == PURGED else state == SUCCEEDED
 
         def notify(rows: dict[bytes, TaskRow], now: float) -> None:
             now_s = self._context.utc(now)
-            for dependent, is_any in dependents:
+            for condition, dependent in dependents:
                 task = self._lifecycle.tasks.get(dependent)
                 if task is None or task.state is not WAITING or not self._open.discard(dependent + upstream):
                     continue  # The dependent task has ended meanwhile, or another leader has released it.
-                if how and not is_any:
+                if not condition.holds(has_succeeded):
                     # The names of other users' tasks may be hidden.
                     is_own = spec is not None and spec.owner == task.spec.owner
                     name = f" ({spec.name})" if spec is not None and is_own and spec.name else ""
-                    self._lifecycle.finish(task, CANCELLED, now_s, f"{short(upstream)}{name} {how}")
+                    self._lifecycle.finish(task, CANCELLED, now_s, f"{short(upstream)}{name} {_ENDINGS[state]}")
                 elif not self._open.starting_with(dependent, 1):
                     self._lifecycle.release(task, now_s)
 
-        self._ensure_loaded([dependent for dependent, _ in dependents], notify, now)
+        self._ensure_loaded([dependent for _, dependent in dependents], notify, now)
         return len(keys)
+
+
+def _pack(condition: Condition, dependent: bytes) -> bytes:
+    allowed_ends = condition.allows_failure | condition.allows_success << 1
+    return condition.id + bytes((allowed_ends,)) + dependent
+
+
+def _unpack(key: bytes) -> tuple[Condition, bytes]:
+    allowed_ends = key[ID_BYTES]
+    condition = Condition(key[:ID_BYTES], allows_failure=bool(allowed_ends & 1), allows_success=bool(allowed_ends & 2))
+    return condition, key[ID_BYTES + 1 :]
 
 
 def short(task_id: bytes) -> str:

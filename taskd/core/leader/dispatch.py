@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from math import inf
 
+from msgspec.structs import replace
+
 from taskd.core.context import LeaderContext
 from taskd.core.leader.exclusion import entries_at
 from taskd.core.leader.lifecycle import TaskLifecycle
@@ -11,7 +13,7 @@ from taskd.core.leader.placement import RECALL_WAITED_S, misplaced, place
 from taskd.core.leader.placement_rules import PlacementRules
 from taskd.core.leader.reservation import Reservation
 from taskd.core.leader.worker_registry import KnownWorker, WorkerRegistry
-from taskd.core.tasks.spec import ASSIGNED
+from taskd.core.tasks.spec import ASSIGNED, encode
 from taskd.core.tasks.task import Task
 from taskd.protocol.messages import Assignment, Recall, Run
 
@@ -101,7 +103,7 @@ class Dispatch:
                 runs[node_id] = batch
                 sizes[node_id] = 0
             task.run_number = worker.runs_sent + 1
-            batch.append(Assignment(key, task.spec_bytes))
+            batch.append(Assignment(key, _with_restart_count(task) if task.spec.job_number else task.spec_bytes))
             sizes[node_id] += len(task.spec_bytes)
             if sizes[node_id] > RUN_BYTES_MAX:
                 self._send_run(worker, runs.pop(node_id))
@@ -120,3 +122,14 @@ class Dispatch:
             task.is_recalled = True
         keys = tuple(task.key for task in tasks if task.key is not None)
         self._context.outbox.send(worker.node_id, Recall(self._context.term, keys))
+
+
+def _with_restart_count(job: Task) -> bytes:
+    """The encoded spec for the newest attempt of a Slurm job.
+
+    The worker cannot count restarts, because the number of an attempt also counts attempts that never started.
+    """
+    restarts = sum(1 for attempt in job.record.attempts[:-1] if attempt.started_s)
+    if not restarts:
+        return job.spec_bytes
+    return encode(replace(job.spec, env={**job.spec.env, "SLURM_RESTART_COUNT": str(restarts)}))

@@ -323,7 +323,9 @@ def _fit(worker: KnownWorker, scheduling_class: SchedulingClass, no_files: str) 
         why = "its only slot is busy" if offer.slots == 1 else f"all {offer.slots} slots are busy"
     elif worker.load_with(scheduling_class) > 1:
         taken = [
-            name for name, amount in scheduling_class.needs if worker.used.get(name, 0) + amount > offer.capacity[name]
+            name
+            for name, amount in worker.needs_of(scheduling_class)
+            if worker.used.get(name, 0) + amount > offer.capacity[name]
         ] or ["cpus"]  # A task that asks for no cpus takes one slot's share of them.
         why = ", ".join(
             f"{_amount(name, max(0, offer.capacity.get(name, 0) - worker.used.get(name, 0)))} of {name} is free"

@@ -378,6 +378,25 @@ class Leader:
                 self._grace.set(node_id, now)  # A cancelled task is not worth the longer grace period.
         return found
 
+    def on_requeue_requested(self, event: ev.RequeueRequested, now: float) -> None:
+        self._pass_to_workers(event.call, [msg.Preempt(self.term, key) for key in event.keys])
+
+    def on_signal_requested(self, event: ev.SignalRequested, now: float) -> None:
+        self._pass_to_workers(
+            event.call, [msg.Signal(self.term, key, event.number, event.target) for key in event.keys]
+        )
+
+    def _pass_to_workers(self, call: int, messages: Iterable[msg.Preempt | msg.Signal]) -> None:
+        """Send each message to the worker of its attempt, if the attempt is open and the worker is connected."""
+        reached = []
+        for message in messages:
+            task = self.lifecycle.current(message.key)
+            worker = self._registered(task.record.attempts[-1].worker) if task is not None else None
+            if worker is not None:
+                self.outbox.send(worker.node_id, message)
+                reached.append(message.key.task_id)
+        self.outbox.after_durable(Reply(call, reached))
+
     def on_drain_requested(self, event: ev.DrainRequested, now: float) -> None:
         """Drain a worker and recall the tasks that it has not started, or resume the worker."""
         worker = self.registry.get(event.node_id)
@@ -569,6 +588,8 @@ class Leader:
 ON_CLIENT: dict[type[ev.Event], Callable[[Leader, Any, float], None]] = {
     ev.Submitted: Leader.on_submitted,
     ev.CancelRequested: Leader.on_cancel_requested,
+    ev.RequeueRequested: Leader.on_requeue_requested,
+    ev.SignalRequested: Leader.on_signal_requested,
     ev.DrainRequested: Leader.on_drain_requested,
     ev.ForgetRequested: Leader.on_forget_requested,
     ev.MetadataChangeRequested: Leader.on_metadata_change_requested,

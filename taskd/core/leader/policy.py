@@ -39,7 +39,9 @@ class SchedulingPolicy:
         self._released: dict[SchedulingClass, None] = {}
         # The resources that all workers offer together; empty if they must be counted again.
         self.totals: dict[str, int] = {}
+        self.worker_count = 0  # the connected workers, when the totals were last counted
         self._owners: dict[str, Counter[str]] = {}
+        self._whole_workers = Counter[str]()  # the open attempts of exclusive tasks, by owner
 
     def load(self, rows: Iterable[MetadataRow]) -> None:
         """Replace the settings of all queues."""
@@ -80,8 +82,11 @@ class SchedulingPolicy:
             owner["slots"] += count
             for name, amount in scheduling_class.needs:
                 owner[name] += count * amount
+            if scheduling_class.is_exclusive:
+                self._whole_workers[scheduling_class.owner] += count
             if not owner["slots"]:
                 del self._owners[scheduling_class.owner]
+                del self._whole_workers[scheduling_class.owner]
 
     @property
     def by_owner(self) -> dict[str, Counter[str]]:
@@ -90,12 +95,14 @@ class SchedulingPolicy:
         return self._owners
 
     def share(self, owner: str) -> float:
-        """The largest fraction of any resource, or of the slots, that this owner's open attempts use."""
+        """The largest fraction of any resource, of the slots or of the workers, that this owner's open attempts use."""
         used = self.by_owner.get(owner)
         if used is None:
             return 0.0
-        totals = self.totals
-        return max((used[name] / total for name, total in totals.items() if total), default=0.0)
+        share = max((used[name] / total for name, total in self.totals.items() if total), default=0.0)
+        if self._whole_workers and self.worker_count:
+            return max(share, self._whole_workers[owner] / self.worker_count)
+        return share
 
     # -- What may start ------------------------------------------------------------------------------------------------
 

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from taskd.core.leader.policy import SchedulingPolicy
 from taskd.core.tasks.constraints import matches
-from taskd.core.tasks.scheduling_class import SchedulingClass
+from taskd.core.tasks.scheduling_class import Needs, SchedulingClass
 from taskd.core.tasks.spec import ASSIGNED, NOTIFY, NOTIFYING_MAX
 from taskd.core.tasks.task import Task
 from taskd.core.tasks.worker_refusals import refused_by
@@ -169,7 +169,7 @@ class KnownWorker:
         if scheduling_class.takes_share and self._share:
             cpus = (used.get("cpus", 0) + self._share) / offer.capacity["cpus"]
             load = cpus if cpus > load else load  # Several times quicker than max(), and every task comes here twice.
-        for name, amount in scheduling_class.needs:
+        for name, amount in self.needs_of(scheduling_class):
             load = max(load, (used.get(name, 0) + amount) / offer.capacity[name])
         return load
 
@@ -198,7 +198,13 @@ class KnownWorker:
         return [name for name, amount in needed.items() if amount and total[name] > self.offer.capacity.get(name, 0)]
 
     def _amounts(self, scheduling_class: SchedulingClass) -> dict[str, int]:
-        return {"cpus": self._share, **dict(scheduling_class.needs)}
+        return {"cpus": self._share, **dict(self.needs_of(scheduling_class))}
+
+    def needs_of(self, scheduling_class: SchedulingClass) -> Needs:
+        """The resources that a task of this class takes on this worker, apart from a slot's share of the cpus."""
+        if not scheduling_class.is_exclusive:
+            return scheduling_class.needs
+        return tuple((dict(scheduling_class.needs) | {"cpus": self.offer.capacity.get("cpus", 0)}).items())
 
     @property
     def load_at_least(self) -> float:
@@ -231,7 +237,7 @@ class KnownWorker:
         used = self.used
         if scheduling_class.takes_share:
             used["cpus"] = used.get("cpus", 0) + sign * self._share
-        for name, amount in scheduling_class.needs:
+        for name, amount in self.needs_of(scheduling_class):
             used[name] = used.get(name, 0) + sign * amount
 
 
@@ -286,6 +292,7 @@ class WorkerRegistry:
                 if worker.is_connected:
                     totals.update(worker.offer.capacity, slots=worker.offer.slots)
             self.policy.totals = dict(totals)
+            self.policy.worker_count = sum(worker.is_connected for worker in self)
             self._count_slot_shares()
 
     def _count_slot_shares(self) -> None:
@@ -299,6 +306,8 @@ class WorkerRegistry:
     def is_large(self, scheduling_class: SchedulingClass) -> bool:
         """Whether tasks of this class need more of a resource than one slot's share on some worker. Uses the shares
         from the last `count_totals`."""
+        if scheduling_class.is_exclusive:
+            return True
         return any(amount > self._slot_shares.get(name, amount) for name, amount in scheduling_class.needs)
 
     def holders(self) -> dict[str, Counter[str]]:

@@ -98,6 +98,7 @@ class _ClassOfSpec(Struct):
     after: tuple[Condition, ...] = ()
     limits: dict[str, int] = {}
     parent: bytes = b""
+    exclusive: bool = False  # An exclusive task always has resources, so `sift` need not search for this name.
 
 
 # The last bytes of the spec of a task that was submitted through a worker. No text ends with them, because they are not
@@ -179,6 +180,7 @@ class BacklogLoader:
             scheduling_class.constraints,
             amounts,
             scheduling_class.parent,
+            scheduling_class.exclusive,
         )
         if state == _WAITING:
             self._waiting.setdefault(group, WaitingCount(spec, 0)).count += 1

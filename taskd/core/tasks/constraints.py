@@ -1,5 +1,5 @@
-"""Constraints on labels: `key=value`, `key!=value`, `key in a,b`, `key` (has that label), `!key` (has not), and
-`key|other` (has one of these labels)."""
+"""Constraints on labels: `key=value`, `key!=value`, `key in a,b`, `key not in a,b`, `key` (has that label), `!key`
+(has not), and `key|other` (has one of these labels)."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Literal
 
 from msgspec import Struct
 
-Operator = Literal["=", "!=", "in", "has", "lacks"]
+Operator = Literal["=", "!=", "in", "not in", "has", "lacks"]
 
 VALUES_MAX = 64  # The most values in one `key in a,b` constraint.
 FILES_LABEL = "files"  # The label of workers that can reach the files at the leader.
@@ -19,11 +19,11 @@ MIXED = "(mixed)"  # The value of a label that differs between the GPUs of a wor
 
 _KEY = r"[A-Za-z0-9_](?:[A-Za-z0-9._/-]*[A-Za-z0-9_])?"
 _CONSTRAINT = re.compile(
-    rf"(?P<lacks>!\s*)?(?P<key>{_KEY})\s*(?:(?P<sign>!=|==?)(?P<value>.*)|\s(?P<word>in)(?:\s(?P<list>.*))?)?"
+    rf"(?P<lacks>!\s*)?(?P<key>{_KEY})\s*(?:(?P<sign>!=|==?)(?P<value>.*)|\s(?P<word>(?:not )?in)(?:\s(?P<list>.*))?)?"
 )
 _LABEL_KEY = re.compile(_KEY)
 _ANY_KEY = re.compile(rf"{_KEY}(?:\|{_KEY})+")
-_FORMS = "write key=value, key!=value, key in a,b, key, or !key"
+_FORMS = "write key=value, key!=value, key in a,b, key not in a,b, key, or !key"
 
 
 class Constraint(Struct, frozen=True):
@@ -46,8 +46,8 @@ class Constraint(Struct, frozen=True):
                 return self.key
             case "lacks":
                 return f"!{self.key}"
-            case "in":
-                return f"{self.key} in {','.join(self.values)}"
+            case "in" | "not in":
+                return f"{self.key} {self.op} {','.join(self.values)}"
             case sign:
                 return f"{self.key}{sign}{self.values[0]}"
 
@@ -69,7 +69,7 @@ def parse(text: str) -> Constraint:
             raise ValueError(f"the constraint {text!r} has no value: {_FORMS}")
         return Constraint(key, "!=" if found["sign"] == "!=" else "=", (value,))
     if found["word"]:
-        return Constraint(key, "in", _values(text, found["list"] or ""))
+        return Constraint(key, "in" if found["word"] == "in" else "not in", _values(text, found["list"] or ""))
     return Constraint(key, "lacks" if found["lacks"] else "has")
 
 
@@ -83,16 +83,16 @@ def _values(text: str, listed: str) -> tuple[str, ...]:
 
 
 def matches(constraint: Constraint, labels: Mapping[str, str]) -> bool:
-    """Whether a worker with these labels meets the constraint. A worker without the label fulfils `!=` and `!key`
-    only."""
+    """Whether a worker with these labels meets the constraint. A worker without the label fulfils only `!=`,
+    `not in` and `!key`."""
     value = labels.get(constraint.key)
     match constraint.op:
         case "has":
             return any(key in labels for key in constraint.keys)
         case "lacks":
             return value is None
-        case "!=":
-            return value not in (constraint.values[0], MIXED)
+        case "!=" | "not in":
+            return value not in (*constraint.values, MIXED)
         case _:
             return value in constraint.values
 

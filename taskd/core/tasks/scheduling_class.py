@@ -31,7 +31,7 @@ def class_key(spec: TaskSpec) -> SchedulingClassKey:
         return (spec.owner, (), spec.type, spec.queue, (), (), ())  # Most tasks ask for nothing special.
     limits = tuple(sorted(spec.limits.items())) if spec.limits else ()
     needs = tuple(spec.resources.items())
-    others = (spec.origin, runs_once, bool(spec.parent))
+    others = (spec.origin, runs_once, bool(spec.parent), spec.exclusive)
     return (spec.owner, limits, spec.type, spec.queue, spec.constraints, needs, others)
 
 
@@ -53,6 +53,7 @@ class SchedulingClass:
         "caps",
         "constraints",
         "has_parent",
+        "is_exclusive",
         "is_notify",
         "kinds",
         "limits",
@@ -75,6 +76,7 @@ class SchedulingClass:
         self.caps: tuple[Cap, ...] = (("queue", spec.queue), *(("limit", name) for name, _ in self.limits))
         self.needs = tuple((name, amount) for name, amount in sorted(spec.resources.items()) if amount > 0)
         self.needs_gpus = spec.resources.get("gpus", 0) > 0
+        self.is_exclusive = spec.exclusive  # Such a task takes all cpus of its worker, and every other task needs some.
         self.is_notify = spec.type == NOTIFY  # Such a task takes no slot and no cpus.
         # A task that asks for no cpus takes one slot's share of them.
         self.takes_share = not self.is_notify and all(name != "cpus" for name, _ in self.needs)

@@ -119,13 +119,20 @@ class Backoff(Struct, frozen=True, omit_defaults=True, gc=False):
 
 
 class Condition(Struct, frozen=True, array_like=True, gc=False):
-    """What a task waits for: the task `id` has succeeded or, with `is_any`, has ended in any way."""
+    """What a task waits for: the task `id` has ended in a way that the condition allows."""
 
     id: bytes
-    is_any: bool = False
+    allows_failure: bool = False  # A failure is any end but success, also a cancellation.
     # True if `id` is a part of a retried array. The results of another condition then already include the results of
     # this part.
     is_part: bool = False
+    allows_success: bool = True
+
+    def holds(self, has_succeeded: bool | None) -> bool:
+        """Whether this end fulfils the condition. None: the task was purged, so its end is unknown."""
+        if has_succeeded is None:
+            return self.allows_success and self.allows_failure
+        return self.allows_success if has_succeeded else self.allows_failure
 
 
 # By the name of a stored file: for each path in it, the offset at which the tar archive of that path starts.
@@ -263,6 +270,7 @@ class TaskSpec(Struct, frozen=True, omit_defaults=True, gc=False):
     job_number: int = 0  # the number of a Slurm job; set by the leader that accepts the job (see job_numbers.py)
     parent: bytes = b""  # the id of the task that submitted this task, as the client claims (see leader/parents.py)
     notify: Notification | None = None
+    exclusive: bool = False  # The task takes all CPUs and GPUs of its worker. `resources` are the least that it needs.
     # The role of the node that received the submission, from its certificate. A node with only the worker key may lie
     # about the owner. This field must be the last (see backlog.py).
     origin: Role = "scheduler"

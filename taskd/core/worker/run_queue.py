@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from math import ceil
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from taskd.core.tasks.spec import NOTIFY, NOTIFYING_MAX, TaskSpec
 from taskd.protocol.messages import AttemptKey, Offer
@@ -57,11 +58,15 @@ class RunQueue:
         return len(self._specs)
 
     def add(self, key: AttemptKey, spec: TaskSpec) -> None:
-        self._specs[key] = spec
+        self._specs[key] = self._with_whole_worker(spec) if spec.exclusive else spec
         if spec.type == NOTIFY:
             self._notifications.append(key)
         else:
             self._waiting.append(key)
+
+    def _with_whole_worker(self, spec: TaskSpec) -> TaskSpec:
+        whole = {name: amount for name, amount in self.offer.capacity.items() if name in ("cpus", "gpus") and amount}
+        return replace(spec, resources=spec.resources | whole)
 
     def discard(self, key: AttemptKey) -> None:
         """Forget an attempt, if it waits."""

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from taskd.core import events as ev
 from taskd.core.deadlines import Deadlines, earliest
-from taskd.core.effects import Begin, Effect, Exit, Follow, Kill, Log, Send, Start, Terminate, WriteJournal
+from taskd.core.effects import Begin, Effect, Exit, Follow, Kill, Log, Send, SendSignal, Start, Terminate, WriteJournal
 from taskd.core.epochs import is_absurd
 from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, TaskSpec, decode_spec, encode
 from taskd.core.worker.outcomes import OutcomeBatch, finished_messages
@@ -244,6 +244,15 @@ class Worker:
         for key in message.keys:
             if key in self._run_queue:
                 self._give_back(key, now)
+
+    def on_preempt(self, sender: int, message: msg.Preempt, now: float) -> None:
+        running = self._running.get(message.key)
+        if running is not None and self._obeys(sender, message.term):
+            self._preempt(message.key, now, running.spec.grace_s)
+
+    def on_signal(self, sender: int, message: msg.Signal, now: float) -> None:
+        if message.key in self._running and self._obeys(sender, message.term):
+            self._effects.append(SendSignal(message.key, message.number, message.target))
 
     def _give_back(self, key: msg.AttemptKey, now: float) -> None:
         """End an attempt that has not started. It gets a normal outcome, which is resent until it is acknowledged."""
@@ -510,5 +519,7 @@ ON_MESSAGE: dict[type[msg.Message], Callable[[Worker, int, Any, float], None]] =
     msg.Run: Worker.on_run,
     msg.Cancel: Worker.on_cancel,
     msg.Recall: Worker.on_recall,
+    msg.Preempt: Worker.on_preempt,
+    msg.Signal: Worker.on_signal,
     msg.Acknowledged: Worker.on_acknowledged,
 }

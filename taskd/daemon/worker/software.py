@@ -65,8 +65,9 @@ class Software:
 
 
 def _job_environment(spec: TaskSpec) -> dict[str, str]:
-    """The variables for the first process of a Slurm job, with the numbers that the leader has given."""
-    numbers = {"SLURM_JOB_ID": str(spec.job_number)}
+    """The variables for the first process of a Slurm job, with its numbers and with the CPUs that it has got."""
+    cpus = max(1, spec.resources.get("cpus", 0) // 1000)
+    numbers = {"SLURM_JOB_ID": str(spec.job_number), "SLURM_CPUS_ON_NODE": str(cpus)}
     if spec.entry is not None:
         numbers["SLURM_ARRAY_JOB_ID"] = str(spec.entry.array_job_number)
     return subprograms.environment(spec.env) | numbers

@@ -1,0 +1,147 @@
+"""Requests about Slurm jobs: a list with all that `squeue` and `sacct` show, signals, and requeueing."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+
+import msgspec
+from msgspec.structs import replace
+
+from taskd.api.bodies import LINES, answer, decode, encode_lines
+from taskd.api.endpoints.tasks import some_tasks
+from taskd.api.ids import parse_id
+from taskd.api.job_views import JobViews
+from taskd.api.schema.jobs import JobAttempts, JobSelection, JobView, SignalRequest
+from taskd.api.schema.tasks import AffectedTasks
+from taskd.api.selection import JOBS_SHOWN, ROWS_AT_ONCE, check_owner, find_owners, find_states
+from taskd.api.service import ApiRequest, ApiResponse, Service
+from taskd.core.tasks.arrays import array_prefix, array_prefix_of, is_array, is_entry, number_of
+from taskd.core.tasks.job_numbers import JOB_LABEL
+from taskd.core.tasks.spec import decode_record, decode_spec
+from taskd.errors import Conflict, InvalidRequest
+from taskd.protocol.messages import AttemptKey, TaskRow, id_text
+from taskd.store.base import Query
+
+LINES_AT_ONCE = 200
+
+_selection = msgspec.json.Decoder(JobSelection)
+_attempts = msgspec.json.Decoder(JobAttempts)
+_signal_request = msgspec.json.Decoder(SignalRequest)
+
+
+# -- Listing -----------------------------------------------------------------------------------------------------------
+
+
+async def list_jobs(request: ApiRequest, service: Service) -> ApiResponse:
+    """The selected jobs with the entries of their arrays, a line for each, in no fixed order."""
+    selection = decode(_selection, request.body)
+    selection = replace(selection, owners=find_owners(selection.owners, request))
+    views = JobViews(service, request.caller)
+    return ApiResponse(content_type=LINES, stream=_lines(_views(selection, views, service)))
+
+
+async def _lines(views: AsyncIterator[list[JobView]]) -> AsyncIterator[bytes]:
+    waiting: list[JobView] = []
+    async for some in views:
+        waiting += some
+        if len(waiting) >= LINES_AT_ONCE:
+            yield encode_lines(waiting)
+            waiting = []
+    if waiting:
+        yield encode_lines(waiting)
+
+
+async def _views(selection: JobSelection, views: JobViews, service: Service) -> AsyncIterator[list[JobView]]:
+    ended_after_s = 0.0 if selection.ended_within is None else service.now_s() - selection.ended_within
+    pages = _named(selection, service) if selection.numbers else _searched(selection, service)
+    async for found in pages:
+        rows = [row for row in found if _is_wanted(row, ended_after_s)]
+        yield await service.time_slicer.each(views.of_job, [row for row in rows if not is_array(row.id)])
+        for array in (row for row in rows if is_array(row.id)):
+            written: set[int] = set()
+            # Of an open array, these entries are enough to find the numbers that have no row yet.
+            states = find_states(["unfinished", "cancelled"], "") if selection.ended_within == 0 else ()
+            async for entries in _pages(Query(array=array.id, states=states, limit=ROWS_AT_ONCE), service):
+                written.update(number_of(entry.id) for entry in entries)
+                wanted = [entry for entry in entries if _is_wanted(entry, ended_after_s)]
+                yield await service.time_slicer.each(views.of_job, wanted)
+            yield views.of_unwritten_entries(array, written)
+
+
+def _is_wanted(row: TaskRow, ended_after_s: float) -> bool:
+    return not row.finished_s or row.finished_s > ended_after_s
+
+
+async def _named(selection: JobSelection, service: Service) -> AsyncIterator[list[TaskRow]]:
+    """The rows with these job numbers. An entry is left out if its array is named too."""
+    ids = [task_id for number in sorted(set(selection.numbers)) for task_id in await service.jobs(number, JOBS_SHOWN)]
+    arrays = {array_prefix_of(task_id) for task_id in ids if is_array(task_id)}
+    ids = [task_id for task_id in ids if not (is_entry(task_id) and array_prefix(task_id) in arrays)]
+    for start in range(0, len(ids), ROWS_AT_ONCE):
+        rows = await service.rows(ids[start : start + ROWS_AT_ONCE])
+        yield [row for row in rows if not selection.owners or row.owner in selection.owners]
+
+
+def _searched(selection: JobSelection, service: Service) -> AsyncIterator[list[TaskRow]]:
+    query = Query(owners=selection.owners, labels=(JOB_LABEL,), limit=ROWS_AT_ONCE)
+    if selection.ended_within == 0:
+        query = replace(query, states=find_states(["unfinished"], "ended_within"))
+    elif selection.ended_within is not None:
+        query = replace(query, ended_after_s=service.now_s() - selection.ended_within)
+    return _pages(query, service)
+
+
+async def _pages(query: Query, service: Service) -> AsyncIterator[list[TaskRow]]:
+    while True:
+        rows, before = await service.scan(query)
+        yield rows
+        if before is None:
+            return
+        query = replace(query, before=before)
+
+
+# -- Running jobs ------------------------------------------------------------------------------------------------------
+
+
+async def signal_jobs(request: ApiRequest, service: Service) -> ApiResponse:
+    """Send a signal to running jobs. The answer has the jobs whose worker was asked to do that."""
+    wanted = decode(_signal_request, request.body)
+    keys = [key for _, key in await _open_attempts(wanted, request, service)]
+    ids = [id_text(task_id) for task_id in await service.send_signal(keys, wanted.signal, wanted.target)]
+    return answer(AffectedTasks(ids), did=f"sent signal {wanted.signal} to {some_tasks(ids)}")
+
+
+async def requeue_jobs(request: ApiRequest, service: Service) -> ApiResponse:
+    """End running attempts as `preempted`, so that their jobs run again.
+
+    The answer has the jobs whose worker was asked to do that. The request is not stored: repeat it until the attempt
+    has ended.
+    """
+    found = await _open_attempts(decode(_attempts, request.body), request, service)
+    if not all(may_requeue for may_requeue, _ in found):
+        raise Conflict("the job was submitted with --no-requeue")
+    ids = [id_text(task_id) for task_id in await service.requeue([key for _, key in found])]
+    return answer(AffectedTasks(ids), did=f"requeued {some_tasks(ids)}")
+
+
+async def _open_attempts(wanted: JobAttempts, request: ApiRequest, service: Service) -> list[tuple[bool, AttemptKey]]:
+    """The attempts that are still open, each with whether its job may run again. Raises Forbidden, InvalidRequest."""
+    ids = [_whole_id(text) for text in wanted.attempts]
+    found = []
+    for start in range(0, len(ids), ROWS_AT_ONCE):
+        for row in await service.rows(ids[start : start + ROWS_AT_ONCE]):
+            check_owner(row, request)
+            spec = decode_spec(row.spec)
+            if not spec.job_number:
+                raise InvalidRequest(f"the task {id_text(row.id)} is not a Slurm job", field="attempts")
+            attempt = decode_record(row.record).open_attempt
+            if attempt is not None and attempt.number == wanted.attempts.get(id_text(row.id)):
+                found.append((spec.on_lost == "retry", attempt.key(row.id)))
+    return found
+
+
+def _whole_id(text: str) -> bytes:
+    task_id = parse_id(text)
+    if task_id is None:
+        raise InvalidRequest(f"{text!r} is not the whole id of a job", field="attempts")
+    return task_id

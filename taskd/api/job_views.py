@@ -1,0 +1,147 @@
+"""Converts the rows of Slurm jobs to what `squeue` and `sacct` show."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
+from taskd.api.conditions import condition_texts
+from taskd.api.schema.jobs import JobView
+from taskd.api.service import Caller, Service
+from taskd.api.task_views import reason_and_report
+from taskd.core.tasks.scheduling_class import SchedulingClassKey, class_key
+from taskd.core.tasks.spec import (
+    FAILED,
+    OPEN,
+    QUEUED,
+    SUCCEEDED,
+    Record,
+    TaskSpec,
+    TaskState,
+    deciding_attempt,
+    decode_record,
+    decode_spec,
+)
+from taskd.protocol.messages import TaskRow, id_text
+
+_WAIT_REASONS = {
+    TaskState.WAITING: "Dependency",
+    TaskState.SCHEDULED: "BeginTime",
+    TaskState.RETRYING: "Backoff",
+    TaskState.ASSIGNED: "Assigned",
+}
+
+
+class JobViews:
+    """Makes the views for one request. The reason why ready jobs wait is found once for each scheduling class."""
+
+    def __init__(self, service: Service, caller: Caller) -> None:
+        self._service = service
+        self._caller = caller
+        self._wait_reasons: dict[SchedulingClassKey, str] = {}
+
+    def of_job(self, row: TaskRow) -> JobView:
+        """The view of a job, or of an entry of an array."""
+        return self._view(row, decode_spec(row.spec), decode_record(row.record))
+
+    def of_unwritten_entries(self, array: TaskRow, written: Iterable[int]) -> list[JobView]:
+        """One view for the entries of an array that have no row, or no view if all have a row.
+
+        `written` has at least the numbers of the entries that are unfinished or cancelled.
+        """
+        spec = decode_spec(array.spec)
+        assert spec.array is not None
+        indexes = _without(spec.array.numbers, written)
+        if array.state == OPEN:
+            count = self._service.progress(array.id)
+            indexes = _highest(indexes, count["to_come"] if count is not None else 0)  # The lowest are written first.
+        if not indexes or array.state in (SUCCEEDED, FAILED):
+            return []
+        state = int(QUEUED) if array.state == OPEN else array.state
+        view = self._view(replace(array, state=state), spec, decode_record(array.record))
+        view = replace(view, array_number=view.number, indexes=indexes, at_once=spec.array.at_once)
+        is_held_by_array = state == QUEUED and view.at_once and view.wait_reason != "NoMatchingNode"
+        return [replace(view, wait_reason="Entries") if is_held_by_array else view]
+
+    def _view(self, row: TaskRow, spec: TaskSpec, record: Record) -> JobView:
+        state = TaskState(row.state)
+        # A job that waits to run again shows nothing of its earlier attempt.
+        is_between_attempts = not state.is_final and record.open_attempt is None
+        last = None if is_between_attempts else deciding_attempt(record)
+        reason, report = reason_and_report(row.state, record, last)
+        entry = spec.entry
+        is_own = row.owner == self._caller.user or self._caller.is_admin
+        submit_dir = spec.submit_dir[0] if spec.submit_dir is not None else ""
+        conditions = spec.after if state is TaskState.WAITING else ()
+        return JobView(
+            id=id_text(row.id),
+            number=spec.job_number,
+            array_number=entry.array_job_number if entry is not None else None,
+            indexes=[(entry.number, entry.number)] if entry is not None else [],
+            at_once=0,
+            name=row.name,
+            queue=row.queue,
+            owner=row.owner,
+            priority=row.priority,
+            state=state.word,
+            outcome=last.outcome.word if last is not None and last.outcome is not None else None,
+            wait_reason=self._wait_reason(state, spec),
+            reason=reason,
+            worker_name=self._service.node_name(last.worker) if last is not None else None,
+            submitted=row.submitted_s,
+            not_before=spec.not_before_s or None,
+            started=(last.started_s or None) if last is not None else None,
+            finished=row.finished_s or None,
+            timeout=spec.timeout_s,
+            exit_code=report.exit_code,
+            signal=report.signal,
+            attempt=record.attempts[-1].number if record.attempts else 0,
+            restarts=sum(1 for attempt in record.attempts if attempt.started_s and attempt is not last),
+            may_requeue=spec.on_lost == "retry",
+            resources={name: amount / 1000 for name, amount in spec.resources.items()},
+            exclusive=spec.exclusive,
+            constraints=list(spec.constraints),
+            after=[text for condition in conditions for text in condition_texts(condition)],
+            argv=list(spec.argv),
+            directory=spec.cwd or submit_dir,
+            labels=spec.labels,
+            env=spec.env if is_own else {},
+            cpu_s=report.cpu_s,
+            memory_peak_bytes=report.memory_peak_bytes,
+        )
+
+    def _wait_reason(self, state: TaskState, spec: TaskSpec) -> str:
+        if state is not QUEUED or not spec.type:  # A task without a type is hidden from the caller.
+            return _WAIT_REASONS.get(state, "")
+        key = class_key(spec)
+        if key not in self._wait_reasons:
+            self._wait_reasons[key] = self._service.explain_spec(spec).reason
+        return self._wait_reasons[key]
+
+
+def _without(ranges: Iterable[tuple[int, int]], numbers: Iterable[int]) -> list[tuple[int, int]]:
+    """These ascending ranges without some of their numbers."""
+    holes = sorted(numbers, reverse=True)
+    left = []
+    for first, last in ranges:
+        start = first
+        while holes and holes[-1] <= last:
+            hole = holes.pop()
+            if hole > start:
+                left.append((start, hole - 1))
+            start = hole + 1
+        if start <= last:
+            left.append((start, last))
+    return left
+
+
+def _highest(ranges: list[tuple[int, int]], count: int) -> list[tuple[int, int]]:
+    """The `count` highest numbers of these ascending ranges."""
+    found = []
+    for first, last in reversed(ranges):
+        if count <= 0:
+            break
+        found.append((max(first, last - count + 1), last))
+        count -= last - first + 1
+    return found[::-1]

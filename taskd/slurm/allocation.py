@@ -1,0 +1,115 @@
+"""What a job has got on its machine, and which part of it each step uses.
+
+The `srun` processes of a job share only files. Each running step has a file with its share, on which its `srun` holds a
+lock (flock(2)). So the share becomes free when that `srun` ends in any way.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import os
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import NamedTuple
+
+CHECK_S = 0.05  # The interval at which the first waiting step looks for free resources.
+
+
+class JobAllocation(NamedTuple):
+    """The resources of a job. `memory_bytes` is 0 without a limit. `shim_pid` is the worker's process for the job."""
+
+    host: str
+    cpus: int
+    gpus: list[str]
+    memory_bytes: int
+    shim_pid: int
+
+    @classmethod
+    def of_this_job(cls) -> JobAllocation:
+        """The allocation, from the variables of the job's first process."""
+        environ = os.environ
+        cpus = int(environ["SLURM_CPUS_ON_NODE"])
+        gpus = [name for name in environ.get("TASKD_RESOURCE_GPUS", "").split(",") if name]
+        factors = {"SLURM_MEM_PER_NODE": 1, "SLURM_MEM_PER_CPU": cpus, "SLURM_MEM_PER_GPU": len(gpus)}
+        mebibytes = sum(factor * int(environ.get(name, "0")) for name, factor in factors.items())
+        return cls(os.uname().nodename, cpus, gpus, mebibytes << 20, os.getppid())
+
+    def save(self, directory: str) -> None:
+        os.mkdir(f"{directory}/shares")
+        with open(f"{directory}/allocation", "x") as file:
+            json.dump(self, file)
+
+    @classmethod
+    def load(cls, directory: str) -> JobAllocation:
+        with open(f"{directory}/allocation") as file:
+            return cls(*json.load(file))
+
+
+class StepDemand(NamedTuple):
+    """What a step needs for itself. A step that needs nothing starts at once."""
+
+    cpus: int = 0
+    gpus: int = 0
+    memory_bytes: int = 0
+
+
+class StepShare(NamedTuple):
+    """What a step has got. Steps are numbered from 0, in the order of their start."""
+
+    number: int
+    cpus: int
+    gpus: list[str]
+    memory_bytes: int
+
+
+def acquire(directory: str, allocation: JobAllocation, demand: StepDemand, on_wait: Callable[[], None]) -> StepShare:
+    """Wait until the demand is free, and keep it until this process ends. Calls `on_wait` once if it has to wait."""
+    if (share := _try_to_acquire(directory, allocation, demand)) is not None:
+        return share
+    on_wait()
+    # Of hundreds of equal steps only one checks, and the others sleep in the lock. A smaller step has another lock.
+    with _locked(f"{directory}/waiting-{demand.cpus}-{demand.gpus}-{demand.memory_bytes}"):
+        while (share := _try_to_acquire(directory, allocation, demand)) is None:
+            time.sleep(CHECK_S)
+    return share
+
+
+def _try_to_acquire(directory: str, allocation: JobAllocation, demand: StepDemand) -> StepShare | None:
+    with _locked(f"{directory}/step-count") as counter:
+        running = list(_running_shares(f"{directory}/shares"))
+        free_gpus = [gpu for gpu in allocation.gpus if not any(gpu in share.gpus for share in running)]
+        free_cpus = allocation.cpus - sum(share.cpus for share in running)
+        free_bytes = allocation.memory_bytes - sum(share.memory_bytes for share in running)
+        if demand.cpus > free_cpus or demand.gpus > len(free_gpus) or demand.memory_bytes > free_bytes:
+            return None
+        number = int(os.pread(counter, 20, 0) or 0)
+        os.pwrite(counter, b"%d" % (number + 1), 0)
+        share = StepShare(number, demand.cpus, free_gpus[: demand.gpus], demand.memory_bytes)
+        held = os.open(f"{directory}/shares/{number}", os.O_WRONLY | os.O_CREAT, 0o600)  # Never closed.
+        fcntl.flock(held, fcntl.LOCK_EX)
+        os.write(held, json.dumps(share).encode())
+        return share
+
+
+def _running_shares(directory: str) -> Iterator[StepShare]:
+    """The shares of the steps that still run. The files of other steps are removed."""
+    for name in os.listdir(directory):
+        with open(f"{directory}/{name}") as file:
+            try:
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                yield StepShare(*json.load(file))
+            else:
+                os.unlink(file.name)
+
+
+@contextmanager
+def _locked(path: str) -> Iterator[int]:
+    descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX)
+        yield descriptor
+    finally:
+        os.close(descriptor)

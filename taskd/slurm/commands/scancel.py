@@ -1,0 +1,151 @@
+"""scancel: cancels jobs, or sends them a signal."""
+
+from __future__ import annotations
+
+import json
+import signal
+import sys
+from collections.abc import Iterator, Sequence
+
+from taskd.client import endpoints
+from taskd.client.errors import ApiError
+from taskd.client.transport import Transport
+from taskd.errors import InvalidRequest
+from taskd.slurm import columns, jobs, values
+from taskd.slurm.connection import connect
+from taskd.slurm.jobs import Job, JobFilter
+from taskd.slurm.parser import Command, GivenOptions, Option, flag
+
+JOBS_AT_ONCE = 1000
+ENTRIES_AT_ONCE = 10_000  # The API takes no longer range.
+
+STATE = jobs.states_option("state", "t", aliases=["states"])
+NAME = jobs.list_option("name", "n", "names", aliases=["jobname"])
+PARTITION = jobs.list_option("partition", "p", "partitions")
+NODELIST = jobs.hosts_option("w")
+SIGNAL = Option(
+    "signal",
+    "s",
+    read=values.signal_number,
+    value="NAME",
+    help="Send this signal to the tasks of srun, and do not cancel the job. KILL cancels it.",
+)
+BATCH = flag("batch", "b", help="Send the signal only to the process of the script.")
+FULL = flag("full", "f", help="Send the signal to all processes of the job.")
+FILTERS = (jobs.USER, jobs.ME, jobs.ACCOUNT, jobs.QOS, STATE, NAME, PARTITION, NODELIST)
+
+COMMAND = Command(
+    "scancel",
+    "[JOB...]",
+    "Cancel the jobs that are named and that fit all options. They get TERM, and KILL 30 s later.",
+    [
+        *FILTERS,
+        *(SIGNAL, BATCH, FULL),
+        flag("interactive", "i", refusal="list the jobs with squeue first, and name those to cancel"),
+        jobs.CLUSTERS,
+        flag("ctld"),
+        flag("hurry", "H"),
+        flag("quiet", "Q"),
+        flag("verbose", "v"),
+    ],
+)
+
+
+def run(arguments: Sequence[str]) -> int:
+    options, words = COMMAND.parse(arguments)
+    if not words and not any(option in options for option in FILTERS):
+        raise InvalidRequest("no job is named: write scancel NUMBER, or scancel --me")
+    ids = jobs.ids_in(words) if words else None
+    if any(job_id.step not in ("", "batch") for job_id in ids or ()):
+        raise InvalidRequest("a single step cannot be named: kill its srun in the script, or name the whole job")
+    wanted = JobFilter(
+        ids=ids,
+        owners=jobs.owners_of(options),
+        names=options.get(NAME),
+        accounts=options.get(jobs.ACCOUNT),
+        qualities=options.get(jobs.QOS),
+        partitions=options.get(PARTITION),
+        hosts=options.get(NODELIST),
+        states=options.get(STATE),
+    )
+    number = options.get(SIGNAL)
+    with connect() as transport:
+        found = jobs.find_jobs(transport, wanted, ended_within_s=0)
+        if number is None or number == signal.SIGKILL:
+            errors = list(_cancel(transport, found, wanted))
+        else:
+            errors = list(_send_signal(transport, found, number, _target(options, words)))
+        errors += _unknown_jobs(transport, wanted, found)
+    for error in errors:
+        print(f"scancel: error: {error}", file=sys.stderr)
+    return 1 if errors else 0
+
+
+def _cancel(transport: Transport, found: Sequence[Job], wanted: JobFilter) -> Iterator[str]:
+    """Cancel jobs, and yield an error for each request that is refused."""
+    whole_arrays = _whole_arrays(found, wanted)
+    # An array must end before its running entries, because further entries would take their places.
+    requests = [[str(number)] for number in whole_arrays]
+    by_owner: dict[str, list[str]] = {}  # A request is refused as a whole if it names a job of another user.
+    for job in reversed(found):  # The newest go first, because they would start in the slots that become free.
+        if job.array_number in whole_arrays:
+            continue
+        if job.is_unwritten:
+            requests += [[entries] for entries in _ranges_of_entries(job)]
+        else:
+            by_owner.setdefault(job.owner, []).append(job.id)
+    for ids in by_owner.values():
+        requests += [ids[start : start + JOBS_AT_ONCE] for start in range(0, len(ids), JOBS_AT_ONCE)]
+    for references in requests:
+        try:
+            transport.request(endpoints.cancel({"ids": references}))
+        except ApiError as error:
+            yield f"Kill job error: {error.message}"
+
+
+def _whole_arrays(found: Sequence[Job], wanted: JobFilter) -> set[int]:
+    """The numbers of the arrays of which all entries are meant."""
+    if wanted.states is not None or wanted.hosts is not None:
+        return set()
+    arrays = {job.array_number for job in found if job.array_number is not None}
+    if wanted.ids is None:
+        return arrays
+    return arrays & {job_id.number for job_id in wanted.ids if job_id.indexes is None}
+
+
+def _ranges_of_entries(job: Job) -> Iterator[str]:
+    for first, last in job.indexes:
+        for start in range(first, last + 1, ENTRIES_AT_ONCE):
+            yield f"{job.id}.{start}-{min(last, start + ENTRIES_AT_ONCE - 1)}"
+
+
+def _target(options: GivenOptions, words: Sequence[str]) -> str:
+    if options.get(FULL):
+        return "all"
+    return "script" if options.get(BATCH) or all(word.endswith(".batch") for word in words or [""]) else "steps"
+
+
+def _send_signal(transport: Transport, found: Sequence[Job], number: int, target: str) -> Iterator[str]:
+    """Send a signal, and yield an error for each job that does not get it."""
+    reached: set[str] = set()
+    running = [job for job in found if job.attempt and job.worker_name]
+    for start in range(0, len(running), JOBS_AT_ONCE):
+        attempts = {job.id: job.attempt for job in running[start : start + JOBS_AT_ONCE]}
+        reached.update(json.loads(transport.request(endpoints.signal_jobs(attempts, number, target)))["ids"])
+    for job in found:
+        if job.id not in reached:
+            yield f"job {columns.job_id(job)} got no signal, because it does not run on a connected machine"
+
+
+def _unknown_jobs(transport: Transport, wanted: JobFilter, found: Sequence[Job]) -> list[str]:
+    """An error for each number that no job has. A job that has already ended is not an error."""
+    seen = {number for job in found for number in (job.number, job.array_number)}
+    missing = [job_id for job_id in wanted.ids or () if job_id.number not in seen]
+    known = {
+        number for job in jobs.find_jobs(transport, JobFilter(missing)) for number in (job.number, job.array_number)
+    }
+    return [
+        f"Kill job error on job id {job_id.number}: Invalid job id specified"
+        for job_id in missing
+        if job_id.number not in known
+    ]

@@ -1,0 +1,57 @@
+"""The option --constraint: which labels a machine must have."""
+
+from __future__ import annotations
+
+import re
+
+CLAUSES_MAX = 24
+_ADVICE = "write labels, joined by & or |, such as ssd&(a100|h100)"
+_LABEL = r"[A-Za-z0-9_](?:[A-Za-z0-9._/-]*[A-Za-z0-9_])?"
+
+# A condition in conjunctive normal form: a machine needs at least one label of each clause.
+Clauses = list[list[str]]
+
+
+def constraints(text: str) -> list[str]:
+    """The constraints of a task for an expression of features. Raises ValueError.
+
+    As in Slurm, operators apply from left to right. With one machine, brackets mean the same as parentheses.
+    """
+    plain = re.sub(r"\*1\b", "", text).translate(str.maketrans("[],", "()&", " "))
+    if not plain:
+        return []
+    tokens = re.findall(r"[()&|]|[^()&|]+", plain)[::-1]
+    clauses = _expression(tokens)
+    if tokens:
+        raise ValueError(_ADVICE)
+    return ["|".join(dict.fromkeys(clause)) for clause in clauses]
+
+
+def _expression(tokens: list[str]) -> Clauses:
+    """Take an expression from the end of `tokens`."""
+    clauses = _operand(tokens)
+    while tokens and tokens[-1] in ("&", "|"):
+        operator = tokens.pop()
+        others = _operand(tokens)
+        clauses = clauses + others if operator == "&" else [left + right for left in clauses for right in others]
+        if len(clauses) > CLAUSES_MAX:
+            raise ValueError("the expression is too long: give the machines that fit one label, and name that")
+    return clauses
+
+
+def _operand(tokens: list[str]) -> Clauses:
+    word = tokens.pop() if tokens else ""
+    if word != "(":
+        return [[_label(word)]]
+    clauses = _expression(tokens)
+    if not tokens or tokens.pop() != ")":
+        raise ValueError(_ADVICE)
+    return clauses
+
+
+def _label(feature: str) -> str:
+    """The label for a feature. Labels cannot have a colon, so it becomes a dot. Raises ValueError."""
+    name = feature.replace(":", ".")
+    if re.fullmatch(_LABEL, name) is None:
+        raise ValueError(_ADVICE)
+    return name

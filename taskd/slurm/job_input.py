@@ -1,0 +1,42 @@
+"""What sbatch tells the first process of a job. It travels as the standard input of the task."""
+
+from __future__ import annotations
+
+import json
+import zlib
+from typing import NamedTuple
+
+# Variables of the task with the patterns of its files. They are there, and not in JobInput, so that scontrol sees them.
+INPUT_VARIABLE = "SLURM_JOB_STDIN"
+OUTPUT_VARIABLE = "SLURM_JOB_STDOUT"
+ERROR_VARIABLE = "SLURM_JOB_STDERR"
+
+
+class JobInput(NamedTuple):
+    """One job.
+
+    Attributes:
+        environment: The submitter's variables.
+        needs_login: Whether they are added to the environment of a login.
+        limits: The submitter's soft limits, by names such as NOFILE. -1 means no limit.
+        time_limit_s: 0 for no limit.
+        signal: The signal that is sent `signal_before_s` before the time limit, or 0.
+    """
+
+    script: str
+    arguments: list[str]
+    environment: dict[str, str]
+    needs_login: bool
+    limits: dict[str, int]
+    appends: bool
+    time_limit_s: int
+    signal: int
+    signal_before_s: int
+    signals_script: bool
+
+    def encode(self) -> bytes:
+        return zlib.compress(json.dumps(self._asdict()).encode())
+
+    @classmethod
+    def decode(cls, data: bytes) -> JobInput:
+        return cls(**json.loads(zlib.decompress(data)))

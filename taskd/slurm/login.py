@@ -1,0 +1,40 @@
+"""The environment of a login, for jobs with --export=NONE."""
+
+from __future__ import annotations
+
+import os
+import pwd
+import subprocess
+import sys
+import tempfile
+
+LOGIN_S_MAX = 120  # as Slurm's GetEnvTimeout at large sites
+FALLBACK_SHELL = "/bin/bash"
+
+
+def login_environment() -> dict[str, str]:
+    """The variables that the user's login shell exports. Ends the job with an error if the shell fails."""
+    shell = _login_shell()
+    # The variables go into a file, because profiles print greetings and start programs that keep pipes open.
+    with tempfile.NamedTemporaryFile() as file:
+        try:
+            subprocess.run(
+                ["-" + os.path.basename(shell), "-c", f"/usr/bin/env -0 > '{file.name}'"],  # The dash means a login.
+                executable=shell,
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.DEVNULL,
+                timeout=LOGIN_S_MAX,
+                check=True,
+            )
+        except (OSError, subprocess.SubprocessError) as error:
+            sys.exit(f"taskd: the login shell {shell} has failed ({error}): correct your profile, or use --export=ALL")
+        pairs = (os.fsdecode(entry).partition("=") for entry in file.read().split(b"\0"))
+        return {name: value for name, _, value in pairs if name}
+
+
+def _login_shell() -> str:
+    try:
+        shell = pwd.getpwuid(os.getuid()).pw_shell
+    except KeyError:
+        return FALLBACK_SHELL
+    return shell if shell.endswith("sh") else FALLBACK_SHELL  # The users of the service have nologin.

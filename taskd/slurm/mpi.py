@@ -1,0 +1,61 @@
+"""Makes sure that srun never starts an MPI program as several copies of rank 0.
+
+MPICH and its relatives find each other through pmi.py. Open MPI needs a PMIx server, which srun does not have. Such a
+program is refused if it can be recognized, and otherwise fails in MPI_Init.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import subprocess
+from collections.abc import Sequence
+
+from taskd.errors import InvalidRequest
+from taskd.programs import find_program
+
+LDD = "/usr/bin/ldd"
+LDD_S_MAX = 30
+_NEEDS_PMIX = re.compile(rb"libopen-pal|libpmix")
+
+
+def check_program(mpi_type: str, command: Sequence[str], tasks: int) -> None:
+    """Raise InvalidRequest if the tasks of this command could not become one MPI world."""
+    if mpi_type == "none":
+        return  # The user wants separate processes.
+    # The program may follow a wrapper such as `time` or `numactl`.
+    if any(_needs_pmix(word) for word in command):
+        line = shlex.join(["mpirun", "-n", str(tasks), *command])
+        raise InvalidRequest(f"this program needs PMIx, which srun does not have here. Write instead: {line}")
+
+
+def variables(rank: int, size: int, pmi_descriptor: int) -> dict[str, str]:
+    """The variables by which an MPI library in this task finds the others, or fails."""
+    return {
+        "PMI_FD": str(pmi_descriptor),
+        "PMI_RANK": str(rank),
+        "PMI_SIZE": str(size),
+        # Open MPI prints the name of a component that it does not have, and aborts.
+        "OMPI_MCA_pml": "start-this-program-with-mpirun-instead-of-srun",
+    }
+
+
+def hint_after_failure() -> str:
+    """What to add when all tasks have failed, because the error of Open MPI advises to rebuild it. May be empty."""
+    if find_program("ompi_info", os.environ.get("PATH", os.defpath)) is None:
+        return ""
+    return "all tasks have failed. If the program uses Open MPI, start it with mpirun instead of srun"
+
+
+def _needs_pmix(path: str) -> bool:
+    if not (os.path.isfile(path) and os.access(path, os.X_OK | os.R_OK)):
+        return False
+    with open(path, "rb") as file:
+        if file.read(4) != b"\x7fELF":
+            return False
+    try:
+        libraries = subprocess.run([LDD, os.path.abspath(path)], capture_output=True, timeout=LDD_S_MAX, check=False)
+    except (OSError, subprocess.TimeoutExpired):
+        return False
+    return _NEEDS_PMIX.search(libraries.stdout) is not None

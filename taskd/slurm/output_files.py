@@ -1,0 +1,63 @@
+"""The files of --output, --error and --input, with the patterns that sbatch(1) describes."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from collections.abc import Mapping
+from contextlib import suppress
+
+NO_ARRAY_INDEX = "4294967294"  # Slurm's value for %a outside of arrays.
+
+
+def file_name(pattern: str, variables: Mapping[str, str]) -> str:
+    """The name for a pattern such as `%x-%4a.out`, from the variables SLURM_* of a job or a task."""
+    if "\\" in pattern:
+        return pattern.replace("\\", "")
+    job = variables["SLURM_JOB_ID"]
+    step = variables.get("SLURM_STEP_ID")
+    replacements = {
+        "%": "%",
+        "A": variables.get("SLURM_ARRAY_JOB_ID", job),
+        "a": variables.get("SLURM_ARRAY_TASK_ID", NO_ARRAY_INDEX),
+        "J": job if step is None else f"{job}.{step}",
+        "j": job,
+        "N": variables.get("SLURMD_NODENAME", "%N"),
+        "n": "0",
+        "s": step or "batch",
+        "t": variables.get("SLURM_PROCID", "0"),
+        "u": variables.get("SLURM_JOB_USER", ""),
+        "x": variables.get("SLURM_JOB_NAME", ""),
+    }
+
+    def replace(found: re.Match[str]) -> str:
+        text = replacements[found[2]]
+        return text.zfill(min(int(found[1] or 0), 10)) if text.isdecimal() else text
+
+    return re.sub(r"%([0-9]{0,9})([%AaJjNnstux])", replace, pattern)
+
+
+class OutputFiles:
+    """Opens each file once, because both streams and several tasks may share a file."""
+
+    def __init__(self, *, appends: bool) -> None:
+        self._flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND | (0 if appends else os.O_TRUNC)
+        self._opened: dict[str, int | None] = {}
+
+    def open(self, path: str) -> int | None:
+        """The descriptor of a file. None if it cannot be written, so that the output must stay where it is."""
+        if path not in self._opened:
+            self._opened[path] = self._open(path)
+        return self._opened[path]
+
+    def _open(self, path: str) -> int | None:
+        if not os.path.isabs(path) and os.path.samefile(".", os.environ["TASKD_TASK_DIR"]):
+            return None  # This directory is removed at the end.
+        with suppress(OSError):
+            os.mkdir(os.path.dirname(path))  # Such as logs/, without which Slurm would lose the output.
+        try:
+            return os.open(path, self._flags, 0o666)
+        except OSError as error:
+            print(f"taskd: {path}: {error.strerror}; so the output is here", file=sys.stderr, flush=True)
+            return None

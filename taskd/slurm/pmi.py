@@ -1,0 +1,95 @@
+"""A server for version 1 of the Process Management Interface, by which the ranks of MPICH find each other.
+
+Each rank has a socket, on which it sends one request per line and waits for the answer. The wire protocol is described
+in RFC 13 of the Flux project, "Simple Process Manager Interface v1".
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import threading
+from collections.abc import Mapping
+from contextlib import suppress
+
+LINE_BYTES_MAX = 64 << 10
+STORE_NAME = "step"
+
+
+class PmiServer:
+    """The key-value store and the barrier of one step. One thread serves each rank.
+
+    Attributes:
+        problem: Why the ranks cannot continue; empty while they can. The process gets SIGCHLD when it is set.
+    """
+
+    def __init__(self, size: int) -> None:
+        self.problem = ""
+        self._size = size
+        self._store = {"PMI_process_mapping": f"(vector,(0,1,{size}))"}  # All ranks are on one machine.
+        self._barrier = threading.Barrier(size)
+        self._threads: list[threading.Thread] = []
+        self._has_mpi = False  # whether any rank has sent a request
+        self._left_early: int | None = None  # a rank that has closed its socket without `finalize`
+
+    def connect(self, rank: int) -> int:
+        """The descriptor for a rank's process. The caller closes it."""
+        ours, theirs = socket.socketpair()
+        self._threads.append(threading.Thread(target=self._serve, args=(rank, ours), daemon=True))
+        return theirs.detach()
+
+    def start(self) -> None:
+        for thread in self._threads:
+            thread.start()
+
+    def _serve(self, rank: int, connection: socket.socket) -> None:
+        command = ""
+        with suppress(OSError), connection, connection.makefile("rb") as lines:
+            while line := lines.readline(LINE_BYTES_MAX):
+                request = dict(word.partition("=")[::2] for word in line.decode("latin-1").split())
+                command = request.get("cmd", "")
+                self._has_mpi = True
+                self._check_all_are_there()
+                if answer := self._answer(rank, request):
+                    connection.sendall(f"cmd={answer}\n".encode("latin-1"))
+        if command != "finalize":
+            self._left_early = rank
+            self._check_all_are_there()
+
+    def _check_all_are_there(self) -> None:
+        if self._has_mpi and self._left_early is not None:
+            self._fail(f"task {self._left_early} has ended without MPI_Finalize, so the others would wait for ever")
+
+    def _answer(self, rank: int, request: Mapping[str, str]) -> str:
+        """The answer after `cmd=`; empty if the step has to end."""
+        fixed = {
+            "get_maxes": "maxes rc=0 kvsname_max=256 keylen_max=256 vallen_max=1024",
+            "get_appnum": "appnum rc=0 appnum=0",
+            "get_universe_size": f"universe_size rc=0 size={self._size}",
+            "get_my_kvsname": f"my_kvsname rc=0 kvsname={STORE_NAME}",
+            "finalize": "finalize_ack rc=0",
+        }
+        match request:
+            case {"cmd": command} if command in fixed:
+                return fixed[command]
+            case {"cmd": "init", "pmi_version": "1"}:
+                return "response_to_init rc=0 pmi_version=1 pmi_subversion=1"
+            case {"cmd": "put", "key": key, "value": value}:
+                self._store[key] = value
+                return "put_result rc=0"
+            case {"cmd": "get", "key": key}:
+                is_known = key in self._store
+                return f"get_result rc=0 value={self._store[key]}" if is_known else "get_result rc=-1 msg=not_found"
+            case {"cmd": "barrier_in"}:
+                self._barrier.wait()
+                return "barrier_out rc=0"
+            case {"cmd": "abort"}:
+                self._fail(f"task {rank} has called MPI_Abort")
+            case _:
+                self._fail("this MPI library needs more than PMI-1: start the program with mpirun instead of srun")
+        return ""
+
+    def _fail(self, problem: str) -> None:
+        self.problem = self.problem or problem
+        os.kill(os.getpid(), signal.SIGCHLD)  # Wakes the main thread.

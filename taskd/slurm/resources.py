@@ -1,0 +1,80 @@
+"""Turns the options about tasks, CPUs, GPUs and memory into amounts, for a job or for a step."""
+
+from __future__ import annotations
+
+from math import ceil
+from typing import NamedTuple
+
+from taskd.errors import InvalidRequest
+from taskd.slurm import options as opt
+from taskd.slurm.gres import GPU, GenericResource
+from taskd.slurm.parser import GivenOptions, Option
+
+GPU_OPTIONS = (opt.GRES, opt.GPUS, opt.GPUS_PER_NODE, opt.GPUS_PER_TASK)
+
+
+class ResourceRequest(NamedTuple):
+    """What a job or a step asks for.
+
+    Attributes:
+        tasks: None if no option implies a number of tasks.
+        memory_bytes: 0 for no limit.
+        others: The amounts of generic resources other than GPUs, by name.
+        models: The labels for the types of GPUs and other resources.
+    """
+
+    tasks: int | None
+    cpus: int
+    gpus: int
+    memory_bytes: int
+    others: dict[str, int]
+    models: list[str]
+
+
+def resources_of(options: GivenOptions) -> ResourceRequest:
+    """Raises InvalidRequest if the options contradict each other, or need several machines."""
+    tasks = options.get(opt.NTASKS) or options.get(opt.NTASKS_PER_NODE)
+    gpus = max(gpu_count(options, opt.GPUS_PER_NODE), gpu_count(options, opt.GRES))
+    if gpus and gpu_count(options, opt.GPUS) > gpus:
+        raise InvalidRequest("--gpus is above the GPUs for each node, but a job has one machine: give only --gpus")
+    gpus = gpus or gpu_count(options, opt.GPUS)
+    if per_task := gpu_count(options, opt.GPUS_PER_TASK):
+        tasks = tasks or (gpus // per_task if opt.GPUS in options else None)
+        gpus = max(gpus, per_task * (tasks or 1))
+    if per_gpu := options.get(opt.NTASKS_PER_GPU):
+        if not (gpus or tasks):
+            raise InvalidRequest("--ntasks-per-gpu needs a number of GPUs or tasks: add --gpus=N")
+        tasks = tasks or gpus * per_gpu
+        gpus = gpus or ceil(tasks / per_gpu)
+    cpus = _cpus(options, tasks or 1, gpus)
+    asked = [resource for option in GPU_OPTIONS for resource in options.get(option) or () if resource.amount]
+    return ResourceRequest(
+        tasks=tasks,
+        cpus=cpus,
+        gpus=gpus,
+        memory_bytes=_memory_bytes(options, cpus, gpus),
+        others={resource.name: resource.amount for resource in asked if resource.name != GPU},
+        models=list(dict.fromkeys(resource.model for resource in asked if resource.model)),
+    )
+
+
+def gpu_count(options: GivenOptions, option: Option[list[GenericResource]]) -> int:
+    """The GPUs that one option asks for."""
+    return sum(resource.amount for resource in options.get(option) or () if resource.name == GPU)
+
+
+def _cpus(options: GivenOptions, tasks: int, gpus: int) -> int:
+    tasks_with_cpus = 1 if options.get(opt.OVERCOMMIT) else tasks
+    return max(
+        tasks_with_cpus * (options.get(opt.CPUS_PER_TASK) or 1),
+        gpus * (options.get(opt.CPUS_PER_GPU) or 0),
+        options.get(opt.MINCPUS) or 0,
+    )
+
+
+def _memory_bytes(options: GivenOptions, cpus: int, gpus: int) -> int:
+    factors = {opt.MEM: 1, opt.MEM_PER_CPU: cpus, opt.MEM_PER_GPU: gpus}
+    given = [option for option in factors if option in options]
+    if len(given) > 1:
+        raise InvalidRequest("--mem, --mem-per-cpu and --mem-per-gpu exclude each other: keep only one of them")
+    return sum(factors[option] * (options.get(option) or 0) for option in given)

@@ -1,0 +1,179 @@
+"""The processes of one step: starts them, passes signals on, and waits for their end."""
+
+from __future__ import annotations
+
+import math
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+
+from taskd import job_processes, linux
+from taskd.programs import why_not_started
+from taskd.slurm import mpi
+from taskd.slurm import options as opt
+from taskd.slurm.allocation import JobAllocation
+from taskd.slurm.parser import GivenOptions
+from taskd.slurm.pmi import PmiServer
+from taskd.slurm.step_streams import StepStreams
+
+KILL_WAIT_S = 30.0  # The time between TERM and KILL when srun ends its tasks.
+WAIT_S_MAX = 86_400.0
+_NOT_PASSED_ON = frozenset({signal.SIGCHLD, signal.SIGPIPE})
+
+
+class StepTasks:
+    """The tasks of a step. Each has a process group of its own, and one of `environments`."""
+
+    def __init__(
+        self,
+        options: GivenOptions,
+        program: str,
+        command: Sequence[str],
+        environments: Sequence[Mapping[str, str]],
+        allocation: JobAllocation,
+    ) -> None:
+        self._options = options
+        self._program = program
+        self._command = command
+        self._environments = environments
+        self._allocation = allocation
+        self._streams = StepStreams(options, len(environments))
+        self._may_use_mpi = len(environments) > 1 and options.text(opt.MPI) != "none"
+        self._pmi = PmiServer(len(environments))
+        self._running: dict[int, subprocess.Popen[bytes]] = {}  # by the number of the task
+        self._groups: list[int] = []
+        self._exit_code = 0
+        self._failures = 0
+        self._terminate_at = time.monotonic() + (options.get(opt.TIME) or math.inf)
+        self._terminate_reason = "the step has reached its time limit"
+        self._kill_at = math.inf
+        self._is_terminating = False
+
+    def run(self) -> int:
+        """Run all tasks to their end. Returns the highest exit code; a signal counts as 128 plus its number."""
+        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # If it were ignored, the exit codes would be lost.
+        try:
+            self._start_all()
+            pid_file = job_processes.write_pid_file(
+                os.environ["TASKD_TASK_DIR"], "steps", [-group for group in self._groups]
+            )
+            # Threads start only now, because a process with threads must not fork.
+            self._streams.start()
+            self._pmi.start()
+            while self._running:
+                self._handle_next_event()
+            os.unlink(pid_file)
+        finally:
+            self._send_signal(signal.SIGKILL)  # As in Slurm, a step leaves no processes behind.
+        self._streams.finish()
+        if self._may_use_mpi and self._failures == len(self._environments) and (hint := mpi.hint_after_failure()):
+            _report(hint)
+        return self._exit_code
+
+    def _start_all(self) -> None:
+        for task, environment in enumerate(self._environments):
+            files = self._streams.open_for(task, environment)
+            inherited = []
+            variables = dict(environment)
+            if self._may_use_mpi:
+                inherited.append(self._pmi.connect(task))
+                variables |= mpi.variables(task, len(self._environments), inherited[0])
+            try:
+                self._running[task] = self._start(variables, files, inherited)
+            except OSError as error:
+                _report(why_not_started(error, self._program))
+                self._exit_code = error.errno or 1
+                self._terminate("a task could not start")
+                return
+            finally:
+                for descriptor in (*files, *inherited):
+                    os.close(descriptor)
+            self._groups.append(self._running[task].pid)
+
+    def _start(self, variables: dict[str, str], files: Sequence[int], inherited: list[int]) -> subprocess.Popen[bytes]:
+        stdin, stdout, stderr = files
+        return subprocess.Popen(
+            self._command,
+            executable=self._program,
+            env=variables,
+            stdin=stdin,
+            stdout=stdout,
+            stderr=stderr,
+            pass_fds=inherited,
+            process_group=0,
+            preexec_fn=_prepare_task,  # noqa: PLW1509  # No thread has started yet.
+        )
+
+    def _handle_next_event(self) -> None:
+        wait_s = min(self._terminate_at, self._kill_at) - time.monotonic()
+        event = signal.sigtimedwait(signal.valid_signals(), max(0.0, min(wait_s, WAIT_S_MAX)))
+        # The shim sends its signals to the tasks itself.
+        if event is not None and event.si_signo not in _NOT_PASSED_ON and event.si_pid != self._allocation.shim_pid:
+            self._send_signal(event.si_signo)
+        for task, process in list(self._running.items()):
+            if process.poll() is not None:
+                del self._running[task]
+                self._on_task_ended(task, process.returncode)
+        if self._pmi.problem:
+            self._exit_code = self._exit_code or 1
+            self._terminate(self._pmi.problem)
+        if time.monotonic() >= self._terminate_at:
+            self._exit_code = self._exit_code or 1
+            self._terminate(self._terminate_reason)
+        if time.monotonic() >= self._kill_at:
+            self._kill_at = math.inf
+            self._send_signal(signal.SIGKILL)
+
+    def _on_task_ended(self, task: int, status: int) -> None:
+        self._exit_code = max(self._exit_code, status if status >= 0 else 128 - status)
+        if status:
+            self._failures += 1
+            how = f"Exited with exit code {status}" if status > 0 else signal.strsignal(-status)
+            _report(f"{self._allocation.host}: task {task}: {how}")
+        wait_s = self._options.get(opt.WAIT_FOR_OTHERS)
+        if status and self._options.get(opt.KILL_ON_BAD_EXIT):
+            self._terminate(f"task {task} has failed")
+        elif wait_s and time.monotonic() + wait_s < self._terminate_at:
+            self._terminate_at = time.monotonic() + wait_s
+            self._terminate_reason = f"task {task} ended {wait_s} s ago"
+
+    def _terminate(self, reason: str) -> None:
+        self._terminate_at = math.inf
+        if self._running and not self._is_terminating:
+            self._is_terminating = True
+            self._kill_at = time.monotonic() + KILL_WAIT_S
+            _report(f"all tasks are terminated, because {reason}")
+            self._send_signal(signal.SIGTERM)
+
+    def _send_signal(self, number: int) -> None:
+        for group in self._groups:
+            # The group of a task that has ended may be empty, and its number in use again.
+            with suppress(ProcessLookupError, PermissionError):
+                if _is_ours(group):
+                    os.killpg(group, number)
+
+
+def _is_ours(group: int) -> bool:
+    """Whether a process group cannot belong to another task of this machine."""
+    try:
+        return os.getsid(group) == os.getsid(0)
+    except ProcessLookupError:
+        return True  # Its first process has ended, and Linux does not reuse the number while others remain.
+
+
+def _prepare_task() -> None:
+    """Runs between fork and exec. The task dies with srun, and inherits no blocked or ignored signals."""
+    linux.prctl(linux.PR_SET_PDEATHSIG, signal.SIGKILL)
+    for number in (signal.SIGINT, signal.SIGQUIT):  # A shell ignores these for `srun ... &`.
+        signal.signal(number, signal.SIG_DFL)
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())
+
+
+def _report(text: str) -> None:
+    with suppress(OSError):
+        print(f"srun: error: {text}", file=sys.stderr, flush=True)

@@ -1,0 +1,109 @@
+"""The options --format, --Format and --sort of squeue and sinfo."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Sequence
+from typing import Generic, NamedTuple, TypeVar
+
+from taskd.errors import InvalidRequest
+
+Row = TypeVar("Row")
+
+DEFAULT_WIDTH = 20  # of a column of --Format
+
+
+class Column(NamedTuple, Generic[Row]):
+    """A column, with its `letter` for --format and its `names` for --Format. Either may be empty."""
+
+    letter: str
+    names: Sequence[str]
+    title: str
+    text: Callable[[Row], str]
+
+
+class _Cell(NamedTuple, Generic[Row]):
+    column: Column[Row]
+    width: int  # 0: as wide as the text
+    is_right: bool
+    suffix: str
+
+    def fitted(self, text: str) -> str:
+        if self.width:
+            text = text[: self.width].rjust(self.width) if self.is_right else text[: self.width].ljust(self.width)
+        return text + self.suffix
+
+
+class Layout(Generic[Row]):
+    """How a line of a table is made."""
+
+    def __init__(self, prefix: str, cells: Sequence[_Cell[Row]]) -> None:
+        self._prefix = prefix
+        self._cells = cells
+        self.columns = [cell.column for cell in cells]
+
+    @classmethod
+    def by_letters(cls, template: str, columns: Sequence[Column[Row]]) -> Layout[Row]:
+        """The layout for a value of --format, such as `%.9i %j`. Raises InvalidRequest."""
+        if template == "%all":
+            template = "|".join(f"%{column.letter}" for column in columns if column.letter)
+        prefix, *parts = re.split(r"%(\.?)-?([0-9]{0,4})([A-Za-z])", template)
+        fields = zip(parts[::4], parts[1::4], parts[2::4], parts[3::4], strict=True)
+        return cls(
+            prefix,
+            [
+                _Cell(_by_letter(letter, columns), int(width or 0), bool(dot), suffix)
+                for dot, width, letter, suffix in fields
+            ],
+        )
+
+    @classmethod
+    def by_names(cls, template: str, columns: Sequence[Column[Row]]) -> Layout[Row]:
+        """The layout for a value of --Format, such as `JobID:.9,Name`. Raises InvalidRequest."""
+        by_name = {name.lower(): column for column in columns for name in column.names}
+        cells = []
+        for field in filter(None, template.split(",")):
+            name, colon, form = field.partition(":")
+            if name.lower() not in by_name:
+                known = ", ".join(name for column in columns for name in column.names)
+                raise InvalidRequest(f"the field {name} is unknown. The fields are {known}")
+            found = re.fullmatch(r"(\.?)([0-9]{0,4})(.*)", form, re.DOTALL)
+            assert found is not None  # Each part of the pattern is optional.
+            width = int(found[2] or 0) if colon else DEFAULT_WIDTH
+            cells.append(_Cell(by_name[name.lower()], width, bool(found[1]), found[3]))
+        return cls("", cells)
+
+    def header(self) -> str:
+        return self._prefix + "".join(cell.fitted(cell.column.title) for cell in self._cells)
+
+    def line(self, row: Row) -> str:
+        return self._prefix + "".join(cell.fitted(printable(cell.column.text(row))) for cell in self._cells)
+
+
+def sorted_rows(rows: Iterable[Row], order: str, columns: Sequence[Column[Row]]) -> list[Row]:
+    """Rows in the order of a value of --sort, such as `P,-t`. Raises InvalidRequest."""
+    result = list(rows)
+    for minus, letter in reversed(re.findall(r"(-?)([A-Za-z])", order)):
+        keyed = [(_sort_key(_by_letter(letter, columns).text(row)), row) for row in result]
+        result = [row for _, row in sorted(keyed, key=lambda pair: pair[0], reverse=bool(minus))]
+    return result
+
+
+def _sort_key(text: str) -> list[tuple[int, str]]:
+    """Compares numbers by their values. A duration with more parts is longer."""
+    parts = [(int(part), "") if part.isdecimal() else (-1, part) for part in re.split(r"([0-9]+)", text)]
+    is_duration = re.fullmatch(r"[0-9:-]*:[0-9]+", text) is not None
+    return [(len(parts), ""), *parts] if is_duration else parts
+
+
+def _by_letter(letter: str, columns: Sequence[Column[Row]]) -> Column[Row]:
+    for column in columns:
+        if column.letter == letter:
+            return column
+    known = " ".join(f"%{column.letter}" for column in columns if column.letter)
+    raise InvalidRequest(f"the field %{letter} is unknown. The fields are {known}")
+
+
+def printable(text: str) -> str:
+    """A text of another user without control characters, which could break a table or command the terminal."""
+    return text if text.isprintable() else "".join(letter if letter.isprintable() else "?" for letter in text)

@@ -1,0 +1,177 @@
+"""The values of options: numbers, sizes, times and signals, in the forms that sbatch(1) describes.
+
+Each reader raises ValueError with a sentence that says what to write.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+import signal
+import time
+from collections.abc import Iterable
+from typing import NamedTuple
+
+INDEXES_MAX = 1_000_000
+SIGNAL_MAX = 64
+DEFAULT_WARNING_S = 60
+_TIMES_OF_DAY = {"midnight": "00:00", "elevenses": "11:00", "noon": "12:00", "fika": "15:00", "teatime": "16:00"}
+_UNITS_BYTES = {"K": 1 << 10, "M": 1 << 20, "G": 1 << 30, "T": 1 << 40}
+_UNITS_S = {"": 1, "second": 1, "minute": 60, "hour": 3600, "day": 86400, "week": 7 * 86400}
+
+
+def integer(text: str) -> int:
+    if re.fullmatch(r"[-+]?[0-9]{1,10}", text.strip()) is None:
+        raise ValueError("write a whole number")
+    return int(text)
+
+
+def count(text: str) -> int:
+    """A whole number from 0 on."""
+    if integer(text) < 0:
+        raise ValueError("write a number that is not negative")
+    return int(text)
+
+
+def words(text: str) -> list[str]:
+    """The items of a list with commas."""
+    return [word for word in text.split(",") if word]
+
+
+def size_bytes(text: str) -> int:
+    """A size such as 4G. A number without a unit counts MiB."""
+    found = re.fullmatch(r"([0-9]{1,12})(?:([KMGT])I?B?)?", text.strip().upper())
+    if found is None:
+        raise ValueError("write a whole number with a unit, such as 500M or 4G")
+    return int(found[1]) * _UNITS_BYTES[found[2] or "M"]
+
+
+def time_limit_s(text: str) -> int:
+    """A time limit: `90` minutes, `1:30:00`, or `2-12` for days and hours. Rounded up to minutes. 0: no limit."""
+    if text.upper() in ("UNLIMITED", "INFINITE", "-1"):
+        return 0
+    found = re.fullmatch(r"(?:([0-9]+)-)?([0-9]+)(?::([0-9]+))?(?::([0-9]+))?", text.strip())
+    if found is None:
+        raise ValueError("write minutes, HOURS:MINUTES:SECONDS or DAYS-HOURS, such as 90, 1:30:00 or 2-12")
+    days, *parts = (int(part or 0) for part in found.groups())
+    begins_with_hours = bool(found[1] or found[4])
+    hours, minutes, seconds = parts if begins_with_hours else [0, *parts[:2]]
+    return ((days * 24 + hours) * 60 + minutes + math.ceil(seconds / 60)) * 60
+
+
+def instant_s(text: str, *, is_past: bool = False) -> float:
+    """Seconds since 1970 for `now+1hour`, `now-2days`, `16:00`, `4pm`, `tomorrow` or `2027-01-20T12:34`, in local time.
+
+    A time without a date is the next such time, or with `is_past` that of today.
+    """
+    from taskd import values
+
+    lowered = text.strip().lower()
+    if relative := re.fullmatch(r"now(?:([-+][0-9]{1,9}) *(second|minute|hour|day|week)?s?)?", lowered):
+        return time.time() + int(relative[1] or 0) * _UNITS_S[relative[2] or ""]
+    if twelve_hours := re.fullmatch(r"([0-9]{1,2})((?::[0-9]{2})*) ?([ap])m", lowered):
+        hour = int(twelve_hours[1]) % 12 + (12 if twelve_hours[3] == "p" else 0)
+        lowered = f"{hour:02}{twelve_hours[2] or ':00'}"
+    lowered = _TIMES_OF_DAY.get(lowered, lowered)
+    if is_past and re.fullmatch(r"[0-9]{1,2}(:[0-9]{2})+", lowered):
+        lowered = f"today {lowered}"
+    try:
+        return values.instant_s(lowered, time.time(), None)
+    except ValueError:
+        raise ValueError("write a time such as now+1hour, 16:00, tomorrow or 2027-01-20T12:34") from None
+
+
+def past_instant_s(text: str) -> float:
+    return instant_s(text, is_past=True)
+
+
+def signal_number(text: str) -> int:
+    """A signal by its number or its name, with or without SIG."""
+    known = signal.Signals.__members__.get("SIG" + text.upper().removeprefix("SIG"))
+    if known is not None:
+        return int(known)
+    if not text.isdecimal() or not 1 <= int(text) <= SIGNAL_MAX:
+        raise ValueError("write the name or the number of a signal, such as USR1")
+    return int(text)
+
+
+class WarningSignal(NamedTuple):
+    """A signal that a job gets `before_s` seconds before its time limit."""
+
+    number: int
+    before_s: int
+    is_for_script: bool  # False: it is for the tasks of srun.
+
+
+def warning_signal(text: str) -> WarningSignal:
+    """A value of --signal, such as `B:USR1@90`."""
+    prefix, _, rest = text.rpartition(":")
+    name, _, before = rest.partition("@")
+    if not set(prefix.upper()) <= {"B", "R"} or not (before or "0").isdecimal():
+        raise ValueError("write SIGNAL@SECONDS, such as USR1@90 or B:USR1@90")
+    return WarningSignal(signal_number(name), int(before or DEFAULT_WARNING_S), "B" in prefix.upper())
+
+
+class ArrayIndexes(NamedTuple):
+    """The entries of an array. `at_once` is 0 if any number of them may run at the same time."""
+
+    indexes: list[int]
+    step: int
+    at_once: int
+
+
+def array_indexes(text: str) -> ArrayIndexes:
+    """A value of --array, such as `1-300%20`, `1,5,8` or `0-99:10`."""
+    found = re.fullmatch(r"\[?([-0-9,: ]+)\]?(?:%([0-9]+))?\]?", text.strip())
+    parts = [
+        re.fullmatch(r" *([0-9]+)(?:-([0-9]{1,9})(?::([0-9]+))?)? *", part) for part in words(found[1] if found else "")
+    ]
+    indexes: set[int] = set()
+    step = 1
+    for part in parts:
+        if part is None or int(part[2] or part[1]) < int(part[1]) or int(part[3] or 1) == 0:
+            raise ValueError("write numbers and ascending ranges, such as 1-300, 1,5,8, 0-99:10 or 1-300%20")
+        step = int(part[3] or 1)
+        numbers = range(int(part[1]), int(part[2] or part[1]) + 1, step)
+        if len(indexes) + len(numbers[: INDEXES_MAX + 1]) > INDEXES_MAX:
+            raise ValueError(f"an array has at most {INDEXES_MAX:,} entries: split it")
+        indexes.update(numbers)
+    if found is None or not indexes:
+        raise ValueError("write numbers and ascending ranges, such as 1-300, 1,5,8, 0-99:10 or 1-300%20")
+    return ArrayIndexes(sorted(indexes), step if len(parts) == 1 else 1, int(found[2] or 0))
+
+
+def ranges_of(numbers: Iterable[int]) -> list[tuple[int, int]]:
+    """Numbers as ascending ranges that include both ends."""
+    ranges: list[tuple[int, int]] = []
+    for number in sorted(numbers):
+        first = ranges.pop()[0] if ranges and ranges[-1][1] == number - 1 else number
+        ranges.append((first, number))
+    return ranges
+
+
+def ranges_text(ranges: Iterable[tuple[int, int]]) -> str:
+    """Ranges as text, such as `1-3,7`."""
+    return ",".join(str(first) if first == last else f"{first}-{last}" for first, last in ranges)
+
+
+def duration_text(seconds: float, *, is_short: bool = False) -> str:
+    """A duration such as `1-02:03:04` or `00:03:04`. If `is_short`, without leading zeros: `3:04`."""
+    minutes, second = divmod(max(0, int(seconds)), 60)
+    hours, minute = divmod(minutes, 60)
+    days, hour = divmod(hours, 24)
+    if days:
+        return f"{days}-{hour:02}:{minute:02}:{second:02}"
+    if not is_short:
+        return f"{hour:02}:{minute:02}:{second:02}"
+    return f"{hour}:{minute:02}:{second:02}" if hour else f"{minute}:{second:02}"
+
+
+def instant_text(seconds: float | None, missing: str = "Unknown") -> str:
+    return time.strftime("%Y-%m-%dT%H:%M:%S", time.localtime(seconds)) if seconds else missing
+
+
+def size_text(size: float) -> str:
+    """Bytes as `4G` or `500M`."""
+    mebibytes = int(size) >> 20
+    return f"{mebibytes >> 10}G" if mebibytes and mebibytes % 1024 == 0 else f"{mebibytes}M"

@@ -1,0 +1,38 @@
+"""Tasks that take a whole worker, and attempts that a user ends so that their task runs again."""
+
+from __future__ import annotations
+
+import pytest
+
+from taskd.core import effects as fx
+from taskd.core import events as ev
+from taskd.core.tasks.spec import Outcome, TaskState, units
+from tests.core.world import World, offer
+
+
+@pytest.fixture
+def world() -> World:
+    return World().cluster(workers=1, offer=offer(4))
+
+
+def test_an_exclusive_task_waits_for_an_empty_worker_and_keeps_it(world: World) -> None:
+    (first,) = world.submit()
+    (alone,) = world.submit(resources={"cpus": units(1)}, exclusive=True)
+    (later,) = world.submit()
+    assert [world.state(alone), world.state(later)] == [TaskState.QUEUED, TaskState.QUEUED]
+    world.end(first)
+    assert world.state(alone) is TaskState.RUNNING
+    assert world.state(later) is not TaskState.RUNNING
+    assert world.scheduler.registry.policy.share(world.scheduler.task_cache.tasks[alone].spec.owner) == 1
+    world.end(alone)
+    assert world.state(later) is TaskState.RUNNING
+
+
+def test_a_requeued_attempt_uses_no_retry_and_a_repeated_request_spares_the_next_attempt(world: World) -> None:
+    (task,) = world.submit()
+    key = world.record(task).attempts[0].key(task)
+    assert world.ask(lambda call: ev.RequeueRequested(call, [key])) == [task]
+    world.end(task, Outcome.SIGNAL)
+    assert world.ask(lambda call: ev.RequeueRequested(call, [key])) == []
+    assert [attempt.outcome for attempt in world.record(task).attempts] == [Outcome.PREEMPTED, None]
+    assert world.hosts[11].signals == [fx.Terminate(key)]

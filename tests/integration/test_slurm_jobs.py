@@ -1,0 +1,266 @@
+"""What a Slurm job finds on its machine: variables, steps, GPUs, signals and MPI.
+
+The expected outputs are those of Slurm 22.05, unless a test says otherwise.
+"""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.integration.cluster import cluster, eventually
+from tests.slurm.users import environment_at
+
+MPI_PROGRAM = r"""
+#include <mpi.h>
+#include <stdio.h>
+int main(int count, char **words) {
+    int rank, size, sum;
+    MPI_Init(0, 0);
+    MPI_Comm_rank(MPI_COMM_WORLD, &rank);
+    MPI_Comm_size(MPI_COMM_WORLD, &size);
+    if (count > 1 && rank == 1) return 0;
+    MPI_Allreduce(&rank, &sum, 1, MPI_INT, MPI_SUM, MPI_COMM_WORLD);
+    printf("%d/%d=%d\n", rank, size, sum);
+    return MPI_Finalize();
+}
+"""
+ONE_WORLD = ["0/4=6", "1/4=6", "2/4=6", "3/4=6"]
+
+
+class SlurmUser:
+    """A shell in a directory of its own, with Slurm's commands."""
+
+    def __init__(self, environment: dict[str, str], directory: Path) -> None:
+        self.environment = environment
+        self.directory = directory
+
+    def run(self, line: str) -> subprocess.CompletedProcess[str]:
+        return subprocess.run(
+            ["bash", "-c", line],
+            env=self.environment,
+            cwd=self.directory,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            timeout=60,
+            check=False,
+        )
+
+    def output_of(self, line: str) -> str:
+        done = self.run(line)
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+    def submit(self, options: str, body: str) -> str:
+        (self.directory / "job.sh").write_text(body if body.startswith("#!") else f"#!/bin/bash\n{body}\n")
+        return self.output_of(f"sbatch --parsable -o out -e err {options} job.sh").strip()
+
+    def job(self, options: str, body: str) -> str:
+        """The standard output of a job that has ended."""
+        self.run(f"taskd wait {self.submit(options, body)}")
+        return self.read("out")
+
+    def read(self, name: str) -> str:
+        path = self.directory / name
+        return path.read_text() if path.exists() else ""
+
+
+@pytest.fixture(scope="module")
+def environment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]]:
+    settings = {"TASKD_WORKER_CPUS": "4", "TASKD_WORKER_SLOTS": "4", "TASKD_WORKER_GPUS": "2"}
+    with cluster(tmp_path_factory.mktemp("lab"), env=settings) as made:
+        yield environment_at(made.head) | {"OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1"}
+
+
+@pytest.fixture
+def user(environment: dict[str, str], tmp_path: Path) -> SlurmUser:
+    return SlurmUser(environment, tmp_path)
+
+
+# -- The job -----------------------------------------------------------------------------------------------------------
+
+
+def test_the_usual_variables_are_set(user: SlurmUser):
+    body = """echo $SLURM_{TASKS_PER_NODE,NTASKS_PER_NODE,NPROCS,GPUS_ON_NODE,GPUS_PER_NODE,JOB_GPUS,MEM_PER_CPU}
+echo $SLURM_CLUSTER_NAME $((SLURM_JOB_ID < 2**31)) $(test "$SLURM_JOB_USER" = $(id -un) && echo user)
+srun -n 1 bash -c 'echo $SLURM_STEP_{NUM_NODES,ID,GPUS,NUM_TASKS}'
+test $(scontrol show hostnames "$SLURM_JOB_NODELIST") = $(uname -n) && echo host
+scontrol show job $SLURM_JOB_ID | awk -F= '/Command=|StdOut=/ {print $2}'"""
+    found = user.job("-N 1 --ntasks-per-node=2 --gpus-per-node=1 --mem-per-cpu=100", body)
+    paths = [f"{user.directory}/job.sh", f"{user.directory}/out"]
+    assert found.splitlines() == ["2 2 2 1 1 0 100", "taskd 1 user", "1 0 0 1", "host", *paths]
+
+
+def test_a_job_has_the_limits_of_its_submitter_unless_it_says_otherwise(user: SlurmUser):
+    line = "ulimit -Ss 4000 -Sn 300; sbatch -W -o out --propagate={} --wrap 'ulimit -s; ulimit -n' >/dev/null; cat out"
+    assert user.output_of(line.format("ALL")).split() == ["4000", "300"]
+    assert user.output_of(line.format("STACK")).split()[1] != "300"
+
+
+def test_memory_that_is_only_mapped_does_not_count(user: SlurmUser):
+    body = "python -c 'import mmap; mmap.mmap(-1, 1 << 30, flags=mmap.MAP_PRIVATE)[0] = 1; print(1)'"
+    assert user.job("--mem=200M", body) == "1\n"
+
+
+def test_export_none_gives_the_environment_of_a_login_with_our_commands(user: SlurmUser):
+    user.environment = user.environment | {"OF_THE_SUBMITTER": "1"}
+    path = subprocess.check_output(["env", "-i", "bash", "-lc", "echo $PATH"], text=True).splitlines()[-1]
+    found = user.job("--export=NONE", "echo ${OF_THE_SUBMITTER:-none}; sbatch --version; echo $PATH").splitlines()
+    assert found[:2] == ["none", "slurm-taskd 22.05.8"]
+    assert "/usr/bin" in set(path.split(":")) & set(found[2].split(":"))
+
+
+def test_a_login_shell_keeps_our_commands(user: SlurmUser):
+    assert user.job("", "#!/bin/bash -l\nsrun --version\n").splitlines()[-1] == "slurm-taskd 22.05.8"
+
+
+def test_an_exclusive_job_gets_the_whole_machine_after_others_have_left(user: SlurmUser):
+    user.submit("", "until test -e go; do sleep 0.05; done")
+    alone = user.output_of("sbatch --parsable --exclusive -o alone --wrap 'echo $SLURM_CPUS_ON_NODE $SLURM_JOB_GPUS'")
+    assert user.output_of(f"squeue -h -o %R -j {alone}") == "(Resources)\n"
+    user.output_of(f"touch go; taskd wait {alone}")
+    assert user.read("alone") == "4 0,1\n"
+
+
+# -- Steps -------------------------------------------------------------------------------------------------------------
+
+SHOW_GPUS = "sh -c 'echo $CUDA_VISIBLE_DEVICES'"
+
+
+@pytest.mark.parametrize(
+    ("options", "body", "expected"),
+    [
+        ("-n 2 --gpus-per-task=1", f"srun {SHOW_GPUS}", "0 1"),
+        ("--gpus=2 --ntasks-per-gpu=1", f"srun {SHOW_GPUS}", "0 1"),
+        ("-n 2 --gres=gpu:2", f"srun {SHOW_GPUS}; srun -n1 --gres=none {SHOW_GPUS}", "-1 0,1 0,1"),
+        ("--mincpus=2", "srun --ntasks-per-node=2 echo copy", "copy copy"),
+        ("-n 2", "srun -n 1 --export=ALL,COLOUR=red sh -c 'echo $COLOUR'", "red"),
+        ("-n 2", "srun -n 1 -c 2 sh -c 'echo $SLURM_CPUS_PER_TASK'", "2"),
+        ("-n 2", "echo text > in; srun -n 1 --input=in cat; srun cat < in; srun -i 1 cat < in", "text text text text"),
+        ("-n 2", "seq 99999 | srun sh -c 'test $SLURM_PROCID = 0 || wc -l'", "99999"),
+        ("-n 2", "srun -o part%t sh -c 'echo $SLURM_PROCID'; paste -d, part0 part1", "0,1"),
+        ("-n 2", "srun sh -c 'exit $((SLURM_PROCID * 3))'; echo $?; srun nosuch; echo $?", "2 3"),
+        ("-n 2", "srun -K sh -c 'test $SLURM_PROCID = 0 && exit 3; exec sleep 600'; echo $?", "143"),
+        ("", "srun -n 2 true; echo $?; srun -n 2 --overcommit echo copy", "1 copy copy"),
+        ("", "cp /bin/echo here; srun here found; srun srun echo nested", "found nested"),
+    ],
+)
+@pytest.mark.sampled
+def test_the_options_of_srun_have_their_effect(user: SlurmUser, options: str, body: str, expected: str):
+    assert sorted(user.job(options, body).split()) == expected.split()
+
+
+def test_steps_wait_for_cpus_and_get_gpus_of_their_own(user: SlurmUser):
+    """Each step waits until two have begun, and fails if its GPU is in use."""
+    step = """mkdir gpu$CUDA_VISIBLE_DEVICES && touch begun$SLURM_STEP_ID && until test -e begun1; do sleep 0.05; done
+rmdir gpu$CUDA_VISIBLE_DEVICES && echo $SLURM_STEP_ID"""
+    body = f"for n in 1 2 3 4 5 6; do srun --exclusive -n 1 --gres=gpu:1 sh -ec '{step}' & done; wait"
+    assert sorted(user.job("-n 2 --gres=gpu:2", body).split()) == list("012345")
+
+
+def test_the_share_of_a_step_is_taken_until_its_srun_is_killed(user: SlurmUser):
+    body = """srun sh -c 'echo $$ > pid; exec sleep 600' &
+until test -s pid; do sleep 0.05; done
+srun --immediate=1 echo early; srun --overlap echo beside
+kill -KILL $!; srun echo after
+while grep -qs sleeping /proc/$(cat pid)/status; do sleep 0.05; done"""
+    assert user.job("", body).split() == ["beside", "after"]
+
+
+def test_srun_outside_of_a_job_submits_one_and_waits(user: SlurmUser):
+    done = user.run("echo text | srun -n 2 -l sh -c 'cat; echo wrong >&2; exit 7'")
+    assert (done.returncode, sorted(done.stdout.splitlines())) == (7, ["0: text", "1: text"])
+    assert "1: wrong" in done.stderr
+
+
+def test_srun_outside_of_a_job_cancels_it_when_it_is_ended(user: SlurmUser):
+    user.run(
+        "srun -J ended sh -c 'touch begun; exec sleep 600' & until test -e begun; do sleep 0.05; done; kill $!; wait"
+    )
+    eventually(lambda: user.output_of("sacct -nP --name ended -o State") == "CANCELLED\n")
+
+
+# -- Signals and requeueing --------------------------------------------------------------------------------------------
+
+
+def test_scancel_sends_a_signal_to_the_steps_the_script_or_all_exactly_once(user: SlurmUser):
+    (user.directory / "task.py").write_text(
+        "import signal\n"
+        "signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGRTMIN})\n"  # Real-time signals are never merged.
+        "print('ready', flush=True)\n"
+        "while signal.sigwait({signal.SIGRTMIN}):\n"
+        "    print('task', flush=True)\n"
+    )
+    job = user.submit("", "trap 'echo script' RTMIN; srun python task.py & while :; do wait; done")
+    expected = ["ready"]
+
+    def has_all() -> bool:
+        return sorted(user.read("out").split()) == sorted(expected)
+
+    for option, receivers in (("", ["task"]), ("--batch", ["script"]), ("--full", ["script", "task"])):
+        eventually(has_all)
+        user.output_of(f"scancel {option} --signal=RTMIN {job}")
+        expected += receivers
+    eventually(has_all)
+    user.run(f"scancel {job}; taskd wait {job}")
+    assert has_all()
+    assert f"JOB {job} ON " in user.read("err")
+
+
+def test_a_job_that_requeues_itself_runs_again_however_it_exits(user: SlurmUser):
+    body = """trap '' TERM
+echo run ${SLURM_RESTART_COUNT:-0}
+test "$SLURM_RESTART_COUNT" = 2 || { scontrol requeue $SLURM_JOB_ID; exit ${SLURM_RESTART_COUNT:-0}; }"""
+    assert user.job("--open-mode=append -J again", body) == "run 0\nrun 1\nrun 2\n"
+    assert user.output_of("sacct -nP --name again -o State,Restarts") == "COMPLETED|2\n"
+
+
+def test_scontrol_requeues_a_running_job_unless_that_is_forbidden(user: SlurmUser):
+    body = 'echo run $SLURM_RESTART_COUNT; test "$SLURM_RESTART_COUNT" || exec sleep 600'
+    job = user.submit("--no-requeue", body)
+    eventually(lambda: user.output_of(f"squeue -h -o %t -j {job}") == "R\n")
+    assert "--no-requeue" in user.run(f"scontrol requeue {job}").stderr
+    user.run(f"scancel {job}; taskd wait {job}; rm out")
+    job = user.submit("", body)
+    eventually(lambda: user.read("out"))
+    user.output_of(f"scontrol requeue {job}; taskd wait {job}")
+    assert user.read("out") == "run 1\n"
+    assert "taskd retry" in user.run(f"scontrol requeue {job}").stderr
+
+
+# -- MPI ---------------------------------------------------------------------------------------------------------------
+
+
+def compile_world(user: SlurmUser, flavour: str) -> None:
+    if shutil.which(f"mpicc.{flavour}") is None:
+        pytest.skip(f"mpicc.{flavour} is not installed")
+    (user.directory / "world.c").write_text(MPI_PROGRAM)
+    user.output_of(f"mpicc.{flavour} -o world world.c")
+
+
+@pytest.mark.parametrize(
+    ("flavour", "launcher"),
+    [("mpich", "srun"), ("mpich", "srun --mpi=pmi2"), ("mpich", "mpiexec.mpich"), ("openmpi", "mpirun.openmpi")],
+)
+def test_four_ranks_are_one_world(user: SlurmUser, flavour: str, launcher: str):
+    compile_world(user, flavour)
+    assert sorted(user.job("-n 4", f"{launcher} ./world").split()) == ONE_WORLD, user.read("err")
+
+
+def test_srun_ends_a_world_that_has_lost_a_rank(user: SlurmUser):
+    compile_world(user, "mpich")
+    assert user.job("-n 2", "srun ./world leave || echo failed") == "failed\n"
+
+
+@pytest.mark.parametrize("command", ["./world", "sh -c 'exec ./world'"])
+def test_srun_never_starts_copies_of_rank_0_of_open_mpi(user: SlurmUser, command: str):
+    """Slurm does that, unless it has PMIx."""
+    compile_world(user, "openmpi")
+    assert user.job("-n 2", f"srun {command} || echo failed").split()[-1:] == ["failed"]
+    assert "0/1" not in user.read("out")
+    assert "mpirun" in user.read("err")
