@@ -34,6 +34,16 @@ def write_pid_file(task_directory: str, target: Target, pids: Iterable[int]) -> 
     return path
 
 
+def has_started(task_directory: str) -> bool:
+    """Whether the script of the job runs."""
+    return os.path.isdir(f"{state_directory(task_directory)}/script")
+
+
+def termination_marker(task_directory: str) -> str:
+    """The file that exists after the job has got its TERM."""
+    return f"{state_directory(task_directory)}/terminated"
+
+
 def send_signal(task_directory: str, target: Target, number: int) -> None:
     """Send a signal to the processes of a target. Processes that have ended are skipped."""
     directory = f"{state_directory(task_directory)}/{target}"

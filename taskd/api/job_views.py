@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import islice
 
 from msgspec.structs import replace
 
@@ -25,6 +26,9 @@ from taskd.core.tasks.spec import (
 )
 from taskd.protocol.messages import TaskRow, id_text
 
+ARGUMENTS_MAX = 100
+VARIABLES_MAX = 64
+TEXT_CHARS_MAX = 4096
 _WAIT_REASONS = {
     TaskState.WAITING: "Dependency",
     TaskState.SCHEDULED: "BeginTime",
@@ -103,10 +107,10 @@ class JobViews:
             exclusive=spec.exclusive,
             constraints=list(spec.constraints),
             after=[text for condition in conditions for text in condition_texts(condition)],
-            argv=list(spec.argv),
+            command=" ".join(spec.argv[:ARGUMENTS_MAX])[:TEXT_CHARS_MAX],
             directory=spec.cwd or submit_dir,
             labels=spec.labels,
-            env=spec.env if is_own else {},
+            env=_slurm_variables(spec.env) if is_own else {},
             cpu_s=report.cpu_s,
             memory_peak_bytes=report.memory_peak_bytes,
         )
@@ -118,6 +122,11 @@ class JobViews:
         if key not in self._wait_reasons:
             self._wait_reasons[key] = self._service.explain_spec(spec).reason
         return self._wait_reasons[key]
+
+
+def _slurm_variables(env: dict[str, str]) -> dict[str, str]:
+    first = islice(env.items(), VARIABLES_MAX)
+    return {name: value[:TEXT_CHARS_MAX] for name, value in first if name.startswith("SLURM_")}
 
 
 def _without(ranges: Iterable[tuple[int, int]], numbers: Iterable[int]) -> list[tuple[int, int]]:

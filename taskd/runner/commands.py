@@ -273,7 +273,9 @@ def note(key: AttemptKey, spec: TaskSpec) -> Note:
     entry = None
     if spec.entry is not None and spec.entry.parameters:
         entry = structs.replace(spec.entry, parameters=dict.fromkeys(spec.entry.parameters, ""))
-    kept = TaskSpec(spec.type, resources=spec.resources, grace_s=spec.grace_s, env=env, entry=entry)
+    kept = TaskSpec(
+        spec.type, resources=spec.resources, grace_s=spec.grace_s, env=env, entry=entry, exclusive=spec.exclusive
+    )
     return Note(key, kept)
 
 

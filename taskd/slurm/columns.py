@@ -116,12 +116,16 @@ def reason(job: Job) -> str:
     """One word: why the job waits, or why it has failed."""
     if job.slurm_state is PENDING:
         return _WAIT_REASONS.get(job.wait_reason, job.wait_reason)
+    if job.outcome == "spawn_failed":
+        return "JobLaunchFailure"
+    if job.state == "cancelled" and job.reason and not job.attempt and "SLURM_JOB_DEPENDENCY" in job.env:
+        return "DependencyNeverSatisfied"
     return _END_REASONS.get(state_code(job), "None")
 
 
 def reason_text(job: Job) -> str:
     """Why the job has ended, in taskd's words. For a failed script this is its last line of errors."""
-    return job.reason or reason(job)
+    return job.reason
 
 
 def exit_code(job: Job) -> str:
@@ -173,7 +177,7 @@ def work_directory(job: Job) -> str:
 
 
 def command(job: Job) -> str:
-    return " ".join(job.argv)
+    return job.command
 
 
 def standard_input(job: Job) -> str:

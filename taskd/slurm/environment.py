@@ -7,6 +7,7 @@ import re
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+from taskd.errors import InvalidRequest
 from taskd.slurm import options as opt
 from taskd.slurm.parser import GivenOptions, Option
 from taskd.slurm.resources import ResourceRequest
@@ -89,6 +90,9 @@ def of_options(options: GivenOptions, resources: ResourceRequest) -> dict[str, s
         variables["SLURM_ARRAY_TASK_MIN"] = str(array.indexes[0])
         variables["SLURM_ARRAY_TASK_MAX"] = str(array.indexes[-1])
         variables["SLURM_ARRAY_TASK_STEP"] = str(array.step)
-    variables["SLURM_SUBMIT_DIR"] = os.getcwd()
+    try:
+        variables["SLURM_SUBMIT_DIR"] = os.getcwd()
+    except FileNotFoundError:
+        raise InvalidRequest("the current directory has been removed: change to another one") from None
     variables["SLURM_SUBMIT_HOST"] = os.uname().nodename
     return variables

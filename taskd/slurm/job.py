@@ -28,6 +28,7 @@ from taskd.slurm.job_input import ERROR_VARIABLE, INPUT_VARIABLE, OUTPUT_VARIABL
 from taskd.slurm.output_files import OutputFiles, file_name
 
 CLUSTER_NAME = "taskd"
+SHARED_TMPDIR = "/tmp"  # noqa: S108  # as in Slurm
 COPIED_BYTES_MAX = 1 << 20  # The end of each output file, for `taskd logs`.
 LIMIT_MARGIN_S = 5.0  # The worker's time limit starts a little before this process does.
 # Tasks are not bound to CPUs. If mpirun bound its ranks, all jobs of a machine would share the first cores.
@@ -48,7 +49,10 @@ def main(_: list[str]) -> NoReturn:
 
     paths = {1: _path_in(OUTPUT_VARIABLE), 2: _path_in(ERROR_VARIABLE)}
     output_files = OutputFiles(appends=job.appends)
-    opened = {stream: output_files.open(path) if path else None for stream, path in paths.items()}
+    try:
+        opened = {stream: output_files.open(path) if path else None for stream, path in paths.items()}
+    except OSError as error:
+        _fail(f"{error.filename} cannot be written: {error.strerror}. Choose another --output or --error", 1, 2)
     files = {stream: file for stream, file in opened.items() if file is not None}
     error_file = files.get(2, 2)
     source = _path_in(INPUT_VARIABLE) or os.devnull
@@ -84,8 +88,9 @@ def _environment(job: JobInput, allocation: JobAllocation, commands: str) -> dic
 
         variables |= login_environment()
     variables |= job.environment
-    if not os.access(variables.get("TMPDIR", ""), os.W_OK):  # The submitter's directory may be missing here.
-        variables["TMPDIR"] = os.environ["TMPDIR"]
+    # The task's own directory is not the default, because its path is too long for the sockets of `multiprocessing`.
+    if "TMPDIR" not in job.environment or not os.access(variables["TMPDIR"], os.W_OK):
+        variables["TMPDIR"] = SHARED_TMPDIR if os.access(SHARED_TMPDIR, os.W_OK) else os.environ["TMPDIR"]
     variables["PATH"] = f"{commands}:{variables.get('PATH', os.defpath)}"
     if re.match(r"#!.*bash.*[ \t](-[a-z]*l|--login)", job.script):
         variables["BASH_ENV"] = _write_bash_env(commands, variables.get("BASH_ENV", ""))
@@ -183,6 +188,8 @@ def _wait_for_script(pid: int, job: JobInput, started: float, error_file: int) -
             job_processes.send_signal(os.environ["TASKD_TASK_DIR"], target, job.signal)
         elif event.si_signo == signal.SIGTERM:
             if event.si_pid == os.getppid():
+                with suppress(OSError):
+                    os.mknod(job_processes.termination_marker(os.environ["TASKD_TASK_DIR"]))
                 _report_cancellation(error_file, is_time_up=time.monotonic() > limit_at - LIMIT_MARGIN_S)
         elif (ended := os.waitpid(pid, os.WNOHANG))[0]:
             return os.waitstatus_to_exitcode(ended[1])

@@ -17,6 +17,7 @@ from taskd.slurm.job_ids import JobId, job_ids
 from taskd.slurm.parser import GivenOptions, Option, flag, text_option
 
 LIST_TRIES = 3
+NUMBERS_MAX = 10_000  # The API takes no more numbers in one request.
 
 
 class JobState(NamedTuple):
@@ -89,7 +90,7 @@ class Job(NamedTuple):
     exclusive: bool
     constraints: list[str]
     after: list[str]
-    argv: list[str]
+    command: str
     directory: str
     labels: dict[str, str]
     env: dict[str, str]
@@ -198,6 +199,8 @@ def find_jobs(transport: Transport, wanted: JobFilter, ended_within_s: float | N
     if wanted.ids == [] or wanted.owners == []:
         return []  # An empty variable in a script must not select all jobs.
     numbers = sorted({job_id.number for job_id in wanted.ids or ()})
+    if len(numbers) > NUMBERS_MAX:
+        numbers = []  # All jobs are listed, and the named ones are picked below.
     lines = _read_list(transport, {"numbers": numbers, "owners": wanted.owners or [], "ended_within": ended_within_s})
     jobs = [Job(*(fields[name] for name in Job._fields)) for fields in map(json.loads, lines)]
     if wanted.ids is not None:
@@ -249,7 +252,7 @@ def with_pending_entries_joined(jobs: Iterable[Job]) -> list[Job]:
         pending = [entry for entry in entries if entry.slurm_state is PENDING]
         joined += [entry for entry in entries if entry.slurm_state is not PENDING]
         if len(pending) > 1:
-            indexes = values.ranges_of(index for entry in pending for index in entry.all_indexes())
+            indexes = values.joined_ranges(indexes for entry in pending for indexes in entry.indexes)
             at_once = max(entry.at_once for entry in pending)
             pending = [pending[0]._replace(number=pending[0].array_number or 0, indexes=indexes, at_once=at_once)]
         joined += pending

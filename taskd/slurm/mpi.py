@@ -13,8 +13,10 @@ import subprocess
 from collections.abc import Sequence
 
 from taskd.errors import InvalidRequest
-from taskd.programs import find_program
 
+MISSING_COMPONENT = "start-this-program-with-mpirun-instead-of-srun"
+# The errors of Open MPI that show that srun has started it. They advise to rebuild Open MPI, which would not help.
+OPEN_MPI_SIGNS = (b"direct launched using", MISSING_COMPONENT.encode())
 LDD = "/usr/bin/ldd"
 LDD_S_MAX = 30
 _NEEDS_PMIX = re.compile(rb"libopen-pal|libpmix")
@@ -37,15 +39,8 @@ def variables(rank: int, size: int, pmi_descriptor: int) -> dict[str, str]:
         "PMI_RANK": str(rank),
         "PMI_SIZE": str(size),
         # Open MPI prints the name of a component that it does not have, and aborts.
-        "OMPI_MCA_pml": "start-this-program-with-mpirun-instead-of-srun",
+        "OMPI_MCA_pml": MISSING_COMPONENT,
     }
-
-
-def hint_after_failure() -> str:
-    """What to add when all tasks have failed, because the error of Open MPI advises to rebuild it. May be empty."""
-    if find_program("ompi_info", os.environ.get("PATH", os.defpath)) is None:
-        return ""
-    return "all tasks have failed. If the program uses Open MPI, start it with mpirun instead of srun"
 
 
 def _needs_pmix(path: str) -> bool:

@@ -25,6 +25,12 @@ def _one_node(text: str) -> int:
     return 1
 
 
+def _name(text: str) -> str:
+    if not text.isprintable():
+        raise ValueError("write a name of printable characters")
+    return text
+
+
 def _priority(text: str) -> int:
     return PRIORITY_MAX if text.upper() == "TOP" else values.count(text)
 
@@ -53,7 +59,11 @@ def _limit_names(text: str) -> list[str]:
 
 NODES = Option("nodes", "N", read=_one_node, value="N", help="Only 1, or a range that begins with 1.")
 NTASKS = Option(
-    "ntasks", "n", read=values.count, value="N", help="How many tasks srun starts. CPUs are reserved for all of them."
+    "ntasks",
+    "n",
+    read=values.positive,
+    value="N",
+    help="How many tasks srun starts. CPUs are reserved for all of them.",
 )
 NTASKS_PER_NODE = Option(
     "ntasks-per-node",
@@ -63,7 +73,7 @@ NTASKS_PER_NODE = Option(
     help="The same as --ntasks, because a job has one machine.",
 )
 NTASKS_PER_GPU = Option("ntasks-per-gpu", read=values.count, value="N", help="So many tasks share each GPU.")
-CPUS_PER_TASK = Option("cpus-per-task", "c", read=values.count, value="N", help="CPUs to reserve for each task.")
+CPUS_PER_TASK = Option("cpus-per-task", "c", read=values.positive, value="N", help="CPUs to reserve for each task.")
 CPUS_PER_GPU = Option(
     "cpus-per-gpu", read=values.count, value="N", variable="SBATCH_CPUS_PER_GPU", help="CPUs to reserve for each GPU."
 )
@@ -165,7 +175,7 @@ SIGNAL = Option(
 
 # -- The surroundings of the job ---------------------------------------------------------------------------------------
 
-JOB_NAME = text_option("job-name", "J", value="NAME", variable="SBATCH_JOB_NAME", help="The name of the job.")
+JOB_NAME = Option("job-name", "J", read=_name, value="NAME", variable="SBATCH_JOB_NAME", help="The name of the job.")
 ACCOUNT = text_option("account", "A", value="NAME", variable="SBATCH_ACCOUNT", help="Sets the label account.")
 COMMENT = text_option("comment", value="TEXT", help="A text that squeue and sacct can show.")
 QOS = text_option("qos", "q", value="NAME", variable="SBATCH_QOS", help="Only sets SLURM_JOB_QOS.")
@@ -284,7 +294,7 @@ GET_USER_ENV = text_option(
     variable="SBATCH_GET_USER_ENV",
     help="Start from the environment of a login, and add your variables.",
 )
-IGNORE_PBS = flag("ignore-pbs", variable="SBATCH_IGNORE_PBS", help="Do not warn about #PBS and #BSUB lines.")
+IGNORE_PBS = flag("ignore-pbs", variable="SBATCH_IGNORE_PBS", help="Treat #PBS and #BSUB lines as comments.")
 
 SBATCH = Command(
     "sbatch",
@@ -315,6 +325,7 @@ IMMEDIATE = Option(
     "immediate", "I", read=values.count, value="SECONDS", implied="1", help="Fail if the start takes longer than this."
 )
 LABEL = flag("label", "l", help="Write the number of the task before each line of output.")
+UNBUFFERED = flag("unbuffered", "u", help="Tasks write their output directly, so their lines may get mixed.")
 KILL_ON_BAD_EXIT = Option(
     "kill-on-bad-exit", "K", read=values.count, value="0|1", implied="1", help="End all tasks when one has failed."
 )
@@ -330,7 +341,7 @@ SRUN = Command(
     "COMMAND [ARGUMENT...]",
     "Inside a job, run the command as a step with one or more tasks. Outside, submit it as a job and wait.",
     [
-        *(EXACT, OVERLAP, IMMEDIATE, LABEL, KILL_ON_BAD_EXIT, WAIT_FOR_OTHERS, MPI, PRESERVE_ENV, JOB_ID),
+        *(EXACT, OVERLAP, IMMEDIATE, LABEL, UNBUFFERED, KILL_ON_BAD_EXIT, WAIT_FOR_OTHERS, MPI, PRESERVE_ENV, JOB_ID),
         *_OF_BOTH,
         flag("pty", refusal="jobs have no terminal, so remove the option and give a command that needs none"),
         flag("multi-prog", refusal="write a script that chooses the program by $SLURM_PROCID"),
@@ -350,7 +361,6 @@ SRUN = Command(
         text_option("resv-ports", implied=""),
         text_option("slurmd-debug"),
         text_option("threads", "T"),
-        flag("unbuffered", "u"),
         flag("whole"),
     ],
     runs_program=True,

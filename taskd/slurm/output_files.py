@@ -46,18 +46,24 @@ class OutputFiles:
         self._opened: dict[str, int | None] = {}
 
     def open(self, path: str) -> int | None:
-        """The descriptor of a file. None if it cannot be written, so that the output must stay where it is."""
+        """The descriptor of a file. Raises OSError.
+
+        Returns None if this machine lacks the submitter's directory, so that the output stays where it is.
+        """
         if path not in self._opened:
             self._opened[path] = self._open(path)
         return self._opened[path]
 
     def _open(self, path: str) -> int | None:
-        if not os.path.isabs(path) and os.path.samefile(".", os.environ["TASKD_TASK_DIR"]):
+        lacks_directory = os.path.samefile(".", os.environ["TASKD_TASK_DIR"])
+        if lacks_directory and not os.path.isabs(path):
             return None  # This directory is removed at the end.
         with suppress(OSError):
             os.mkdir(os.path.dirname(path))  # Such as logs/, without which Slurm would lose the output.
         try:
             return os.open(path, self._flags, 0o666)
         except OSError as error:
+            if not lacks_directory:
+                raise
             print(f"taskd: {path}: {error.strerror}; so the output is here", file=sys.stderr, flush=True)
             return None

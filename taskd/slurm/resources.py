@@ -39,7 +39,7 @@ def resources_of(options: GivenOptions) -> ResourceRequest:
         raise InvalidRequest("--gpus is above the GPUs for each node, but a job has one machine: give only --gpus")
     gpus = gpus or gpu_count(options, opt.GPUS)
     if per_task := gpu_count(options, opt.GPUS_PER_TASK):
-        tasks = tasks or (gpus // per_task if opt.GPUS in options else None)
+        tasks = tasks or gpus // per_task or None
         gpus = max(gpus, per_task * (tasks or 1))
     if per_gpu := options.get(opt.NTASKS_PER_GPU):
         if not (gpus or tasks):

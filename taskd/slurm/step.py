@@ -89,7 +89,8 @@ def plan_step(options: GivenOptions, allocation: JobAllocation, environ: Mapping
     tasks = resources.tasks or 1
     cpus = resources.cpus
     if opt.CPUS_PER_TASK not in options:  # Each task then has the CPUs that the job has asked for, if they suffice.
-        cpus = max(cpus, min(allocation.cpus, tasks * int(environ.get("SLURM_CPUS_PER_TASK") or 1)))
+        of_job = environ.get("SLURM_CPUS_PER_TASK", "")
+        cpus = max(cpus, min(allocation.cpus, tasks * (int(of_job) if of_job.isdecimal() else 1)))
     if options.get(opt.OVERCOMMIT):
         cpus = min(cpus, allocation.cpus)
     names_gpus = any(option in options for option in (*GPU_OPTIONS, opt.NTASKS_PER_GPU))
@@ -140,6 +141,8 @@ def _wait_for_share(directory: str, allocation: JobAllocation, demand: StepDeman
     def give_up(number: int, frame: FrameType | None) -> None:
         raise InvalidRequest("other steps use the job's resources: remove --immediate, or add --overlap")
 
+    for number in (signal.SIGUSR1, signal.SIGUSR2):  # A warning for the running tasks must not end a waiting step.
+        signal.signal(number, lambda number, frame: None)
     signal.signal(signal.SIGALRM, give_up)
     signal.alarm(options.get(opt.IMMEDIATE) or 0)
     share = acquire(directory, allocation, demand, on_wait)
@@ -177,6 +180,8 @@ def _step_variables(
         variables["SLURM_CPUS_PER_TASK"] = options.text(opt.CPUS_PER_TASK)
     if any(option in options for option in (opt.CPUS_PER_TASK, opt.EXACT, opt.EXCLUSIVE)):
         variables["SLURM_CPUS_ON_NODE"] = str(plan.cpus)
+    if plan.tasks <= (options.get(opt.NTASKS_PER_NODE) or 0):
+        variables["SLURM_NTASKS_PER_NODE"] = options.text(opt.NTASKS_PER_NODE)
     if opt.JOB_NAME in options:
         variables["SLURM_JOB_NAME"] = options.text(opt.JOB_NAME)
     return variables

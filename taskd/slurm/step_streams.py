@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import io
 import os
+import select
 import stat
 import tempfile
 import threading
@@ -10,10 +12,13 @@ from collections.abc import Mapping
 from contextlib import suppress
 
 from taskd.slurm import options as opt
+from taskd.slurm.mpi import OPEN_MPI_SIGNS
 from taskd.slurm.output_files import OutputFiles, file_name
 from taskd.slurm.parser import GivenOptions
 
 CHUNK_BYTES = 64 << 10
+LINE_BYTES_MAX = 1 << 20
+END_CHECK_MS = 200
 
 
 class StepStreams:
@@ -25,8 +30,10 @@ class StepStreams:
         self._output_files = OutputFiles(appends=bool(options.get(opt.OPEN_MODE)))
         self._shared_input: SharedInput | None = None
         self._feeders: list[threading.Thread] = []
-        self._labellers: list[threading.Thread] = []
+        self._writers: list[threading.Thread] = []
         self._write_lock = threading.Lock()
+        self._have_tasks_ended = False
+        self.shows_open_mpi = False  # whether a task has printed the error of Open MPI about srun
 
     def open_for(self, task: int, variables: Mapping[str, str]) -> tuple[int, int, int]:
         """The descriptors 0, 1 and 2 of a task. The caller closes them. Raises OSError."""
@@ -39,12 +46,13 @@ class StepStreams:
         )
 
     def start(self) -> None:
-        for thread in (*self._feeders, *self._labellers):
+        for thread in (*self._feeders, *self._writers):
             thread.start()
 
     def finish(self) -> None:
-        """Wait until the output of the tasks is written."""
-        for thread in self._labellers:
+        """Wait until the output of the tasks is written. Call this when they have ended."""
+        self._have_tasks_ended = True
+        for thread in self._writers:
             thread.join()
 
     def _input(self, task: int, variables: Mapping[str, str]) -> int:
@@ -65,20 +73,50 @@ class StepStreams:
             return os.open(os.devnull, os.O_WRONLY)
         file = self._output_files.open(file_name(pattern, variables)) if _is_file(pattern) else None
         target = stream if file is None else file
-        if not self._options.get(opt.LABEL):
+        has_label = self._options.get(opt.LABEL)
+        if not has_label and (self._tasks == 1 or self._options.get(opt.UNBUFFERED)):
             return os.dup(target)
-        label = f"{task:{len(str(self._tasks - 1))}}: ".encode()
+        label = f"{task:{len(str(self._tasks - 1))}}: ".encode() if has_label else b""
         read_end, write_end = os.pipe()
-        self._labellers.append(threading.Thread(target=self._copy_lines, args=(read_end, target, label), daemon=True))
+        self._writers.append(threading.Thread(target=self._copy_lines, args=(read_end, target, label), daemon=True))
         return write_end
 
     def _copy_lines(self, source: int, target: int, label: bytes) -> None:
-        # If the target fails, the pipe is closed, so the task gets SIGPIPE as it would without labels.
-        with suppress(OSError), open(source, "rb") as lines, open(target, "wb", closefd=False) as file:
-            while line := lines.readline(CHUNK_BYTES):
-                with self._write_lock:
-                    file.write(label + line.removesuffix(b"\n") + b"\n")
-                    file.flush()
+        """Copy whole lines, so that those of different tasks are not mixed. A very long line is copied in pieces."""
+        held = b""
+        is_line_start = True
+        # If the target fails, the pipe is closed, so the task gets SIGPIPE as if it wrote there itself.
+        with suppress(OSError), open(source, "rb", buffering=0) as pipe:
+            while data := self._read_output(pipe):
+                held += data
+                end = held.rfind(b"\n") + 1 or (len(held) if len(held) >= LINE_BYTES_MAX else 0)
+                if end:
+                    self._write(target, _labelled(held[:end], label, is_line_start))
+                    is_line_start = held[:end].endswith(b"\n")
+                    held = held[end:]
+            if held:
+                self._write(target, _labelled(held + b"\n", label, is_line_start) if label else held)
+
+    def _read_output(self, pipe: io.FileIO) -> bytes:
+        """The next output. Empty at its end, and after the end of the tasks even if a detached process has the pipe."""
+        waiting = select.poll()
+        waiting.register(pipe, select.POLLIN)
+        while True:
+            is_last_try = self._have_tasks_ended
+            if waiting.poll(END_CHECK_MS):
+                return pipe.read(CHUNK_BYTES)
+            if is_last_try:
+                return b""
+
+    def _write(self, target: int, data: bytes) -> None:
+        self.shows_open_mpi |= any(sign in data for sign in OPEN_MPI_SIGNS)
+        with self._write_lock, open(target, "wb", closefd=False) as file:
+            file.write(data)
+
+
+def _labelled(text: bytes, label: bytes, is_line_start: bool) -> bytes:
+    """The text with the label at the start of each line."""
+    return (label if is_line_start else b"") + text[:-1].replace(b"\n", b"\n" + label) + text[-1:]
 
 
 def _is_file(pattern: str) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import math
 import os
 import signal
@@ -12,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
 from taskd import job_processes, linux
-from taskd.programs import why_not_started
+from taskd.programs import is_shell_script, why_not_started
 from taskd.slurm import mpi
 from taskd.slurm import options as opt
 from taskd.slurm.allocation import JobAllocation
@@ -21,6 +22,7 @@ from taskd.slurm.pmi import PmiServer
 from taskd.slurm.step_streams import StepStreams
 
 KILL_WAIT_S = 30.0  # The time between TERM and KILL when srun ends its tasks.
+LEFTOVERS_S = 2.0
 WAIT_S_MAX = 86_400.0
 _NOT_PASSED_ON = frozenset({signal.SIGCHLD, signal.SIGPIPE})
 
@@ -47,7 +49,6 @@ class StepTasks:
         self._running: dict[int, subprocess.Popen[bytes]] = {}  # by the number of the task
         self._groups: list[int] = []
         self._exit_code = 0
-        self._failures = 0
         self._terminate_at = time.monotonic() + (options.get(opt.TIME) or math.inf)
         self._terminate_reason = "the step has reached its time limit"
         self._kill_at = math.inf
@@ -68,11 +69,13 @@ class StepTasks:
             while self._running:
                 self._handle_next_event()
             os.unlink(pid_file)
+            self._wait_for_leftovers()
         finally:
             self._send_signal(signal.SIGKILL)  # As in Slurm, a step leaves no processes behind.
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM, signal.SIGINT})
         self._streams.finish()
-        if self._may_use_mpi and self._failures == len(self._environments) and (hint := mpi.hint_after_failure()):
-            _report(hint)
+        if self._exit_code and self._streams.shows_open_mpi:
+            _report("this is a program of Open MPI: start it with mpirun instead of srun")
         return self._exit_code
 
     def _start_all(self) -> None:
@@ -86,7 +89,12 @@ class StepTasks:
             try:
                 self._running[task] = self._start(variables, files, inherited)
             except OSError as error:
-                _report(why_not_started(error, self._program))
+                lacks_line = error.errno == errno.ENOEXEC and is_shell_script(self._program)
+                _report(
+                    f"begin {self._program} with the line #!/bin/bash"
+                    if lacks_line
+                    else why_not_started(error, self._program)
+                )
                 self._exit_code = error.errno or 1
                 self._terminate("a task could not start")
                 return
@@ -132,7 +140,6 @@ class StepTasks:
     def _on_task_ended(self, task: int, status: int) -> None:
         self._exit_code = max(self._exit_code, status if status >= 0 else 128 - status)
         if status:
-            self._failures += 1
             how = f"Exited with exit code {status}" if status > 0 else signal.strsignal(-status)
             _report(f"{self._allocation.host}: task {task}: {how}")
         wait_s = self._options.get(opt.WAIT_FOR_OTHERS)
@@ -141,6 +148,15 @@ class StepTasks:
         elif wait_s and time.monotonic() + wait_s < self._terminate_at:
             self._terminate_at = time.monotonic() + wait_s
             self._terminate_reason = f"task {task} ended {wait_s} s ago"
+
+    def _wait_for_leftovers(self) -> None:
+        """Give processes such as `gzip` after `tee >(gzip)` a moment to finish."""
+        give_up_at = time.monotonic() + LEFTOVERS_S
+        while any(map(_has_processes, self._groups)) and not self._is_terminating:
+            if time.monotonic() > give_up_at:
+                _report(f"the step left processes behind, which are killed after {LEFTOVERS_S:g} s. End it with `wait`")
+                return
+            time.sleep(LEFTOVERS_S / 100)
 
     def _terminate(self, reason: str) -> None:
         self._terminate_at = math.inf
@@ -156,6 +172,14 @@ class StepTasks:
             with suppress(ProcessLookupError, PermissionError):
                 if _is_ours(group):
                     os.killpg(group, number)
+
+
+def _has_processes(group: int) -> bool:
+    try:
+        os.killpg(group, 0)
+    except OSError:
+        return False
+    return True
 
 
 def _is_ours(group: int) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import resource
 import sys
 import time
@@ -157,7 +158,8 @@ def check_machines(transport: Transport, task: Json, command: str) -> None:
         why = json.loads(transport.request(endpoints.plan(endpoints.encode(task))))["explanation"]
     except ApiError as error:
         if error.status == 404 and task.get("after"):
-            raise InvalidRequest(f"Job dependency problem: {error.message}. Name a job that sacct lists") from None
+            unknown = task["after"][int(re.sub(r"\D", "", error.field or "") or 0)].rpartition(":")[2]
+            raise InvalidRequest(f"Job dependency problem: there is no job {unknown}. sacct lists all") from None
         raise
     if why["reason"] != "NoMatchingNode":
         return

@@ -5,7 +5,6 @@ Each reader raises ValueError with a sentence that says what to write.
 
 from __future__ import annotations
 
-import math
 import re
 import signal
 import time
@@ -14,6 +13,7 @@ from typing import NamedTuple
 
 INDEXES_MAX = 1_000_000
 SIGNAL_MAX = 64
+LIMIT_S_MAX = 10 * 366 * 86400
 DEFAULT_WARNING_S = 60
 _TIMES_OF_DAY = {"midnight": "00:00", "elevenses": "11:00", "noon": "12:00", "fika": "15:00", "teatime": "16:00"}
 _UNITS_BYTES = {"K": 1 << 10, "M": 1 << 20, "G": 1 << 30, "T": 1 << 40}
@@ -21,7 +21,7 @@ _UNITS_S = {"": 1, "second": 1, "minute": 60, "hour": 3600, "day": 86400, "week"
 
 
 def integer(text: str) -> int:
-    if re.fullmatch(r"[-+]?[0-9]{1,10}", text.strip()) is None:
+    if re.fullmatch(r"[-+]?[0-9]{1,9}", text.strip()) is None:
         raise ValueError("write a whole number")
     return int(text)
 
@@ -30,6 +30,12 @@ def count(text: str) -> int:
     """A whole number from 0 on."""
     if integer(text) < 0:
         raise ValueError("write a number that is not negative")
+    return int(text)
+
+
+def positive(text: str) -> int:
+    if integer(text) < 1:
+        raise ValueError("write a number from 1 on")
     return int(text)
 
 
@@ -56,7 +62,10 @@ def time_limit_s(text: str) -> int:
     days, *parts = (int(part or 0) for part in found.groups())
     begins_with_hours = bool(found[1] or found[4])
     hours, minutes, seconds = parts if begins_with_hours else [0, *parts[:2]]
-    return ((days * 24 + hours) * 60 + minutes + math.ceil(seconds / 60)) * 60
+    limit_s = ((days * 24 + hours) * 60 + minutes + (seconds + 59) // 60) * 60
+    if limit_s > LIMIT_S_MAX:
+        raise ValueError("write at most ten years, or UNLIMITED")
+    return limit_s
 
 
 def instant_s(text: str, *, is_past: bool = False) -> float:
@@ -143,11 +152,16 @@ def array_indexes(text: str) -> ArrayIndexes:
 
 def ranges_of(numbers: Iterable[int]) -> list[tuple[int, int]]:
     """Numbers as ascending ranges that include both ends."""
-    ranges: list[tuple[int, int]] = []
-    for number in sorted(numbers):
-        first = ranges.pop()[0] if ranges and ranges[-1][1] == number - 1 else number
-        ranges.append((first, number))
-    return ranges
+    return joined_ranges((number, number) for number in numbers)
+
+
+def joined_ranges(ranges: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
+    """Ranges that do not overlap, in ascending order, with neighbours joined."""
+    joined: list[tuple[int, int]] = []
+    for first, last in sorted(ranges):
+        start = joined.pop()[0] if joined and joined[-1][1] == first - 1 else first
+        joined.append((start, last))
+    return joined
 
 
 def ranges_text(ranges: Iterable[tuple[int, int]]) -> str:

@@ -15,6 +15,7 @@ import shlex
 import signal
 import time
 import traceback
+from collections import deque
 from collections.abc import Callable, Sequence
 
 from msgspec import Struct
@@ -42,6 +43,7 @@ RETRY_S = 1.0  # Retry interval while files cannot be transferred, or output can
 SETUP_POLL_S = 0.1  # Interval between tries to get the lock of an entry of the cache.
 TOOL_S_MAX = 2 * 3600.0  # Time limit for installing packages. The task's own limit does not apply to that.
 LEFTOVERS_S = 2.0  # Time to wait for processes that a command leaves behind, such as `tee` after `exec > >(tee log)`.
+USER_SIGNALS_MAX = 100
 WARNINGS_MAX = 10
 WARNING_CHARS_MAX = 1000
 NO_FILES = FileTransfer(socket="", key="")
@@ -104,6 +106,8 @@ class ShimAttempt:
         self._check_at = time.monotonic() + CHECK_S
 
         self._signal = 0  # the last signal that was sent to end the running command
+        # Signals of `scancel` wait until the script runs, because they would kill the process that starts it.
+        self._user_signals: deque[msg.SignalProcess] = deque(maxlen=USER_SIGNALS_MAX)
         self._must_hurry = False  # True: the supervisor has asked for KILL, or is gone.
         self._ends_as: Outcome | None = None  # overrides the outcome that follows from the exit code
         self._error: ErrorInfo | None = None
@@ -381,9 +385,11 @@ class ShimAttempt:
             elif isinstance(message, msg.CheckMemory):
                 self._check_memory(message.limit_bytes)
             elif isinstance(message, msg.SignalProcess):
-                self._pass_signal(message)
+                self._user_signals.append(message)
             else:
                 self._send_signal(signal.SIGTERM)
+        while self._user_signals and job_processes.has_started(self._directory.work):
+            self._pass_signal(self._user_signals.popleft())
         if self._supervisor.is_closed:
             self._must_hurry = True  # The worker reports this attempt as lost, so it will run elsewhere.
         if self._must_hurry:

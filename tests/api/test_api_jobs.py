@@ -69,7 +69,7 @@ async def list_jobs(service: FakeService, **selection: Any) -> list[dict[str, An
 
 async def test_one_request_lists_jobs_with_their_reasons_and_without_variables_of_others(service: FakeService) -> None:
     await add_job(service, labels={"slurm": "job"}, cpus=2, env={"SLURM_EXPORT_ENV": "PASSWORD=1"})
-    await service.add({"argv": ["other"]})
+    await service.add({"argv": ["other"], "labels": {"slurm": "job"}})
     for selection in ({}, {"numbers": [NUMBER, 5]}, {"ended_within": 0}):
         (job,) = await list_jobs(service, **selection)
         assert (job["number"], job["resources"], job["wait_reason"], job["env"]) == (

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from taskd.core import effects as fx
 from taskd.core import events as ev
-from taskd.core.tasks.spec import Outcome, TaskState, units
+from taskd.core.tasks.spec import Outcome, TaskSpec, TaskState, units
+from taskd.core.worker.run_queue import RunQueue
+from taskd.protocol.messages import AttemptKey, HandlerInfo, Term
 from tests.core.world import World, offer
 
 
@@ -36,3 +39,17 @@ def test_a_requeued_attempt_uses_no_retry_and_a_repeated_request_spares_the_next
     assert world.ask(lambda call: ev.RequeueRequested(call, [key])) == []
     assert [attempt.outcome for attempt in world.record(task).attempts] == [Outcome.PREEMPTED, None]
     assert world.hosts[11].signals == [fx.Terminate(key)]
+
+
+def test_short_calls_and_an_exclusive_task_never_run_together() -> None:
+    run_queue = RunQueue(replace(offer(4), handlers=(HandlerInfo("call", b"{}"),)))
+    run_queue.ran("call", 0.0001)
+    call = TaskSpec("call")
+    alone = TaskSpec("command", resources={"cpus": units(1)}, exclusive=True)
+    for number, (first, second) in enumerate([(call, alone), (alone, call)]):
+        for attempt, spec in enumerate((first, second)):
+            run_queue.add(AttemptKey(bytes([number] * 16), attempt, Term(1, 1, 1), 1), spec)
+        for spec in (first, second):
+            ((_, started, allocation),) = run_queue.take_fitting(0)
+            assert started.type == spec.type
+            run_queue.release(allocation)

@@ -59,7 +59,7 @@ exit 3
     assert eventually(lambda: ended(slurm, job)) == [f"{job}|FAILED|3:0"]
     expected = "module load torch\nscan in work with one two words\n0: task 0 of 2\n1: task 1 of 2\nno more disk\n"
     assert Path(f"scan-{job}.txt").read_text() == expected
-    assert slurm("sacct", "-nP", "-j", f"{job}.0", "-o", "Reason") == "no more disk\n"
+    assert slurm("sacct", "-nP", "-j", f"{job}.batch", "-o", "ReasonText") == "no more disk\n"
     assert job in slurm("squeue", "-h", "-t", "all", "-o", "%i")
 
 
@@ -144,6 +144,8 @@ def test_sbatch_waits_for_the_end(slurm: Slurm):
     assert slurm("sbatch", "-W", "-a", "1-2", "--wrap", "echo $SLURM_ARRAY_TASK_ID > $SLURM_ARRAY_TASK_ID")
     assert [Path(name).read_text() for name in "12"] == ["1\n", "2\n"]
     assert subprocess.run(["sbatch", "-QW", "--wrap", "exit 3"], timeout=60, check=False).returncode == 3
+    array = ["sbatch", "-QW", "-a", "5,7", "--wrap", "exit $SLURM_ARRAY_TASK_ID"]
+    assert subprocess.run(array, timeout=60, check=False).returncode == 7
 
 
 def test_the_default_partition_has_a_star(slurm: Slurm):

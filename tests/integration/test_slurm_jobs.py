@@ -172,6 +172,20 @@ while grep -qs sleeping /proc/$(cat pid)/status; do sleep 0.05; done"""
     assert user.job("", body).split() == ["beside", "after"]
 
 
+def test_the_lines_of_tasks_are_not_mixed(user: SlurmUser):
+    task = "printf start$SLURM_PROCID; touch $SLURM_PROCID; until test -e 0 -a -e 1; do sleep 0.05; done; echo end"
+    assert sorted(user.job("-n 2", f"srun sh -c '{task}'").split()) == ["start0end", "start1end"]
+
+
+def test_a_step_waits_a_moment_for_its_helpers(user: SlurmUser):
+    assert user.job("", "srun bash -c 'echo text > >(sleep 0.2; cat > late)'; cat late") == "text\n"
+
+
+def test_a_job_fails_if_its_output_cannot_be_written(user: SlurmUser):
+    done = user.run("job=$(sbatch -W --parsable -o /proc/out --wrap true); echo $?; taskd logs $job 2>&1")
+    assert done.stdout.startswith("1\ntaskd: /proc/out cannot be written")
+
+
 def test_srun_outside_of_a_job_submits_one_and_waits(user: SlurmUser):
     done = user.run("echo text | srun -n 2 -l sh -c 'cat; echo wrong >&2; exit 7'")
     assert (done.returncode, sorted(done.stdout.splitlines())) == (7, ["0: text", "1: text"])
@@ -218,6 +232,18 @@ echo run ${SLURM_RESTART_COUNT:-0}
 test "$SLURM_RESTART_COUNT" = 2 || { scontrol requeue $SLURM_JOB_ID; exit ${SLURM_RESTART_COUNT:-0}; }"""
     assert user.job("--open-mode=append -J again", body) == "run 0\nrun 1\nrun 2\n"
     assert user.output_of("sacct -nP --name again -o State,Restarts") == "COMPLETED|2\n"
+
+
+@pytest.mark.slow
+def test_a_script_may_requeue_itself_at_its_time_limit_and_then_save(user: SlurmUser):
+    body = """test "$SLURM_RESTART_COUNT" && exit
+trap 'scontrol requeue $SLURM_JOB_ID; echo saved; exit' TERM
+sleep 600 & wait"""
+    job = user.submit("-t 1 --open-mode=append", body)
+    eventually(lambda: user.read("out"), 85)
+    assert user.output_of(f"taskd wait {job} >/dev/null; sacct -nP -j {job} -o State,Restarts") == "COMPLETED|1\n"
+    assert user.read("out") == "saved\n"
+    assert "DUE TO TIME LIMIT" in user.read("err")
 
 
 def test_scontrol_requeues_a_running_job_unless_that_is_forbidden(user: SlurmUser):

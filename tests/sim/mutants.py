@@ -950,6 +950,7 @@ def shares_an_exclusive_worker(patch: Patch) -> None:
     """An exclusive task takes only the CPUs that it names."""
     patch.set(registry_module.KnownWorker, "needs_of", lambda worker, scheduling_class: scheduling_class.needs)
     patch.set(RunQueue, "_with_whole_worker", lambda run_queue, spec: spec)
+    patch.set(RunQueue, "_may_start", lambda run_queue, spec: True)
 
 
 @mutant

@@ -22,7 +22,8 @@ from taskd.errors import Conflict, InvalidRequest
 from taskd.protocol.messages import AttemptKey, TaskRow, id_text
 from taskd.store.base import Query
 
-LINES_AT_ONCE = 200
+NUMBERS_AT_ONCE = 50  # Jobs that are looked up in one turn of the event loop. One row can have several MiB.
+REQUEUES_MAX = 1000  # Each attempt stays in the record of its job.
 
 _selection = msgspec.json.Decoder(JobSelection)
 _attempts = msgspec.json.Decoder(JobAttempts)
@@ -41,14 +42,9 @@ async def list_jobs(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 async def _lines(views: AsyncIterator[list[JobView]]) -> AsyncIterator[bytes]:
-    waiting: list[JobView] = []
     async for some in views:
-        waiting += some
-        if len(waiting) >= LINES_AT_ONCE:
-            yield encode_lines(waiting)
-            waiting = []
-    if waiting:
-        yield encode_lines(waiting)
+        if some:
+            yield encode_lines(some)
 
 
 async def _views(selection: JobSelection, views: JobViews, service: Service) -> AsyncIterator[list[JobView]]:
@@ -69,17 +65,27 @@ async def _views(selection: JobSelection, views: JobViews, service: Service) -> 
 
 
 def _is_wanted(row: TaskRow, ended_after_s: float) -> bool:
-    return not row.finished_s or row.finished_s > ended_after_s
+    """Any task can have the label of jobs, but only jobs have a number."""
+    return row.job_number > 0 and (not row.finished_s or row.finished_s > ended_after_s)
 
 
 async def _named(selection: JobSelection, service: Service) -> AsyncIterator[list[TaskRow]]:
     """The rows with these job numbers. An entry is left out if its array is named too."""
-    ids = [task_id for number in sorted(set(selection.numbers)) for task_id in await service.jobs(number, JOBS_SHOWN)]
+    ids: list[bytes] = []
+    for count, number in enumerate(set(selection.numbers), 1):
+        ids += await service.jobs(number, JOBS_SHOWN)
+        if count % NUMBERS_AT_ONCE == 0:
+            await service.time_slicer.wait()
     arrays = {array_prefix_of(task_id) for task_id in ids if is_array(task_id)}
     ids = [task_id for task_id in ids if not (is_entry(task_id) and array_prefix(task_id) in arrays)]
-    for start in range(0, len(ids), ROWS_AT_ONCE):
-        rows = await service.rows(ids[start : start + ROWS_AT_ONCE])
+    async for rows in _rows_of(ids, service):
         yield [row for row in rows if not selection.owners or row.owner in selection.owners]
+
+
+async def _rows_of(ids: list[bytes], service: Service) -> AsyncIterator[list[TaskRow]]:
+    for start in range(0, len(ids), NUMBERS_AT_ONCE):
+        yield await service.rows(ids[start : start + NUMBERS_AT_ONCE])
+        await service.time_slicer.wait()
 
 
 def _searched(selection: JobSelection, service: Service) -> AsyncIterator[list[TaskRow]]:
@@ -106,7 +112,7 @@ async def _pages(query: Query, service: Service) -> AsyncIterator[list[TaskRow]]
 async def signal_jobs(request: ApiRequest, service: Service) -> ApiResponse:
     """Send a signal to running jobs. The answer has the jobs whose worker was asked to do that."""
     wanted = decode(_signal_request, request.body)
-    keys = [key for _, key in await _open_attempts(wanted, request, service)]
+    keys = [key for _, key in await _running_attempts(wanted, request, service)]
     ids = [id_text(task_id) for task_id in await service.send_signal(keys, wanted.signal, wanted.target)]
     return answer(AffectedTasks(ids), did=f"sent signal {wanted.signal} to {some_tasks(ids)}")
 
@@ -117,26 +123,33 @@ async def requeue_jobs(request: ApiRequest, service: Service) -> ApiResponse:
     The answer has the jobs whose worker was asked to do that. The request is not stored: repeat it until the attempt
     has ended.
     """
-    found = await _open_attempts(decode(_attempts, request.body), request, service)
+    found = await _running_attempts(decode(_attempts, request.body), request, service)
     if not all(may_requeue for may_requeue, _ in found):
         raise Conflict("the job was submitted with --no-requeue")
+    if any(key.number > REQUEUES_MAX for _, key in found):
+        raise Conflict(f"the job has already had {REQUEUES_MAX:,} attempts: submit it again with sbatch")
     ids = [id_text(task_id) for task_id in await service.requeue([key for _, key in found])]
     return answer(AffectedTasks(ids), did=f"requeued {some_tasks(ids)}")
 
 
-async def _open_attempts(wanted: JobAttempts, request: ApiRequest, service: Service) -> list[tuple[bool, AttemptKey]]:
+async def _running_attempts(
+    wanted: JobAttempts, request: ApiRequest, service: Service
+) -> list[tuple[bool, AttemptKey]]:
     """The attempts that are still open, each with whether its job may run again. Raises Forbidden, InvalidRequest."""
-    ids = [_whole_id(text) for text in wanted.attempts]
-    found = []
-    for start in range(0, len(ids), ROWS_AT_ONCE):
-        for row in await service.rows(ids[start : start + ROWS_AT_ONCE]):
-            check_owner(row, request)
-            spec = decode_spec(row.spec)
-            if not spec.job_number:
-                raise InvalidRequest(f"the task {id_text(row.id)} is not a Slurm job", field="attempts")
-            attempt = decode_record(row.record).open_attempt
-            if attempt is not None and attempt.number == wanted.attempts.get(id_text(row.id)):
-                found.append((spec.on_lost == "retry", attempt.key(row.id)))
+    numbers = {_whole_id(text): number for text, number in wanted.attempts.items()}
+
+    def attempt_of(row: TaskRow) -> tuple[bool, AttemptKey] | None:
+        check_owner(row, request)
+        if not row.job_number:
+            raise InvalidRequest(f"the task {id_text(row.id)} is not a Slurm job", field="attempts")
+        attempt = decode_record(row.record).open_attempt
+        if attempt is None or attempt.number != numbers[row.id]:
+            return None
+        return decode_spec(row.spec).on_lost == "retry", attempt.key(row.id)
+
+    found: list[tuple[bool, AttemptKey]] = []
+    async for rows in _rows_of(list(numbers), service):
+        found += filter(None, await service.time_slicer.each(attempt_of, rows))
     return found
 
 

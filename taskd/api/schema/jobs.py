@@ -10,8 +10,8 @@ from taskd.api.schema.tasks import Name
 from taskd.api.schema.wire import Wire
 from taskd.protocol.messages import SignalNumber, SignalTarget
 
-JOBS_NAMED_MAX = 100_000
-JOBS_CHANGED_MAX = 10_000
+JOBS_NAMED_MAX = 10_000
+JOBS_CHANGED_MAX = 1000
 
 JobNumber = Annotated[int, Meta(ge=1, le=(1 << 31) - 1)]
 
@@ -57,10 +57,10 @@ class JobView(Wire, frozen=True, omit_defaults=False):
     exclusive: bool
     constraints: list[str]
     after: list[str]  # the conditions, while the job waits for them
-    argv: list[str]
+    command: str  # the script and its arguments, shortened
     directory: str
     labels: dict[str, str]
-    env: dict[str, str]  # empty unless the caller is the owner or an administrator
+    env: dict[str, str]  # the variables SLURM_*; empty unless the caller is the owner or an administrator
     cpu_s: float
     memory_peak_bytes: int
 

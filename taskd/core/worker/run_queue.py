@@ -24,6 +24,7 @@ class Allocation(Struct, frozen=True, gc=False):
     amounts: dict[str, int]
     parts: int  # 0: a slot of its own
     is_notify: bool = False  # A `notify` task takes no slot.
+    is_exclusive: bool = False
 
 
 _NOTIFYING = Allocation({}, 0, is_notify=True)
@@ -38,6 +39,7 @@ class RunQueue:
         self._specs: dict[AttemptKey, TaskSpec] = {}  # the specs of the waiting attempts
         self._notifications: deque[AttemptKey] = deque()  # `notify` attempts wait here, not in `_waiting`
         self._notifying = 0  # the running `notify` attempts
+        self._exclusive_count = 0
         self._used: Counter[str] = Counter()
         self._short_count = self._short_parts = 0  # the running short calls, and their parts of slots
         self._mean_s: dict[str, float] = {}  # the moving average of the call duration, by handler type
@@ -81,11 +83,13 @@ class RunQueue:
             return _NOTIFYING
         amounts = self._amounts(spec, is_short=False)
         self._used.update(amounts)
-        return Allocation(amounts, 0)
+        self._exclusive_count += spec.exclusive
+        return Allocation(amounts, 0, is_exclusive=spec.exclusive)
 
     def release(self, allocation: Allocation) -> None:
         """An attempt has ended."""
         self._notifying -= allocation.is_notify
+        self._exclusive_count -= allocation.is_exclusive
         for name, amount in allocation.amounts.items():
             self._used[name] -= amount
         if allocation.parts:
@@ -118,7 +122,7 @@ class RunQueue:
                 waiting.popleft()  # The attempt was cancelled or given back.
                 continue
             parts = self._parts(spec.type)
-            if not self._has_slot(parts, running + len(fitting)):
+            if not self._may_start(spec) or not self._has_slot(parts, running + len(fitting)):
                 break
             waiting.popleft()
             amounts = self._amounts(spec, is_short=parts > 0)
@@ -133,11 +137,16 @@ class RunQueue:
             if parts:
                 self._short_count += 1
                 self._short_parts += parts
-            fitting.append((key, spec, Allocation(amounts, parts)))
+            self._exclusive_count += spec.exclusive
+            fitting.append((key, spec, Allocation(amounts, parts, is_exclusive=spec.exclusive)))
         waiting.extendleft(reversed(aside))
         if self._notifications:
             fitting += self._take_notifications()
         return fitting
+
+    def _may_start(self, spec: TaskSpec) -> bool:
+        """Keeps exclusive tasks apart from calls in shared slots, which take no cpus here."""
+        return not self._exclusive_count and not (spec.exclusive and self._short_count)
 
     def _take_notifications(self) -> Iterator[tuple[AttemptKey, TaskSpec, Allocation]]:
         while self._notifications and self._notifying < NOTIFYING_MAX and self.offer.slots:

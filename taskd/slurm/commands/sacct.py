@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import sys
 import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
@@ -41,7 +42,8 @@ FIELDS = [
     AccountingField("Comment", columns.comment, 14),
     AccountingField("Priority", columns.priority),
     AccountingField("State", columns.state, 13),
-    AccountingField("Reason", columns.reason_text, 22),
+    AccountingField("Reason", columns.reason, 24),
+    AccountingField("ReasonText", columns.reason_text, 40),
     AccountingField("ExitCode", columns.exit_code, 8),
     AccountingField("DerivedExitCode", columns.exit_code, 15),
     AccountingField("Restarts", columns.restarts, 8),
@@ -73,8 +75,19 @@ FIELDS = [
     AccountingField("Timelimit", columns.time_limit),
     AccountingField("TimelimitRaw", columns.time_limit_minutes, 12),
 ]
-# Slurm also leaves these empty in the line of a job, and fills them only for steps.
-NOT_MEASURED = ("AveCPU", "AveRSS", "AveVMSize", "MaxVMSize", "MaxDiskRead", "MaxDiskWrite", "MaxPages", "MinCPU")
+# taskd does not measure these. Slurm fills most of them only in the lines of steps.
+NOT_MEASURED = (
+    "AveCPU",
+    "AveRSS",
+    "AveVMSize",
+    "MaxVMSize",
+    "MaxDiskRead",
+    "MaxDiskWrite",
+    "MaxPages",
+    "MinCPU",
+    "UserCPU",
+    "SystemCPU",
+)
 
 STATE = jobs.states_option("state", "s", aliases=["states"])
 NAME = jobs.list_option("name", "", "names")
@@ -152,8 +165,9 @@ def run(arguments: Sequence[str]) -> int:
 
 def _find(options: GivenOptions) -> list[Job]:
     ids = options.get(jobs.JOBS)
-    if ids is not None:  # Steps are not recorded. Programs that ask the first steps why a job has failed get the job.
-        ids = [job_id for job_id in ids if job_id.step in ("", "0", "batch")]
+    if ids is not None and any(job_id.step not in ("", "batch") for job_id in ids):
+        print("sacct: warning: steps are not recorded, so name only the job", file=sys.stderr)
+        ids = [job_id for job_id in ids if job_id.step in ("", "batch")]
     owners = jobs.owners_of(options)
     if owners is None and ids is None and not options.get(ALLUSERS):
         owners = ["me"]

@@ -8,11 +8,13 @@ from typing import NamedTuple
 
 from taskd.client.request import Json
 from taskd.client.result_stream import wait_for_result
+from taskd.client.transport import Transport
 from taskd.errors import InvalidRequest
 from taskd.slurm import environment, submission
 from taskd.slurm import options as opt
 from taskd.slurm.connection import connect
 from taskd.slurm.header import read_header
+from taskd.slurm.job_ids import JobId
 from taskd.slurm.job_input import ERROR_VARIABLE, INPUT_VARIABLE, OUTPUT_VARIABLE, JobInput
 from taskd.slurm.mail import notification_fields
 from taskd.slurm.parser import GivenOptions
@@ -45,8 +47,18 @@ def run(arguments: Sequence[str]) -> int:
         elif not options.get(opt.QUIET):
             print(f"Submitted batch job {number}", flush=True)
         if options.get(opt.WAIT):
-            return submission.exit_code(wait_for_result(transport, task_id))
+            return _wait(transport, task_id, number, is_array=opt.ARRAY in options)
     return 0
+
+
+def _wait(transport: Transport, task_id: str, number: int, *, is_array: bool) -> int:
+    """The exit code of the job, or the highest one of an array."""
+    code = submission.exit_code(wait_for_result(transport, task_id))
+    if not (code and is_array):
+        return code
+    from taskd.slurm.jobs import JobFilter, find_jobs
+
+    return max(code, *(job.exit_code or 0 for job in find_jobs(transport, JobFilter([JobId(number, None, "")]))), 0)
 
 
 def _read_script(options: GivenOptions, words: Sequence[str]) -> JobScript:
@@ -81,6 +93,10 @@ def job_of(script: JobScript, options: GivenOptions, environ: Mapping[str, str])
     task = submission.task_of(options, name, [program, *script.arguments])
     if directory := options.get(opt.CHDIR):
         task["cwd"] = os.path.abspath(directory)
+        if not os.path.isdir(directory):
+            submission.warn(
+                COMMAND.name, f"--chdir: {directory} does not exist here. If the worker lacks it, the job fails"
+            )
     output = options.text(opt.OUTPUT) or ("slurm-%A_%a.out" if opt.ARRAY in options else "slurm-%j.out")
     task["env"][OUTPUT_VARIABLE] = output
     task["env"][ERROR_VARIABLE] = options.text(opt.ERROR) or output

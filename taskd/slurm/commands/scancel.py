@@ -75,7 +75,8 @@ def run(arguments: Sequence[str]) -> int:
             errors = list(_cancel(transport, found, wanted))
         else:
             errors = list(_send_signal(transport, found, number, _target(options, words)))
-        errors += _unknown_jobs(transport, wanted, found)
+        for unknown in _unknown_numbers(transport, wanted, found):  # As in Slurm, this is not a failure.
+            print(f"scancel: warning: there is no job {unknown}", file=sys.stderr)
     for error in errors:
         print(f"scancel: error: {error}", file=sys.stderr)
     return 1 if errors else 0
@@ -128,7 +129,7 @@ def _target(options: GivenOptions, words: Sequence[str]) -> str:
 def _send_signal(transport: Transport, found: Sequence[Job], number: int, target: str) -> Iterator[str]:
     """Send a signal, and yield an error for each job that does not get it."""
     reached: set[str] = set()
-    running = [job for job in found if job.attempt and job.worker_name]
+    running = [job for job in found if job.started]
     for start in range(0, len(running), JOBS_AT_ONCE):
         attempts = {job.id: job.attempt for job in running[start : start + JOBS_AT_ONCE]}
         reached.update(json.loads(transport.request(endpoints.signal_jobs(attempts, number, target)))["ids"])
@@ -137,15 +138,11 @@ def _send_signal(transport: Transport, found: Sequence[Job], number: int, target
             yield f"job {columns.job_id(job)} got no signal, because it does not run on a connected machine"
 
 
-def _unknown_jobs(transport: Transport, wanted: JobFilter, found: Sequence[Job]) -> list[str]:
-    """An error for each number that no job has. A job that has already ended is not an error."""
+def _unknown_numbers(transport: Transport, wanted: JobFilter, found: Sequence[Job]) -> list[int]:
+    """The numbers that no job has, not even one that has ended."""
     seen = {number for job in found for number in (job.number, job.array_number)}
     missing = [job_id for job_id in wanted.ids or () if job_id.number not in seen]
     known = {
         number for job in jobs.find_jobs(transport, JobFilter(missing)) for number in (job.number, job.array_number)
     }
-    return [
-        f"Kill job error on job id {job_id.number}: Invalid job id specified"
-        for job_id in missing
-        if job_id.number not in known
-    ]
+    return [job_id.number for job_id in missing if job_id.number not in known]

@@ -7,6 +7,7 @@ import signal
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
+from taskd import job_processes
 from taskd.client import endpoints
 from taskd.client.transport import Transport
 from taskd.errors import InvalidRequest
@@ -19,6 +20,7 @@ from taskd.slurm.table import printable
 
 KEPT_S = 300  # `show job` without a number lists jobs for so long after their end.
 REQUEUE_CHECK_S = 0.2
+DELIVERY_S = 2.0  # A request to requeue is repeated for this long if the job has already got its TERM.
 REQUEUE_S_MAX = 120.0  # A job has 30 s to end after TERM, and the leader may change meanwhile.
 
 # The fields of one thing, line by line.
@@ -203,10 +205,12 @@ def _requeue(words: Sequence[str]) -> None:
         if not attempts:
             advice = "A pending job starts by itself. To repeat a job that has ended: taskd retry NUMBER"
             raise InvalidRequest(f"only a running job can be requeued. {advice}")
-        give_up_at = time.monotonic() + REQUEUE_S_MAX
+        started = time.monotonic()
         while True:
             transport.request(endpoints.requeue_jobs(attempts))  # Repeated, because a change of leaders can lose it.
             if signal.sigtimedwait({signal.SIGTERM}, REQUEUE_CHECK_S) is not None:
+                return
+            if time.monotonic() > started + DELIVERY_S and _has_own_job_got_term(attempts):
                 return
             current = [job for job in _named_jobs(transport, words) if attempts.get(job.id) == job.attempt]
             if ended := [job for job in current if job.finished]:
@@ -215,7 +219,14 @@ def _requeue(words: Sequence[str]) -> None:
                 )
             if not any(job.worker_name for job in current):
                 return
-            if time.monotonic() > give_up_at:
+            if time.monotonic() > started + REQUEUE_S_MAX:
                 raise InvalidRequest(
                     "the job still runs, perhaps because its machine is away: see taskd explain NUMBER"
                 )
+
+
+def _has_own_job_got_term(attempts: Mapping[str, int]) -> bool:
+    """Whether a script requeues itself after TERM, for example at its time limit. No second TERM comes then."""
+    if os.environ.get("TASKD_TASK_ID") not in attempts:
+        return False
+    return os.path.exists(job_processes.termination_marker(os.environ["TASKD_TASK_DIR"]))
