@@ -39,8 +39,8 @@ def resources_of(options: GivenOptions) -> ResourceRequest:
         raise InvalidRequest("--gpus is above the GPUs for each node, but a job has one machine: give only --gpus")
     gpus = gpus or gpu_count(options, opt.GPUS)
     if per_task := gpu_count(options, opt.GPUS_PER_TASK):
-        tasks = tasks or gpus // per_task or None
-        gpus = max(gpus, per_task * (tasks or 1))
+        tasks = tasks or gpus // per_task or 1
+        gpus = max(gpus, per_task * tasks)
     if per_gpu := options.get(opt.NTASKS_PER_GPU):
         if not (gpus or tasks):
             raise InvalidRequest("--ntasks-per-gpu needs a number of GPUs or tasks: add --gpus=N")

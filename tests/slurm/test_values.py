@@ -100,5 +100,6 @@ def test_which_gpus_each_task_sees(text, seen):
 def test_patterns_of_file_names():
     job = {"SLURM_JOB_ID": "42", "SLURM_JOB_NAME": "fit"}
     assert file_name("%5x-%4j-%a-%s-%%-%q", job) == "fit-0042-4294967294-batch-%-%q"
+    assert file_name("a%1b%_c%3z%5", job) == "a1b%_c3z5"
     assert file_name("%J_%2t", job | {"SLURM_STEP_ID": "3", "SLURM_PROCID": "1"}) == "42.3_01"
     assert file_name("a\\%j", job) == "a%j"
