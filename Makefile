@@ -21,7 +21,7 @@ LINT = $(BIN)/ruff check . && { $(BIN)/ruff format --check --quiet . || { echo "
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: docs executables help venv demo test test-slow test-guest test-others test-workflows test-postgres test-windows test-web web-libs web-pictures check format integration sim fuzz bench bench-run bench-takeover bench-depth bench-scale bench-idle bench-compare bench-jobs bench-large-files bench-event-loop soak soak-real bench-flood bench-bulk bench-hostile-user bench-arrays bench-dashboard bench-executor bench-slurm soak-postgres binary deb clean
+.PHONY: docs executables help venv demo test test-slow test-guest test-others test-workflows test-postgres test-applications test-container bench-celery test-windows test-web web-libs web-pictures check format integration sim fuzz bench bench-run bench-takeover bench-depth bench-scale bench-idle bench-compare bench-jobs bench-large-files bench-event-loop soak soak-real bench-flood bench-bulk bench-hostile-user bench-arrays bench-dashboard bench-executor bench-slurm soak-postgres binary deb clean
 
 help: ## Show this
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -49,6 +49,12 @@ test-guest: $(VENV)/.develops ## Limits of tasks in a real cgroup v2: a guest of
 
 test-postgres: $(VENV)/.develops ## `taskd forward` and `[store] url` with a real PostgreSQL server, in two minutes; skipped where there is none
 	$(BIN)/pytest -r s tests/postgres $(ARGS)
+
+test-applications: $(VENV)/.applications ## Django, FastAPI, Sentry, OpenTelemetry and watchfiles with real daemons and PostgreSQL; a minute
+	$(BIN)/pytest -r s tests/applications $(ARGS)
+
+test-container: $(VENV)/.develops ## Builds packaging/Containerfile on a base from debootstrap, and runs it; needs root and buildah; five minutes
+	$(BIN)/pytest -r s tests/others/container.py $(ARGS)
 
 test-windows: $(VENV)/.develops ## The client in Windows Python under Wine, with a real daemon; needs wine and micromamba, else skipped; two minutes
 	$(BIN)/pytest -r s tests/windows $(ARGS)
@@ -125,6 +131,9 @@ bench-dashboard: $(VENV)/.browses ## The pages with millions of tasks, and tabs 
 bench-executor: $(VENV)/.others ## taskd.Executor, and the pools of Python, joblib and Dask in the same run; five minutes
 	$(BIN)/python -m bench.executor $(ARGS)
 
+bench-celery: $(VENV)/.applications ## Async calls that wait, and single submissions beside Celery with Redis; needs redis-server; two minutes
+	$(BIN)/python -m bench.beside_celery $(ARGS)
+
 bench-slurm: $(VENV)/.develops ## 2,000 calls of sbatch; squeue and sacct with a million tasks; three minutes
 	$(BIN)/python -m bench.slurm $(ARGS)
 
@@ -193,6 +202,11 @@ $(VENV)/.browses: pyproject.toml | $(VENV)/.develops
 $(VENV)/.documents: pyproject.toml | $(VENV)/.develops
 	@echo "installing what builds the manual into $(VENV)"
 	$(PIP) install --editable '.[docs]'
+	@touch $(VENV)/.runs $(VENV)/.develops $@
+
+$(VENV)/.applications: pyproject.toml | $(VENV)/.develops
+	@echo "installing web frameworks and Celery into $(VENV)"
+	$(PIP) install --editable '.[applications]'
 	@touch $(VENV)/.runs $(VENV)/.develops $@
 
 $(VENV)/.others: pyproject.toml | $(VENV)/.develops

@@ -17,7 +17,7 @@ from typing import Any
 import click
 
 import taskd.client
-from taskd import handler, placeholders, testing, tokens
+from taskd import handler, placeholders, task_function, testing, tokens
 from taskd.api import bodies
 from taskd.api.endpoints import tasks as task_endpoints
 from taskd.api.endpoints import wait
@@ -92,8 +92,15 @@ def python_api_page() -> Iterator[str]:
         "taskd.client.schedules": [schedules.Scheduled],
         "taskd.client.models": [view for view in views if view not in from_client],
         "taskd.futures.batches": [batches.Future],
-        "taskd.handler": [handler.Current, handler.Input, handler.HandlerError],
-        "taskd.testing": [testing.as_task, testing.TaskInTest],
+        "taskd.handler": [handler.HandlerOptions, handler.Current, handler.Input, handler.HandlerError],
+        "taskd.task_function": [task_function.TaskSubmitter],
+        "taskd.testing": [
+            testing.recorded_tasks,
+            testing.TaskRecorder,
+            testing.RecordedTask,
+            testing.as_task,
+            testing.TaskInTest,
+        ],
     }
     for module, publics in sections.items():
         publics.sort(key=lambda public: public.__name__.startswith("Async"))

@@ -13,15 +13,27 @@ from taskd.version import VERSION
 if TYPE_CHECKING:
     from taskd.client import AsyncClient, Client
     from taskd.futures.executor import Executor
-    from taskd.handler import TaskHandler, current, task
+    from taskd.handler import Retry, TaskHandler, around_calls, current, task
 
 __version__ = VERSION
-__all__ = ["AsyncClient", "Client", "Executor", "TaskHandler", "__version__", "current", "task"]
+__all__ = [
+    "AsyncClient",
+    "Client",
+    "Executor",
+    "Retry",
+    "TaskHandler",
+    "__version__",
+    "around_calls",
+    "current",
+    "task",
+]
 
 _HOMES = {
     "AsyncClient": "taskd.client",
     "Client": "taskd.client",
     "Executor": "taskd.futures.executor",
+    "Retry": "taskd.handler",
+    "around_calls": "taskd.handler",
     "TaskHandler": "taskd.handler",
     "current": "taskd.handler",
     "task": "taskd.handler",

@@ -11,31 +11,79 @@ Example:
 
 from __future__ import annotations
 
+import contextlib
 import contextvars
 import importlib
 import importlib.metadata
 import inspect
 import math
 import sys
-from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from datetime import timedelta
 from functools import cached_property, partial
-from typing import Any, ClassVar, TypeVar, overload
+from typing import Any, ClassVar, ParamSpec, TypedDict, TypeVar, Unpack, cast, overload
 
 import msgspec
 
+from taskd import django_support
 from taskd.hints import Parameters
 from taskd.running_task import handler_call
+from taskd.task_function import TaskFunction, add_submitting
 from taskd.values import duration_s
 
 ENTRY_POINTS = "taskd.handlers"
 RETRIES_MAX = 10_000
 TIMEOUT_S_MAX = 10 * 366 * 86400.0
-Function = TypeVar("Function", bound=Callable[..., Any])
+CONCURRENCY_MAX = 1000
+RETRIES_WITH_RETRY_ON = 3
+BACKOFF_DEFAULTS = {"initial": 1.0, "factor": 2.0, "max": 300.0, "jitter": 0.1}
+
+Arguments = ParamSpec("Arguments")
+Returned = TypeVar("Returned")
+Duration = float | str | timedelta
 
 
 class HandlerError(Exception):
     """The declaration of a handler is wrong."""
+
+
+class Retry(Exception):
+    """Raise this in a handler to run the task again later, for example when a service has answered with 429.
+
+    The attempt counts as failed and uses one of the task's `retries`, whatever `retry_on` says.
+
+    Args:
+        message: Why the task is tried again.
+        after: The wait: seconds, or text such as "60s". The default is the task's `backoff`.
+
+    Raises:
+        ValueError: `after` is not a duration.
+    """
+
+    def __init__(self, message: str = "the handler has asked for a retry", *, after: Duration | None = None) -> None:
+        super().__init__(message)
+        self.after_s = None if after is None else _seconds(after)
+
+
+class HandlerOptions(TypedDict, total=False):
+    """The options of `@task`. All but `retry_on` and `concurrency` are defaults, which a single task can override.
+
+    Attributes:
+        retries: How often a failed task is tried again, from 0 to 10,000. The default is 0, or 3 with `retry_on`.
+        retry_on: Only these exceptions lead to a retry. By default all do. A timeout or a crash always does.
+        backoff: The wait before the first retry, which doubles with each further retry. Or a dict with `initial`,
+            `factor`, `max` and `jitter`.
+        timeout: The longest time of one attempt: seconds, or text such as "10m". 0 means no limit.
+        queue: The queue of the tasks.
+        concurrency: For an `async def` handler: how many calls run in one process at the same time, up to 1,000.
+    """
+
+    retries: int
+    retry_on: type[BaseException] | tuple[type[BaseException], ...]
+    backoff: Duration | Mapping[str, Duration]
+    timeout: Duration
+    queue: str
+    concurrency: int
 
 
 class Input(msgspec.Struct, frozen=True):
@@ -58,8 +106,7 @@ class Input(msgspec.Struct, frozen=True):
     result: Any = None
 
 
-_progress: deque[tuple[str, float | None, str]] = deque(maxlen=1)  # The newest report, with its attempt's fence.
-take_progress = _progress.pop  # For handler processes. Raises IndexError if there is nothing new.
+progress_reports: dict[str, tuple[float | None, str]] = {}  # For handler processes: the newest report, by fence.
 _read_input = msgspec.json.Decoder(Input).decode
 
 
@@ -73,6 +120,8 @@ class Current(msgspec.Struct, frozen=True):
         index: In an array, the number of this entry.
         item: In an array of numbers, the number as text.
         inputs_file: The path of the file that `inputs` reads.
+        type: The type of the task, which is the name of its handler.
+        labels: The labels of the task.
     """
 
     task_id: str
@@ -81,6 +130,8 @@ class Current(msgspec.Struct, frozen=True):
     index: int | None = None
     item: str = ""
     inputs_file: str = ""
+    type: str = ""
+    labels: Mapping[str, str] = {}
 
     def inputs(self) -> Iterator[Input]:
         """Read the results of the tasks that this task waited for. They are read one by one, so there can be very many.
@@ -102,7 +153,7 @@ class Current(msgspec.Struct, frozen=True):
         Raises:
             ValueError: `fraction` is NaN or infinite.
         """
-        _progress.append((self.fence, checked_fraction(fraction), str(text)))
+        progress_reports[self.fence] = (checked_fraction(fraction), str(text))
 
     def secret(self, name: str) -> str:
         """Get a secret of the task. Secrets are not in environment variables, and printing this object hides them.
@@ -120,6 +171,13 @@ class Current(msgspec.Struct, frozen=True):
             return _secrets.get()[name]
         except KeyError:
             raise LookupError(f"the task has no secret {name!r}: name it in its `secrets`") from None
+
+
+def take_progress() -> Iterator[tuple[str, tuple[float | None, str]]]:
+    """For handler processes: the new reports of progress, each with the fence of its attempt."""
+    with contextlib.suppress(KeyError):
+        while True:
+            yield progress_reports.popitem()
 
 
 def checked_fraction(fraction: float | None) -> float | None:
@@ -163,14 +221,13 @@ class TaskHandler:
 
     Attributes:
         type: The name under which clients submit tasks.
-        retries: How often a failed task is tried again, unless the task sets its own `retries`.
-        timeout: The longest time of one attempt, unless the task sets its own: seconds, or text such as "10m". 0 means
-            no limit.
+        retries: See `taskd.handler.HandlerOptions`. A class can set all these options as attributes.
+        timeout: The longest time of one attempt: seconds, or text such as "10m". 0 means no limit.
     """
 
     type: ClassVar[str]
-    retries: ClassVar[int] = 0
-    timeout: ClassVar[float | str] = 0
+    retries: ClassVar[int]
+    timeout: ClassVar[float | str]
 
     def execute(self, params: Any) -> Any:
         """Do the work of one task. This method can be `async`. An exception fails the attempt.
@@ -192,20 +249,21 @@ class Handler:
     """A declared handler that can be called with params as JSON text."""
 
     def __init__(
-        self,
-        type: str,
-        function: Callable[..., Any],
-        *,
-        takes_params: bool,
-        retries: int = 0,
-        timeout: float | str = 0,
+        self, type: str, function: Callable[..., Any], *, takes_params: bool, **options: Unpack[HandlerOptions]
     ) -> None:
         """Raises HandlerError."""
+        if unknown := options.keys() - HandlerOptions.__annotations__.keys():
+            known = ", ".join(HandlerOptions.__annotations__)
+            raise HandlerError(f"{type}: there is no option {min(unknown)!r}. The options are {known}")
         self.type = type
         self.function = function
-        self.retries = _retries(type, retries)
-        self.timeout_s = _timeout_s(type, timeout)
         self.is_async = inspect.iscoroutinefunction(function)
+        self.retry_on = _exception_types(type, options["retry_on"]) if "retry_on" in options else None
+        self.retries = _retries(type, options.get("retries", 0 if self.retry_on is None else RETRIES_WITH_RETRY_ON))
+        self.backoff = _backoff(type, options["backoff"]) if "backoff" in options else None
+        self.timeout_s = _timeout_s(type, options.get("timeout", 0))
+        self.queue = _queue(type, options["queue"]) if "queue" in options else ""
+        self.concurrency = _concurrency(type, options.get("concurrency", 1), is_async=self.is_async)
         self.summary = _summary(function)
         self.version = _version_of(function)
         self._takes_params = takes_params
@@ -220,6 +278,12 @@ class Handler:
         """
         return Parameters(self.function, takes_params=self._takes_params)
 
+    @property
+    def task_options(self) -> dict[str, Any]:
+        """The declared defaults as options of a task. The leader knows them only while a worker is connected."""
+        declared = {"retries": self.retries, "timeout": self.timeout_s, "queue": self.queue, "backoff": self.backoff}
+        return {name: value for name, value in declared.items() if value}
+
 
 def _refuse_positional(type: str, function: Callable[..., Any]) -> None:
     for name, parameter in inspect.signature(function).parameters.items():
@@ -233,14 +297,54 @@ def _retries(type: str, retries: int) -> int:
     return retries
 
 
-def _timeout_s(type: str, timeout: float | str) -> float:
-    try:
-        seconds = duration_s(timeout) if isinstance(timeout, str) else float(timeout)
-    except (TypeError, ValueError):
-        seconds = -1.0
+def _seconds(duration: Duration) -> float:
+    """Raises ValueError, TypeError."""
+    if isinstance(duration, timedelta):
+        duration = duration.total_seconds()
+    seconds = duration_s(duration) if isinstance(duration, str) else float(duration)
     if not 0 <= seconds <= TIMEOUT_S_MAX:
-        raise HandlerError(f'{type}: a timeout is seconds or text such as "10m", not {timeout!r}')
+        raise ValueError(f"{duration!r} is not a duration from 0 to ten years")
     return seconds
+
+
+def _timeout_s(type: str, timeout: Duration) -> float:
+    try:
+        return _seconds(timeout)
+    except (TypeError, ValueError):
+        raise HandlerError(f'{type}: a timeout is seconds or text such as "10m", not {timeout!r}') from None
+
+
+def _backoff(type: str, backoff: Duration | Mapping[str, Duration]) -> dict[str, float]:
+    given = backoff if isinstance(backoff, Mapping) else {"initial": backoff}
+    problem = HandlerError(f'{type}: a backoff is a duration such as "10s", or a dict like {BACKOFF_DEFAULTS}')
+    try:
+        values = BACKOFF_DEFAULTS | {name: _seconds(value) for name, value in given.items()}
+    except (TypeError, ValueError):
+        raise problem from None
+    if values.keys() != BACKOFF_DEFAULTS.keys() or not 1 <= values["factor"] <= 100 or values["jitter"] > 1:
+        raise problem
+    return values if "max" in given else values | {"max": max(values["max"], values["initial"])}
+
+
+def _exception_types(name: str, retry_on: object) -> tuple[type[BaseException], ...]:
+    types = tuple(retry_on) if isinstance(retry_on, tuple | list) else (retry_on,)
+    if not all(isinstance(each, type) and issubclass(each, BaseException) for each in types):
+        raise HandlerError(f"{name}: retry_on is a tuple of exception classes, not {retry_on!r}")
+    return types
+
+
+def _queue(type: str, queue: str) -> str:
+    if not isinstance(queue, str) or not 0 < len(queue) <= 255 or not queue.isprintable():
+        raise HandlerError(f"{type}: {queue!r} cannot be the name of a queue")
+    return queue
+
+
+def _concurrency(type: str, concurrency: int, *, is_async: bool) -> int:
+    if not isinstance(concurrency, int) or not 1 <= concurrency <= CONCURRENCY_MAX:
+        raise HandlerError(f"{type}: concurrency is a number from 1 to {CONCURRENCY_MAX}, not {concurrency!r}")
+    if concurrency > 1 and not is_async:
+        raise HandlerError(f"{type}: concurrency is only for `async def`. For other handlers, raise [worker] slots")
+    return concurrency
 
 
 def _summary(target: Any) -> str:
@@ -282,39 +386,82 @@ def _origin(function: Callable[..., Any]) -> tuple[str, str]:
 
 
 @overload
-def task(type: Function, /) -> Function: ...
+def task(type: Callable[Arguments, Returned], /) -> TaskFunction[Arguments, Returned]: ...
 @overload
 def task(
-    type: str | None = None, /, *, retries: int = 0, timeout: float | str = 0
-) -> Callable[[Function], Function]: ...
+    type: str | None = None, /, **options: Unpack[HandlerOptions]
+) -> Callable[[Callable[Arguments, Returned]], TaskFunction[Arguments, Returned]]: ...
 
 
-def task(type: Any = None, /, *, retries: int = 0, timeout: float | str = 0) -> Any:
+def task(type: Any = None, /, **options: Unpack[HandlerOptions]) -> Any:
     """Declare a sync or async function as a handler. Use it as `@task`, or as `@task("name", retries=3)`.
+
+    Example:
+        @task(retry_on=(ConnectionError,), queue="mail")
+        def send_mail(order_id: int) -> None: ...
+
+        send_mail.submit(order.id)
 
     Args:
         type: The name under which clients submit tasks. The default is the name of the function.
-        retries: How often a failed task is tried again, from 0 to 10,000, unless the task sets its own `retries`.
-        timeout: The longest time of one attempt, unless the task sets its own: seconds, or text such as "10m". 0 means
-            no limit.
+        **options: See `taskd.handler.HandlerOptions`.
 
     Returns:
-        The decorator, or for a bare `@task` the function. The function can still be called directly.
+        The decorator, or for a bare `@task` the function. The function can still be called directly, and has the
+        methods of `taskd.task_function.TaskFunction`.
 
     Raises:
-        HandlerError: The type is reserved, not a valid name or already used; `retries` or `timeout` is not valid; or
-            the function has a positional-only parameter or `*args`.
+        HandlerError: The type is reserved, not a valid name or already used; an option is not valid; or the function
+            has a positional-only parameter or `*args`.
     """
     if callable(type):
-        return task(None)(type)
+        return task(None, **options)(type)
 
-    def declare(function: Function) -> Function:
-        name = type or function.__name__
-        register(Handler(name, function, takes_params=False, retries=retries, timeout=timeout))
-        function.task_type = name  # type: ignore[attr-defined]  # clients can submit by function
-        return function
+    def declare(function: Callable[Arguments, Returned]) -> TaskFunction[Arguments, Returned]:
+        handler = Handler(type or function.__name__, function, takes_params=False, **options)
+        register(handler)
+        return add_submitting(function, handler.type, handler.task_options)
 
     return declare
+
+
+Hook = TypeVar("Hook", bound=Callable[[Current], Iterator[None]])
+hooks: dict[
+    tuple[str, str], Callable[[Current], contextlib.AbstractContextManager[None]]
+] = {}  # by where each is defined
+
+
+def around_calls(hook: Hook) -> Hook:
+    """Declare a generator function that wraps each call of a handler in a worker, for error reports or tracing.
+
+    The call runs at the `yield`, where its exception is raised too. The attempt fails even if the hook catches that
+    exception. Several hooks are nested, the first one outermost.
+
+    Example:
+        @around_calls
+        def measure(call: Current) -> Iterator[None]:
+            with timer(call.type):
+                yield
+
+    Args:
+        hook: A function that takes the running attempt, and yields once.
+
+    Returns:
+        The same function.
+
+    Raises:
+        HandlerError: The function is not a generator function.
+    """
+    is_generator: bool = inspect.isgeneratorfunction(hook)
+    if not is_generator:
+        raise HandlerError("a hook is a plain `def` with one `yield`, without @contextmanager")
+    hooks[_origin(hook)] = contextlib.contextmanager(hook)
+    return hook
+
+
+def find_handler(type: str) -> Handler | None:
+    """The handler of this type that this process has declared, if any."""
+    return _registry.get(type)
 
 
 def load(
@@ -334,9 +481,8 @@ def load(
         All handlers by type, and a description of each problem.
     """
     problems: list[str] = []
-    steps: list[tuple[str, Callable[[], object]]] = [
-        (f"module {name}", partial(importlib.import_module, name)) for name in modules
-    ]
+    steps: list[tuple[str, Callable[[], object]]] = [("the setup of Django", django_support.set_up)]
+    steps += [(f"module {name}", partial(importlib.import_module, name)) for name in modules]
     entries = sorted(importlib.metadata.entry_points(group=ENTRY_POINTS), key=lambda entry: (entry.name, entry.value))
     steps += [(f"entry point {entry.name}", entry.load) for entry in entries]
     for step, action in steps:
@@ -374,7 +520,8 @@ def _run_step(
 
 
 def _register_class(kind: type[TaskHandler]) -> None:
-    handler = Handler(kind.type, kind().execute, takes_params=True, retries=kind.retries, timeout=kind.timeout)
+    options = {name: getattr(kind, name) for name in HandlerOptions.__annotations__ if hasattr(kind, name)}
+    handler = Handler(kind.type, kind().execute, takes_params=True, **cast(HandlerOptions, options))
     handler.summary = _summary(kind) or handler.summary
     register(handler)
 

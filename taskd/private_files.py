@@ -17,9 +17,12 @@ FILE_CHARS_MAX = 1 << 20
 LOCK_WAIT_S = 5.0  # Time to wait for the lock of `changing`, which is only held while a small file is written.
 
 
-def read_private(path: Path) -> str | None:
+def read_private(path: Path, *, may_be_mounted: bool = False) -> str | None:
     """The text of a file with secrets; None if it does not exist. Raises ConfigError, also if another user can read it
-    or has put it there. Windows has neither modes nor user ids, so there this is not checked."""
+    or has put it there. Windows has neither modes nor user ids, so there this is not checked.
+
+    With `may_be_mounted`, a read-only file may have any mode and owner, if no other user of tasks can reach it.
+    """
     try:
         if sys.platform == "win32":
             with open(path, encoding="utf-8-sig") as file:
@@ -29,6 +32,8 @@ def read_private(path: Path) -> str | None:
             status = os.fstat(file.fileno())
             if not stat.S_ISREG(status.st_mode):
                 raise ConfigError(f"{path} is not a regular file")
+            if may_be_mounted and _is_mounted_secret(path, status):
+                return file.read(FILE_CHARS_MAX)
             if status.st_mode & 0o077:
                 raise ConfigError(f"{path} can be read by others than its owner: make it private with chmod 600 {path}")
             if status.st_uid not in _owners(path.parent):
@@ -38,6 +43,25 @@ def read_private(path: Path) -> str | None:
         return None
     except (OSError, UnicodeDecodeError) as error:
         raise ConfigError(f"{path} cannot be read: {error}") from None
+
+
+def _is_mounted_secret(path: Path, status: os.stat_result) -> bool:
+    """Whether a file is read-only, as containers and systemd provide secrets, and is still safe from tasks."""
+    if status.st_mode & 0o222 and not os.statvfs(path).f_flag & os.ST_RDONLY:
+        return False
+    if os.geteuid() != 0 and _is_in_container():
+        return True  # There the daemon cannot start tasks as another user.
+    is_behind_private_directory = any(
+        not parent.stat().st_mode & 0o011 and parent.stat().st_uid in (0, os.geteuid())
+        for parent in path.resolve().parents
+    )
+    is_for_root_only = not status.st_mode & 0o004 and status.st_gid == 0
+    return status.st_uid in _owners(path.parent) and (is_behind_private_directory or is_for_root_only)
+
+
+def _is_in_container() -> bool:
+    has_marker = os.path.exists("/.dockerenv") or os.path.exists("/run/.containerenv")
+    return has_marker or "container" in os.environ or "KUBERNETES_SERVICE_HOST" in os.environ
 
 
 def _owners(directory: Path) -> set[int]:

@@ -1,16 +1,24 @@
-"""For tests of handlers: runs code as if it were a task."""
+"""For tests of applications and handlers. They need no daemon."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+import asyncio
+import contextvars
+from collections.abc import Coroutine, Iterable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from tempfile import TemporaryDirectory
 from typing import Any
 
 import msgspec
 
-from taskd.handler import Current, checked_fraction, enter, enter_secrets
+from taskd.client.errors import ApiError
+from taskd.client.ids import new_id
+from taskd.client.submission import checked
+from taskd.handler import Current, checked_fraction, enter, enter_secrets, find_handler
+from taskd.hints import InvalidParams
 from taskd.json_form import to_json
+from taskd.task_function import TaskDestination, replaced_destination
 
 TASK_ID = "01900000-0000-7000-8000-000000000000"
 
@@ -81,3 +89,126 @@ def as_task(
         finally:
             for token in tokens:
                 token.var.reset(token)  # type: ignore[arg-type]  # each token belongs to one variable
+
+
+class RecordedTask:
+    """A task that was submitted inside `recorded_tasks`. `submit` returns it in place of a handle.
+
+    Attributes:
+        id: The id of the task.
+        type: The name of its handler.
+        params: The arguments by name, as JSON has made them.
+        options: The options of the task, with the defaults of its handler.
+        has_run: Whether the handler has been called.
+    """
+
+    def __init__(self, type: str, params: bytes, options: Mapping[str, Any]) -> None:
+        self.id = new_id()
+        self.type = type
+        self.params: dict[str, Any] = msgspec.json.decode(params)
+        self.options = dict(options)
+        self.has_run = False
+        handler = find_handler(type)
+        assert handler is not None  # Only a declared function can submit.
+        self._function = handler.function
+        try:
+            self._arguments = handler.parameters.bind(params)[1]
+        except InvalidParams as error:
+            raise ApiError(400, "invalid_request", f"the params do not fit the handler {type!r}: {error}") from None
+        self._result: Any = None
+        self._error: Exception | None = None
+
+    def result(self, timeout: float | None = None) -> Any:
+        """Run the handler in this thread, unless it has already run. It is tried only once, and no option applies.
+
+        Args:
+            timeout: Has no effect.
+
+        Returns:
+            What the handler has returned, as JSON has made it.
+
+        Raises:
+            Exception: Whatever the handler has raised.
+        """
+        if not self.has_run:
+            self.has_run = True
+            try:
+                with as_task(task_id=self.id):
+                    value = self._function(**self._arguments)
+                    value = _run_coroutine(value) if isinstance(value, Coroutine) else value
+                self._result = msgspec.json.decode(to_json(value, "result", is_result=True))
+            except Exception as error:
+                self._error = error
+        if self._error is not None:
+            raise self._error
+        return self._result
+
+    def __repr__(self) -> str:
+        return f"<RecordedTask {self.type} {self.params}>"
+
+
+class _AwaitedTask:
+    """What `asubmit` returns in place of a handle."""
+
+    def __init__(self, task: RecordedTask) -> None:
+        self.id = task.id
+        self._task = task
+
+    async def result(self, timeout: float | None = None) -> Any:  # as AsyncHandle.result
+        return await asyncio.to_thread(self._task.result)
+
+
+class TaskRecorder:
+    """What `recorded_tasks` yields.
+
+    Attributes:
+        submitted: All tasks so far, in the order of their submission.
+    """
+
+    def __init__(self) -> None:
+        self.submitted: list[RecordedTask] = []
+
+    def run(self) -> list[Any]:
+        """Run the tasks that have not run yet, in order, and then those that they submit.
+
+        Returns:
+            Their results.
+
+        Raises:
+            Exception: Whatever a handler has raised. The later tasks have not run then.
+        """
+        return [task.result() for task in self.submitted if not task.has_run]
+
+    def _submit(self, type: str, params: Mapping[str, Any], options: Mapping[str, Any]) -> Any:
+        checked(options)
+        self.submitted.append(RecordedTask(type, to_json(params, "params"), options))
+        return self.submitted[-1]
+
+    async def _asubmit(self, type: str, params: Mapping[str, Any], options: Mapping[str, Any]) -> Any:
+        return _AwaitedTask(self._submit(type, params, options))
+
+
+@contextmanager
+def recorded_tasks() -> Iterator[TaskRecorder]:
+    """Record what `function.submit` and `function.asubmit` submit within the block, in any thread, and send nothing.
+
+    Arguments pass through JSON and the handler's type hints, as in a worker. A `Client` that you make is not affected.
+
+    Example:
+        with recorded_tasks() as tasks:
+            client.post("/orders")
+            assert [task.type for task in tasks.submitted] == ["send_mail"]
+            tasks.run()
+
+    Yields:
+        The recorder.
+    """
+    recorder = TaskRecorder()
+    with replaced_destination(TaskDestination(recorder._submit, recorder._asubmit)):
+        yield recorder
+
+
+def _run_coroutine(coroutine: Coroutine[Any, Any, Any]) -> Any:
+    """Run a coroutine in a thread of its own, because the test itself may be running an event loop."""
+    with ThreadPoolExecutor(1) as thread:
+        return thread.submit(contextvars.copy_context().run, asyncio.run, coroutine).result()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import fcntl
 import os
 import stat
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -54,3 +55,21 @@ def test_a_secret_that_another_user_has_put_there_is_refused(tmp_path: Path) -> 
         read_private(path)
     os.chown(tmp_path, 54321, 54321)  # The directory of a service's user.
     assert read_private(path) == "secret\n"
+
+
+@pytest.mark.parametrize(
+    ("directory_mode", "mode", "is_read"), [(0o700, 0o444, True), (0o700, 0o644, False), (0o755, 0o444, False)]
+)
+def test_a_read_only_key_is_read_only_if_tasks_cannot_reach_it(
+    directory_mode: int, mode: int, is_read: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("taskd.private_files._is_in_container", lambda: False)
+    with tempfile.TemporaryDirectory(dir="/tmp") as directory:
+        path = Path(directory, "cluster.key")
+        path.write_text("secret")
+        path.chmod(mode)
+        path.parent.chmod(directory_mode)
+        if is_read:
+            assert read_private(path, may_be_mounted=True) == "secret"
+        with pytest.raises(ConfigError, match="can be read by others"):
+            read_private(path, may_be_mounted=not is_read)

@@ -27,7 +27,7 @@ from taskd.api.time_slicing import TimeSlicer
 from taskd.core.effects import Change
 from taskd.core.events import NewTask
 from taskd.core.tasks.schedule import Access, ScheduledRun
-from taskd.core.tasks.spec import TaskSpec
+from taskd.core.tasks.spec import Backoff, TaskSpec
 from taskd.protocol.messages import AttemptKey, MetadataKind, MetadataRow, Role, SignalTarget, TaskRow
 from taskd.store.base import Query
 
@@ -93,6 +93,8 @@ class HandlerDefaults(Struct, frozen=True):
 
     retries: int = 0
     timeout_s: float = 0.0  # 0: none
+    queue: str = "default"
+    backoff: Backoff | None = None
 
 
 ParamsCheck = Callable[[bytes], None]

@@ -55,6 +55,7 @@ SECTIONS: dict[str, dict[str, CommandEntry]] = {
     },
     "The cluster": {
         "start": CommandEntry("start", "start", "Start a daemon: a scheduler, a worker, or both."),
+        "reload": CommandEntry("reload", "reload", "Reload the settings and the Python handlers."),
         "cluster": CommandEntry("cluster", "cluster", "Show who leads and who has a copy."),
         "node": CommandEntry("node", "node", "List, drain, resume and forget machines."),
         "queue": CommandEntry("queue", "queue", "List, limit, pause and resume queues."),
@@ -76,7 +77,19 @@ DAILY = ("run", "submit", "cancel", "retry", "fetch", "status", "list", "results
 # Run by programs, not by people.
 HIDDEN = {"supervisor": CommandEntry("supervisor", "supervisor", "Run the processes of a worker's tasks.")}
 # These commands need a daemon, its files or systemd on this machine.
-LINUX_ONLY = ("start", "supervisor", "service", "config", "key", "token", "restore", "store", "slurm", "forward")
+LINUX_ONLY = (
+    "start",
+    "reload",
+    "supervisor",
+    "service",
+    "config",
+    "key",
+    "token",
+    "restore",
+    "store",
+    "slurm",
+    "forward",
+)
 ALIASES = {
     "ls": "list",
     "ps": "list",

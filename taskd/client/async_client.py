@@ -34,6 +34,7 @@ from taskd.client.results import DoneAndPending, MapWindow, TaskReference
 from taskd.client.retry import retry_task
 from taskd.client.schedules import Scheduled, Times
 from taskd.client.submission import ArrayOptions, HttpOptions, Options, groups_of
+from taskd.values import rate_per_s
 
 
 class AsyncHandle(TaskReference["AsyncClient"]):
@@ -719,13 +720,21 @@ class AsyncClient(AnyClient[AsyncTransport]):
         return models.decode_queues(await self.transport.request(endpoints.queues())).queues
 
     async def set_queue(
-        self, name: str, /, *, at_once: int | None = None, paused: bool = False, priority: int = 0
+        self,
+        name: str,
+        /,
+        *,
+        at_once: int | None = None,
+        rate: float | str | None = None,
+        paused: bool = False,
+        priority: int = 0,
     ) -> Queue:
         """Replace all settings of a queue. An omitted setting is reset to its default.
 
         Args:
             name: The name of the queue.
             at_once: The most tasks of this queue that run at the same time. None means no limit.
+            rate: The most tasks that start in a second, or text such as "10/m". None means no limit.
             paused: Start no tasks of this queue.
             priority: Queues with a higher priority go first.
 
@@ -733,10 +742,16 @@ class AsyncClient(AnyClient[AsyncTransport]):
             The queue with its new settings.
 
         Raises:
+            ValueError: `rate` is not a rate.
             ApiError: The user is not an administrator (status 403), or a setting is not valid.
             NoDaemon: No daemon answers.
         """
-        settings = {"at_once": at_once, "paused": paused, "priority": priority}
+        settings = {
+            "at_once": at_once,
+            "rate": rate_per_s(rate) if isinstance(rate, str) else rate,
+            "paused": paused,
+            "priority": priority,
+        }
         return models.decode_queue(await self.transport.request(endpoints.set_queue(name, settings)))
 
     async def cluster(self) -> Cluster:

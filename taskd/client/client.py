@@ -34,6 +34,7 @@ from taskd.client.schedules import Scheduled, Times
 from taskd.client.streams import ResultMultiplexer
 from taskd.client.submission import ArrayOptions, HttpOptions, Options, groups_of
 from taskd.client.transport import Transport
+from taskd.values import rate_per_s
 
 _Transport = TypeVar("_Transport")
 
@@ -739,12 +740,22 @@ class Client(AnyClient[Transport]):
         """
         return models.decode_queues(self.transport.request(endpoints.queues())).queues
 
-    def set_queue(self, name: str, /, *, at_once: int | None = None, paused: bool = False, priority: int = 0) -> Queue:
+    def set_queue(
+        self,
+        name: str,
+        /,
+        *,
+        at_once: int | None = None,
+        rate: float | str | None = None,
+        paused: bool = False,
+        priority: int = 0,
+    ) -> Queue:
         """Replace all settings of a queue. An omitted setting is reset to its default.
 
         Args:
             name: The name of the queue.
             at_once: The most tasks of this queue that run at the same time. None means no limit.
+            rate: The most tasks that start in a second, or text such as "10/m". None means no limit.
             paused: Start no tasks of this queue.
             priority: Queues with a higher priority go first.
 
@@ -752,10 +763,16 @@ class Client(AnyClient[Transport]):
             The queue with its new settings.
 
         Raises:
+            ValueError: `rate` is not a rate.
             ApiError: The user is not an administrator (status 403), or a setting is not valid.
             NoDaemon: No daemon answers.
         """
-        settings = {"at_once": at_once, "paused": paused, "priority": priority}
+        settings = {
+            "at_once": at_once,
+            "rate": rate_per_s(rate) if isinstance(rate, str) else rate,
+            "paused": paused,
+            "priority": priority,
+        }
         return models.decode_queue(self.transport.request(endpoints.set_queue(name, settings)))
 
     def cluster(self) -> Cluster:

@@ -466,11 +466,13 @@ class Handler(View, frozen=True):
 class Queue(View, frozen=True):
     """A queue: its settings, and how many of its unfinished tasks are at workers (`running`) or not (`waiting`).
 
-    `at_once` is the most tasks that run at the same time. None means no limit.
+    `at_once` is the most tasks that run at the same time, and `rate` the most that start in a second. None means no
+    limit.
     """
 
     name: str
     at_once: int | None = None
+    rate: float | None = None
     paused: bool = False
     priority: int = 0
     running: int = 0

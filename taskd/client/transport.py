@@ -164,6 +164,10 @@ class AnyTransport:
                 self._path = self._remote.url
         return self._path
 
+    def expect_daemon(self) -> None:
+        """Wait for a missing daemon even at the first request, as if it had answered before."""
+        self._has_answered = True
+
     def _timeout_error(self, call: HttpRequest, deadline: Deadline) -> NoDaemon:
         deadline.left_s()  # Raises TimeoutError if the caller's own deadline has passed.
         return NoDaemon(f"the daemon at {self.path} has not answered within {call.timeout_s or TIMEOUT_S:g} s")

@@ -182,7 +182,7 @@ RELOADABLE = frozenset({
     "scheduler.min_replicas", "scheduler.standby_grace_s", "scheduler.hand_over_after_s",
     "scheduler.finished_age_max", "scheduler.fair_share",
     "worker.slots", "worker.cpus", "worker.memory", "worker.gpus", "worker.resources", "worker.labels", "worker.types",
-    "worker.hours", "worker.software",
+    "worker.hours", "worker.software", "worker.handlers", "worker.handler_path",
 })  # fmt: skip
 """The keys that SIGHUP can change. Changes of other keys need a restart."""
 

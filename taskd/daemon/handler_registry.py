@@ -5,8 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from functools import lru_cache
 
+from msgspec.structs import astuple
+
 from taskd.api.service import HandlerDefaults, ParamsCheck
 from taskd.core.leader.worker_registry import KnownWorker
+from taskd.core.tasks.spec import Backoff
 from taskd.errors import InvalidRequest
 from taskd.param_schema import SCHEMA_BYTES_MAX, Checker
 
@@ -28,7 +31,13 @@ def find_handler(type: str, registry: Iterable[KnownWorker]) -> tuple[HandlerDef
     if not found:
         return HandlerDefaults(), None
     times_s = [handler.timeout_s for handler in found]
-    defaults = HandlerDefaults(max(handler.retries for handler in found), max(times_s) if all(times_s) else 0.0)
+    backoff = next((handler.backoff for handler in found if handler.backoff is not None), None)
+    defaults = HandlerDefaults(
+        retries=max(handler.retries for handler in found),
+        timeout_s=max(times_s) if all(times_s) else 0.0,
+        queue=next((handler.queue for handler in found if handler.queue), "default"),
+        backoff=None if backoff is None else Backoff(*astuple(backoff)),
+    )
     schemas = {handler.schema for handler in found}
     if len(schemas) > SCHEMAS_MAX or sum(map(len, schemas)) > SCHEMA_BYTES_MAX:
         return defaults, None  # The worker checks the params.

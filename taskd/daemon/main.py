@@ -22,6 +22,7 @@ from taskd.config.settings import load as load_config
 from taskd.core import events as ev
 from taskd.daemon import logs
 from taskd.daemon.console_log import greet
+from taskd.daemon.container_init import fork_below_init
 from taskd.daemon.files import Files
 from taskd.daemon.join_log import report_leader
 from taskd.daemon.logs import log
@@ -60,6 +61,8 @@ STOP_MARGIN_S = 10.0
 
 def run(roles: tuple[Role, ...], config_path: Path | None, overrides: dict[str, object]) -> int:
     """Run a daemon until it is stopped. Returns the exit code of the process."""
+    if os.getpid() == 1:
+        fork_below_init()
     try:
         config = load_config(config_path, os.environ, overrides)
         check_host_name(socket.gethostname())
@@ -300,7 +303,7 @@ class Daemon:
         shell.post_event(ev.StopHurried())
 
     async def _reload_when_wanted(self, parts: Parts, reporter: SystemdReporter) -> None:
-        """At each SIGHUP, read the keys and the settings again. Runs until cancelled."""
+        """At each SIGHUP, read the keys, the settings and the handlers again. Runs until cancelled."""
         while True:
             await self._reload_wanted.wait()
             self._reload_wanted.clear()
@@ -315,6 +318,8 @@ class Daemon:
             else:
                 self._apply_settings(parts, config)
             parts.resources.files.reload()
+            if parts.resources.work is not None:
+                await parts.resources.work.reload_handlers()
             reporter.reloaded()
 
     def _apply_settings(self, parts: Parts, config: Config) -> None:

@@ -165,7 +165,7 @@ def _parse_replaced(line: str) -> tuple[Replaced, ...]:
 
 def load_keys(path: Path) -> Keys | None:
     """The keys in a file; None if there is no file. Raises ConfigError, also if other users can read the file."""
-    text = read_private(path)
+    text = read_private(path, may_be_mounted=True)
     if text is None:
         return None
     try:

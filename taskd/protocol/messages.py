@@ -216,9 +216,19 @@ class NodeInfo(Part, frozen=True):
     version: PrintableName
 
 
+class HandlerBackoff(Part, frozen=True):
+    """The waits between attempts that a handler declares: see Backoff in core/tasks/spec.py."""
+
+    initial_s: Annotated[float, Meta(ge=0, le=1e9)]
+    factor: Annotated[float, Meta(ge=1, le=100)]
+    max_s: Annotated[float, Meta(ge=0, le=1e9)]
+    jitter: Annotated[float, Meta(ge=0, le=1)]
+
+
 class HandlerInfo(Part, frozen=True):
-    """One Python handler that a worker offers. `schema` is the JSON Schema of its params, `{}` for any. `retries` and
-    `timeout_s` (0: none) apply to tasks that do not set their own."""
+    """One Python handler that a worker offers. `schema` is the JSON Schema of its params, `{}` for any. `retries`,
+    `timeout_s` (0: none), `queue` and `backoff` apply to tasks that do not set their own. `concurrency` calls share a
+    slot."""
 
     type: PrintableName
     schema: Annotated[bytes, Meta(max_length=1 << 16)]
@@ -226,6 +236,9 @@ class HandlerInfo(Part, frozen=True):
     version: Name = ""
     retries: Annotated[int, Meta(ge=0, le=10_000)] = 0
     timeout_s: Annotated[float, Meta(ge=0)] = 0.0
+    queue: Name = ""
+    backoff: HandlerBackoff | None = None
+    concurrency: Annotated[int, Meta(ge=1, le=1000)] = 1
 
 
 class Offer(Part, frozen=True):

@@ -18,7 +18,7 @@ from typing import Protocol
 from msgspec import Struct
 
 from taskd.core.effects import Begin
-from taskd.core.tasks.spec import Entry, ErrorInfo, Outcome, Report, encode, error_info
+from taskd.core.tasks.spec import Entry, ErrorInfo, Outcome, Report, encodable, encode, error_info
 from taskd.protocol.messages import AttemptEnded, AttemptKey, AttemptStarted, id_text
 from taskd.supervisor.machine_check import MACHINE_ERROR
 
@@ -39,6 +39,17 @@ NEVER_INHERITED = (
     "BASH_ENV",
     "ENV",
     "CREDENTIALS_DIRECTORY",
+)
+# Handlers get all other variables of the daemon.
+NOT_FOR_HANDLERS = (
+    "TASKD_*",
+    # These describe the user and the directories of a process. The supervisor sets them.
+    *("HOME", "USER", "LOGNAME", "SHELL", "PWD", "OLDPWD", "TMPDIR", "XDG_RUNTIME_DIR"),
+    # systemd sets these for the daemon.
+    *("NOTIFY_SOCKET", "LISTEN_FDS", "LISTEN_FDNAMES", "LISTEN_PID", "WATCHDOG_PID", "WATCHDOG_USEC"),
+    *("INVOCATION_ID", "JOURNAL_STREAM", "SYSTEMD_EXEC_PID", "MAINPID", "MANAGERPID", "MEMORY_PRESSURE_*"),
+    *("RUNTIME_DIRECTORY", "STATE_DIRECTORY", "CACHE_DIRECTORY", "LOGS_DIRECTORY"),
+    *("CONFIGURATION_DIRECTORY", "CREDENTIALS_DIRECTORY"),
 )
 PATH_DEFAULT = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
@@ -101,6 +112,15 @@ def base_environment(inherited: Sequence[str] = INHERITED) -> dict[str, str]:
     }
     kept.setdefault("PATH", PATH_DEFAULT)
     return kept
+
+
+def handler_environment() -> dict[str, str]:
+    """The daemon's environment variables for handlers, which are the code of whoever runs the worker."""
+    return {
+        name: value
+        for name, value in os.environ.items()
+        if not any(fnmatchcase(name, pattern) for pattern in NOT_FOR_HANDLERS) and encodable(value) == value
+    }
 
 
 def ended(

@@ -51,7 +51,7 @@ def test_a_queue_keeps_the_settings_that_are_not_named(taskd: Taskd, daemon: Fak
     assert taskd("queue", "set", "gpu", "--priority", "3").code == 0
     lines = taskd("queue").out.splitlines()
     assert lines[0].split("  ")[0] == "QUEUE"
-    assert lines[1].split() == ["gpu", "1", "2", "8", "3", "paused"]
+    assert lines[1].split() == ["gpu", "1", "2", "8", "-", "3", "paused"]
     assert lines[-1].split() == ["matlab", "5", "ann,", "bob"]
     assert taskd("queue", "set", "gpu", "--at-once", "0").code == 0
     taskd("queue", "resume", "gpu")
@@ -59,6 +59,17 @@ def test_a_queue_keeps_the_settings_that_are_not_named(taskd: Taskd, daemon: Fak
     assert taskd("queue", "remove", "gpu").out == "gpu has no settings any more\n"
     ran = taskd("queue", "set", "gpu")
     assert (ran.code, "--at-once 8" in ran.err) == (2, True)
+
+
+def test_a_rate_is_set_kept_and_removed(taskd: Taskd, daemon: FakeDaemon) -> None:
+    assert "rate 30/m" in taskd("queue", "set", "mail", "--rate", "30/m").out
+    taskd("queue", "pause", "mail")
+    assert daemon.queues["mail"]["rate"] == 0.5
+    assert "30/m" in taskd("queue").out
+    taskd("queue", "set", "mail", "--rate", "0")
+    assert daemon.queues["mail"]["rate"] is None
+    for wrong in ("10", "-1/s", "nan/s", "10/week"):
+        assert taskd("queue", "set", "mail", f"--rate={wrong}").code == 2
 
 
 def test_a_schedule_that_exists_is_replaced_or_gets_another_time(
@@ -280,6 +291,14 @@ def test_a_key_goes_from_a_scheduler_to_a_worker(taskd: Taskd, home: Path, stdin
     assert taskd("key", "show", "--key-file", str(other)).out == shown
     ran = taskd("key", "show", "--role", "scheduler", "--key-file", str(other))
     assert (ran.code, "holds a worker key" in ran.err) == (1, True)
+
+
+def test_a_key_is_created_in_advance_and_never_overwritten(taskd: Taskd, home: Path) -> None:
+    assert taskd("key", "create").code == 0
+    made = taskd("key", "fingerprint").out
+    again = taskd("key", "create")
+    assert (again.code, "taskd key rotate" in again.err) == (1, True)
+    assert taskd("key", "fingerprint").out == made
 
 
 def test_an_import_replaces_a_key_only_on_request(taskd: Taskd, home: Path, stdin: Callable[[str], None]) -> None:

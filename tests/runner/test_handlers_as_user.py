@@ -1,4 +1,4 @@
-"""Handlers as another user: calls go on as ever, in a directory that only this user can enter."""
+"""Handlers as another user: calls go on as ever, with a temporary directory that only this user can enter."""
 
 from __future__ import annotations
 
@@ -18,10 +18,9 @@ async def test_calls_run_as_the_user() -> None:
             facts = await stage.result("identity")
             user = pwd.getpwnam(USER)
             assert (facts["uid"], facts["gid"], facts["capabilities"]) == (user.pw_uid, user.pw_gid, 0)
-            assert facts["directory"] != facts["temporary"]
             assert facts["mode"] == 0o700
             # The next process may get the same shim, and so a new directory with the same path.
-            os.mkdir(left_behind := f"{facts['directory']}/left-behind")
+            os.mkdir(left_behind := f"{facts['temporary']}/left-behind")
             os.chown(left_behind, user.pw_uid, user.pw_gid)
             stage.pool.kill(key := stage.start("spin"))
             await stage.end_of(key)

@@ -17,7 +17,7 @@ from taskd.core.effects import Begin
 from taskd.core.tasks.spec import ERROR_TEXT_CHARS_MAX, OUTPUT_TAIL_BYTES, RESULT_BYTES_MAX, Entry, Outcome, TaskSpec
 from taskd.protocol.messages import AttemptProgress
 from taskd.runner.handlers.messages import ProgressReported
-from tests.runner.handler_stage import HandlerStage, result_of
+from tests.runner.handler_stage import MODULES, HandlerStage, result_of
 from tests.runner.stage import descendants, new_key, until
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -169,7 +169,7 @@ async def test_any_exception_costs_one_attempt(stage: HandlerStage, type: str, h
 # -- Surroundings ------------------------------------------------------------------------------------------------------
 
 
-async def test_a_process_has_its_own_group_and_inherits_nothing_of_the_daemon(
+async def test_a_process_has_its_own_group_and_inherits_only_the_variables_of_the_daemon(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("DATABASE_PASSWORD", "secret")
@@ -184,8 +184,8 @@ async def test_a_process_has_its_own_group_and_inherits_nothing_of_the_daemon(
     assert found["session"] != os.getsid(0)
     assert found["main_thread"]
     assert found["stdin"] == ""
-    assert Path(found["cwd"]).is_relative_to(tmp_path / "tasks")
-    assert "DATABASE_PASSWORD" not in found["env"]
+    assert Path(found["cwd"]) == MODULES
+    assert found["env"]["DATABASE_PASSWORD"] == "secret"
     assert found["env"]["TASKD_SOCKET"] == stage.place.socket
     assert found["env"]["TASKD_WORKER"] == stage.place.worker
     assert not [name for name in found["open"].values() if "of_the_daemon" in name]
@@ -236,7 +236,8 @@ async def test_each_call_has_what_it_printed(stage: HandlerStage) -> None:
     begins = [
         stage.begin("say", out="one\n", err="bad\n"),
         stage.begin("noop"),
-        stage.begin("say", out="half a line", raw="|raw"),
+        stage.begin("say", out="half a line"),
+        stage.begin("say", raw="raw"),
         stage.begin("say", child="from a child"),
     ]
     ends = [await stage.end_of(key) for key in stage.start_all(*begins)]
@@ -244,10 +245,18 @@ async def test_each_call_has_what_it_printed(stage: HandlerStage) -> None:
     assert [(report.stdout_tail, report.stderr_tail) for report in reports] == [
         (b"one\n", b"bad\n"),
         (b"", b""),
-        (b"|rawhalf a line", b""),  # Python writes whole lines; the rest at the end.
+        (b"half a line", b""),
+        (b"raw", b""),  # Python writes whole lines; the rest at the end.
         (b"from a child\n", b""),
     ]
-    assert [(report.stdout_bytes, report.stderr_bytes) for report in reports] == [(4, 4), (0, 0), (15, 0), (13, 0)]
+    sizes = [(report.stdout_bytes, report.stderr_bytes) for report in reports]
+    assert sizes == [
+        (4, 4),
+        (0, 0),
+        (11, 0),
+        (3, 0),
+        (13, 0),
+    ]
 
 
 async def test_of_much_output_the_end_is_kept(stage: HandlerStage) -> None:

@@ -235,7 +235,7 @@ class InvariantChecker:
                 self.reborn[row.id] = None
         self.sweep_rules.judge(host, commit, commit_id)
         self.world.schedules.judge(host, commit, commit_id)
-        self.world.tenants.judge(host, commit, commit_id)
+        self.world.tenants.judge(host, commit, commit_id, context.since)
         for row in rows:
             self._check_own_row(host, row, commit_id)
         for task_id in commit.purged:

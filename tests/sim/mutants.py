@@ -41,6 +41,7 @@ from taskd.core.leader.leader import Leader
 from taskd.core.leader.lifecycle import TaskLifecycle
 from taskd.core.leader.placement_rules import PlacementRules
 from taskd.core.leader.policy import SchedulingPolicy
+from taskd.core.leader.queue_rates import RateLimits
 from taskd.core.leader.reconcile import Reconciler
 from taskd.core.leader.reservation import Reservations
 from taskd.core.leader.schedules import Schedules
@@ -1149,12 +1150,30 @@ def forgets_parked_classes(patch: Patch) -> None:
 
 
 @mutant
+def hands_out_a_burst(patch: Patch) -> None:
+    """A queue with a rate hands out all that fits once its interval has passed."""
+    patch.set(RateLimits, "on_placed", _nothing)
+
+
+@mutant
+def forgets_the_interval_at_take_over(patch: Patch) -> None:
+    """A new leader hands out a task of a queue with a rate at once."""
+    change = RateLimits.change
+
+    def hasty(rates: RateLimits, new: dict[str, float], now: float) -> None:
+        rates._rates = rates._rates or {}
+        change(rates, new, now)
+
+    patch.set(RateLimits, "change", hasty)
+
+
+@mutant
 def hands_out_while_paused(patch: Patch) -> None:
     """A queue is paused, and its tasks begin."""
     load = SchedulingPolicy.load
 
-    def careless(order: SchedulingPolicy, rows: Iterable[msg.MetadataRow]) -> None:
-        load(order, rows)
+    def careless(order: SchedulingPolicy, rows: Iterable[msg.MetadataRow], now: float) -> None:
+        load(order, rows, now)
         order.queues = {name: replace(settings, paused=False) for name, settings in order.queues.items()}
 
     patch.set(SchedulingPolicy, "load", careless)

@@ -4,6 +4,7 @@ chance of their own, so that worlds without them stay as they are."""
 from __future__ import annotations
 
 from collections import Counter
+from math import inf
 from random import Random
 from typing import TYPE_CHECKING
 
@@ -13,7 +14,7 @@ from msgspec.structs import replace
 from taskd.core import effects as fx
 from taskd.core.leader.policy import NORMAL, QueueSettings
 from taskd.core.tasks.spec import NOTIFY, TaskSpec
-from taskd.protocol.messages import CommitId, TaskRow
+from taskd.protocol.messages import CommitId, TaskRow, Term
 from tests.sim.rows import record_of, spec_of, token_of
 from tests.sim.trace_format import short
 from tests.sim.violation import Violation
@@ -26,6 +27,8 @@ if TYPE_CHECKING:
 Cap = tuple[str, str]  # of a queue or a limit
 QUEUES = ("default", "ci", "gpu")
 SETTINGS = (b'{"paused":true}', b'{"paused":true}', b'{"at_once":1}', b'{"at_once":2,"priority":1}', b"")
+RATE = b'{"rate":2}'
+RATE_TOLERANCE_S = 0.01
 
 
 class Tenants:
@@ -36,9 +39,11 @@ class Tenants:
         self.random = Random(world.seed ^ 0x0DDE2)
         self.is_connected = False
         self.lost_a_disk = False  # Then settings may be gone.
-        self._promised: dict[
-            str, CommitId
-        ] = {}  # by queue: which commit has the newest settings that were acknowledged
+        # By term and queue: the earliest time at which its last task can have been handed out.
+        self._handed_out_at: dict[tuple[Term, str], float] = {}
+        self._committed_at: dict[Term, float] = {}
+        # By queue: the commit with the newest settings that were acknowledged.
+        self._promised: dict[str, CommitId] = {}
 
     # -- People --------------------------------------------------------------------------------------------------------
 
@@ -48,6 +53,8 @@ class Tenants:
         for _ in range(self.random.choice((0, 1, 4, 8))):
             queue, settings = self.random.choice(QUEUES), self.random.choice(SETTINGS)
             self.world.engine.at(self.random.uniform(0.5, length_s), self.world.clients.set_queue, queue, settings)
+        if self.world.seed % 2:
+            self.world.engine.at(0.5, self.world.clients.set_queue, "ci", RATE)
 
     def end(self) -> None:
         """Let tasks of all queues begin. An older wish may still be on its way."""
@@ -74,12 +81,14 @@ class Tenants:
         if last is None or last.rank() < row.commit_id.rank():
             self._promised[wish.queue] = row.commit_id
 
-    def judge(self, host: Host, commit: fx.Commit, commit_id: CommitId) -> None:
+    def judge(self, host: Host, commit: fx.Commit, commit_id: CommitId, leads_since: float) -> None:
         """A leader hands tasks out."""
         if not self.is_connected:
             return
         written = {row.id: row for row in (*commit.inserted, *commit.updated)}
         begun = [row for row in written.values() if _is_begun_by(row, commit_id)]
+        changed = {row.name for row in commit.metadata if row.kind == "queue"}
+        self._check_rates(host, commit_id.term, leads_since, begun, changed)
         if not any(spec_of(row.spec).limits or spec_of(row.spec).queue != "default" for row in begun):
             return
         # All that was open before and still is, and what begins: each limit may have been reached by the last of those.
@@ -93,7 +102,6 @@ class Tenants:
                 counts.update(_caps(row))
                 if row.type != NOTIFY:  # A notify task takes no slot.
                     waiting[attempt.worker] += 1
-        changed = {row.name for row in commit.metadata if row.kind == "queue"}
         for row in begun:
             spec = spec_of(row.spec)
             self._check_queue(host, row, spec, counts, begun, changed)
@@ -103,11 +111,26 @@ class Tenants:
                     raise Violation("20", f"{host.name} begins {short(row.id)} beyond its limit {name}:{most}")
                 self._check_place(host, row, waiting)
 
+    def _check_rates(self, host: Host, term: Term, leads_since: float, begun: list[TaskRow], changed: set[str]) -> None:
+        """The tasks of a commit were handed out at some time since the commit before it."""
+        now = self.world.engine.now
+        committed_before = self._committed_at.get(term, leads_since)
+        self._committed_at[term] = now
+        for queue in changed:
+            self._handed_out_at[term, queue] = -inf
+        for row in begun:
+            queue = spec_of(row.spec).queue
+            rate = _settings(host, queue).rate
+            if rate and queue not in changed:
+                allowed_at = self._handed_out_at.get((term, queue), leads_since) + 1 / rate
+                if now < allowed_at - RATE_TOLERANCE_S:
+                    raise Violation("28", f"{host.name} begins {short(row.id)} beyond the rate of {queue}")
+                self._handed_out_at[term, queue] = max(allowed_at, committed_before)
+
     def _check_queue(
         self, host: Host, row: TaskRow, spec: TaskSpec, counts: Counter[Cap], begun: list[TaskRow], changed: set[str]
     ) -> None:
-        known = host.database.metadata.get(("queue", "", spec.queue))
-        settings = msgspec.json.decode(known.value, type=QueueSettings) if known is not None and known.value else NORMAL
+        settings = _settings(host, spec.queue)
         if spec.queue in changed:
             return  # Before or after that, and nobody can say which.
         if settings.paused:
@@ -133,6 +156,11 @@ class Tenants:
         for queue, commit_id in self._promised.items() if not self.lost_a_disk else ():
             if first.database.metadata[("queue", "", queue)].commit_id.rank() < commit_id.rank():
                 raise Violation("22", f"older settings of {queue} have replaced those of {commit_id}")
+
+
+def _settings(host: Host, queue: str) -> QueueSettings:
+    row = host.database.metadata.get(("queue", "", queue))
+    return msgspec.json.decode(row.value, type=QueueSettings) if row is not None and row.value else NORMAL
 
 
 def _is_begun_by(row: TaskRow, commit_id: CommitId) -> bool:

@@ -211,9 +211,11 @@ class ClusterView(Wire, frozen=True, omit_defaults=False, forbid_unknown_fields=
 
 class QueueRequest(Wire, frozen=True):
     """All settings of a queue; a missing field gets its default. `at_once`: how many of the queue's tasks may run at
-    the same time; null: as many as fit. Queues with a higher `priority` go first."""
+    the same time; null: as many as fit. Queues with a higher `priority` go first. `rate`: how many tasks may start in a
+    second, at even intervals."""
 
     at_once: Annotated[int, Meta(ge=1, le=LIMIT_MAX)] | None = None
+    rate: Annotated[float, Meta(ge=1 / 86400, le=1000)] | None = None
     paused: bool = False
     priority: Annotated[int, Meta(ge=-PRIORITY_MAX, le=PRIORITY_MAX)] = 0
 
@@ -227,6 +229,7 @@ class QueueView(Wire, frozen=True, omit_defaults=False):
     priority: int
     running: int
     waiting: int
+    rate: float | None = None
 
 
 class Queues(Wire, frozen=True, omit_defaults=False):

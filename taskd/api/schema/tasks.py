@@ -108,7 +108,8 @@ class Submission(Wire, frozen=True):
     # A UUID that the client chose: sending it again does not make a second task.
     id: Annotated[str, Meta(max_length=36)] = ""
     name: Name = ""
-    queue: Annotated[str, Meta(min_length=1, max_length=255)] = "default"
+    # If this field is missing, the handler's `queue` applies, or "default".
+    queue: Annotated[str, Meta(min_length=1, max_length=255)] | msgspec.UnsetType = msgspec.UNSET
     priority: Annotated[int, Meta(ge=-PRIORITY_MAX, le=PRIORITY_MAX)] = 0  # among the tasks of one user
     limits: Annotated[tuple[Name, ...], Meta(max_length=8)] = ()  # "matlab:5": at most 5 tasks that name matlab run
     cpus: Amount = 0.0
@@ -124,7 +125,7 @@ class Submission(Wire, frozen=True):
     grace: Duration = 5.0
     # If this field is missing, the handler's `retries` applies, or 0.
     retries: Annotated[int, Meta(ge=0, le=RETRIES_MAX)] | msgspec.UnsetType = msgspec.UNSET
-    backoff: BackoffRequest = BackoffRequest()
+    backoff: BackoffRequest = BackoffRequest()  # If this field is missing, the handler's `backoff` applies.
     on_lost: Literal["retry", "fail"] = "retry"
     env: dict[Name, str] = {}
     # Maps an environment variable (or a ${VARIABLE} in HTTP headers) to the name of a secret.

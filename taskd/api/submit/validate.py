@@ -149,8 +149,9 @@ def _spec(task: Submission, owner: str, origin: Role, now_s: float, defaults: Ha
             raise InvalidRequest("only a task of type `http` takes this", field="http")
     if kind not in checked:
         check_name(kind, "type")
-    if task.queue not in checked:
-        check_name(task.queue, "queue")
+    queue = defaults.queue if task.queue is _UNSET else task.queue
+    if queue not in checked:
+        check_name(queue, "queue")
     not_before_s = _not_before_s(task, now_s) if task.delay or task.at else NO_TIME_S
     has_files = task.send or task.fetch or task.input_file or task.data or task.project or task.resume
     files = files_of(task) if has_files or task.send_each or task.entry_archives or task.after_files else None
@@ -161,7 +162,7 @@ def _spec(task: Submission, owner: str, origin: Role, now_s: float, defaults: Ha
     return TaskSpec(
         kind,
         task.name if not task.name or task.name.isprintable() else _unprintable("name"),
-        task.queue,
+        queue,
         task.priority,
         owner,
         now_s,
@@ -178,7 +179,7 @@ def _spec(task: Submission, owner: str, origin: Role, now_s: float, defaults: Ha
         _timeout_s(task.timeout, defaults) if task.timeout is not _UNSET or defaults.timeout_s else NO_TIME_S,
         _GRACE_S if task.grace is _PLAIN_GRACE else _seconds(task.grace, "grace"),
         defaults.retries if task.retries is _UNSET else task.retries,
-        _BACKOFF if task.backoff is _PLAIN_BACKOFF else _backoff(task.backoff),
+        (defaults.backoff or _BACKOFF) if task.backoff is _PLAIN_BACKOFF else _backoff(task.backoff),
         task.on_lost,
         _labels(task) if task.labels else task.labels,
         b"",

@@ -199,7 +199,7 @@ def _verdict_of_waiting(explanation: Json, node: Json) -> tuple[str, str] | None
     if reason in ("NoMatchingNode", "NoHandler"):
         own = [fit["why"] for fit in explanation["nodes"] if fit["node_id"] == node["node_id"]]
         return NOTE, f"the worker {own[0]}" if own else explanation["text"]
-    if reason in ("QueuePaused", "QueueFull"):
+    if reason in ("QueuePaused", "QueueFull", "QueueRate"):
         return NOTE, explanation["text"]
     return None
 

@@ -34,7 +34,7 @@ _key_file = click.option(
 
 @click.group("key")
 def key() -> None:
-    """Show, import or replace the cluster key.
+    """Create, show, import or replace the cluster key.
 
     The first scheduler makes the key. A machine that only works needs no more than the worker key: a thief of that key
     cannot pose as a scheduler.
@@ -57,6 +57,19 @@ def show(role: str, path: Path) -> None:
     wanted = found.of_workers() if role == "worker" else found
     click.echo(wanted.text)
     note(f"cluster {found.current.fingerprint}; on the other machine: taskd key import")
+
+
+@key.command("create", epilog="\b\nExample, for the secret of a container:\n  taskd key create --key-file cluster.key")
+@_key_file
+def create(path: Path) -> None:
+    """Make the key of a new cluster in advance. Otherwise the first scheduler makes it."""
+    from taskd.net.tls import SchedulerKey
+
+    if path.exists():
+        raise ConfigError(f"{path} exists already. To replace the key of a cluster: taskd key rotate")
+    made = SchedulerKey.generate()
+    made.save(path)
+    note(f"the key of cluster {made.fingerprint} is in {path}")
 
 
 @key.command("fingerprint")

@@ -8,10 +8,13 @@ from typing import Any
 import click
 
 from taskd.cli.output import clean, note, plural, print_json, print_table
-from taskd.cli.parameters import count
+from taskd.cli.parameters import Parsed, count
 from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
 from taskd.client.request import Json
+from taskd.values import format_rate, rate_per_s
+
+SETTINGS = ("at_once", "rate", "paused", "priority")
 
 
 def _queue_options(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -38,7 +41,7 @@ def list_queues(session: Session, as_json: bool) -> None:
     if not queues:
         note("no queue has settings or unfinished tasks")
     else:
-        columns = ["QUEUE", "RUNNING", "WAITING", "AT ONCE", "PRIORITY", "NOTE"]
+        columns = ["QUEUE", "RUNNING", "WAITING", "AT ONCE", "RATE", "PRIORITY", "NOTE"]
         print_table(columns, [_row(found) for found in queues], flexible="QUEUE")
     if limits:
         click.echo()
@@ -49,17 +52,31 @@ def list_queues(session: Session, as_json: bool) -> None:
 def _row(found: Json) -> list[str]:
     at_once = found["at_once"]
     paused = click.style("paused", fg="yellow") if found["paused"] else ""
-    numbers = [found["running"], found["waiting"], "-" if at_once is None else at_once, found["priority"]]
+    rate = format_rate(found["rate"]) if found.get("rate") else "-"
+    numbers = [found["running"], found["waiting"], "-" if at_once is None else at_once, rate, found["priority"]]
     return [clean(found["name"]), *map(str, numbers), paused]
 
 
-@queue.command("set", epilog="\b\nExample:\n  taskd queue set gpu --at-once 8 --priority 10")
+def _rate(text: str) -> float:
+    return 0.0 if text == "0" else rate_per_s(text)
+
+
+@queue.command(
+    "set", epilog="\b\nExamples:\n  taskd queue set gpu --at-once 8 --priority 10\n  taskd queue set mail --rate 10/m"
+)
 @click.option("--at-once", type=count(1_000_000), metavar="N", help="Run at most N of its tasks at once. 0: no limit.")
+@click.option(
+    "--rate", type=Parsed("rate", _rate), metavar="N/s", help="Start at most so many, evenly: 10/s, 30/m. 0: no limit."
+)
 @click.option("--priority", type=int, metavar="N", help="Queues with a higher priority go first; default 0.")
 @_queue_options
-def set_queue(session: Session, name: str, at_once: int | None, priority: int | None, as_json: bool) -> None:
+def set_queue(
+    session: Session, name: str, *, at_once: int | None, rate: float | None, priority: int | None, as_json: bool
+) -> None:
     """Change settings of a queue. Only for administrators."""
     changes: Json = {"at_once": at_once or None} if at_once is not None else {}
+    if rate is not None:
+        changes["rate"] = rate or None
     if priority is not None:
         changes["priority"] = priority
     if not changes:
@@ -96,7 +113,7 @@ def remove(session: Session, name: str, as_json: bool) -> None:
 def _change(session: Session, name: str, changes: Json, as_json: bool) -> None:
     """Send all settings of the queue, with these changes applied."""
     now = session.find(endpoints.queue(name))
-    settings = {} if now is None else {field: now[field] for field in ("at_once", "paused", "priority")}
+    settings = {} if now is None else {field: now[field] for field in SETTINGS if field in now}
     names = [queue["name"] for queue in session.ask(endpoints.queues())["queues"]] if now is None else []
     found = session.ask(endpoints.set_queue(name, {**settings, **changes}))
     if as_json:
@@ -105,6 +122,7 @@ def _change(session: Session, name: str, changes: Json, as_json: bool) -> None:
     at_once = found["at_once"]
     limit_text = f"at most {at_once} at once" if at_once else "as many at once as fit"
     parts = ["paused" if found["paused"] else limit_text]
+    parts += [f"rate {format_rate(found['rate'])}"] if found.get("rate") else []
     parts += [f"priority {found['priority']}"] if found["priority"] else []
     tasks = f"{found['running']} running, {plural(found['waiting'], 'task')} waiting"
     if now is None:

@@ -31,8 +31,8 @@ Examples:
   taskd start --role worker                   others; they find the first one
   taskd start --role worker --join 10.0.0.7   where multicast does not reach
 
-It runs until Ctrl-C or SIGTERM. SIGHUP reloads the configuration. Every option is also a setting: see
-`taskd config show`.""",
+It runs until Ctrl-C or SIGTERM. SIGHUP, or `taskd reload`, reloads the configuration and the handlers. Every option is
+also a setting: see `taskd config show`.""",
 )
 @click.option("--role", "roles", type=ROLE, metavar="ROLE", help="scheduler, worker, or both with a comma.")
 @click.option(
@@ -50,8 +50,14 @@ It runs until Ctrl-C or SIGTERM. SIGHUP reloads the configuration. Every option 
 )
 @click.option("--join", multiple=True, metavar="HOST:PORT", help="Address of a scheduler to connect to; repeatable.")
 @click.option("--key-file", metavar="F", type=click.Path(dir_okay=False), help="The cluster key.")
+@click.option(
+    "--handlers",
+    multiple=True,
+    metavar="MODULE",
+    help="A Python module with @task functions, found from here; repeatable.",
+)
 @click.option("--log-level", type=click.Choice(["debug", "info", "warning", "error"]), help="Lowest level to log.")
-def start(roles: tuple[Role, ...] | None, config: str | None, **given: Any) -> int:
+def start(roles: tuple[Role, ...] | None, config: str | None, handlers: tuple[str, ...], **given: Any) -> int:
     """Start a daemon: a scheduler, a worker, or both in one process."""
     if not roles:
         raise click.UsageError(
@@ -64,4 +70,9 @@ def start(roles: tuple[Role, ...] | None, config: str | None, **given: Any) -> i
         for name, value in given.items()
         if value not in (None, ())
     }
+    if handlers:
+        if "worker" not in roles:
+            raise click.UsageError("--handlers is for workers: write --role scheduler,worker or --role worker")
+        overrides["worker.handlers"] = [module for text in handlers for module in text.split(",")]
+        overrides["worker.handler_path"] = [str(Path.cwd())]
     return run(roles, Path(config) if config else None, overrides)

@@ -109,6 +109,9 @@ class Dispatch:
                 self._send_run(worker, runs.pop(node_id))
         for node_id, batch in runs.items():
             self._send_run(self._registry.known(node_id), batch)
+        rates = self._registry.policy.rates
+        if queues := rates.take_placed():
+            self._context.after_commit(lambda now: rates.on_sent(queues))
 
     def _send_run(self, worker: KnownWorker, batch: list[Assignment]) -> None:
         worker.runs_sent += 1

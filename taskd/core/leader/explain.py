@@ -62,8 +62,8 @@ class WaitReason(Struct, frozen=True):
 
 def explain(scheduler: Scheduler, task: Task) -> WaitReason:
     """Why this unfinished task has not advanced. Reasons: BeginTime, Dependency, Entries, Backoff, NoHandler,
-    NoMatchingNode, WorkerClosed, Resources, MayHaveRun, QueuePaused, QueueFull, Limit, Share, Priority, Starting,
-    Reservation, WorkerReserved, WorkerExcluded, FailedThere, Deadlock, Assigned, Setup, Running, Cancelling,
+    NoMatchingNode, WorkerClosed, Resources, MayHaveRun, QueuePaused, QueueFull, QueueRate, Limit, Share, Priority,
+    Starting, Reservation, WorkerReserved, WorkerExcluded, FailedThere, Deadlock, Assigned, Setup, Running, Cancelling,
     WorkerAway."""
     if task.state is TaskState.WAITING and scheduler.leader is not None:
         return WaitReason("Dependency", scheduler.leader.dependencies.text(task.id))
@@ -261,6 +261,9 @@ def _in_words(against: dict[KnownWorker, PlacementRule]) -> list[str]:
 def _stopped(cap: Cap, scheduling_class: SchedulingClass, registry: WorkerRegistry) -> tuple[str, str]:
     """The reason and the text for a queue or limit that lets none of these tasks start."""
     kind, name = cap
+    if kind == "rate":
+        rate = registry.policy.queues[name].rate
+        return "QueueRate", f"its queue {name} starts one task every {1 / (rate or 1):.3g} s"
     if kind == "queue":
         settings = registry.policy.queues[name]
         if settings.paused:
@@ -319,7 +322,7 @@ def _fit(worker: KnownWorker, scheduling_class: SchedulingClass, no_files: str) 
         if worker.could_start(scheduling_class):
             return WorkerFit(worker.node_id, worker.name, True, True, "has room")
         why = f"is already sending {worker.notifying} messages"
-    elif worker.slots_taken >= offer.slots:
+    elif worker.slots_taken >= offer.slots and not worker.could_start(scheduling_class):
         why = "its only slot is busy" if offer.slots == 1 else f"all {offer.slots} slots are busy"
     elif worker.load_with(scheduling_class) > 1:
         taken = [

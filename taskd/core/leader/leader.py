@@ -431,7 +431,7 @@ class Leader:
         else:
             self.outbox.after_durable(Reply(event.call, None, promises=True))
 
-    def _follow_queues(self) -> None:
+    def _follow_queues(self, now: float) -> None:
         """Apply queue settings that a client or a merge has changed. Recall prefetched tasks of paused or limited
         queues."""
         metadata = self.context.common.metadata
@@ -439,12 +439,12 @@ class Leader:
             return
         self._metadata_version = metadata.version
         before = self.policy.queues
-        self.policy.load(metadata.of("queue"))
+        self.policy.load(metadata.of("queue"), now)
         if self.policy.queues == before:
             return
         self.lifecycle.queue.unpark(list(self.lifecycle.queue.parked))
         self.lifecycle.queue.ask_all_again()
-        paused = {name for name, queue in self.policy.queues.items() if queue.paused or queue.at_once is not None}
+        paused = {name for name, queue in self.policy.queues.items() if queue.may_stop_tasks}
         if not paused:
             return
         for worker in self.registry:
@@ -493,7 +493,9 @@ class Leader:
         if self.lifecycle.has_dependents or self.dependencies.is_behind:
             self.dependencies.end_turn(now)
         self._at_most_once.end_turn(now)
-        self._follow_queues()
+        self._follow_queues(now)
+        if self.policy.queues:
+            self.lifecycle.queue.unpark([("rate", queue) for queue in self.policy.rates.take_due(now)])
         self.schedules.end_turn(now)
         if self.rules.reservations.by_worker:
             self.rules.reservations.review()  # A holder may have been cancelled, or a worker lost.
@@ -518,6 +520,7 @@ class Leader:
             self._long_task_grace.next(),
             self._timers.next(),
             self._at_most_once.due,
+            self.policy.rates.next_deadline() if self.policy.queues else None,
             now if self.dependencies.is_behind else None,
             None if timers_s is None else timers_s - utc_offset_s,
         )

@@ -35,6 +35,7 @@ from taskd.core.tasks.spec import (
     Attempt,
     Outcome,
     Record,
+    Report,
     TaskState,
     decode_report,
 )
@@ -45,6 +46,7 @@ from taskd.protocol.messages import AttemptEnded, AttemptKey, AttemptStarted, Ta
 # Enum members are looked up once, because that is slow (see the states in spec.py).
 _OUTCOMES = {int(outcome): outcome for outcome in Outcome}
 REASON_CHARS_MAX = 200
+_NO_REPORT = Report()
 _OK = Outcome.OK
 _EXCEPTION = Outcome.EXCEPTION
 _LOST = Outcome.LOST
@@ -222,7 +224,7 @@ class TaskLifecycle:
         if outcome is _LOST:
             # The worker's journal shows that the attempt started, but not when. This is the earliest possible time.
             attempt.started_s = attempt.started_s or attempt.dispatched_s
-            self.lose(task, _why_lost(ended.report), "worker_restarted", now_s)
+            self.lose(task, _why_lost(attempt), "worker_restarted", now_s)
             return
         self._close(task, attempt, outcome)
         if outcome is _OK:
@@ -292,11 +294,13 @@ class TaskLifecycle:
 
     def _failed(self, task: Task, outcome: Outcome, now_s: float) -> None:
         count = retry.failures(task.record)
-        if count > task.spec.retries:
+        wishes = _report_of(task.record.attempts[-1]) if count <= task.spec.retries else _NO_REPORT
+        if count > task.spec.retries or wishes.is_final:
             self.finish(task, TIMED_OUT if outcome is Outcome.TIMEOUT else FAILED, now_s)
             return
         self._stats.retries += 1
-        task.record.due_s = now_s + retry.delay_s(task.spec.backoff, count, self._random)
+        delay_s = retry.delay_s(task.spec.backoff, count, self._random)
+        task.record.due_s = now_s + (delay_s if wishes.retry_after_s is None else wishes.retry_after_s)
         self.task_cache.move(task, RETRYING, now_s)
         self._outbox.update(task)
 
@@ -359,12 +363,16 @@ def _write_result(attempt: Attempt, ended: AttemptEnded) -> None:
     attempt.report = ended.report
 
 
-def _why_lost(report: bytes) -> str:
-    """Why a worker reports an attempt as lost: it has restarted itself, or a process between it and the task died."""
+def _report_of(attempt: Attempt) -> Report:
     try:
-        error = decode_report(report).error
+        return decode_report(attempt.report)
     except msgspec.DecodeError:
-        error = None
+        return _NO_REPORT
+
+
+def _why_lost(attempt: Attempt) -> str:
+    """Why a worker reports an attempt as lost: it has restarted itself, or a process between it and the task died."""
+    error = _report_of(attempt).error
     if error is None or error.type == "WorkerRestarted":
         return "its worker restarted"
     return error.message[:REASON_CHARS_MAX]

@@ -175,6 +175,9 @@ class _Round:
         if entry is not None and options[0][1] > 1 and not rules.exclusions.may_prefetch(entry.array, worker):
             heappop(options)
             return None
+        if worker.slot_parts and self._keeps_slot_from_older(class_queue, worker):
+            heappop(options)
+            return None
         if rules.rule_against(task, worker, limit) is not None:
             rules.kept_free[worker.node_id] = worker
             if not self._set_aside(task, class_queue):
@@ -182,10 +185,26 @@ class _Round:
             return None
         self._queue.pop(class_queue)
         worker.give(task)
+        if self._policy.queues:
+            self._policy.rates.on_placed(task.spec.queue)
         if entry is not None and rules.exclusions.arrays_with_exclusions:
             rules.exclusions.on_placed(entry.array, worker)
         self._advance(class_queue)
         return task
+
+    def _keeps_slot_from_older(self, class_queue: ClassQueue, worker: KnownWorker) -> bool:
+        """Whether one more concurrent call would keep a slot from an older task. Otherwise calls that overlap could
+        hold their slot for ever."""
+        if not worker.parts_of(class_queue.scheduling_class) or worker.slots_taken < worker.offer.slots:
+            return False
+        own_turn = self._head_of(class_queue, self._grown)[:3]
+        return any(
+            worker.could_run(other.scheduling_class)
+            and not worker.parts_of(other.scheduling_class)
+            and other.head() is not None
+            and self._head_of(other, self._grown)[:3] < own_turn
+            for other in self._queue.stuck
+        )
 
     def _set_aside(self, task: Task, class_queue: ClassQueue) -> bool:
         """Move the first task of a class queue to a side queue, if later tasks may use workers that this task may not

@@ -12,6 +12,7 @@ from collections.abc import Iterable
 import msgspec
 from msgspec import Struct
 
+from taskd.core.leader.queue_rates import RateLimits
 from taskd.core.tasks.scheduling_class import Cap, SchedulingClass
 from taskd.protocol.messages import MetadataRow
 
@@ -22,6 +23,11 @@ class QueueSettings(Struct, frozen=True, omit_defaults=True):
     at_once: int | None = None  # the most tasks that run at the same time; None: no limit
     paused: bool = False
     priority: int = 0  # higher first, before everything else
+    rate: float | None = None  # the most tasks that are handed out in a second; None: no limit
+
+    @property
+    def may_stop_tasks(self) -> bool:
+        return self.paused or self.at_once is not None or self.rate is not None
 
 
 NORMAL = QueueSettings()
@@ -34,6 +40,7 @@ class SchedulingPolicy:
     def __init__(self, *, is_fair: bool = True) -> None:
         self.is_fair = is_fair  # whether the owner who uses least goes first
         self.queues: dict[str, QueueSettings] = {}
+        self.rates = RateLimits()
         self._in_use: Counter[Cap] = Counter()
         self._uncounted: dict[SchedulingClass, int] = {}  # changes that `_add_up` has not applied yet
         self._released: dict[SchedulingClass, None] = {}
@@ -43,9 +50,10 @@ class SchedulingPolicy:
         self._owners: dict[str, Counter[str]] = {}
         self._whole_workers = Counter[str]()  # the open attempts of exclusive tasks, by owner
 
-    def load(self, rows: Iterable[MetadataRow]) -> None:
+    def load(self, rows: Iterable[MetadataRow], now: float) -> None:
         """Replace the settings of all queues."""
         self.queues = {row.name: _decode(row.value) for row in rows}
+        self.rates.change({name: queue.rate for name, queue in self.queues.items() if queue.rate}, now)
 
     # -- What is in use ------------------------------------------------------------------------------------------------
 
@@ -108,8 +116,7 @@ class SchedulingPolicy:
 
     def is_capped(self, scheduling_class: SchedulingClass) -> bool:
         """Whether a queue or limit may stop these tasks. They are never prefetched, so each counted attempt runs."""
-        settings = self.queues.get(scheduling_class.queue, NORMAL)
-        return bool(scheduling_class.limits) or settings.paused or settings.at_once is not None
+        return bool(scheduling_class.limits) or self.queues.get(scheduling_class.queue, NORMAL).may_stop_tasks
 
     def stopped_by(self, scheduling_class: SchedulingClass) -> Cap | None:
         """The queue or limit that stops tasks of this class now, if any."""
@@ -117,6 +124,8 @@ class SchedulingPolicy:
         cap = ("queue", scheduling_class.queue)
         if settings.paused or (settings.at_once is not None and self.in_use[cap] >= settings.at_once):
             return cap
+        if self.rates.is_stopped(scheduling_class.queue):
+            return ("rate", scheduling_class.queue)
         return next(
             (("limit", name) for name, most in scheduling_class.limits if self.in_use["limit", name] >= most), None
         )

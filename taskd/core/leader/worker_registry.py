@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from taskd.core.leader.policy import SchedulingPolicy
 from taskd.core.tasks.constraints import matches
 from taskd.core.tasks.scheduling_class import Needs, SchedulingClass
+from taskd.core.tasks.slots import parts_by_type, slots_for
 from taskd.core.tasks.spec import ASSIGNED, NOTIFY, NOTIFYING_MAX
 from taskd.core.tasks.task import Task
 from taskd.core.tasks.worker_refusals import refused_by
@@ -47,6 +48,9 @@ class KnownWorker:
         self.refuses = 0  # the kinds of tasks that it refuses (see tasks/worker_refusals.py)
         self.assigned: dict[bytes, Task] = {}  # the tasks that the worker has, in the order in which it got them
         self.notifying = 0  # how many of these tasks have the type `notify`
+        self.slot_parts: dict[str, int] = {}  # by type of a concurrent handler: the parts of a slot for one call
+        self._concurrent_calls = 0  # how many of the assigned tasks share slots
+        self._concurrent_parts = 0
         self.foreign: dict[AttemptKey, None] = {}  # attempts of leaders whose rows are not merged yet
         self.used: dict[str, int] = {}
         self.runs_sent = 0  # Run messages sent since the worker registered
@@ -99,6 +103,9 @@ class KnownWorker:
         if self._share < share_before or offer.capacity.get("cpus", 0) < cpus_before:
             self._with_more_cpus = set(self.assigned)
         self.used.clear()
+        self.slot_parts = parts_by_type(offer)
+        self._concurrent_calls = 0
+        self._concurrent_parts = 0
         for task in self.assigned.values():
             assert task.scheduling_class is not None
             self._count(task.scheduling_class, 1)
@@ -126,8 +133,18 @@ class KnownWorker:
 
     @property
     def slots_taken(self) -> int:
-        """How many of the assigned tasks use a slot or wait for a slot."""
-        return len(self.assigned) - self.notifying
+        """How many slots the assigned tasks use or wait for."""
+        taken = len(self.assigned) - self.notifying
+        return taken - self._concurrent_calls + slots_for(self._concurrent_parts) if self._concurrent_calls else taken
+
+    def parts_of(self, scheduling_class: SchedulingClass) -> int:
+        """The parts of a shared slot that a task of this class takes; 0 if it takes a whole slot."""
+        return 0 if scheduling_class.needs else self.slot_parts.get(scheduling_class.type, 0)
+
+    def _fits_held_slots(self, scheduling_class: SchedulingClass) -> bool:
+        """Whether a task of this class is a concurrent call for which a slot is already held."""
+        parts = self.parts_of(scheduling_class)
+        return parts > 0 and slots_for(self._concurrent_parts + parts) == slots_for(self._concurrent_parts)
 
     @property
     def in_slots(self) -> list[Task]:
@@ -165,7 +182,9 @@ class KnownWorker:
         task needs. Above 1 the task would wait at the worker. Only for a class that the worker could run."""
         used = self.used
         offer = self.offer
-        load = (len(self.assigned) - self.notifying + 1) / offer.slots
+        if self._concurrent_calls and self._fits_held_slots(scheduling_class):
+            return self.slots_taken / offer.slots
+        load = (self.slots_taken + 1) / offer.slots
         if scheduling_class.takes_share and self._share:
             cpus = (used.get("cpus", 0) + self._share) / offer.capacity["cpus"]
             load = cpus if cpus > load else load  # Several times quicker than max(), and every task comes here twice.
@@ -187,7 +206,7 @@ class KnownWorker:
         resources."""
         if scheduling_class.is_notify:
             return []
-        tasks = [task for task in tasks if task.spec.type != NOTIFY]
+        tasks = self._one_for_each_slot(tasks)
         if len(tasks) >= self.offer.slots:
             return ["slots"]
         needed = self._amounts(scheduling_class)
@@ -196,6 +215,18 @@ class KnownWorker:
             assert task.scheduling_class is not None
             total.update(self._amounts(task.scheduling_class))
         return [name for name, amount in needed.items() if amount and total[name] > self.offer.capacity.get(name, 0)]
+
+    def _one_for_each_slot(self, tasks: list[Task]) -> list[Task]:
+        """These tasks, without those that take no slot or share the slot of an earlier one."""
+        holders = []
+        shared = 0
+        for task in tasks:
+            assert task.scheduling_class is not None
+            parts = self.parts_of(task.scheduling_class)
+            if task.spec.type != NOTIFY and (not parts or slots_for(shared + parts) > slots_for(shared)):
+                holders.append(task)
+            shared += parts
+        return holders
 
     def _amounts(self, scheduling_class: SchedulingClass) -> dict[str, int]:
         return {"cpus": self._share, **dict(self.needs_of(scheduling_class))}
@@ -209,7 +240,7 @@ class KnownWorker:
     @property
     def load_at_least(self) -> float:
         """A lower bound of `load_with` for any class. Only for a worker that offers slots."""
-        return (self.slots_taken + 1) / self.offer.slots
+        return (self.slots_taken + (0 if self._concurrent_calls else 1)) / self.offer.slots
 
     def has_room(self, load: float, limit: float) -> bool:
         """Whether the worker may get a task that brings its load to `load`. `limit` is the `load_max` of the task's
@@ -235,7 +266,12 @@ class KnownWorker:
 
     def _count(self, scheduling_class: SchedulingClass, sign: int) -> None:
         used = self.used
-        if scheduling_class.takes_share:
+        if self.slot_parts and (parts := self.parts_of(scheduling_class)):
+            slots_before = slots_for(self._concurrent_parts)
+            self._concurrent_calls += sign
+            self._concurrent_parts += sign * parts
+            used["cpus"] = used.get("cpus", 0) + (slots_for(self._concurrent_parts) - slots_before) * self._share
+        elif scheduling_class.takes_share:
             used["cpus"] = used.get("cpus", 0) + sign * self._share
         for name, amount in self.needs_of(scheduling_class):
             used[name] = used.get(name, 0) + sign * amount

@@ -7,7 +7,7 @@ from taskd.core.tasks.constraints import Constraint, parse
 from taskd.core.tasks.spec import NOTIFY, TaskSpec
 from taskd.core.tasks.worker_refusals import kinds_of
 
-Cap = tuple[str, str]  # ("queue", its name) or ("limit", its name): see leader/policy.py
+Cap = tuple[str, str]  # "queue", "rate" or "limit", and its name: see leader/policy.py
 NO_WORKER: Cap = ("worker", "")  # Stops the scheduling classes that no known worker could run.
 Limits = tuple[tuple[str, int], ...]
 Needs = tuple[tuple[str, int], ...]

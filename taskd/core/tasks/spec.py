@@ -316,6 +316,10 @@ class Report(Struct, frozen=True, omit_defaults=True):
     # another user.
     missed_submit_dir: bool = False
     warnings: tuple[str, ...] = ()  # messages for the task's user that are not errors
+    is_final: bool = False  # The handler does not want a retry after this error.
+    retry_after_s: Annotated[float, Meta(ge=0, le=1e9)] | None = (
+        None  # The handler asks for this wait, not the backoff.
+    )
 
 
 class Attempt(Struct, array_like=True, gc=False):

@@ -9,12 +9,13 @@ from math import ceil
 from msgspec import Struct
 from msgspec.structs import replace
 
+from taskd.core.tasks.slots import SLOT_PARTS, parts_by_type, slots_for
 from taskd.core.tasks.spec import NOTIFY, NOTIFYING_MAX, TaskSpec
 from taskd.protocol.messages import AttemptKey, Offer
 
 SHORT_CALL_S = 0.005  # Shorter handler calls share a slot, because waking a process costs more than many such calls.
 SHARED_WORK_S = 0.01  # Each process gets about this much work in short calls at a time.
-PARTS = 256  # A shared slot has this many parts, so a process gets at most this many short calls.
+SHORT_CALLS_MAX = 256  # A process gets at most this many short calls at a time.
 SCANNED_MAX = 64  # The search for an attempt that fits stops after this many attempts that do not fit.
 
 
@@ -47,6 +48,7 @@ class RunQueue:
     def change(self, offer: Offer) -> None:
         self.offer = offer
         self._handler_types = frozenset(handler.type for handler in offer.handlers)
+        self._concurrent_parts = parts_by_type(offer)
 
     # -- Waiting -------------------------------------------------------------------------------------------------------
 
@@ -121,7 +123,7 @@ class RunQueue:
             if spec is None:
                 waiting.popleft()  # The attempt was cancelled or given back.
                 continue
-            parts = self._parts(spec.type)
+            parts = self._parts(spec)
             if not self._may_start(spec) or not self._has_slot(parts, running + len(fitting)):
                 break
             waiting.popleft()
@@ -155,18 +157,20 @@ class RunQueue:
                 self._notifying += 1
                 yield key, spec, _NOTIFYING
 
-    def _parts(self, type: str) -> int:
+    def _parts(self, spec: TaskSpec) -> int:
         """How many parts of a shared slot a call takes; 0 for an attempt that takes a whole slot."""
+        type = spec.type
+        if type in self._concurrent_parts and not spec.resources:
+            return self._concurrent_parts[type]
         mean_s = self._mean_s.get(type, 1.0)
         if mean_s >= SHORT_CALL_S or type not in self._handler_types:
             return 0
-        return ceil(mean_s * (PARTS / SHARED_WORK_S)) or 1
+        return (ceil(mean_s * (SHORT_CALLS_MAX / SHARED_WORK_S)) or 1) * (SLOT_PARTS // SHORT_CALLS_MAX)
 
     def _has_slot(self, parts: int, running: int) -> bool:
         """Whether `parts` of a shared slot are free, or a whole slot if `parts` is 0."""
         whole_slots = running - self._short_count + (0 if parts else 1)
-        shared_slots = (self._short_parts + parts + PARTS - 1) // PARTS  # rounded up
-        return whole_slots + shared_slots <= self.offer.slots
+        return whole_slots + slots_for(self._short_parts + parts) <= self.offer.slots
 
     def could_run(self, spec: TaskSpec) -> bool:
         """Whether the task could run if this worker were idle. The offer may have changed since the task was sent."""

@@ -275,6 +275,7 @@ class ClusterViews:
                     queue_settings.priority,
                     running,
                     waiting=unfinished[name] - running,
+                    rate=queue_settings.rate,
                 )
             )
         return views

@@ -8,6 +8,7 @@ import os
 import pwd
 import time
 from collections.abc import AsyncIterator, Callable
+from contextlib import aclosing
 from functools import cache
 from pathlib import Path
 
@@ -39,6 +40,7 @@ from taskd.runner.handlers.pool import HandlerPool
 from taskd.runner.http import DirectCalls, HttpRunner
 from taskd.runner.http_processes import CallsAsTaskUser
 from taskd.runner.output.output import Output
+from taskd.runner.output.retention import Stream
 from taskd.runner.python import PythonRunner
 from taskd.runner.runner import Runner
 from taskd.runner.secrets import Secrets
@@ -227,15 +229,37 @@ class WorkerRunners:
 
     def _handler_problems(self) -> list[Problem]:
         """A worker without handlers still starts a process to look for them. If that fails, nothing is missing."""
-        if self.pool.problems and (self._settings.handlers or _has_installed_handlers()):
-            return [_handler_problem(text) for text in self.pool.problems]
-        return []
+        if not self._has_handlers:
+            return []
+        problems = [_handler_problem(text, "problem with handlers") for text in self.pool.problems]
+        kind = "the old handlers still run" if self.pool.handlers else "no handlers run"
+        return problems + [
+            _handler_problem(text, f"{kind}, because their new code cannot be loaded")
+            for text in self.pool.broken_code
+            if text not in self.pool.problems
+        ]
 
-    def read_output(
+    @property
+    def _has_handlers(self) -> bool:
+        return bool(self._current_settings.handlers) or _has_installed_handlers()
+
+    async def reload_handlers(self) -> None:
+        """Replace the handler processes without interrupting a call."""
+        if self._has_handlers or self.pool.handlers:
+            await self.pool.reload(self._current_settings.handlers, self._current_settings.handler_path)
+
+    async def read_output(
         self, task_id: bytes, attempt: int, stream: str, offset: int, follow: bool
     ) -> AsyncIterator[tuple[int, bytes]]:
         """The output of an attempt: see Output.stream."""
-        return self.output.stream(task_id, attempt, "stderr" if stream == "stderr" else "stdout", offset, follow)
+        name: Stream = "stderr" if stream == "stderr" else "stdout"
+        # Only one of the two knows the attempt.
+        async with aclosing(self.output.stream(task_id, attempt, name, offset, follow)) as parts:
+            async for part in parts:
+                yield part
+        async with aclosing(self.pool.stream_output(task_id, attempt, name, offset, follow=follow)) as parts:
+            async for part in parts:
+                yield part
 
     async def keep_pruning(self) -> None:
         """Delete old output from time to time, until cancelled."""
@@ -267,11 +291,11 @@ def _has_installed_handlers() -> bool:
     return bool(importlib.metadata.entry_points(group=ENTRY_POINTS))
 
 
-def _handler_problem(text: str) -> Problem:
+def _handler_problem(text: str, summary: str) -> Problem:
     """The problem for a handler module. Its error may contain anything, even a password, so it is a private detail."""
     step, _, error = text.partition(": ")
-    advice = "correct it, then restart the worker: systemctl restart taskd@worker"
-    return Problem("handlers", f"problem with handlers: {step}", advice, subject=step, detail=error)
+    advice = "correct it, then run on that machine: taskd reload"
+    return Problem("handlers", f"{summary}: {step}", advice, subject=step, detail=error)
 
 
 def _supervisor_client(context: WorkerContext, settings: WorkerSection, files_max: int) -> SupervisorClient:

@@ -7,45 +7,36 @@ are seldom needed are imported lazily.
 from __future__ import annotations
 
 import os
-import signal
 import time
 from collections.abc import Coroutine
 from typing import TYPE_CHECKING, Any
 
 import msgspec
+from msgspec.structs import replace
 
-from taskd import handler as declaring
-from taskd import hints
-from taskd.core.tasks.spec import RESULT_BYTES_MAX, ErrorInfo, Outcome, Report, encode, error_info
+from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, encode, error_info
 from taskd.handler import Handler, enter, enter_secrets
-from taskd.hints import InvalidParams
-from taskd.json_form import class_name, to_json
+from taskd.json_form import to_json
+from taskd.runner.handlers.hooks import awaited, entered_hooks, fresh_connections, has_hooks
 from taskd.runner.handlers.leftovers import LeftoverProcesses, LeftoverTasks, processes_warning, tasks_warning
 from taskd.runner.handlers.messages import Call
+from taskd.runner.handlers.outcomes import Terminated, UnusableResult, error_of, failure_of, result_json, within_limit
+from taskd.runner.handlers.task_log import TaskLog
 from taskd.runner.output.memory_capture import MemoryCapture
 
 if TYPE_CHECKING:
     import asyncio
 
-FRAMES_MAX = 100  # A traceback keeps only its last frames.
-_OWN_FILES = (__file__, declaring.__file__, hints.__file__)  # These files call the handler's code.
 SPAWN_S_MIN = 50e-6  # A shorter call cannot have started a process, so no-op calls need no check for leftovers.
 
 _decode_list = msgspec.json.Decoder(list[msgspec.Raw]).decode
 _encode_calls = msgspec.json.Encoder().encode
 
 
-class Terminated(BaseException):
-    """Raised inside a handler whose task was cancelled or has timed out."""
-
-    def __str__(self) -> str:
-        return "the handler was told to end while it did this"
-
-
 class CallRunner:
     """The handlers of this process, and the one call that is being made."""
 
-    def __init__(self, handlers: dict[str, Handler], problems: list[str], printed: MemoryCapture) -> None:
+    def __init__(self, handlers: dict[str, Handler], problems: list[str], printed: MemoryCapture, log: TaskLog) -> None:
         self.running = 0  # The number of the current call while handler code runs, otherwise 0.
         self.terminated_call = 0  # The number of the last call that was asked to end while it ran.
         # True: the process must exit, because a call was interrupted or left something running.
@@ -54,6 +45,8 @@ class CallRunner:
         self._handlers = handlers
         self._problems = problems
         self._printed = printed
+        self._log = log
+        self._has_hooks = has_hooks()
         self._runner: asyncio.Runner | None = None
         self._task: asyncio.Task[Any] | None = None
         self._tasks: LeftoverTasks | None = None
@@ -85,20 +78,24 @@ class CallRunner:
         except BaseException as error:  # SystemExit and KeyboardInterrupt also end only this call.
             self.running = 0
             self.must_leave |= self.terminated_call == call.number
-            return self._raised(error)
+            return self._raised(error, handler)
         if self.terminated_call == call.number:  # The handler has caught the exception, and its work is not complete.
-            return self._raised(Terminated())
+            return self._raised(Terminated(), handler)
         try:
-            result = _encode_calls(value) if call.many else to_json(value, "result", is_result=True)
-        except Exception as error:  # Encoding can run code of the returned object.
-            problem = f"the handler returned {class_name(type(value))}, which cannot be sent: {_text_of(error)}"
-            return self._failed(type(error).__name__, problem)
-        if len(result) > RESULT_BYTES_MAX:
-            problem = f"the handler returned {len(result)} bytes of JSON; {RESULT_BYTES_MAX} are allowed"
-            return self._failed("ResultTooLarge", problem)
-        return Outcome.OK if failed is None else Outcome.EXCEPTION, self._report(result=result, error=failed)
+            result = within_limit(_encode_calls(value)) if call.many else result_json(value)
+        except UnusableResult as error:
+            return self._raised(error, handler)
+        warnings = self._end_leftovers(has_failed=failed is not None)
+        report = Report(result=result, error=failed, warnings=warnings, **self._printed.take()._asdict())
+        return Outcome.OK if failed is None else Outcome.EXCEPTION, encode(report)
 
     def _call(self, handler: Handler, params: bytes) -> Any:
+        if not self._has_hooks:
+            return self._call_function(handler, params)
+        with entered_hooks(), fresh_connections():
+            return self._call_function(handler, params)
+
+    def _call_function(self, handler: Handler, params: bytes) -> Any:
         # Binding may run user code, such as `__post_init__` of a dataclass.
         arguments, keywords = handler.parameters.bind(params)
         value = handler.function(*arguments, **keywords)
@@ -121,7 +118,7 @@ class CallRunner:
             except BaseException as error:
                 if self.terminated_call == self.running:
                     raise
-                info = _error_of(error)
+                info = error_of(error)
                 failed = failed or info
                 ended.append((False, info))
         return {"took": time.perf_counter() - began_at, "calls": ended}, failed
@@ -142,10 +139,9 @@ class CallRunner:
 
     # -- How it ended --------------------------------------------------------------------------------------------------
 
-    def _report(self, *, result: bytes = b"", error: ErrorInfo | None = None, signal: int | None = None) -> bytes:
-        warnings = self._end_leftovers(has_failed=error is not None)
-        written = self._printed.take()._asdict()
-        return encode(Report(result=result, error=error, signal=signal, warnings=warnings, **written))
+    def _completed(self, failure: Report) -> bytes:
+        """The encoded report of a failure, with the call's output and warnings."""
+        return encode(replace(failure, warnings=self._end_leftovers(has_failed=True), **self._printed.take()._asdict()))
 
     def _end_leftovers(self, *, has_failed: bool) -> tuple[str, ...]:
         """Clean up what the call left running, and return warnings. Child processes end when this process exits."""
@@ -174,16 +170,16 @@ class CallRunner:
         return (warning,)
 
     def _failed(self, type: str, message: str, *, outcome: Outcome = Outcome.EXCEPTION) -> tuple[Outcome, bytes]:
-        return outcome, self._report(error=error_info(type, message))
+        return outcome, self._completed(Report(error=error_info(type, message)))
 
-    def _raised(self, error: BaseException) -> tuple[Outcome, bytes]:
+    def _raised(self, error: BaseException, handler: Handler) -> tuple[Outcome, bytes]:
+        outcome, report = failure_of(error, handler)
+        self._log.report_failure(report)
         if isinstance(error, Terminated):
             self.must_leave = True
-            return Outcome.SIGNAL, self._report(error=_error_of(error), signal=signal.SIGTERM)
-        info = _error_of(error)
-        if self._has_used_loop:
+        elif self._has_used_loop:
             _release_locals(error)
-        return Outcome.EXCEPTION, self._report(error=info)
+        return outcome, self._completed(report)
 
     def _failed_to_start(self, call: Call) -> tuple[Outcome, bytes]:
         why = "".join(f"; {problem}" for problem in self._problems)
@@ -208,7 +204,7 @@ class CallRunner:
         """Run the coroutine that an async handler has returned, and return its result."""
         loop = self._loop()
         self._has_used_loop = True
-        self._task = loop.create_task(_awaited(value))
+        self._task = loop.create_task(awaited(value))
         try:
             return loop.run_until_complete(self._task)
         finally:
@@ -217,7 +213,7 @@ class CallRunner:
 
     def _loop(self) -> asyncio.AbstractEventLoop:
         if self._runner is None:
-            self._runner = _new_runner()
+            self._runner = new_runner()
             packages = {handler.function.__module__.partition(".")[0] for handler in self._handlers.values()}
             self._tasks = LeftoverTasks(self._runner.get_loop(), packages)
         return self._runner.get_loop()
@@ -225,10 +221,6 @@ class CallRunner:
     def _cancel(self, task: asyncio.Task[Any]) -> None:
         if self._task is task:
             task.cancel()
-
-
-async def _awaited(value: Coroutine[Any, Any, Any]) -> Any:
-    return await value  # Adds a frame of ours, which marks where the handler's traceback starts.
 
 
 class _CallEnvironment:
@@ -264,7 +256,7 @@ class _CallEnvironment:
         return True
 
 
-def _new_runner() -> asyncio.Runner:
+def new_runner() -> asyncio.Runner:
     import asyncio  # noqa: PLC0415  # only for async handlers
 
     try:
@@ -280,33 +272,3 @@ def _release_locals(error: BaseException) -> None:
     import traceback  # noqa: PLC0415
 
     traceback.clear_frames(error.__traceback__)
-
-
-def _error_of(error: BaseException) -> ErrorInfo:
-    traceback = "" if isinstance(error, InvalidParams) else _traceback_of(error)
-    return error_info(type(error).__name__, _text_of(error), traceback)
-
-
-def _traceback_of(error: BaseException) -> str:
-    """The traceback from the handler's first frame on.
-
-    Frames up to our last frame, such as the event loop's, are cut.
-    """
-    import traceback  # noqa: PLC0415
-
-    frames = frame = error.__traceback__
-    while frame is not None:
-        if frame.tb_frame.f_code.co_filename in _OWN_FILES:
-            frames = frame.tb_next
-        frame = frame.tb_next
-    try:
-        return "".join(traceback.format_exception(type(error), error, frames, limit=-FRAMES_MAX))
-    except Exception:  # The user's exception cannot be formatted.
-        return ""
-
-
-def _text_of(error: BaseException) -> str:
-    try:
-        return str(error)
-    except Exception:
-        return "(the error cannot be shown)"

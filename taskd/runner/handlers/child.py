@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import signal
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Protocol
 
 import msgspec
@@ -20,6 +20,8 @@ from taskd.runner.handlers.messages import (
     PACKET_BYTES_MAX,
     Call,
     Done,
+    Logged,
+    Printed,
     ProgressReported,
     Ready,
     RecycleRequested,
@@ -34,9 +36,15 @@ from taskd.runner.handlers.messages import (
     encode,
 )
 from taskd.runner.handlers.spawn import Spawned
+from taskd.runner.handlers.worker_log import HandlerLog
 from taskd.runner.output.memory_capture import WrittenOutput, read_written
+from taskd.runner.output.output import read_chunk
+from taskd.runner.output.retention import Stream
 from taskd.runner.supervisor_client import SupervisorClient
 from taskd.supervisor.messages import ProcessBegan, ProcessEnded
+
+# Reads the output of one call from an offset on. Returns the offset and the data, or None after the end of the call.
+OutputReader = Callable[[int], tuple[int, bytes] | None]
 
 FRAME_CALLS_BYTES = 256 << 10  # Larger batches of calls are split into frames, so that the first call can start early.
 LEAVE_S_MAX = 5.0  # Time for exit hooks of handlers, when a process is no longer needed.
@@ -69,6 +77,9 @@ class ChildOwner(Protocol):
     def on_progress_reported(self, child: Child, message: ProgressReported) -> None:
         """A call reports progress."""
 
+    def on_printed(self, child: Child, message: Printed) -> None:
+        """A concurrent call has written to a stream."""
+
     def on_exit(self, child: Child) -> None:
         """The process and its descendants have ended. `child.outstanding` has the unfinished calls."""
 
@@ -77,7 +88,14 @@ class Child:
     """A handler process that was started."""
 
     def __init__(
-        self, owner: ChildOwner, supervisor: SupervisorClient, environment: Mapping[str, str], mark: str, setup: Setup
+        self,
+        owner: ChildOwner,
+        supervisor: SupervisorClient,
+        environment: Mapping[str, str],
+        mark: str,
+        setup: Setup,
+        *,
+        log: HandlerLog,
     ) -> None:
         """`mark` is the name by which the supervisor knows the process. Raises OSError."""
         self.outstanding: dict[int, Begin] = {}  # by call number, in the order sent; the first call is running
@@ -97,6 +115,7 @@ class Child:
         self.started_at = time.monotonic()
         self.setup = setup
         self._owner = owner
+        self._log = log
         self._loop = asyncio.get_running_loop()
         self._last = 0  # the number of the last call that was sent to the process
         self._memory_checked_at = 0.0  # monotonic
@@ -113,6 +132,11 @@ class Child:
         """The exit code, or the negative signal number."""
         code = self.report.exit_code
         return code if code is not None else -(self.report.signal or signal.SIGKILL)
+
+    @property
+    def next_number(self) -> int:
+        """The number that the next call gets."""
+        return self._last + 1
 
     @property
     def takes_calls(self) -> bool:
@@ -143,6 +167,7 @@ class Child:
                 spec.entry,
                 spec.many,
                 memory_bytes,
+                spec.labels,
             )
             calls.append(call)
             size += len(spec.params)
@@ -186,6 +211,17 @@ class Child:
         """The output of the call that started last."""
         return read_written(self._process.stdout_fd, self._process.stderr_fd, *self.page.output_from)
 
+    def read_output(self, number: int, stream: Stream, offset: int) -> tuple[int, bytes] | None:
+        """The next output of a call from `offset` on, and its offset. None unless this call is running."""
+        if number not in self.outstanding or self.page.begun != number:
+            return None
+        is_stdout = stream == "stdout"
+        descriptor = self._process.stdout_fd if is_stdout else self._process.stderr_fd
+        first = self.page.output_from[0 if is_stdout else 1]
+        start, data = read_chunk(descriptor, first + offset)
+        # The data may belong to a later call if this one has just ended.
+        return (start - first, data) if self.page.begun == number else None
+
     def _send_control(self, message: ToProcess) -> None:
         with contextlib.suppress(OSError):  # The process does not read, or it is dead and the supervisor reports that.
             self._control.send(encode(message))
@@ -228,6 +264,10 @@ class Child:
         elif isinstance(message, RecycleRequested):
             self.wants_recycling = True
             self._owner.on_recycle_requested(self, message.is_urgent)
+        elif isinstance(message, Logged):
+            self._log.write(message)
+        elif isinstance(message, Printed):
+            self._owner.on_printed(self, message)
         else:
             self._owner.on_progress_reported(self, message)
         return True

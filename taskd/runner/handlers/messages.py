@@ -10,6 +10,8 @@ The calls of a process are numbered from 1, and start in that order.
 
 from __future__ import annotations
 
+from typing import Literal
+
 import msgspec
 from msgspec import Struct
 
@@ -18,7 +20,7 @@ from taskd.handler import Current
 from taskd.protocol.messages import AttemptKey, AttemptProgress, HandlerInfo
 from taskd.supervisor.task_files import INPUTS_VARIABLE
 
-PACKET_BYTES_MAX = 4096  # Size limit of one message on the control socket.
+PACKET_BYTES_MAX = 96 << 10  # Size limit of one message on the control socket.
 
 
 class Setup(Struct, array_like=True, frozen=True):
@@ -30,6 +32,7 @@ class Setup(Struct, array_like=True, frozen=True):
     calls_max: int
     memory_bytes_max: int  # 0: no limit
     start_share_max: float  # `calls_max` applies only once the start-up took at most this share of the process's life.
+    is_concurrent: bool = False  # True: the process makes all its calls at the same time (concurrent_process.py).
 
 
 class Ready(Struct, array_like=True, frozen=True):
@@ -38,6 +41,7 @@ class Ready(Struct, array_like=True, frozen=True):
     handlers: tuple[HandlerInfo, ...]
     problems: tuple[str, ...]
     pid: int
+    has_failed_steps: bool = False  # whether one of the problems is a step of loading that has failed
 
 
 class Call(Struct, array_like=True, frozen=True, gc=False):
@@ -53,12 +57,15 @@ class Call(Struct, array_like=True, frozen=True, gc=False):
     entry: Entry | None = None
     many: bool = False  # True: `params` is a list with the params of several calls.
     memory_bytes: int = 0  # The memory limit of the call. 0: no limit
+    labels: dict[str, str] = {}
 
     def current(self) -> Current:
         """The information about this call that the handler can read."""
         index, item = (self.entry.number, self.entry.item) if self.entry is not None else (None, "")
         inputs_file = self.env.get(INPUTS_VARIABLE, "")
-        return Current(self.key.task_text, self.key.number, self.key.fence, index, item, inputs_file)
+        return Current(
+            self.key.task_text, self.key.number, self.key.fence, index, item, inputs_file, self.type, self.labels
+        )
 
 
 class Done(Struct, array_like=True, frozen=True, gc=False):
@@ -113,8 +120,28 @@ class ProgressReported(Control, frozen=True, tag="advanced"):
     progress: AttemptProgress
 
 
+class Logged(Control, frozen=True):
+    """A record for the worker's log. `task_id` and `handler` are empty outside of calls. Without a `logger`, the record
+    is the error of a call that has failed."""
+
+    level: int
+    logger: str
+    text: str
+    task_id: str
+    handler: str
+
+
+class Printed(Control, frozen=True):
+    """A concurrent call has written to a stream. `size` counts all its bytes so far, and `data` are the last ones."""
+
+    number: int
+    stream: Literal["stdout", "stderr"]
+    size: int
+    data: bytes
+
+
 ToProcess = TakeBack | Terminate
-ToPool = Taken | RecycleRequested | ProgressReported
+ToPool = Taken | RecycleRequested | ProgressReported | Logged | Printed
 
 encode = msgspec.msgpack.Encoder().encode
 decode_setup = msgspec.msgpack.Decoder(Setup).decode

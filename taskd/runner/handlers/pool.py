@@ -12,6 +12,8 @@ The outcome of a call whose handler misbehaves:
 - It exceeds its `--memory`: `oom`.
 - It does not end: TERM interrupts or cancels the call, and then the process exits. KILL ends the process at once.
 - It leaves something running: see leftovers.py.
+
+Calls of handlers with a `concurrency` have processes of their own: see concurrent_calls.py.
 """
 
 from __future__ import annotations
@@ -20,8 +22,11 @@ import asyncio
 import logging
 import signal
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
+from functools import partial
 from heapq import heapify, heapreplace
+
+from msgspec.structs import replace
 
 from taskd.core.effects import Begin
 from taskd.core.tasks.spec import Outcome, Report, error_info
@@ -32,12 +37,17 @@ from taskd.runner.base import (
     OnProgress,
     WorkerContext,
     ended,
+    handler_environment,
     not_started,
     say,
 )
-from taskd.runner.handlers.child import Child, memory_limit
-from taskd.runner.handlers.messages import Done, ProgressReported, Ready, Setup
+from taskd.runner.handlers.child import Child, ChildOwner, OutputReader, memory_limit
+from taskd.runner.handlers.concurrent_calls import ConcurrentCalls
+from taskd.runner.handlers.messages import Done, Printed, ProgressReported, Ready, Setup
 from taskd.runner.handlers.process_manager import ProcessManager, end_of, status_words
+from taskd.runner.handlers.worker_log import HandlerLog
+from taskd.runner.output.output import POLL_S_MAX
+from taskd.runner.output.retention import Stream
 from taskd.runner.supervisor_client import SupervisorClient
 from taskd.supervisor.machine_check import MACHINE_ERROR
 from taskd.supervisor.shim import out_of_memory
@@ -78,7 +88,12 @@ class HandlerPool:
         self._ends = EndBuffer(on_progress)
         self._supervisor = supervisor
         setup = Setup(tuple(modules), tuple(path), (), calls_max, memory_max, start_share_max)
-        self._process_manager = ProcessManager(self._start_child, setup, processes)
+        self._process_manager = ProcessManager(partial(self._start_child, self), setup, processes)
+        self._concurrent = ConcurrentCalls(self._start_child, setup, on_progress, self._ends, self._end_hopeless)
+        self._log = HandlerLog()
+        self._loading = asyncio.Lock()
+        self._on_handlers_changed: Callable[[], object] = lambda: None
+        self._offered: tuple[HandlerInfo, ...] = ()
         self._children_started = 0
         self._waiting: list[Begin] = []  # calls that wait until a process is ready
         # Calls that were sent to a process and have to end. The value is True if the call is to be killed.
@@ -91,27 +106,38 @@ class HandlerPool:
     @property
     def handlers(self) -> tuple[HandlerInfo, ...]:
         """The handlers that the processes can run."""
-        return self._process_manager.handlers
+        return self._offered
 
     @property
     def problems(self) -> tuple[str, ...]:
         """What could not be loaded, and why. These problems are also logged."""
         return tuple(self._process_manager.problems)
 
+    @property
+    def broken_code(self) -> tuple[str, ...]:
+        """Why the modules on disk cannot be used, although earlier ones were loaded."""
+        return tuple(self._process_manager.broken_code or self._concurrent.processes.broken_code)
+
     async def open(self) -> None:
         """Get ready to load. Raises OSError."""
         self._loop = asyncio.get_running_loop()
-        self._environment = {"TASKD_SOCKET": self._context.socket}
+        self._environment = handler_environment() | {"TASKD_SOCKET": self._context.socket}
 
     async def load(self, on_loaded: Callable[[], object]) -> None:
         """Load the modules in handler processes. Modules that cannot be loaded are skipped and logged.
 
-        `on_loaded` is called when handlers are available, and again when slow modules have added more.
+        From now on, `on_loaded` is called whenever `handlers` has changed.
         """
+        self._on_handlers_changed = on_loaded
+        async with self._loading:
+            await self._load()
+        self._is_loading = False
+        self._end_hopeless()
+
+    async def _load(self) -> None:
         is_complete = False
         for step_s in (LOAD_S_FIRST, LOAD_S_MAX):
             known = self.problems
-            offered = self.handlers
             try:
                 is_complete = await self._process_manager.load(step_s)
             except OSError as error:
@@ -119,24 +145,55 @@ class HandlerPool:
             for problem in self.problems:
                 if problem not in known:
                     say(logging.ERROR, "handlers are missing", reason=problem)
-            if self.handlers != offered:
-                on_loaded()
+            if self._process_manager.handlers != self._offered:
+                self._use_loaded()
             if is_complete:
-                break
-        self._is_loading = False
-        self._end_hopeless()
+                return
+
+    async def reload(self, modules: Sequence[str], path: Sequence[str]) -> None:
+        """Load the modules again, in new processes. Calls that have started finish in the old processes.
+
+        If the new code cannot be loaded, the old processes stay, and `broken_code` says why.
+        """
+        async with self._loading:
+            setup = replace(self._process_manager.setup, modules=tuple(modules), path=tuple(path), skipped=())
+            if await self._process_manager.reload(setup, LOAD_S_MAX):
+                self._use_loaded()
+                if self.handlers:
+                    say(logging.INFO, "handlers reloaded", handlers=len(self.handlers))
+            for problem in self.problems:
+                say(logging.ERROR, "handlers are missing", reason=problem)
+            for problem in self.broken_code:
+                say(logging.ERROR, "the new code of handlers cannot be loaded; the old code stays", reason=problem)
+
+    def _use_loaded(self) -> None:
+        manager = self._process_manager
+        waiting = self._concurrent.use(manager.setup, manager.handlers)
+        self._update_offer()
+        if waiting:
+            self.start(waiting)
+
+    def _update_offer(self) -> None:
+        """Offer only handlers that a process can run, so that the others' tasks wait for a correction of the code."""
+        handlers = self._process_manager.handlers
+        if self._process_manager.lacks_code or self._concurrent.processes.lacks_code:
+            lacks_all = self._process_manager.lacks_code
+            handlers = () if lacks_all else tuple(info for info in handlers if info.concurrency == 1)
+        if handlers != self._offered:
+            self._offered = handlers
+            self._on_handlers_changed()
 
     def stop_starting(self) -> None:
         """Give back all calls that have not started, now and later. Running calls continue."""
         self._is_stopping = True
-        self._start_waiting()
+        self.give_back()
         for child in self._process_manager.children:
             if child.outstanding:
                 child.take_back()
 
     def give_back(self) -> None:
         """Give back the calls that wait for a process to start."""
-        waiting = self._waiting
+        waiting = self._waiting + self._concurrent.take_waiting()
         self._waiting = []
         for begin in waiting:
             self._end_unstarted(begin)
@@ -144,13 +201,15 @@ class HandlerPool:
     def try_again(self) -> None:
         """Start the missing processes now, because the machine works again."""
         self._process_manager.try_again()
+        self._concurrent.processes.try_again()
 
     async def close(self) -> None:
         """Kill the calls that still run, report their ends, and release all resources."""
         self._is_closing = True
         self.stop_starting()
-        await self._process_manager.close()
-        for child in self._process_manager.children:  # These processes were killed, but the kernel has not ended them.
+        await asyncio.gather(self._process_manager.close(), self._concurrent.processes.close())
+        # These processes were killed, but the kernel has not ended them.
+        for child in (*self._process_manager.children, *self._concurrent.processes.children):
             for begin in child.outstanding.values():
                 problem = error_info("Unkillable", f"process {child.pid} was killed and does not end")
                 self._ends.add(ended(begin.key, Outcome.SIGNAL, Report(signal=signal.SIGKILL, error=problem)))
@@ -166,6 +225,8 @@ class HandlerPool:
             for begin in begins:
                 self._end_unstarted(begin)
             return
+        if self._concurrent.types:
+            begins = self._start_concurrent(begins)
         children = [child for child in self._process_manager.children if child.takes_calls]
         if not children:
             self._waiting += begins
@@ -187,6 +248,39 @@ class HandlerPool:
             if batch:
                 child.send(batch)
 
+    def _start_concurrent(self, begins: list[Begin]) -> list[Begin]:
+        """Start the calls that can share a process, and return the others."""
+        self._concurrent.start([begin for begin in begins if self._concurrent.takes(begin.spec)])
+        return [begin for begin in begins if not self._concurrent.takes(begin.spec)]
+
+    async def stream_output(
+        self, task_id: bytes, attempt: int, stream: Stream, offset: int, *, follow: bool
+    ) -> AsyncGenerator[tuple[int, bytes], None]:
+        """The output of a running call, in the form of `Output.stream`. There are no pairs for any other attempt."""
+        read = self._find_output(task_id, attempt, stream) or self._concurrent.find_output(task_id, attempt, stream)
+        if read is None:
+            return
+        if offset < 0:
+            offset = max(0, _size_of(read) + offset)
+        yield offset, b""
+        while (found := read(offset)) is not None:
+            start, data = found
+            if data:
+                yield start, data
+                offset = start + len(data)
+            elif follow:
+                await asyncio.sleep(POLL_S_MAX)
+            else:
+                return
+
+    def _find_output(self, task_id: bytes, attempt: int, stream: Stream) -> OutputReader | None:
+        for child in self._process_manager.children:
+            number = child.page.begun
+            begin = child.outstanding.get(number)
+            if begin is not None and (begin.key.task_id, begin.key.number) == (task_id, attempt):
+                return partial(child.read_output, number, stream)
+        return None
+
     def terminate(self, key: AttemptKey) -> None:
         """Interrupt a call. A queued call is dropped."""
         self._interrupt(key, by_force=False)
@@ -196,6 +290,7 @@ class HandlerPool:
         self._interrupt(key, by_force=True)
 
     def _interrupt(self, key: AttemptKey, *, by_force: bool) -> None:
+        self._concurrent.interrupt(key, by_force=by_force)
         for child in self._process_manager.children:
             for number, begin in child.outstanding.items():
                 if begin.key == key:
@@ -248,9 +343,8 @@ class HandlerPool:
     def on_ready(self, child: Child, ready: Ready) -> None:
         """A process can be given calls."""
         self._process_manager.on_ready(child, ready)
-        if not child.is_leaving and {info.type for info in ready.handlers} != {info.type for info in self.handlers}:
-            why = "; ".join(ready.problems) or "modules have changed: restart the worker"
-            say(logging.WARNING, "a new handler process has different handlers", reason=why)
+        if not self._loading.locked():
+            self._end_hopeless()
         self._start_waiting()
 
     def on_taken(self, child: Child, begins: list[Begin]) -> None:
@@ -268,6 +362,9 @@ class HandlerPool:
         begin = child.outstanding.get(child.page.begun)
         if begin is not None and begin.key.fence == message.fence:
             self._on_progress([AttemptStarted(begin.key, child.page.started_s, message.progress)], [])
+
+    def on_printed(self, child: Child, message: Printed) -> None:
+        """Only concurrent processes send this."""
 
     def on_exit(self, child: Child) -> None:
         """A process is gone. Its current call ends, and its queued calls go to other processes."""
@@ -314,8 +411,16 @@ class HandlerPool:
         self._ends.add(ended(begin.key, Outcome.PREEMPTED, Report()))
 
     def _end_hopeless(self) -> None:
-        """Fail the waiting calls if no process can be started for them."""
-        if not self.handlers:
+        """Fail the waiting calls if no process can be started for them, or give them back if the code is broken."""
+        if not self._is_loading:
+            self._update_offer()
+        if self._process_manager.lacks_code or self._concurrent.processes.lacks_code:
+            self.give_back()
+            return
+        if self._concurrent.processes.is_hopeless:
+            for begin in self._concurrent.take_waiting():
+                self._ends.add(not_started(begin.key, error_info("NoHandler", self._concurrent.processes.last_failure)))
+        if not self._process_manager.handlers:
             if self._is_loading:
                 return
             why = "this worker has no handlers"
@@ -364,7 +469,14 @@ class HandlerPool:
         if started:
             self._on_progress(started, [])
 
-    def _start_child(self, setup: Setup) -> Child:
+    def _start_child(self, owner: ChildOwner, setup: Setup) -> Child:
         self._children_started += 1
         mark = f"{self._context.worker}.{self._children_started}"
-        return Child(self, self._supervisor, self._environment, mark, setup)
+        return Child(owner, self._supervisor, self._environment, mark, setup, log=self._log)
+
+
+def _size_of(read: OutputReader) -> int:
+    size = 0
+    while (found := read(size)) is not None and found[1]:
+        size = found[0] + len(found[1])
+    return size

@@ -10,15 +10,13 @@ short, and otherwise by the watcher. Until then they are safe in the shared page
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import faulthandler
-import gc
+import logging
 import os
 import select
 import signal
 import socket
-import sys
 import threading
 import time
 from collections import deque
@@ -28,16 +26,17 @@ from typing import NoReturn
 
 from taskd import linux
 from taskd.core.tasks.spec import encodable
-from taskd.handler import load, take_progress
+from taskd.handler import progress_reports, take_progress
 from taskd.ipc.frames import READ_BYTES, framed, take_frames
-from taskd.protocol.messages import AttemptProgress, HandlerInfo
-from taskd.runner.handlers.calls import CallRunner, Terminated
-from taskd.runner.handlers.leftovers import terminate_descendants
+from taskd.protocol.messages import AttemptProgress
+from taskd.runner.handlers.calls import CallRunner
+from taskd.runner.handlers.loading import described, load_application
 from taskd.runner.handlers.messages import (
     PACKET_BYTES_MAX,
     Call,
     Control,
     Done,
+    Logged,
     ProgressReported,
     Ready,
     RecycleRequested,
@@ -49,7 +48,9 @@ from taskd.runner.handlers.messages import (
     decode_to_process,
     encode,
 )
+from taskd.runner.handlers.outcomes import Terminated
 from taskd.runner.handlers.shared_memory import SharedPage
+from taskd.runner.handlers.task_log import TaskLog
 from taskd.runner.output.memory_capture import MemoryCapture
 
 FLUSH_S = 0.002  # Interval between batches of results. Waking the daemon costs as much as ten short calls.
@@ -90,18 +91,13 @@ class HandlerProcess:
         self._is_leaving = False  # True: the last result is not sent, and the pool reads it from the shared page.
         self._terminated = 0  # The number of the call that TERM is meant for.
 
-    def run(self) -> None:
+    def run(self, setup: Setup) -> None:
         """Serve until the pool closes the stream. Raises SystemExit if this process has to be replaced."""
-        bodies = self._read_frames()
-        for body in bodies:
-            self._prepare(decode_setup(body))
-            break
-        else:
-            return
+        self._prepare(setup)
         threading.Thread(target=self._watch, name="taskd-watcher", daemon=True).start()
         os.register_at_fork(after_in_child=self._on_fork)
         signal.signal(signal.SIGTERM, self._on_term)
-        for body in bodies:
+        for body in self._read_frames():
             self._take_in(decode_calls(body))
             self._is_busy = True
             if self._watcher_sleeps:
@@ -113,16 +109,13 @@ class HandlerProcess:
         self._caller.close()
 
     def _prepare(self, setup: Setup) -> None:
-        sys.path[:0] = setup.path
-        # Hooks run in reverse order, so this hook runs after the hooks that stop helper processes gracefully.
-        atexit.register(terminate_descendants)
-        loaded, problems = load(setup.modules, setup.skipped, self._page.enter)
+        loaded, problems = load_application(setup, self._page.enter)
+        has_failed_steps = bool(problems)
         self._printed = MemoryCapture()
-        self._caller = CallRunner(loaded, problems, self._printed)
+        log = TaskLog(self._send_record)
+        logging.getLogger().addHandler(log)
+        self._caller = CallRunner(loaded, problems, self._printed, log)
         self._printed.take()  # What modules printed while they were loaded belongs to no call.
-        # The loaded objects live as long as the process, so the garbage collector can skip them.
-        gc.collect()
-        gc.freeze()
         started_s = time.monotonic() - self._began_at
         self._calls_made = 0
         self._calls_max = setup.calls_max
@@ -141,18 +134,8 @@ class HandlerProcess:
                 f" {setup.memory_bytes_max}: they are replaced when they take twice as much as in the beginning"
             )
         self._page.enter("")
-        handlers = tuple(
-            HandlerInfo(
-                handler.type,
-                handler.parameters.schema,
-                encodable(handler.summary),
-                encodable(handler.version),
-                handler.retries,
-                timeout_s=handler.timeout_s,
-            )
-            for _, handler in sorted(loaded.items())
-        )
-        self._stream.sendall(framed(encode(Ready(handlers, tuple(map(encodable, problems)), os.getpid()))))
+        ready = Ready(described(loaded), tuple(map(encodable, problems)), os.getpid(), has_failed_steps)
+        self._stream.sendall(framed(encode(ready)))
 
     # -- Calls ---------------------------------------------------------------------------------------------------------
 
@@ -201,6 +184,8 @@ class HandlerProcess:
                 self._leave(done)
             self._keep(done)
             self._calls_made += 1
+            if progress_reports:
+                progress_reports.clear()
             if ended_s - self._flushed_s > FLUSH_S or ended_s < self._flushed_s:
                 self._flush(ended_s)
 
@@ -270,6 +255,10 @@ class HandlerProcess:
         except OSError:
             os._exit(0)  # The pool is gone.
 
+    def _send_record(self, record: Logged) -> None:
+        with contextlib.suppress(OSError):  # A forked child has no socket, and exit hooks may log after the pool's end.
+            self._control.send(encode(record))
+
     # -- Signals, forks ------------------------------------------------------------------------------------------------
 
     def _on_term(self, number: int, frame: FrameType | None) -> None:
@@ -328,9 +317,8 @@ class HandlerProcess:
         if tick % TICKS_PRINTED == 0:
             self._printed.bound()
         if tick % TICKS_PROGRESS == 0:
-            with contextlib.suppress(IndexError):
-                fence, fraction, text = take_progress()
-                self._send_control(ProgressReported(fence, AttemptProgress.bounded(fraction, text)))
+            for fence, report in take_progress():
+                self._send_control(ProgressReported(fence, AttemptProgress.bounded(*report)))
 
     def _handle_control(self) -> bool:
         """Handle one message from the pool. Returns False if the pool is gone."""
@@ -379,6 +367,22 @@ class HandlerProcess:
             time.sleep(TICK_S)  # The call is about to start, or was the last to end.
 
 
+def _serve(stream: socket.socket, control: socket.socket, page: SharedPage) -> None:
+    # The pool sends nothing else before Ready, so exactly one frame is read here.
+    received = bytearray()
+    while not (frames := list(take_frames(received))):
+        if not (data := stream.recv(READ_BYTES)):
+            return
+        received += data
+    setup = decode_setup(frames[0])
+    if setup.is_concurrent:
+        from taskd.runner.handlers.concurrent_process import serve_concurrently  # noqa: PLC0415  # It imports asyncio.
+
+        serve_concurrently(stream, control, page, setup)
+    else:
+        HandlerProcess(stream, control, page).run(setup)
+
+
 def main(arguments: list[str]) -> None:
     """The program. Its arguments are the descriptors of the stream, the control socket and the page."""
     stream_fd, control_fd, page_fd = map(int, arguments)
@@ -388,8 +392,10 @@ def main(arguments: list[str]) -> None:
     faulthandler.enable(all_threads=False)  # A crash in C code leaves a traceback among what the call has printed.
     page = SharedPage(page_fd)
     os.close(page_fd)
+    stream = socket.socket(fileno=stream_fd)
+    control = socket.socket(fileno=control_fd)
     try:
-        HandlerProcess(socket.socket(fileno=stream_fd), socket.socket(fileno=control_fd), page).run()
+        _serve(stream, control, page)
     except BaseException:
         # Python would wait for threads and atexit hooks for ever. This signal also ends C code that holds the GIL.
         signal.signal(signal.SIGALRM, signal.SIG_DFL)

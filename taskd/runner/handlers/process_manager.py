@@ -36,10 +36,13 @@ class ProcessManager:
         self._too_slow: set[str] = set()  # the problems that a longer time limit may solve
         self.last_failure = ""  # why the last start failed
         self.is_machine_at_fault = False  # whether the machine caused that failure
+        # Why the modules on disk cannot replace those that the processes have loaded. Empty if they can.
+        self.broken_code: list[str] = []
+        self.setup = setup
         self._start_child = start_child
-        self._setup = setup
         self._broken: tuple[str, ...] = ()  # steps of loading that end the process
         self._loader: Child | None = None  # the process that finds out which handlers exist
+        self._is_reloading = False  # True after the first reload
         self._count = count
         self._failures = 0  # failed starts in a row
         self._is_filling = False  # Whether missing processes are started. False before loading and after `close`.
@@ -49,7 +52,12 @@ class ProcessManager:
     @property
     def is_hopeless(self) -> bool:
         """Whether no process takes calls, and starting one has failed again and again."""
-        return self._failures >= FAILURES_MAX and not any(child.is_ready for child in self.children)
+        return self._failures >= FAILURES_MAX and not any(child.takes_calls for child in self.children)
+
+    @property
+    def lacks_code(self) -> bool:
+        """Whether no process takes calls, and new ones cannot import the handlers."""
+        return bool(self.broken_code) and not any(child.takes_calls for child in self.children)
 
     # -- Opening and closing -------------------------------------------------------------------------------------------
 
@@ -65,7 +73,7 @@ class ProcessManager:
         self.problems = [problem for problem in self.problems if problem not in self._too_slow]
         while True:
             skipped = (*self._broken, *slow)
-            self._loader = child = self._start_child(msgspec.structs.replace(self._setup, skipped=skipped))
+            self._loader = child = self._start_child(msgspec.structs.replace(self.setup, skipped=skipped))
             self.children.append(child)
             is_in_time = await self._settles(child, step_s)
             if self._loader is None:  # The loader is ready.
@@ -87,11 +95,47 @@ class ProcessManager:
                 self._broken += (step,)
             else:
                 slow += (step,)
-            if self._is_filling and {*self._broken, *slow} == {*self._setup.skipped}:
+            if self._is_filling and {*self._broken, *slow} == {*self.setup.skipped}:
                 break  # The running processes already skip exactly these steps.
         if not self.handlers:
             await self.close()  # Without handlers, processes would only waste memory.
         return is_in_time and not slow
+
+    async def reload(self, setup: Setup, step_s: float) -> bool:
+        """Load the modules again in a new process, and let that replace the others when their calls have ended.
+
+        Returns False, and sets `broken_code`, if the new process has problems that the old ones do not have.
+        """
+        self._loop = asyncio.get_running_loop()
+        self._is_reloading = True
+        try:
+            self._loader = child = self._start_child(setup)
+        except OSError as error:
+            self.broken_code = [f"handler processes cannot be started: {error}"]
+            return False
+        self.children.append(child)
+        is_in_time = await self._settles(child, step_s)
+        if self._loader is not None:
+            child.kill()
+            await self._wait_until(CLOSE_S_MAX, lambda: child not in self.children)
+            self._loader = None
+            how = f"has taken its process down: {end_of(child)}" if is_in_time else f"took more than {step_s:g} s"
+            self.broken_code = [f"{child.step or 'the start of handler processes'} {how}"]
+        if not self.handlers:
+            await self.close()
+        return not self.broken_code
+
+    def replace_all(self, setup: Setup, handlers: tuple[HandlerInfo, ...], *, count: int) -> None:
+        """Keep `count` new processes from now on. Another manager has loaded the modules, and found the `handlers`."""
+        self._loop = asyncio.get_running_loop()
+        self.handlers = handlers
+        self.broken_code = []
+        self._count = count
+        self._replace_others(setup, None)
+
+    def keep_at_least(self, count: int) -> None:
+        self._count = max(self._count, count)
+        self._fill()
 
     async def close(self) -> None:
         """Let idle processes exit, and kill the others. Returns when all are gone, or after a time limit."""
@@ -139,25 +183,52 @@ class ProcessManager:
         self._changed.set()
         if child is self._loader:
             self._loader = None
-            self.handlers = ready.handlers
-            self.problems += [problem for problem in ready.problems if problem not in self.problems]
-            if self.handlers:
-                self._replace_others(child)
+            self._on_loaded(child, ready)
+            return
+        if child.is_leaving:
+            return
+        if not {info.type for info in self.handlers} <= {info.type for info in ready.handlers}:
+            # The modules have changed on disk. The process's exit counts as a failed start, so it is tried again later.
+            self.broken_code = list(ready.problems) or ["the modules have lost a handler: reload the worker"]
+            child.leave()
             return
         able = [other for other in self.children if other.takes_calls]
         replaced = next((other for other in able if other.wants_recycling), None)
         if replaced is not None and len(able) > self._count:
             replaced.leave()
+        if len(able) == 1:
+            self.broken_code = []  # No process with older code is left.
 
-    def _replace_others(self, child: Child) -> None:
-        """Replace all other processes with processes that have the setup of `child`."""
-        self._setup = child.setup
+    def _on_loaded(self, child: Child, ready: Ready) -> None:
+        if not self._is_reloading:
+            self.problems += [problem for problem in ready.problems if problem not in self.problems]
+        elif self._is_worse(ready):
+            self.broken_code = list(ready.problems)
+            child.is_proved = True
+            child.leave()
+            return
+        else:
+            self.problems = list(ready.problems)
+            self.broken_code = []
+        self.handlers = ready.handlers
+        if self.handlers:
+            self._replace_others(child.setup, child)
+
+    def _is_worse(self, ready: Ready) -> bool:
+        """Whether a step of loading has failed that works in the present processes."""
+        steps = {problem.partition(": ")[0] for problem in ready.problems}
+        is_new = steps - {problem.partition(": ")[0] for problem in self.problems}
+        return bool(self.handlers) and ready.has_failed_steps and bool(is_new)
+
+    def _replace_others(self, setup: Setup, child: Child | None) -> None:
+        """Replace all processes but `child` with processes that have this setup."""
+        self.setup = setup
         for other in self.children:
             if other is not child:
                 other.is_proved = True  # We end this process, so its exit is not a failed start.
                 other.leave()
         self._is_filling = True
-        self._fill()
+        self.try_again()
 
     def on_recycle_requested(self, child: Child, is_urgent: bool) -> None:
         """Start a replacement. The old process works until the new process is ready, unless `is_urgent` is set."""
@@ -172,7 +243,7 @@ class ProcessManager:
         self._changed.set()
         if not self._is_filling or child is self._loader:
             return
-        if child.is_proved or time.monotonic() - child.started_at > PROVED_S:
+        if child.is_proved or (time.monotonic() - child.started_at > PROVED_S and not self.broken_code):
             self._failures = 0
             self._fill()
         else:
@@ -195,7 +266,7 @@ class ProcessManager:
         if len(staying) >= self._count + successors:
             return
         try:
-            self.children.append(self._start_child(self._setup))
+            self.children.append(self._start_child(self.setup))
         except OSError as error:
             self._fail(f"handler processes cannot be started: {error}", is_machine_at_fault=True)
         else:

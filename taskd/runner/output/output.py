@@ -7,7 +7,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncGenerator, Collection
 from pathlib import Path
 
 from taskd.protocol.messages import AttemptKey
@@ -69,7 +69,7 @@ class Output:
 
     async def stream(
         self, task_id: bytes, number: int, stream: Stream, offset: int = 0, follow: bool = False
-    ) -> AsyncIterator[tuple[int, bytes]]:
+    ) -> AsyncGenerator[tuple[int, bytes], None]:
         """The output from `offset` on, as pairs of an offset and at most 64 KiB. The offsets skip what was dropped.
 
         An `offset` below 0 counts from the end so far. The first pair is empty, and has that offset counted from the
@@ -90,7 +90,7 @@ class Output:
             wait_s = POLL_S_MIN
             while True:
                 has_ended = capture is None or capture.ended.is_set()
-                start, data = _read(descriptor, offset)
+                start, data = read_chunk(descriptor, offset)
                 if data:
                     yield start, data
                     offset = start + len(data)
@@ -105,7 +105,7 @@ class Output:
             os.close(descriptor)
 
 
-def _read(descriptor: int, offset: int) -> tuple[int, bytes]:
+def read_chunk(descriptor: int, offset: int) -> tuple[int, bytes]:
     """The next chunk that was not dropped, and its offset."""
     while True:
         size = os.fstat(descriptor).st_size

@@ -391,5 +391,5 @@ def identity() -> dict[str, Any]:
     status = dict(line.split(":\t", 1) for line in Path("/proc/self/status").read_text().splitlines() if ":\t" in line)
     return {
         "pid": os.getpid(), "uid": os.getuid(), "gid": os.getgid(), "capabilities": int(status["CapEff"], 16),
-        "directory": os.getcwd(), "temporary": tempfile.gettempdir(), "mode": os.stat(".").st_mode & 0o777,
+        "temporary": tempfile.gettempdir(), "mode": os.stat(tempfile.gettempdir()).st_mode & 0o777,
     }  # fmt: skip

@@ -1,0 +1,59 @@
+"""The clients that `function.submit` and `function.asubmit` use: one for the process, and one for each event loop."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import AsyncGenerator
+from functools import cache
+from typing import TYPE_CHECKING
+
+from taskd.client.client import Client
+
+if TYPE_CHECKING:
+    import asyncio
+
+    from taskd.client.async_client import AsyncClient
+
+RETRY_TIMEOUT_S = (
+    20.0  # Enough for a restart of the daemon, and less than the 30 s after which gunicorn kills a worker.
+)
+
+# Each client is stored with the generator that closes it.
+_by_loop: dict[asyncio.AbstractEventLoop, tuple[AsyncClient, AsyncGenerator[None, None]]] = {}
+
+
+@cache
+def default_client() -> Client:
+    """The client of this process. It connects at its first request."""
+    client = Client(retry_timeout=RETRY_TIMEOUT_S)
+    client.transport.expect_daemon()
+    return client
+
+
+async def default_async_client() -> AsyncClient:
+    """The client of the running event loop. It is closed when that loop shuts down."""
+    import asyncio  # noqa: PLC0415  # Importing asyncio and aiohttp would slow down processes that do not use them.
+
+    from taskd.client.async_client import AsyncClient  # noqa: PLC0415
+
+    loop = asyncio.get_running_loop()
+    if loop not in _by_loop:
+        client = AsyncClient(retry_timeout=RETRY_TIMEOUT_S)
+        client.transport.expect_daemon()
+        closer = _close_at_shutdown(client, loop)
+        _by_loop[loop] = (client, closer)
+        await anext(closer)
+    return _by_loop[loop][0]
+
+
+async def _close_at_shutdown(client: AsyncClient, loop: asyncio.AbstractEventLoop) -> AsyncGenerator[None, None]:
+    """An event loop has no hook for its end, but `asyncio.run` closes all async generators that have started."""
+    try:
+        yield
+    finally:
+        _by_loop.pop(loop, None)
+        await client.close()
+
+
+if hasattr(os, "register_at_fork"):  # Another thread may hold the client's lock at the moment of a fork.
+    os.register_at_fork(after_in_child=default_client.cache_clear)

@@ -1,0 +1,33 @@
+"""The duties of process 1 in a container: it adopts all orphans, and must collect them when they end."""
+
+from __future__ import annotations
+
+import os
+import signal
+from typing import NoReturn
+
+PASSED_ON = frozenset({signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR2})
+
+
+def fork_below_init() -> None:
+    """Return in a child process. Process 1 stays behind, passes signals on, and exits as the child does.
+
+    The daemon cannot collect orphans itself, because its event loop waits for children of its own.
+    """
+    awaited = {*PASSED_ON, signal.SIGCHLD}
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, awaited)
+    if daemon := os.fork():
+        _serve_as_init(daemon, awaited)
+    signal.pthread_sigmask(signal.SIG_SETMASK, before)
+
+
+def _serve_as_init(daemon: int, awaited: set[signal.Signals]) -> NoReturn:
+    while True:
+        event = signal.sigwaitinfo(awaited)
+        is_from_terminal = event.si_code > 0  # The kernel sends Ctrl-C to the daemon too.
+        if event.si_signo in PASSED_ON and not is_from_terminal:
+            os.kill(daemon, event.si_signo)
+        while (ended := os.waitpid(-1, os.WNOHANG))[0]:
+            if ended[0] == daemon:
+                status = os.waitstatus_to_exitcode(ended[1])
+                os._exit(status if status >= 0 else 128 - status)

@@ -1,0 +1,210 @@
+"""The pool's side of concurrent calls: gives them to processes that each hold one slot (concurrent_process.py).
+
+A process starts a call as soon as it has it. If a process dies, nobody knows which of its calls was the cause, so all
+of them are lost.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import time
+from collections import deque
+from collections.abc import Callable, Collection
+from functools import partial
+
+from msgspec.structs import replace
+
+from taskd.core.effects import Begin
+from taskd.core.tasks.slots import SLOT_PARTS, slots_for
+from taskd.core.tasks.spec import Outcome, Report, TaskSpec, error_info
+from taskd.protocol.messages import AttemptEnded, AttemptKey, AttemptStarted, HandlerInfo
+from taskd.runner.base import STARTED_AFTER_S, EndBuffer, OnProgress, ended
+from taskd.runner.handlers.child import Child, ChildOwner, OutputReader
+from taskd.runner.handlers.messages import Done, Printed, ProgressReported, Ready, Setup
+from taskd.runner.handlers.process_manager import ProcessManager, status_words
+from taskd.runner.output.retention import STREAMS, Stream
+from taskd.runner.output.tail import StreamTail
+from taskd.supervisor.task_files import INPUTS_VARIABLE
+
+
+class SentCall:
+    """A call that a process has, with the output that the process has reported."""
+
+    def __init__(self, child: Child, number: int, parts: int) -> None:
+        self.child = child
+        self.number = number
+        self.parts = parts
+        self.started_s = time.time()
+        self.output = {stream: StreamTail() for stream in STREAMS}
+
+
+class ConcurrentCalls:
+    """The concurrent calls of one worker.
+
+    Args:
+        start_child: Starts a process that reports to the given owner.
+        check_processes: Called when the processes may have become unable to take calls, or able again.
+    """
+
+    def __init__(
+        self,
+        start_child: Callable[[ChildOwner, Setup], Child],
+        setup: Setup,
+        on_progress: OnProgress,
+        ends: EndBuffer,
+        check_processes: Callable[[], None],
+    ) -> None:
+        self.processes = ProcessManager(lambda setup: start_child(self, setup), setup, 0)
+        self._on_progress = on_progress
+        self._ends = ends
+        self._check_processes = check_processes
+        self._parts: dict[str, int] = {}  # by type: the parts of a process that one call takes
+        self._waiting: deque[Begin] = deque()
+        self._sent: dict[AttemptKey, SentCall] = {}
+        self._parts_taken: dict[Child, int] = {}
+        self._unreported: list[AttemptKey] = []
+
+    def use(self, setup: Setup, handlers: tuple[HandlerInfo, ...]) -> list[Begin]:
+        """Replace all processes. Running calls finish in the old ones. Returns the calls that were waiting."""
+        self._parts = {info.type: SLOT_PARTS // info.concurrency for info in handlers if info.concurrency > 1}
+        self.processes.replace_all(replace(setup, is_concurrent=True), handlers, count=1 if self._parts else 0)
+        return self.take_waiting()
+
+    @property
+    def types(self) -> Collection[str]:
+        """The handlers that have a concurrency."""
+        return self._parts
+
+    def takes(self, spec: TaskSpec) -> bool:
+        """Whether a task can share a process. Variables, a directory and a memory limit apply to a whole process."""
+        if spec.type not in self._parts:
+            return False
+        return not (spec.resources or spec.cwd or spec.many or spec.env.keys() - {INPUTS_VARIABLE})
+
+    def start(self, begins: list[Begin]) -> None:
+        self._waiting += begins
+        self._send_waiting()
+        if self._waiting:
+            self._check_processes()
+
+    def take_waiting(self) -> list[Begin]:
+        """Remove the calls that no process has yet, and return them."""
+        waiting = list(self._waiting)
+        self._waiting.clear()
+        return waiting
+
+    def interrupt(self, key: AttemptKey, *, by_force: bool) -> None:
+        """Cancel a call, or kill its process. An unknown call is ignored."""
+        if (sent := self._sent.get(key)) is not None:
+            if by_force:
+                sent.child.kill(sent.number)
+            else:
+                sent.child.terminate(sent.number)
+        for begin in [begin for begin in self._waiting if begin.key == key]:
+            self._waiting.remove(begin)
+            self._ends.add(ended(key, Outcome.PREEMPTED, Report()))
+
+    def find_output(self, task_id: bytes, attempt: int, stream: Stream) -> OutputReader | None:
+        """The reader for the output of an attempt, if that is a running concurrent call."""
+        for key, sent in self._sent.items():
+            if (key.task_id, key.number) == (task_id, attempt):
+                return partial(self._read_output, key, sent.output[stream])
+        return None
+
+    def _read_output(self, key: AttemptKey, tail: StreamTail, offset: int) -> tuple[int, bytes] | None:
+        return tail.read(offset) if key in self._sent else None
+
+    def _send_waiting(self) -> None:
+        """Fill the oldest process first, so that few calls keep few processes busy."""
+        for child in self.processes.children:
+            batch: list[Begin] = []
+            taken = self._parts_taken.get(child, 0)
+            while child.takes_calls and self._waiting and taken + self._parts[self._waiting[0].spec.type] <= SLOT_PARTS:
+                taken += self._parts[self._waiting[0].spec.type]
+                batch.append(self._waiting.popleft())
+            if batch:
+                self._parts_taken[child] = taken
+                self._send(child, batch)
+        if self._waiting:
+            in_use = sum(parts for child, parts in self._parts_taken.items() if child.takes_calls)
+            self.processes.keep_at_least(slots_for(in_use + sum(self._parts[it.spec.type] for it in self._waiting)))
+
+    def _send(self, child: Child, begins: list[Begin]) -> None:
+        first = child.next_number
+        child.send(begins)
+        if not self._unreported:
+            asyncio.get_running_loop().call_later(STARTED_AFTER_S, self._report_started)
+        for number, begin in enumerate(begins, first):
+            self._sent[begin.key] = SentCall(child, number, self._parts[begin.spec.type])
+            self._unreported.append(begin.key)
+
+    def _report_started(self) -> None:
+        started = [AttemptStarted(key, self._sent[key].started_s) for key in self._unreported if key in self._sent]
+        self._unreported = []
+        if started:
+            self._on_progress(started, [])
+
+    # -- Events of processes: see ChildOwner ---------------------------------------------------------------------------
+
+    def on_ready(self, child: Child, ready: Ready) -> None:
+        self.processes.on_ready(child, ready)
+        self._send_waiting()
+        self._check_processes()
+
+    def on_done(self, child: Child, done: list[Done]) -> None:
+        child.is_proved = True
+        for call in done:
+            if (begin := child.outstanding.pop(call.number, None)) is not None:
+                self._parts_taken[child] -= self._sent.pop(begin.key).parts
+                self._ends.add(AttemptEnded(begin.key, call.outcome, call.started_s, call.ended_s, call.report))
+        if child.is_leaving and not child.outstanding:
+            child.leave()
+        self._send_waiting()
+
+    def on_taken(self, child: Child, begins: list[Begin]) -> None:
+        """Only a handler that writes to our socket can cause this, because a concurrent process gives nothing back."""
+        for begin in begins:
+            child.outstanding[self._sent[begin.key].number] = begin
+        child.kill()
+
+    def on_recycle_requested(self, child: Child, is_urgent: bool) -> None:
+        self.processes.on_recycle_requested(child, is_urgent=False)
+
+    def on_progress_reported(self, child: Child, message: ProgressReported) -> None:
+        for begin in child.outstanding.values():
+            if begin.key.fence == message.fence:
+                self._on_progress([AttemptStarted(begin.key, self._sent[begin.key].started_s, message.progress)], [])
+                return
+
+    def on_printed(self, child: Child, message: Printed) -> None:
+        if (begin := child.outstanding.get(message.number)) is not None:
+            self._sent[begin.key].output[message.stream].add(message.data, message.size)
+
+    def on_exit(self, child: Child) -> None:
+        child.is_proved |= bool(child.outstanding)
+        for begin in child.outstanding.values():
+            self._ends.add(_ended_with_process(begin.key, self._sent.pop(begin.key)))
+        child.outstanding.clear()
+        self._parts_taken.pop(child, None)
+        self.processes.on_exit(child)
+        self._send_waiting()
+        self._check_processes()
+
+
+def _ended_with_process(key: AttemptKey, sent: SentCall) -> AttemptEnded:
+    child = sent.child
+    stdout = sent.output["stdout"]
+    stderr = sent.output["stderr"]
+    report = Report(
+        stdout_bytes=stdout.size,
+        stderr_bytes=stderr.size,
+        stdout_tail=bytes(stdout.data),
+        stderr_tail=bytes(stderr.data),
+    )
+    if child.killed_for == sent.number:
+        error = error_info("ProcessKilled", "the call did not end when it was cancelled, so its process was killed")
+        return ended(key, Outcome.SIGNAL, replace(report, signal=signal.SIGKILL, error=error), sent.started_s)
+    why = "was killed, because another call did not end" if child.killed_for else f"died: {status_words(child.status)}"
+    error = error_info("ProcessEnded", f"the process that it shared with other calls {why}", child.stderr_tail)
+    return ended(key, Outcome.LOST, replace(report, error=error), sent.started_s)

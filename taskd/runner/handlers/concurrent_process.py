@@ -1,0 +1,231 @@
+"""A handler process for async handlers with a `concurrency`: each call is a task on one event loop.
+
+The pool sends only as many calls as may run at the same time, so each call starts at once. What a call writes to
+`sys.stdout` and `sys.stderr` is its own output. The output of C code and of child processes belongs to no call, and is
+dropped.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import io
+import logging
+import os
+import socket
+import sys
+import threading
+import time
+from typing import Any
+
+from msgspec.structs import replace
+
+from taskd.core.tasks.spec import Outcome, Report, encodable
+from taskd.core.tasks.spec import encode as encode_report
+from taskd.handler import Handler, enter, enter_secrets, take_progress
+from taskd.ipc.frames import READ_BYTES, framed, take_frames
+from taskd.protocol.messages import AttemptProgress
+from taskd.runner.handlers.calls import new_runner
+from taskd.runner.handlers.hooks import awaited, entered_hooks
+from taskd.runner.handlers.loading import described, load_application
+from taskd.runner.handlers.messages import (
+    PACKET_BYTES_MAX,
+    Call,
+    Control,
+    Done,
+    Printed,
+    ProgressReported,
+    Ready,
+    RecycleRequested,
+    Setup,
+    Terminate,
+    decode_calls,
+    decode_to_process,
+    encode,
+)
+from taskd.runner.handlers.outcomes import Terminated, failure_of, result_json
+from taskd.runner.handlers.shared_memory import SharedPage
+from taskd.runner.handlers.task_log import TaskLog
+from taskd.runner.output.memory_capture import MemoryCapture
+from taskd.runner.output.retention import STREAMS, Stream
+from taskd.runner.output.tail import StreamTail
+
+REPORT_S = 0.25  # The interval at which running calls report new output and progress.
+
+
+class RunningCall:
+    """One call, from its arrival to its end."""
+
+    def __init__(self, call: Call) -> None:
+        self.call = call
+        self.task: asyncio.Task[None] | None = None  # None until the call has started
+        self.is_terminated = False
+        self.output = {stream: StreamTail() for stream in STREAMS}
+        self.reported = dict.fromkeys(STREAMS, 0)  # the size of each stream that the pool knows
+
+
+_running_call: contextvars.ContextVar[RunningCall] = contextvars.ContextVar("taskd_concurrent_call")
+
+
+class CallOutput(io.RawIOBase):
+    """A standard stream that writes to the output of whichever call is running."""
+
+    def __init__(self, stream: Stream, descriptor: int) -> None:
+        self._stream = stream
+        self._descriptor = descriptor
+        self._lock = threading.Lock()  # Calls also print from threads.
+
+    def writable(self) -> bool:
+        return True
+
+    def fileno(self) -> int:
+        return self._descriptor
+
+    def write(self, data: Any) -> int:
+        running = _running_call.get(None)
+        if running is None:
+            return os.write(self._descriptor, data)
+        with self._lock:
+            running.output[self._stream].add(bytes(data))
+        return len(data)
+
+
+def serve_concurrently(stream: socket.socket, control: socket.socket, page: SharedPage, setup: Setup) -> None:
+    """Serve until the pool closes the stream and all calls have ended."""
+    # Before the application is loaded, because its handlers for `logging` keep the streams that they find.
+    sys.stdout = io.TextIOWrapper(CallOutput("stdout", 1), "utf-8", "backslashreplace", write_through=True)
+    sys.stderr = io.TextIOWrapper(CallOutput("stderr", 2), "utf-8", "backslashreplace", write_through=True)
+    handlers, problems = load_application(setup, page.enter)
+    page.enter("")
+    stream.sendall(
+        framed(encode(Ready(described(handlers), tuple(map(encodable, problems)), os.getpid(), bool(problems))))
+    )
+    with new_runner() as runner:
+        runner.run(ConcurrentProcess(stream, control, handlers, setup).serve())
+
+
+class ConcurrentProcess:
+    """The calls of one process. Both sockets block when they are written to, because the pool always reads."""
+
+    def __init__(
+        self, stream: socket.socket, control: socket.socket, handlers: dict[str, Handler], setup: Setup
+    ) -> None:
+        self._stream = stream
+        self._control = control
+        self._handlers = handlers
+        self._received = bytearray()
+        self._running: dict[int, RunningCall] = {}
+        self._last_number = 0
+        self._terminated_early: set[int] = set()  # calls that have to end, but have not arrived yet
+        self._log = TaskLog(self._send_control)
+        self._is_closed = asyncio.Event()
+        self._has_calls = asyncio.Event()
+        self._unowned_output = MemoryCapture(1, 2)
+        self._memory_bytes_max = setup.memory_bytes_max and max(setup.memory_bytes_max, 2 * _memory_bytes())
+
+    async def serve(self) -> None:
+        loop = asyncio.get_running_loop()
+        logging.getLogger().addHandler(self._log)
+        reporter = asyncio.create_task(self._keep_reporting())
+        async with asyncio.TaskGroup() as calls:
+            loop.add_reader(self._stream.fileno(), self._read_calls, calls)
+            loop.add_reader(self._control.fileno(), self._read_control)
+            await self._is_closed.wait()
+        reporter.cancel()
+
+    def _read_calls(self, calls: asyncio.TaskGroup) -> None:
+        data = self._stream.recv(READ_BYTES)
+        if not data:
+            asyncio.get_running_loop().remove_reader(self._stream.fileno())
+            self._is_closed.set()
+        self._received += data
+        for body in take_frames(self._received):
+            for call in decode_calls(body):
+                running = self._running[call.number] = RunningCall(call)
+                running.is_terminated = call.number in self._terminated_early
+                self._terminated_early.discard(call.number)
+                self._last_number = call.number
+                calls.create_task(self._make(running))
+                self._has_calls.set()
+
+    def _read_control(self) -> None:
+        packet = self._control.recv(PACKET_BYTES_MAX)
+        if not packet:
+            os._exit(0)  # The pool is gone.
+        message = decode_to_process.decode(packet)
+        if not isinstance(message, Terminate):
+            return  # No call waits here, so there is none to take back.
+        if message.number > self._last_number:
+            self._terminated_early.add(message.number)
+        elif (running := self._running.get(message.number)) is not None and not running.is_terminated:
+            running.is_terminated = True
+            if running.task is not None:
+                running.task.cancel()
+
+    async def _make(self, running: RunningCall) -> None:
+        call = running.call
+        handler = self._handlers[call.type]
+        running.task = asyncio.current_task()
+        _running_call.set(running)
+        enter(call.current)
+        enter_secrets(call.secrets)
+        started_s = time.time()
+        try:
+            outcome, report = Outcome.OK, Report(result=result_json(await self._call(handler, running)))
+        except BaseException as error:  # SystemExit and KeyboardInterrupt also end only this call.
+            cause = Terminated().with_traceback(error.__traceback__) if running.is_terminated else error
+            outcome, report = failure_of(cause, handler)
+            self._log.report_failure(report)
+        del self._running[call.number]
+        stdout = running.output["stdout"]
+        stderr = running.output["stderr"]
+        report = replace(
+            report,
+            stdout_bytes=stdout.size,
+            stderr_bytes=stderr.size,
+            stdout_tail=bytes(stdout.data),
+            stderr_tail=bytes(stderr.data),
+        )
+        done = Done(call.number, outcome, started_s, time.time(), encode_report(report))
+        self._stream.sendall(framed(encode([done])))
+
+    async def _call(self, handler: Handler, running: RunningCall) -> Any:
+        if running.is_terminated:
+            raise Terminated
+        with entered_hooks():
+            arguments, keywords = handler.parameters.bind(running.call.params)
+            value = await awaited(handler.function(*arguments, **keywords))
+        if running.is_terminated:  # The handler has caught the cancellation, and its work is not complete.
+            raise Terminated
+        return value
+
+    async def _keep_reporting(self) -> None:
+        while await self._has_calls.wait():
+            await asyncio.sleep(REPORT_S)
+            for running in self._running.values():
+                self._report_output(running)
+            for fence, report in take_progress():
+                self._send_control(ProgressReported(fence, AttemptProgress.bounded(*report)))
+            self._unowned_output.take()
+            if self._memory_bytes_max and _memory_bytes() > self._memory_bytes_max:
+                self._memory_bytes_max = 0
+                self._send_control(RecycleRequested(False))
+            if not self._running:
+                self._has_calls.clear()
+
+    def _report_output(self, running: RunningCall) -> None:
+        for stream, tail in running.output.items():
+            if tail.size > running.reported[stream]:
+                start, data = tail.read(running.reported[stream])
+                running.reported[stream] = start + len(data)
+                self._send_control(Printed(running.call.number, stream, start + len(data), data))
+
+    def _send_control(self, message: Control) -> None:
+        with contextlib.suppress(OSError):  # The pool is gone, which `_read_control` notices.
+            self._control.send(encode(message))
+
+
+def _memory_bytes() -> int:
+    with open("/proc/self/statm", "rb") as file:
+        return int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")

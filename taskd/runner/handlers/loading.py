@@ -1,0 +1,54 @@
+"""The start of a handler process: loads the application's modules, and describes their handlers."""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import gc
+import os
+import sys
+from collections.abc import Callable
+
+from taskd.core.tasks.spec import encodable
+from taskd.handler import Handler, load
+from taskd.protocol.messages import HandlerBackoff, HandlerInfo
+from taskd.runner.handlers.leftovers import terminate_descendants
+from taskd.runner.handlers.messages import Setup
+from taskd.runner.handlers.task_log import lower_root_level
+
+
+def load_application(setup: Setup, entering: Callable[[str], object]) -> tuple[dict[str, Handler], list[str]]:
+    """See `taskd.handler.load`."""
+    sys.path[:0] = setup.path
+    if setup.path:  # Applications look for files such as .env in their working directory.
+        with contextlib.suppress(OSError):
+            os.chdir(setup.path[0])
+    # Hooks run in reverse order, so this hook runs after the hooks that stop helper processes gracefully.
+    atexit.register(terminate_descendants)
+    lower_root_level()
+    loaded = load(setup.modules, setup.skipped, entering)
+    # The loaded objects live as long as the process, so the garbage collector can skip them.
+    gc.collect()
+    gc.freeze()
+    return loaded
+
+
+def described(handlers: dict[str, Handler]) -> tuple[HandlerInfo, ...]:
+    return tuple(_info(handler) for _, handler in sorted(handlers.items()))
+
+
+def _info(handler: Handler) -> HandlerInfo:
+    backoff = None
+    if (given := handler.backoff) is not None:
+        backoff = HandlerBackoff(given["initial"], given["factor"], given["max"], given["jitter"])
+    return HandlerInfo(
+        handler.type,
+        handler.parameters.schema,
+        encodable(handler.summary),
+        encodable(handler.version),
+        handler.retries,
+        timeout_s=handler.timeout_s,
+        queue=handler.queue,
+        backoff=backoff,
+        concurrency=handler.concurrency,
+    )

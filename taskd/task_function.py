@@ -1,0 +1,151 @@
+"""The methods by which a function with `@task` submits itself: `send_mail.submit(order.id)`."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, ParamSpec, Protocol, TypeVar, Unpack, cast
+
+if TYPE_CHECKING:
+    from taskd.client import AsyncHandle, Handle, Options
+
+Arguments = ParamSpec("Arguments")
+Returned = TypeVar("Returned")
+Returned_co = TypeVar("Returned_co", covariant=True)
+
+
+class TaskSubmitter(Generic[Arguments]):
+    """Submits calls of one handler, with some options.
+
+    All submitters of a process share one client. It finds the daemon as `taskd.Client()` does, can be used after a
+    fork, and waits for up to 20 s while the daemon restarts.
+    """
+
+    def __init__(self, function: Callable[Arguments, Any], type: str, options: Mapping[str, Any]) -> None:
+        self._function = function
+        self._type = type
+        self._options = options
+
+    def submit(self, /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Handle:
+        """Submit one call. When this returns, the task is on the disk of the scheduler.
+
+        Args:
+            *args: Arguments of the handler. Each needs a JSON form.
+            **kwargs: Arguments by name.
+
+        Returns:
+            The handle of the task.
+
+        Raises:
+            TypeError: The arguments do not fit the function's signature, or one has no JSON form.
+            ApiError: The daemon rejected the task, for example because an argument does not fit its type hint.
+            NoDaemon: No daemon has answered for 20 s.
+        """
+        return _destinations[-1].submit(self._type, self._params(args, kwargs), self._options)
+
+    async def asubmit(self, /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> AsyncHandle:
+        """The same as `submit`, for asyncio.
+
+        Args:
+            *args: Arguments of the handler. Each needs a JSON form.
+            **kwargs: Arguments by name.
+
+        Returns:
+            The handle of the task.
+
+        Raises:
+            TypeError: The arguments do not fit the function's signature, or one has no JSON form.
+            ApiError: The daemon rejected the task.
+            NoDaemon: No daemon has answered for 20 s.
+        """
+        return await _destinations[-1].asubmit(self._type, self._params(args, kwargs), self._options)
+
+    def with_options(self, **options: Unpack[Options]) -> TaskSubmitter[Arguments]:
+        """Make a submitter with more options: `send_mail.with_options(delay=60).submit(order.id)`.
+
+        Args:
+            **options: Options of the task, which override those of `@task`. See `taskd.client.Options`.
+
+        Returns:
+            The new submitter.
+        """
+        return TaskSubmitter(self._function, self._type, {**self._options, **options})
+
+    def _params(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+        """The arguments by name. Defaults are left out, so those of the worker's code apply."""
+        signature = inspect.signature(self._function)
+        try:
+            bound = signature.bind(*args, **kwargs)
+        except TypeError as error:
+            raise TypeError(f"{self._type}: {error}") from None
+        return {**dict(zip(bound.arguments, args, strict=False)), **kwargs}
+
+
+class TaskFunction(Protocol[Arguments, Returned_co]):
+    """A function that is declared with `@task`. It can be called directly, and has the methods of `TaskSubmitter`.
+
+    Attributes:
+        task_type: The name under which its tasks are submitted.
+    """
+
+    task_type: str
+    __name__: str
+
+    def __call__(self, /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Returned_co: ...
+
+    def submit(self, /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Handle:
+        """See `TaskSubmitter.submit`."""
+
+    async def asubmit(self, /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> AsyncHandle:
+        """See `TaskSubmitter.asubmit`."""
+
+    def with_options(self, **options: Unpack[Options]) -> TaskSubmitter[Arguments]:
+        """See `TaskSubmitter.with_options`."""
+
+
+def add_submitting(
+    function: Callable[Arguments, Returned], type: str, options: Mapping[str, Any]
+) -> TaskFunction[Arguments, Returned]:
+    """Give a function the attributes of a TaskFunction. It stays a plain function for `inspect` and `pickle`."""
+    submitter = TaskSubmitter(function, type, options)
+    vars(function).update(
+        task_type=type, submit=submitter.submit, asubmit=submitter.asubmit, with_options=submitter.with_options
+    )
+    return cast(TaskFunction[Arguments, Returned], function)
+
+
+# -- Where tasks go ----------------------------------------------------------------------------------------------------
+
+
+class TaskDestination(NamedTuple):
+    """Two functions that take the type, the params and the options of a task."""
+
+    submit: Callable[[str, Mapping[str, Any], Mapping[str, Any]], Handle]
+    asubmit: Callable[[str, Mapping[str, Any], Mapping[str, Any]], Awaitable[AsyncHandle]]
+
+
+def _submit(type: str, params: Mapping[str, Any], options: Mapping[str, Any]) -> Handle:
+    from taskd.client.default import default_client  # noqa: PLC0415  # Most handler processes never submit.
+
+    return default_client().with_options(**options).submit_many(type, [params])[0]
+
+
+async def _asubmit(type: str, params: Mapping[str, Any], options: Mapping[str, Any]) -> AsyncHandle:
+    from taskd.client.default import default_async_client  # noqa: PLC0415  # as above
+
+    client = await default_async_client()
+    return (await client.with_options(**options).submit_many(type, [params]))[0]
+
+
+_destinations = [TaskDestination(_submit, _asubmit)]  # The last one applies.
+
+
+@contextmanager
+def replaced_destination(destination: TaskDestination) -> Iterator[None]:
+    """Send the tasks of all threads to another destination within the block."""
+    _destinations.append(destination)
+    try:
+        yield
+    finally:
+        _destinations.remove(destination)

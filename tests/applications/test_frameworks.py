@@ -1,0 +1,222 @@
+"""The example applications, and the recipes of docs/how-to/web-applications.md, with the real frameworks."""
+
+from __future__ import annotations
+
+import gzip
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import threading
+import urllib.error
+import urllib.request
+from collections.abc import Iterator
+from contextlib import chdir, contextmanager
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from typing import Any
+
+import pytest
+from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
+
+from taskd import Client
+from tests.integration.cluster import Cluster, Daemon, eventually, free_port
+from tests.postgres.server import ADMIN, Server, programs
+
+ROOT = Path(__file__).parents[2]
+
+
+@contextmanager
+def worker_in(directory: Path, module: str, variables: dict[str, str]) -> Iterator[Daemon]:
+    """`taskd start --handlers`, as the guide has it. `variables` gets those that the application needs."""
+    made = Cluster(directory.parent)
+    options = ("--listen", "127.0.0.1:0", "--handlers", module)
+    daemon = made.add("node", "scheduler,worker", *options, env={"TASKD_NETWORK_MDNS": "false", **variables})
+    daemon.is_forked = False
+    variables |= {"TASKD_SOCKET": str(daemon.socket), "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+    try:
+        with chdir(directory):
+            daemon.start()
+        eventually(daemon.offers_handlers)
+        yield daemon
+    finally:
+        made.close()
+
+
+@contextmanager
+def running(line: str, directory: Path, variables: dict[str, str]) -> Iterator[None]:
+    with subprocess.Popen(["sh", "-c", f"exec {line}"], cwd=directory, env=os.environ | variables) as process:
+        try:
+            yield
+        finally:
+            process.terminate()
+
+
+def run(line: str, directory: Path, variables: dict[str, str]) -> None:
+    subprocess.run(["sh", "-c", line], cwd=directory, env=os.environ | variables, check=True, timeout=60)
+
+
+def ask(url: str, data: bytes | None = None) -> tuple[int, Any]:
+    try:
+        with urllib.request.urlopen(url, data, timeout=30) as response:
+            return response.status, json.load(response)
+    except urllib.error.HTTPError as error:
+        with error:
+            return error.code, None
+    except OSError:
+        return 0, None
+
+
+@pytest.fixture
+def database() -> Iterator[Server]:
+    if programs() is None:
+        pytest.skip("there is no PostgreSQL server here: apt install postgresql")
+    server = Server(is_durable=True)
+    yield server
+    server.close()
+
+
+SHOPS = {
+    "django": ("shop.tasks", "gunicorn --preload --workers 2 --bind 127.0.0.1:{port} shop.wsgi"),
+    "fastapi": ("shop", "uvicorn --port {port} shop:app"),
+}
+
+
+@pytest.mark.parametrize("framework", SHOPS)
+def test_a_committed_request_submits_a_task_also_after_restarts(framework: str, database: Server, tmp_path: Path):
+    module, server = SHOPS[framework]
+    directory = Path(shutil.copytree(ROOT / f"examples/{framework}_shop", tmp_path / "shop"))
+    variables = {"DATABASE_URL": database.url(ADMIN), "TASKD_WORKER_SLOTS": "1"}
+    if framework == "django":
+        variables["DJANGO_SETTINGS_MODULE"] = "shop.settings"
+    port = free_port()
+    orders = f"http://127.0.0.1:{port}/orders"
+
+    def order(item: str) -> tuple[int, Any]:
+        return ask(f"{orders}?item={item}", f"email=ann@example.org&item={item}".encode())
+
+    def order_and_wait() -> None:
+        status, answer = order("tea")
+        assert status == 200
+        eventually(lambda: ask(f"{orders}/{answer['order']}")[1] == {"is_confirmed": True})
+
+    with worker_in(directory, module, variables) as daemon, running(server.format(port=port), directory, variables):
+        if framework == "django":
+            run("django-admin migrate --pythonpath . --run-syncdb", directory, variables)
+        eventually(lambda: ask(f"{orders}/0")[0] == 404)
+        assert order("gold")[0] == 409
+        order_and_wait()
+        database.stop()
+        database.start()
+        order_and_wait()
+        eventually(lambda: daemon.ok("GET", "/v1/tasks?state=unfinished")["tasks"] == [])
+        daemon.kill()
+        with chdir(directory):
+            daemon.start(wait=False)
+        order_and_wait()  # The request waits for the daemon.
+        with Client(daemon.socket) as client:
+            eventually(lambda: [(task.state, task.attempt) for task in client.tasks()] == [("succeeded", 1)] * 3)
+
+
+def test_the_tests_of_the_django_example_need_no_daemon(tmp_path: Path) -> None:
+    variables = {"DJANGO_SETTINGS_MODULE": "shop.settings", "TASKD_SOCKET": "/nowhere", "PYTHONDONTWRITEBYTECODE": "1"}
+    run(f"{sys.executable} -m django test shop", ROOT / "examples/django_shop", variables)
+
+
+def recipe(heading: str, language: str = "python") -> str:
+    """The first block of code below a heading of the guide."""
+    guide = (ROOT / "docs/how-to/web-applications.md").read_text()
+    found = re.search(rf"# {heading}\n.*?```{language}\n(.*?)```", guide, re.DOTALL)
+    assert found is not None
+    return found[1]
+
+
+@contextmanager
+def collector() -> Iterator[tuple[int, list[tuple[str, bytes]]]]:
+    """A server's port, and the path and body of each request that it gets."""
+    received: list[tuple[str, bytes]] = []
+
+    class Collecting(BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            body = self.rfile.read(int(self.headers["Content-Length"]))
+            received.append((self.path, gzip.decompress(body) if self.headers["Content-Encoding"] == "gzip" else body))
+            self.send_response(200)
+            self.send_header("Content-Length", "0")
+            self.end_headers()
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Collecting) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        yield server.server_port, received
+        server.shutdown()
+
+
+TRACED_TASKS = """
+import reporting, tracing
+from taskd import task
+
+@task
+def divide(by: int):
+    return 1 / by
+
+@task(concurrency=10)
+async def look_up(key: str):
+    return {}[key]
+"""
+TRACED_REQUEST = """
+from tasks import divide, look_up
+from tracing import traced, tracer
+
+with tracer.start_as_current_span("request"):
+    traced(divide).submit(0).exception()
+    traced(look_up).submit("missing").exception()
+"""
+
+
+def test_the_recipes_deliver_exceptions_to_sentry_and_one_joined_trace(tmp_path: Path) -> None:
+    directory = tmp_path / "app"
+    directory.mkdir()
+    files = {"reporting": recipe("Sentry"), "tracing": recipe("OpenTelemetry"), "tasks": TRACED_TASKS}
+    for name, text in (files | {"request": TRACED_REQUEST}).items():
+        (directory / f"{name}.py").write_text(text)
+
+    def spans() -> dict[str, Any]:
+        requests = [ExportTraceServiceRequest.FromString(body) for path, body in received if path == "/v1/traces"]
+        scopes = [scope for request in requests for spans in request.resource_spans for scope in spans.scope_spans]
+        return {span.name: span for scope in scopes for span in scope.spans}
+
+    def errors() -> dict[str, str]:
+        events = [json.loads(body.splitlines()[-1]) for path, body in received if "envelope" in path]
+        return {it["transaction"]: it["exception"]["values"][-1]["type"] for it in events if "exception" in it}
+
+    with collector() as (port, received):
+        variables = {
+            "SENTRY_DSN": f"http://key@127.0.0.1:{port}/1",
+            "OTEL_EXPORTER_OTLP_ENDPOINT": f"http://127.0.0.1:{port}",
+            "OTEL_BSP_SCHEDULE_DELAY": "100",
+        }
+        with worker_in(directory, "tasks", variables):
+            run("python request.py", directory, variables)
+            eventually(lambda: len(spans()) == 3 and len(errors()) == 2)
+    assert errors() == {"divide": "ZeroDivisionError", "look_up": "KeyError"}
+    request = spans()["request"]
+    for span in (spans()["divide"], spans()["look_up"]):
+        assert (span.trace_id, span.parent_span_id) == (request.trace_id, request.span_id)
+        assert [event.name for event in span.events] == ["exception"]
+
+
+def test_watchfiles_reloads_the_handlers(tmp_path: Path) -> None:
+    directory = tmp_path / "app"
+    directory.mkdir()
+    module = "from taskd import task\n@task\ndef version(): return {!r}\n"
+    (directory / "tasks.py").write_text(module.format("old"))
+    variables: dict[str, str] = {}
+    with (
+        worker_in(directory, "tasks", variables) as daemon,
+        running(recipe("Reload when a file changes", "sh"), directory, variables),
+        Client(daemon.socket) as client,
+    ):
+        eventually(lambda: "handlers reloaded" in daemon.log.read_text())  # watchfiles runs the command at its start.
+        (directory / "tasks.py").write_text(module.format("newer"))
+        eventually(lambda: client.submit("version").result() == "newer")

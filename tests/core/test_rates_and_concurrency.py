@@ -1,0 +1,67 @@
+"""Rate limits of queues, calls that share a slot, and retries that a handler asks for or forbids."""
+
+from __future__ import annotations
+
+from itertools import pairwise
+
+import pytest
+from msgspec.structs import replace
+
+from taskd.core import events as ev
+from taskd.core.leader.explain import explain
+from taskd.core.leader.queue_rates import RateLimits
+from taskd.core.tasks.spec import Outcome, TaskState
+from taskd.protocol.messages import HandlerInfo
+from tests.core.world import World, offer
+
+
+def running(world: World, ids: list[bytes]) -> int:
+    return sum(world.state(task) is TaskState.RUNNING for task in ids)
+
+
+def test_tasks_of_a_queue_with_a_rate_start_evenly_and_a_pause_saves_nothing_up() -> None:
+    world = World().cluster(workers=2, offer=offer(8))
+    world.ask(lambda call: ev.MetadataChangeRequested(call, "queue", "", "mail", b'{"rate":2}'))
+    world.run(10.0)
+    ids = world.submit(5, queue="mail")
+    (other,) = world.submit()
+    assert (running(world, ids), world.state(other)) == (1, TaskState.RUNNING)
+    assert explain(world.scheduler, world.scheduler.task_cache.tasks[ids[-1]]).reason == "QueueRate"
+    world.run(2.1)
+    times = sorted(world.record(task).attempts[0].dispatched_s for task in ids)
+    assert [later - earlier for earlier, later in pairwise(times)] == pytest.approx([0.5] * 4, abs=0.01)
+
+
+def test_a_new_leader_waits_one_interval_and_a_slow_commit_causes_no_burst() -> None:
+    rates = RateLimits()
+    rates.change({"mail": 10.0}, 0.0)
+    assert (rates.take_due(0.09), rates.take_due(0.1)) == ([], ["mail"])
+    rates.on_placed("mail")
+    assert (rates.take_due(5.0), rates.next_deadline()) == ([], None)
+    rates.on_sent(rates.take_placed())
+    assert rates.take_due(5.0) == ["mail"]
+
+
+@pytest.fixture
+def world() -> World:
+    """One worker with two slots, and a handler of which ten calls share a slot."""
+    return World().cluster(workers=1, offer=replace(offer(2), handlers=(HandlerInfo("call", b"{}", concurrency=10),)))
+
+
+def test_concurrent_calls_hold_one_slot_together(world: World) -> None:
+    first = world.submit(3, type="call")
+    commands = world.submit(1)
+    later = world.submit(10, type="call")
+    assert [running(world, ids) for ids in (first, commands, later)] == [3, 1, 7]
+    world.end(commands[0])
+    assert running(world, later) == 10
+
+
+def test_calls_that_overlap_do_not_keep_their_slot_from_an_older_task(world: World) -> None:
+    world.submit()
+    (call,) = world.submit(type="call")
+    (older,) = world.submit()
+    newer = world.submit(5, type="call")
+    assert running(world, newer) == 0
+    world.end(call, Outcome.OK)
+    assert world.state(older) is TaskState.RUNNING

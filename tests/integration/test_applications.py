@@ -1,0 +1,297 @@
+"""What a web application needs of a real daemon: retries, concurrent calls, logs, hooks, deploys and rate limits."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import threading
+import time
+from bisect import bisect_left
+from collections.abc import Iterator
+from contextlib import chdir, contextmanager
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from taskd import Client
+from taskd.client import Handle, TaskFailed
+from tests.integration.cluster import Cluster, Daemon, eventually
+from tests.integration.replicas import leader_at, replicas
+
+APPLICATION = """
+import asyncio, logging, os, pathlib, time
+from taskd import Retry, around_calls, current, task
+
+VERSION = {version}
+log = logging.getLogger("shop")
+
+@around_calls
+def hook(call):
+    try:
+        yield
+    except Exception as error:
+        print("hook saw", call.type, type(error).__name__, dict(call.labels))
+
+@task
+def surroundings():
+    return [os.environ.get(name) for name in ("DATABASE_URL", "TASKD_NETWORK_MDNS", "INVOCATION_ID")] + [os.getcwd()]
+
+@task(retry_on=(ConnectionError,), retries=2, backoff=0.01, queue="mail")
+def fail(kind: str):
+    raise {{"connection": ConnectionError(), "value": ValueError(), "later": Retry(after="1h")}}[kind]
+
+@task
+def hold(until: str):
+    log.info("holding")
+    while not os.path.exists(until):
+        time.sleep(0.02)
+    return VERSION
+
+@task(concurrency=20)
+async def wait(until: str, blocks: bool = False):
+    log.info("waiting in %s", current().task_id)
+    while not os.path.exists(until):
+        time.sleep(0.02) if blocks else await asyncio.sleep(0.02)
+    return [VERSION, os.getpid()]
+
+@task
+def crash():
+    os._exit(1)
+"""
+
+
+class Application:
+    """One daemon with two slots, started with `--handlers app` in the directory of that module."""
+
+    def __init__(self, directory: Path, daemon: Daemon, client: Client) -> None:
+        self.directory = directory
+        self.daemon = daemon
+        self.client = client
+        self._gates = count()
+
+    def gate(self) -> Path:
+        """A file that does not exist yet. Calls wait for it."""
+        return self.directory / f"gate{next(self._gates)}"
+
+    def deploy(self, version: int | str) -> None:
+        """Returns when the daemon has loaded the code, or has given up."""
+        loads = self._loads()
+        shutil.rmtree(self.directory / "__pycache__", ignore_errors=True)  # Python sees no change within one second.
+        (self.directory / "app.py").write_text(APPLICATION.format(version=version))
+        subprocess.run([sys.executable, "-m", "taskd", "reload", "--socket", self.daemon.socket], check=True)
+        eventually(lambda: self._loads() > loads)
+
+    def _loads(self) -> int:
+        log = self.daemon.log.read_text()
+        return log.count("handlers reloaded") + log.count("the old code stays")
+
+    def problems(self) -> list[str]:
+        return [problem["text"] for problem in self.daemon.ok("GET", "/v1/cluster")["problems"]]
+
+    def output(self, handle: Handle) -> str:
+        words = [sys.executable, "-m", "taskd", "logs", "--socket", str(self.daemon.socket), handle.id]
+        return subprocess.run(words, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False).stdout
+
+
+@contextmanager
+def started_application(directory: Path, prefix: tuple[str, ...] = ()) -> Iterator[Application]:
+    (directory / "app.py").write_text(APPLICATION.format(version=0))
+    made = Cluster(directory)
+    env = {"TASKD_NETWORK_MDNS": "false", "TASKD_WORKER_SLOTS": "2", "DATABASE_URL": "secret", "INVOCATION_ID": "1"}
+    daemon = made.add(
+        "node", "scheduler,worker", "--listen", "127.0.0.1:0", "--handlers", "app", env=env, prefix=prefix
+    )
+    daemon.is_forked = False
+    try:
+        with chdir(directory):
+            daemon.start()
+        eventually(daemon.offers_handlers)
+        with Client(daemon.socket) as client:
+            yield Application(directory, daemon, client)
+    finally:
+        made.close()
+
+
+@pytest.fixture(scope="module")
+def app(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Application]:
+    with started_application(tmp_path_factory.mktemp("app")) as application:
+        yield application
+
+
+def outcomes(handle: Handle) -> list[str | None]:
+    return [attempt.outcome for attempt in handle.info().attempts]
+
+
+def wait_until_running(handles: list[Handle]) -> None:
+    eventually(lambda: all(handle.info().state == "running" for handle in handles))
+
+
+def test_handlers_have_the_environment_and_directory_of_the_worker_and_commands_do_not(app: Application) -> None:
+    assert app.client.submit("surroundings").result() == ["secret", None, None, str(app.directory)]
+    assert app.client.submit_command('test -z "$DATABASE_URL"').exception() is None
+
+
+def test_only_the_named_exceptions_are_retried_and_a_hook_cannot_hide_them(app: Application) -> None:
+    client = app.client.with_options(labels={"trace": "1"})
+    for kind, attempts in (("connection", 3), ("value", 1)):
+        handle = client.submit("fail", kind=kind)
+        assert isinstance(handle.exception(), TaskFailed)
+        assert (outcomes(handle), handle.info().queue) == (["exception"] * attempts, "mail")
+    assert app.output(handle) == "hook saw fail ValueError {'trace': '1'}\n"
+    assert f"task={handle.id}" in next(line for line in app.daemon.log.read_text().splitlines() if "ValueError" in line)
+    later = client.submit("fail", kind="later")
+    eventually(lambda: later.info().state == "retrying")
+    info = later.info()
+    assert info.due is not None
+    assert info.due - info.changed == pytest.approx(3600, abs=1)
+    later.cancel()
+
+
+@pytest.mark.parametrize(("handler", "text"), [("hold", "INFO shop: holding"), ("wait", "INFO shop: waiting in")])
+def test_records_of_logging_are_live_output_and_in_the_log_of_the_worker(app: Application, handler: str, text: str):
+    gate = app.gate()
+    handle = app.client.submit(handler, until=gate)
+    eventually(lambda: text in app.output(handle))
+    assert f"task={handle.id}" in app.daemon.log.read_text()
+    gate.touch()
+    handle.result()
+    assert app.output(handle).count(text) == 1
+
+
+def test_concurrent_calls_share_one_process_and_one_slot(app: Application) -> None:
+    gate = app.gate()
+    calls = app.client.submit_many("wait", [{"until": gate}] * 19)
+    wait_until_running(calls)
+    assert app.client.submit("surroundings").exception() is None
+    slow = app.client.with_options(timeout=0.2).submit("wait", until=gate)
+    assert (slow.exception() is not None, outcomes(slow)) == (True, ["timeout"])
+    gate.touch()
+    assert len({call.result()[1] for call in calls}) == 1
+    assert [outcomes(call) for call in calls] == [["ok"]] * 19
+    assert app.output(calls[3]).split()[-1] == calls[3].id
+
+
+def test_a_call_that_blocks_its_event_loop_is_killed_and_the_others_run_again(app: Application) -> None:
+    gate = app.gate()
+    other = app.client.submit("wait", until=gate)
+    wait_until_running([other])
+    blocking = app.client.with_options(timeout=0.2, grace=0.2).submit("wait", until=gate, blocks=True)
+    assert (blocking.exception() is not None, outcomes(blocking)) == (True, ["timeout"])
+    gate.touch()
+    other.result()
+    assert [outcome for outcome in outcomes(other) if outcome != "preempted"] == ["lost", "ok"]
+
+
+def test_submit_works_after_a_fork_and_in_asyncio(app: Application) -> None:
+    program = """
+import asyncio, os, app
+app.surroundings.submit().result()
+if os.fork() == 0:
+    os._exit(app.hold.submit("/").result() * 0)
+async def main():
+    return await (await app.wait.asubmit("/")).result()
+print(os.wait()[1], len(asyncio.run(main())), len(asyncio.run(main())))
+"""
+    environment = {**os.environ, "TASKD_SOCKET": str(app.daemon.socket)}
+    done = subprocess.run(
+        [sys.executable, "-c", program], cwd=app.directory, env=environment, capture_output=True, text=True, check=False
+    )
+    assert (done.stdout, done.stderr) == ("0 2 2\n", "")
+
+
+def test_a_deploy_lets_running_calls_finish_and_broken_code_changes_only_the_status(app: Application) -> None:
+    def versions() -> list[int]:
+        return [app.client.submit("hold", until="/").result(), app.client.submit("wait", until="/").result()[0]]
+
+    gate = app.gate()
+    old = app.client.submit("wait", until=gate)
+    wait_until_running([old])
+    app.deploy(1)
+    assert versions() == [1, 1]
+    gate.touch()
+    assert (old.result()[0], outcomes(old)) == (0, ["ok"])
+
+    app.deploy("(")
+    assert versions() == [1, 1]
+    eventually(lambda: any("the old handlers still run" in text for text in app.problems()))
+    app.deploy(2)
+    assert versions() == [2, 2]
+    eventually(lambda: not app.problems())
+
+
+def test_tasks_wait_if_the_last_old_process_ends_while_the_code_is_broken(app: Application) -> None:
+    app.deploy("(")
+    while app.daemon.offers_handlers():
+        crash = app.client.submit("crash")
+        eventually(lambda: crash.info().state == "failed" or not app.daemon.offers_handlers())  # noqa: B023
+        crash.cancel()
+    waiting = app.client.submit("hold", until="/")
+    eventually(lambda: any("no handlers run" in text for text in app.problems()))
+    app.deploy(3)
+    assert (waiting.result(), outcomes(waiting)) == (3, ["ok"])
+
+
+@pytest.mark.slow
+def test_twenty_deploys_under_load_interrupt_no_call(app: Application) -> None:
+    handles: list[Handle] = []
+    for version in range(10, 30):
+        gate = app.gate()
+        handles += [app.client.submit("hold", until=gate), *app.client.submit_many("wait", [{"until": gate}] * 15)]
+        wait_until_running(handles[-16:])
+        handles += app.client.submit_many("hold", [{"until": "/"}] * 100)
+        app.deploy(version)
+        gate.touch()
+    assert app.client.wait(handles, timeout=60).pending == []
+    started = [[attempt.outcome for attempt in handle.info().attempts if attempt.started] for handle in handles]
+    assert started == [["ok"]] * len(handles)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="a namespace of processes needs root")
+def test_as_process_1_taskd_collects_orphans_and_stops_at_term(tmp_path: Path) -> None:
+    with started_application(tmp_path, ("unshare", "--pid", "--fork", "--mount-proc", "--kill-child")) as app:
+        assert app.daemon.process is not None
+        unshare = app.daemon.process.pid
+        init = Path(f"/proc/{unshare}/task/{unshare}/children").read_text().strip()
+        children = Path(f"/proc/{init}/task/{init}/children")
+        before = children.read_text()
+        subprocess.run(["nsenter", "--pid", "--target", init, "sh", "-c", "sleep 0.1 &"], check=True)
+        eventually(lambda: children.read_text() == before)
+        assert app.client.submit("surroundings").exception() is None
+        os.kill(int(init), signal.SIGTERM)
+        assert app.daemon.wait_exit() == 0
+
+
+@pytest.mark.slow
+def test_a_rate_holds_while_the_leader_is_killed_every_five_seconds(tmp_path: Path) -> None:
+    calls: list[float] = []
+
+    class Counting(BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            calls.append(time.monotonic())
+            self.send_response(204)
+            self.end_headers()
+
+        def log_message(self, *arguments: Any) -> None:
+            pass
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Counting) as server, replicas(tmp_path, 2, 3) as made:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        made.head.ok("PUT", "/v1/queues/mail", {"rate": 10})
+        task = {"type": "http", "http": {"url": f"http://127.0.0.1:{server.server_port}/"}, "queue": "mail"}
+        made.head.submit(*[task] * 400)
+        for kills in range(1, 7):
+            eventually(lambda: len(calls) >= 50 * kills)  # noqa: B023
+            leader = made.schedulers[eventually(lambda: leader_at(made.workers[0])) - 1]
+            leader.kill()
+            leader.start()
+        eventually(lambda: len(calls) >= 350)
+        server.shutdown()
+    busiest = max(bisect_left(calls, start + 10) - place for place, start in enumerate(calls))
+    print(f"at most {busiest} calls in 10 s")
+    assert busiest <= 110
