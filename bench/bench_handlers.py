@@ -2,9 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
+
 from taskd import task
 
 
 @task("noop")
 def noop() -> None:
     """Nothing: what is measured is everything around it."""
+
+
+@task(concurrency=100)
+async def wait_one_second() -> None:
+    """Stands for a request to a slow service."""
+    await asyncio.sleep(1)

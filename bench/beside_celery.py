@@ -1,0 +1,118 @@
+"""`make bench-celery`: the tasks of a web application, on taskd and on Celery with a Redis that syncs each write."""
+
+from __future__ import annotations
+
+import importlib
+import multiprocessing
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from bench import bench_handlers, figures
+from bench.figures import Figure
+from bench.run import HANDLERS
+from taskd.client import Client
+from tests.integration.cluster import cluster, eventually, supervisor_pid
+from tests.runner.stage import descendants
+
+SUBMITTERS = 8
+SLOTS = 2
+CONCURRENCY = 100
+
+
+def memory_mib(*pids: int) -> float:
+    """The proportional set size of processes and their descendants, so that shared pages count once."""
+    kibibytes = 0
+    for process in set(pids).union(*map(descendants, pids)):
+        lines = Path(f"/proc/{process}/smaps_rollup").read_text().splitlines()
+        kibibytes += sum(int(line.split()[1]) for line in lines if line.startswith("Pss:"))
+    return kibibytes / 1024
+
+
+def submit_to_taskd(count: int) -> tuple[float, float]:
+    """Submits one by one. Returns the monotonic times of the last submission and of the last result."""
+    handles = [bench_handlers.noop.submit() for _ in range(count)]
+    submitted = time.monotonic()
+    handles[-1].result()
+    return submitted, time.monotonic()
+
+
+def submit_to_celery(count: int) -> tuple[float, float]:
+    """See `submit_to_taskd`."""
+    results = [celery_tasks().noop.delay() for _ in range(count)]
+    submitted = time.monotonic()
+    results[-1].get()
+    return submitted, time.monotonic()
+
+
+def celery_tasks() -> Any:
+    return importlib.import_module("bench.celery_tasks")
+
+
+def noop_rates(name: str, submit: Callable[[int], tuple[float, float]], scale: float) -> Iterator[Figure]:
+    count = int(1000 * scale)
+    with ProcessPoolExecutor(SUBMITTERS, multiprocessing.get_context("spawn")) as pool:
+        list(pool.map(submit, [100] * SUBMITTERS))
+        start = time.monotonic()
+        submitted, finished = zip(*pool.map(submit, [count] * SUBMITTERS), strict=True)
+    yield Figure(f"{name}: no-ops from {SUBMITTERS} processes", count * SUBMITTERS / (max(submitted) - start), "/s")
+    yield Figure("  until they have run", count * SUBMITTERS / (max(finished) - start), "/s")
+
+
+def waiting_calls(directory: Path, scale: float) -> Iterator[Figure]:
+    """One worker with one slot."""
+    count = int(1000 * scale)
+    with cluster(directory, env={**HANDLERS, "TASKD_WORKER_SLOTS": "1"}) as made, Client(made.head.socket) as client:
+        client.submit("wait_one_second").result()
+        start = time.monotonic()
+        client.wait([client.submit("wait_one_second") for _ in range(count)])
+        yield Figure(f"taskd: {count:,} calls of 1 s, {CONCURRENCY} at once", time.monotonic() - start, "s")
+        worker = made.daemons[-1]
+        assert worker.process is not None
+        used = memory_mib(worker.process.pid, supervisor_pid(worker.home))
+        yield Figure("  memory of the worker's processes", used, "MiB")
+
+
+def noops(directory: Path, scale: float) -> Iterator[Figure]:
+    with cluster(directory, env={**HANDLERS, "TASKD_WORKER_SLOTS": str(SLOTS)}) as made:
+        os.environ["TASKD_SOCKET"] = str(made.head.socket)
+        yield from noop_rates("taskd", submit_to_taskd, scale)
+
+
+@contextmanager
+def started(*command: str) -> Iterator[int]:
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
+        try:
+            yield process.pid
+        finally:
+            process.terminate()
+
+
+def celery(directory: Path, scale: float) -> Iterator[Figure]:
+    """Celery has no pool for coroutines, so the calls that wait get its pool of threads."""
+    count = int(1000 * scale)
+    socket = directory / "redis.sock"
+    os.environ["BENCH_REDIS"] = str(socket)
+    durable = ["--appendonly", "yes", "--appendfsync", "always", "--dir", str(directory)]
+    worker = [sys.executable, "-m", "celery", "--app=bench.celery_tasks", "worker"]
+    with started("redis-server", "--port", "0", "--unixsocket", str(socket), *durable):
+        eventually(socket.exists)
+        with started(*worker, "--pool=threads", f"--concurrency={CONCURRENCY}") as pid:
+            celery_tasks().wait_one_second.delay().get()
+            start = time.monotonic()
+            for result in [celery_tasks().wait_one_second.delay() for _ in range(count)]:
+                result.get()
+            yield Figure(f"Celery: {count:,} calls of 1 s, {CONCURRENCY} threads", time.monotonic() - start, "s")
+            yield Figure("  memory of the worker's processes", memory_mib(pid), "MiB")
+        with started(*worker, f"--concurrency={SLOTS}"):
+            yield from noop_rates("Celery", submit_to_celery, scale)
+
+
+if __name__ == "__main__":
+    figures.main("beside_celery", __doc__, [waiting_calls, noops, celery])

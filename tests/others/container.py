@@ -1,0 +1,121 @@
+"""packaging/Containerfile is built by buildah on a base from debootstrap, and its daemon runs as process 1.
+
+No container engine is used: the image's user, variables and command are run in new namespaces by `unshare` and
+`chroot`. So volumes, secrets and networks of Docker or Podman are not tested.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import signal
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from tests.integration.cluster import eventually
+from tests.service.machine import debian_root
+
+ROOT = Path(__file__).parents[2]
+CERTIFICATES = "/etc/ssl/certs/ca-certificates.crt"
+APPLICATION = """
+import os, taskd
+
+@taskd.task
+def where():
+    return [os.environ["DATABASE_URL"], os.getuid(), "taskd" in open("/proc/1/cmdline").read()]
+"""
+
+pytestmark = [
+    pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("buildah"), reason="it needs root and buildah"),
+    pytest.mark.timeout(1200),
+]
+
+
+@dataclass
+class Image:
+    """The files of the built image, and how it wants to be run."""
+
+    root: Path
+    user: str
+    directory: str
+    variables: list[str]
+    command: list[str]
+
+    def inside(self, *command: str) -> list[str]:
+        """The words that run a command as the image's user."""
+        with_variables = ["env", "-i", "-C", self.directory, *self.variables, "HOME=/home/app", "DATABASE_URL=secret"]
+        return ["chroot", f"--userspec={self.user}:{self.user}", str(self.root), *with_variables, *command]
+
+    def output(self, *command: str) -> str:
+        return subprocess.run(self.inside(*command), capture_output=True, text=True, timeout=60, check=False).stdout
+
+
+@pytest.fixture(scope="module")
+def image(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Image]:
+    base = debian_root()
+    if isinstance(base, str):
+        pytest.skip(base)
+    storage = tmp_path_factory.mktemp("images")
+
+    def buildah(*words: str) -> str:
+        options = ["--storage-driver=vfs", f"--root={storage}/root", f"--runroot={storage}/run"]
+        return subprocess.check_output(["buildah", *options, *words], text=True).strip()
+
+    empty = buildah("from", "scratch")
+    buildah("add", empty, str(base), "/")
+    # The package index may be behind a proxy that only this machine's certificates trust.
+    buildah("add", empty, CERTIFICATES, "/etc/ssl/host.crt")
+    buildah("config", "--env=PIP_CERT=/etc/ssl/host.crt", "--env=PATH=/usr/sbin:/usr/bin", empty)
+    buildah("commit", "--rm", empty, "base")
+    recipe = f"--file={ROOT}/packaging/Containerfile"
+    buildah("build", "--isolation=chroot", "--build-arg=BASE=localhost/base", recipe, "--tag=taskd", str(ROOT))
+    config = json.loads(buildah("inspect", "--type=image", "taskd"))["OCIv1"]["config"]
+    root = Path(buildah("mount", buildah("from", "taskd")))
+    (root / "app/app.py").write_text(APPLICATION)
+    yield Image(root, config["User"], config["WorkingDir"], config["Env"], config["Cmd"])
+    shutil.rmtree(storage)
+
+
+@contextmanager
+def running(image: Image, *options: str) -> Iterator[None]:
+    """Runs the image's command as process 1, and checks that SIGTERM stops it in an orderly way."""
+    setup = f"""
+        ip link set lo up && mount -t proc proc {image.root}/proc && mount --rbind /dev {image.root}/dev && exec "$@"
+    """
+    namespaces = ["unshare", "--pid", "--net", "--mount", "--fork", "--kill-child", "sh", "-c", setup, "sh"]
+    with subprocess.Popen([*namespaces, *image.inside(*image.command, "--handlers=app", *options)]) as process:
+        try:
+            eventually(lambda: "where" in image.output("taskd", "types"))
+            yield
+            first = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text()
+            os.kill(int(first), signal.SIGTERM)
+            assert process.wait(30) == 0
+        finally:
+            process.kill()
+
+
+def test_the_daemon_of_the_image_runs_tasks_as_process_1_and_keeps_them(image: Image) -> None:
+    with running(image):
+        program = "import app; print(app.where.submit().result())"
+        assert image.output("python", "-c", program) == "['secret', 1000, True]\n"
+        assert image.output("taskd", "run", "--name", "first", "--", "whoami") == "app\n"
+    with running(image):
+        assert "first" in image.output("taskd", "list", "--all")
+
+
+def test_the_key_may_be_made_in_advance_and_be_a_read_only_file_of_root(image: Image) -> None:
+    shutil.rmtree(image.root / "var/lib/taskd")
+    (image.root / "var/lib/taskd").mkdir()
+    os.chown(image.root / "var/lib/taskd", 1000, 1000)
+    image.output("taskd", "key", "create", "--key-file", "/app/made.key")
+    secret = image.root / "run/cluster.key"
+    secret.write_bytes((image.root / "app/made.key").read_bytes())
+    secret.chmod(0o444)
+    with running(image, "--key-file=/run/cluster.key"):
+        assert image.output("taskd", "run", "--", "echo", "hello") == "hello\n"
