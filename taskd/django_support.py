@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import AsyncIterator, Coroutine
+from contextlib import asynccontextmanager
 from importlib import import_module
+from typing import Any
 
 
 def set_up() -> None:
@@ -20,9 +23,25 @@ def is_in_use() -> bool:
 
 def close_old_connections() -> None:
     """Close database connections that are broken or too old, as Django does before and after each request."""
+    sys.modules["django.db"].reset_queries()
     sys.modules["django.db"].close_old_connections()
 
 
-async def aclose_old_connections() -> None:
-    """The same for the thread in which Django runs the queries of async code."""
-    await import_module("asgiref.sync").sync_to_async(close_old_connections)()
+@asynccontextmanager
+async def own_connections() -> AsyncIterator[None]:
+    """Give an async call its own thread for queries, and so its own connections, as Django does for an ASGI request."""
+    asgiref = import_module("asgiref.sync")
+    async with asgiref.ThreadSensitiveContext():
+        try:
+            yield
+        finally:
+            await asgiref.sync_to_async(sys.modules["django.db"].connections.close_all)()
+
+
+def run_in_test(coroutine: Coroutine[Any, Any, Any]) -> Any:
+    """Run a coroutine whose queries use this thread's connections, and so see the transaction of a TestCase."""
+
+    async def wait() -> Any:
+        return await coroutine
+
+    return import_module("asgiref.sync").async_to_sync(wait)()

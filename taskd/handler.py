@@ -18,6 +18,7 @@ import importlib.metadata
 import inspect
 import math
 import sys
+import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from datetime import timedelta
 from functools import cached_property, partial
@@ -54,14 +55,21 @@ class Retry(Exception):
 
     Args:
         message: Why the task is tried again.
-        after: The wait: seconds, or text such as "60s". The default is the task's `backoff`.
+        after: The wait: seconds, text such as "60s", or the value of an HTTP header Retry-After. The default is the
+            task's `backoff`.
 
     Raises:
         ValueError: `after` is not a duration.
     """
 
+    after_s: float | None = None
+
     def __init__(self, message: str = "the handler has asked for a retry", *, after: Duration | None = None) -> None:
         super().__init__(message)
+        if isinstance(after, str) and after.endswith(" GMT"):  # an HTTP date: RFC 9110, section 5.6.7
+            from email.utils import parsedate_to_datetime  # noqa: PLC0415  # Its import takes 10 ms.
+
+            after = max(0.0, parsedate_to_datetime(after).timestamp() - time.time())
         self.after_s = None if after is None else _seconds(after)
 
 
@@ -266,6 +274,8 @@ class Handler:
         self.concurrency = _concurrency(type, options.get("concurrency", 1), is_async=self.is_async)
         self.summary = _summary(function)
         self.version = _version_of(function)
+        # Whether a function has made several handlers of this type. Tests do that, so only a worker refuses it.
+        self.is_ambiguous = False
         self._takes_params = takes_params
         if not takes_params:
             _refuse_positional(type, function)
@@ -372,7 +382,9 @@ def register(handler: Handler) -> None:
     """Register a handler. Raises HandlerError if its type is already used."""
     other = _registry.get(handler.type)
     if other is not None and _origin(other.function) != _origin(handler.function):
-        raise HandlerError(f"two handlers are of type {handler.type!r}")
+        modules = f"{other.function.__module__} and {handler.function.__module__}"
+        raise HandlerError(f'two handlers are of type {handler.type!r}, in {modules}: name one with @task("NAME")')
+    handler.is_ambiguous = other is not None and "<locals>" in _origin(handler.function)[1]
     is_name = 0 < len(handler.type) <= 255 and handler.type.isprintable()
     if not is_name or handler.type in ("command", "http", "notify", "python"):
         raise HandlerError(f"{handler.type!r} cannot be the type of a handler")
@@ -426,9 +438,8 @@ def task(type: Any = None, /, **options: Unpack[HandlerOptions]) -> Any:
 
 
 Hook = TypeVar("Hook", bound=Callable[[Current], Iterator[None]])
-hooks: dict[
-    tuple[str, str], Callable[[Current], contextlib.AbstractContextManager[None]]
-] = {}  # by where each is defined
+# The hooks by the place where each is defined.
+hooks: dict[tuple[str, str], Callable[[Current], contextlib.AbstractContextManager[None]]] = {}
 
 
 def around_calls(hook: Hook) -> Hook:
@@ -498,7 +509,9 @@ def load(
 
 
 def _offer(handler: Handler, handlers: dict[str, Handler]) -> None:
-    """Add a handler if its type hints can be used. Raises UnusableHint."""
+    """Add a handler if it can be used. Raises UnusableHint, HandlerError."""
+    if handler.is_ambiguous:
+        raise HandlerError('a function makes several handlers of this name: name each with @task("NAME")')
     _ = handler.parameters
     handlers[handler.type] = handler
 

@@ -47,7 +47,8 @@ def read_private(path: Path, *, may_be_mounted: bool = False) -> str | None:
 
 def _is_mounted_secret(path: Path, status: os.stat_result) -> bool:
     """Whether a file is read-only, as containers and systemd provide secrets, and is still safe from tasks."""
-    if status.st_mode & 0o222 and not os.statvfs(path).f_flag & os.ST_RDONLY:
+    is_trusted = status.st_uid in _owners(path.parent)
+    if (status.st_mode & 0o222 or not is_trusted) and not os.statvfs(path).f_flag & os.ST_RDONLY:
         return False
     if os.geteuid() != 0 and _is_in_container():
         return True  # There the daemon cannot start tasks as another user.
@@ -56,7 +57,7 @@ def _is_mounted_secret(path: Path, status: os.stat_result) -> bool:
         for parent in path.resolve().parents
     )
     is_for_root_only = not status.st_mode & 0o004 and status.st_gid == 0
-    return status.st_uid in _owners(path.parent) and (is_behind_private_directory or is_for_root_only)
+    return is_trusted and (is_behind_private_directory or is_for_root_only)
 
 
 def _is_in_container() -> bool:

@@ -12,6 +12,7 @@ from typing import Any
 
 import msgspec
 
+from taskd import django_support
 from taskd.client.errors import ApiError
 from taskd.client.ids import new_id
 from taskd.client.submission import checked
@@ -210,5 +211,15 @@ def recorded_tasks() -> Iterator[TaskRecorder]:
 
 def _run_coroutine(coroutine: Coroutine[Any, Any, Any]) -> Any:
     """Run a coroutine in a thread of its own, because the test itself may be running an event loop."""
+    if django_support.is_in_use() and not _has_running_loop():
+        return django_support.run_in_test(coroutine)
     with ThreadPoolExecutor(1) as thread:
         return thread.submit(contextvars.copy_context().run, asyncio.run, coroutine).result()
+
+
+def _has_running_loop() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True

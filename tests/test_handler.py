@@ -230,7 +230,8 @@ def test_one_handler_type_in_two_modules_is_a_problem(tmp_path: Path) -> None:
     for name in ("one_of_two", "two_of_two"):
         (tmp_path / f"{name}.py").write_text("from taskd import task\n@task('same')\ndef run(): ...\n")
     _, problems = load_from(tmp_path, "one_of_two", "two_of_two")
-    assert problems == ["module two_of_two: HandlerError: two handlers are of type 'same'"]
+    (problem,) = problems
+    assert problem.startswith("module two_of_two: HandlerError: two handlers are of type 'same', in one_of_two and two")
 
 
 def test_there_is_no_current_attempt_outside_of_one() -> None:
@@ -357,3 +358,14 @@ def test_a_class_can_define_the_type_of_its_params() -> None:
 
     handlers, _ = load([])
     assert called(handlers[Nested.type], {"path": "a"}) == Path("a")
+
+
+def test_handlers_of_one_name_from_a_factory_are_not_offered() -> None:
+    for factor in (2, 3):
+
+        @task
+        def scale(number: int, factor: int = factor) -> int:
+            return number * factor
+
+    handlers, problems = load([])
+    assert (handlers, "several handlers of this name" in problems[0]) == ({}, True)

@@ -151,6 +151,7 @@ ALLOWED: dict[str, tuple[str, ...]] = {
     "taskd.subprograms": ("taskd.linux",),
     "taskd.testing": (
         "taskd.client",
+        "taskd.django_support",
         "taskd.errors",
         "taskd.handler",
         "taskd.hints",

@@ -171,6 +171,11 @@ ROUTES: tuple[Route, ...] = (
         changes=True,
     ),
     Route(
+        "POST", "/v1/node/reload", cluster.reload,
+        "Read the key, the settings and the handlers of the node that is asked again, as SIGHUP does",
+        {JSON: (ct.Reloaded,)}, needs_admin=True, by_leader=False, errors=(409,), changes=True,
+    ),
+    Route(
         "POST", "/v1/node/resume", cluster.end_pause, "End this pause", {JSON: (ct.OwnWorker,)}, by_leader=False,
         errors=(409,), changes=True,
     ),

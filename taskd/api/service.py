@@ -28,7 +28,7 @@ from taskd.core.effects import Change
 from taskd.core.events import NewTask
 from taskd.core.tasks.schedule import Access, ScheduledRun
 from taskd.core.tasks.spec import Backoff, TaskSpec
-from taskd.protocol.messages import AttemptKey, MetadataKind, MetadataRow, Role, SignalTarget, TaskRow
+from taskd.protocol.messages import AttemptKey, MetadataKind, MetadataRow, Problem, Role, SignalTarget, TaskRow
 from taskd.store.base import Query
 
 
@@ -281,6 +281,10 @@ class Service(Protocol):
     def backup(self) -> AsyncIterator[bytes]:
         """A consistent copy of the scheduler's data (backup_file.py). The first part comes after the copy is complete.
         Raises Conflict if this node is not a scheduler or is already making a backup, DiskFull, StoreError."""
+
+    @property
+    def reload(self) -> Callable[[], Awaitable[list[Problem]]]:
+        """Reads this node's key, settings and handlers again, and returns what could not be loaded."""
 
     def set_pause(self, user: str, wanted: PauseRequest | None, /) -> Awaitable[OwnWorker]:
         """Pause this node's worker for a while, or end the pause (None). Raises Conflict if this node has no worker."""

@@ -92,6 +92,7 @@ class _OwnView:
         self.drain = service.drain
         self.forget = service.forget
         self.set_pause = service.set_pause
+        self.reload = service.reload
         self.need_files = service.need_files
         self.put_archive = service.put_archive
         self.get_archive = service.get_archive

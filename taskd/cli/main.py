@@ -110,14 +110,13 @@ INSTEAD = {
     "create": "add",
 }
 _STOP = "press Ctrl-C where `taskd start` runs; a service: systemctl stop 'taskd@*'"
-_RELOAD = "to read the settings again, send SIGHUP to `taskd start`; a service: systemctl reload 'taskd@*'"
+_RELOAD = "to read the settings and the handlers again: taskd reload"
 _RESTART = "press Ctrl-C where `taskd start` runs, and start it again; a service: systemctl restart 'taskd@*'"
 _USAGE = "`taskd status` shows the present load, and `taskd list --all --json` all tasks that are still kept"
 # Commands that people guess, and what to do instead.
 ADVICE = {
     "taskd stop": _STOP,
     "taskd service stop": _STOP,
-    "taskd reload": _RELOAD,
     "taskd service reload": _RELOAD,
     "taskd restart": _RESTART,
     "taskd service restart": _RESTART,
@@ -125,7 +124,6 @@ ADVICE = {
     "taskd report": f"`taskd results ID` shows the results of an array; {_USAGE}",
     "taskd shell": "tasks have no terminal. To run a shell line on a worker: taskd run --shell 'pwd; ls'",
     "taskd join": "to add this machine: taskd key import, then taskd start --role worker",
-    "taskd key create": "the first `taskd start --role scheduler` makes the key, and `taskd key show` prints it",
     "taskd config set": "edit the settings file. `taskd config check` names that file and checks it",
 }
 # Below this similarity, a command is a different word and not a typing error: "usage" and "pause" have 0.6.

@@ -274,6 +274,11 @@ def remove_queue(name: str) -> HttpRequest:
     return HttpRequest("DELETE", f"/v1/queues/{quote(name)}")
 
 
+def reload() -> HttpRequest:
+    """Reload the daemon that is asked. The answer waits for the import of the handlers."""
+    return HttpRequest("POST", "/v1/node/reload", timeout_s=None)
+
+
 def pause(duration_s: float, is_stop: bool) -> HttpRequest:
     """Start no new tasks on the worker that is asked. With `is_stop`, also end its running tasks."""
     return HttpRequest("POST", "/v1/node/pause", encode({"duration": duration_s, "stop": is_stop}))

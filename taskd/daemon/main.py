@@ -14,6 +14,7 @@ import sys
 import time
 from collections.abc import Callable, Coroutine
 from contextlib import AsyncExitStack
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -200,6 +201,7 @@ class Daemon:
         await serve_api(parts)
         reporter = self._report_started(parts)
         parts.service.problems.watch(lambda: self._reload_problems)
+        parts.service.reload = partial(self._reload_for_client, parts, reporter)
         parts.background.start(self._reload_when_wanted(parts, reporter))
         parts.background.start(self._hurry_when_wanted(parts.shell))
         return await self._until_stopped(parts, reporter)
@@ -303,24 +305,34 @@ class Daemon:
         shell.post_event(ev.StopHurried())
 
     async def _reload_when_wanted(self, parts: Parts, reporter: SystemdReporter) -> None:
-        """At each SIGHUP, read the keys, the settings and the handlers again. Runs until cancelled."""
+        """Reload at each SIGHUP. Runs until cancelled."""
         while True:
             await self._reload_wanted.wait()
             self._reload_wanted.clear()
-            reporter.reloading()
-            parts.audit.close()
-            self._reload_problems = []
-            self._reload_keys(parts.mesh)
-            try:
-                config = self._reload_config()
-            except TaskdError as error:
-                self._reload_failed("the configuration is not valid; the old one stays in use", error)
-            else:
-                self._apply_settings(parts, config)
-            parts.resources.files.reload()
-            if parts.resources.work is not None:
-                await parts.resources.work.reload_handlers()
-            reporter.reloaded()
+            parts.background.start(self._reload(parts, reporter))
+
+    async def _reload_for_client(self, parts: Parts, reporter: SystemdReporter) -> list[Problem]:
+        """Returns what could not be loaded. The reload continues if the client leaves."""
+        await asyncio.shield(parts.background.start(self._reload(parts, reporter)))
+        work = parts.resources.work
+        return self._reload_problems + (work.handler_problems() if work is not None else [])
+
+    async def _reload(self, parts: Parts, reporter: SystemdReporter) -> None:
+        """Read the keys, the settings and the handlers again."""
+        reporter.reloading()
+        parts.audit.close()
+        self._reload_problems = []
+        self._reload_keys(parts.mesh)
+        try:
+            config = self._reload_config()
+        except TaskdError as error:
+            self._reload_failed("the configuration is not valid; the old one stays in use", error)
+        else:
+            self._apply_settings(parts, config)
+        parts.resources.files.reload()
+        if parts.resources.work is not None:
+            await parts.resources.work.reload_handlers()
+        reporter.reloaded()
 
     def _apply_settings(self, parts: Parts, config: Config) -> None:
         """Apply the settings that can change while the daemon runs, and log those that need a restart."""

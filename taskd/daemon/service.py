@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 
 from msgspec.structs import asdict, replace
@@ -73,7 +73,7 @@ from taskd.daemon.status.problems import ProblemList
 from taskd.daemon.subscriptions import TaskWatch
 from taskd.daemon.worker.runners import WorkerRunners
 from taskd.errors import Conflict, DiskFull, NoLeader, Overloaded, Stopping, StoreError, Unavailable
-from taskd.protocol.messages import AttemptKey, MetadataKind, NodeRow, SignalTarget, TaskRow, id_text
+from taskd.protocol.messages import AttemptKey, MetadataKind, NodeRow, Problem, SignalTarget, TaskRow, id_text
 from taskd.store.base import Query, Store
 
 # During a change of leaders, a read waits for the next leader, because our own copy may be incomplete.
@@ -122,6 +122,7 @@ class DaemonService:
         self._metrics = NodeCollector(shell, lambda: shell.mesh.reconnects, peers, self.problems.current, reads_own)
         self._relay = Relay(shell, calls, lambda request: dispatch(request, self, is_relayed=True))
         self._work = work
+        self.reload: Callable[[], Awaitable[list[Problem]]] = _refuse_reload  # replaced once the daemon has started
         self._access = access
         self._backups = backups
         self._audit_log = audit_log
@@ -531,3 +532,7 @@ class DaemonService:
 def _explanation(task_id: str, state: TaskState, why: WaitReason) -> Explanation:
     nodes = [NodeFit(fit.node_id, fit.name, fit.fits, fit.ever, fit.why, fit.is_connected) for fit in why.fits]
     return Explanation(task_id, state.word, why.reason, why.text, why.position, why.until_s, nodes)
+
+
+async def _refuse_reload() -> list[Problem]:
+    raise Conflict("the daemon is still starting: try again")

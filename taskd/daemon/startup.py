@@ -76,11 +76,12 @@ class Background:
         stack.callback(lambda: [task.cancel() for task in background._tasks])
         return background
 
-    def start(self, coroutine: Coroutine[Any, Any, None]) -> None:
+    def start(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run a coroutine. If it raises an error, the daemon ends."""
         task = self.group.create_task(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        return task
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -252,7 +253,11 @@ async def assemble(resources: Resources, keys: Keys, *, is_founder: bool) -> Par
     if resources.work is not None:
         resources.work.connect(shell.post_event)
         resources.work.inputs.connect(lambda request: dispatch(request, service))
-    shell.connect({fx.Forged: audit.forged, fx.StartRun: lambda effect: background.start(start_scheduled(effect.run))})
+
+    def on_run_due(effect: fx.StartRun) -> None:
+        background.start(start_scheduled(effect.run))
+
+    shell.connect({fx.Forged: audit.forged, fx.StartRun: on_run_due})
     background.start(shell.run())
     return Parts(resources=resources, background=background, mesh=mesh, shell=shell, audit=audit, service=service)
 

@@ -119,8 +119,12 @@ def handler_environment() -> dict[str, str]:
     return {
         name: value
         for name, value in os.environ.items()
-        if not any(fnmatchcase(name, pattern) for pattern in NOT_FOR_HANDLERS) and encodable(value) == value
+        if not any(fnmatchcase(name, pattern) for pattern in NOT_FOR_HANDLERS) and _is_unicode(name + value)
     }
+
+
+def _is_unicode(text: str) -> bool:
+    return encodable(text) == text
 
 
 def ended(

@@ -62,6 +62,7 @@ from taskd.protocol.messages import (
     CommitId,
     MetadataKind,
     MetadataRow,
+    Problem,
     SignalTarget,
     TaskRow,
     Term,
@@ -382,6 +383,9 @@ class FakeService:
         state = "up" if reason is None else "drained"
         changed = msgspec.structs.replace(view, state=state, drain_reason=reason or "")
         self.node_views[self.node_views.index(view)] = self.nodes_by_id[node_id] = changed
+
+    async def reload(self) -> list[Problem]:
+        return []
 
     async def set_pause(self, user: str, wanted: PauseRequest | None, /) -> OwnWorker:
         self.pause = wanted

@@ -56,6 +56,14 @@ async def test_drains_that_are_refused(service: FakeService) -> None:
     assert service.nodes_by_id[8].state == "up"
 
 
+async def test_only_administrators_reload_a_node_or_set_the_variables_of_a_handler(service: FakeService) -> None:
+    assert (await service.ask("POST", "/v1/node/reload", None, ALICE))[0] == 403
+    assert await service.ask("POST", "/v1/node/reload", None, ROOT) == (200, {"errors": []})
+    for option in ({"env": {"BASH_ENV": "x"}}, {"cwd": "/tmp"}):
+        assert (await service.ask("POST", "/v1/tasks", {"type": "resize", **option}, ALICE))[0] == 400
+        assert (await service.ask("POST", "/v1/tasks", {"type": "resize", **option}, ROOT))[0] < 300
+
+
 async def test_a_pause_is_for_administrators_and_the_pause_group(service: FakeService) -> None:
     assert (await service.ask("POST", "/v1/node/pause", None, ALICE))[0] == 403, "any task could ask for this"
     at_the_desk = replace(ALICE, may_pause=True)

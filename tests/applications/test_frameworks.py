@@ -120,6 +120,41 @@ def test_a_committed_request_submits_a_task_also_after_restarts(framework: str, 
             eventually(lambda: [(task.state, task.attempt) for task in client.tasks()] == [("succeeded", 1)] * 3)
 
 
+ASYNC_QUERIES = """
+import asyncio
+from django.test import TestCase
+from shop.models import Order
+from taskd import task
+from taskd.testing import recorded_tasks
+
+@task(concurrency=20)
+async def export(pause_s: float):
+    await Order.objects.abulk_create(Order(email="a") for _ in range(10))
+    return len([await asyncio.sleep(pause_s) async for _ in Order.objects.all()[:10].aiterator(chunk_size=2)])
+
+@task
+async def count():
+    return await Order.objects.acount()
+
+class InTransaction(TestCase):
+    def test(self):
+        Order.objects.create(email="a")
+        with recorded_tasks():
+            assert count.submit().result() == 1
+"""
+
+
+def test_each_async_call_has_its_own_connection_and_tests_have_that_of_the_test(database: Server, tmp_path: Path):
+    directory = Path(shutil.copytree(ROOT / "examples/django_shop", tmp_path / "shop"))
+    (directory / "queries.py").write_text(ASYNC_QUERIES)
+    variables = {"DATABASE_URL": database.url(ADMIN), "DJANGO_SETTINGS_MODULE": "shop.settings"}
+    with worker_in(directory, "queries", variables) as daemon, Client(daemon.socket) as client:
+        run("django-admin migrate --pythonpath . --run-syncdb", directory, variables)
+        handles = client.submit_many("export", [{"pause_s": 0.1}, {"pause_s": 0.01}])
+        assert [handle.result() for handle in handles] == [10, 10]
+        run("python -m django test queries", directory, variables)
+
+
 def test_the_tests_of_the_django_example_need_no_daemon(tmp_path: Path) -> None:
     variables = {"DJANGO_SETTINGS_MODULE": "shop.settings", "TASKD_SOCKET": "/nowhere", "PYTHONDONTWRITEBYTECODE": "1"}
     run(f"{sys.executable} -m django test shop", ROOT / "examples/django_shop", variables)

@@ -10,9 +10,11 @@ from msgspec.structs import replace
 from taskd.core import events as ev
 from taskd.core.leader.explain import explain
 from taskd.core.leader.queue_rates import RateLimits
-from taskd.core.tasks.spec import Outcome, TaskState
+from taskd.core.tasks.spec import Outcome, TaskSpec, TaskState
+from taskd.core.worker.run_queue import RunQueue
 from taskd.protocol.messages import HandlerInfo
 from tests.core.world import World, offer
+from tests.runner.stage import new_key
 
 
 def running(world: World, ids: list[bytes]) -> int:
@@ -65,3 +67,16 @@ def test_calls_that_overlap_do_not_keep_their_slot_from_an_older_task(world: Wor
     assert running(world, newer) == 0
     world.end(call, Outcome.OK)
     assert world.state(older) is TaskState.RUNNING
+
+
+def test_a_call_with_its_own_variables_takes_a_whole_slot(world: World) -> None:
+    assert running(world, world.submit(5, type="call", env={"A": "1"})) == 2
+
+
+def test_a_short_call_does_not_share_the_slot_of_concurrent_calls() -> None:
+    handlers = (HandlerInfo("call", b"{}", concurrency=10), HandlerInfo("short", b"{}"))
+    queue = RunQueue(replace(offer(1), handlers=handlers))
+    queue.ran("short", 0.0001)
+    for type in ("call", "short"):
+        queue.add(new_key(), TaskSpec(type=type))
+    assert [spec.type for _, spec, _ in queue.take_fitting(0)] == ["call"]

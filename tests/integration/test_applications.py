@@ -29,6 +29,7 @@ import asyncio, logging, os, pathlib, time
 from taskd import Retry, around_calls, current, task
 
 VERSION = {version}
+PAST = "Wed, 21 Oct 2015 07:28:00 GMT"
 log = logging.getLogger("shop")
 
 @around_calls
@@ -60,6 +61,17 @@ async def wait(until: str, blocks: bool = False):
         time.sleep(0.02) if blocks else await asyncio.sleep(0.02)
     return [VERSION, os.getpid()]
 
+@task(concurrency=20, retry_on=ConnectionError, retries=1, backoff=0.01)
+async def misbehave(how: str):
+    async def inner():
+        raise {{"exit": SystemExit(3), "group": ConnectionError(), "date": Retry(after=PAST)}}[how]
+    if how == "hang":
+        await asyncio.sleep(60)
+    elif how == "group":
+        async with asyncio.TaskGroup() as group:
+            group.create_task(inner())
+    await asyncio.gather(inner())
+
 @task
 def crash():
     os._exit(1)
@@ -79,17 +91,13 @@ class Application:
         """A file that does not exist yet. Calls wait for it."""
         return self.directory / f"gate{next(self._gates)}"
 
-    def deploy(self, version: int | str) -> None:
-        """Returns when the daemon has loaded the code, or has given up."""
-        loads = self._loads()
+    def deploy(self, version: int | str) -> str:
+        """Returns the error of `taskd reload`, if any."""
         shutil.rmtree(self.directory / "__pycache__", ignore_errors=True)  # Python sees no change within one second.
-        (self.directory / "app.py").write_text(APPLICATION.format(version=version))
-        subprocess.run([sys.executable, "-m", "taskd", "reload", "--socket", self.daemon.socket], check=True)
-        eventually(lambda: self._loads() > loads)
-
-    def _loads(self) -> int:
-        log = self.daemon.log.read_text()
-        return log.count("handlers reloaded") + log.count("the old code stays")
+        (self.directory / "app.py").write_text(APPLICATION.format(version=version) if version != "" else "")
+        words = [sys.executable, "-m", "taskd", "reload", "--socket", str(self.daemon.socket)]
+        done = subprocess.run(words, capture_output=True, text=True, check=False)
+        return done.stderr if done.returncode else ""
 
     def problems(self) -> list[str]:
         return [problem["text"] for problem in self.daemon.ok("GET", "/v1/cluster")["problems"]]
@@ -177,6 +185,20 @@ def test_concurrent_calls_share_one_process_and_one_slot(app: Application) -> No
     assert app.output(calls[3]).split()[-1] == calls[3].id
 
 
+@pytest.mark.parametrize(
+    ("how", "expected"),
+    [("hang", ["timeout"] * 2), ("exit", ["exception"]), ("group", ["exception"] * 2), ("date", ["exception"] * 2)],
+)
+def test_a_failed_concurrent_call_is_retried_by_the_rules_and_spares_others(app: Application, how, expected) -> None:
+    gate = app.gate()
+    other = app.client.submit("wait", until=gate)
+    wait_until_running([other])
+    failing = app.client.with_options(timeout=0.3, grace=0).submit("misbehave", how=how)
+    assert (failing.exception() is not None, outcomes(failing)) == (True, expected)
+    gate.touch()
+    assert (other.exception(), outcomes(other)) == (None, ["ok"])
+
+
 def test_a_call_that_blocks_its_event_loop_is_killed_and_the_others_run_again(app: Application) -> None:
     gate = app.gate()
     other = app.client.submit("wait", until=gate)
@@ -217,10 +239,11 @@ def test_a_deploy_lets_running_calls_finish_and_broken_code_changes_only_the_sta
     gate.touch()
     assert (old.result()[0], outcomes(old)) == (0, ["ok"])
 
-    app.deploy("(")
+    assert "no handlers any more" in app.deploy("")
+    assert "SyntaxError" in app.deploy("(")
     assert versions() == [1, 1]
     eventually(lambda: any("the old handlers still run" in text for text in app.problems()))
-    app.deploy(2)
+    assert app.deploy(2) == ""
     assert versions() == [2, 2]
     eventually(lambda: not app.problems())
 

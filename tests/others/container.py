@@ -19,6 +19,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.cluster import eventually
+from tests.runner.stage import descendants
 from tests.service.machine import debian_root
 
 ROOT = Path(__file__).parents[2]
@@ -88,16 +89,17 @@ def running(image: Image, *options: str) -> Iterator[None]:
     setup = f"""
         ip link set lo up && mount -t proc proc {image.root}/proc && mount --rbind /dev {image.root}/dev && exec "$@"
     """
-    namespaces = ["unshare", "--pid", "--net", "--mount", "--fork", "--kill-child", "sh", "-c", setup, "sh"]
+    namespaces = ["unshare", "--pid", "--net", "--mount", "--fork", "sh", "-c", setup, "sh"]
     with subprocess.Popen([*namespaces, *image.inside(*image.command, "--handlers=app", *options)]) as process:
         try:
-            eventually(lambda: "where" in image.output("taskd", "types"))
+            eventually(lambda: "where" in image.output("taskd", "node", "list", "--json"))
             yield
             first = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text()
             os.kill(int(first), signal.SIGTERM)
             assert process.wait(30) == 0
         finally:
-            process.kill()
+            for pid in descendants(process.pid)[:1]:
+                os.kill(pid, signal.SIGKILL)
 
 
 def test_the_daemon_of_the_image_runs_tasks_as_process_1_and_keeps_them(image: Image) -> None:

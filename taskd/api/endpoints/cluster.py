@@ -22,6 +22,7 @@ from taskd.api.schema.cluster import (
     NodeView,
     PauseRequest,
     Ready,
+    Reloaded,
 )
 from taskd.api.schema.parameters import Flag, Words
 from taskd.api.schema.problems import NO_LEADER, ProblemView, visible_problems
@@ -192,6 +193,12 @@ async def ready(request: ApiRequest, service: Service) -> ApiResponse:
         why = view.why if view.health == "down" else view.refuses
         own = Ready(not why, why)
     return answer(own, 200 if own.ready else 503)
+
+
+async def reload(request: ApiRequest, service: Service) -> ApiResponse:
+    """Reload this node, and answer when the new handlers take calls."""
+    errors = [f"{problem.text}: {problem.detail}" for problem in await service.reload()]
+    return answer(Reloaded(errors), did="reloaded the daemon")
 
 
 async def pause(request: ApiRequest, service: Service) -> ApiResponse:

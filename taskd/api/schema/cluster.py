@@ -127,6 +127,12 @@ class OwnWorker(Wire, frozen=True, omit_defaults=False):
     running: int
 
 
+class Reloaded(Wire, frozen=True, omit_defaults=False):
+    """The end of a reload. `errors`: what could not be loaded, and why."""
+
+    errors: list[str]
+
+
 class Nodes(Wire, frozen=True, omit_defaults=False):
     """All nodes that the cluster remembers."""
 

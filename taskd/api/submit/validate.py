@@ -76,6 +76,7 @@ class SubmissionValidator:
     def __init__(self, is_list: bool, request: ApiRequest, service: Service, id_of: Callable[[int], bytes]) -> None:
         self._is_list = is_list
         self._owner = request.caller.user
+        self._is_admin = request.caller.is_admin
         self._origin = request.origin
         self._service = service
         self._id_of = id_of
@@ -106,6 +107,10 @@ class SubmissionValidator:
             if submission.type == NOTIFY:
                 raise InvalidRequest("taskd adds tasks of this type itself: set `notify` in another task", field="type")
             kind = self._kinds[submission.type] = service.handler(submission.type)
+        if (submission.env or submission.cwd) and submission.type not in _BUILT_IN and not self._is_admin:
+            # A variable such as BASH_ENV would run the submitter's code among the secrets of the handlers.
+            problem = "only administrators may change the variables or the directory of a handler: use a parameter"
+            raise InvalidRequest(problem, field="env" if submission.env else "cwd")
         spec = _spec(submission, self._owner, self._origin, now_s, kind[0])
         if submission.after or submission.array is not None:
             self.linked[self._place] = submission, kind[1]

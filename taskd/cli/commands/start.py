@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from typing import Any, Literal
 
@@ -74,5 +75,11 @@ def start(roles: tuple[Role, ...] | None, config: str | None, handlers: tuple[st
         if "worker" not in roles:
             raise click.UsageError("--handlers is for workers: write --role scheduler,worker or --role worker")
         overrides["worker.handlers"] = [module for text in handlers for module in text.split(",")]
-        overrides["worker.handler_path"] = [str(Path.cwd())]
+        overrides["worker.handler_path"] = [_working_directory()]
     return run(roles, Path(config) if config else None, overrides)
+
+
+def _working_directory() -> str:
+    """The path as the shell has it, so that a reload follows a link that a deploy has changed."""
+    logical = Path(os.environ.get("PWD", ""))
+    return str(logical if logical.is_absolute() and logical.exists() and logical.samefile(".") else Path.cwd())

@@ -294,7 +294,8 @@ class TaskLifecycle:
 
     def _failed(self, task: Task, outcome: Outcome, now_s: float) -> None:
         count = retry.failures(task.record)
-        wishes = _report_of(task.record.attempts[-1]) if count <= task.spec.retries else _NO_REPORT
+        has_wishes = outcome is _EXCEPTION and count <= task.spec.retries  # An exception after a timeout has none.
+        wishes = _report_of(task.record.attempts[-1]) if has_wishes else _NO_REPORT
         if count > task.spec.retries or wishes.is_final:
             self.finish(task, TIMED_OUT if outcome is Outcome.TIMEOUT else FAILED, now_s)
             return

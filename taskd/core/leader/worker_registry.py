@@ -139,7 +139,7 @@ class KnownWorker:
 
     def parts_of(self, scheduling_class: SchedulingClass) -> int:
         """The parts of a shared slot that a task of this class takes; 0 if it takes a whole slot."""
-        return 0 if scheduling_class.needs else self.slot_parts.get(scheduling_class.type, 0)
+        return 0 if scheduling_class.needs_own_process else self.slot_parts.get(scheduling_class.type, 0)
 
     def _fits_held_slots(self, scheduling_class: SchedulingClass) -> bool:
         """Whether a task of this class is a concurrent call for which a slot is already held."""

@@ -4,6 +4,7 @@ class."""
 from __future__ import annotations
 
 from taskd.core.tasks.constraints import Constraint, parse
+from taskd.core.tasks.slots import needs_own_process
 from taskd.core.tasks.spec import NOTIFY, TaskSpec
 from taskd.core.tasks.worker_refusals import kinds_of
 
@@ -25,13 +26,13 @@ WEIGHT_CHARS = 256
 def class_key(spec: TaskSpec) -> SchedulingClassKey:
     """A value that is equal for all tasks of one scheduling class."""
     runs_once = spec.on_lost == "fail"
-    if not (
-        spec.resources or spec.constraints or runs_once or spec.limits or spec.parent or spec.origin != "scheduler"
-    ):
+    is_alone = spec.type != "command" and needs_own_process(spec)  # Commands never share a process.
+    has_rules = spec.resources or spec.constraints or spec.limits or spec.parent
+    if not (has_rules or runs_once or is_alone or spec.origin != "scheduler"):
         return (spec.owner, (), spec.type, spec.queue, (), (), ())  # Most tasks ask for nothing special.
     limits = tuple(sorted(spec.limits.items())) if spec.limits else ()
     needs = tuple(spec.resources.items())
-    others = (spec.origin, runs_once, bool(spec.parent), spec.exclusive)
+    others = (spec.origin, runs_once, bool(spec.parent), spec.exclusive, is_alone)
     return (spec.owner, limits, spec.type, spec.queue, spec.constraints, needs, others)
 
 
@@ -60,6 +61,7 @@ class SchedulingClass:
         "mean_s",
         "needs",
         "needs_gpus",
+        "needs_own_process",
         "owner",
         "queue",
         "runs_once",
@@ -76,6 +78,7 @@ class SchedulingClass:
         self.caps: tuple[Cap, ...] = (("queue", spec.queue), *(("limit", name) for name, _ in self.limits))
         self.needs = tuple((name, amount) for name, amount in sorted(spec.resources.items()) if amount > 0)
         self.needs_gpus = spec.resources.get("gpus", 0) > 0
+        self.needs_own_process = needs_own_process(spec)
         self.is_exclusive = spec.exclusive  # Such a task takes all cpus of its worker, and every other task needs some.
         self.is_notify = spec.type == NOTIFY  # Such a task takes no slot and no cpus.
         # A task that asks for no cpus takes one slot's share of them.

@@ -9,7 +9,7 @@ from math import ceil
 from msgspec import Struct
 from msgspec.structs import replace
 
-from taskd.core.tasks.slots import SLOT_PARTS, parts_by_type, slots_for
+from taskd.core.tasks.slots import SLOT_PARTS, needs_own_process, parts_by_type, slots_for
 from taskd.core.tasks.spec import NOTIFY, NOTIFYING_MAX, TaskSpec
 from taskd.protocol.messages import AttemptKey, Offer
 
@@ -26,6 +26,7 @@ class Allocation(Struct, frozen=True, gc=False):
     parts: int  # 0: a slot of its own
     is_notify: bool = False  # A `notify` task takes no slot.
     is_exclusive: bool = False
+    is_concurrent: bool = False  # Concurrent calls and short calls have different processes, and so different slots.
 
 
 _NOTIFYING = Allocation({}, 0, is_notify=True)
@@ -42,13 +43,15 @@ class RunQueue:
         self._notifying = 0  # the running `notify` attempts
         self._exclusive_count = 0
         self._used: Counter[str] = Counter()
-        self._short_count = self._short_parts = 0  # the running short calls, and their parts of slots
+        self._sharing_count = 0  # the running calls that share slots
+        self._short_parts = 0  # the parts of slots that short calls take
+        self._concurrent_parts = 0
         self._mean_s: dict[str, float] = {}  # the moving average of the call duration, by handler type
 
     def change(self, offer: Offer) -> None:
         self.offer = offer
         self._handler_types = frozenset(handler.type for handler in offer.handlers)
-        self._concurrent_parts = parts_by_type(offer)
+        self._parts_by_type = parts_by_type(offer)
 
     # -- Waiting -------------------------------------------------------------------------------------------------------
 
@@ -95,8 +98,14 @@ class RunQueue:
         for name, amount in allocation.amounts.items():
             self._used[name] -= amount
         if allocation.parts:
-            self._short_count -= 1
-            self._short_parts -= allocation.parts
+            self._count_shared(allocation, -1)
+
+    def _count_shared(self, allocation: Allocation, sign: int) -> None:
+        self._sharing_count += sign
+        if allocation.is_concurrent:
+            self._concurrent_parts += sign * allocation.parts
+        else:
+            self._short_parts += sign * allocation.parts
 
     def ran(self, type: str, duration_s: float) -> None:
         """Learn how long calls of a handler take."""
@@ -123,8 +132,9 @@ class RunQueue:
             if spec is None:
                 waiting.popleft()  # The attempt was cancelled or given back.
                 continue
-            parts = self._parts(spec)
-            if not self._may_start(spec) or not self._has_slot(parts, running + len(fitting)):
+            is_concurrent = spec.type in self._parts_by_type and not needs_own_process(spec)
+            parts = self._parts_by_type[spec.type] if is_concurrent else self._parts_of_short_call(spec.type)
+            if not self._may_start(spec) or not self._has_slot(parts, is_concurrent, running + len(fitting)):
                 break
             waiting.popleft()
             amounts = self._amounts(spec, is_short=parts > 0)
@@ -136,11 +146,11 @@ class RunQueue:
             del specs[key]
             for name, amount in amounts.items():
                 self._used[name] += amount
+            allocation = Allocation(amounts, parts, is_exclusive=spec.exclusive, is_concurrent=is_concurrent)
             if parts:
-                self._short_count += 1
-                self._short_parts += parts
+                self._count_shared(allocation, 1)
             self._exclusive_count += spec.exclusive
-            fitting.append((key, spec, Allocation(amounts, parts, is_exclusive=spec.exclusive)))
+            fitting.append((key, spec, allocation))
         waiting.extendleft(reversed(aside))
         if self._notifications:
             fitting += self._take_notifications()
@@ -148,7 +158,7 @@ class RunQueue:
 
     def _may_start(self, spec: TaskSpec) -> bool:
         """Keeps exclusive tasks apart from calls in shared slots, which take no cpus here."""
-        return not self._exclusive_count and not (spec.exclusive and self._short_count)
+        return not self._exclusive_count and not (spec.exclusive and self._sharing_count)
 
     def _take_notifications(self) -> Iterator[tuple[AttemptKey, TaskSpec, Allocation]]:
         while self._notifications and self._notifying < NOTIFYING_MAX and self.offer.slots:
@@ -157,20 +167,19 @@ class RunQueue:
                 self._notifying += 1
                 yield key, spec, _NOTIFYING
 
-    def _parts(self, spec: TaskSpec) -> int:
+    def _parts_of_short_call(self, type: str) -> int:
         """How many parts of a shared slot a call takes; 0 for an attempt that takes a whole slot."""
-        type = spec.type
-        if type in self._concurrent_parts and not spec.resources:
-            return self._concurrent_parts[type]
         mean_s = self._mean_s.get(type, 1.0)
         if mean_s >= SHORT_CALL_S or type not in self._handler_types:
             return 0
         return (ceil(mean_s * (SHORT_CALLS_MAX / SHARED_WORK_S)) or 1) * (SLOT_PARTS // SHORT_CALLS_MAX)
 
-    def _has_slot(self, parts: int, running: int) -> bool:
+    def _has_slot(self, parts: int, is_concurrent: bool, running: int) -> bool:
         """Whether `parts` of a shared slot are free, or a whole slot if `parts` is 0."""
-        whole_slots = running - self._short_count + (0 if parts else 1)
-        return whole_slots + slots_for(self._short_parts + parts) <= self.offer.slots
+        whole_slots = running - self._sharing_count + (0 if parts else 1)
+        short_slots = slots_for(self._short_parts + (0 if is_concurrent else parts))
+        concurrent_slots = slots_for(self._concurrent_parts + (parts if is_concurrent else 0))
+        return whole_slots + short_slots + concurrent_slots <= self.offer.slots
 
     def could_run(self, spec: TaskSpec) -> bool:
         """Whether the task could run if this worker were idle. The offer may have changed since the task was sent."""

@@ -222,19 +222,19 @@ class WorkerRunners:
         """Why this worker cannot run some tasks, or any."""
         return [
             *self.health.problems(),
-            *self._handler_problems(),
+            *self.handler_problems(),
             *self._software.problems,
             *self.gpus.problems(),
         ]
 
-    def _handler_problems(self) -> list[Problem]:
+    def handler_problems(self) -> list[Problem]:
         """A worker without handlers still starts a process to look for them. If that fails, nothing is missing."""
         if not self._has_handlers:
             return []
-        problems = [_handler_problem(text, "problem with handlers") for text in self.pool.problems]
+        problems = [_handler_problem(text, "problem with handlers: ") for text in self.pool.problems]
         kind = "the old handlers still run" if self.pool.handlers else "no handlers run"
         return problems + [
-            _handler_problem(text, f"{kind}, because their new code cannot be loaded")
+            _handler_problem(text, f"{kind}, because their new code cannot be loaded: ")
             for text in self.pool.broken_code
             if text not in self.pool.problems
         ]
@@ -291,11 +291,11 @@ def _has_installed_handlers() -> bool:
     return bool(importlib.metadata.entry_points(group=ENTRY_POINTS))
 
 
-def _handler_problem(text: str, summary: str) -> Problem:
+def _handler_problem(text: str, prefix: str) -> Problem:
     """The problem for a handler module. Its error may contain anything, even a password, so it is a private detail."""
     step, _, error = text.partition(": ")
     advice = "correct it, then run on that machine: taskd reload"
-    return Problem("handlers", f"{summary}: {step}", advice, subject=step, detail=error)
+    return Problem("handlers", prefix + step, advice, subject=step, detail=error)
 
 
 def _supervisor_client(context: WorkerContext, settings: WorkerSection, files_max: int) -> SupervisorClient:

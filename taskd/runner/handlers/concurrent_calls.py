@@ -16,9 +16,9 @@ from functools import partial
 from msgspec.structs import replace
 
 from taskd.core.effects import Begin
-from taskd.core.tasks.slots import SLOT_PARTS, slots_for
+from taskd.core.tasks.slots import SLOT_PARTS, needs_own_process, slots_for
 from taskd.core.tasks.spec import Outcome, Report, TaskSpec, error_info
-from taskd.protocol.messages import AttemptEnded, AttemptKey, AttemptStarted, HandlerInfo
+from taskd.protocol.messages import AttemptEnded, AttemptKey, AttemptStarted
 from taskd.runner.base import STARTED_AFTER_S, EndBuffer, OnProgress, ended
 from taskd.runner.handlers.child import Child, ChildOwner, OutputReader
 from taskd.runner.handlers.messages import Done, Printed, ProgressReported, Ready, Setup
@@ -26,6 +26,10 @@ from taskd.runner.handlers.process_manager import ProcessManager, status_words
 from taskd.runner.output.retention import STREAMS, Stream
 from taskd.runner.output.tail import StreamTail
 from taskd.supervisor.task_files import INPUTS_VARIABLE
+
+# A process is not killed sooner after the cancellation of a call, or `grace=0` would end the calls of other users.
+GRACE_S_MIN = 2.0
+IDLE_S = 60.0  # The interval at which further processes end if they have no calls.
 
 
 class SentCall:
@@ -36,6 +40,7 @@ class SentCall:
         self.number = number
         self.parts = parts
         self.started_s = time.time()
+        self.cancelled_at: float | None = None  # monotonic
         self.output = {stream: StreamTail() for stream in STREAMS}
 
 
@@ -64,11 +69,20 @@ class ConcurrentCalls:
         self._sent: dict[AttemptKey, SentCall] = {}
         self._parts_taken: dict[Child, int] = {}
         self._unreported: list[AttemptKey] = []
+        self._idle_check: asyncio.TimerHandle | None = None
 
-    def use(self, setup: Setup, handlers: tuple[HandlerInfo, ...]) -> list[Begin]:
-        """Replace all processes. Running calls finish in the old ones. Returns the calls that were waiting."""
-        self._parts = {info.type: SLOT_PARTS // info.concurrency for info in handlers if info.concurrency > 1}
-        self.processes.replace_all(replace(setup, is_concurrent=True), handlers, count=1 if self._parts else 0)
+    async def reload(self, setup: Setup, step_s: float) -> bool:
+        """Replace the processes once a new one has loaded the modules. Returns whether that has happened."""
+        return bool(self._parts) and await self.processes.reload(replace(setup, is_concurrent=True), step_s)
+
+    def use(self, loaded: ProcessManager, *, is_reloaded: bool = False) -> list[Begin]:
+        """Run the handlers that another manager has loaded. Returns the calls that were waiting.
+
+        Unless `is_reloaded`, all processes are replaced. Running calls finish in the old ones.
+        """
+        self._parts = {info.type: SLOT_PARTS // info.concurrency for info in loaded.handlers if info.concurrency > 1}
+        if not (is_reloaded and self._parts):
+            self.processes.replace_all(replace(loaded.setup, is_concurrent=True), loaded, count=1 if self._parts else 0)
         return self.take_waiting()
 
     @property
@@ -77,10 +91,10 @@ class ConcurrentCalls:
         return self._parts
 
     def takes(self, spec: TaskSpec) -> bool:
-        """Whether a task can share a process. Variables, a directory and a memory limit apply to a whole process."""
+        """Whether a task can share a process. The file of its inputs is no variable for a handler."""
         if spec.type not in self._parts:
             return False
-        return not (spec.resources or spec.cwd or spec.many or spec.env.keys() - {INPUTS_VARIABLE})
+        return not needs_own_process(replace(spec, env={}) if spec.env.keys() == {INPUTS_VARIABLE} else spec)
 
     def start(self, begins: list[Begin]) -> None:
         self._waiting += begins
@@ -97,13 +111,19 @@ class ConcurrentCalls:
     def interrupt(self, key: AttemptKey, *, by_force: bool) -> None:
         """Cancel a call, or kill its process. An unknown call is ignored."""
         if (sent := self._sent.get(key)) is not None:
-            if by_force:
-                sent.child.kill(sent.number)
-            else:
+            if sent.cancelled_at is None:
+                sent.cancelled_at = time.monotonic()
                 sent.child.terminate(sent.number)
+            if by_force:
+                wait_s = sent.cancelled_at + GRACE_S_MIN - time.monotonic()
+                asyncio.get_running_loop().call_later(max(0.0, wait_s), self._kill, key)
         for begin in [begin for begin in self._waiting if begin.key == key]:
             self._waiting.remove(begin)
             self._ends.add(ended(key, Outcome.PREEMPTED, Report()))
+
+    def _kill(self, key: AttemptKey) -> None:
+        if (sent := self._sent.get(key)) is not None:
+            sent.child.kill(sent.number)
 
     def find_output(self, task_id: bytes, attempt: int, stream: Stream) -> OutputReader | None:
         """The reader for the output of an attempt, if that is a running concurrent call."""
@@ -129,6 +149,18 @@ class ConcurrentCalls:
         if self._waiting:
             in_use = sum(parts for child, parts in self._parts_taken.items() if child.takes_calls)
             self.processes.keep_at_least(slots_for(in_use + sum(self._parts[it.spec.type] for it in self._waiting)))
+            if self._idle_check is None:
+                self._idle_check = asyncio.get_running_loop().call_later(IDLE_S, self._end_idle)
+
+    def _end_idle(self) -> None:
+        """End the processes that a burst of calls has left, except the first one."""
+        self._idle_check = None
+        further = [child for child in self.processes.children if child.takes_calls][1:]
+        for child in further:
+            if not child.outstanding:
+                self.processes.retire(child)
+        if further:
+            self._idle_check = asyncio.get_running_loop().call_later(IDLE_S, self._end_idle)
 
     def _send(self, child: Child, begins: list[Begin]) -> None:
         first = child.next_number

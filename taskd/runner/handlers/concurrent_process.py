@@ -44,7 +44,7 @@ from taskd.runner.handlers.messages import (
     decode_to_process,
     encode,
 )
-from taskd.runner.handlers.outcomes import Terminated, failure_of, result_json
+from taskd.runner.handlers.outcomes import Terminated, UnusableResult, failure_of, result_json
 from taskd.runner.handlers.shared_memory import SharedPage
 from taskd.runner.handlers.task_log import TaskLog
 from taskd.runner.output.memory_capture import MemoryCapture
@@ -79,6 +79,9 @@ class CallOutput(io.RawIOBase):
     def writable(self) -> bool:
         return True
 
+    def close(self) -> None:
+        """Stay open, because all calls share this stream."""
+
     def fileno(self) -> int:
         return self._descriptor
 
@@ -102,7 +105,12 @@ def serve_concurrently(stream: socket.socket, control: socket.socket, page: Shar
         framed(encode(Ready(described(handlers), tuple(map(encodable, problems)), os.getpid(), bool(problems))))
     )
     with new_runner() as runner:
-        runner.run(ConcurrentProcess(stream, control, handlers, setup).serve())
+        loop = runner.get_loop()
+        serving = loop.create_task(ConcurrentProcess(stream, control, handlers, setup).serve())
+        while not serving.done():
+            # If an asyncio task of a call raises one of these, the loop stops. Only that call is to fail.
+            with contextlib.suppress(SystemExit, KeyboardInterrupt):
+                loop.run_until_complete(serving)
 
 
 class ConcurrentProcess:
@@ -146,7 +154,7 @@ class ConcurrentProcess:
                 running.is_terminated = call.number in self._terminated_early
                 self._terminated_early.discard(call.number)
                 self._last_number = call.number
-                calls.create_task(self._make(running))
+                calls.create_task(self._make(running)).add_done_callback(_exit_if_failed)
                 self._has_calls.set()
 
     def _read_control(self) -> None:
@@ -165,7 +173,7 @@ class ConcurrentProcess:
 
     async def _make(self, running: RunningCall) -> None:
         call = running.call
-        handler = self._handlers[call.type]
+        handler = self._handlers.get(call.type)  # A reload may have removed it a moment ago.
         running.task = asyncio.current_task()
         _running_call.set(running)
         enter(call.current)
@@ -190,7 +198,9 @@ class ConcurrentProcess:
         done = Done(call.number, outcome, started_s, time.time(), encode_report(report))
         self._stream.sendall(framed(encode([done])))
 
-    async def _call(self, handler: Handler, running: RunningCall) -> Any:
+    async def _call(self, handler: Handler | None, running: RunningCall) -> Any:
+        if handler is None:
+            raise UnusableResult("NoHandler", f"this process has no handler for {running.call.type!r}")
         if running.is_terminated:
             raise Terminated
         with entered_hooks():
@@ -224,6 +234,13 @@ class ConcurrentProcess:
     def _send_control(self, message: Control) -> None:
         with contextlib.suppress(OSError):  # The pool is gone, which `_read_control` notices.
             self._control.send(encode(message))
+
+
+def _exit_if_failed(making: asyncio.Task[None]) -> None:
+    """End the process if a call could not report its end. The other calls are then lost, and not cancelled."""
+    if not making.cancelled() and (error := making.exception()) is not None:
+        os.write(2, f"{error!r}\n".encode(errors="backslashreplace"))
+        os._exit(1)
 
 
 def _memory_bytes() -> int:

@@ -47,8 +47,5 @@ async def awaited(coroutine: Coroutine[Any, Any, Any]) -> Any:
     """The result of an async handler. The frame of this function marks where the handler's traceback starts."""
     if not django_support.is_in_use():
         return await coroutine
-    await django_support.aclose_old_connections()
-    try:
+    async with django_support.own_connections():
         return await coroutine
-    finally:
-        await django_support.aclose_old_connections()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+from collections.abc import Iterator
 from typing import Any
 
 from msgspec.structs import replace
@@ -52,15 +53,25 @@ def within_limit(result: bytes) -> bytes:
     return result
 
 
-def failure_of(error: BaseException, handler: Handler) -> tuple[Outcome, Report]:
+def failure_of(error: BaseException, handler: Handler | None) -> tuple[Outcome, Report]:
     """How a call that has raised this error ends. The report has no output yet."""
     report = error.report if isinstance(error, UnusableResult) else Report(error=error_of(error))
     if isinstance(error, Terminated):
         return Outcome.SIGNAL, replace(report, signal=signal.SIGTERM)
-    if isinstance(error, Retry):
-        return Outcome.EXCEPTION, replace(report, retry_after_s=error.after_s)
-    is_final = handler.retry_on is not None and not isinstance(error, handler.retry_on)
+    causes = list(_ungrouped(error))
+    if retries := [cause for cause in causes if isinstance(cause, Retry)]:
+        return Outcome.EXCEPTION, replace(report, retry_after_s=retries[0].after_s)
+    retry_on = handler.retry_on if handler is not None else None
+    is_final = retry_on is not None and not any(isinstance(cause, retry_on) for cause in causes)
     return Outcome.EXCEPTION, replace(report, is_final=is_final)
+
+
+def _ungrouped(error: BaseException) -> Iterator[BaseException]:
+    """An exception and all that it contains, such as the errors of an `asyncio.TaskGroup`."""
+    yield error
+    if isinstance(error, BaseExceptionGroup):
+        for inner in error.exceptions:
+            yield from _ungrouped(inner)
 
 
 def error_of(error: BaseException) -> ErrorInfo:

@@ -92,6 +92,7 @@ class HandlerPool:
         self._concurrent = ConcurrentCalls(self._start_child, setup, on_progress, self._ends, self._end_hopeless)
         self._log = HandlerLog()
         self._loading = asyncio.Lock()
+        self._wanted_setup: Setup | None = None  # for the next reload
         self._on_handlers_changed: Callable[[], object] = lambda: None
         self._offered: tuple[HandlerInfo, ...] = ()
         self._children_started = 0
@@ -155,10 +156,17 @@ class HandlerPool:
 
         If the new code cannot be loaded, the old processes stay, and `broken_code` says why.
         """
+        self._wanted_setup = replace(self._process_manager.setup, modules=tuple(modules), path=tuple(path), skipped=())
         async with self._loading:
-            setup = replace(self._process_manager.setup, modules=tuple(modules), path=tuple(path), skipped=())
-            if await self._process_manager.reload(setup, LOAD_S_MAX):
-                self._use_loaded()
+            setup = self._wanted_setup
+            self._wanted_setup = None
+            if setup is None:
+                return  # A reload has started since this call, and has ended.
+            is_loaded, is_concurrent_loaded = await asyncio.gather(
+                self._process_manager.reload(setup, LOAD_S_MAX), self._concurrent.reload(setup, LOAD_S_MAX)
+            )
+            if is_loaded:
+                self._use_loaded(is_concurrent_loaded=is_concurrent_loaded)
                 if self.handlers:
                     say(logging.INFO, "handlers reloaded", handlers=len(self.handlers))
             for problem in self.problems:
@@ -166,9 +174,8 @@ class HandlerPool:
             for problem in self.broken_code:
                 say(logging.ERROR, "the new code of handlers cannot be loaded; the old code stays", reason=problem)
 
-    def _use_loaded(self) -> None:
-        manager = self._process_manager
-        waiting = self._concurrent.use(manager.setup, manager.handlers)
+    def _use_loaded(self, *, is_concurrent_loaded: bool = False) -> None:
+        waiting = self._concurrent.use(self._process_manager, is_reloaded=is_concurrent_loaded)
         self._update_offer()
         if waiting:
             self.start(waiting)

@@ -125,10 +125,11 @@ class ProcessManager:
             await self.close()
         return not self.broken_code
 
-    def replace_all(self, setup: Setup, handlers: tuple[HandlerInfo, ...], *, count: int) -> None:
-        """Keep `count` new processes from now on. Another manager has loaded the modules, and found the `handlers`."""
+    def replace_all(self, setup: Setup, loaded: ProcessManager, *, count: int) -> None:
+        """Keep `count` new processes from now on. Another manager has loaded the modules."""
         self._loop = asyncio.get_running_loop()
-        self.handlers = handlers
+        self.handlers = loaded.handlers
+        self.problems = list(loaded.problems)
         self.broken_code = []
         self._count = count
         self._replace_others(setup, None)
@@ -136,6 +137,12 @@ class ProcessManager:
     def keep_at_least(self, count: int) -> None:
         self._count = max(self._count, count)
         self._fill()
+
+    def retire(self, child: Child) -> None:
+        """End a process, and keep one process less."""
+        self._count = max(1, self._count - 1)
+        child.is_proved = True
+        child.leave()
 
     async def close(self) -> None:
         """Let idle processes exit, and kill the others. Returns when all are gone, or after a time limit."""
@@ -202,8 +209,8 @@ class ProcessManager:
     def _on_loaded(self, child: Child, ready: Ready) -> None:
         if not self._is_reloading:
             self.problems += [problem for problem in ready.problems if problem not in self.problems]
-        elif self._is_worse(ready):
-            self.broken_code = list(ready.problems)
+        elif self._is_worse(ready) or (self.handlers and child.setup.modules and not ready.handlers):
+            self.broken_code = list(ready.problems) or ["the modules have no handlers any more"]
             child.is_proved = True
             child.leave()
             return
