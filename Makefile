@@ -21,7 +21,7 @@ LINT = $(BIN)/ruff check . && { $(BIN)/ruff format --check --quiet . || { echo "
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: docs executables help venv demo test test-slow test-guest test-others test-workflows test-postgres test-applications test-container bench-celery test-windows test-web web-libs web-pictures check format integration sim fuzz bench bench-run bench-takeover bench-depth bench-scale bench-idle bench-compare bench-jobs bench-large-files bench-event-loop soak soak-real bench-flood bench-bulk bench-hostile-user bench-arrays bench-dashboard bench-executor bench-slurm soak-postgres binary deb clean
+.PHONY: docs executables help venv demo test test-slow test-guest test-others test-workflows test-postgres test-applications test-deploy test-container bench-celery test-windows test-web web-libs web-pictures check format integration sim fuzz bench bench-run bench-takeover bench-depth bench-scale bench-idle bench-compare bench-jobs bench-large-files bench-event-loop soak soak-real bench-flood bench-bulk bench-hostile-user bench-arrays bench-dashboard bench-executor bench-slurm soak-postgres binary deb clean
 
 help: ## Show this
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -52,6 +52,9 @@ test-postgres: $(VENV)/.develops ## `taskd forward` and `[store] url` with a rea
 
 test-applications: $(VENV)/.applications ## Django, FastAPI, Sentry, OpenTelemetry and watchfiles with real daemons and PostgreSQL; a minute
 	$(BIN)/pytest -r s tests/applications $(ARGS)
+
+test-deploy: $(VENV)/.develops ## node add, upgrade, remove and key rotate on five booted machines with sshd; needs root; ten minutes
+	$(BIN)/pytest -r s -x tests/deploy $(ARGS)
 
 test-container: $(VENV)/.develops ## Builds packaging/Containerfile on a base from debootstrap, and runs it; needs root and buildah; five minutes
 	$(BIN)/pytest -r s tests/others/container.py $(ARGS)

@@ -127,3 +127,13 @@ def _unpacked() -> str:
     """The directory with the files of the loader: next to the executable, or a temporary directory for the one-file
     form."""
     return str(getattr(sys, "_MEIPASS", ""))
+
+
+def own_command() -> list[str]:
+    """The command that starts this program: its executable, or Python with the module."""
+    if not is_self_contained():
+        return [sys.executable, "-P", "-m", "taskd"]
+    import shutil  # noqa: PLC0415  # Every command imports this module, and few need shutil.
+
+    path = shutil.which(sys.argv[0])
+    return [os.path.abspath(path) if path is not None else sys.executable]

@@ -110,7 +110,16 @@ ALLOWED: dict[str, tuple[str, ...]] = {
     "taskd.web": ("taskd.errors", "taskd.version", "taskd.client", "taskd.http_connection", "taskd.paths"),
     "taskd.forwarder": (*COMMON, "taskd.client"),
     "taskd.notify": ("taskd.client", "taskd.core.tasks.spec", "taskd.linux", "taskd.notify_address"),
-    "taskd.install": ("taskd.errors", "taskd.user_pool"),
+    "taskd.install": (*COMMON, "taskd.client", "taskd.config", "taskd.net.keyring", "taskd.paths", "taskd.user_pool"),
+    "taskd.deploy": (
+        *COMMON,
+        "taskd.config",
+        "taskd.install",
+        "taskd.net.keyring",
+        "taskd.paths",
+        "taskd.subprograms",
+        "taskd.uv_program",
+    ),
     "taskd.slurm": (
         *COMMON,
         "taskd.client",
@@ -167,6 +176,7 @@ ALLOWED: dict[str, tuple[str, ...]] = {
 EXCEPTIONS: dict[tuple[str, str], str] = {
     ("taskd.cli", "taskd.forwarder"): "`taskd forward` needs asyncpg, which is not everywhere",
     ("taskd.cli", "taskd.daemon.main"): "`taskd start` becomes the daemon",
+    ("taskd.cli", "taskd.deploy"): "`taskd node add` and its kin work on other machines, without a daemon there",
     ("taskd.cli", "taskd.web"): "`taskd dashboard` becomes the server for the browser",
     ("taskd.cli", "taskd.supervisor.main"): "`taskd supervisor` becomes the supervisor",
     (

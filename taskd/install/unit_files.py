@@ -18,13 +18,14 @@ from taskd.errors import ConfigError
 ROLES = ("scheduler", "worker")
 USERS = ("taskd", "taskd-task", "taskd-task-NN", "taskd-forward")
 CONFIG = "etc/taskd/taskd.toml"
+KEY = "var/lib/taskd/cluster.key"
 NEEDRESTART = "etc/needrestart/conf.d/taskd.conf"
 STATE = ("var/lib/taskd", "var/lib/taskd-tasks", "var/cache/taskd")
 PROGRAM = "/usr/bin/taskd"
 
 # The settings in which a service differs from a daemon that is started by hand.
 SETTINGS = {
-    "key_file": '"/var/lib/taskd/cluster.key"',
+    "key_file": f'"/{KEY}"',
 }
 
 # Paths that a unit cannot see: these units hide home directories and have their own /tmp.
@@ -68,6 +69,18 @@ def settings_file() -> File:
 def unit(role: str) -> str:
     """The unit of a role."""
     return f"taskd@{role}.service"
+
+
+def user_unit(host: str, role: str) -> str:
+    """The unit of a role in the service of one user. Without a role: its template."""
+    return f"taskd-{host}@{role}.service"
+
+
+def user_unit_text(program: Sequence[str], host: str, state: Path) -> str:
+    """The template of the units of one user."""
+    text = (resources.files("taskd") / "systemd" / "user" / "taskd@.service").read_text()
+    text = text.replace("HOST_NAME", host).replace("STATE_VARIABLE", _quoted(f"STATE_DIRECTORY={state}"))
+    return text.replace(PROGRAM, " ".join(map(_quoted, program)))
 
 
 def check_reachable(words: Sequence[str]) -> None:

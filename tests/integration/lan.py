@@ -124,6 +124,18 @@ class Lan:
             "nud", "permanent", "dev", "eth0",
         )  # fmt: skip
 
+    def route(self, others: Collection[int]) -> None:
+        """Move hosts to the subnet 10.99.1.0/24, behind a router that passes no multicast."""
+        for subnet in (0, 1):
+            _ip("-n", self._switch, "addr", "add", f"10.99.{subnet}.254/24", "dev", self._bridge(subnet))
+        _ip("netns", "exec", self._switch, "sh", "-c", "echo 1 > /proc/sys/net/ipv4/ip_forward")
+        for number in range(1, self._count + 1):
+            subnet = int(number in others)
+            _ip("-n", self._switch, "link", "set", f"p{number}", "master", self._bridge(subnet))
+            _ip("-n", self.host(number), "addr", "flush", "dev", "eth0")
+            _ip("-n", self.host(number), "addr", "add", f"10.99.{subnet}.{number}/24", "dev", "eth0")
+            _ip("-n", self.host(number), "route", "add", "10.99.0.0/16", "via", f"10.99.{subnet}.254")
+
     def divide(self, *groups: Collection[int]) -> None:
         """Only hosts of one group hear each other; those in no group are with the first."""
         for index, group in enumerate(groups):

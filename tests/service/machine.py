@@ -41,14 +41,14 @@ def cache() -> Path:
     return Path(os.environ.get("TASKD_TESTS_CACHE", "/var/cache/taskd-tests"))
 
 
-def debian_root() -> Path | str:
+def debian_root(packages: str = PACKAGES) -> Path | str:
     """The root of a fresh Debian with systemd, made where it is not there yet; or in words why there is none."""
-    root = cache() / f"{SUITE}-{PACKAGES.replace(',', '-')}"
+    root = cache() / f"{SUITE}-{packages.replace(',', '-')}"
     if root.exists():
         return root
     making = root.with_name(f"{root.name}.{os.getpid()}")
     making.parent.mkdir(parents=True, exist_ok=True)
-    command = ["debootstrap", "--variant=minbase", f"--include={PACKAGES}", SUITE, str(making)]
+    command = ["debootstrap", "--variant=minbase", f"--include={packages}", SUITE, str(making)]
     try:
         done = subprocess.run(command, capture_output=True, text=True, timeout=MAKE_TIMEOUT_S, check=False)
         if done.returncode:
@@ -73,9 +73,11 @@ def _own_cgroup() -> Path:
 class Machine:
     """One booted machine."""
 
-    def __init__(self, root: Path, shared: Path, name: str = "taskd-test", namespace: str = "") -> None:
+    def __init__(
+        self, root: Path, shared: Path, name: str = "taskd-test", namespace: str = "", *, keeps_changes: bool = False
+    ) -> None:
         """`shared`: a directory that the machine sees as /mnt, and cannot write to. `namespace`: its network
-        namespace, if it is to reach other machines."""
+        namespace, if it is to reach other machines. `keeps_changes`: the root is its own, and it writes there."""
         self._log = shared.parent / f"{name}.log"
         network = f"--network-namespace-path=/run/netns/{namespace}" if namespace else "--private-network"
         # Each systemd needs a control group of its own, or it would take the services of another machine for its own.
@@ -83,7 +85,8 @@ class Machine:
         self._cgroup.mkdir()
         command = [
             "sh", "-c", f'echo $$ > {self._cgroup}/cgroup.procs && exec "$@"', "sh",
-            "systemd-nspawn", "--quiet", "--boot", f"--directory={root}", "--volatile=overlay", network,
+            "systemd-nspawn", "--quiet", "--boot", f"--directory={root}", network,
+            "--volatile=no" if keeps_changes else "--volatile=overlay",
             "--register=no", "--keep-unit", "--console=pipe", f"--machine={name}-{os.getpid()}",
             f"--bind-ro={shared}:/mnt", "--link-journal=no",
         ]  # fmt: skip

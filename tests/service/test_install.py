@@ -11,7 +11,10 @@ from pathlib import Path
 import pytest
 
 from taskd.errors import ConfigError
-from taskd.install import steps
+from taskd.install import steps, system_service
+from taskd.install.request import InstallRequest
+from taskd.install.steps import Steps
+from taskd.install.system_service import SystemService
 from taskd.install.unit_files import File
 
 PROGRAM = "/opt/taskd/bin/taskd"
@@ -134,9 +137,9 @@ def test_both_roles_are_installed_and_removed_together(image: Path) -> None:
 @needs_root
 def test_an_upgrade_restarts_both_roles(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(steps, "_BOOTED", tmp_path)
-    monkeypatch.setattr(steps, "files", lambda program, is_package: [File("etc/none/taskd.conf", "new")])
+    monkeypatch.setattr(system_service, "files", lambda program, is_package: [File("etc/none/taskd.conf", "new")])
     said: list[str] = []
-    steps.Installation(Path("/"), True, said.append).install(["scheduler", "worker"], [PROGRAM], is_now=True)
+    SystemService(Steps(Path("/"), True, said.append)).install(InstallRequest(["scheduler", "worker"], [PROGRAM], True))
     assert said[-2:] == [
         "run      systemctl enable --quiet taskd@scheduler.service taskd@worker.service",
         "run      systemctl restart taskd@scheduler.service taskd@worker.service",
@@ -197,9 +200,9 @@ def test_a_program_without_its_path_is_a_wrong_call(image: Path) -> None:
 @needs_root
 def test_without_a_running_systemd_nothing_is_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(steps, "_BOOTED", tmp_path / "none")
-    monkeypatch.setattr(steps.Installation, "_put", lambda self, file: pytest.fail(f"{file.path} was written"))
+    monkeypatch.setattr(Steps, "write", lambda self, name, text: pytest.fail(f"{name} was written"))
     with pytest.raises(ConfigError, match="systemd does not run this machine"):
-        steps.Installation(Path("/"), False, print).install(["worker"], [PROGRAM], is_now=True)
+        SystemService(Steps(Path("/"), False, print)).install(InstallRequest(["worker"], [PROGRAM], is_now=True))
 
 
 @pytest.mark.skipif(os.geteuid() == 0, reason="root may")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import time
 from pathlib import Path
@@ -9,6 +10,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from taskd.cli.deploy_console import fleet_at_terminal
 from taskd.cli.output import note, print_json
 from taskd.cli.parameters import DURATION
 from taskd.errors import ConfigError
@@ -16,10 +18,10 @@ from taskd.errors import ConfigError
 if TYPE_CHECKING:
     from taskd.net.keyring import Keys
 
-_RELOAD = "restart taskd, or let it read the key: systemctl reload 'taskd@*'"
+_RELOAD = "let the daemons of this machine read the key: taskd reload"
 
 
-def _find(ctx: click.Context, param: click.Parameter, given: str | None) -> Path:
+def _key_path(given: str | None) -> Path:
     """The path of the key: as given, from the settings, or the default. Raises ConfigError."""
     from taskd.config import settings
 
@@ -28,7 +30,12 @@ def _find(ctx: click.Context, param: click.Parameter, given: str | None) -> Path
 
 _role = click.Choice(["worker", "scheduler"])
 _key_file = click.option(
-    "--key-file", "path", metavar="F", type=click.Path(dir_okay=False), callback=_find, help="The key's file."
+    "--key-file",
+    "path",
+    metavar="F",
+    type=click.Path(dir_okay=False),
+    callback=lambda ctx, param, given: _key_path(given),
+    help="The key's file.",
 )
 
 
@@ -108,7 +115,8 @@ def import_key(role: str | None, path: Path, force: bool, words: tuple[str, ...]
 
     The next key of the same cluster, which `taskd key rotate` has made there, takes the place of the present one.
     """
-    from taskd.net.keyring import load_keys, parse_keys
+    from taskd.install.key_file import store_key
+    from taskd.net.keyring import parse_keys
 
     if words:
         raise click.UsageError("type `taskd key import` alone, then paste the key: others can read your command line")
@@ -121,23 +129,27 @@ def import_key(role: str | None, path: Path, force: bool, words: tuple[str, ...]
         found = found.of_workers()
     if role == "scheduler" and found.role == "worker":
         raise ConfigError("this is a worker key; on a scheduler's machine run `taskd key show --role scheduler`")
-    before = None if force else load_keys(path)
-    if before is not None and (before.role, found.role) == ("scheduler", "worker"):
-        raise ConfigError(f"{path} holds a scheduler key, and this is a worker key; use --force to replace it")
-    is_next = before is not None and before.current.fingerprint in found.lineage
-    found.save(path, force=force or is_next)
+    had_key = path.exists()
+    if force:
+        found.save(path, force=True)
+    elif not store_key(path, found):
+        click.echo(f"{path} already has the key of cluster {found.current.fingerprint}")
+        return
     click.echo(f"stored the {found.role} key of cluster {found.current.fingerprint} in {path}")
-    if is_next:
+    if had_key:
         note(_RELOAD)
 
 
 @key.command(
     "rotate",
     epilog="""\b
-Example, on a scheduler's machine. The second line is for each other machine:
-  taskd key rotate --grace 2d && systemctl reload taskd@scheduler
-  taskd key show --role worker | ssh other \\
-    'taskd key import && systemctl reload taskd@worker'""",
+Examples, on a scheduler's machine:
+  taskd key rotate              if `taskd node add` has added the machines
+  taskd key rotate --grace 0    after a theft
+
+\b
+For each machine that was added by hand:
+  taskd key show --role worker | ssh other 'taskd key import && taskd reload'""",
 )
 @click.option(
     "--grace",
@@ -145,14 +157,31 @@ Example, on a scheduler's machine. The second line is for each other machine:
     metavar="D",
     help="How long the present key is still accepted.  [default: [node] key_grace]",
 )
-@_key_file
-def rotate(grace: float | None, path: Path) -> None:
+@click.option("--only-here", "is_only_here", is_flag=True, help="Do not bring the new key to other machines.")
+@click.option("--key-file", "given", metavar="F", type=click.Path(dir_okay=False), help="Change only this file.")
+def rotate(grace: float | None, is_only_here: bool, given: str | None) -> None:
     """Make a new cluster key, and accept the present one for a while.
 
-    Until the grace is over, machines with the new key and machines with only the present one go on talking. Bring the
-    new key to all of them in that time; machines without it are refused afterwards. With --grace 0, after a theft, the
-    present key is useless from the reload on.
+    The machines that you have added with `taskd node add` get the new key through ssh. When all have it, the grace ends
+    at once. If one is off, type the command again later.
+
+    Until the grace is over, machines with the new key and machines with only the present one go on talking. Machines
+    without the new key are refused afterwards. With --grace 0, the present key is useless from the reload on.
     """
+    from taskd.deploy.inventory import read_inventory
+
+    if is_only_here or given or not read_inventory():
+        _rotate_file(_key_path(given), grace)
+        if not is_only_here and "SUDO_USER" in os.environ:
+            note("if you have added machines with `taskd node add`, now type `taskd key rotate` without sudo")
+        return
+    with fleet_at_terminal() as fleet:
+        from taskd.deploy.rotate import rotate_everywhere
+
+        rotate_everywhere(fleet, grace)
+
+
+def _rotate_file(path: Path, grace: float | None) -> None:
     from taskd.config.settings import load
     from taskd.net.tls import SchedulerKey
     from taskd.values import format_instant

@@ -8,6 +8,7 @@ from typing import Any
 
 import click
 
+from taskd.cli.commands import node_deploy
 from taskd.cli.output import (
     amount_text,
     amounts_text,
@@ -44,7 +45,11 @@ def _node_options(function: Callable[..., Any]) -> Callable[..., Any]:
 
 @click.group("node")
 def node() -> None:
-    """List, show, drain, resume and forget nodes."""
+    """List, add, upgrade, drain and remove the machines of the cluster."""
+
+
+for _command in (node_deploy.add, node_deploy.upgrade, node_deploy.remove):
+    node.add_command(_command)
 
 
 @node.command("list")

@@ -3,14 +3,21 @@
 from __future__ import annotations
 
 import os
-import shutil
 import sys
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
 from taskd.cli.commands.start import ROLE, Role
 from taskd.cli.output import clean, note, print_json, print_table
+from taskd.errors import ConfigError
+from taskd.paths import host_name
+
+if TYPE_CHECKING:
+    from taskd.install.steps import Steps
+    from taskd.install.system_service import SystemService
+    from taskd.install.user_service import UserService
 
 _roles = click.option(
     "--role", "roles", type=ROLE, required=True, metavar="ROLE", help="scheduler, worker, or scheduler,worker."
@@ -37,36 +44,55 @@ def service() -> None:
     "install",
     epilog="""\b
 Examples:
-  taskd service install --role scheduler --now
   taskd service install --role scheduler,worker --now
+  sudo "$(which taskd)" service install --role scheduler,worker --now
   taskd service install --role worker --dry-run
 
-It is safe to repeat. After an upgrade, repeat it to update the units.""",
+It takes over the key and the tasks of a daemon that you have started by hand. It is safe to repeat.""",
 )
 @_roles
 @click.option("--now", "is_now", is_flag=True, help="Also start it now, and wait until it is ready.")
-@click.option("--program", metavar="PATH", help="Path of the program for the service. Default: the one that runs now.")
+@click.option("--join", multiple=True, metavar="HOST:PORT", help="Add the address of a scheduler to the settings.")
+@click.option("--cluster", metavar="NAME", help="Write the name of the cluster into the settings.")
+@click.option("--task-user", metavar="USER", help="Write [worker] task_user into the settings.")
+@click.option("--key-from-stdin", "reads_key", is_flag=True, help="Store the key that `taskd key show` has printed.")
+@click.option("--program", metavar="PATH", help="Path of the program for the service. Default: this one, or a copy.")
 @_dry
 @_root
-def install(roles: tuple[Role, ...], is_now: bool, program: str | None, is_dry: bool, root: str) -> None:
-    """Have a daemon start with the machine."""
-    from taskd.errors import ConfigError
-    from taskd.install.steps import Installation
-    from taskd.install.unit_files import check_reachable, check_trusted, unit
+def install(
+    *,
+    roles: tuple[Role, ...],
+    is_now: bool,
+    join: tuple[str, ...],
+    cluster: str | None,
+    task_user: str | None,
+    reads_key: bool,
+    program: str | None,
+    is_dry: bool,
+    root: str,
+) -> None:
+    """Have a daemon start with the machine: as the system's service for root, and otherwise as your own."""
+    from taskd.config import settings
+    from taskd.install.request import InstallRequest
+    from taskd.install.steps import Steps
+    from taskd.install.unit_files import unit, user_unit
+    from taskd.install.user_service import LIMITS
+    from taskd.net.keyring import parse_keys
 
-    if program is not None and not program.startswith("/"):
-        raise ConfigError(f"--program {program}: give the whole path", field="program")
-    words = [program] if program is not None else _own_words()
-    check_reachable(words)
-    paths = [word for word in words if word.startswith("/")]
-    if program is None:
-        paths += [os.path.realpath(word) for word in paths]
-        check_reachable(paths)
-        paths.append(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))  # the package itself
-    check_trusted(map(Path, paths))
-    Installation(Path(root), is_dry, click.echo).install(roles, words, is_now)
+    given = {"network.join": list(join), "node.cluster": cluster, "worker.task_user": task_user}
+    values = {key: value for key, value in given.items() if value}
+    settings.load(os.devnull, {}, values)  # Raises the error for a wrong value before anything is changed.
+    keys = parse_keys(sys.stdin.read(1 << 16)) if reads_key else None
+    steps = Steps(Path(root), is_dry, click.echo)
+    words = _program_for(steps, program)
+    _service_for(steps).install(InstallRequest(roles, words, is_now, keys, values))
+    if not _is_for_system(steps):
+        click.echo(f"this is a service of your user: {LIMITS}")
+    elif "SUDO_USER" in os.environ:
+        click.echo(f"{os.environ['SUDO_USER']} can use the service after the next login, or after `newgrp taskd`")
     if not is_dry and not is_now:
-        click.echo(f"now: systemctl start {' '.join(map(unit, roles))}")
+        units = map(unit, roles) if _is_for_system(steps) else ["--user", *(user_unit(host_name(), it) for it in roles)]
+        click.echo(f"now: systemctl start {' '.join(units)}")
 
 
 @service.command("remove")
@@ -76,17 +102,69 @@ def install(roles: tuple[Role, ...], is_now: bool, program: str | None, is_dry: 
 @_root
 def remove(roles: tuple[Role, ...], is_purge: bool, is_dry: bool, root: str) -> None:
     """Stop a daemon and undo its installation; tasks, settings and key are kept."""
-    from taskd.install.steps import Installation
+    from taskd.install.steps import Steps
 
-    Installation(Path(root), is_dry, click.echo).remove(roles, is_purge)
+    _service_for(Steps(Path(root), is_dry, click.echo)).remove(roles, is_purge)
 
 
-def _own_words() -> list[str]:
-    """The command that starts this program: its executable, or Python with the module."""
-    if getattr(sys, "frozen", False):
-        own = shutil.which(sys.argv[0])
-        return [os.path.abspath(own)] if own is not None else [sys.executable]
-    return [sys.executable, "-m", "taskd"]
+def _is_for_system(steps: Steps) -> bool:
+    return os.geteuid() == 0 or steps.is_image
+
+
+def _service_for(steps: Steps) -> SystemService | UserService:
+    import pwd
+
+    from taskd.deploy.shell import MachineShell
+    from taskd.deploy.survey import survey
+    from taskd.install.system_service import SystemService
+    from taskd.install.user_service import UserService
+
+    if _is_for_system(steps):
+        uid = int(os.environ.get("SUDO_UID", "0"))
+        return SystemService(steps, pwd.getpwuid(uid) if uid and not steps.is_image else None)
+    facts = survey(MachineShell())
+    if facts.scope == "system" and facts.roles:
+        raise ConfigError("this machine has the system's service: to change that, type the command with sudo")
+    return UserService(steps, Path(facts.user_directory), is_home_shared=facts.is_home_shared)
+
+
+def _program_for(steps: Steps, given: str | None) -> list[str]:
+    """The command that starts the daemons. A taskd that a user can change or move is copied first."""
+    from taskd.deploy.machine import ManagedMachine
+    from taskd.deploy.program import Program
+    from taskd.deploy.shell import MachineShell
+    from taskd.subprograms import own_command
+
+    if given is not None:
+        if not given.startswith("/"):
+            raise ConfigError(f"--program {given}: give the whole path", field="program")
+        if _is_for_system(steps):
+            _check_for_system([given])
+        return [given]
+    own = own_command()
+    try:
+        _check_for_system([own[0], os.path.realpath(own[0]), str(Path(__file__).parents[2])])
+        return own
+    except ConfigError:
+        if steps.is_image:
+            raise
+    steps.check_systemd()
+    here = ManagedMachine(MachineShell(), avoids_sudo=True)
+    here.scope = "system" if _is_for_system(steps) else "user"
+    program = Program()
+    steps.report("copy", f"this taskd to {here.programs}/{program.name}")
+    if steps.is_dry:
+        return [here.command_of(program)]
+    here.check_room_for(program)
+    return [here.copy(program)]
+
+
+def _check_for_system(paths: list[str]) -> None:
+    """Raises ConfigError unless the system's service can reach these files, and only root can change them."""
+    from taskd.install.unit_files import check_reachable, check_trusted
+
+    check_reachable(paths)
+    check_trusted(map(Path, paths))
 
 
 @service.command(

@@ -121,6 +121,7 @@ class Leader:
         """Start to lead, after everything is loaded. `others` are the connected schedulers. For `is_behind`, see
         at_most_once.py."""
         self._remember_schedulers(now)
+        self.worker_expiry.drop_former_workers([self.context.common.node, *others])
         for node in others:
             if self._nodes.get(node.node_id) is None:
                 self._nodes.write_scheduler(node, self.context.utc(now))

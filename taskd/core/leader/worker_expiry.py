@@ -6,6 +6,8 @@ are away, the longest absent are forgotten earlier, because one worker key can r
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from taskd.core import events as ev
 from taskd.core.context import LeaderContext
 from taskd.core.disk.nodes import AWAY_MAX_S
@@ -69,6 +71,13 @@ class WorkerExpiry:
         self._registry.remove(node_id)
         self._nodes.forget(node_id, self._context.utc(now))
         self._outbox.after_durable(AnnounceNode("node.forgotten", node_id, ""))
+
+    def drop_former_workers(self, present: Iterable[msg.NodeInfo]) -> None:
+        """Stop waiting for the workers of nodes that have come back as schedulers only."""
+        for node in present:
+            worker = self._registry.get(node.node_id)
+            if worker is not None and "worker" not in node.roles and not (worker.assigned or worker.foreign):
+                self._registry.remove(node.node_id)
 
     def prune(self, now: float) -> None:
         """Forget workers that were away for too long."""

@@ -109,8 +109,8 @@ class ClusterProblems:
         for view in self._views.schedulers():
             if view.replication == "away":
                 seen_s_by_id[view.node_id] = view.seen or 0.0
-        for peer in self._peers():
-            seen_s_by_id.pop(peer.node.node_id, None)
+        for node in (self._shell.node.info, *(peer.node for peer in self._peers())):
+            seen_s_by_id.pop(node.node_id, None)
         advice = "check that machine. If it is gone for good: taskd node forget NAME"
         for node_id, seen_s in seen_s_by_id.items():
             if abs(self._shell.utc() - seen_s) >= RECONNECT_S:

@@ -1,0 +1,57 @@
+"""The terminal of the commands that work on other machines through ssh."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+import click
+
+from taskd.cli.output import clean, print_table, warn
+
+if TYPE_CHECKING:
+    from taskd.deploy.fleet import Fleet
+
+
+class Terminal:
+    """See `taskd.deploy.fleet.Console`. Texts come from other machines, so control characters are escaped."""
+
+    @property
+    def is_interactive(self) -> bool:
+        return sys.stdin.isatty()
+
+    def say(self, line: str) -> None:
+        click.echo(clean(line))
+
+    def warn(self, line: str) -> None:
+        warn(clean(line, "\n").replace("\n", "\n  "))
+
+    def table(self, columns: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
+        print_table(columns, [[clean(cell) for cell in row] for row in rows], optional=["SYSTEMD", "LIBC", "PROCESSOR"])
+
+    def confirm(self, question: str) -> bool:
+        return click.confirm(question, err=True)
+
+    def ask_password(self, question: str) -> str:
+        return str(click.prompt(question, hide_input=True, err=True))
+
+
+@contextmanager
+def fleet_at_terminal() -> Iterator[Fleet]:
+    """A fleet whose failures are printed at the end, and then set the exit code to 1."""
+    if sys.platform != "linux":
+        raise click.ClickException("type this command on a machine of the cluster")
+    from taskd.deploy.fleet import opened_fleet
+
+    with opened_fleet(Terminal()) as fleet:
+        try:
+            yield fleet
+        except KeyboardInterrupt:
+            warn("interrupted: type the same command again to finish")
+            raise
+        finally:
+            fleet.report_failures()
+    if fleet.failures:
+        raise click.exceptions.Exit(1)

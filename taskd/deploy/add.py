@@ -1,0 +1,229 @@
+"""`taskd node add`: installs the service on other machines, and runs a task on each."""
+
+from __future__ import annotations
+
+import ipaddress
+import shlex
+import socket
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from taskd import paths
+from taskd.config import settings
+from taskd.deploy.cluster import Node, connected_node, list_nodes, wait_for_nodes
+from taskd.deploy.fleet import Fleet
+from taskd.deploy.inventory import change_inventory, read_inventory
+from taskd.deploy.machine import ManagedMachine
+from taskd.deploy.program import Program
+from taskd.deploy.shell import MachineFailed
+from taskd.deploy.survey import PYTHON
+from taskd.errors import ConfigError
+from taskd.install.unit_files import ROLES
+from taskd.install.user_service import LIMITS
+from taskd.version import VERSION
+
+JOIN_TIMEOUT_S = 45.0
+TRIAL_TIMEOUT = "60s"
+CLOCK_OFFSET_S_MAX = 1.0
+_COLUMNS = ("MACHINE", "PROCESSOR", "LIBC", "PYTHON", "SYSTEMD", "SUDO", "CLOCK", "DISK FREE", "PLAN")
+_RESOURCES = {"cpus": "CPU", "gpus": "GPU"}
+_TRUST = (
+    'Set task_user = "self" on {names}? Tasks that are submitted on workers can then run there too. '
+    "But such a task can read the scheduler key, so whoever has the worker key can then get the scheduler key"
+)
+
+
+class Addition:
+    """One run of the command. Raises TaskdError if this machine cannot add others.
+
+    Args:
+        fleet: Gets the machines, and their failures.
+        roles: The roles that they get, in addition to those that they have.
+        join: The addresses of a scheduler for them. If empty, those of this machine.
+    """
+
+    def __init__(self, fleet: Fleet, roles: Sequence[str], join: Sequence[str]) -> None:
+        self._fleet = fleet
+        self._here = here = fleet.here
+        self._console = fleet.console
+        self._roles = roles
+        self._join = join
+        try:
+            self._nodes = list_nodes(here)
+        except MachineFailed as error:
+            advice = "To start a cluster on this machine: taskd service install --role scheduler,worker --now"
+            raise ConfigError(f"{error.message.partition(';')[0]}\n{advice}") from None
+        leader = next((node for node in self._nodes if node["is_leader"]), None)
+        if leader is not None and leader["version"] != VERSION:
+            raise ConfigError(f"the cluster runs taskd {leader['version']}: first type `taskd node upgrade`")
+        if connected_node(self._nodes, here.node_name, "scheduler") is None and not join:
+            raise ConfigError("no scheduler runs on this machine: type the command on one that has a scheduler")
+        self._program = Program()
+        path = Path(paths.SYSTEM.config if here.scope == "system" else paths.places().config, paths.CONFIG_NAME)
+        self._config = settings.load(path if path.exists() else None, {})
+        self._keys: dict[str, str] = {}  # by role
+        self._trusting: list[ManagedMachine] = []  # the machines that get task_user = "self"
+        self._installed: set[ManagedMachine] = set()
+        self._added_before = read_inventory()
+
+    def run(self, destinations: Sequence[str], *, avoids_sudo: bool) -> None:
+        """Raises TaskdError."""
+        fleet = self._fleet
+        fleet.connect(destinations, avoids_sudo=avoids_sudo)
+        surveyed = list(fleet.machines)
+        names = Counter(machine.node_name for machine in (self._here, *surveyed))
+        fleet.each(lambda machine: self._check(machine, names))
+        if surveyed:
+            self._console.table(_COLUMNS, map(self._row, surveyed))
+        if not fleet.machines:
+            return
+        self._ask_about_trust()
+        for role in {self._key_role(machine) for machine in fleet.machines}:
+            self._keys[role] = self._here.taskd("key", "show", "--role", role)
+        # Before a machine gets the key, so that a rotation cannot miss it.
+        change_inventory({machine.label: machine.node_name for machine in fleet.machines}, set())
+        started = list(fleet.machines)
+        fleet.each(self._install)
+        self._nodes = wait_for_nodes(self._here, self._have_all_joined, JOIN_TIMEOUT_S)
+        fleet.each(self._try)
+        self._undo([machine for machine in started if machine not in fleet.machines])
+        if without_sudo := [machine.label for machine in fleet.machines if machine.scope == "user"]:
+            self._console.say(f"without sudo on {', '.join(without_sudo)}: {LIMITS}")
+
+    # -- Looking -------------------------------------------------------------------------------------------------------
+
+    def _check(self, machine: ManagedMachine, names: Counter[str]) -> None:
+        if names[machine.node_name] > 1:
+            raise MachineFailed(
+                f"its name {machine.node_name} is also that of this machine, or of another one in the list. "
+                "Name each machine once, or rename one with `sudo hostnamectl set-hostname NAME`"
+            )
+        machine.check_fit(self._program)
+
+    def _row(self, machine: ManagedMachine) -> list[str]:
+        facts = machine.facts
+        is_clock_right = abs(facts.clock_offset_s) <= CLOCK_OFFSET_S_MAX
+        plan = f"{'repair' if machine.roles else 'install'} the {machine.scope} service"
+        return [
+            machine.label,
+            facts.architecture,
+            facts.glibc or "-",
+            PYTHON.removeprefix("python") if machine.python else "-",
+            str(facts.systemd or "-"),
+            facts.sudo,
+            "ok" if is_clock_right else f"{facts.clock_offset_s:+.0f}s",
+            f"{machine.free_bytes / 2**30:.1f}GiB",
+            plan if machine in self._fleet.machines else "nothing: see below",
+        ]
+
+    def _ask_about_trust(self) -> None:
+        """Without the system's service, a worker beside a scheduler key refuses the tasks of the origin `worker`."""
+        here = self._here
+        machines = [it for it in self._fleet.machines if self._roles_of(it) == list(ROLES) and it.roles != list(ROLES)]
+        is_first_time = len({node["name"] for node in self._nodes}) == 1
+        if is_first_time and "worker" in here.roles and not self._config.worker.task_user:
+            machines.insert(0, here)
+        machines = [machine for machine in machines if machine.scope == "user"]
+        if not machines:
+            return
+        names = ", ".join(machine.label for machine in machines)
+        if not (self._console.is_interactive and self._console.confirm(_TRUST.format(names=names))):
+            self._console.say(f"tasks that are submitted on a machine without a scheduler will not run on {names}")
+            return
+        self._trusting = machines
+        if here in machines:
+            here.install(here.program, ["worker"], "--task-user=self", "--now")
+
+    def _roles_of(self, machine: ManagedMachine) -> list[str]:
+        return [role for role in ROLES if role in self._roles or role in machine.roles]
+
+    def _key_role(self, machine: ManagedMachine) -> str:
+        return self._roles_of(machine)[0]
+
+    def _addresses_for(self, machine: ManagedMachine) -> list[str]:
+        """Where that machine finds this machine's scheduler, if multicast does not pass."""
+        hosts = [_own_address(machine.facts.connection)]
+        with suppress(ValueError):
+            if not ipaddress.ip_address(machine.facts.caller_address).is_loopback:
+                hosts.insert(0, socket.gethostname())
+        listen = self._config.network.listen
+        port = listen[0].rpartition(":")[2] if listen else ""
+        port = port if port.isdecimal() else str(settings.PORT_DEFAULT)
+        return [f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host in hosts if host]
+
+    # -- Changing ------------------------------------------------------------------------------------------------------
+
+    def _install(self, machine: ManagedMachine) -> None:
+        options = [f"--join={address}" for address in self._join or self._addresses_for(machine)]
+        if self._config.node.cluster != settings.Config().node.cluster:
+            options.append(f"--cluster={self._config.node.cluster}")
+        if machine in self._trusting:
+            options.append("--task-user=self")
+        command = machine.provide(self._program)
+        key = self._keys[self._key_role(machine)]
+        machine.install(command, self._roles_of(machine), *options, "--key-from-stdin", "--now", stdin=key)
+        self._installed.add(machine)
+        if self._program.name in machine.facts.program and not machine.runs(self._program):
+            # An interrupted run has written the units, and may have left older daemons running.
+            machine.systemctl("restart", machine.roles)
+
+    def _have_all_joined(self, nodes: list[Node]) -> bool:
+        machines = self._fleet.machines
+        return all(connected_node(nodes, it.node_name, role) for it in machines for role in self._roles_of(it))
+
+    def _try(self, machine: ManagedMachine) -> None:
+        """Run a task on the machine, and report the machine as ready."""
+        nodes = {role: connected_node(self._nodes, machine.node_name, role) for role in self._roles_of(machine)}
+        if not all(nodes.values()):
+            addresses = " or ".join(self._join or self._addresses_for(machine))
+            raise MachineFailed(
+                f"it has not joined through {addresses}. Open that port in the firewall, or name another address "
+                f"with --join\n{machine.last_log_lines()}".strip()
+            )
+        parts = []
+        if (worker := nodes.get("worker")) is not None:
+            parts += [_count(worker["capacity"].get(name, 0), what) for name, what in _RESOURCES.items()]
+            if worker["state"] != "up" or worker["running"]:
+                parts.append(f"no task was tried, because it is {'busy' if worker['state'] == 'up' else 'drained'}")
+            else:
+                limits = (f"--deadline={TRIAL_TIMEOUT}", f"--timeout={TRIAL_TIMEOUT}")
+                where = f"--constraint=node={machine.node_name}"
+                self._here.taskd("run", "--name=node add", where, *limits, "--", "true")
+        if "scheduler" in nodes:
+            parts.append("a scheduler")
+        self._console.say(f"{machine.label} ready: {', '.join(filter(None, parts))}")
+        if abs(offset_s := machine.facts.clock_offset_s) > CLOCK_OFFSET_S_MAX:
+            self._console.warn(f"{machine.label}: its clock is off by {offset_s:+.0f} s: sudo timedatectl set-ntp true")
+
+    def _undo(self, machines: list[ManagedMachine]) -> None:
+        """Remove what this run has brought to machines that failed. Their earlier service and data stay."""
+        undone: set[str] = set()
+
+        def undo(machine: ManagedMachine) -> None:
+            if machine.roles and (machine in self._installed or machine.label in self._added_before):
+                return
+            if machine.program and not machine.roles:
+                purge = [] if machine.facts.has_data else ["--purge"]
+                machine.taskd("service", "remove", "--role", ",".join(ROLES), *purge)
+            elif self._program.name not in ManagedMachine(machine.shell).facts.program:
+                machine.run(shlex.join(["rm", "-rf", f"{machine.programs}/{self._program.name}"]))
+            undone.add(machine.node_name)
+
+        self._fleet.each(undo, machines)
+        change_inventory({}, undone)
+
+
+def _own_address(ssh_connection: str) -> str:
+    """Our address on the route to a machine. Behind a jump host, that machine sees another address than ours."""
+    with suppress(OSError, IndexError):
+        theirs = ssh_connection.split()[2]
+        with socket.socket(socket.AF_INET6 if ":" in theirs else socket.AF_INET, socket.SOCK_DGRAM) as probe:
+            probe.connect((theirs, settings.PORT_DEFAULT))  # This chooses a route, and sends nothing.
+            return str(probe.getsockname()[0])
+    return ""
+
+
+def _count(amount: float, what: str) -> str:
+    return f"{amount:g} {what}{'' if amount == 1 else 's'}" if amount else ""

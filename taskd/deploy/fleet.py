@@ -1,0 +1,148 @@
+"""The machines of one operation: connects to them, works on all at once, and keeps the failure of each."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from multiprocessing.pool import ThreadPool
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Protocol, TypeVar
+
+from taskd.deploy.machine import ManagedMachine
+from taskd.deploy.shell import MachineFailed, MachineShell, Unreachable
+from taskd.errors import ConfigError
+
+AT_ONCE = 16
+
+Item = TypeVar("Item")
+
+
+class Console(Protocol):
+    """The user of the command."""
+
+    @property
+    def is_interactive(self) -> bool:
+        """Whether the user can answer questions."""
+
+    def say(self, line: str) -> None: ...
+
+    def warn(self, line: str) -> None: ...
+
+    def table(self, columns: Sequence[str], rows: Iterable[Sequence[str]]) -> None: ...
+
+    def confirm(self, question: str) -> bool: ...
+
+    def ask_password(self, question: str) -> str: ...
+
+
+class Fleet:
+    """This machine, and the others.
+
+    Attributes:
+        here: This machine.
+        machines: The other machines that have not failed.
+        failures: Why a machine has failed, by its label.
+    """
+
+    def __init__(self, console: Console, control_directory: Path) -> None:
+        self.console = console
+        self.machines: list[ManagedMachine] = []
+        self.failures: dict[str, MachineFailed] = {}
+        self._control_directory = control_directory
+        self._shells: list[MachineShell] = []
+        self._passwords: list[str] = []
+        self.here = ManagedMachine(MachineShell(), avoids_sudo=True)
+        self._get_sudo(self.here)
+
+    def connect(self, destinations: Iterable[str], *, avoids_sudo: bool = False) -> None:
+        """Log in to machines and survey them. Questions come one after the other. Raises ConfigError."""
+        shells = {name: MachineShell(_checked(name), self._control_directory) for name in destinations}
+        self._shells += shells.values()
+        found: dict[str, ManagedMachine] = {}
+
+        def look(name: str) -> None:
+            found[name] = ManagedMachine(shells[name], avoids_sudo=avoids_sudo)
+
+        errors = in_parallel(list(shells), look)
+        for name, shell in shells.items():
+            try:
+                if (error := errors.get(name)) is not None:
+                    if not (isinstance(error, Unreachable) and error.needs_user and self.console.is_interactive):
+                        raise error
+                    shell.log_in()
+                    look(name)
+                self._get_sudo(found[name])
+                self.machines.append(found[name])
+            except MachineFailed as failure:
+                self.failures[name] = failure
+
+    def each(self, step: Callable[[ManagedMachine], object], machines: Sequence[ManagedMachine] | None = None) -> None:
+        """Run a step on these machines, by default on all others. A machine on which it fails is left out from now."""
+        for machine, error in in_parallel(list(self.machines if machines is None else machines), step).items():
+            self.failures.setdefault(machine.label, error)
+            if machine in self.machines:
+                self.machines.remove(machine)
+
+    def report_failures(self) -> None:
+        for label, error in self.failures.items():
+            self.console.warn(f"{label} failed: {error.message}")
+
+    def close(self) -> None:
+        in_parallel(self._shells, MachineShell.close)
+
+    def _get_sudo(self, machine: ManagedMachine) -> None:
+        """Find the password for sudo, if the machine needs one. Raises MachineFailed."""
+        if machine.scope == "user" or machine.facts.sudo in ("root", "yes"):
+            return
+        if any(_takes_password(machine.shell, password) for password in self._passwords):
+            return
+        if not self.console.is_interactive:
+            advice = "type the command at a terminal" + ("" if machine.facts.scope else ", or add --no-sudo")
+            raise MachineFailed(f"sudo needs a password on {machine.label}: {advice}")
+        password = self.console.ask_password(f"Password for sudo on {machine.label}")
+        if not _takes_password(machine.shell, password):
+            raise MachineFailed(f"sudo has refused the password on {machine.label}")
+        self._passwords.append(password)
+
+
+@contextmanager
+def opened_fleet(console: Console) -> Iterator[Fleet]:
+    """Raises MachineFailed if this machine's service needs sudo, and that is not available."""
+    with TemporaryDirectory(prefix="taskd-ssh-", dir="/tmp") as directory:  # The path of a socket must be short.
+        fleet = Fleet(console, Path(directory))
+        try:
+            yield fleet
+        finally:
+            fleet.close()
+
+
+def in_parallel(items: list[Item], step: Callable[[Item], object]) -> dict[Item, MachineFailed]:
+    """Run a step for all items, and return the failures."""
+
+    def attempt(item: Item) -> MachineFailed | None:
+        try:
+            step(item)
+        except MachineFailed as error:
+            return error
+        return None
+
+    # Unlike those of a ThreadPoolExecutor, these threads do not delay the exit after Ctrl-C.
+    with ThreadPool(max(1, min(AT_ONCE, len(items)))) as pool:
+        errors = pool.map(attempt, items, chunksize=1)
+    return {item: error for item, error in zip(items, errors, strict=True) if error is not None}
+
+
+def _checked(destination: str) -> str:
+    if not destination or destination.startswith("-") or not destination.isprintable() or " " in destination:
+        raise ConfigError(f"{destination!r} is not the name of a machine: write HOST or USER@HOST, as for ssh")
+    return destination
+
+
+def _takes_password(shell: MachineShell, password: str) -> bool:
+    shell.sudo_password = password
+    try:
+        shell.run("true", with_sudo=True)
+    except MachineFailed:
+        shell.sudo_password = None
+    return shell.sudo_password is not None

@@ -1,0 +1,160 @@
+"""One machine, and the steps that adding, upgrading and removing have in common."""
+
+from __future__ import annotations
+
+import shlex
+import sys
+from collections.abc import Iterable, Sequence
+
+from taskd.deploy.program import Program
+from taskd.deploy.shell import MachineFailed, MachineShell
+from taskd.deploy.survey import Scope, survey
+from taskd.install.program_copies import SYSTEM_PROGRAMS
+from taskd.install.unit_files import unit, user_unit
+from taskd.subprograms import own_command
+from taskd.values import format_size
+from taskd.version import VERSION
+
+SYSTEMD_MIN = 247
+FREE_BYTES_MIN = 300 << 20  # beyond the program: for its bytecode, and for a daemon to start
+# In /var/tmp, another user could have put a program under our name.
+_OWN_DIRECTORY = """
+mkdir -m 700 "$directory" 2>/dev/null
+if [ -L "$directory" ] || [ ! -O "$directory" ]; then echo "$directory belongs to another user" >&2; exit 1; fi
+"""
+_IN_SESSION = 'export XDG_RUNTIME_DIR="${XDG_RUNTIME_DIR:-/run/user/$(id -u)}"; '
+
+
+class ManagedMachine:
+    """A machine that was reached and surveyed. The constructor and all steps can raise MachineFailed.
+
+    Attributes:
+        scope: The service that the machine has, or else the one that it would get.
+        roles: The roles of the service that it has.
+        program: The command that starts taskd there; empty if there is none.
+    """
+
+    def __init__(self, shell: MachineShell, *, avoids_sudo: bool = False) -> None:
+        self.shell = shell
+        self.facts = facts = survey(shell)
+        may_sudo = facts.sudo == "root" or (facts.sudo != "no" and not avoids_sudo)
+        self.scope: Scope = facts.scope or ("system" if may_sudo else "user")
+        self.roles = facts.roles.split()
+        self.program = shlex.split(facts.program) or ([] if shell.destination else own_command())
+
+    @property
+    def label(self) -> str:
+        """The name that the user has typed."""
+        return self.shell.destination or self.facts.host
+
+    @property
+    def node_name(self) -> str:
+        return self.facts.name or self.facts.host
+
+    @property
+    def programs(self) -> str:
+        """The directory for the copies of taskd."""
+        return str(SYSTEM_PROGRAMS) if self.scope == "system" else f"{self.facts.user_directory}/programs"
+
+    @property
+    def python(self) -> str:
+        """The Python for a copy, if there is one. The system's service cannot use one in a home directory."""
+        if self.scope == "system":
+            return self.facts.system_python
+        if not self.shell.destination:
+            return getattr(sys, "_base_executable", "")
+        return self.facts.system_python or self.facts.user_python
+
+    @property
+    def free_bytes(self) -> int:
+        return 1024 * (self.facts.system_free_kib if self.scope == "system" else self.facts.user_free_kib)
+
+    @property
+    def has_own_program(self) -> bool:
+        """Whether its service runs a taskd that is not a copy, such as the Debian package. That is never replaced."""
+        return bool(self.facts.program) and not self.program[0].startswith(f"{self.programs}/")
+
+    def runs(self, program: Program) -> bool:
+        """Whether all its daemons are running from a copy of this program."""
+        commands = {"scheduler": self.facts.scheduler_command, "worker": self.facts.worker_command}
+        return all(f"{self.programs}/{program.name}/" in commands[role] for role in self.roles)
+
+    def check_installed(self) -> None:
+        """Raises MachineFailed if the machine has no service."""
+        if not self.roles:
+            raise MachineFailed(f"taskd is not installed there: type `taskd node add {self.label}`, or `node remove`")
+
+    def check_fit(self, program: Program) -> None:
+        """Raises MachineFailed if the program cannot become the service of this machine."""
+        facts = self.facts
+        if facts.system != "Linux":
+            raise MachineFailed(f"it runs {facts.system}, and taskd's daemon needs Linux")
+        if facts.systemd < SYSTEMD_MIN:
+            raise MachineFailed(f"it does not run systemd {SYSTEMD_MIN} or newer: start taskd there by hand")
+        if self.has_own_program:
+            version = self.shell.run(f"{shlex.join(self.program)} --version").split()[-1]
+            if version != VERSION:
+                raise MachineFailed(
+                    f"it has taskd {version} from a package or from pip: install {VERSION} there in the same way"
+                )
+        else:
+            self.check_room_for(program)
+
+    def check_room_for(self, program: Program) -> None:
+        """Raises MachineFailed if a copy would not fit, or would not run."""
+        if why := program.why_unfit(self.facts, self.python):
+            raise MachineFailed(why)
+        needed = program.size_bytes + FREE_BYTES_MIN
+        if self.free_bytes < needed and not self._has_copy(program):
+            raise MachineFailed(f"its disk is full: {self.programs} needs {format_size(needed >> 20 << 20)}")
+
+    # -- Steps ---------------------------------------------------------------------------------------------------------
+
+    def command_of(self, program: Program) -> str:
+        """The path that starts a copy of the program."""
+        return f"{self.programs}/{program.name}/taskd"
+
+    def copy(self, program: Program) -> str:
+        """Make a copy of the program, unless there is one. Returns the path that starts it."""
+        if not self._has_copy(program):
+            self.run(program.unpack_script(self.programs, self.python), program.archive())
+        return self.command_of(program)
+
+    def provide(self, program: Program) -> list[str]:
+        """The command that starts this version: the machine's own program, or else a copy."""
+        return self.program if self.has_own_program else [self.copy(program)]
+
+    def install(self, command: list[str], roles: Iterable[str], *options: str, stdin: str = "") -> None:
+        """Run `service install` of the taskd that this command starts."""
+        self.program = command
+        own_path = ["--program", command[0]] if len(command) == 1 else []
+        self.taskd("service", "install", "--role", ",".join(roles), *own_path, *options, stdin=stdin)
+
+    def taskd(self, *words: str, stdin: str = "") -> str:
+        """Run a command of taskd as the owner of the service, and return its output."""
+        return self.run(f"exec {shlex.join([*self.program, *words])}", stdin.encode())
+
+    def systemctl(self, verb: str, roles: Sequence[str]) -> None:
+        if roles:
+            self.run(shlex.join(["systemctl", f"--{self.scope}", verb, *map(self._unit, roles)]))
+
+    def last_log_lines(self) -> str:
+        """The last warnings of its daemons, if they can be read."""
+        units = [f"--unit={self._unit(role)}" for role in ("scheduler", "worker")]
+        journal = ["journalctl", f"--{self.scope}", *units, "--quiet", "--output=cat", "--lines=20"]
+        return self.run(f"{shlex.join(journal)} 2>/dev/null | grep -E 'warning|error|taskd:' | tail -n 2").strip()
+
+    def run(self, script: str, stdin: bytes = b"") -> str:
+        """Run a script as the owner of the service."""
+        if self.scope == "user":
+            return self.shell.run(_IN_SESSION + script, stdin)
+        return self.shell.run(script, stdin, with_sudo=self.facts.sudo != "root")
+
+    def _has_copy(self, program: Program) -> bool:
+        checks = f"[ -x {shlex.quote(self.command_of(program))} ] && echo taskd-is-there; true"
+        if self.scope == "user" and self.facts.is_home_shared:
+            checks = f"directory={shlex.quote(self.facts.user_directory)}{_OWN_DIRECTORY}{checks}"
+        return "taskd-is-there" in self.shell.run(checks)
+
+    def _unit(self, role: str) -> str:
+        return unit(role) if self.scope == "system" else user_unit(self.facts.host.partition(".")[0], role)

@@ -1,0 +1,94 @@
+"""Runs shell scripts on a machine: through the system's ssh, or directly on this machine."""
+
+from __future__ import annotations
+
+import base64
+import shutil
+import subprocess
+from pathlib import Path
+
+from taskd.errors import TaskdError
+
+CONNECT_TIMEOUT_S = 15
+SSH_FAILED = 255  # The exit code of ssh for its own errors.
+ERROR_LINES_MAX = 6
+_ALIVE = ("-oServerAliveInterval=5", "-oServerAliveCountMax=6", f"-oConnectTimeout={CONNECT_TIMEOUT_S}")
+
+
+class MachineFailed(TaskdError):
+    """A step on one machine has failed."""
+
+    code = "machine_failed"
+
+
+class Unreachable(MachineFailed):
+    """ssh cannot log in to a machine. `needs_user` is True if a password or an answer would help."""
+
+    def __init__(self, message: str, *, needs_user: bool = False) -> None:
+        super().__init__(message)
+        self.needs_user = needs_user
+
+
+class MachineShell:
+    """The shell of one machine. All calls share one ssh connection, so a password is asked for once.
+
+    Args:
+        destination: What ssh takes, such as "anna@lab2". Empty for this machine.
+        control_directory: A private directory for the socket of the shared connection.
+    """
+
+    def __init__(self, destination: str = "", control_directory: Path | None = None) -> None:
+        self.destination = destination
+        self.sudo_password: str | None = None
+        self._ssh = ["ssh", "-T", "-oControlMaster=auto", f"-oControlPath={control_directory}/%C", *_ALIVE]
+
+    def log_in(self) -> None:
+        """Connect, and let ssh ask its questions at the terminal. Raises Unreachable."""
+        command = [*self._ssh, "-oControlPersist=10m", "--", self.destination, "true"]
+        if subprocess.run(command, stdin=subprocess.DEVNULL, check=False).returncode != 0:
+            raise Unreachable("ssh cannot log in")
+
+    def close(self) -> None:
+        if self.destination and shutil.which("ssh"):
+            subprocess.run([*self._ssh, "-Oexit", "--", self.destination], capture_output=True, check=False)
+
+    def run(self, script: str, stdin: bytes = b"", *, with_sudo: bool = False) -> str:
+        """Run a script for sh, and return its output. Secrets belong in `stdin`. Raises MachineFailed, Unreachable."""
+        # In Base64 a script passes unchanged through any login shell, such as csh or fish.
+        words = ["sh", "-c", f'eval "$(echo {base64.b64encode(script.encode()).decode()} | base64 -d)"']
+        if with_sudo and self.sudo_password is None:
+            words = ["sudo", "-n", *words]
+        elif with_sudo:
+            words = ["sudo", "-k", "-S", "--prompt=", *words]  # With -k, sudo always reads the first line.
+            stdin = f"{self.sudo_password}\n".encode() + stdin
+        if self.destination:
+            line = " ".join(f"'{word}'" for word in words)
+            words = [*self._ssh, "-oControlPersist=10m", "-oBatchMode=yes", "--", self.destination, line]
+        try:
+            done = subprocess.run(words, input=stdin, capture_output=True, check=False)
+        except FileNotFoundError:
+            raise MachineFailed(f"there is no program {words[0]} on this machine: install it") from None
+        errors = done.stderr.decode(errors="replace")
+        if done.returncode == SSH_FAILED and self.destination:
+            raise _unreachable(self.destination, errors)
+        if done.returncode != 0:
+            raise MachineFailed(_last_lines(errors) or f"a command has ended with the exit code {done.returncode}")
+        return done.stdout.decode(errors="replace")
+
+
+def _unreachable(destination: str, errors: str) -> Unreachable:
+    if "IDENTIFICATION HAS CHANGED" in errors:
+        return Unreachable(
+            "its ssh host key is not the one that you know. If the machine was installed anew, "
+            f"`ssh {destination}` prints how to forget the old key"
+        )
+    if "Host key verification failed" in errors:
+        return Unreachable(f"its ssh host key is not known yet: log in once with `ssh {destination}`", needs_user=True)
+    if "Permission denied" in errors:
+        return Unreachable(f"ssh cannot log in without a password: `ssh-copy-id {destination}` helps", needs_user=True)
+    return Unreachable(_last_lines(errors) or "the connection has ended")
+
+
+def _last_lines(text: str) -> str:
+    lines = [line.strip().removeprefix("taskd: ") for line in text.splitlines() if line.strip()]
+    return "\n".join(lines[-ERROR_LINES_MAX:])

@@ -1,0 +1,32 @@
+"""Stores the key that another machine of the cluster has sent."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from taskd.errors import ConfigError
+from taskd.net.keyring import Keys, load_keys
+
+
+def check_same_cluster(path: Path, keys: Keys) -> None:
+    """Raises ConfigError if the file has the key of another cluster."""
+    before = load_keys(path)
+    if before is not None and before.current.fingerprint not in keys.lineage:
+        raise ConfigError(
+            f"this machine belongs to another cluster, {before.current.fingerprint}. To move it to this one, "
+            f"stop taskd there and delete its key {path}, or type there: taskd service remove --purge --role ROLE"
+        )
+
+
+def store_key(path: Path, keys: Keys) -> bool:
+    """Store the key, or the next key of the same cluster. Returns whether the file has changed. Raises ConfigError.
+
+    A scheduler key is never replaced by a worker key: machines that share a home directory share this file.
+    """
+    before = load_keys(path)
+    if before is not None and (before.role, keys.role) == ("scheduler", "worker"):
+        if before.current.fingerprint == keys.current.fingerprint:
+            return False
+        raise ConfigError(f"{path} holds a scheduler key, and this is a worker key; use --force to replace it")
+    keys.save(path, force=before is not None and before.current.fingerprint in keys.lineage)
+    return before is None or before.text != keys.text

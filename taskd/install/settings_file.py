@@ -1,0 +1,34 @@
+"""Changes values in a file of settings, and keeps its comments."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import tomlkit
+from tomlkit.exceptions import TOMLKitError
+
+from taskd.errors import ConfigError
+from taskd.install.steps import Steps
+
+
+def change_settings(steps: Steps, path: str, values: Mapping[str, object]) -> bool:
+    """Set values by `section.key`. A list is added to the list that is there. Returns whether the file has changed.
+
+    Raises ConfigError, StepFailed.
+    """
+    if not values:
+        return False
+    try:
+        document = tomlkit.parse(steps.read(path) or "")
+    except TOMLKitError as error:
+        raise ConfigError(f"{path} is not valid TOML: {error}") from None
+    for key, value in values.items():
+        section, _, name = key.partition(".")
+        table = document.setdefault(section, tomlkit.table())
+        before = table.get(name)
+        wanted = value
+        if isinstance(value, list) and isinstance(before, list):
+            wanted = [*before, *(item for item in value if item not in before)]
+        if wanted != before:
+            table[name] = wanted
+    return steps.write(path, tomlkit.dumps(document))

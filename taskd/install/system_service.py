@@ -1,0 +1,183 @@
+"""Installs and removes the system's service, which all users of a machine can share."""
+
+from __future__ import annotations
+
+import os
+import pwd
+from collections.abc import Sequence
+from pathlib import Path
+
+from taskd import paths
+from taskd.config import settings
+from taskd.errors import ConfigError
+from taskd.install import takeover
+from taskd.install.key_file import check_same_cluster, store_key
+from taskd.install.program_copies import SYSTEM_COMMAND, SYSTEM_PROGRAMS, remove_copies, use_copy
+from taskd.install.request import InstallRequest
+from taskd.install.settings_file import change_settings
+from taskd.install.steps import Steps, is_active
+from taskd.install.unit_files import CONFIG, KEY, NEEDRESTART, ROLES, STATE, USERS, File, files, settings_file, unit
+from taskd.install.user_service import enabled_roles
+from taskd.net.keyring import Keys, load_keys
+
+_UNITS = "etc/systemd/system"
+_VENDOR_UNITS = "usr/lib/systemd/system"
+_TASKS = ("taskd-tasks.socket", "taskd-tasks.service", "taskd.slice")
+_SETTINGS_OF_THE_CLUSTER = ("node.cluster", "node.name", "network.listen", "network.join")
+
+
+class SystemService:
+    """The service on one machine, or in a disk image. `sudo_user` is the person who has typed sudo, if any."""
+
+    def __init__(self, steps: Steps, sudo_user: pwd.struct_passwd | None = None) -> None:
+        self._steps = steps
+        self._sudo_user = sudo_user
+
+    def install(self, request: InstallRequest) -> None:
+        """Start roles with the machine. Raises TaskdError."""
+        self._check_permitted()
+        steps = self._steps
+        by_hand = self._cluster_to_take_over(request)
+        keys = self._checked_keys(request, by_hand)
+        if by_hand is not None:
+            takeover.stop_daemons(steps, by_hand)
+        written = [self._put(file) for file in files(request.program, is_package=False)]
+        self._put(settings_file())
+        root = [f"--root={steps.root}"] if steps.is_image else []
+        steps.run("systemd-sysusers", *root, "taskd.conf")
+        steps.run("systemd-tmpfiles", *root, "--create", "taskd.conf")
+        if by_hand is not None:
+            self._take_over(by_hand, request.roles)
+        has_changed = change_settings(steps, CONFIG, request.settings) or any(written)
+        if keys is not None:
+            steps.report("store", f"the key of cluster {keys.current.fingerprint} in {self._key_path()}")
+            has_changed |= not steps.is_dry and store_key(self._key_path(), keys)
+        if self._sudo_user is not None:
+            steps.run("gpasswd", "--add", self._sudo_user.pw_name, "taskd")
+        use_copy(steps, SYSTEM_PROGRAMS, request.program, SYSTEM_COMMAND)
+        if not steps.is_image:
+            steps.run("systemctl", "daemon-reload")
+        units = [unit(role) for role in request.roles]
+        steps.run("systemctl", *root, "enable", "--quiet", *units)
+        if request.is_now and not steps.is_image:
+            # The supervisor is not restarted here: the worker replaces an old supervisor when no task is running.
+            steps.run("systemctl", "restart" if has_changed else "start", *units)
+
+    def remove(self, roles: Sequence[str], is_purge: bool) -> None:
+        """Remove the service. State, settings and key stay, unless `is_purge`. Raises StepFailed, ConfigError."""
+        self._check_permitted()
+        steps = self._steps
+        rest = [role for role in ROLES if role not in roles]
+        others = [other for other in rest if self._is_enabled(other) or self._is_active(other)]
+        if others and is_purge:
+            raise ConfigError(
+                f"{unit(others[0])} is installed or runs too, and uses the same settings and key: remove it first, "
+                f"with `taskd service remove --role {others[0]}`"
+            )
+        kept = [other for other in rest if (steps.root / STATE[0] / other).exists()]
+        own = files(["/usr/bin/taskd"], is_package=False)
+        has_units = (steps.root / _UNITS / "taskd@.service").exists()
+        if has_units or self._is_package():
+            self._disable(*map(unit, roles))
+        else:
+            steps.report("keep", "nothing: the service is not installed")
+        if others:
+            steps.report("keep", f"the units, which {unit(others[0])} needs")
+            return
+        if has_units:
+            forwards = (steps.root / _UNITS).glob("*.wants/taskd-forward@*.service")
+            self._disable(*_TASKS, *(path.name for path in forwards))
+        has_removed = [steps.remove(file.path) for file in own if file.path != NEEDRESTART or not self._is_package()]
+        if any(has_removed) and not steps.is_image:
+            steps.run("systemctl", "daemon-reload")
+        if is_purge and kept:
+            for role in roles:
+                steps.remove(f"{STATE[0]}/{role}")
+            steps.report("keep", f"/{STATE[0]} and /{CONFIG}, with the state of a {kept[0]}: purge that role too")
+        elif is_purge:
+            for path in (str(Path(CONFIG).parent), *STATE, "run/taskd"):
+                steps.remove(path)
+            steps.report("keep", f"the users {', '.join(USERS)}: a file somewhere may still be theirs")
+        else:
+            steps.report("keep", f"/{CONFIG} and /{STATE[0]}; --purge removes them")
+        remove_copies(steps, SYSTEM_PROGRAMS, SYSTEM_COMMAND)
+
+    def _check_permitted(self) -> None:
+        if os.geteuid() != 0 and not self._steps.is_dry:
+            raise ConfigError("installing the system's service takes root; --dry-run shows what would be done")
+        self._steps.check_systemd()
+
+    # -- A cluster that was started by hand ----------------------------------------------------------------------------
+
+    def _cluster_to_take_over(self, request: InstallRequest) -> paths.Places | None:
+        """The directories of the user who has typed sudo, if that user has a key and the service has never run."""
+        if self._sudo_user is None or any(self._is_enabled(role) for role in ROLES):
+            return None
+        places = takeover.places_of(self._sudo_user)
+        if not Path(places.config, paths.KEY_NAME).exists():
+            return None
+        if roles := enabled_roles(Path(places.config).parent):
+            raise ConfigError(
+                f"{self._sudo_user.pw_name} has a user service. Remove it first, without sudo; its tasks are kept: "
+                f"taskd service remove --role {','.join(roles)}"
+            )
+        if Path(places.state, "scheduler").exists() and "scheduler" not in request.roles:
+            raise ConfigError(f"{places.state} has the tasks of a scheduler: use --role scheduler,worker")
+        return places
+
+    def _checked_keys(self, request: InstallRequest, by_hand: paths.Places | None) -> Keys | None:
+        """The key to store, if any. Raises ConfigError if this machine belongs to another cluster."""
+        keys = request.keys
+        if by_hand is not None:
+            own = Path(by_hand.config, paths.KEY_NAME)
+            if keys is not None:
+                check_same_cluster(own, keys)
+            keys = keys or load_keys(own)
+        if keys is not None:
+            check_same_cluster(self._key_path(), keys)
+        return keys
+
+    def _take_over(self, by_hand: paths.Places, roles: Sequence[str]) -> None:
+        steps = self._steps
+        if "scheduler" in roles:
+            owner = None if steps.is_dry else pwd.getpwnam("taskd")
+            takeover.move_scheduler(steps, Path(by_hand.state), Path(paths.SYSTEM.state), owner)
+        path = Path(by_hand.config, paths.CONFIG_NAME)
+        if path.exists():
+            own = settings.load(path, {})
+            changed = {key for keys in settings.changes(settings.Config(), own) for key in keys}
+            values = {key: settings.value_of(own, key) for key in _SETTINGS_OF_THE_CLUSTER if key in changed}
+            change_settings(steps, CONFIG, values)
+            if others := changed - values.keys():
+                steps.report("skip", f"{', '.join(sorted(others))} of {path}: if needed, copy them to /{CONFIG}")
+
+    # -- Steps and checks ----------------------------------------------------------------------------------------------
+
+    def _key_path(self) -> Path:
+        config = self._steps.root / CONFIG
+        path = settings.key_path(settings.load(config, {})) if config.exists() else Path("/", KEY)
+        return self._steps.root / path.relative_to("/")
+
+    def _put(self, file: File) -> bool:
+        """Write the file. Returns whether it is new or has changed."""
+        steps = self._steps
+        if file.path == CONFIG and (steps.root / file.path).exists():
+            steps.report("keep", f"/{file.path}: these are your settings")
+        elif steps.read(file.path.replace("etc/", "usr/lib/", 1)) == file.text:
+            steps.report("keep", f"/{file.path}: the system's package has it")
+        else:
+            return steps.write(file.path, file.text)
+        return False
+
+    def _disable(self, *units: str) -> None:
+        root = [f"--root={self._steps.root}"] if self._steps.is_image else ["--now"]
+        self._steps.run("systemctl", *root, "disable", "--quiet", *units)
+
+    def _is_enabled(self, role: str) -> bool:
+        return any((wants / unit(role)).is_symlink() for wants in (self._steps.root / _UNITS).glob("*.wants"))
+
+    def _is_active(self, role: str) -> bool:
+        return not self._steps.is_image and is_active(unit(role))
+
+    def _is_package(self) -> bool:
+        return (self._steps.root / _VENDOR_UNITS / "taskd@.service").exists()

@@ -1,0 +1,104 @@
+"""Lets a service continue the work of the daemons that a user has started by hand."""
+
+from __future__ import annotations
+
+import json
+import os
+import pwd
+import select
+import shutil
+import signal
+from pathlib import Path
+
+from taskd import paths
+from taskd.client import endpoints
+from taskd.client.transport import Transport
+from taskd.errors import Conflict, TaskdError
+from taskd.install.steps import StepFailed, Steps
+from taskd.install.unit_files import ROLES
+
+STOP_TIMEOUT_S = 60.0
+
+
+def places_of(user: pwd.struct_passwd) -> paths.Places:
+    """The usual directories of another user."""
+    return paths.places({"HOME": user.pw_dir, "XDG_RUNTIME_DIR": f"/run/user/{user.pw_uid}"}, is_root=False)
+
+
+def stop_daemons(steps: Steps, places: paths.Places) -> None:
+    """Stop the daemons that use this state directory. Raises Conflict if they run tasks, StepFailed."""
+    pids = {pid for role in ROLES if (pid := _lock_holder(Path(places.state, role, "lock"))) is not None}
+    if pids and (running := _running_tasks(places)):
+        raise Conflict(
+            f"a daemon that was started by hand runs tasks on this machine: {running}. Try again when they have "
+            "ended, or stop that daemon with Ctrl-C, which starts them again later"
+        )
+    for pid in pids:
+        steps.report("stop", f"the daemon that was started by hand (process {pid})")
+        if not steps.is_dry:
+            _stop(pid)
+
+
+def move_scheduler(steps: Steps, source: Path, target: Path, owner: pwd.struct_passwd | None = None) -> None:
+    """Bring the tasks from one state directory to another that has none. The old directory stays under another name.
+
+    Raises StepFailed.
+    """
+    old = source / "scheduler"
+    new = target / "scheduler"
+    if not old.is_dir() or new.exists():
+        return
+    steps.report("move", f"the tasks in {old} to {new}")
+    if steps.is_dry:
+        return
+    partial = target / "scheduler.partial"
+    try:
+        shutil.rmtree(partial, ignore_errors=True)
+        shutil.copytree(old, partial, symlinks=True)
+        if owner is not None:
+            for path in (*partial.rglob("*"), partial):
+                os.lchown(path, owner.pw_uid, owner.pw_gid)
+        os.sync()
+        partial.rename(new)
+        old.rename(source / f"scheduler.moved-{os.getpid()}")  # Two nodes must never start with one id.
+    except OSError as error:
+        raise StepFailed(f"the tasks in {old} cannot be moved: {error}") from None
+
+
+def _lock_holder(lock: Path) -> int | None:
+    """The process that has written its id into this lock, if it still has the file open."""
+    try:
+        pid = int(lock.read_text().partition(" ")[0])
+        descriptors = list(Path(f"/proc/{pid}/fd").iterdir())
+    except (OSError, ValueError):
+        return None
+    return pid if any(os.path.realpath(path) == os.path.realpath(lock) for path in descriptors) else None
+
+
+def _running_tasks(places: paths.Places) -> int:
+    """How many tasks run below the daemons of these directories. 0 if no leader knows."""
+    running = {}
+    for directory in (places.runtime, f"{places.state}/run"):
+        for socket in filter(os.path.exists, (f"{directory}/{name}" for name in paths.SOCKET_NAMES)):
+            transport = Transport(socket)
+            try:
+                node_id = json.loads(transport.request(endpoints.cluster()))["node_id"]
+                running[node_id] = json.loads(transport.request(endpoints.node(str(node_id))))["running"]
+            except (TaskdError, OSError):
+                continue
+            finally:
+                transport.close()
+    return sum(running.values())
+
+
+def _stop(pid: int) -> None:
+    try:
+        process = os.pidfd_open(pid)
+    except ProcessLookupError:
+        return
+    try:
+        signal.pidfd_send_signal(process, signal.SIGTERM)
+        if not select.select([process], [], [], STOP_TIMEOUT_S)[0]:
+            raise StepFailed(f"the daemon with the process id {pid} has not stopped within {STOP_TIMEOUT_S:.0f} s")
+    finally:
+        os.close(process)

@@ -1,0 +1,137 @@
+"""Installs and removes taskd as a service of one user (`systemctl --user`), which needs no root.
+
+The service has the settings and the key of a daemon that this user starts by hand. It also has the same state
+directory, unless the home directory is on a network file system.
+"""
+
+from __future__ import annotations
+
+import os
+import pwd
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+from taskd import paths
+from taskd.config import settings
+from taskd.errors import ConfigError
+from taskd.install import takeover
+from taskd.install.key_file import check_same_cluster, store_key
+from taskd.install.program_copies import remove_copies, use_copy
+from taskd.install.request import InstallRequest
+from taskd.install.settings_file import change_settings
+from taskd.install.steps import Steps, is_active, run_program
+from taskd.install.unit_files import ROLES, user_unit, user_unit_text
+
+MANAGER_TIMEOUT_S = 20.0
+POLL_S = 0.1
+LIMITS = "all tasks run as this user, no other user can submit there, and CPU time is not limited"
+
+
+class UserService:
+    """The service of the user of this process.
+
+    Args:
+        steps: Carries out the changes.
+        directory: A directory of this user on a local disk, for the program.
+        is_home_shared: Whether other machines may have the same home directory. Then the state is in `directory` too.
+    """
+
+    def __init__(self, steps: Steps, directory: Path, *, is_home_shared: bool) -> None:
+        self._steps = steps
+        self._directory = directory
+        self._is_home_shared = is_home_shared
+        self._places = paths.places()
+        self._state = directory / "state" if is_home_shared else Path(self._places.state)
+        self._xdg_config = Path(self._places.config).parent
+        self._template = str(self._xdg_config / "systemd/user" / _unit(""))
+        self._command = Path.home() / ".local/bin/taskd"
+
+    def install(self, request: InstallRequest) -> None:
+        """Start roles with the machine. Raises TaskdError."""
+        steps = self._steps
+        steps.check_systemd()
+        key_path = settings.key_path(settings.load())
+        if request.keys is not None:
+            check_same_cluster(key_path, request.keys)
+        self._enable_lingering()
+        if not any(is_active("--user", _unit(role)) for role in ROLES):
+            self._take_over(request.roles)
+        has_changed = steps.write(self._template, user_unit_text(request.program, paths.host_name(), self._state))
+        has_changed |= change_settings(steps, paths.config_file(), request.settings)
+        if request.keys is not None:
+            steps.report("store", f"the key of cluster {request.keys.current.fingerprint} in {key_path}")
+            has_changed |= not steps.is_dry and store_key(key_path, request.keys)
+        use_copy(steps, self._directory / "programs", request.program, None if self._is_home_shared else self._command)
+        units = [_unit(role) for role in request.roles]
+        steps.run("systemctl", "--user", "daemon-reload")
+        steps.run("systemctl", "--user", "enable", "--quiet", *units)
+        if request.is_now:
+            steps.run("systemctl", "--user", "restart" if has_changed else "start", *units)
+
+    def remove(self, roles: Sequence[str], is_purge: bool) -> None:
+        """Remove the service. State, settings and key stay, unless `is_purge`. Raises StepFailed, ConfigError."""
+        steps = self._steps
+        steps.check_systemd()
+        others = [role for role in enabled_roles(self._xdg_config) if role not in roles]
+        if others and is_purge:
+            raise ConfigError(f"the role {others[0]} uses the same settings and key: use --role scheduler,worker")
+        if steps.read(self._template) is None:
+            steps.report("keep", "nothing: this user has no service. For the system's service, use sudo")
+        else:
+            steps.run("systemctl", "--user", "disable", "--now", "--quiet", *map(_unit, roles))
+        if others:
+            return
+        if steps.remove(self._template):
+            steps.run("systemctl", "--user", "daemon-reload")
+        if is_purge:
+            self._purge(roles)
+        else:
+            steps.report("keep", f"{self._places.config} and {self._state}; --purge removes them")
+        remove_copies(steps, self._directory / "programs", self._command)
+
+    def _purge(self, roles: Sequence[str]) -> None:
+        steps = self._steps
+        takeover.stop_daemons(steps, self._places)
+        for role in roles:
+            steps.remove(str(self._state / role))
+        if self._is_home_shared or any((self._state / role).exists() for role in ROLES):
+            steps.report("keep", f"{self._places.config}: another machine or role may need the key")
+        else:
+            for path in (paths.config_file(), paths.key_file(), str(self._state)):
+                steps.remove(path)
+
+    def _enable_lingering(self) -> None:
+        """Without lingering, systemd stops the service when the user logs out. Raises ConfigError."""
+        user = pwd.getpwuid(os.geteuid()).pw_name
+        os.environ.setdefault("XDG_RUNTIME_DIR", f"/run/user/{os.geteuid()}")
+        if self._steps.is_dry:
+            return
+        if not Path("/var/lib/systemd/linger", user).exists():
+            self._steps.report("run", "loginctl enable-linger")
+            if run_program("loginctl", "--no-ask-password", "enable-linger", user).returncode != 0:
+                raise ConfigError(
+                    f"systemd would stop the service when {user} logs out. "
+                    f"Ask an administrator to type: sudo loginctl enable-linger {user}"
+                )
+        deadline = time.monotonic() + MANAGER_TIMEOUT_S
+        while (asked := run_program("systemctl", "--user", "show-environment")).returncode != 0:
+            if time.monotonic() > deadline:
+                raise ConfigError(f"systemd runs no services for {user}: {asked.stderr.strip()}")
+            time.sleep(POLL_S)
+
+    def _take_over(self, roles: Sequence[str]) -> None:
+        by_hand = Path(self._places.state)
+        if (by_hand / "scheduler").exists() and "scheduler" not in (*roles, *enabled_roles(self._xdg_config)):
+            raise ConfigError(f"{by_hand} has the tasks of a scheduler: use --role scheduler,worker")
+        takeover.stop_daemons(self._steps, self._places)
+        takeover.move_scheduler(self._steps, by_hand, self._state)
+
+
+def enabled_roles(xdg_config: Path) -> list[str]:
+    """The roles of a user's service on this machine. `xdg_config` is that user's ~/.config."""
+    return [role for role in ROLES if (xdg_config / "systemd/user/default.target.wants" / _unit(role)).is_symlink()]
+
+
+def _unit(role: str) -> str:
+    return user_unit(paths.host_name(), role)

@@ -1,0 +1,124 @@
+"""A lab of booted Debian machines with sshd and no route out. They keep their disks over a reboot.
+
+The user anna works on lab1, where she has taskd in her home directory, and logs in to the others with a key.
+"""
+
+from __future__ import annotations
+
+import shlex
+import subprocess
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+from taskd.deploy.program import Program
+from tests.integration.lan import Lan, lan
+from tests.service.machine import Machine
+
+PACKAGES = "systemd,systemd-sysv,dbus,python3,openssh-server,sudo,libpam-systemd,polkitd"
+COUNT = 5
+IN_OTHER_SUBNET = (4, 5)
+WITHOUT_SUDO = (5,)
+TOOLS = "/home/anna/tools"
+
+
+def address(number: int) -> str:
+    return f"10.99.{int(number in IN_OTHER_SUBNET)}.{number}"
+
+
+class Lab:
+    """`lab[2]` is the machine lab2."""
+
+    def __init__(self, directory: Path, network: Lan) -> None:
+        self.directory = directory
+        self.network = network
+        self.shared = directory / "shared"
+        self.program = Program()
+        self._machines: dict[int, Machine] = {}
+
+    def __getitem__(self, number: int) -> Machine:
+        return self._machines[number]
+
+    def boot(self, number: int) -> None:
+        root = self.directory / f"lab{number}/root"
+        machine = Machine(root, self.shared, f"lab{number}", self.network.host(number), keeps_changes=True)
+        self._machines[number] = machine
+        machine.until("systemctl is-active ssh")
+
+    def power_off(self, number: int) -> None:
+        self._machines.pop(number).power_off()
+
+    def kill_all(self) -> None:
+        for machine in self._machines.values():
+            machine.kill()
+
+    def anna(self, line: str, *, number: int = 1) -> str:
+        """The output and the errors of a line that anna types, which has to succeed."""
+        return self[number].run(as_anna(line))
+
+    def anna_fails(self, line: str, *, number: int = 1) -> str:
+        return self[number].fails(as_anna(line))
+
+    def anna_until(self, line: str, timeout_s: float = 60.0) -> str:
+        return self[1].until(as_anna(line), timeout_s)
+
+    def install_tool(self, name: str, edit: str = "true") -> None:
+        """Give anna a new taskd on lab1. `edit` is a line that changes its package."""
+        (self.shared / "unpack.sh").write_text(self.program.unpack_script(f"{TOOLS}/{name}", "/usr/bin/python3"))
+        copy = f"{TOOLS}/{name}/{self.program.name}"
+        self.anna(f"sh /mnt/unpack.sh < /mnt/taskd.tar.gz && cd {copy}/lib/*/site-packages/taskd && {edit}")
+        self.anna(f"mkdir -p .local/bin && ln -sf {copy}/taskd .local/bin/taskd")
+
+
+def as_anna(line: str) -> str:
+    environment = "HOME=/home/anna XDG_RUNTIME_DIR=/run/user/1000 PATH=/home/anna/.local/bin:/usr/bin"
+    as_user = "setpriv --reuid anna --regid anna --init-groups"
+    return f"cd /home/anna && {as_user} env {environment} sh -c {shlex.quote(line)} 2>&1"
+
+
+@contextmanager
+def booted_lab(base: Path, directory: Path) -> Iterator[Lab]:
+    with ExitStack() as stack:
+        network = stack.enter_context(lan(COUNT))
+        network.route(IN_OTHER_SUBNET)
+        lab = Lab(directory, network)
+        lab.shared.mkdir()
+        (lab.shared / "taskd.tar.gz").write_bytes(lab.program.archive())
+        for number in range(1, COUNT + 1):
+            stack.enter_context(_own_root(base, directory / f"lab{number}"))
+        stack.callback(lab.kill_all)
+        for number in range(1, COUNT + 1):
+            _configure(directory / f"lab{number}/root", number)
+            lab.boot(number)
+            lab[number].run("useradd --create-home --shell /bin/bash --password '*' anna")
+        lab.anna("mkdir -m 700 .ssh && ssh-keygen -q -t ed25519 -N '' -f .ssh/id_ed25519")
+        key = lab.anna("cat .ssh/id_ed25519.pub")
+        for number in range(2, COUNT + 1):
+            lab.anna(f"mkdir -m 700 .ssh && echo {key} > .ssh/authorized_keys", number=number)
+            lab.anna(f"printf 'Host lab{number}\\n HostName {address(number)}\\n' >> .ssh/config")
+            lab.anna(f"ssh-keyscan -t ed25519 {address(number)} >> .ssh/known_hosts")
+        lab[1].run("loginctl enable-linger anna")  # She has no session, because the tests do not log in.
+        lab.install_tool("first")
+        yield lab
+
+
+@contextmanager
+def _own_root(base: Path, directory: Path) -> Iterator[None]:
+    for name in ("root", "upper", "work"):
+        (directory / name).mkdir(parents=True)
+    options = f"lowerdir={base},upperdir={directory}/upper,workdir={directory}/work"
+    subprocess.run(["mount", "-t", "overlay", "overlay", "-o", options, directory / "root"], check=True)
+    try:
+        yield
+    finally:
+        subprocess.run(["umount", "--lazy", directory / "root"], check=True)
+        subprocess.run(["rm", "-rf", directory / "upper"], check=True)
+
+
+def _configure(root: Path, number: int) -> None:
+    (root / "etc/hostname").write_text(f"lab{number}\n")
+    (root / "etc/machine-id").write_text(f"{number:032x}\n")
+    (root / "etc/hosts").write_text(f"127.0.0.1 localhost\n127.0.1.1 lab{number}\n")
+    (root / "etc/resolv.conf").write_text("")
+    if number not in WITHOUT_SUDO:
+        (root / "etc/sudoers.d/anna").write_text("anna ALL=(ALL) NOPASSWD: ALL\n")

@@ -1,0 +1,75 @@
+"""The parts of `service install` and `node add` that need no booted machine. tests/deploy has the whole."""
+
+from __future__ import annotations
+
+import os
+import platform
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from taskd.deploy.program import Program
+from taskd.deploy.shell import MachineFailed, MachineShell
+from taskd.deploy.survey import survey
+from taskd.errors import ConfigError
+from taskd.install.key_file import check_same_cluster, store_key
+from taskd.install.settings_file import change_settings
+from taskd.install.steps import Steps
+from taskd.install.unit_files import settings_file
+from taskd.net.keyring import Keys, load_keys
+from taskd.net.tls import SchedulerKey
+from taskd.version import VERSION
+
+
+def test_settings_are_changed_once_and_keep_their_comments_and_mode(tmp_path: Path) -> None:
+    path = tmp_path / "taskd.toml"
+    path.write_text(settings_file().text.replace("#join = []", 'join = ["mine"]  # my own'))
+    path.chmod(0o640)
+    steps = Steps(tmp_path, False, lambda line: None)
+    values = {"network.join": ["lab1:7710"], "worker.task_user": "self"}
+    assert [change_settings(steps, "taskd.toml", values) for _ in range(2)] == [True, False]
+    found = tomllib.loads(path.read_text())
+    assert (found["network"]["join"], found["worker"]["task_user"]) == (["mine", "lab1:7710"], "self")
+    assert ("# my own" in path.read_text(), path.stat().st_mode & 0o777) == (True, 0o640)
+
+
+def test_a_key_is_replaced_only_by_the_next_key_of_its_cluster(tmp_path: Path) -> None:
+    path = tmp_path / "cluster.key"
+    first = Keys(SchedulerKey.generate())
+    second = first.followed_by(SchedulerKey.generate(), None)
+    assert [store_key(path, keys) for keys in (first, first, first.of_workers(), second)] == [True, False, False, True]
+    with pytest.raises(ConfigError, match="another cluster"):
+        check_same_cluster(path, Keys(SchedulerKey.generate()))
+    assert load_keys(path).text == second.text
+
+
+def test_a_script_gets_its_input_and_its_error_is_raised() -> None:
+    assert MachineShell().run("cat; echo '$a \"b'", b"in ") == 'in $a "b\n'
+    with pytest.raises(MachineFailed, match=r"^no room$"):
+        MachineShell().run("echo 'taskd: no room' >&2; exit 1")
+
+
+def test_a_machine_that_cannot_run_a_copy_is_refused() -> None:
+    here = survey(MachineShell())
+    program = Program()
+    assert (here.architecture, here.clock_offset_s) == (platform.machine(), 0)
+    assert program.why_unfit(here, sys.executable) == ""
+    assert "its processor is vax" in program.why_unfit(replace(here, architecture="vax"), sys.executable)
+    assert "older than glibc" in program.why_unfit(replace(here, glibc="2.9"), sys.executable)
+    assert "make binary" in program.why_unfit(here, "")
+
+
+@pytest.mark.slow
+def test_a_copy_runs_by_itself_and_a_torn_copy_leaves_nothing(tmp_path: Path) -> None:
+    program = Program()
+    script = program.unpack_script(str(tmp_path / "programs"), os.path.realpath(sys.executable))
+    with pytest.raises(MachineFailed):
+        MachineShell().run(script, program.archive()[:1_000_000])
+    assert list(tmp_path.iterdir()) == []
+    MachineShell().run(script, program.archive())
+    said = subprocess.check_output([tmp_path / "programs" / program.name / "taskd", "--version"], env={}, text=True)
+    assert said == f"taskd {VERSION}\n"
