@@ -26,7 +26,7 @@ from taskd.core.worker.outcomes import OutcomeBatch
 from taskd.core.worker.worker import INVENTORY_S
 from taskd.daemon.worker.usage import REFRESH_S
 from taskd.net.keyring import Keys, load_keys
-from taskd.net.mesh import Mesh
+from taskd.net.mesh import Mesh, MeshEvent
 from taskd.protocol import messages as msg
 from taskd.version import VERSION
 
@@ -57,7 +57,7 @@ class Worker:
         self._outcomes = OutcomeBatch()
         self._timer: asyncio.Handle | None = None  # to tell outcomes
 
-    def on_event(self, event: ev.PeerUp | ev.PeerDown | ev.Received | ev.Collided | ev.KeysChanged) -> None:
+    def on_event(self, event: MeshEvent) -> None:
         """What the mesh tells."""
         if isinstance(event, ev.Received):
             for message in event.messages:

@@ -185,6 +185,20 @@ class Received(Event, frozen=True):
     messages: list[msg.Message]
 
 
+class VersionRefused(Event, frozen=True):
+    """A node of our cluster has another version of the protocol, and has sent its VersionRefusal.
+
+    `node_id` and `is_scheduler` come from the node's certificate. `is_newer` compares its version with ours.
+    """
+
+    node_id: int
+    name: str
+    is_scheduler: bool
+    is_newer: bool
+    leads: bool
+    may_lead: bool
+
+
 class Collided(Event, frozen=True):
     """Another live node has our node id. That node has a different store, or (`is_copy`) a copy of our store."""
 

@@ -72,6 +72,16 @@ class Node:
         """UTC seconds at the monotonic `now`."""
         return now + self._utc_offset_s
 
+    @property
+    def leads_or_claims(self) -> bool:
+        """Whether to report to a node of another version that this node leads."""
+        return self.scheduler is not None and self.scheduler.leadership.leads_or_claims
+
+    @property
+    def may_lead(self) -> bool:
+        """Whether to report to a node of another version that this node would lead, if only after its start-up."""
+        return self.scheduler is not None and not self.scheduler.leadership.is_stopping
+
     def handle(self, event: ev.Event, now: float) -> None:
         """Process an event. The resulting effects are returned by take_effects."""
         if isinstance(event, ev.Received):

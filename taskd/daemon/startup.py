@@ -52,9 +52,10 @@ from taskd.daemon.worker.runners import WorkerRunners
 from taskd.errors import NoRoom, StoreError, TaskdError
 from taskd.net.discovery import Discovery
 from taskd.net.keyring import Keys
-from taskd.net.mesh import Mesh
+from taskd.net.mesh import Mesh, MeshEvent
 from taskd.net.tls import SchedulerKey
 from taskd.protocol.messages import NodeInfo, Role
+from taskd.protocol.session import Standing
 from taskd.store.base import Store, StoreUnavailable
 from taskd.store.journal.journal import Journal
 from taskd.store.sqlite.store import SQLiteStore
@@ -212,13 +213,16 @@ async def assemble(resources: Resources, keys: Keys, *, is_founder: bool) -> Par
     network = config.network
 
     # The shell and the calls send through the mesh, and the mesh delivers to them, but only after `join_cluster`.
-    def on_event(event: ev.PeerUp | ev.PeerDown | ev.Received | ev.Collided | ev.KeysChanged) -> None:
+    def on_event(event: MeshEvent) -> None:
         if isinstance(event, ev.PeerDown):
             calls.peer_down(event.node_id)
         shell.post_event(event)
 
     def on_call(node_id: int, message: CallMessage, key_role: Role) -> None:
         calls.on_message(node_id, message, key_role)
+
+    def standing() -> Standing:
+        return Standing(shell.node.leads_or_claims, shell.node.may_lead)
 
     mesh = Mesh(
         node=resources.info,
@@ -235,6 +239,7 @@ async def assemble(resources: Resources, keys: Keys, *, is_founder: bool) -> Par
         log=log,
         # A worker's tasks continue after an error too, so peers expect it back unless it stops for good.
         is_expected_back=resources.work is not None,
+        standing=standing,
     )
     shell = _open_shell(resources, mesh, is_founder=is_founder)
     audit = AuditLog(resources.state.main / "audit.log", config.api.audit_bytes_max)

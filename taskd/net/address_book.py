@@ -70,6 +70,11 @@ class AddressBook:
         if len(self._met) > MET_MAX:
             self._met.popitem(last=False)
 
+    def refused(self, node_id: int, address: str, now: float) -> None:
+        """The node was reached at this address, but has another version. It is dialled like a node that was met."""
+        hint = self._met.get(node_id)
+        self.met(node_id, hint.met_name if hint is not None else "", address, now)
+
     def seen(self, node_id: int, now: float) -> None:
         """Record the time at which a connected node has disconnected."""
         hint = self._met.get(node_id)

@@ -7,7 +7,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Protocol, cast
 
 from taskd.errors import ProtocolError, Refused
@@ -16,7 +16,7 @@ from taskd.net.handshake_limits import source_of
 from taskd.net.keyring import KeyRefused, KeyRing, server_name
 from taskd.protocol.frames import encode
 from taskd.protocol.messages import Goodbye, Message, NodeInfo, Problem, Role
-from taskd.protocol.session import Mismatch, PeerSession, State
+from taskd.protocol.session import Mismatch, PeerSession, Standing, State
 
 # Sent in plain text before TLS starts, with the public fingerprints of the accepted keys. The banner exposes clients of
 # other protocols. It is also needed on uvloop, which loses handshake bytes that arrive before `start_tls` is called.
@@ -47,6 +47,7 @@ class MeshContext(Protocol):
     heartbeat_s: float
     peer_timeout_s: float
     dial_errors: DialErrors
+    standing: Callable[[], Standing]
 
     @property
     def ring(self) -> KeyRing: ...
@@ -182,6 +183,7 @@ class Connection(asyncio.Protocol):
                 utc=time.time,
                 heartbeat_s=mesh.heartbeat_s,
                 timeout_s=mesh.peer_timeout_s,
+                standing=mesh.standing,
             )
             early = bytes(self._early)
             self._early = bytearray()

@@ -15,6 +15,7 @@ class DialCause(Enum):
 
     NO_ANSWER = auto()
     KEY = auto()  # The two sides have, or seem to have, different cluster keys.
+    VERSION = auto()  # The two sides have different versions of the protocol.
     OTHER = auto()
 
 

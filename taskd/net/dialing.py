@@ -41,6 +41,7 @@ class Dialer:
         self._random = random
         self._unmet = TokenBucket(UNMET_PER_S, UNMET_BURST, monotonic())
         self._itself: set[int | str] = set()  # addresses from the settings that lead to ourselves
+        self._other_versions: set[str] = set()  # addresses that have just led to a scheduler of another version
         self._tasks: dict[int | str, asyncio.Task[None]] = {}
         self._wake: dict[int | str, asyncio.Event] = {}
 
@@ -101,7 +102,18 @@ class Dialer:
                 self._itself.discard(target)
                 wait_s = ITSELF_REDIAL_S
             else:
+                if self._has_met_other_version(addresses):
+                    missed_since = monotonic()
                 wait_s = min(max(wait_s * 2, REDIAL_MIN_S), self._wait_max_s(target, monotonic() - missed_since))
+
+    def _has_met_other_version(self, addresses: Sequence[str]) -> bool:
+        """Whether the last attempt led to a scheduler of another version, which a scheduler then has to redial often.
+
+        Both sides learn from each refusal whether the other side leads, and that answer expires within seconds.
+        """
+        is_found = not self._other_versions.isdisjoint(addresses)
+        self._other_versions.difference_update(addresses)
+        return is_found and "scheduler" in self._mesh.node.roles
 
     def _wait_max_s(self, target: int | str, missed_s: float) -> float:
         if missed_s < REDIAL_OFTEN_S:
@@ -150,6 +162,8 @@ class Dialer:
             raise
         if wanted is None and connection.session is not None and connection.session.is_itself:
             self._itself.add(address)
+        if connection.session is not None and connection.session.refusal is not None:
+            self._other_versions.add(address)
         if connection.ended.done() or connection.peer is None:
             return None
         # The address may belong to another node of our cluster. Keep that connection, and continue to look for the

@@ -18,7 +18,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from taskd.core.events import Collided, KeysChanged, PeerDown, PeerUp, Received
+from taskd.core.events import Collided, KeysChanged, PeerDown, PeerUp, Received, VersionRefused
 from taskd.errors import ConfigError
 from taskd.net import handshake_limits
 from taskd.net.acceptor import Acceptor, listener, reset
@@ -33,6 +33,8 @@ from taskd.net.refusal_log import RefusalLog
 from taskd.net.refused_nodes import RefusedNodes
 from taskd.net.rotation import Rotation
 from taskd.protocol import messages as msg
+from taskd.protocol.session import PeerSession, Standing
+from taskd.protocol.versions import VersionRefusal
 
 PORT_DEFAULT = 7710
 # Listening on all addresses is safe, because both sides must show a TLS certificate.
@@ -46,6 +48,7 @@ TWIN_REDIAL_S = 10.0
 
 _CALLS = (msg.Request, msg.RequestPart, msg.Response, msg.ResponsePart, msg.Taken, msg.Abandon)
 Log = Callable[..., None]
+MeshEvent = PeerUp | PeerDown | Received | Collided | VersionRefused | KeysChanged
 
 
 class PeerView(Struct, frozen=True):
@@ -70,6 +73,7 @@ class Mesh:
 
     Args:
         is_expected_back: `stop` sends no Goodbye, so peers wait for this node, unless `leave_for_good` was called.
+        standing: Returns what to report to a node of another version.
     """
 
     def __init__(
@@ -84,16 +88,18 @@ class Mesh:
         peer_timeout_s: float,
         redial_max_s: float,
         random: Random,
-        on_event: Callable[[PeerUp | PeerDown | Received | Collided | KeysChanged], None],
+        on_event: Callable[[MeshEvent], None],
         on_call: Callable[[int, Any, msg.Role], None],
         log: Log,
         is_expected_back: bool = False,
+        standing: Callable[[], Standing] = Standing,
     ) -> None:
         self.node = node
         self.cluster = cluster
         self.rotation = Rotation(key, node, self._connections, on_event, log)
         self.heartbeat_s = heartbeat_s
         self.peer_timeout_s = peer_timeout_s
+        self.standing = standing
         self.reconnects = 0  # reconnects of peers since this process started
         self.port = 0
         self.hosts: tuple[str, ...] = ()  # addresses that we listen on; empty: all
@@ -382,7 +388,7 @@ class Mesh:
         self._open[node.node_id] = connection
         self.peer_hosts[connection.host] += 1
         self._peer_exchange.up(connection)
-        self._refused_nodes.connected(connection.host)
+        self._refused_nodes.connected(connection.host, node.node_id)
         if self._reported:
             self._send_problems(connection)
         self._on_event(PeerUp(node))
@@ -467,14 +473,17 @@ class Mesh:
     def connection_lost(self, connection: Connection, reason: str, is_refusal: bool) -> None:
         """A connection is gone."""
         self._half_open.pop(connection, None)
+        session = connection.session
         if is_refusal:
             self.refusals.note(
                 connection.source, connection.address, reason, monotonic(), blames_key=connection.blames_key
             )
-            if connection.mismatch is not None:
+            if session is not None and session.refusal is not None:
+                self._on_other_version(connection, session, session.refusal)
+            elif connection.mismatch is not None:
                 self._refused_nodes.note(connection.mismatch, connection.host, reason, monotonic())
             if connection.is_dialled:
-                cause = DialCause.KEY if connection.blames_key else DialCause.OTHER
+                cause = _dial_cause(connection)
                 self.dial_errors.note(connection.address, cause, f"answers, but: {reason}", monotonic() + REMEMBERED_S)
         node = connection.peer
         if node is not None and self._open.get(node.node_id) is connection:
@@ -484,11 +493,32 @@ class Mesh:
             self.peer_hosts[connection.host] -= 1
             if not self.peer_hosts[connection.host]:
                 del self.peer_hosts[connection.host]
-            is_orderly = connection.session is not None and connection.session.goodbye is not None
+            is_orderly = session is not None and session.goodbye is not None
             self._on_event(PeerDown(node.node_id, reason, is_orderly))
 
-        session = connection.session
         # Only accepted from a scheduler, because this report can end a node that is starting.
         is_believed = session is not None and "scheduler" in session.certified_roles
         if session is not None and session.taken_by and is_believed and not self._is_stopping:
             self._on_event(Collided(session.taken_by, connection.address, session.is_copy))
+
+    def _on_other_version(self, connection: Connection, session: PeerSession, refusal: VersionRefusal) -> None:
+        """A node of our cluster has another version. Only the core decides what its answer means."""
+        now = monotonic()
+        node_id = session.certified_id
+        is_scheduler = "scheduler" in session.certified_roles
+        self._refused_nodes.note_version(node_id, refusal, now)
+        if connection.is_dialled:
+            self.address_book.refused(node_id, connection.address, now)
+        elif is_scheduler:  # A flood of strangers must not silence a leader.
+            self.handshake_limiter.greeted(connection.host, now)
+        if not self._is_stopping:
+            is_newer = refusal.protocol > session.protocol
+            self._on_event(
+                VersionRefused(node_id, refusal.name, is_scheduler, is_newer, refusal.leads, refusal.may_lead)
+            )
+
+
+def _dial_cause(refused: Connection) -> DialCause:
+    if refused.blames_key:
+        return DialCause.KEY
+    return DialCause.VERSION if refused.mismatch == "other_version" else DialCause.OTHER

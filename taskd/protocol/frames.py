@@ -6,6 +6,7 @@ import msgspec
 
 from taskd.errors import ProtocolError
 from taskd.protocol.messages import Any, Message
+from taskd.protocol.versions import VersionRefusal
 
 FRAME_BYTES_MAX = 16 << 20
 _HEAD_BYTES = 4
@@ -14,7 +15,7 @@ _encoder = msgspec.msgpack.Encoder()
 _decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Any)
 
 
-def encode(message: Message) -> bytes:
+def encode(message: Message | VersionRefusal) -> bytes:
     """The frame of a message. Raises ProtocolError if it is larger than the other side accepts."""
     buffer = bytearray(_HEAD_BYTES)
     _encoder.encode_into(message, buffer, _HEAD_BYTES)
@@ -23,6 +24,19 @@ def encode(message: Message) -> bytes:
         raise ProtocolError(f"a {type(message).__name__} of {size} bytes does not fit into a frame")
     buffer[:_HEAD_BYTES] = size.to_bytes(_HEAD_BYTES, "big")
     return bytes(buffer)
+
+
+def split_frame(data: bytes, bytes_max: int) -> tuple[bytes, bytes] | None:
+    """The body of the first frame, and the data after it. None while that frame is incomplete. Raises ProtocolError."""
+    if len(data) < _HEAD_BYTES:
+        return None
+    size = int.from_bytes(data[:_HEAD_BYTES], "big")
+    if not 0 < size <= bytes_max:
+        raise _wrong_size(size, bytes_max)
+    end = _HEAD_BYTES + size
+    if len(data) < end:
+        return None
+    return data[_HEAD_BYTES:end], data[end:]
 
 
 class FrameReader:
@@ -48,7 +62,7 @@ class FrameReader:
                 while end - start >= _HEAD_BYTES:
                     size = int.from_bytes(view[start : start + _HEAD_BYTES], "big")
                     if not 0 < size <= self._bytes_max:
-                        raise ProtocolError(f"a frame of {size} bytes is not allowed (1 to {self._bytes_max})")
+                        raise _wrong_size(size, self._bytes_max)
                     stop = start + _HEAD_BYTES + size
                     if stop > end:
                         self._needed = stop - start
@@ -62,3 +76,7 @@ class FrameReader:
             raise ProtocolError(f"not a message of this protocol: {error}") from None
         del buffer[:start]
         return messages
+
+
+def _wrong_size(size: int, bytes_max: int) -> ProtocolError:
+    return ProtocolError(f"a frame of {size} bytes is not allowed (1 to {bytes_max})")

@@ -361,7 +361,10 @@ class AttemptEnded(Part, frozen=True):
 
 
 class Hello(Message, frozen=True):
-    """The first message on a connection, in both directions. Nothing else is accepted before it."""
+    """The first message on a connection, in both directions. Nothing else is accepted before it.
+
+    `version` must stay the first field, because nodes of all versions read it (versions.py).
+    """
 
     version: Unsigned
     cluster: Name

@@ -3,7 +3,8 @@
     GREETING ── their hello is valid ──▶ OPEN ── goodbye ──▶ CLOSED
 
 A peer counts as connected only after its hello was checked against its certificate. ProtocolError (the peer breaks the
-rules) and Refused (the peer may not connect) mean that the connection has to be closed.
+rules) and Refused (the peer may not connect) mean that the connection has to be closed. A peer with another version of
+the protocol gets a VersionRefusal, and is refused when its own VersionRefusal has arrived.
 """
 
 from __future__ import annotations
@@ -13,9 +14,12 @@ from enum import Enum, auto
 from math import floor
 from typing import Literal
 
+from msgspec import Struct
+
 from taskd.errors import ProtocolError, Refused
 from taskd.protocol import messages as msg
-from taskd.protocol.frames import FrameReader, encode
+from taskd.protocol.frames import FrameReader, encode, split_frame
+from taskd.protocol.versions import VersionRefusal, decode_refusal, protocol_of_hello
 
 HELLO_TIMEOUT_S = 5.0
 LATE_HEARTBEATS = 1.5  # After this many heartbeat intervals without a ping, the peer is late.
@@ -31,6 +35,13 @@ _OWN = frozenset({msg.Hello, msg.Ping, msg.Pong, msg.Goodbye})  # Messages for t
 
 Mismatch = Literal["other_key", "other_version", "other_cluster", "same_id"]
 """Why two taskd nodes cannot work together."""
+
+
+class Standing(Struct, frozen=True):
+    """What a node reports about itself to a node of another version: see VersionRefusal."""
+
+    leads: bool = False
+    may_lead: bool = False
 
 
 class State(Enum):
@@ -73,7 +84,10 @@ class Budget:
 
 
 class PeerSession:
-    """Our end of one connection. `certified_id` and `certified_roles` come from the peer's certificate."""
+    """Our end of one connection. `certified_id` and `certified_roles` come from the peer's certificate.
+
+    `standing` is called when a peer of another version is refused. `protocol` is for tests that play other versions.
+    """
 
     def __init__(
         self,
@@ -86,6 +100,8 @@ class PeerSession:
         utc: Callable[[], float],
         heartbeat_s: float = 0.5,
         timeout_s: float = 2.5,
+        standing: Callable[[], Standing] = Standing,
+        protocol: int | None = None,
     ) -> None:
         self.state = State.GREETING
         self.peer: msg.NodeInfo | None = None
@@ -93,6 +109,8 @@ class PeerSession:
         self.taken_by = ""  # the name of another node that has our node id: the peer itself, or a node that it knows
         self.is_copy = False  # the node `taken_by` runs from a copy of our disk
         self.mismatch: Mismatch | None = None  # why the peer's hello was refused
+        self.refusal: VersionRefusal | None = None  # of a peer of our cluster that has another version
+        self.protocol = msg.PROTOCOL_VERSION if protocol is None else protocol
         self.is_itself = False  # the peer is this same process
         self.answered = 0  # the number of our newest ping that the peer has answered
         self.round_trip_s: float | None = None
@@ -104,6 +122,9 @@ class PeerSession:
         self._utc = utc
         self._heartbeat_s = heartbeat_s
         self._timeout_s = timeout_s
+        self._standing = standing
+        self._peer_protocol: int | None = None
+        self._unread = b""  # received bytes that wait until the peer's version is known
         self._reader = FrameReader(GREETING_BYTES_MAX)
         self._budget = Budget(now)
         self.rest_s = 0.0  # stop reading for this long: the peer has sent too much in this second
@@ -115,7 +136,7 @@ class PeerSession:
         # Our last ping: its number, monotonic time and UTC time.
         self._ping_sent: tuple[int, float, float] | None = None
         self._round_trips: list[tuple[float, float]] = []  # each round trip in seconds, with the peer's clock offset
-        self._outgoing: list[bytes] = [encode(msg.Hello(msg.PROTOCOL_VERSION, cluster, node))]
+        self._outgoing: list[bytes] = [encode(msg.Hello(self.protocol, cluster, node))]
 
     def to_send(self) -> list[bytes]:
         """Frames that the session itself wants to send now."""
@@ -128,6 +149,8 @@ class PeerSession:
         self._received_at = now
         received: list[msg.Message] = []
         self.rest_s = self._budget.take(len(data), now)
+        if self._peer_protocol != self.protocol:
+            data = self._check_version(data)
         spend = self._budget.spend
         for message in self._reader.feed(data):
             if self.state is State.GREETING:
@@ -144,6 +167,47 @@ class PeerSession:
                     received.append(message)
         return received
 
+    def _check_version(self, data: bytes) -> bytes:
+        """Return the data that can be read as messages of our version. Raises ProtocolError, Refused."""
+        self._unread += data
+        while (frame := split_frame(self._unread, GREETING_BYTES_MAX)) is not None:
+            body, rest = frame
+            if self._peer_protocol is not None:
+                raise self._refuse_version(self._peer_protocol, decode_refusal(body))
+            protocol = protocol_of_hello(body)
+            if protocol in (None, self.protocol):  # `_greet` deals with a first message that is not a Hello.
+                self._peer_protocol = self.protocol
+                readable = self._unread
+                self._unread = b""
+                return readable
+            self._peer_protocol = protocol
+            self._unread = rest
+            self._send_refusal()
+        return b""
+
+    def _send_refusal(self) -> None:
+        node = self._node
+        standing = self._standing()
+        refusal = VersionRefusal(
+            self.protocol, node.version, self._cluster, node.name, standing.leads, standing.may_lead
+        )
+        self._outgoing.append(encode(refusal))
+
+    def _refuse_version(self, protocol: int, refusal: VersionRefusal | None) -> Refused:
+        if refusal is not None and refusal.cluster != self._cluster:
+            return self._refuse_cluster(refusal.cluster)
+        if refusal is not None and refusal.protocol == protocol and msg.is_printable(refusal.name + refusal.release):
+            self.refusal = refusal
+        self.mismatch = "other_version"
+        where = "there" if protocol < self.protocol else "here"
+        return Refused(
+            f"speaks version {protocol} of the protocol, and we speak {self.protocol}: upgrade taskd {where}"
+        )
+
+    def _refuse_cluster(self, cluster: str) -> Refused:
+        self.mismatch = "other_cluster"
+        return Refused(f"belongs to the cluster {cluster!r}, we to {self._cluster!r}")
+
     def _greet(self, message: msg.Message, now: float) -> None:
         if isinstance(message, msg.Goodbye):
             self.taken_by = message.taken_by
@@ -152,14 +216,8 @@ class PeerSession:
         if not isinstance(message, msg.Hello):
             raise ProtocolError(f"the first message must be Hello, not {type(message).__name__}")
         node = message.node
-        if message.version != msg.PROTOCOL_VERSION:
-            where = "there" if message.version < msg.PROTOCOL_VERSION else "here"
-            spoken = f"speaks version {message.version} of the protocol, and we speak {msg.PROTOCOL_VERSION}"
-            self.mismatch = "other_version"
-            raise Refused(f"{spoken}: upgrade taskd {where}")
         if message.cluster != self._cluster:
-            self.mismatch = "other_cluster"
-            raise Refused(f"belongs to the cluster {message.cluster!r}, we to {self._cluster!r}")
+            raise self._refuse_cluster(message.cluster)
         if node.node_id != self.certified_id or not frozenset(node.roles) <= self.certified_roles:
             raise Refused(f"says it is node {node.node_id}, and its certificate says {self.certified_id}")
         if node.store_id == self._node.store_id and node.boot == self._node.boot:

@@ -92,6 +92,10 @@ class Intruder:
                     said = message.reason
         return said
 
+    def raw_end(self) -> bytes:
+        """Waits for the end, and returns all bytes that came."""
+        return b"".join(iter(self._receive, b""))
+
     def until_pong(self, number: int) -> str | None:
         """None when a ping of this number is answered; else why the connection has ended."""
         said = "closed"

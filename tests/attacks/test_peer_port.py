@@ -232,12 +232,12 @@ OFFER = msg.Offer(0, {}, {}, ())
 NODE = somebody()
 
 
-def hello(info: msg.NodeInfo, cluster: str = "default", version: int = msg.PROTOCOL_VERSION, uri: str = "") -> Any:
+def hello(info: msg.NodeInfo, cluster: str = "default", uri: str = "") -> Any:
     """A greeting that is not right."""
 
     def attack(target: Target, key: Any) -> str:
         made = Intruder.with_key(target.port, key, NODE, uri)
-        made.say(msg.Hello(version, cluster, info))
+        made.say(msg.Hello(msg.PROTOCOL_VERSION, cluster, info))
         return made.end()
 
     return attack
@@ -272,6 +272,13 @@ def outcome(made: Intruder, things: tuple[msg.Message | bytes, ...]) -> str:
         if said is not None:
             return said
     return STAYS
+
+
+def version_to_come(target: Target, key: Any) -> str:
+    """A greeting of another version, and nonsense in the place of its refusal."""
+    made = Intruder.with_key(target.port, key, NODE)
+    made.say(msg.Hello(BIG, "default", NODE), msg.Ping(1, 0.0))
+    return made.raw_end().decode(errors="replace")
 
 
 def its_id(target: Target, key: Any) -> str:
@@ -350,7 +357,7 @@ WITH_WORKER_KEY: dict[str, tuple[Any, str]] = {
     "says that it is a scheduler": (hello(somebody("scheduler")), "and its certificate says"),
     "says that it is another node": (hello(somebody(node_id=5)), "says it is node 5"),
     "says another cluster": (hello(NODE, cluster="x" * 255), "belongs to the cluster"),
-    "says a version to come": (hello(NODE, version=BIG), "of the protocol"),
+    "says a version to come": (version_to_come, "of the protocol"),
     "has the id of the leader": (its_id, "has our node id"),
     "has the id of a worker": (a_workers_id, "is taken by hand"),
     "says no hello first": (first(msg.Ping(1, 1.0)), "the first message must be Hello"),

@@ -14,6 +14,7 @@ from taskd.errors import ProtocolError, Refused
 from taskd.protocol import messages as msg
 from taskd.protocol.frames import FrameReader, encode
 from taskd.protocol.session import PeerSession
+from taskd.protocol.versions import decode_refusal
 from tests.core.world import Host, World, info
 from tests.fuzz.mutate import Mutator
 from tests.protocol.samples import ONE_OF_EACH
@@ -66,7 +67,7 @@ def play_session(mutator: Mutator, tally: Tally, frames: int) -> None:
             tally.refused += 1
             return
         for frame in session.to_send():
-            assert FrameReader().feed(frame)
+            assert decode_refusal(frame[4:]) or FrameReader().feed(frame)
 
 
 class HostileWorld(World):

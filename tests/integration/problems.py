@@ -32,6 +32,11 @@ def assert_shown(daemon: Daemon, kind: str, words: str) -> None:
     assert f'taskd_problems{{kind="{kind}"' in daemon.ok("GET", "/metrics")
 
 
+def assert_in_status(daemon: Daemon, words: str) -> None:
+    """Wait until `taskd status` prints these words. Unlike `assert_shown`, this works without a leader."""
+    eventually(lambda: words in " ".join(_taskd(daemon, "status").stdout.split()), APPEARS_S)
+
+
 def assert_leaves(daemon: Daemon, kind: str) -> None:
     """Wait until no problem of this kind is left."""
     eventually(lambda: not problems_of(daemon, kind), LEAVES_S)

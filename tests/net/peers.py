@@ -10,7 +10,7 @@ from typing import Any
 
 from taskd.core.events import KeysChanged, PeerDown, PeerUp, Received
 from taskd.net.keyring import Keys
-from taskd.net.mesh import Mesh
+from taskd.net.mesh import Mesh, MeshEvent
 from taskd.net.tls import Key, SchedulerKey
 from taskd.protocol.messages import Message, NodeInfo, Role
 
@@ -38,7 +38,7 @@ class Node:
         self.info = NodeInfo(
             node_id, f"node{node_id}", roles, store_id or secrets.token_bytes(16), boot or secrets.randbits(62), "1.0"
         )
-        self.events: list[PeerUp | PeerDown | Received] = []
+        self.events: list[MeshEvent] = []
         self.secrets: list[tuple[tuple[bytes, ...], tuple[bytes, ...]]] = []  # of each KeysChanged
         self.calls: list[tuple[int, Message]] = []
         self.key_roles: dict[int, Role] = {}  # of those that called
@@ -91,7 +91,7 @@ class Node:
     async def until_peers(self, *node_ids: int) -> None:
         await self.until(lambda: self.peers == set(node_ids))
 
-    def _on_event(self, event: PeerUp | PeerDown | Received | KeysChanged) -> None:
+    def _on_event(self, event: MeshEvent) -> None:
         if isinstance(event, KeysChanged):
             self.secrets.append((event.secrets, event.replaced))
         else:

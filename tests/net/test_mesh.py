@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 import uvloop
 
-from taskd.core.events import Collided, PeerDown, PeerUp, Received
+from taskd.core.events import Collided, PeerDown, PeerUp, Received, VersionRefused
 from taskd.errors import ConfigError
 from taskd.net import address_book as hints_module
 from taskd.net import connection as connection_module
@@ -28,6 +28,7 @@ from taskd.net.peer_exchange import _may_dial
 from taskd.net.tls import Authority, Credentials, _derive
 from taskd.protocol import messages as msg
 from taskd.protocol.frames import FRAME_BYTES_MAX, FrameReader, encode
+from taskd.protocol.versions import VersionRefusal
 from tests.net.peers import KEY, OTHER_KEY, WAIT_S, Node, Peers, until
 
 TERM = msg.Term(3, 1, 99)
@@ -361,9 +362,16 @@ async def test_another_version_is_refused_with_the_reason(peers: Peers, version:
     info = msg.NodeInfo(66, "odd", ("worker",), os.urandom(16), 66, "9.9")
     made = await Stranger.tls(head, Credentials(KEY.worker_key, info).client)
     made.say(encode(msg.Hello(version, "home", info)))
-    (reason,) = goodbyes(await made.end())
+    made.say(encode(VersionRefusal(version, "9.9", "home", "odd", leads=True, may_lead=True)))
+    assert encode(VersionRefusal(msg.PROTOCOL_VERSION, "1.0", "home", "node1", False, False)) in await made.end()
+    (reason,) = head.refusals()
     assert f"version {version}" in reason
     assert "upgrade taskd" in reason
+    is_newer = version > msg.PROTOCOL_VERSION
+    assert head.events == [VersionRefused(66, "odd", is_scheduler=False, is_newer=is_newer, leads=True, may_lead=True)]
+    (problem,) = head.mesh.problems()
+    assert problem.text.startswith("cannot work with odd: taskd 9.9")
+    assert "taskd node upgrade" in problem.advice
     assert head.peers == set()
     made.close()
 

@@ -52,13 +52,6 @@ def test_each_role_may_send_only_its_own_messages(roles: tuple[msg.Role, ...], m
             session.receive(encode(message), 1.0)
 
 
-def test_the_messages_before_the_version_is_known_never_change() -> None:
-    """A peer of another version has to understand why it is refused."""
-    assert msg.Hello.__struct_fields__ == ("version", "cluster", "node")
-    assert msg.NodeInfo.__struct_fields__ == ("node_id", "name", "roles", "store_id", "boot", "version")
-    assert msg.Goodbye.__struct_fields__[0] == "reason"
-
-
 def test_claimed_roles_do_not_exceed_the_certificate() -> None:
     session: PeerSession = opened(certified_roles=("worker",))
     with pytest.raises(ProtocolError, match="a worker may not send Claim"):

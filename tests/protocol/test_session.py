@@ -86,8 +86,8 @@ def test_a_refusal_is_accepted_before_hello() -> None:
 @pytest.mark.parametrize(
     ("greeting", "complaint"),
     [
-        (hello(version=PROTOCOL_VERSION + 1), "upgrade taskd here"),
-        (hello(version=PROTOCOL_VERSION - 1), "upgrade taskd there"),
+        (hello(version=PROTOCOL_VERSION + 1) + encode(Goodbye("refused")), "upgrade taskd here"),
+        (hello(version=PROTOCOL_VERSION - 1) + encode(Goodbye("refused")), "upgrade taskd there"),
         (hello(cluster="other"), "cluster 'other'"),
         (hello(node_id=3), "says it is node 3, and its certificate says 2"),
         (hello(roles=("scheduler",)), "certificate"),

@@ -15,6 +15,7 @@ from taskd.core.node import Node
 from taskd.core.settings import SchedulerSettings
 from taskd.protocol import messages as msg
 from taskd.protocol.messages import CommitId, Term
+from taskd.protocol.session import Standing
 from tests.sim.clients import Relay
 from tests.sim.disk import JournalFile
 from tests.sim.peers import Peers
@@ -59,6 +60,7 @@ class Host:
         self.processes = Supervisor(world, self)
         self.lost_ids: dict[bytes, None] = {}  # that were on disks of this machine which were lost
         self.stopped_for_s: float | None = 0.0  # by an operator, when it stops in good order
+        self.installed_protocol = msg.PROTOCOL_VERSION  # of the next start
         self.is_retired = False  # never to be started again
         self.base_s = random.uniform(0.0, 1e6)  # of the monotonic clock
         self.skew_s = 0.0
@@ -68,6 +70,7 @@ class Host:
         # What runs.
         self.boot = 0
         self.starts = 0
+        self.protocol = self.installed_protocol
         self.is_up = False
         self.is_off = False  # the machine, not only the daemon
         self.is_starting = False
@@ -165,6 +168,7 @@ class Host:
         self.is_ready = self.is_to_end_tasks = self.is_to_move_tasks = False
         self.awake_since = world.engine.now
         self.starts += 1
+        self.protocol = self.installed_protocol
         self.boot = random.getrandbits(62)
         self.info = msg.NodeInfo(self.node_id, self.name, self.roles, self._store_id(), self.boot, "sim")
         self.leader = self.term = None
@@ -189,6 +193,10 @@ class Host:
             self._connect_to_supervisor()
         self.peers.start()
         world.engine.after(START_S, self.hear_as, self.boot, self._expect_ready)
+
+    def standing(self) -> Standing:
+        """What the daemon reports to a node of another version."""
+        return Standing(self.node.leads_or_claims, self.node.may_lead)
 
     def _store_id(self) -> bytes:
         """A shared database does not tell nodes apart."""

@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from taskd.core import effects as fx
+from taskd.core import events as ev
 from taskd.core.tasks.arrays import is_array
 from taskd.core.tasks.spec import NOTIFY, NOTIFYING_MAX, RAN_TWICE, Attempt, Outcome, TaskSpec, TaskState
 from taskd.core.tasks.worker_refusals import SUBMITTERS_LABEL
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
     from tests.sim.world import World
 
 EPOCH_JUMP_MAX = 1 << 20
+REFUSAL_FRESH_S = 3.0  # An answer of another version must count for at least this long.
 AWAY = "its worker is gone"  # why a leader gives an attempt up
 MISTAKEN = ("its worker stopped", "its worker has lost it", "its worker restarted")  # and what is wrong if it runs
 HARMLESS = {
@@ -98,6 +100,7 @@ class Sight:
         self.acknowledged: dict[AttemptKey, None] = {}  # outcomes that this worker may forget
         self.to_announce: dict[bytes, int] = {}  # decisions that replace others which were told
         self.lost_since: dict[int, float] = {}  # workers that have been away since then
+        self.refusals: dict[int, tuple[ev.VersionRefused, float]] = {}  # the latest of each scheduler, and its time
 
 
 class InvariantChecker:
@@ -144,6 +147,11 @@ class InvariantChecker:
     def on_ended(self, host: Host) -> None:
         """A daemon is gone: it owes nothing any more."""
         self.sights[host.index] = Sight()
+
+    def on_version_refused(self, host: Host, event: ev.VersionRefused) -> None:
+        """A node of another version has answered."""
+        if event.is_scheduler:
+            self.sight(host).refusals[event.node_id] = (event, self.world.engine.now)
 
     def on_stood_still(self, host: Host) -> None:
         """A daemon goes on after a stop that it was told of."""
@@ -274,10 +282,23 @@ class InvariantChecker:
                 raise Violation("9", f"{host.name} claims while {node_id} says that it follows {said.term}")
             if said.may_lead and node_id < host.node_id and not sight.has_handed:
                 raise Violation("9", f"{host.name} claims while {node_id} is there and would lead")
+        if sight.handed is None and not sight.has_handed:
+            self._check_other_versions(host, decided_after)
         sight.handed, sight.has_handed = None, False
         for other in self.world.hosts:  # A worker is away until it registers, even if it is connected.
             sight.lost_since.setdefault(other.node_id, self.world.engine.now)
         self.reigns[term] = Reign(term, host, decided_after)
+
+    def _check_other_versions(self, host: Host, decided_after: float) -> None:
+        """A scheduler claims, although schedulers of other versions may have answered."""
+        for node_id, (refusal, heard_at) in self.sight(host).refusals.items():
+            is_fresh = self.world.engine.now - REFUSAL_FRESH_S < heard_at <= decided_after
+            if not is_fresh or node_id in host.peers.open:
+                continue
+            if refusal.leads:
+                raise Violation("29", f"{host.name} claims while {refusal.name} leads with another version")
+            if refusal.is_newer and refusal.may_lead:
+                raise Violation("29", f"{host.name} claims while {refusal.name} would lead with a newer version")
 
     def _check_own_row(self, host: Host, row: TaskRow, commit_id: CommitId) -> None:
         """A row that a leader writes under its own term."""

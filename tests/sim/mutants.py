@@ -23,9 +23,11 @@ from taskd.core.disk.nodes import KnownNodes
 from taskd.core.disk.outbox import Continue, Outbox
 from taskd.core.disk.recent_changes import RecentChanges
 from taskd.core.election import leadership as leadership_module
+from taskd.core.election import other_versions as other_versions_module
 from taskd.core.election.candidate import Candidate
 from taskd.core.election.election import Election
 from taskd.core.election.leadership import Leadership
+from taskd.core.election.other_versions import OtherVersions
 from taskd.core.election.quiesce import Quiesce
 from taskd.core.leader import leader as leader_module
 from taskd.core.leader import placement as placement_module
@@ -1292,3 +1294,46 @@ def notifies_without_a_limit(patch: Patch) -> None:
     """A worker gets and starts any number of `notify` tasks."""
     patch.set(registry_module, "NOTIFYING_MAX", 1000)
     patch.set(run_queue_module, "NOTIFYING_MAX", 1000)
+
+
+def _alter_refusals(patch: Patch, **changes: bool) -> None:
+    on_refused = OtherVersions.on_refused
+    patch.set(
+        OtherVersions, "on_refused", lambda others, event, now: on_refused(others, replace(event, **changes), now)
+    )
+
+
+@mutant
+def claims_beside_another_version(patch: Patch) -> None:
+    """A scheduler claims although a scheduler of another version answers that it leads."""
+    _alter_refusals(patch, leads=False)
+
+
+@mutant
+def lets_the_older_version_go_first(patch: Patch) -> None:
+    """Nobody leads, and a scheduler claims although a scheduler of a newer version would lead."""
+    _alter_refusals(patch, may_lead=False)
+
+
+@mutant
+def believes_a_worker_that_it_leads(patch: Patch) -> None:
+    """A node with a worker's certificate answers that it leads with another version, and no scheduler claims."""
+    _alter_refusals(patch, is_scheduler=True)
+
+
+@mutant
+def waits_for_a_silent_version(patch: Patch) -> None:
+    """The answer of a leader of another version still counts long after that leader has died."""
+    patch.set(other_versions_module, "REFUSAL_VALID_S", 3600.0)
+
+
+@mutant
+def leads_beside_a_newer_version(patch: Patch) -> None:
+    """Two leaders of different versions meet after a partition, and both continue."""
+    patch.set(OtherVersions, "newer_leader", _nothing)
+
+
+@mutant
+def leads_no_workers_for_ever(patch: Patch) -> None:
+    """All workers are upgraded, and a leader of the old version still keeps the upgraded scheduler waiting."""
+    patch.set(other_versions_module, "WITHOUT_WORKERS_S", 3600.0)

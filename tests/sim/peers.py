@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from taskd.core import events as ev
 from taskd.protocol import messages as msg
+from taskd.protocol.versions import VersionRefusal
 from tests.sim.network import DIAL_TIMEOUT_S, HEARTBEAT_S, End, Pipe
 from tests.sim.wires import WireEnd
 
@@ -15,6 +16,7 @@ if TYPE_CHECKING:
 
 REDIAL_MIN_S = 0.05
 REDIAL_MAX_S = 3.0
+REDIAL_OFTEN_S = 0.3  # From a scheduler to a scheduler of another version.
 HANDSHAKE_TRIPS = 3  # Until the first hello: TCP, the banner, TLS.
 
 CALLS = (msg.Request, msg.Response)
@@ -105,7 +107,7 @@ class Peers:
     def connect_to(self, target: Host) -> End:
         """A connection to a process that runs; both sides say hello."""
         world = self.world
-        kind = WireEnd if world.plays_bytes else End
+        kind = WireEnd if world.plays_bytes or target.protocol != self.host.protocol else End
         ours, theirs = kind(world.engine, self, True), kind(world.engine, target.peers, False)
         ours.other, theirs.other = theirs, ours
         ours.pipe = Pipe(world.engine, world.way(self.host, target), theirs)
@@ -141,6 +143,18 @@ class Peers:
             old.close("replaced by a newer connection")
         self.open[node.node_id] = end
         self.host.tell(ev.PeerUp(node))
+
+    def version_refused(self, end: End, refusal: VersionRefusal) -> None:
+        """A node of another version has answered."""
+        other = end.other.peers.host
+        if end.target is not None and self.host.is_scheduler:
+            end.target.wait_s = REDIAL_OFTEN_S / 2  # The failure doubles it.
+        is_newer = refusal.protocol > self.host.protocol
+        event = ev.VersionRefused(
+            other.node_id, refusal.name, other.is_scheduler, is_newer, refusal.leads, refusal.may_lead
+        )
+        self.world.checker.on_version_refused(self.host, event)
+        self.host.tell(event)
 
     def connection_received(self, end: End, messages: tuple[msg.Message, ...]) -> None:
         """Messages came: calls go their own way, the rest to the node."""

@@ -17,6 +17,7 @@ from taskd.core.tasks.job_numbers import SLURM_JOB
 from taskd.core.tasks.spec import Outcome, TaskSpec, TaskState, encode
 from taskd.core.tasks.worker_refusals import SUBMITTERS_LABEL
 from taskd.protocol import messages as msg
+from taskd.protocol.session import Standing
 from tests.sim.disk import covers
 from tests.sim.host import Host
 from tests.sim.run import Result, play_out
@@ -969,3 +970,103 @@ def notifies_without_a_limit(world: World) -> None:
     """The same: there are more messages than the workers may send at once."""
     _lab(world, 2)
     world.placement.messages()
+
+
+# -- Versions ----------------------------------------------------------------------------------------------------------
+
+
+def _old_cluster(world: World) -> list[Host]:
+    """Two schedulers and two workers, with some finished tasks. The first scheduler leads."""
+    s1, s2 = (world.add(node_id, "scheduler", settings=settings()) for node_id in (1, 2))
+    lead_and_follow(world, s1, s2)
+    for node_id in (11, 12):
+        world.add(node_id, "worker").start()
+    wait_for_state(world, s2, submit(world, [s1, s2], [Plan()] * 4), TaskState.SUCCEEDED)
+    return world.hosts
+
+
+def _upgrade(world: World, *hosts: Host) -> None:
+    """Restart daemons with the next version, one after the other."""
+    for host in hosts:
+        _upgrade_one(world, host)
+
+
+def _upgrade_one(world: World, host: Host) -> None:
+    host.installed_protocol = msg.PROTOCOL_VERSION + 1
+    if not host.is_up:
+        host.start()
+    elif host.protocol != host.installed_protocol:
+        host.restart(1.0)
+    until(world, lambda: host.is_up and host.protocol == host.installed_protocol, f"{host.name} is upgraded")
+
+
+def _expect_only_leader(world: World, host: Host, within_s: float) -> None:
+    wait(world, within_s)
+    if world.leaders() != [host]:
+        names = [leader.name for leader in world.leaders()]
+        raise Violation("29", f"after {within_s:.0f} s the leaders are {names}, and not only {host.name}")
+
+
+@scripted_case("29")
+def claims_beside_another_version(world: World) -> None:
+    """All nodes are upgraded one by one. The leader comes first, and hands over to a scheduler of the old version."""
+    s1, s2, w11, w12 = _old_cluster(world)
+    for host, leader in ((s1, s2), (w11, s2), (s2, s1), (w12, s1)):
+        _upgrade(world, host)
+        _expect_only_leader(world, leader, 12.0)
+
+
+@scripted_case("29")
+def lets_the_older_version_go_first(world: World) -> None:
+    """Two schedulers start together. The one with the lower id has the old version."""
+    s1, s2, *workers = _old_cluster(world)
+    s1.kill()
+    s2.kill()
+    s1.start()
+    _upgrade(world, s2)
+    _expect_only_leader(world, s2, 2.0)
+    _upgrade(world, s1, *workers)
+
+
+@scripted_case("29")
+def believes_a_worker_that_it_leads(world: World) -> None:
+    """The leader dies while a worker of a newer version answers that it leads."""
+    s1, s2, liar, _ = _old_cluster(world)
+    liar.standing = lambda: Standing(leads=True, may_lead=True)  # type: ignore[method-assign]
+    _upgrade(world, liar)
+    wait(world, 2.0)
+    s1.kill()
+    _expect_only_leader(world, s2, 2.0)
+    _upgrade(world, *world.hosts)
+
+
+@scripted_case("29")
+def waits_for_a_silent_version(world: World) -> None:
+    """The machine of the old leader loses power while an upgraded scheduler waits."""
+    s1, s2, *workers = _old_cluster(world)
+    _upgrade(world, s2)
+    _expect_only_leader(world, s1, 8.0)
+    s1.lose_power()
+    _expect_only_leader(world, s2, 6.0)
+    _upgrade(world, s1, *workers)
+
+
+@scripted_case("29")
+def leads_beside_a_newer_version(world: World) -> None:
+    """A scheduler is upgraded while it is cut off, so it claims. Then the cut is mended."""
+    s1, s2, *workers = _old_cluster(world)
+    cut(world, s1, s2)
+    _upgrade(world, s2)
+    wait_for_lead(world, s2)
+    mend(world, s1, s2)
+    _expect_only_leader(world, s2, 8.0)
+    _upgrade(world, s1, *workers)
+
+
+@scripted_case("29")
+def leads_no_workers_for_ever(world: World) -> None:
+    """All nodes but the leader are upgraded."""
+    s1, s2, *workers = _old_cluster(world)
+    _upgrade(world, s2, *workers)
+    _expect_only_leader(world, s2, 17.0)
+    _upgrade(world, s1)

@@ -32,7 +32,7 @@ class WireEnd(End):
         host, theirs = self.peers.host, self.other.peers.host.info
         self._session = PeerSession(
             host.info, "sim", theirs.node_id, theirs.roles, now=host.monotonic(), utc=host.utc,
-            heartbeat_s=HEARTBEAT_S, timeout_s=SILENCE_S,
+            heartbeat_s=HEARTBEAT_S, timeout_s=SILENCE_S, standing=host.standing, protocol=host.protocol,
         )  # fmt: skip
         self._send_own()
 
@@ -57,6 +57,9 @@ class WireEnd(End):
         try:
             received = self._session.receive(data, self.peers.host.monotonic())
         except (ProtocolError, Refused) as error:
+            self._send_own()
+            if self._session.refusal is not None:
+                self.peers.version_refused(self, self._session.refusal)
             self.pipe.write(encode(msg.Goodbye(f"refused: {error.message}")))
             self.close(error.message)
             return

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 
 from msgspec import Struct
 
+from taskd.core.election.other_versions import OtherVersions
 from taskd.core.epochs import is_absurd
 from taskd.core.settings import LOST_WAIT_S
 from taskd.protocol.messages import Leading, NodeInfo, Term
@@ -43,6 +44,7 @@ class Election:
         self.greatest: Term | None = None  # the greatest term seen, durable or about to be
         self.followed: Term | None = None  # the term of the leader that we are connected to
         self.granted: Term | None = None  # the term of a candidate whose claim we answered, and that does not lead yet
+        self.other_versions = OtherVersions()
         self._granted_until = 0.0
         self._peers: dict[int, _Peer] = {}
         self._joined_at: float | None = None  # until this time we only look for other nodes
@@ -62,7 +64,8 @@ class Election:
 
     def next_deadline(self, now: float) -> float | None:
         """The next time when may_claim can change without an event, or None."""
-        due = [time for time in (self._joined_at, self._wait_until) if time is not None and time > now]
+        times = (self._joined_at, self._wait_until, self.other_versions.next_deadline(now))
+        due = [time for time in times if time is not None and time > now]
         if self.granted is not None and self._granted_until > now:
             due.append(self._granted_until)
         due += [peer.report_due for peer in self._peers.values() if not peer.has_reported and peer.report_due > now]
@@ -73,6 +76,8 @@ class Election:
     def peer_up(self, node: NodeInfo, now: float) -> None:
         if node.node_id != self.node.node_id:
             self._peers[node.node_id] = _Peer(node, now + REPORT_WAIT_S)
+        if "scheduler" in node.roles:
+            self.other_versions.forget(node.node_id)
 
     def peer_down(self, node_id: int, now: float, is_orderly: bool) -> None:
         """Remove a peer. If a leader or candidate disconnected without Goodbye, wait a moment for it to reconnect."""
@@ -166,6 +171,8 @@ class Election:
             return False
         if not self.is_ready(now) or now < self._wait_until:
             return False
+        if self.other_versions.why_not_claim(now):
+            return False
         return all(not self._is_in_the_way(peer, now) for peer in self._peers.values())
 
     def _is_in_the_way(self, peer: _Peer, now: float) -> bool:
@@ -177,6 +184,8 @@ class Election:
 
     def why_not(self, now: float) -> str:
         """Explain to a user why no leader is known."""
+        if why := self.other_versions.why_not_claim(now):
+            return why
         if self._joined_at is not None and self._joined_at - now > JOIN_S:
             left_s = self._joined_at - now
             why = "this scheduler's disk is empty or was restored"

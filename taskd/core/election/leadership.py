@@ -105,6 +105,30 @@ class Leadership:
         else:
             self._log("error", "two nodes have the same id", other=event.name, address=event.address, reason=reason)
 
+    # -- Schedulers of other versions ----------------------------------------------------------------------------------
+
+    @property
+    def leads_or_claims(self) -> bool:
+        return self.leader is not None or self.claim is not None
+
+    def on_version_refused(self, event: ev.VersionRefused, now: float) -> None:
+        self.election.other_versions.on_refused(event, now)
+
+    def _yield_to_newer_version(self, now: float) -> None:
+        """Stop leading if a newer scheduler leads too, or if it waits for us although we have no workers."""
+        others = self.election.other_versions
+        if (newer_leader := others.newer_leader(now)) is not None:
+            self._drop_claim()
+            if self.leader is not None:
+                self._step_down(f"{newer_leader} leads with a newer version of taskd", now)
+        waiting = others.newer_candidate(now) if self.leader is not None else None
+        blocks_without_workers = waiting is not None and not self._has_workers()
+        if others.has_blocked_too_long(now, blocks_without_workers=blocks_without_workers):
+            self._step_down(f"no worker is connected, and {waiting} has a newer version of taskd", now)
+
+    def _has_workers(self) -> bool:
+        return any("worker" in node.roles for node in self._connected.values())
+
     # -- The leader that we follow -------------------------------------------------------------------------------------
 
     def on_leading(self, sender: int, message: msg.Leading, now: float) -> None:
@@ -200,6 +224,7 @@ class Leadership:
 
     def consider(self, now: float) -> None:
         """At the end of a turn, start a claim or a hand-over if one is due, and answer another scheduler's claim."""
+        self._yield_to_newer_version(now)
         if self.leader is not None:
             successor = self.leader.standbys.hand_over_to(now) if not self.quiesce else None
             if successor is not None and self.election.may_lead(successor):
@@ -386,6 +411,7 @@ ON_EVENT: dict[type[ev.Event], Callable[[Leadership, Any, float], None]] = {
     ev.JournalLoaded: Leadership.on_journal_loaded,
     ev.PeerDown: Leadership.on_peer_down,
     ev.Collided: Leadership.on_collided,
+    ev.VersionRefused: Leadership.on_version_refused,
     ev.Stalled: Leadership.on_stalled,
     ev.StopRequested: Leadership.on_stop_requested,
     ev.Ticked: Leadership.on_ticked,

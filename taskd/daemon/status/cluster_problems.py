@@ -68,7 +68,7 @@ class ClusterProblems:
         """All other problems, the most urgent ones first."""
         scheduler = self._shell.node.scheduler
         if self._shell.leader is None:
-            yield None, _no_leader(self._views.why_nobody_leads(), self._views.dial_causes())
+            yield None, self._no_leader(scheduler)
         elif scheduler is not None and self._shell.leads:
             if (refusal := self._views.refusal()) is not None:
                 yield None, refusal
@@ -77,6 +77,12 @@ class ClusterProblems:
             yield from self._lost_nodes(scheduler)
             yield from self._versions()
         yield from self._clocks()
+
+    def _no_leader(self, scheduler: Scheduler | None) -> Problem:
+        causes = self._views.dial_causes()
+        is_waiting = scheduler is not None and scheduler.election.other_versions.why_not_claim(monotonic())
+        advice = VERSION_ADVICE if is_waiting else _advice_without_leader(causes)
+        return Problem(NO_LEADER, self._views.why_nobody_leads(), advice)
 
     def _workers(self, scheduler: Scheduler) -> Iterator[Found]:
         workers = [worker for worker in scheduler.registry if worker.is_connected]
@@ -200,11 +206,11 @@ def _stuck_schedules(leader: Leader, now_s: float) -> Iterator[Found]:
         yield None, problem
 
 
-def _no_leader(why: str, causes: set[DialCause]) -> Problem:
+def _advice_without_leader(causes: set[DialCause]) -> str:
     if DialCause.KEY in causes:
-        advice = "if that is your scheduler: `taskd key show --role worker` there, and `taskd key import --force` here"
-    elif DialCause.NO_ANSWER in causes:
-        advice = "start the scheduler there, or open its port in the firewall"
-    else:
-        advice = "start a scheduler, or see its log"
-    return Problem(NO_LEADER, why, advice)
+        return "if that is your scheduler: `taskd key show --role worker` there, and `taskd key import --force` here"
+    if DialCause.VERSION in causes:
+        return VERSION_ADVICE
+    if DialCause.NO_ANSWER in causes:
+        return "start the scheduler there, or open its port in the firewall"
+    return "start a scheduler, or see its log"

@@ -1,0 +1,96 @@
+"""Keeps schedulers with different versions of the protocol from leading at the same time.
+
+Such schedulers share no terms and no rows. They only refuse each other several times a second, and each refusal reports
+whether its sender leads. The rules are in "Versions" in docs/protocol.md.
+"""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+from taskd.core.events import VersionRefused
+
+# How long a refusal counts. Long enough for a leader to restart with the new version, so that the next leader gets its
+# rows before it decides anything.
+REFUSAL_VALID_S = 5.0
+# How long a leader without workers keeps a newer scheduler waiting. Longer than a worker needs to restart and connect.
+WITHOUT_WORKERS_S = 10.0
+SCHEDULERS_MAX = 64
+
+
+class _OtherScheduler(Struct):
+    name: str
+    is_newer: bool
+    leads_until: float
+    may_lead_until: float
+
+    @property
+    def blocks_until(self) -> float:
+        """Until when this scheduler keeps us from claiming."""
+        if self.is_newer:
+            return max(self.leads_until, self.may_lead_until)
+        return self.leads_until
+
+
+class OtherVersions:
+    """The schedulers of other versions that have answered lately."""
+
+    def __init__(self) -> None:
+        self._schedulers: dict[int, _OtherScheduler] = {}  # the latest answer is last
+        self._without_workers_since: float | None = None
+
+    def on_refused(self, event: VersionRefused, now: float) -> None:
+        if not event.is_scheduler:
+            return
+        earlier = self._schedulers.pop(event.node_id, None)
+        # "I lead" is not taken back before it expires. After a hand-over, the successor's answer may come a bit later.
+        leads_until = earlier.leads_until if earlier is not None else now
+        if event.leads:
+            leads_until = now + REFUSAL_VALID_S
+        may_lead_until = now + REFUSAL_VALID_S if event.may_lead else now
+        self._schedulers[event.node_id] = _OtherScheduler(event.name, event.is_newer, leads_until, may_lead_until)
+        if len(self._schedulers) > SCHEDULERS_MAX:
+            del self._schedulers[next(iter(self._schedulers))]
+
+    def forget(self, node_id: int) -> None:
+        """Forget a scheduler that has connected, because it now has our version."""
+        self._schedulers.pop(node_id, None)
+
+    def next_deadline(self, now: float) -> float | None:
+        """When the next answer that keeps us from claiming expires."""
+        times = [other.blocks_until for other in self._schedulers.values()]
+        return min((time for time in times if time > now), default=None)
+
+    def why_not_claim(self, now: float) -> str:
+        """Why this scheduler must not claim, for a user. Empty if no scheduler of another version is in the way."""
+        blocking = [other for other in self._schedulers.values() if now < other.blocks_until]
+        for other in blocking:
+            if now < other.leads_until:
+                age = "a newer" if other.is_newer else "an older"
+                return f"{other.name} leads with {age} version of taskd, so this scheduler waits"
+        if blocking:
+            return f"{blocking[0].name} has a newer version of taskd and goes first, so this scheduler waits"
+        return ""
+
+    def newer_leader(self, now: float) -> str | None:
+        """The name of a scheduler that leads with a newer version."""
+        for other in self._schedulers.values():
+            if other.is_newer and now < other.leads_until:
+                return other.name
+        return None
+
+    def newer_candidate(self, now: float) -> str | None:
+        """The name of a scheduler that would lead with a newer version."""
+        for other in self._schedulers.values():
+            if other.is_newer and now < other.may_lead_until:
+                return other.name
+        return None
+
+    def has_blocked_too_long(self, now: float, *, blocks_without_workers: bool) -> bool:
+        """Record whether we lead no worker while a newer scheduler waits. Returns whether that has lasted too long."""
+        if not blocks_without_workers:
+            self._without_workers_since = None
+            return False
+        if self._without_workers_since is None:
+            self._without_workers_since = now
+        return now >= self._without_workers_since + WITHOUT_WORKERS_S

@@ -1,0 +1,84 @@
+"""What nodes of different versions send each other. The bytes here are frozen: never adapt them to the code."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+
+from taskd.errors import ProtocolError, Refused
+from taskd.protocol.frames import encode
+from taskd.protocol.messages import Goodbye, NodeInfo
+from taskd.protocol.session import HELLO_TIMEOUT_S, PeerSession, Standing
+from taskd.protocol.versions import VersionRefusal
+
+LAB1 = NodeInfo(1, "lab1", ("scheduler",), b"w" * 16, 11, "0.9.0")
+HELLO_START = b"\xa5hello\x08"  # after the frame's length and the array's length
+REFUSAL = b"\x00\x00\x00\x1c\x97\xa7refusal\x08\xa50.9.0\xa4home\xa4lab1\xc3\xc3"
+
+
+def frame(*fields: object) -> bytes:
+    body = msgspec.msgpack.encode(fields)
+    return len(body).to_bytes(4, "big") + body
+
+
+FUTURE_HELLO = frame("hello", 99, {"everything": "else"}, "has", "changed")
+
+
+def leader() -> PeerSession:
+    return PeerSession(
+        LAB1,
+        "home",
+        2,
+        ("scheduler",),
+        now=0.0,
+        utc=lambda: 0.0,
+        standing=lambda: Standing(leads=True, may_lead=True),
+        protocol=8,
+    )
+
+
+def test_the_bytes_that_another_version_gets_never_change() -> None:
+    session = leader()
+    assert session.receive(FUTURE_HELLO, 0.0) == []
+    hello, refusal = session.to_send()
+    assert hello[5:].startswith(HELLO_START)
+    assert refusal == REFUSAL
+
+
+@pytest.mark.parametrize("piece_bytes", [1, 7, 1000])
+def test_a_refusal_is_read_whatever_else_has_changed(piece_bytes: int) -> None:
+    data = FUTURE_HELLO + frame("refusal", 99, "7.0", "home", "lab2", True, False, "a new field") + b"\xff" * 9
+    session = leader()
+
+    def receive_in_pieces() -> None:
+        for start in range(0, len(data), piece_bytes):
+            session.receive(data[start : start + piece_bytes], 0.0)
+
+    with pytest.raises(Refused, match="speaks version 99 of the protocol, and we speak 8: upgrade taskd here"):
+        receive_in_pieces()
+    assert session.refusal == VersionRefusal(99, "7.0", "home", "lab2", leads=True, may_lead=False)
+    assert session.peer is None
+
+
+@pytest.mark.parametrize(
+    ("answer", "mismatch"),
+    [
+        (encode(Goodbye("refused")), "other_version"),
+        (frame("refusal", 99, "7.0", "home", "lab\x1b[2J", True, True), "other_version"),
+        (frame("refusal", 8, "7.0", "home", "lab2", True, True), "other_version"),
+        (frame("refusal", 99, "7.0", "elsewhere", "lab2", True, True), "other_cluster"),
+    ],
+)
+def test_an_invalid_refusal_and_one_of_another_cluster_do_not_count(answer: bytes, mismatch: str) -> None:
+    session = leader()
+    with pytest.raises(Refused):
+        session.receive(FUTURE_HELLO + answer, 0.0)
+    assert (session.refusal, session.mismatch) == (None, mismatch)
+
+
+def test_a_refusal_is_not_awaited_for_ever() -> None:
+    session = leader()
+    session.receive(FUTURE_HELLO, 0.0)
+    assert session.next_deadline() == HELLO_TIMEOUT_S
+    with pytest.raises(ProtocolError):
+        session.on_deadline(HELLO_TIMEOUT_S)
