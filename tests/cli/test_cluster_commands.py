@@ -19,6 +19,7 @@ import pytest
 
 from taskd.cli.commands import doctor_machine
 from taskd.paths import is_in_memory
+from taskd.version import VERSION
 from tests.cli.conftest import Taskd
 from tests.client.fake_daemon import FakeDaemon, problem
 
@@ -178,7 +179,7 @@ def test_cluster_status_summarises_the_cluster(taskd: Taskd, daemon: FakeDaemon)
         "unfinished  2 queued, 1 running",
         "durability  local: accepted tasks are on one disk; a second scheduler would keep a copy",
         "asked       head (id 1, scheduler)",
-        "version     0.1.0",
+        f"version     {VERSION}",
         "",
         "ID  SCHEDULER  STATE    BEHIND",
         "1   head       leading  -",
@@ -245,7 +246,7 @@ def test_cluster_status_without_a_leader(taskd: Taskd, daemon: FakeDaemon) -> No
         "leader   nobody",
         "nodes    0 schedulers",
         "asked    arm (id 2, worker), which needs a leader to know more",
-        "version  0.1.0",
+        f"version  {VERSION}",
     ]
     ran = taskd("cluster", "status", "--json")
     assert (ran.code, json.loads(ran.out)) == (1, daemon.cluster)

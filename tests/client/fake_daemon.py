@@ -38,6 +38,7 @@ from aiohttp import web
 from taskd.client.arrays import is_array
 from taskd.client.ids import new_id
 from taskd.values import duration_s
+from taskd.version import VERSION
 
 FINAL = {"succeeded", "failed", "cancelled", "timed_out", "expired"}
 Json = dict[str, Any]
@@ -796,7 +797,7 @@ def node_view(node_id: int, name: str, *roles: str, is_leader: bool = False) -> 
     is_worker = "worker" in roles
     return {
         "node_id": node_id, "name": name, "roles": list(roles), "state": "up", "is_leader": is_leader,
-        "version": "0.1.0", "address": "10.0.0.1:7710", "slots": 4 if is_worker else 0,
+        "version": VERSION, "address": "10.0.0.1:7710", "slots": 4 if is_worker else 0,
         "running": 1 if is_worker else 0, "waiting": 0,
         "capacity": {"cpus": 4.0, "memory": float(8 << 30)} if is_worker else {},
         "reserved": {"cpus": 1.0} if is_worker else {},
@@ -809,7 +810,7 @@ def node_view(node_id: int, name: str, *roles: str, is_leader: bool = False) -> 
 CLUSTER: Json = {
     "cluster": "default", "node_id": 1, "name": "head", "roles": ["scheduler"], "leader": 1, "leader_name": "head",
     "term": 3, "health": "ok", "why": "", "durability": "local", "schedulers": 1, "workers": 1, "slots": 4,
-    "running": 1, "tasks": {"queued": 2, "running": 1}, "version": "0.1.0",
+    "running": 1, "tasks": {"queued": 2, "running": 1}, "version": VERSION,
     "replicas": [
         {
             "node_id": 1, "name": "head", "replication": "leading", "lag_commits": 0, "lag_s": 0.0, "may_lead": True,

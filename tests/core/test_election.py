@@ -6,7 +6,9 @@ import msgspec
 import pytest
 
 from taskd.core.election.election import DENIED_WAIT_S, GRANT_S, JOIN_S, LOST_WAIT_S, REPORT_WAIT_S, Election
+from taskd.core.election.other_versions import REFUSAL_VALID_S
 from taskd.core.epochs import EPOCH_JUMP_MAX, EPOCH_MAX, EPOCH_TOP
+from taskd.core.events import VersionRefused
 from taskd.protocol.messages import Leading, Role, Term
 from tests.core.world import info
 
@@ -201,3 +203,35 @@ def test_a_silent_peer_delays_a_claim_only_briefly(election: Election) -> None:
     assert not election.may_claim(LATER + REPORT_WAIT_S - 0.01)
     assert election.next_deadline(LATER) == LATER + REPORT_WAIT_S
     assert election.may_claim(LATER + REPORT_WAIT_S)
+
+
+def refuse(election: Election, now: float, *, is_newer: bool, leads: bool, may_lead: bool = True) -> None:
+    """Scheduler 2 has another version, and answers."""
+    event = VersionRefused(2, "lab2", is_scheduler=True, is_newer=is_newer, leads=leads, may_lead=may_lead)
+    election.other_versions.on_refused(event, now)
+
+
+def test_a_leader_of_another_version_counts_until_its_answer_expires(election: Election) -> None:
+    refuse(election, LATER, is_newer=False, leads=True)
+    assert election.why_not(LATER) == "lab2 leads with an older version of taskd, so this scheduler waits"
+    refuse(election, LATER + 1, is_newer=False, leads=False)
+    assert not election.may_claim(LATER + 1), "it may have handed over to a scheduler that has not answered yet"
+    assert election.next_deadline(LATER + 1) == LATER + REFUSAL_VALID_S
+    assert election.may_claim(LATER + REFUSAL_VALID_S)
+
+
+def test_without_a_leader_only_a_newer_version_is_waited_for_and_only_until_it_stops(election: Election) -> None:
+    refuse(election, LATER, is_newer=False, leads=False)
+    assert election.may_claim(LATER)
+    refuse(election, LATER, is_newer=True, leads=False)
+    assert not election.may_claim(LATER)
+    refuse(election, LATER, is_newer=True, leads=False, may_lead=False)
+    assert election.may_claim(LATER)
+
+
+def test_the_wait_ends_when_the_old_leader_connects_with_our_version(election: Election) -> None:
+    refuse(election, LATER, is_newer=False, leads=True)
+    meet(election, 2, role="worker")
+    assert not election.may_claim(LATER), "a worker's key is enough to connect with any node id"
+    meet(election, 2, may_lead=False)
+    assert election.may_claim(LATER)
