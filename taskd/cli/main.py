@@ -123,7 +123,7 @@ ADVICE = {
     "taskd usage": _USAGE,
     "taskd report": f"`taskd results ID` shows the results of an array; {_USAGE}",
     "taskd shell": "tasks have no terminal. To run a shell line on a worker: taskd run --shell 'pwd; ls'",
-    "taskd join": "on a machine of the cluster, type `taskd node add HOST`; or here: taskd key import, then taskd start",
+    "taskd join": "in the cluster, type `taskd node add HOST`; or here: taskd key import, then taskd start",
     "taskd config set": "edit the settings file. `taskd config check` names that file and checks it",
 }
 # Below this similarity, a command is a different word and not a typing error: "usage" and "pause" have 0.6.

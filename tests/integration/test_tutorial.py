@@ -24,6 +24,8 @@ PAGES = ("README.md", "docs/tutorials/first-sweep.md", "docs/tutorials/reliable-
 NOT_RUN = {
     "git clone … taskd && cd taskd": "the test already runs in a checkout",
     "uv tool install .": "it needs a package index; tests/packaging/test_wheel.py installs the package",
+    "taskd service install --role scheduler,worker --now": "it needs systemd; see tests/deploy",
+    "taskd node add lab2 lab3": "it needs ssh and systemd; see tests/deploy",
     "make demo": "it starts a cluster of its own, and checks its results itself",
     "make test": "it would run the tests inside a test",
     "sudo python3 -m venv /opt/taskd && sudo /opt/taskd/bin/pip install .": "it changes the machine",
@@ -139,6 +141,7 @@ def read(page: str, replacements: Mapping[str, str]) -> str:
 @pytest.mark.slow
 def test_the_readme(lab: Lab) -> None:
     shutil.copytree(ROOT / "examples/sweep", lab.work / "examples/sweep", ignore=shutil.ignore_patterns("model-*"))
+    lab.follow(Step("taskd start --role scheduler,worker", "lab1", ["…", "lab1 is ready for tasks"]))
     for step in steps_of(read("README.md", {})):
         lab.follow(step)
 
