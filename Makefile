@@ -21,7 +21,7 @@ LINT = $(BIN)/ruff check . && { $(BIN)/ruff format --check --quiet . || { echo "
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: docs executables help venv demo test test-slow test-guest test-others test-workflows test-postgres test-applications test-container bench-celery test-windows test-web web-libs web-pictures check format integration sim fuzz bench bench-run bench-takeover bench-depth bench-scale bench-idle bench-compare bench-jobs bench-large-files bench-event-loop soak soak-real bench-flood bench-bulk bench-hostile-user bench-arrays bench-dashboard bench-executor bench-slurm soak-postgres binary deb clean
+.PHONY: docs executables help venv demo test test-slow test-guest test-others test-workflows test-postgres test-applications test-container bench-celery test-windows test-web web-libs web-pictures check format integration sim fuzz bench bench-run bench-takeover bench-depth bench-scale bench-idle bench-compare bench-jobs bench-large-files bench-event-loop soak soak-real bench-flood bench-bulk bench-hostile-user bench-arrays bench-dashboard bench-executor bench-slurm soak-postgres binary deb release clean
 
 help: ## Show this
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -163,6 +163,13 @@ binary: executables ## dist/taskd, one file that needs no Python, and dist/taskd
 
 deb: executables | $(VENV)/.runs ## The Debian package in dist/: the program, units, users, settings, man pages, completions
 	@$(BIN)/python packaging/deb.py --program dist/taskd-folder --output dist
+
+release: executables | $(VENV)/.develops ## dist/release: wheel, source archive, Debian package, executables and checksums, each tried in a clean Debian; needs root
+	@rm -rf build/release dist/release
+	$(BIN)/python packaging/release.py --executable dist/taskd --folder dist/taskd-folder --output build/release
+	$(BIN)/pytest --verbose --durations=5 tests/packaging/release.py
+	@mv build/release dist/release
+	@cat dist/release/SHA256SUMS
 
 venv: $(VENV)/.develops ## The virtual environment, anew where pyproject.toml has changed
 

@@ -1,0 +1,93 @@
+"""Each file in build/release is installed and used on a fresh Debian without a network. `make release` runs this.
+
+Nothing here is skipped: a release that could not be tried has failed.
+"""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from taskd.version import VERSION
+from tests.service.machine import Machine, debian_root, why_impossible
+
+RELEASE = Path(__file__).parents[2] / "build/release"
+DEBIAN_PYTHON = "3.11"
+PIP_OPTIONS = "--quiet --no-index --find-links /mnt/wheels"
+# The fresh Debian has no pip, so pip installs itself from its wheel.
+WITH_PIP = f"""
+    python3 -m venv --without-pip /opt/taskd
+    /opt/taskd/bin/python $(echo /mnt/wheels/pip-*.whl)/pip install {PIP_OPTIONS} pip
+    ln -s /opt/taskd/bin/taskd /usr/bin/taskd
+    /opt/taskd/bin/pip install {PIP_OPTIONS}"""
+INSTALLATIONS = {
+    "wheel": f"{WITH_PIP} /mnt/release/taskd_cluster-{VERSION}-py3-none-any.whl",
+    "source archive": f"{WITH_PIP} /mnt/release/taskd_cluster-{VERSION}.tar.gz",
+    "single file": f"""
+        rm /usr/bin/python3*
+        install /mnt/release/taskd-{VERSION}-linux-$(uname -m) /usr/bin/taskd
+    """,
+    "folder": f"""
+        rm /usr/bin/python3*
+        tar --extract --directory /opt --file /mnt/release/taskd-{VERSION}-linux-$(uname -m).tar.gz
+        ln -s /opt/taskd-{VERSION}/taskd /usr/bin/taskd
+    """,
+}
+
+pytestmark = pytest.mark.timeout(1200)
+
+
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """What the machines see as /mnt: the release, and the wheels that pip would download for it."""
+    directory = tmp_path_factory.mktemp("release") / "shared"
+    shutil.copytree(RELEASE, directory / "release")
+    (wheel,) = RELEASE.glob("*.whl")
+    options = ["--quiet", "--only-binary=:all:", f"--python-version={DEBIAN_PYTHON}", f"--dest={directory}/wheels"]
+    subprocess.run([sys.executable, "-m", "pip", "download", *options, str(wheel), "pip", "setuptools"], check=True)
+    (directory / "wheels" / wheel.name).unlink()
+    return directory
+
+
+@pytest.fixture
+def machine(shared: Path) -> Iterator[Machine]:
+    root = why_impossible() or debian_root()
+    if isinstance(root, str):
+        pytest.fail(f"the release cannot be tried here: {root}")
+    booted = Machine(root, shared, "taskd-release")
+    yield booted
+    booted.power_off()
+
+
+def assert_works(machine: Machine, taskd: str) -> None:
+    """`taskd` is the start of the command line."""
+    assert machine.run(f"{taskd} --version") == f"taskd {VERSION}"
+    machine.until(f"{taskd} status | grep 'all well'")
+    assert machine.run(f"{taskd} run -- expr 6 + 36") == "42"
+
+
+def test_each_file_has_its_checksum() -> None:
+    checked = subprocess.check_output(["sha256sum", "--check", "--strict", "SHA256SUMS"], cwd=RELEASE, text=True)
+    files = sorted(path.name for path in RELEASE.iterdir() if path.name != "SHA256SUMS")
+    assert checked.splitlines() == [f"{name}: OK" for name in files]
+    assert len(files) == 5
+
+
+@pytest.mark.parametrize("kind", INSTALLATIONS)
+def test_an_ordinary_user_starts_a_daemon_and_runs_a_task(machine: Machine, kind: str) -> None:
+    machine.run(f"set -e\n{INSTALLATIONS[kind]}")
+    machine.run("useradd --create-home anna")
+    machine.run("systemd-run --uid=anna --working-directory=/home/anna taskd start --role scheduler,worker")
+    assert_works(machine, "cd /home/anna && runuser --user anna -- taskd")
+
+
+def test_the_debian_package_runs_a_task_as_a_service(machine: Machine) -> None:
+    machine.run("apt-get install --yes --no-install-recommends /mnt/release/taskd-cluster_*.deb")
+    machine.run("rm /usr/bin/python3*")
+    machine.run("systemctl enable --now taskd@scheduler taskd@worker")
+    assert_works(machine, "taskd")
