@@ -16,6 +16,7 @@ from taskd.core.events import Loaded
 from taskd.core.tasks.backlog import Backlog
 from taskd.errors import StoreError, Unavailable
 from taskd.protocol.messages import CommitId, MetadataRow, NodeRow, TaskRow, Term
+from taskd.store.usage import UsageQuery, UsageSlice
 
 # The ids of the test tasks of `taskd doctor` begin with this time in 1970, so they are at the end of lists. They are
 # never `last`, and not among the failures of `taskd status`.
@@ -111,6 +112,9 @@ class Store(Protocol):
 
     async def jobs(self, number: int, limit: int) -> list[bytes]:
         """Ids of the Slurm jobs with this number, newest first, at most `limit`."""
+
+    async def usage(self, query: UsageQuery, after: bytes) -> UsageSlice:
+        """The sums of the next tasks by id, above `after`: as many as take a few milliseconds."""
 
     async def scan(self, query: Query) -> tuple[list[TaskRow], bytes | None]:
         """Some tasks, newest first, after a short search; and `before` of the next search, None at the end."""

@@ -24,6 +24,7 @@ from tests.postgres.server import ADMIN, Server
 from tests.store.samples import commit, numbers, task_id, task_row
 from tests.store.test_conformance import *  # noqa: F403  # the same tests, with the fixtures of this file
 from tests.store.test_entries import *  # noqa: F403  # the same
+from tests.store.test_usage_sums import *  # noqa: F403  # the same
 
 # What only a database in a file promises: its size, its own errors, and use from several event loops.
 for _name in (

@@ -227,6 +227,19 @@ ENDING = f"""SELECT id FROM taskd.tasks
 SUBMITTED_LAST = f"""SELECT id FROM taskd.tasks WHERE id >= $1 AND id < $2 AND owner = $3 AND NOT {IS_ENTRY}
     AND type != 'notify' ORDER BY submitted_s DESC, id DESC LIMIT 1"""
 
+# One slice of store/usage.py: up to $2 tasks after the id $1, and about $3 bytes. $4 is `since_s`, and $5 the owner.
+USAGE = """WITH slice AS (
+    SELECT id, owner, queue, type, finished_s, spec, record,
+        (finished_s = 0 OR finished_s >= $4) AND $5 IN ('', owner) AS is_wanted
+    FROM taskd.tasks WHERE id > $1 ORDER BY id LIMIT $2
+), sized AS (
+    SELECT *, sum(octet_length(spec) + octet_length(record)) FILTER (WHERE is_wanted) OVER (ORDER BY id) AS bytes
+    FROM slice
+), placed AS (
+    SELECT *, lag(bytes) OVER (ORDER BY id) AS bytes_before FROM sized
+) SELECT id, owner, queue, type, finished_s, CASE WHEN is_wanted THEN spec END, CASE WHEN is_wanted THEN record END
+    FROM placed WHERE coalesce(bytes_before, 0) < $3 ORDER BY id"""
+
 
 def matching(query: Query) -> tuple[str, list[object]]:
     """The condition for the tasks of a query with ids from $1 up to $2, and the values after SEARCH_PARAMETERS."""

@@ -17,7 +17,7 @@ from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 import asyncpg
-from msgspec import Struct
+from msgspec import DecodeError, Struct
 from msgspec.structs import astuple
 
 from taskd.core.effects import Commit
@@ -33,6 +33,7 @@ from taskd.store.postgres.repair import plan_repair
 from taskd.store.postgres.schema import prepare_tables
 from taskd.store.postgres.servers import SETTINGS, Servers, explained, keep_alive
 from taskd.store.searches import COLUMNS, has_labels, in_front_of_entries, last_id_of, newest_of, page_of, range_of
+from taskd.store.usage import SLICE_BYTES, UsageQuery, UsageSlice, add_up
 
 VERSION_MIN = 15
 READ_S = 30.0  # The timeout of a read. A read by key takes a millisecond, and searches are done in steps.
@@ -44,6 +45,7 @@ PAGE = 5000  # Tasks, or ids, in one answer.
 UNFINISHED = -1  # In place of a commit's number: tasks are being moved here, and no scheduler can lead.
 MOVING = "the tasks were copied here, but not moved: stop all schedulers, and run `taskd store move` again on each"
 SCANNED = 20_000  # Tasks in one step of a search.
+USAGE_TASKS = 400  # Tasks in one slice of `usage`. They are decoded on the event loop, in about 2 ms.
 
 _log = logging.getLogger(__name__)
 
@@ -312,6 +314,13 @@ class PostgresStore:
 
     async def jobs(self, number: int, limit: int) -> list[bytes]:
         return [row["id"] for row in await self._fetch(queries.JOBS, number, limit)]
+
+    async def usage(self, query: UsageQuery, after: bytes) -> UsageSlice:
+        rows = await self._fetch(queries.USAGE, after, USAGE_TASKS, SLICE_BYTES, query.since_s, query.owner)
+        try:
+            return add_up(rows, query)
+        except DecodeError as error:
+            raise StoreError(f"a task in the database is damaged ({error}): restore a backup") from error
 
     async def scan(self, query: Query) -> tuple[list[TaskRow], bytes | None]:
         """Examines at most SCANNED tasks, because a search for something rare would read the whole table."""

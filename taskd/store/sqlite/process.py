@@ -163,6 +163,8 @@ def serve_reads(stream: socket.socket, path: Path) -> None:
                     return wire.Ids(*queries.ids(connection, after))
                 case wire.Ended(before_s, after, limit):
                     return wire.Ids(*queries.ended(connection, before_s, after, limit))
+                case wire.AddUpUsage(usage_query, after):
+                    return wire.Sums(queries.usage(connection, usage_query, after))
         except apsw.Error as error:
             return wire.Failed(explain(error, path).message)
         except msgspec.DecodeError as error:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Sequence
+from contextlib import closing
 from functools import cache, partial
 
 import apsw
@@ -23,6 +24,7 @@ from taskd.core.tasks.spec import TaskState
 from taskd.protocol.messages import CommitId, MetadataRow, NodeRow, TaskRow, Term
 from taskd.store.base import Query
 from taskd.store.searches import COLUMNS, TOP, UNWELL, has_labels, in_front_of_entries, last_id_of, range_of
+from taskd.store.usage import UsageQuery, UsageSlice, add_up
 
 SLICE_TASKS = 20_000  # Tasks in one slice: about 10 ms.
 SLICE_IDS = 100_000  # Tasks in one slice if only their ids are needed, which come from the index alone.
@@ -32,6 +34,7 @@ LACKING_ROWS = 500  # Rows in one answer of `lacking`, which goes to another sch
 LACKING_BYTES = 1 << 20  # Bytes of specs and records in one answer of `lacking`. A single row may be larger.
 FETCH_IDS = 2000  # Ids in one request to read tasks.
 IDS = 20_000  # Ids in one answer of `ids`.
+USAGE_TASKS = 1000  # Tasks in one slice of `usage`, which decodes each of them: about 5 ms.
 
 _GET = f"SELECT {COLUMNS} FROM carray(?) CROSS JOIN tasks ON id = value"  # CROSS JOIN keeps the order of the array.
 _STATES = "SELECT id, state FROM carray(?) CROSS JOIN tasks ON id = value"
@@ -50,6 +53,11 @@ _FINISHED = f"SELECT finished_s FROM tasks {_BY_ID} AND id >= ? AND id < ? LIMIT
 
 _BACKLOG = f"""SELECT id, state, priority, queue, type, owner, submitted_s, spec, record
     FROM tasks {_BY_UNFINISHED_ID} AND id > ? ORDER BY id LIMIT ?"""
+
+_IS_IN_USAGE = "(finished_s = 0 OR finished_s >= :since_s) AND :owner IN ('', owner)"
+_USAGE = f"""SELECT id, owner, queue, type, finished_s,
+    CASE WHEN {_IS_IN_USAGE} THEN spec END, CASE WHEN {_IS_IN_USAGE} THEN record END
+    FROM tasks {_BY_ID} AND id > :after ORDER BY id LIMIT :limit"""
 
 _encode = msgspec.msgpack.Encoder().encode
 encode_json = msgspec.json.Encoder().encode
@@ -293,6 +301,13 @@ def ids(connection: apsw.Connection, after: bytes) -> tuple[list[bytes], bytes]:
     found = connection.execute(f"SELECT id FROM tasks {_BY_ID} AND id > ? ORDER BY id LIMIT ?", (after, IDS))
     ids = [id for (id,) in found]
     return ids, ids[-1] if len(ids) == IDS else b""
+
+
+def usage(connection: apsw.Connection, query: UsageQuery, after: bytes) -> UsageSlice:
+    """The sums of one slice of all tasks. Also raises msgspec.DecodeError if the database is damaged."""
+    values = {"since_s": query.since_s, "owner": query.owner, "after": after, "limit": USAGE_TASKS}
+    with closing(connection.execute(_USAGE, values)) as rows:
+        return add_up(rows, query)
 
 
 def ended(connection: apsw.Connection, before_s: float, after: bytes, limit: int) -> tuple[list[bytes], bytes]:

@@ -33,6 +33,7 @@ from taskd.store.sqlite import queries, wire
 from taskd.store.sqlite.changes import CHANGING
 from taskd.store.sqlite.channel import Channel
 from taskd.store.sqlite.schema import explain, open_reader, prepare
+from taskd.store.usage import UsageQuery, UsageSlice
 
 CLOSE_S = 30.0  # Time for the last commit and checkpoint. Then the process is killed, which loses nothing durable.
 EXIT_S = 0.1  # When a process dies, its sockets close a moment before its exit status is known.
@@ -247,6 +248,12 @@ class SQLiteStore:
             if not before:
                 break
         return ids
+
+    async def usage(self, query: UsageQuery, after: bytes) -> UsageSlice:
+        """The sums of up to 1,000 tasks by id, above `after`. Raises StoreError, Overloaded."""
+        answer = await self._searches.ask(wire.AddUpUsage(query, after))
+        assert isinstance(answer, wire.Sums), answer
+        return answer.usage
 
     async def scan(self, query: Query) -> tuple[list[TaskRow], bytes | None]:
         """Some tasks, newest first, after a short search; and `before` of the next search, None at the end. Raises

@@ -13,6 +13,7 @@ from taskd.core.effects import Purge
 from taskd.core.tasks.backlog import Backlog
 from taskd.protocol.messages import CommitId, TaskRow
 from taskd.store.base import Query
+from taskd.store.usage import UsageQuery, UsageSlice
 
 # The length prefix of a message. It has eight bytes, because the size of a commit has no limit of its own.
 LENGTH = struct.Struct(">Q")
@@ -110,6 +111,13 @@ class Ended(_Value, frozen=True):
     limit: int
 
 
+class AddUpUsage(_Value, frozen=True):
+    """Add up the usage of one slice of all tasks, by id."""
+
+    query: UsageQuery
+    after: bytes
+
+
 class Written(_Value, frozen=True):
     """Everything is durable."""
 
@@ -148,6 +156,12 @@ class States(_Value, frozen=True):
     states: dict[bytes, int]
 
 
+class Sums(_Value, frozen=True):
+    """The usage of a slice of tasks."""
+
+    usage: UsageSlice
+
+
 class Failed(_Value, frozen=True):
     """The request failed."""
 
@@ -155,8 +169,8 @@ class Failed(_Value, frozen=True):
     lacks_room: bool = False  # Nothing was written, because the disk is full.
 
 
-Read = Scan | ScanIds | Count | SubmittedLast | Unfinished | Lacking | Fetch | ReadStates | AllIds | Ended
-Answer = Written | Rows | Waiting | Ids | Counts | States | Failed
+Read = Scan | ScanIds | Count | SubmittedLast | Unfinished | Lacking | Fetch | ReadStates | AllIds | Ended | AddUpUsage
+Answer = Written | Rows | Waiting | Ids | Counts | States | Sums | Failed
 
 decode_write = msgspec.msgpack.Decoder(Write).decode
 decode_read: Callable[[bytes], Read] = msgspec.msgpack.Decoder(Read).decode

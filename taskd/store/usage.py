@@ -1,0 +1,169 @@
+"""Adds up what the attempts of stored tasks have reserved and used. All stores call `add_up` for one slice of rows."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable
+from typing import Literal
+
+import msgspec
+from msgspec import Struct
+
+from taskd.core.tasks.spec import NOTIFY, Attempt, decode_record
+
+SLICE_BYTES = 1 << 20  # Bytes of specs and records in one slice. A single row may be larger.
+CPU_S_MAX = 1e12  # A worker that reports more CPU time for one attempt is broken.
+
+GroupBy = Literal["user", "queue", "machine"]
+# Id, owner, queue, type, finished_s, spec and record. The last two are None if the task is not part of the query.
+UsageColumns = tuple[bytes, str, str, str, float, bytes | None, bytes | None]
+
+
+class WorkerSize(Struct, frozen=True, array_like=True, gc=False):
+    """What a worker offers now. An attempt does not record how many CPUs a slot had, or the whole machine."""
+
+    cpus_per_slot: float
+    cpus: float
+    gpus: float
+    concurrency: dict[str, int]  # by type of handler: how many calls share one slot
+
+
+ASSUMED_SIZE = WorkerSize(1.0, 1.0, 0.0, {})
+
+
+class UsageQuery(Struct, frozen=True):
+    """Which attempts to add up, and how to group them."""
+
+    since_s: float
+    until_s: float  # not in the future, because running attempts count until this time
+    by: GroupBy
+    owner: str = ""  # empty: all users
+    workers: dict[int, WorkerSize] = {}  # by node id
+
+
+class UsageSums(Struct, array_like=True, gc=False):
+    """The sums of one group. Amounts are multiplied by seconds; memory is in bytes."""
+
+    tasks: int = 0
+    attempts: int = 0
+    cpu_reserved_s: float = 0.0
+    cpu_used_s: float = 0.0
+    gpu_reserved_s: float = 0.0
+    memory_reserved_byte_s: float = 0.0
+    memory_used_byte_s: float = 0.0
+    cpu_unknown_attempts: int = 0
+    memory_unknown_attempts: int = 0
+    estimated_attempts: int = 0  # attempts whose reservation comes from ASSUMED_SIZE
+
+    def add(self, other: UsageSums) -> None:
+        """Add the sums of another slice or group to these."""
+        self.tasks += other.tasks
+        self.attempts += other.attempts
+        self.cpu_reserved_s += other.cpu_reserved_s
+        self.cpu_used_s += other.cpu_used_s
+        self.gpu_reserved_s += other.gpu_reserved_s
+        self.memory_reserved_byte_s += other.memory_reserved_byte_s
+        self.memory_used_byte_s += other.memory_used_byte_s
+        self.cpu_unknown_attempts += other.cpu_unknown_attempts
+        self.memory_unknown_attempts += other.memory_unknown_attempts
+        self.estimated_attempts += other.estimated_attempts
+
+
+class UsageSlice(Struct, frozen=True):
+    """The sums of some tasks."""
+
+    groups: dict[str | int, UsageSums]  # by the name of a user or queue, or by the node id of a worker
+    first_end_s: float | None  # the earliest end among these tasks, including those outside the query
+    last_id: bytes | None  # The next slice starts after this id. None: there are no more tasks.
+
+
+class _Reservation(Struct, gc=False):
+    """The fields of a TaskSpec that are needed here."""
+
+    resources: dict[str, int] = {}
+    exclusive: bool = False
+
+
+class _Measurements(Struct, gc=False):
+    """The fields of a Report that are needed here. 0 means that nothing was measured."""
+
+    cpu_s: float = 0.0
+    memory_peak_bytes: int = 0
+
+
+_NOT_MEASURED = _Measurements()
+_decode_reservation = msgspec.msgpack.Decoder(_Reservation).decode
+_decode_measurements = msgspec.msgpack.Decoder(_Measurements).decode
+
+
+def add_up(rows: Iterable[UsageColumns], query: UsageQuery) -> UsageSlice:
+    """Add up rows that are sorted by id, until they end or SLICE_BYTES are read. Raises msgspec.DecodeError if a row is
+    damaged."""
+    groups: defaultdict[str | int, UsageSums] = defaultdict(UsageSums)
+    first_end_s: float | None = None
+    last_id: bytes | None = None
+    size_bytes = 0
+    for task_id, owner, queue, type, finished_s, spec, record in rows:
+        last_id = task_id
+        if finished_s and (first_end_s is None or finished_s < first_end_s):
+            first_end_s = finished_s
+        if spec is None or record is None or type == NOTIFY:
+            continue
+        reservation = _decode_reservation(spec)
+        name = owner if query.by == "user" else queue
+        sums = None
+        for attempt in decode_record(record).attempts:
+            ended_s = attempt.ended_s or finished_s or query.until_s
+            if 0 < attempt.started_s < query.until_s and ended_s >= query.since_s:
+                sums = groups[attempt.worker if query.by == "machine" else name]
+                seconds = max(0.0, min(ended_s, query.until_s) - max(attempt.started_s, query.since_s))
+                sums.attempts += 1
+                _add_reserved(sums, reservation, type, query.workers.get(attempt.worker), seconds)
+                _add_used(sums, attempt, seconds)
+        if sums is not None:
+            sums.tasks += 1  # Only for the machine of the last attempt, so that the groups add up to the total.
+        size_bytes += len(spec) + len(record)
+        if size_bytes >= SLICE_BYTES:
+            break
+    return UsageSlice(dict(groups), first_end_s, last_id)
+
+
+def _add_reserved(
+    sums: UsageSums, reservation: _Reservation, type: str, worker: WorkerSize | None, seconds: float
+) -> None:
+    """Count what the leader reserves for an attempt: see KnownWorker in core/leader/worker_registry.py."""
+    resources = reservation.resources
+    cpus = resources.get("cpus", 0) / 1000
+    gpus = resources.get("gpus", 0) / 1000
+    if reservation.exclusive or not cpus:
+        if worker is None:
+            worker = ASSUMED_SIZE
+            sums.estimated_attempts += 1
+        if reservation.exclusive:
+            cpus = max(cpus, worker.cpus)
+            gpus = max(gpus, worker.gpus)
+        elif any(resources.values()):
+            cpus = worker.cpus_per_slot
+        else:
+            cpus = worker.cpus_per_slot / worker.concurrency.get(type, 1)
+    sums.cpu_reserved_s += cpus * seconds
+    sums.gpu_reserved_s += gpus * seconds
+    sums.memory_reserved_byte_s += resources.get("memory", 0) / 1000 * seconds
+
+
+def _add_used(sums: UsageSums, attempt: Attempt, seconds: float) -> None:
+    """Count what the worker has measured. `seconds` is the part of the attempt that is within the query."""
+    try:
+        measured = _decode_measurements(attempt.report) if attempt.report else _NOT_MEASURED
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        measured = _NOT_MEASURED  # The leader stores the reports of workers without checking them.
+    if 0 < measured.cpu_s < CPU_S_MAX:
+        duration_s = attempt.ended_s - attempt.started_s
+        # Only the sum is known, so the CPU time is spread evenly over the attempt.
+        sums.cpu_used_s += measured.cpu_s * seconds / duration_s if duration_s > seconds else measured.cpu_s
+    else:
+        sums.cpu_unknown_attempts += 1
+    if measured.memory_peak_bytes > 0:
+        sums.memory_used_byte_s += measured.memory_peak_bytes * seconds
+    else:
+        sums.memory_unknown_attempts += 1
