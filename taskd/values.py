@@ -141,6 +141,22 @@ def instant_s(text: str, now_s: float, zone: tzinfo | None = UTC) -> float:
     return seconds
 
 
+def past_instant_s(text: str, now_s: float, zone: tzinfo | None = UTC) -> float:
+    """UTC seconds from a duration before now, such as "30d", or from a date or time in ISO 8601.
+
+    `zone` is for times that name none; None is the machine's local time.
+    """
+    try:
+        return now_s - duration_s(text)
+    except ValueError:
+        pass  # It may be a date.
+    try:
+        moment = datetime.fromisoformat(text.strip())
+        return max(0.0, (moment if moment.tzinfo else moment.replace(tzinfo=zone)).timestamp())
+    except (ValueError, OverflowError, OSError):
+        raise ValueError(f"{text!r} is not a time: write text such as 30d, 2026-03-01 or 2026-03-01T09:00") from None
+
+
 def _on_day(found: re.Match[str], now_s: float, zone: tzinfo | None) -> datetime:
     day, *clock = found.groups()
     now = datetime.fromtimestamp(now_s, zone).replace(tzinfo=None)

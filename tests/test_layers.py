@@ -68,6 +68,7 @@ ALLOWED: dict[str, tuple[str, ...]] = {
     "taskd.api": (
         *WORLD,
         "taskd.store.base",
+        "taskd.store.usage",
         "taskd.core.tasks.constraints",
         "taskd.core.tasks.job_numbers",
         "taskd.core.tasks.schedule",

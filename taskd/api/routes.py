@@ -11,7 +11,7 @@ from urllib.parse import unquote
 
 from taskd.api import array_results, selection
 from taskd.api.bodies import LINES
-from taskd.api.endpoints import checkpoint, cluster, jobs, live, output, queues, retry, schedules, tasks, wait
+from taskd.api.endpoints import checkpoint, cluster, jobs, live, output, queues, retry, schedules, tasks, usage, wait
 from taskd.api.openapi import describe
 from taskd.api.route import Route
 from taskd.api.schema import cluster as ct
@@ -19,6 +19,7 @@ from taskd.api.schema import jobs as jt
 from taskd.api.schema import live as lt
 from taskd.api.schema import schedules as st
 from taskd.api.schema import tasks as t
+from taskd.api.schema.usage import UsageReport
 from taskd.api.service import ApiRequest, ApiResponse, Service
 from taskd.api.streams import EVENTS_TYPE
 from taskd.api.submit import files
@@ -210,6 +211,10 @@ ROUTES: tuple[Route, ...] = (
         {JSON: (ct.QueueView,)}, needs_admin=True, errors=(404,), changes=True,
     ),
     Route("GET", "/v1/limits", queues.limits, "Limits that unfinished tasks name", {JSON: (ct.Limits,)}),
+    Route(
+        "GET", "/v1/usage", usage.usage, "What tasks have reserved and used, for each user, queue or machine",
+        {JSON: (UsageReport,)}, (usage.SINCE, usage.UNTIL, usage.BY),
+    ),
     Route("GET", "/v1/handlers", cluster.handlers, "The types of tasks that handlers run", {JSON: (ct.Handlers,)}),
     Route(
         "GET", "/v1/events", cluster.events, "All changes from now on, as server-sent events",

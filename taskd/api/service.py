@@ -30,6 +30,7 @@ from taskd.core.tasks.schedule import Access, ScheduledRun
 from taskd.core.tasks.spec import Backoff, TaskSpec
 from taskd.protocol.messages import AttemptKey, MetadataKind, MetadataRow, Role, SignalTarget, TaskRow
 from taskd.store.base import Query
+from taskd.store.usage import UsageQuery, UsageSlice, WorkerSize
 
 
 class Caller(Struct, frozen=True):
@@ -262,6 +263,15 @@ class Service(Protocol):
 
     def limits(self) -> list[LimitView]:
         """All limits in use."""
+
+    def worker_sizes(self) -> dict[int, WorkerSize]:
+        """What each worker offers, by node id. Workers that this leader has never seen with slots are left out."""
+
+    def finished_age_max_s(self) -> float:
+        """How long finished tasks are kept; 0 means for ever."""
+
+    async def usage(self, query: UsageQuery, after: bytes) -> UsageSlice:
+        """The sums of the next tasks by id, above `after`. All callers take turns, one slice at a time."""
 
     def events(self, wanted: EventFilter) -> AsyncIterator[list[EventView]]:
         """Changes from now on, some events at a time, until closed. If the reader is too slow, the last event is a

@@ -21,6 +21,7 @@ from taskd.core.tasks.spec import ArraySpec, TaskSpec, decode_record, decode_spe
 from taskd.errors import Forbidden
 from taskd.protocol.messages import TaskRow
 from taskd.store.base import Query
+from taskd.store.usage import UsageQuery, UsageSlice
 
 
 def visible(row: TaskRow, user: str) -> TaskRow:
@@ -118,6 +119,8 @@ class _OwnView:
         self.handlers = service.handlers
         self.queues = service.queues
         self.limits = service.limits
+        self.worker_sizes = service.worker_sizes
+        self.finished_age_max_s = service.finished_age_max_s
         self.cluster = service.cluster
         self.ready = service.ready
         self.metrics = service.metrics
@@ -176,6 +179,9 @@ class _OwnView:
         async with aclosing(cast(Any, self._service.events(wanted))) as found:
             async for events in found:
                 yield [event if event.owner in ("", self._user) else replace(event, detail="") for event in events]
+
+    async def usage(self, query: UsageQuery, after: bytes) -> UsageSlice:
+        return await self._service.usage(replace(query, owner=self._user), after)
 
     def _possible(self, query: Query) -> Query | None:
         """Restrict a search by hidden fields to the user's own tasks. None if nothing can match."""

@@ -48,11 +48,13 @@ from taskd.core.disk.metadata import MetadataTable
 from taskd.core.disk.nodes import is_doubtful
 from taskd.core.leader.arrays import progress_of
 from taskd.core.leader.explain import WaitReason, explain, explain_ready
+from taskd.core.leader.worker_registry import KnownWorker
 from taskd.core.scheduler import Scheduler
 from taskd.core.tasks.arrays import is_entry
 from taskd.core.tasks.demand import Demand, demand_of
 from taskd.core.tasks.schedule import Access, ScheduledRun
 from taskd.core.tasks.scheduling_class import CLASSES_MAX, SchedulingClassKey
+from taskd.core.tasks.slots import SLOT_PARTS
 from taskd.core.tasks.spec import TaskSpec, TaskState, decode_spec
 from taskd.daemon.admin.backup import Backups
 from taskd.daemon.audit import AuditLog
@@ -75,6 +77,7 @@ from taskd.daemon.worker.runners import WorkerRunners
 from taskd.errors import Conflict, DiskFull, NoLeader, Overloaded, Stopping, StoreError, Unavailable
 from taskd.protocol.messages import AttemptKey, MetadataKind, NodeRow, SignalTarget, TaskRow, id_text
 from taskd.store.base import Query, Store
+from taskd.store.usage import UsageQuery, UsageSlice, WorkerSize
 
 # During a change of leaders, a read waits for the next leader, because our own copy may be incomplete.
 READ_WAIT_S = 1.0
@@ -131,6 +134,8 @@ class DaemonService:
         self._ids = IdSource()
         self._writing = FairShare(WRITTEN_TASKS, PART_TASKS)
         self._list_ids = itertools.count(1)
+        # However many usage reports are being made, a search waits for one slice at most.
+        self._usage_turn = asyncio.Lock()
         self.time_slicer = TimeSlicer()
         self.reads_own = reads_own
         self.feed = LiveFeed(shell, self.cluster, reads_own=reads_own)
@@ -465,6 +470,9 @@ class DaemonService:
     def limits(self) -> list[LimitView]:
         return self._views.limits()
 
+    def worker_sizes(self) -> dict[int, WorkerSize]:
+        return {worker.node_id: _size_of(worker) for worker in self._scheduler.registry if worker.slot_cpus}
+
     def events(self, wanted: EventFilter) -> AsyncIterator[list[EventView]]:
         return self._shell.subscriptions.stream(wanted)
 
@@ -519,6 +527,13 @@ class DaemonService:
     async def jobs(self, number: int, limit: int) -> list[bytes]:
         return await self._store.jobs(number, limit)
 
+    def finished_age_max_s(self) -> float:
+        return self._scheduler.settings.finished_age_max_s
+
+    async def usage(self, query: UsageQuery, after: bytes) -> UsageSlice:
+        async with self._usage_turn:
+            return await self._store.usage(query, after)
+
     async def scan(self, query: Query) -> tuple[list[TaskRow], bytes | None]:
         return await self._store.scan(query)
 
@@ -526,6 +541,14 @@ class DaemonService:
 
     async def list(self, query: Query) -> list[TaskRow]:
         return await self._store.list(query)
+
+
+def _size_of(worker: KnownWorker) -> WorkerSize:
+    capacity = worker.offer.full_capacity
+    concurrency = {type: SLOT_PARTS // parts for type, parts in worker.slot_parts.items()}
+    return WorkerSize(
+        worker.slot_cpus / 1000, capacity.get("cpus", 0) / 1000, capacity.get("gpus", 0) / 1000, concurrency
+    )
 
 
 def _explanation(task_id: str, state: TaskState, why: WaitReason) -> Explanation:

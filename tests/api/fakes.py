@@ -68,6 +68,7 @@ from taskd.protocol.messages import (
     id_text,
 )
 from taskd.store.base import Query
+from taskd.store.usage import UsageColumns, UsageQuery, UsageSlice, WorkerSize, add_up
 
 NOW_S = 1_800_000_000.0
 TERM = Term(3, 7, 99)
@@ -154,6 +155,7 @@ class FakeService:
         self.signer = Signer(b"secret")
         self.is_leader = leads
         self.is_stopping = self.reads_own = False
+        self.kept_for_s = 7 * 86_400.0
         self.leader: FakeService | None = None  # whom relay() reaches
         self.relayed: list[ApiRequest] = []
         self.audited: list[tuple[ApiRequest, ApiResponse]] = []
@@ -537,6 +539,16 @@ class FakeService:
     async def live(self, caller: Caller, /) -> AsyncIterator[bytes]:
         yield b"{}"
 
+    def worker_sizes(self) -> dict[int, WorkerSize]:
+        return {}
+
+    def finished_age_max_s(self) -> float:
+        return self.kept_for_s
+
+    async def usage(self, query: UsageQuery, after: bytes) -> UsageSlice:
+        rows = [self.tasks[task_id] for task_id in sorted(self.tasks) if task_id > after][:100]
+        return add_up([_usage_columns(row, query) for row in rows], query)
+
     async def scan(self, query: Query) -> tuple[list[TaskRow], bytes | None]:
         rows = await self.list(query)
         return rows, rows[-1].id if len(rows) == query.limit else None
@@ -548,6 +560,11 @@ class FakeService:
 
 
 AsyncBytes = Callable[[int, bool], AsyncIterator[bytes | int]]  # A number is the offset of the next bytes.
+
+
+def _usage_columns(row: TaskRow, query: UsageQuery) -> UsageColumns:
+    spec, record = (row.spec, row.record) if query.owner in ("", row.owner) else (None, None)
+    return row.id, row.owner, row.queue, row.type, row.finished_s, spec, record
 
 
 def _matches(row: TaskRow, query: Query) -> bool:

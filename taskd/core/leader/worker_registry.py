@@ -132,6 +132,11 @@ class KnownWorker:
         return self.is_connected and self.drain_reason is None and not self.offer.closed
 
     @property
+    def slot_cpus(self) -> int:
+        """The cpus of a task that asks for none, in thousandths; 0 until the worker has offered slots."""
+        return self._share
+
+    @property
     def slots_taken(self) -> int:
         """How many slots the assigned tasks use or wait for."""
         taken = len(self.assigned) - self.notifying

@@ -1,0 +1,125 @@
+"""The endpoint that adds up who has used how much: see docs/decisions/0081-usage-is-added-up-from-tasks.md."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from functools import partial
+from typing import cast, get_args
+
+from taskd.api.bodies import encode
+from taskd.api.schema.parameters import Choice, TextLine, parsed
+from taskd.api.schema.usage import UsageReport, UsageRow
+from taskd.api.service import ApiRequest, ApiResponse, Service
+from taskd.api.visibility import viewer
+from taskd.errors import InvalidRequest
+from taskd.store.usage import GroupBy, UsageQuery, UsageSlice, UsageSums
+from taskd.values import format_duration, format_instant, past_instant_s
+
+SINCE = TextLine("since", "The start: a duration before now such as 30d, or a time in ISO 8601. Default: 7d", 64)
+UNTIL = TextLine("until", "The end, in the same form. Default: now", 64)
+BY = Choice("by", "What a row stands for", get_args(GroupBy), "user")
+
+SINCE_DEFAULT = "7d"
+ROWS_MAX = 10_000  # Users can invent any number of queues. Further names share the row OTHERS.
+OTHERS = "(others)"
+HOUR_S = 3600
+GIB = 1 << 30
+
+
+async def usage(request: ApiRequest, service: Service) -> ApiResponse:
+    """What the tasks that are kept have reserved and used, between two times."""
+    now_s = service.now_s()
+    read_time = partial(past_instant_s, now_s=now_s)
+    since_s = parsed(read_time, SINCE.read(request.query) or SINCE_DEFAULT, SINCE.name)
+    until_s = min(now_s, parsed(read_time, UNTIL.read(request.query) or "0", UNTIL.name))
+    if since_s >= until_s:
+        raise InvalidRequest(f"the start must be before the end, {format_instant(until_s)}", field=SINCE.name)
+    by = cast(GroupBy, BY.read(request.query))
+    query = UsageQuery(since_s, until_s, by, viewer(request.caller, service) or "", service.worker_sizes())
+    # A stream, because a node that relays the request does not wait for minutes for the start of an answer.
+    return ApiResponse(stream=_answer(query, now_s, service))
+
+
+async def _answer(query: UsageQuery, now_s: float, service: Service) -> AsyncIterator[bytes]:
+    """Yield an empty part once the store has answered, then the report as JSON."""
+    totals = _UsageTotals(service)
+    part = await service.usage(query, b"")
+    yield b""
+    while part.last_id is not None:
+        totals.add(part)
+        part = await service.usage(query, part.last_id)
+    yield encode(await totals.report(query, now_s))
+
+
+class _UsageTotals:
+    """The sums of all slices so far."""
+
+    def __init__(self, service: Service) -> None:
+        self._service = service
+        self._groups: dict[str, UsageSums] = {}
+        self._total = UsageSums()
+        self._first_end_s: float | None = None
+
+    def add(self, part: UsageSlice) -> None:
+        for key, sums in part.groups.items():
+            name = key if isinstance(key, str) else self._service.node_name(key)
+            if name not in self._groups and len(self._groups) >= ROWS_MAX:
+                name = OTHERS
+            self._groups.setdefault(name, UsageSums()).add(sums)
+            self._total.add(sums)
+        if part.first_end_s is not None:
+            self._first_end_s = min(part.first_end_s, self._first_end_s or part.first_end_s)
+
+    async def report(self, query: UsageQuery, now_s: float) -> UsageReport:
+        groups = self._groups
+        rows = await self._service.time_slicer.each(lambda name: _row(name, groups[name]), sorted(groups))
+        rows.sort(key=lambda row: row.cpu_hours_reserved, reverse=True)
+        complete_since_s, why_incomplete = self._complete_since(query.since_s, now_s)
+        warnings = [why_incomplete] if why_incomplete else []
+        if query.owner:
+            warnings.append(f"Only the tasks of {query.owner} are counted. Administrators see those of all users.")
+        if self._total.estimated_attempts:
+            warnings.append(
+                f"{self._total.estimated_attempts:,} of the attempts ran on machines whose size is not known now. "
+                "They count with one reserved CPU, unless they asked for more."
+            )
+        total = _row("total", self._total)
+        owner = query.owner or None
+        return UsageReport(query.since_s, query.until_s, query.by, rows, total, complete_since_s, owner, warnings)
+
+    def _complete_since(self, since_s: float, now_s: float) -> tuple[float, str]:
+        """The time from which no task can be missing, and a warning if that is after `since_s`."""
+        age_max_s = self._service.finished_age_max_s()
+        kept_since_s = now_s - age_max_s if age_max_s else 0.0
+        # The setting may have been shorter in the past, and no row records that. Only the oldest task shows it.
+        first_end_s = self._first_end_s or now_s
+        complete_since_s = max(since_s, kept_since_s, first_end_s)
+        if kept_since_s > since_s:
+            return complete_since_s, (
+                f"Finished tasks are kept for only {format_duration(age_max_s)}, so tasks that ended before "
+                f"{format_instant(kept_since_s)} may be missing. To keep them longer, raise finished_age_max in the "
+                "section [scheduler]."
+            )
+        if first_end_s > since_s:
+            return complete_since_s, (
+                f"No task that ended before {format_instant(first_end_s)} is kept. "
+                "If there were earlier tasks, they were deleted and are missing here."
+            )
+        return complete_since_s, ""
+
+
+def _row(name: str, sums: UsageSums) -> UsageRow:
+    is_cpu_unknown = 0 < sums.attempts == sums.cpu_unknown_attempts
+    is_memory_unknown = 0 < sums.attempts == sums.memory_unknown_attempts
+    return UsageRow(
+        name=name,
+        tasks=sums.tasks,
+        attempts=sums.attempts,
+        cpu_hours_reserved=sums.cpu_reserved_s / HOUR_S,
+        cpu_hours_used=None if is_cpu_unknown else sums.cpu_used_s / HOUR_S,
+        gpu_hours_reserved=sums.gpu_reserved_s / HOUR_S,
+        memory_gib_hours_reserved=sums.memory_reserved_byte_s / GIB / HOUR_S,
+        memory_gib_hours_used=None if is_memory_unknown else sums.memory_used_byte_s / GIB / HOUR_S,
+        cpu_unknown_attempts=sums.cpu_unknown_attempts,
+        memory_unknown_attempts=sums.memory_unknown_attempts,
+    )
