@@ -52,6 +52,7 @@ SECTIONS: dict[str, dict[str, CommandEntry]] = {
         "logs": CommandEntry("logs", "logs", "Print what a task wrote."),
         "explain": CommandEntry("explain", "explain", "Show why a task is still waiting."),
         "events": CommandEntry("events", "events", "Print events of tasks and nodes as they happen."),
+        "usage": CommandEntry("usage", "usage", "Show who has used how many CPU hours and GPU hours."),
     },
     "The cluster": {
         "start": CommandEntry("start", "start", "Start a daemon: a scheduler, a worker, or both."),
@@ -112,7 +113,6 @@ INSTEAD = {
 _STOP = "press Ctrl-C where `taskd start` runs; a service: systemctl stop 'taskd@*'"
 _RELOAD = "to read the settings again, send SIGHUP to `taskd start`; a service: systemctl reload 'taskd@*'"
 _RESTART = "press Ctrl-C where `taskd start` runs, and start it again; a service: systemctl restart 'taskd@*'"
-_USAGE = "`taskd status` shows the present load, and `taskd list --all --json` all tasks that are still kept"
 # Commands that people guess, and what to do instead.
 ADVICE = {
     "taskd stop": _STOP,
@@ -121,8 +121,7 @@ ADVICE = {
     "taskd service reload": _RELOAD,
     "taskd restart": _RESTART,
     "taskd service restart": _RESTART,
-    "taskd usage": _USAGE,
-    "taskd report": f"`taskd results ID` shows the results of an array; {_USAGE}",
+    "taskd report": "`taskd results ID` shows the results of an array, and `taskd usage` who has used how much",
     "taskd shell": "tasks have no terminal. To run a shell line on a worker: taskd run --shell 'pwd; ls'",
     "taskd join": "to add this machine: taskd key import, then taskd start --role worker",
     "taskd key create": "the first `taskd start --role scheduler` makes the key, and `taskd key show` prints it",

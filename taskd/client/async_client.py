@@ -6,7 +6,8 @@ import asyncio
 import os
 from collections.abc import AsyncIterator, Awaitable, Generator, Iterable, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
-from typing import Any, Unpack
+from datetime import datetime
+from typing import Any, Literal, Unpack
 
 from taskd.client import endpoints, models, submission
 from taskd.client.async_streams import AsyncResultMultiplexer
@@ -25,6 +26,7 @@ from taskd.client.models import (
     Schedule,
     Task,
     TaskDetail,
+    UsageReport,
     decode_output,
     decode_schedule,
 )
@@ -706,6 +708,30 @@ class AsyncClient(AnyClient[AsyncTransport]):
             NoDaemon: No daemon answers.
         """
         return models.decode_nodes(await self.transport.request(endpoints.nodes())).nodes
+
+    async def usage(
+        self,
+        since: float | str | datetime = "7d",
+        until: float | str | datetime | None = None,
+        *,
+        by: Literal["user", "queue", "machine"] = "user",
+    ) -> UsageReport:
+        """Add up the CPU hours, GPU hours and memory of the tasks that are kept. This takes seconds for each million.
+
+        Args:
+            since: The start: how long ago, in seconds or as text such as "30d", or a datetime. A datetime without a
+                time zone is local time.
+            until: The end, in the same form. None means now.
+            by: What a row of the report stands for.
+
+        Returns:
+            The report. Its `warnings` say if tasks of that time may have been deleted.
+
+        Raises:
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
+        return models.decode_usage(await self.transport.request(endpoints.usage(since, until, by)))
 
     async def queues(self) -> list[Queue]:
         """List the queues.

@@ -6,7 +6,8 @@ import os
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from copy import copy
-from typing import Any, Generic, Self, TypeVar, Unpack
+from datetime import datetime
+from typing import Any, Generic, Literal, Self, TypeVar, Unpack
 
 from taskd.client import endpoints, models, submission
 from taskd.client.endpoints import Filters
@@ -23,6 +24,7 @@ from taskd.client.models import (
     Schedule,
     Task,
     TaskDetail,
+    UsageReport,
     decode_output,
     decode_schedule,
 )
@@ -727,6 +729,30 @@ class Client(AnyClient[Transport]):
             NoDaemon: No daemon answers.
         """
         return models.decode_nodes(self.transport.request(endpoints.nodes())).nodes
+
+    def usage(
+        self,
+        since: float | str | datetime = "7d",
+        until: float | str | datetime | None = None,
+        *,
+        by: Literal["user", "queue", "machine"] = "user",
+    ) -> UsageReport:
+        """Add up the CPU hours, GPU hours and memory of the tasks that are kept. This takes seconds for each million.
+
+        Args:
+            since: The start: how long ago, in seconds or as text such as "30d", or a datetime. A datetime without a
+                time zone is local time.
+            until: The end, in the same form. None means now.
+            by: What a row of the report stands for.
+
+        Returns:
+            The report. Its `warnings` say if tasks of that time may have been deleted.
+
+        Raises:
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
+        return models.decode_usage(self.transport.request(endpoints.usage(since, until, by)))
 
     def queues(self) -> list[Queue]:
         """List the queues.

@@ -6,10 +6,13 @@ import json
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import NamedTuple, TypedDict, Unpack, cast
+from typing import TYPE_CHECKING, NamedTuple, TypedDict, Unpack, cast
 
 from taskd.client.http1 import query, quote
 from taskd.client.request import TIMEOUT_S, HttpRequest, Json
+
+if TYPE_CHECKING:
+    from datetime import datetime
 
 BODY_BYTES_MAX = 16 << 20  # The daemon rejects larger requests.
 # The size of one request with many tasks: large enough for group commits, and small enough that the first results come
@@ -272,6 +275,18 @@ def set_queue(name: str, settings: Mapping[str, object]) -> HttpRequest:
 def remove_queue(name: str) -> HttpRequest:
     """Forget the settings of a queue."""
     return HttpRequest("DELETE", f"/v1/queues/{quote(name)}")
+
+
+def usage(since: float | str | datetime, until: float | str | datetime | None, by: str) -> HttpRequest:
+    """What tasks have reserved and used. The leader reads all tasks for this, which takes seconds for each million."""
+    fields = query(since=_time_text(since), until=None if until is None else _time_text(until), by=by)
+    return HttpRequest("GET", "/v1/usage" + fields, timeout_s=None)
+
+
+def _time_text(time: float | str | datetime) -> str:
+    if isinstance(time, str):
+        return time
+    return f"{time:.3f}" if isinstance(time, int | float) else time.astimezone().isoformat()
 
 
 def pause(duration_s: float, is_stop: bool) -> HttpRequest:

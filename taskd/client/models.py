@@ -505,6 +505,43 @@ class Schedule(View, frozen=True):
     tasks: Any = None
 
 
+class UsageRow(View, frozen=True):
+    """What the attempts of one user, queue or machine have reserved and used.
+
+    Use is measured for commands, when they end. `cpu_unknown_attempts` and `memory_unknown_attempts` count the attempts
+    that are missing in `cpu_hours_used` and `memory_gib_hours_used`. These two are None if no attempt was measured.
+    Used memory is the peak of each attempt, multiplied by its time.
+    """
+
+    name: str
+    tasks: int = 0
+    attempts: int = 0
+    cpu_hours_reserved: float = 0.0
+    cpu_hours_used: float | None = None
+    gpu_hours_reserved: float = 0.0
+    memory_gib_hours_reserved: float = 0.0
+    memory_gib_hours_used: float | None = None
+    cpu_unknown_attempts: int = 0
+    memory_unknown_attempts: int = 0
+
+
+class UsageReport(View, frozen=True):
+    """The usage between two times, with the most reserved CPU hours first.
+
+    Tasks that ended before `complete_since` may have been deleted. If no task is missing, it equals `since`. `owner` is
+    set if this user may see only their own tasks. `warnings` explain, for people, why the sums may be incomplete.
+    """
+
+    since: float
+    until: float
+    by: str
+    rows: list[UsageRow]
+    total: UsageRow
+    complete_since: float
+    owner: str | None = None
+    warnings: list[str] = []
+
+
 class Page(View, frozen=True):
     """One page of tasks. `cursor` leads to the next page."""
 
@@ -543,3 +580,4 @@ decode_queue = msgspec.json.Decoder(Queue).decode
 decode_queues = msgspec.json.Decoder(Queues).decode
 decode_result = msgspec.json.Decoder(Result).decode
 decode_schedule = msgspec.json.Decoder(Schedule).decode
+decode_usage = msgspec.json.Decoder(UsageReport).decode

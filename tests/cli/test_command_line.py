@@ -114,7 +114,7 @@ def test_a_mistyped_command_gets_a_suggestion(taskd: Taskd) -> None:
     [
         (("stop",), "systemctl stop"),
         (("shell",), "taskd run --shell"),
-        (("usage",), "`taskd status` shows the present load"),
+        (("report",), "`taskd usage` who has used how much"),
         (("report",), "`taskd results ID`"),
         (("reload",), "systemctl reload"),
         (("key", "create"), "`taskd key show` prints it"),

@@ -14,6 +14,7 @@ from taskd.daemon.admin.migrate import check
 from taskd.errors import StoreError
 from tests.integration.cluster import Daemon, cluster, eventually
 from tests.integration.replicas import Replicas, replicas
+from tests.integration.test_usage_report import WORKER, check_sums_across_a_change_of_leaders
 from tests.postgres.server import ADMIN, Server, programs
 
 
@@ -106,3 +107,8 @@ def submit_one(leader: Daemon) -> list[str]:
     """The id of a new task; none while the database is away."""
     status, answer = leader.ask("POST", "/v1/tasks", {"type": "add", "params": {"left": 1, "right": 1}})
     return answer["ids"] if status == 200 else []
+
+
+def test_usage_agrees_with_the_tasks_after_a_change_of_leaders(durable: Server, tmp_path: Path) -> None:
+    with replicas(tmp_path, 2, 1, env={"TASKD_STORE_URL": durable.url(ADMIN), **WORKER}) as lab:
+        check_sums_across_a_change_of_leaders(lab, tmp_path)

@@ -1,0 +1,124 @@
+"""taskd usage: who has used how much."""
+
+from __future__ import annotations
+
+import csv
+import sys
+import time
+from datetime import UTC, datetime
+
+import click
+
+from taskd.cli.output import clean, plural, print_json, print_table, warn, wrapped
+from taskd.cli.parameters import Parsed
+from taskd.cli.session import Session, pass_session
+from taskd.client import endpoints
+from taskd.client.request import Json
+from taskd.values import duration_s, format_instant, past_instant_s
+
+HEADINGS = ("TASKS", "ATTEMPTS", "CPU HOURS", "USED", "GPU HOURS", "GiB HOURS", "AT PEAK")
+FORMULA_STARTS = ("=", "+", "-", "@")
+
+
+def _past_time(text: str) -> str:
+    """A time in the form of the API. A duration stays as it is, so that it counts from the clock of the leader."""
+    try:
+        duration_s(text)
+    except ValueError:
+        return datetime.fromtimestamp(past_instant_s(text, time.time(), zone=None), UTC).isoformat()
+    return text
+
+
+PAST_TIME = Parsed("time", _past_time)
+
+
+@click.command(
+    "usage",
+    epilog="""\b
+Examples:
+  taskd usage --since 30d
+  taskd usage --since 12h --by machine
+  taskd usage --since 2026-03-01 --until 2026-04-01 --csv > march.csv
+
+\b
+CPU HOURS, GPU HOURS and GiB HOURS (of memory) are what tasks have reserved.
+USED is their measured CPU time, and AT PEAK their peak memory times their
+hours. Both are measured only for commands that have ended. Finished tasks are
+deleted after finished_age_max, 7d by default, and then no longer count.""",
+)
+@click.option("--since", type=PAST_TIME, default="7d", show_default=True, help="How long ago, or a date or time.")
+@click.option("--until", type=PAST_TIME, help="How long ago, or a date or time. Default: now.")
+@click.option(
+    "--by", type=click.Choice(["user", "queue", "machine"]), default="user", show_default=True, help="What a row is."
+)
+@click.option("--csv", "as_csv", is_flag=True, help="Print CSV, with exact numbers and without the total.")
+@click.option("--json", "as_json", is_flag=True, help="Print the report as JSON.")
+@pass_session
+def usage(session: Session, *, since: str, until: str | None, by: str, as_csv: bool, as_json: bool) -> None:
+    """Show the CPU hours, GPU hours and memory of each user, queue or machine."""
+    if as_csv and as_json:
+        raise click.UsageError("--csv and --json do not go together: give one of them")
+    report = session.ask(endpoints.usage(since, until, by))
+    if as_json:
+        print_json(report)
+    elif as_csv:
+        _print_csv(report)
+    else:
+        _print_table(report)
+    sys.stdout.flush()
+    for warning in report["warnings"]:
+        warn(clean(warning))
+
+
+def _print_csv(report: Json) -> None:
+    columns = [column for column in report["total"] if column != "name"]
+    writer = csv.writer(sys.stdout, lineterminator="\n")
+    writer.writerow([report["by"], *columns])
+    for row in report["rows"]:
+        name = clean(row["name"])
+        if name.startswith(FORMULA_STARTS):  # Other users choose these names, and a spreadsheet would run a formula.
+            name = f"'{name}"
+        writer.writerow([name, *(row[column] for column in columns)])
+
+
+def _print_table(report: Json) -> None:
+    period = f"from {format_instant(report['since'], None)} to {format_instant(report['until'], None)}"
+    if not report["rows"]:
+        click.echo(f"no task ran {period}")
+        return
+    total = report["total"]
+    rows = [*report["rows"], total] if len(report["rows"]) > 1 else report["rows"]
+    heading = report["by"].upper()
+    click.echo(period)
+    print_table([heading, *HEADINGS], [_cells(row) for row in rows], flexible=heading, optional=["ATTEMPTS"])
+    if total["cpu_unknown_attempts"] or total["memory_unknown_attempts"]:
+        text = (
+            f"* Of {plural(total['attempts'], 'attempt')}, CPU time is unknown for {total['cpu_unknown_attempts']:,} "
+            f"and memory for {total['memory_unknown_attempts']:,}. Only commands that have ended are measured, "
+            "and a very small memory peak may be missed."
+        )
+        click.echo(wrapped(text, "  "))
+
+
+def _cells(row: Json) -> list[str]:
+    return [
+        clean(row["name"]),
+        f"{row['tasks']:,}",
+        f"{row['attempts']:,}",
+        _hours(row["cpu_hours_reserved"]),
+        _measured_hours(row["cpu_hours_used"], row["cpu_unknown_attempts"]),
+        _hours(row["gpu_hours_reserved"]),
+        _hours(row["memory_gib_hours_reserved"]),
+        _measured_hours(row["memory_gib_hours_used"], row["memory_unknown_attempts"]),
+    ]
+
+
+def _hours(hours: float) -> str:
+    if not hours:
+        return "0"
+    return "<0.01" if hours < 0.01 else f"{hours:,.2f}"
+
+
+def _measured_hours(hours: float | None, unknown_attempts: int) -> str:
+    text = "unknown" if hours is None else _hours(hours)
+    return f"{text}*" if unknown_attempts else text

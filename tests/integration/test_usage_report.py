@@ -1,0 +1,159 @@
+"""`taskd usage` with real daemons: its sums agree with what the tasks have measured themselves."""
+
+from __future__ import annotations
+
+import asyncio
+import csv
+import json
+import sys
+from datetime import datetime
+from pathlib import Path
+
+import pytest
+
+from taskd import AsyncClient, Client
+from tests.cli.conftest import Taskd, taskd  # noqa: F401  # a fixture
+from tests.integration.cluster import HANDLERS, LOOPBACK, Cluster, Daemon, cluster, eventually, free_port
+from tests.integration.replicas import Replicas, replicas
+
+HOUR_S = 3600
+GIB = 1 << 30
+# Each attempt holds 400 MiB, computes, sleeps, and appends its own measurements to a file. Entry 1 fails once. The
+# times count from the start of the process, and `_exit` leaves nothing to do after they are taken.
+MEASURES_ITSELF = """
+import json, os, resource, sys, time
+held = b"x" * (400 << 20)
+while time.process_time() < 1:
+    pass
+time.sleep(6)
+with open("/proc/self/stat") as file:
+    started_s = int(file.read().split()[21]) / os.sysconf("SC_CLK_TCK")
+peak_bytes = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
+del held
+measured = [time.clock_gettime(time.CLOCK_BOOTTIME) - started_s, time.process_time(), peak_bytes]
+with open(sys.argv[1], "a") as file:
+    file.write(json.dumps(measured) + "\\n")
+os._exit(os.environ["TASKD_INDEX"] == "1" and os.environ["TASKD_ATTEMPT"] == "1")
+"""
+WORKER = {"TASKD_WORKER_CPUS": "4", "TASKD_WORKER_GPUS": "2", "TASKD_WORKER_MEMORY": "8GiB"}
+
+
+def check_sums_across_a_change_of_leaders(lab: Replicas, directory: Path) -> None:
+    """The leader is killed while the entries of an array run. The old leader later gives the same answer."""
+    first, second = lab.schedulers
+    notes = directory / "measured"
+    task = {"argv": [sys.executable, "-S", "-c", MEASURES_ITSELF, str(notes)], "cpus": 1.5, "gpus": 1, "memory": "1GiB"}
+    ids = first.submit({**task, "retries": 1, "array": {"numbers": "1-3"}})
+    eventually(lambda: first.ok("GET", "/v1/usage")["total"]["attempts"] == 2)
+    running = first.ok("GET", "/v1/usage")["total"]
+    assert running["cpu_hours_reserved"] > 0
+    assert running["cpu_hours_used"] is None
+    first.kill()
+    lab.wait_leader(2)
+    assert second.wait(ids)[ids[0]]["state"] == "succeeded"
+
+    attempts = [json.loads(line) for line in notes.read_text().splitlines()]
+    hours = sum(seconds for seconds, _, _ in attempts) / HOUR_S
+    expected = {
+        "cpu_hours_reserved": 1.5 * hours,
+        "cpu_hours_used": sum(cpu_s for _, cpu_s, _ in attempts) / HOUR_S,
+        "gpu_hours_reserved": hours,
+        "memory_gib_hours_reserved": hours,
+        "memory_gib_hours_used": sum(seconds * peak_bytes for seconds, _, peak_bytes in attempts) / GIB / HOUR_S,
+    }
+    total = lab.workers[0].ok("GET", "/v1/usage")["total"]
+    print({name: f"{total[name] / value - 1:+.2%}" for name, value in expected.items()})
+    assert (total["tasks"], total["attempts"], total["cpu_unknown_attempts"]) == (3, 4, 0)
+    assert {name: total[name] for name in expected} == pytest.approx(expected, rel=0.02)
+
+    first.start()
+    lab.wait_until_whole()
+    assert first.ok("GET", "/v1/usage")["total"] == total
+
+
+@pytest.mark.slow
+def test_usage_agrees_with_the_tasks_after_a_change_of_leaders(tmp_path: Path) -> None:
+    with replicas(tmp_path, 2, 1, env=WORKER) as lab:
+        check_sums_across_a_change_of_leaders(lab, tmp_path)
+
+
+def test_the_command_and_the_clients_show_the_same(tmp_path: Path, taskd: Taskd) -> None:  # noqa: F811
+    with cluster(tmp_path, env={**HANDLERS, **WORKER}) as made:
+        head = made.head
+        socket = ("--socket", str(head.socket))
+        assert taskd("usage", *socket).out.startswith("no task ran from ")
+        head.wait(head.submit({"argv": [sys.executable, "-c", ""], "queue": "a"}, {"type": "noop", "queue": "b"}))
+
+        table = taskd("usage", "--since", "30d", "--by", "queue", *socket)
+        rows = {line.split()[0]: line.split()[1:] for line in table.out.splitlines()}
+        assert (rows["a"][:4], rows["b"][3]) == (["1", "1", "<0.01", "<0.01"], "unknown*")
+        assert rows["total"][:4] == ["2", "2", "<0.01", "<0.01*"]
+        assert "Of 2 attempts, CPU time is unknown for 1" in table.out
+        assert "kept for only 7d" in table.err
+
+        [row] = json.loads(taskd("usage", "--by", "machine", "--json", *socket).out)["rows"]
+        [line] = csv.DictReader(taskd("usage", "--by", "machine", "--csv", *socket).out.splitlines())
+        assert (line["machine"], float(line["cpu_hours_used"])) == ("worker1", row["cpu_hours_used"])
+        [command] = head.ok("GET", "/v1/tasks?queue=a")["tasks"]
+        [attempt] = head.ok("GET", f"/v1/tasks/{command['id']}/attempts")["attempts"]
+
+        async def ask_async() -> object:
+            async with AsyncClient(str(head.socket)) as client:
+                return (await client.usage(3600, by="queue")).rows
+
+        with Client(str(head.socket)) as client:
+            report = client.usage(datetime(2020, 1, 1), by="queue")
+        assert report.rows == asyncio.run(ask_async())
+        cpus_per_slot = 2
+        reserved_hours = cpus_per_slot * (attempt["ended"] - attempt["started"]) / HOUR_S
+        assert {row.name: row for row in report.rows}["a"].cpu_hours_reserved == pytest.approx(reserved_hours)
+
+        assert taskd("usage", "--since", "2020-01-01", "--until", "2020-02-01", *socket).out.startswith("no task ran")
+        assert taskd("usage", "--since", "1h", "--until", "2h", *socket).code == 2
+        assert taskd("usage", "--since", "lately", *socket).code == 2
+
+
+def test_purged_tasks_are_reported_also_after_the_setting_was_raised(fresh: Cluster) -> None:
+    daemon = fresh.add("node", "scheduler,worker", env={"TASKD_NETWORK_MDNS": "false"})
+    daemon.start(env={"TASKD_SCHEDULER_FINISHED_AGE_MAX": "1s"})
+    daemon.wait(daemon.submit({"argv": ["true"]}))
+    eventually(lambda: not daemon.ok("GET", "/v1/usage")["rows"])
+    assert "kept for only 1s" in daemon.ok("GET", "/v1/usage?since=1h")["warnings"][0]
+    daemon.stop()
+    daemon.start()
+    [result] = daemon.wait(daemon.submit({"argv": ["true"]})).values()
+    report = daemon.ok("GET", "/v1/usage?since=1h")
+    assert "they were deleted" in report["warnings"][0]
+    assert report["complete_since"] == daemon.ok("GET", f"/v1/tasks/{result['id']}")["finished"]
+    assert daemon.ok("GET", "/v1/usage?since=1ms")["warnings"] == []
+
+
+def test_users_see_only_their_own_usage_if_tasks_are_private(tmp_path: Path, taskd: Taskd) -> None:  # noqa: F811
+    config = tmp_path / "taskd.toml"
+    config.write_text(
+        f'[node]\nkey_file = "{tmp_path}/key"\n[worker]\ntask_user = "self"\n'
+        f'[api]\nread = "own"\nlisten = ["127.0.0.1:{free_port()}"]\n'
+    )
+    daemon = Daemon(tmp_path / "node", tmp_path / "key", "scheduler,worker", "--config", str(config), env=LOOPBACK)
+    daemon.start()
+    try:
+        access = {}
+        for user, role in {"ana": "user", "ben": "user", "guest": "read-only", "boss": "admin"}.items():
+            path = str(tmp_path / f"{user}.access")
+            made = taskd("token", "create", user, "--role", role, "--output", path, "--config", str(config))
+            assert made.code == 0, made.err
+            access[user] = ("--access", path)
+        for user in ("ana", "ana", "ben"):
+            assert taskd("run", *access[user], "--", "true").code == 0
+
+        def tasks_seen_by(user: str, by: str = "user") -> dict[str, int]:
+            report = json.loads(taskd("usage", "--json", "--by", by, *access[user]).out)
+            return {row["name"]: row["tasks"] for row in report["rows"]}
+
+        assert tasks_seen_by("boss") == {"ana": 2, "ben": 1}
+        assert tasks_seen_by("ben") == {"ben": 1}
+        assert tasks_seen_by("ben", "queue") == {"default": 1}
+        assert tasks_seen_by("guest") == {}
+        assert "Only the tasks of ben are counted" in taskd("usage", *access["ben"]).err
+    finally:
+        daemon.stop()
