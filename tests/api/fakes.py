@@ -155,7 +155,6 @@ class FakeService:
         self.signer = Signer(b"secret")
         self.is_leader = leads
         self.is_stopping = self.reads_own = False
-        self.kept_for_s = 7 * 86_400.0
         self.leader: FakeService | None = None  # whom relay() reaches
         self.relayed: list[ApiRequest] = []
         self.audited: list[tuple[ApiRequest, ApiResponse]] = []
@@ -543,7 +542,7 @@ class FakeService:
         return {}
 
     def finished_age_max_s(self) -> float:
-        return self.kept_for_s
+        return 7 * 86_400.0
 
     async def usage(self, query: UsageQuery, after: bytes) -> UsageSlice:
         rows = [self.tasks[task_id] for task_id in sorted(self.tasks) if task_id > after][:100]

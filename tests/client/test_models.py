@@ -10,7 +10,7 @@ import pytest
 from msgspec import inspect
 
 import taskd
-from taskd.api.schema import cluster, tasks
+from taskd.api.schema import cluster, tasks, usage
 from taskd.client import models
 
 PAIRS = (
@@ -34,6 +34,8 @@ PAIRS = (
     (cluster.NodeTask, models.RunningTask),
     (cluster.Nodes, models.Nodes),
     (cluster.SchedulerView, models.Scheduler),
+    (usage.UsageReport, models.UsageReport),
+    (usage.UsageRow, models.UsageRow),
 )
 
 

@@ -1,0 +1,37 @@
+"""GET /v1/usage: its times, and the bound on its rows."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.api.fakes import NOW_S, FakeService
+
+
+@pytest.mark.parametrize(
+    ("query", "since_s", "until_s"),
+    [
+        ("", NOW_S - 7 * 86_400, NOW_S),
+        ("since=2h&until=30m", NOW_S - 7200, NOW_S - 1800),
+        ("since=2020-01-01&until=2020-01-01T03:00+01:00", 1_577_836_800, 1_577_844_000),
+        ("since=0001-01-01&until=9999-12-31", 0, NOW_S),
+    ],
+)
+async def test_times_are_durations_or_dates(service: FakeService, query: str, since_s: float, until_s: float) -> None:
+    _, report = await service.ask("GET", f"/v1/usage?{query}")
+    assert (report["since"], report["until"]) == (since_s, until_s)
+
+
+@pytest.mark.parametrize("query", ["since=soon", "since=0", "since=1h&until=2h", "since=9999-01-01", "by=colour"])
+async def test_a_wrong_query_is_refused(service: FakeService, query: str) -> None:
+    assert (await service.ask("GET", f"/v1/usage?{query}"))[0] == 400
+
+
+async def test_too_many_queues_share_one_row(service: FakeService, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("taskd.api.endpoints.usage.ROWS_MAX", 2)
+    for queue in "abcde":
+        service.start(await service.add({"argv": ["true"], "queue": queue}))
+    service.now += 3600
+    _, report = await service.ask("GET", "/v1/usage?by=queue")
+    assert {row["name"]: row["tasks"] for row in report["rows"]} == {"a": 1, "b": 1, "(others)": 3}
+    assert report["total"]["tasks"] == 5
+    assert "5 of the attempts ran on machines whose size is not known" in report["warnings"][-1]
