@@ -21,7 +21,7 @@ LINT = $(BIN)/ruff check . && { $(BIN)/ruff format --check --quiet . || { echo "
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: docs executables help venv demo test test-slow test-guest test-others test-workflows test-postgres test-applications test-container bench-celery test-windows test-web web-libs web-pictures check format integration sim fuzz bench bench-run bench-takeover bench-depth bench-scale bench-idle bench-compare bench-jobs bench-large-files bench-event-loop soak soak-real bench-flood bench-bulk bench-hostile-user bench-arrays bench-dashboard bench-executor bench-slurm soak-postgres binary deb clean
+.PHONY: docs executables help venv demo test test-slow test-guest test-others test-workflows test-postgres test-applications test-container bench-celery test-windows test-web web-libs web-pictures check format integration sim fuzz bench bench-run bench-takeover bench-depth bench-scale bench-idle bench-compare bench-jobs bench-large-files bench-event-loop soak soak-real bench-flood bench-bulk bench-hostile-user bench-arrays bench-dashboard bench-executor bench-slurm bench-usage soak-postgres binary deb clean
 
 help: ## Show this
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -136,6 +136,9 @@ bench-celery: $(VENV)/.applications ## Async calls that wait, and single submiss
 
 bench-slurm: $(VENV)/.develops ## 2,000 calls of sbatch; squeue and sacct with a million tasks; three minutes
 	$(BIN)/python -m bench.slurm $(ARGS)
+
+bench-usage: $(VENV)/.develops ## `taskd usage` with a million tasks in SQLite and in PostgreSQL, and other requests meanwhile; eight minutes
+	$(BIN)/python -m bench.usage $(ARGS)
 
 soak-postgres: $(VENV)/.develops ## Forwarder, leader and PostgreSQL are killed under load; millions of tasks move; 45 minutes
 	$(BIN)/python -m bench.postgres $(ARGS)

@@ -34,7 +34,7 @@ LACKING_ROWS = 500  # Rows in one answer of `lacking`, which goes to another sch
 LACKING_BYTES = 1 << 20  # Bytes of specs and records in one answer of `lacking`. A single row may be larger.
 FETCH_IDS = 2000  # Ids in one request to read tasks.
 IDS = 20_000  # Ids in one answer of `ids`.
-USAGE_TASKS = 1000  # Tasks in one slice of `usage`, which decodes each of them: about 5 ms.
+USAGE_TASKS = 1000  # Tasks in one slice of `usage`, which decodes each of them: about 7 ms.
 
 _GET = f"SELECT {COLUMNS} FROM carray(?) CROSS JOIN tasks ON id = value"  # CROSS JOIN keeps the order of the array.
 _STATES = "SELECT id, state FROM carray(?) CROSS JOIN tasks ON id = value"
