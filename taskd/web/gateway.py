@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import re
 from collections.abc import Callable
 from errno import EADDRINUSE
 from functools import partial
@@ -26,6 +27,8 @@ HOST = "127.0.0.1"
 UI = Path(__file__).parent / "ui"
 CLOSE_S = 0.1  # At shutdown, the time for responses that are still being sent.
 
+# Any port is allowed, because `ssh -L` may listen on another one. DNS rebinding needs a name that an attacker owns.
+_LOOPBACK_HOST = re.compile(r"(127\.0\.0\.1|localhost):[0-9]{1,5}")
 _HEADERS = {
     "Server": "taskd",
     "Cache-Control": "no-store",
@@ -72,7 +75,6 @@ class Gateway:
         self._told: set[str] = set()
         self._http = web.Server(self._handle, handler_cancellation=True)
         self._listener: asyncio.Server | None = None
-        self._hosts: tuple[str, ...] = ()
         self.port = 0
 
     async def open(self, port: int = 0) -> None:
@@ -84,7 +86,6 @@ class Gateway:
             why = "in use" if error.errno == EADDRINUSE else os.strerror(error.errno or 0).lower()
             raise TaskdError(f"port {port} cannot be used ({why}). For a free one: taskd dashboard") from None
         self.port = self._listener.sockets[0].getsockname()[1]
-        self._hosts = (f"{HOST}:{self.port}", f"localhost:{self.port}")
 
     def new_address(self) -> str:
         """An address for a browser. It works once, and for a minute."""
@@ -122,8 +123,8 @@ class Gateway:
         """Reject requests from other pages, and from a host name that only resolves to this machine (DNS rebinding)."""
         headers = request.headers
         host = ",".join(headers.getall("Host", ()))
-        if host not in self._hosts:
-            raise Misdirected(f"open http://{self._hosts[0]}/ instead; `ssh -L` needs the same port on both sides")
+        if not _LOOPBACK_HOST.fullmatch(host):
+            raise Misdirected(f"open http://{HOST}:{self.port}/ instead, or the local port of `ssh -L` on {HOST}")
         # A link to the dashboard may be anywhere, for example in a terminal that is a page itself.
         is_link = request.path == "/" and headers.get("Sec-Fetch-Dest") == "document"
         is_own = headers.get("Sec-Fetch-Site", "none") in ("same-origin", "none") or is_link

@@ -99,7 +99,8 @@ async def test_a_code_from_the_list_of_processes_is_useless(lab: Dashboard, monk
         ("evil.example:{}", 421),
         ("127.0.0.1.evil.example:{}", 421),
         ("127.0.0.1", 421),
-        ("localhost:1", 421),
+        ("localhost:1", 200),  # The local port of `ssh -L`.
+        ("localhost:1.evil.example", 421),
         ("", 421),
     ],
 )
