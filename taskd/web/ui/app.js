@@ -6,12 +6,16 @@ import { page as nodes } from "./nodes.js";
 import { page as overview } from "./overview.js";
 import { command, icon, many, overlay, short, stateOf, tabIcon, warning } from "./parts.js";
 import { problems } from "./problems.js";
+import { page as queues } from "./queues.js";
+import { page as schedules } from "./schedules.js";
 import { page as task } from "./task.js";
 import { addressOf, page as tasks } from "./tasks.js";
+import { page as usage } from "./usage.js";
 
-const PAGES = { "": overview, tasks, task, nodes };
-const PLACES = [["#/", overview], ["#/tasks", tasks], ["#/nodes", nodes]];
-const KEYS = { o: "#/", t: "#/tasks", n: "#/nodes" };
+const PAGES = { "": overview, tasks, task, nodes, queues, schedules, usage };
+const PLACES = [["#/", overview], ["#/tasks", tasks], ["#/nodes", nodes], ["#/queues", queues],
+  ["#/schedules", schedules], ["#/usage", usage]];
+const KEYS = { o: "#/", t: "#/tasks", n: "#/nodes", q: "#/queues", s: "#/schedules", u: "#/usage" };
 let page = overview;
 let isDrawn = true;
 
@@ -43,7 +47,8 @@ const frame = () => html`<header class="top">${live.digest ? health(live.digest)
       <p>Run <code>taskd dashboard</code> again. It opens a new page.</p>`
     : html`${live.state === "live" ? problems(live.digest) : live.why && warning(live.why)} ${page.view()}`}</main>
   <footer>The same in a terminal: ${command(page.command())}
-    <span class="right"><kbd>/</kbd> find <kbd>o t n</kbd> pages <kbd>j k</kbd> rows <kbd>x</kbd> select</span></footer>
+    <span class="right"><kbd>/</kbd> find <kbd>o t n q s u</kbd> pages <kbd>j k</kbd> rows
+      <kbd>x</kbd> select</span></footer>
   ${overlay()}`;
 
 const health = ({ health: state, cluster, leader, disks }) => html`<span class="facts">

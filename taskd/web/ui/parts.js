@@ -64,7 +64,7 @@ export function span(seconds, units = 2) {
   if (seconds < 10 && units > 1) return `${Math.max(0, seconds).toFixed(1)} s`;
   const first = UNITS.findIndex(([unit]) => Math.max(1, seconds) >= unit);
   const words = UNITS.slice(first, first + units).map(([unit, word], place) =>
-    `${Math.floor((place ? seconds % UNITS[first][0] : seconds) / unit)} ${word}`);
+    `${Math.floor((place ? seconds % UNITS[first + place - 1][0] : seconds) / unit)} ${word}`);
   return words.filter((word, place) => !place || !word.startsWith("0 ")).join(" ");
 }
 
@@ -128,6 +128,12 @@ export const facts = (pairs) => html`<dl>${pairs.map(([name, value]) => html`<dt
 export const table = (heads, rows, kind = "") => html`<table class=${kind}>
   <thead><tr>${heads.map((head) => html`<th>${head}</th>`)}</tr></thead>
   <tbody>${rows.map((row) => html`<tr>${row.map((cell) => html`<td>${cell}</td>`)}</tr>`)}</tbody></table>`;
+
+/** A table whose first column names the row. On a phone, each row is a block that repeats the headings. */
+export const figureTable = (heads, rows, kind = "") => html`<table class="figures ${kind}">
+  <thead><tr>${heads.map((head) => html`<th>${head}</th>`)}</tr></thead>
+  <tbody>${rows.map(([name, ...values]) => html`<tr><td class="name">${name}</td>
+    ${values.map((value, place) => html`<td data-head=${heads[place + 1]}>${value}</td>`)}</tr>`)}</tbody></table>`;
 
 // -- Pictures ---------------------------------------------------------------------------------------------------------
 
