@@ -6,10 +6,13 @@ import json
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import NamedTuple, TypedDict, Unpack, cast
+from typing import TYPE_CHECKING, NamedTuple, TypedDict, Unpack, cast
 
 from taskd.client.http1 import query, quote
 from taskd.client.request import TIMEOUT_S, HttpRequest, Json
+
+if TYPE_CHECKING:
+    from datetime import datetime
 
 BODY_BYTES_MAX = 16 << 20  # The daemon rejects larger requests.
 # The size of one request with many tasks: large enough for group commits, and small enough that the first results come
@@ -277,6 +280,18 @@ def remove_queue(name: str) -> HttpRequest:
 def reload() -> HttpRequest:
     """Reload the daemon that is asked. The answer waits for the import of the handlers."""
     return HttpRequest("POST", "/v1/node/reload", timeout_s=None)
+
+
+def usage(since: float | str | datetime, until: float | str | datetime | None, by: str) -> HttpRequest:
+    """What tasks have reserved and used. The leader reads all tasks for this, which takes seconds for each million."""
+    fields = query(since=_time_text(since), until=None if until is None else _time_text(until), by=by)
+    return HttpRequest("GET", "/v1/usage" + fields, timeout_s=None)
+
+
+def _time_text(time: float | str | datetime) -> str:
+    if isinstance(time, str):
+        return time
+    return f"{time:.3f}" if isinstance(time, int | float) else time.astimezone().isoformat()
 
 
 def pause(duration_s: float, is_stop: bool) -> HttpRequest:

@@ -119,7 +119,7 @@ def test_a_mistyped_command_gets_a_suggestion(taskd: Taskd) -> None:
     [
         (("stop",), "systemctl stop"),
         (("shell",), "taskd run --shell"),
-        (("usage",), "`taskd status` shows the present load"),
+        (("report",), "`taskd usage` who has used how much"),
         (("report",), "`taskd results ID`"),
         (("config", "set", "slots", "4"), "edit the settings file"),
         (("purge",), "`taskd --help-all` lists all commands"),
