@@ -14,7 +14,7 @@ from taskd import paths
 from taskd.config import settings
 from taskd.deploy.cluster import Node, connected_node, list_nodes, wait_for_nodes
 from taskd.deploy.fleet import Fleet
-from taskd.deploy.inventory import change_inventory, read_inventory
+from taskd.deploy.inventory import AddedMachine, change_inventory, read_inventory
 from taskd.deploy.machine import ManagedMachine
 from taskd.deploy.program import Program
 from taskd.deploy.shell import MachineFailed
@@ -74,6 +74,7 @@ class Addition:
         fleet.connect(destinations, avoids_sudo=avoids_sudo)
         surveyed = list(fleet.machines)
         names = Counter(machine.node_name for machine in (self._here, *surveyed))
+        names.update(it.name for destination, it in self._added_before.items() if destination not in destinations)
         fleet.each(lambda machine: self._check(machine, names))
         if surveyed:
             self._console.table(_COLUMNS, map(self._row, surveyed))
@@ -83,7 +84,9 @@ class Addition:
         for role in {self._key_role(machine) for machine in fleet.machines}:
             self._keys[role] = self._here.taskd("key", "show", "--role", role)
         # Before a machine gets the key, so that a rotation cannot miss it.
-        change_inventory({machine.label: machine.node_name for machine in fleet.machines}, set())
+        change_inventory(
+            {it.label: AddedMachine(it.node_name, self._key_role(it) == "scheduler") for it in fleet.machines}
+        )
         started = list(fleet.machines)
         fleet.each(self._install)
         self._nodes = wait_for_nodes(self._here, self._have_all_joined, JOIN_TIMEOUT_S)
@@ -97,9 +100,11 @@ class Addition:
     def _check(self, machine: ManagedMachine, names: Counter[str]) -> None:
         if names[machine.node_name] > 1:
             raise MachineFailed(
-                f"its name {machine.node_name} is also that of this machine, or of another one in the list. "
-                "Name each machine once, or rename one with `sudo hostnamectl set-hostname NAME`"
+                f"its name {machine.node_name} is also that of this machine, or of another one that you have added. "
+                "Always name a machine in the same way, or rename one with `sudo hostnamectl set-hostname NAME`"
             )
+        if "scheduler" in machine.roles and self._key_role(machine) != "scheduler":
+            raise MachineFailed("it has a scheduler. If it may get the scheduler key, add --role scheduler,worker")
         machine.check_fit(self._program)
 
     def _row(self, machine: ManagedMachine) -> list[str]:
@@ -140,7 +145,8 @@ class Addition:
         return [role for role in ROLES if role in self._roles or role in machine.roles]
 
     def _key_role(self, machine: ManagedMachine) -> str:
-        return self._roles_of(machine)[0]
+        before = self._added_before.get(machine.label)
+        return "scheduler" if "scheduler" in self._roles or (before is not None and before.is_scheduler) else "worker"
 
     def _addresses_for(self, machine: ManagedMachine) -> list[str]:
         """Where that machine finds this machine's scheduler, if multicast does not pass."""
@@ -202,14 +208,17 @@ class Addition:
         undone: set[str] = set()
 
         def undo(machine: ManagedMachine) -> None:
-            if machine.roles and (machine in self._installed or machine.label in self._added_before):
+            has_joined = not self._nodes or connected_node(self._nodes, machine.node_name, "worker") is not None
+            if machine in self._installed and (machine.roles or has_joined):
+                return  # It may be running tasks.
+            if machine.roles and machine.label in self._added_before:
                 return
             if machine.program and not machine.roles:
                 purge = [] if machine.facts.has_data else ["--purge"]
                 machine.taskd("service", "remove", "--role", ",".join(ROLES), *purge)
             elif self._program.name not in ManagedMachine(machine.shell).facts.program:
                 machine.run(shlex.join(["rm", "-rf", f"{machine.programs}/{self._program.name}"]))
-            undone.add(machine.node_name)
+            undone.add(machine.label)
 
         self._fleet.each(undo, machines)
         change_inventory({}, undone)

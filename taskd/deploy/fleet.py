@@ -51,9 +51,10 @@ class Fleet:
         self.failures: dict[str, MachineFailed] = {}
         self._control_directory = control_directory
         self._shells: list[MachineShell] = []
-        self._passwords: list[str] = []
         self.here = ManagedMachine(MachineShell(), avoids_sudo=True)
-        self._get_sudo(self.here)
+        if _needs_password(self.here):
+            self._ask_password([self.here])
+            self.here.run("true")
 
     def connect(self, destinations: Iterable[str], *, avoids_sudo: bool = False) -> None:
         """Log in to machines and survey them. Questions come one after the other. Raises ConfigError."""
@@ -72,10 +73,10 @@ class Fleet:
                         raise error
                     shell.log_in()
                     look(name)
-                self._get_sudo(found[name])
                 self.machines.append(found[name])
             except MachineFailed as failure:
                 self.failures[name] = failure
+        self._get_sudo([machine for machine in self.machines if _needs_password(machine)])
 
     def each(self, step: Callable[[ManagedMachine], object], machines: Sequence[ManagedMachine] | None = None) -> None:
         """Run a step on these machines, by default on all others. A machine on which it fails is left out from now."""
@@ -91,19 +92,28 @@ class Fleet:
     def close(self) -> None:
         in_parallel(self._shells, MachineShell.close)
 
-    def _get_sudo(self, machine: ManagedMachine) -> None:
-        """Find the password for sudo, if the machine needs one. Raises MachineFailed."""
-        if machine.scope == "user" or machine.facts.sudo in ("root", "yes"):
-            return
-        if any(_takes_password(machine.shell, password) for password in self._passwords):
-            return
+    def _get_sudo(self, machines: list[ManagedMachine]) -> None:
+        """Ask for one password for all these machines, and then for the password of each machine that refuses it."""
         if not self.console.is_interactive:
-            advice = "type the command at a terminal" + ("" if machine.facts.scope else ", or add --no-sudo")
-            raise MachineFailed(f"sudo needs a password on {machine.label}: {advice}")
-        password = self.console.ask_password(f"Password for sudo on {machine.label}")
-        if not _takes_password(machine.shell, password):
-            raise MachineFailed(f"sudo has refused the password on {machine.label}")
-        self._passwords.append(password)
+            self.each(lambda machine: self._ask_password([machine]), machines)
+            return
+        refusing = machines
+        if len(machines) > 1:
+            self._ask_password(machines)
+            refusing = list(in_parallel(machines, lambda machine: machine.run("true")))
+        for machine in refusing:
+            self._ask_password([machine])
+        self.each(lambda machine: machine.run("true"), refusing)
+
+    def _ask_password(self, machines: list[ManagedMachine]) -> None:
+        """The question names each machine that gets the password. Raises MachineFailed."""
+        names = ", ".join(machine.label for machine in machines)
+        if not self.console.is_interactive:
+            advice = "type the command at a terminal" + ("" if machines[0].roles else ", or add --no-sudo")
+            raise MachineFailed(f"sudo needs a password on {names}: {advice}")
+        password = self.console.ask_password(f"Password for sudo on {names}")
+        for machine in machines:
+            machine.shell.sudo_password = password
 
 
 @contextmanager
@@ -139,10 +149,5 @@ def _checked(destination: str) -> str:
     return destination
 
 
-def _takes_password(shell: MachineShell, password: str) -> bool:
-    shell.sudo_password = password
-    try:
-        shell.run("true", with_sudo=True)
-    except MachineFailed:
-        shell.sudo_password = None
-    return shell.sudo_password is not None
+def _needs_password(machine: ManagedMachine) -> bool:
+    return machine.scope == "system" and machine.facts.sudo not in ("root", "yes")

@@ -1,36 +1,46 @@
-"""The machines that this user has added from here: the destination for ssh, and the name of the node.
+"""The machines that this user has added from here, by their destination for ssh.
 
 It is a local file and no data of the cluster, because only this user's ssh configuration can reach them.
 """
 
 from __future__ import annotations
 
-import json
+from collections.abc import Collection, Mapping
 from pathlib import Path
+
+import msgspec
+from msgspec import Struct
 
 from taskd import paths
 from taskd.errors import ConfigError
 from taskd.private_files import read_private, save_private
 
 
+class AddedMachine(Struct, frozen=True):
+    """What the user has decided about a machine. The machine's own word does not count, because a task may run there.
+
+    Attributes:
+        name: The name of its nodes.
+        is_scheduler: Whether it may have the scheduler key.
+    """
+
+    name: str
+    is_scheduler: bool = False
+
+
 def inventory_path() -> Path:
     return Path(paths.client_settings_file()).with_name("machines.json")
 
 
-def read_inventory() -> dict[str, str]:
-    """Node names by destination. Raises ConfigError."""
+def read_inventory() -> dict[str, AddedMachine]:
+    """Raises ConfigError."""
     try:
-        return {str(destination): str(name) for destination, name in json.loads(_text()).items()}
-    except (ValueError, AttributeError) as error:
+        return msgspec.json.decode(read_private(inventory_path()) or "{}", type=dict[str, AddedMachine])
+    except msgspec.DecodeError as error:
         raise ConfigError(f"{inventory_path()} is damaged ({error}): delete it, and add the machines again") from None
 
 
-def change_inventory(added: dict[str, str], removed_names: set[str]) -> None:
+def change_inventory(added: Mapping[str, AddedMachine], removed: Collection[str] = ()) -> None:
     """Raises ConfigError."""
-    replaced = removed_names | set(added.values())
-    kept = {destination: name for destination, name in read_inventory().items() if name not in replaced}
-    save_private(inventory_path(), json.dumps(kept | added, indent=2), force=True)
-
-
-def _text() -> str:
-    return read_private(inventory_path()) or "{}"
+    kept = {destination: it for destination, it in read_inventory().items() if destination not in removed}
+    save_private(inventory_path(), msgspec.json.format(msgspec.json.encode({**kept, **added})).decode(), force=True)

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Iterable, Sequence
 
 from taskd.deploy.program import Program
-from taskd.deploy.shell import MachineFailed, MachineShell
+from taskd.deploy.shell import STEP_TIMEOUT_S, MachineFailed, MachineShell
 from taskd.deploy.survey import Scope, survey
 from taskd.install.program_copies import SYSTEM_PROGRAMS
 from taskd.install.unit_files import unit, user_unit
@@ -37,10 +37,15 @@ class ManagedMachine:
     def __init__(self, shell: MachineShell, *, avoids_sudo: bool = False) -> None:
         self.shell = shell
         self.facts = facts = survey(shell)
-        may_sudo = facts.sudo == "root" or (facts.sudo != "no" and not avoids_sudo)
-        self.scope: Scope = facts.scope or ("system" if may_sudo else "user")
         self.roles = facts.roles.split()
-        self.program = shlex.split(facts.program) or ([] if shell.destination else own_command())
+        may_sudo = facts.sudo == "root" or (facts.sudo != "no" and not avoids_sudo)
+        self.scope: Scope = facts.scope if self.roles and facts.scope else "system" if may_sudo else "user"
+        if avoids_sudo and shell.destination and self.scope == "system":
+            raise MachineFailed("--no-sudo is not possible: you log in as root there, or it has the system's service")
+        try:
+            self.program = shlex.split(facts.program) or ([] if shell.destination else own_command())
+        except ValueError as error:
+            raise MachineFailed(f"the command in its unit cannot be read: {error}") from None
 
     @property
     def label(self) -> str:
@@ -130,9 +135,9 @@ class ManagedMachine:
         own_path = ["--program", command[0]] if len(command) == 1 else []
         self.taskd("service", "install", "--role", ",".join(roles), *own_path, *options, stdin=stdin)
 
-    def taskd(self, *words: str, stdin: str = "") -> str:
+    def taskd(self, *words: str, stdin: str = "", timeout_s: float | None = STEP_TIMEOUT_S) -> str:
         """Run a command of taskd as the owner of the service, and return its output."""
-        return self.run(f"exec {shlex.join([*self.program, *words])}", stdin.encode())
+        return self.run(f"exec {shlex.join([*self.program, *words])}", stdin.encode(), timeout_s)
 
     def systemctl(self, verb: str, roles: Sequence[str]) -> None:
         if roles:
@@ -144,11 +149,11 @@ class ManagedMachine:
         journal = ["journalctl", f"--{self.scope}", *units, "--quiet", "--output=cat", "--lines=20"]
         return self.run(f"{shlex.join(journal)} 2>/dev/null | grep -E 'warning|error|taskd:' | tail -n 2").strip()
 
-    def run(self, script: str, stdin: bytes = b"") -> str:
+    def run(self, script: str, stdin: bytes = b"", timeout_s: float | None = STEP_TIMEOUT_S) -> str:
         """Run a script as the owner of the service."""
         if self.scope == "user":
-            return self.shell.run(_IN_SESSION + script, stdin)
-        return self.shell.run(script, stdin, with_sudo=self.facts.sudo != "root")
+            return self.shell.run(_IN_SESSION + script, stdin, timeout_s=timeout_s)
+        return self.shell.run(script, stdin, with_sudo=self.facts.sudo != "root", timeout_s=timeout_s)
 
     def _has_copy(self, program: Program) -> bool:
         checks = f"[ -x {shlex.quote(self.command_of(program))} ] && echo taskd-is-there; true"

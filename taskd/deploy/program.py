@@ -34,14 +34,15 @@ _SITE_PACKAGES = f"lib/{PYTHON}/site-packages"
 _UNPACK = """
 set -e
 umask 022
+cd /
 mkdir -p "$programs"
 partial=$(mktemp -d "$programs/partial.XXXXXX")
 trap 'rm -rf "$partial"; rmdir "$programs" 2>/dev/null || true' EXIT
-[ -z "$python" ] || "$python" -m venv --without-pip "$partial"
+[ -z "$python" ] || "$python" -I -m venv --without-pip "$partial"
 tar -xzf - --no-same-owner --warning=no-timestamp -C "$partial"
 if [ -n "$python" ]; then
     printf '#!/bin/sh\\nexec "%s/bin/python" -P -m taskd "$@"\\n' "$programs/$name" >"$partial/taskd"
-    "$partial/bin/python" -m compileall -qq -j0 "$partial/lib" || true
+    "$partial/bin/python" -I -m compileall -qq -j0 "$partial/lib" || true
 fi
 chmod 755 "$partial" "$partial/taskd"
 sync -f "$partial"

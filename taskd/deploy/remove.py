@@ -8,72 +8,70 @@ from taskd.deploy.cluster import Node, connected_node, is_connected, list_nodes,
 from taskd.deploy.fleet import Fleet
 from taskd.deploy.inventory import change_inventory, read_inventory
 from taskd.deploy.machine import ManagedMachine
-from taskd.deploy.shell import MachineFailed, Unreachable
+from taskd.deploy.shell import MachineFailed
 from taskd.errors import ConfigError
 from taskd.install.unit_files import ROLES
 
 LEAVE_TIMEOUT_S = 30.0
+_REASON = "--reason=it is being removed"
 
 
-def remove_machines(fleet: Fleet, wanted: Sequence[str], *, is_forced: bool) -> None:
-    """Remove machines, given by destination or by name. With `is_forced`, forget those too that cannot be reached.
-
-    `fleet.failures` has the machines that were not removed. Raises TaskdError.
-    """
-    inventory = read_inventory()
-    names = dict(_find(inventory, text) for text in wanted)
-    nodes = list_nodes(fleet.here)
-    _check_tasks_stay(nodes, set(names.values()))
+def remove_machines(fleet: Fleet, wanted: Sequence[str]) -> None:
+    """Remove machines, given by destination or by name. `fleet.failures` has those that stay. Raises TaskdError."""
+    here = fleet.here
+    names = dict(map(_find, wanted))
+    nodes = list_nodes(here)
+    if not any(node["name"] not in names.values() and node["replication"] in ("leading", "in_sync") for node in nodes):
+        raise ConfigError("no other scheduler has a copy of all tasks yet: see `taskd status`, and try again")
     fleet.connect(names)
 
     def uninstall(machine: ManagedMachine) -> None:
-        worker = connected_node(nodes, machine.node_name, "worker")
+        worker = connected_node(nodes, names[machine.label], "worker")
         if worker is not None:
             if worker["running"]:
                 fleet.console.say(f"{machine.label}: waiting for its tasks to end: {worker['running']}")
-            fleet.here.taskd("node", "drain", str(worker["node_id"]), "--wait", "--reason=it is being removed")
+            here.taskd("node", "drain", str(worker["node_id"]), _REASON, "--wait", timeout_s=None)
         if machine.program:
             machine.taskd("service", "remove", "--role", ",".join(ROLES), "--purge")
 
     fleet.each(uninstall)
-    for destination, error in list(fleet.failures.items()):
-        if isinstance(error, Unreachable) and is_forced:
-            del fleet.failures[destination]
-            fleet.console.warn(f"{destination} cannot be reached, so it keeps taskd and the key")
-        elif isinstance(error, Unreachable):
-            fleet.failures[destination] = Unreachable(f"{error.message}\nIf it is gone for good, add --force")
     for destination, name in names.items():
-        if destination not in fleet.failures:
-            _forget(fleet, destination, name)
+        if (error := fleet.failures.get(destination)) is not None:
+            fleet.failures[destination] = MachineFailed(f"{error.message}\nIf it is gone for good, add --force")
+        else:
+            change_inventory({}, [destination])
+            _forget(fleet, destination, name, LEAVE_TIMEOUT_S)
 
 
-def _find(inventory: dict[str, str], text: str) -> tuple[str, str]:
-    for destination, name in inventory.items():
-        if text in (destination, name):
-            return destination, name
+def abandon_machines(fleet: Fleet, wanted: Sequence[str]) -> None:
+    """Remove machines without contacting them, because they are gone or cannot be trusted. Raises TaskdError."""
+    names = dict(map(_find, wanted))
+    change_inventory({}, names)  # First, so that they never get the next key.
+    for destination, name in names.items():
+        fleet.console.warn(f"{destination} keeps taskd and the key: shut it out with `taskd key rotate`")
+        if (worker := connected_node(list_nodes(fleet.here), name, "worker")) is not None:
+            fleet.here.taskd("node", "drain", str(worker["node_id"]), _REASON)
+        _forget(fleet, destination, name, 0)
+
+
+def _find(text: str) -> tuple[str, str]:
+    """The destination and the name of a machine. Raises ConfigError."""
+    for destination, added in read_inventory().items():
+        if text in (destination, added.name):
+            return destination, added.name
     raise ConfigError(
         f"{text} was not added from here. Type `taskd service remove` on that machine, then `taskd node forget {text}`"
     )
 
 
-def _check_tasks_stay(nodes: list[Node], names: set[str]) -> None:
-    """Raises ConfigError unless a scheduler that stays has all tasks."""
-    if not any(node["name"] not in names and node["replication"] in ("leading", "in_sync") for node in nodes):
-        raise ConfigError("no other scheduler has a copy of all tasks yet: see `taskd status`, and try again")
-
-
-def _forget(fleet: Fleet, destination: str, name: str) -> None:
-    here = fleet.here
-    change_inventory({}, {name})  # First, so that a machine that is removed by force never gets the next key.
-
+def _forget(fleet: Fleet, destination: str, name: str, timeout_s: float) -> None:
     def has_left(nodes: list[Node]) -> bool:
         return bool(nodes) and not any(node["name"] == name and is_connected(node) for node in nodes)
 
-    nodes = wait_for_nodes(here, has_left, LEAVE_TIMEOUT_S)
     try:
-        for node in nodes:
+        for node in wait_for_nodes(fleet.here, has_left, timeout_s):
             if node["name"] == name:
-                here.taskd("node", "forget", str(node["node_id"]))
+                fleet.here.taskd("node", "forget", str(node["node_id"]))
     except MachineFailed as error:
         fleet.failures[destination] = MachineFailed(f"{error.message}\nLater, type: taskd node forget {name}")
     else:

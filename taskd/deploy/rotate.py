@@ -6,51 +6,66 @@ import time
 
 from taskd.deploy.cluster import is_connected, list_nodes
 from taskd.deploy.fleet import Fleet
-from taskd.deploy.inventory import read_inventory
+from taskd.deploy.inventory import AddedMachine, read_inventory
 from taskd.deploy.machine import ManagedMachine
 from taskd.deploy.shell import MachineFailed
-from taskd.net.keyring import parse_keys
+from taskd.net.keyring import Keys, parse_keys
 from taskd.values import format_instant
 
 
 def rotate_everywhere(fleet: Fleet, grace_s: float | None) -> None:
-    """Make a new key, or continue a rotation. The old key ends when all machines have the new one.
+    """Make a new key. The old key ends when all machines have the new one.
 
     `grace_s` limits how long the old key is accepted otherwise; None means the setting. `fleet.failures` has the
     machines that lack the new key. Raises TaskdError.
     """
     here = fleet.here
     inventory = read_inventory()
-    connected = {node["name"] for node in list_nodes(here) if is_connected(node)}
     fleet.connect(inventory)
-    keys = parse_keys(here.taskd("key", "show", "--role", "scheduler"))
-    is_continued = len(keys.valid(time.time())) > 1
-    if is_continued and grace_s == 0:
+    known = {here.node_name, *(added.name for added in inventory.values())}
+    for name in sorted({node["name"] for node in list_nodes(here) if is_connected(node)} - known):
+        fleet.failures[name] = MachineFailed("it was not added from here: bring the key with `taskd key import`")
+    if grace_s == 0:
         here.taskd("key", "end-grace")
-    if not is_continued or grace_s == 0:
-        here.taskd("key", "rotate", "--only-here", *([] if grace_s is None else [f"--grace={grace_s:f}s"]))
-        keys = parse_keys(here.taskd("key", "show", "--role", "scheduler"))
+    # A rotation that is not complete does not replace this one, because a machine may have left with its key since.
+    elif len(_keys(here).valid(time.time())) > 1 and not _spread(fleet, inventory):
+        return
+    here.taskd("key", "rotate", "--only-here", *([] if grace_s is None else [f"--grace={grace_s:f}s"]))
+    if _spread(fleet, inventory):
+        fleet.console.say("the old key is no longer accepted")
+
+
+def _keys(here: ManagedMachine) -> Keys:
+    return parse_keys(here.taskd("key", "show", "--role", "scheduler"))
+
+
+def _spread(fleet: Fleet, inventory: dict[str, AddedMachine]) -> bool:
+    """Bring this machine's key to the others, and end the previous key. Returns whether that has succeeded."""
+    here = fleet.here
+    keys = _keys(here)
     _reload(here)
 
     def bring_key(machine: ManagedMachine) -> None:
         machine.check_installed()
-        machine.taskd("key", "import", stdin=(keys if "scheduler" in machine.roles else keys.of_workers()).text)
+        machine.taskd(
+            "key", "import", stdin=(keys if inventory[machine.label].is_scheduler else keys.of_workers()).text
+        )
         _reload(machine)
         fleet.console.say(f"{machine.label} has the key {keys.current.fingerprint}")
 
     fleet.each(bring_key)
-    for name in sorted(connected - {here.node_name, *inventory.values()}):
-        fleet.failures[name] = MachineFailed("it was not added from here: bring the key with `taskd key import`")
-    if fleet.failures and keys.previous is not None:
+    if keys.previous is None:
+        return True
+    if not fleet.failures:
+        fleet.each(_end_grace)
+    if fleet.failures:
         fleet.console.warn(
             f"the old key is still accepted, until {format_instant(keys.until_s)}. "
-            "Type the command again to finish, or end the old key now with --grace 0"
+            "Type the command again when all machines are back, or end the old key now with --grace 0"
         )
-        return
-    fleet.each(_end_grace)
-    if not fleet.failures:  # This machine is the last, because its file shows whether a rotation has to be continued.
-        _end_grace(here)
-        fleet.console.say("the old key is no longer accepted")
+        return False
+    _end_grace(here)  # This machine is the last, because its file shows whether a rotation is complete.
+    return True
 
 
 def _end_grace(machine: ManagedMachine) -> None:

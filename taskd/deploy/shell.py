@@ -10,6 +10,7 @@ from pathlib import Path
 from taskd.errors import TaskdError
 
 CONNECT_TIMEOUT_S = 15
+STEP_TIMEOUT_S = 900.0  # enough to copy the program over a slow line
 SSH_FAILED = 255  # The exit code of ssh for its own errors.
 ERROR_LINES_MAX = 6
 _ALIVE = ("-oServerAliveInterval=5", "-oServerAliveCountMax=6", f"-oConnectTimeout={CONNECT_TIMEOUT_S}")
@@ -52,7 +53,9 @@ class MachineShell:
         if self.destination and shutil.which("ssh"):
             subprocess.run([*self._ssh, "-Oexit", "--", self.destination], capture_output=True, check=False)
 
-    def run(self, script: str, stdin: bytes = b"", *, with_sudo: bool = False) -> str:
+    def run(
+        self, script: str, stdin: bytes = b"", *, with_sudo: bool = False, timeout_s: float | None = STEP_TIMEOUT_S
+    ) -> str:
         """Run a script for sh, and return its output. Secrets belong in `stdin`. Raises MachineFailed, Unreachable."""
         # In Base64 a script passes unchanged through any login shell, such as csh or fish.
         words = ["sh", "-c", f'eval "$(echo {base64.b64encode(script.encode()).decode()} | base64 -d)"']
@@ -65,7 +68,9 @@ class MachineShell:
             line = " ".join(f"'{word}'" for word in words)
             words = [*self._ssh, "-oControlPersist=10m", "-oBatchMode=yes", "--", self.destination, line]
         try:
-            done = subprocess.run(words, input=stdin, capture_output=True, check=False)
+            done = subprocess.run(words, input=stdin, capture_output=True, timeout=timeout_s, check=False)
+        except subprocess.TimeoutExpired:
+            raise MachineFailed(f"a command has not ended within {timeout_s:.0f} s") from None
         except FileNotFoundError:
             raise MachineFailed(f"there is no program {words[0]} on this machine: install it") from None
         errors = done.stderr.decode(errors="replace")

@@ -15,6 +15,7 @@ from msgspec import Struct
 from taskd.deploy.shell import MachineFailed, MachineShell
 
 PYTHON = f"python{sys.version_info.major}.{sys.version_info.minor}"
+TIMEOUT_S = 60.0
 _PREFIX = "taskd-fact "  # The files of a login shell may print other lines.
 
 Scope = Literal["system", "user"]
@@ -61,15 +62,20 @@ class Survey(Struct, frozen=True):
 def survey(shell: MachineShell) -> Survey:
     """Raises MachineFailed, Unreachable."""
     script = (resources.files("taskd") / "deploy" / "survey.sh").read_text()
-    shell.run("true")  # Connect first, so that the login does not blur the comparison of the clocks.
+    shell.run(
+        "true", timeout_s=TIMEOUT_S
+    )  # Connect first, so that the login does not blur the comparison of the clocks.
     before_s = time.time()
-    output = shell.run(f"python={PYTHON} caller={shlex.quote(socket.gethostname())}\n{script}")
+    output = shell.run(f"python={PYTHON} caller={shlex.quote(socket.gethostname())}\n{script}", timeout_s=TIMEOUT_S)
     after_s = time.time()
     lines = [line.partition(_PREFIX)[2].partition("=") for line in output.splitlines() if _PREFIX in line]
     facts: dict[str, object] = {name: value.strip() for name, _, value in lines if value.strip()}
     try:
         their_s = int(str(facts.get("time_s")))  # It is rounded down to a second.
         facts["clock_offset_s"] = max(0.0, their_s - after_s) + min(0.0, their_s + 1 - before_s)
-        return msgspec.convert(facts, Survey, strict=False)
-    except ValueError as error:
+        found = msgspec.convert(facts, Survey, strict=False)
+    except (ValueError, OverflowError) as error:
         raise MachineFailed(f"this does not look like a Linux machine with a shell: {error}") from None
+    if found.scope == "user" and facts.get("is_directory_foreign"):
+        raise MachineFailed(f"{found.user_directory} belongs to another user, so its program is not run")
+    return found

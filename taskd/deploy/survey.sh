@@ -17,7 +17,7 @@ fact architecture "$(uname -m)"
 fact glibc "$(getconf GNU_LIBC_VERSION 2>/dev/null | cut -d' ' -f2)"
 [ -d /run/systemd/system ] && fact systemd "$(systemctl --version | sed -n '1s/^systemd \([0-9]*\).*/\1/p')"
 fact system_python "$(PATH=/usr/bin:/usr/local/bin command -v "$python")"
-fact user_python "$("$python" -c 'import sys; print(sys._base_executable)' 2>/dev/null)"
+fact user_python "$("$python" -I -c 'import sys; print(sys._base_executable)' 2>/dev/null)"
 fact connection "$SSH_CONNECTION"
 fact caller_address "$(getent hosts "$caller" | sed -n '1s/ .*//p')"
 
@@ -34,6 +34,7 @@ case $(stat -f -c %T "$HOME") in
 nfs* | cifs | smb* | fuse* | ceph | lustre | gpfs | afs | k-afs | fhgfs | v9fs)
     fact is_home_shared true
     directory=/var/tmp/taskd-$(id -u)
+    if [ -L "$directory" ] || { [ -e "$directory" ] && [ ! -O "$directory" ]; }; then fact is_directory_foreign true; fi
     ;;
 esac
 fact user_directory "$directory"
@@ -63,7 +64,8 @@ export XDG_RUNTIME_DIR="${XDG_RUNTIME_DIR:-/run/user/$(id -u)}"
 service user "$config/systemd/user/default.target.wants/taskd-$short" "$config/systemd/user/taskd-$short@.service" \
     "$config/taskd/taskd.toml" ||
     service system /etc/systemd/system/multi-user.target.wants/taskd "$template" /etc/taskd/taskd.toml
-for path in /etc/taskd /var/lib/taskd "$config/taskd/cluster.key" "$config/taskd/taskd.toml"; do
+for path in /etc/taskd /var/lib/taskd "$config/taskd/cluster.key" "$config/taskd/taskd.toml" \
+    "${XDG_STATE_HOME:-$HOME/.local/state}/taskd/$short" "$directory/state"; do
     [ -e "$path" ] && fact has_data true
 done
 exit 0

@@ -32,7 +32,7 @@ def upgrade_machines(fleet: Fleet) -> None:
         raise ConfigError("taskd is not a service on this machine: taskd service install --role scheduler,worker --now")
     program = Program()
     nodes = wait_for_nodes(here, bool, 0)
-    inventory = read_inventory()
+    inventory = {destination: added.name for destination, added in read_inventory().items()}
     fleet.connect(inventory)
     _check_complete(fleet, inventory, nodes)
     failed_before = set(fleet.failures)

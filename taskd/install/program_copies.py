@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -12,6 +13,7 @@ from taskd.install.steps import Steps
 
 SYSTEM_PROGRAMS = Path("/usr/local/lib/taskd")
 SYSTEM_COMMAND = Path("/usr/local/bin/taskd")
+_NAME_OF_COPY = re.compile(r"[0-9].*-[0-9a-f]{8}|partial\..*")
 
 
 def use_copy(steps: Steps, programs: Path, program: Sequence[str], command: Path | None) -> None:
@@ -26,7 +28,7 @@ def use_copy(steps: Steps, programs: Path, program: Sequence[str], command: Path
             command.unlink(missing_ok=True)
             command.symlink_to(path)
     in_use = _programs_of_processes()
-    for other in sorted(programs.glob("*")):
+    for other in _copies_in(programs):
         if not path.is_relative_to(other) and f"{other}/" not in in_use:
             steps.remove(str(other))
 
@@ -36,7 +38,14 @@ def remove_copies(steps: Steps, programs: Path, command: Path) -> None:
     if not steps.is_image:
         if _links_into(command, programs):
             steps.remove(str(command))
-        steps.remove(str(programs))
+        for copy in _copies_in(programs):
+            steps.remove(str(copy))
+        if programs.is_dir() and not any(programs.iterdir()):
+            steps.remove(str(programs))
+
+
+def _copies_in(programs: Path) -> list[Path]:
+    return sorted(path for path in programs.glob("*") if _NAME_OF_COPY.fullmatch(path.name))
 
 
 def _links_into(link: Path, directory: Path) -> bool:

@@ -37,6 +37,7 @@ class SystemService:
         """Start roles with the machine. Raises TaskdError."""
         self._check_permitted()
         steps = self._steps
+        os.umask(0o022)  # sudo keeps a stricter umask of its user, and the service must read what is made here.
         by_hand = self._cluster_to_take_over(request)
         keys = self._checked_keys(request, by_hand)
         if by_hand is not None:
@@ -114,14 +115,15 @@ class SystemService:
         if self._sudo_user is None or any(self._is_enabled(role) for role in ROLES):
             return None
         places = takeover.places_of(self._sudo_user)
-        if not Path(places.config, paths.KEY_NAME).exists():
+        if not os.access(Path(places.config, paths.KEY_NAME), os.R_OK):  # On NFS, root may not read it.
             return None
         if roles := enabled_roles(Path(places.config).parent):
             raise ConfigError(
                 f"{self._sudo_user.pw_name} has a user service. Remove it first, without sudo; its tasks are kept: "
                 f"taskd service remove --role {','.join(roles)}"
             )
-        if Path(places.state, "scheduler").exists() and "scheduler" not in request.roles:
+        places = places._replace(state=str(takeover.state_with_tasks(places, self._sudo_user.pw_uid)))
+        if os.path.exists(Path(places.state, "scheduler")) and "scheduler" not in request.roles:
             raise ConfigError(f"{places.state} has the tasks of a scheduler: use --role scheduler,worker")
         return places
 
@@ -142,6 +144,9 @@ class SystemService:
         if "scheduler" in roles:
             owner = None if steps.is_dry else pwd.getpwnam("taskd")
             takeover.move_scheduler(steps, Path(by_hand.state), Path(paths.SYSTEM.state), owner)
+        for name in (settings.TOKENS_NAME, "secrets"):
+            if Path(by_hand.config, name).exists():
+                steps.report("skip", f"{by_hand.config}/{name}: make these anew for the service")
         path = Path(by_hand.config, paths.CONFIG_NAME)
         if path.exists():
             own = settings.load(path, {})

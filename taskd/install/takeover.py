@@ -15,7 +15,7 @@ from taskd.client import endpoints
 from taskd.client.transport import Transport
 from taskd.errors import Conflict, TaskdError
 from taskd.install.steps import StepFailed, Steps
-from taskd.install.unit_files import ROLES
+from taskd.install.unit_files import ROLES, user_unit
 
 STOP_TIMEOUT_S = 60.0
 
@@ -23,6 +23,21 @@ STOP_TIMEOUT_S = 60.0
 def places_of(user: pwd.struct_passwd) -> paths.Places:
     """The usual directories of another user."""
     return paths.places({"HOME": user.pw_dir, "XDG_RUNTIME_DIR": f"/run/user/{user.pw_uid}"}, is_root=False)
+
+
+def has_other_machines(places: paths.Places) -> bool:
+    """Whether other machines use this home directory too, as those do that mount it from this one."""
+    own_state = Path(places.state)
+    units = Path(places.config).parent.glob("systemd/user/taskd-*@.service")
+    has_units = any(unit.name != user_unit(paths.host_name(), "") for unit in units)
+    return has_units or any(path.is_dir() and path != own_state for path in own_state.parent.glob("*"))
+
+
+def state_with_tasks(places: paths.Places, uid: int) -> Path:
+    """The state directory of a user. A service on a machine with a shared home directory has it on a local disk."""
+    local = Path(f"/var/tmp/taskd-{uid}")  # noqa: S108  # Its owner is checked.
+    is_used = os.path.exists(local / "state/scheduler") and local.lstat().st_uid == uid
+    return local / "state" if is_used else Path(places.state)
 
 
 def stop_daemons(steps: Steps, places: paths.Places) -> None:
@@ -46,7 +61,10 @@ def move_scheduler(steps: Steps, source: Path, target: Path, owner: pwd.struct_p
     """
     old = source / "scheduler"
     new = target / "scheduler"
-    if not old.is_dir() or new.exists():
+    if old == new or not os.path.isdir(old):
+        return
+    if new.exists():
+        steps.report("skip", f"the tasks in {old}, because {new} has others")
         return
     steps.report("move", f"the tasks in {old} to {new}")
     if steps.is_dry:

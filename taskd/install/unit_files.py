@@ -76,10 +76,11 @@ def user_unit(host: str, role: str) -> str:
     return f"taskd-{host}@{role}.service"
 
 
-def user_unit_text(program: Sequence[str], host: str, state: Path) -> str:
+def user_unit_text(program: Sequence[str], host: str, directory: Path, state: Path) -> str:
     """The template of the units of one user."""
     text = (resources.files("taskd") / "systemd" / "user" / "taskd@.service").read_text()
     text = text.replace("HOST_NAME", host).replace("STATE_VARIABLE", _quoted(f"STATE_DIRECTORY={state}"))
+    text = text.replace("OWN_DIRECTORY", _quoted(str(directory)))
     return text.replace(PROGRAM, " ".join(map(_quoted, program)))
 
 

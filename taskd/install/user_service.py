@@ -55,9 +55,11 @@ class UserService:
         if request.keys is not None:
             check_same_cluster(key_path, request.keys)
         self._enable_lingering()
+        self._make_directory()
         if not any(is_active("--user", _unit(role)) for role in ROLES):
             self._take_over(request.roles)
-        has_changed = steps.write(self._template, user_unit_text(request.program, paths.host_name(), self._state))
+        text = user_unit_text(request.program, paths.host_name(), self._directory, self._state)
+        has_changed = steps.write(self._template, text)
         has_changed |= change_settings(steps, paths.config_file(), request.settings)
         if request.keys is not None:
             steps.report("store", f"the key of cluster {request.keys.current.fingerprint} in {key_path}")
@@ -95,11 +97,21 @@ class UserService:
         takeover.stop_daemons(steps, self._places)
         for role in roles:
             steps.remove(str(self._state / role))
-        if self._is_home_shared or any((self._state / role).exists() for role in ROLES):
+        is_shared = self._is_home_shared or takeover.has_other_machines(self._places)
+        if is_shared or any((self._state / role).exists() for role in ROLES):
             steps.report("keep", f"{self._places.config}: another machine or role may need the key")
         else:
-            for path in (paths.config_file(), paths.key_file(), str(self._state)):
-                steps.remove(path)
+            config = settings.load()
+            secrets = (settings.key_path(config), settings.tokens_path(config), paths.secrets_directory())
+            for path in (*secrets, paths.config_file(), self._state):
+                steps.remove(str(path))
+
+    def _make_directory(self) -> None:
+        """Raises ConfigError if another user has made it first, which is possible in /var/tmp."""
+        if not self._steps.is_dry:
+            self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+            if self._directory.lstat().st_uid != os.geteuid():
+                raise ConfigError(f"{self._directory} belongs to another user: ask an administrator to remove it")
 
     def _enable_lingering(self) -> None:
         """Without lingering, systemd stops the service when the user logs out. Raises ConfigError."""

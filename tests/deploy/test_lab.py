@@ -9,7 +9,6 @@ import shlex
 import time
 from collections.abc import Iterator
 from itertools import count
-from typing import Any
 
 import pytest
 
@@ -37,10 +36,6 @@ def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
     with booted_lab(base, tmp_path_factory.mktemp("lab")) as made:
         made.anna(f"printf %s {shlex.quote(SSH_WRAPPER)} > .local/bin/ssh && chmod +x .local/bin/ssh")
         yield made
-
-
-def documents(lab: Lab, line: str) -> list[dict[str, Any]]:
-    return [json.loads(text) for text in lab.anna(line).splitlines()]
 
 
 def wait_until_up(lab: Lab, nodes: int) -> None:
@@ -164,7 +159,7 @@ def test_an_upgrade_under_load_interrupts_nothing_and_later_reaches_a_machine_th
     assert all(f"lab{number} runs taskd 99.0" in said for number in (1, 2, 3, 5))
     assert "lab4 failed" in said
     lab.anna("tar -tf .local/share/taskd/taskd-before-*.tar")
-    assert documents(lab, f"taskd list --in {array} --state unfinished --json"), "the load has ended too early"
+    assert "queued" in lab.anna(f"taskd list --in {array} --state queued"), "the load has ended too early"
     end_long_commands(lab, [1, 2, 3, 5], long_ids)
     lab.anna(f"taskd wait --quiet {array}")
     program = f"""
@@ -201,6 +196,14 @@ def test_a_removed_machine_cannot_connect_after_a_rotation(lab: Lab) -> None:
     assert "lab3" not in lab.anna("taskd node list")
 
 
+def test_a_worker_that_claims_to_be_a_scheduler_does_not_get_that_key(lab: Lab) -> None:
+    claim = ".config/systemd/user/default.target.wants/taskd-lab5@scheduler.service"
+    lab.anna(f"ln -s nowhere {claim}", number=5)
+    assert "If it may get the scheduler key" in lab.anna_fails("taskd node add lab5")
+    lab.anna("taskd key rotate")
+    assert lab.anna(f"rm {claim} && taskd key fingerprint", number=5).startswith("worker key")
+
+
 def test_the_service_of_the_system_takes_over_a_cluster_that_was_started_by_hand(lab: Lab) -> None:
     start_by_hand(lab, "tools/*/taskd", 3)
     key = lab.anna("tools/*/taskd key fingerprint", number=3)
@@ -212,7 +215,8 @@ def test_the_service_of_the_system_takes_over_a_cluster_that_was_started_by_hand
 
 def test_a_home_on_a_network_file_system_gets_only_settings(lab: Lab) -> None:
     lab.anna("taskd node remove lab5")
-    lab[5].run("printf '#!/bin/sh\\necho nfs\\n' > /usr/local/bin/stat && chmod +x /usr/local/bin/stat")
+    stat = '#!/bin/sh\n[ "$1" = -f ] && echo nfs || exec /usr/bin/stat "$@"'
+    lab[5].run(f"echo {shlex.quote(stat)} > /usr/local/bin/stat && chmod +x /usr/local/bin/stat")
     assert "lab5 ready" in lab.anna("taskd node add lab5")
     assert lab.anna("ls /var/tmp/taskd-1000 /var/tmp/taskd-1000/state", number=5).split()[1:3] == ["programs", "state"]
     lab.anna("taskd node remove lab5")

@@ -168,9 +168,9 @@ def rotate(grace: float | None, is_only_here: bool, given: str | None) -> None:
     Until the grace is over, machines with the new key and machines with only the present one go on talking. Machines
     without the new key are refused afterwards. With --grace 0, the present key is useless from the reload on.
     """
-    from taskd.deploy.inventory import read_inventory
+    from taskd.deploy.inventory import inventory_path
 
-    if is_only_here or given or not read_inventory():
+    if is_only_here or given or not inventory_path().exists():
         _rotate_file(_key_path(given), grace)
         if not is_only_here and "SUDO_USER" in os.environ:
             note("if you have added machines with `taskd node add`, now type `taskd key rotate` without sudo")

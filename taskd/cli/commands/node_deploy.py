@@ -49,11 +49,14 @@ def upgrade() -> None:
 
 @click.command("remove", epilog="\b\nExample:\n  taskd node remove lab3 && taskd key rotate")
 @click.argument("hosts", nargs=-1, required=True, metavar="HOST...")
-@click.option("--force", "is_forced", is_flag=True, help="Also forget a machine that ssh cannot reach.")
+@click.option("--force", "is_forced", is_flag=True, help="Do not contact it: it is gone, or not trusted.")
 def remove(hosts: tuple[str, ...], is_forced: bool) -> None:
     """Wait for the tasks of machines, delete taskd with its key and data there, and forget them."""
     with fleet_at_terminal() as fleet:
-        from taskd.deploy.remove import remove_machines
+        from taskd.deploy.remove import abandon_machines, remove_machines
 
-        remove_machines(fleet, hosts, is_forced=is_forced)
+        if is_forced:
+            abandon_machines(fleet, hosts)
+        else:
+            remove_machines(fleet, hosts)
     note("a copy of the cluster key would still work: to prevent that, type `taskd key rotate`")
