@@ -69,6 +69,8 @@ def end_long_commands(lab: Lab, numbers: list[int], ids: list[str]) -> None:
 
 
 def start_by_hand(lab: Lab, taskd: str, number: int) -> None:
+    lab[number].run("loginctl enable-linger anna")  # in place of her login, which makes her runtime directory
+    lab[number].until("test -d /run/user/1000")
     lab.anna(f"setsid -f {taskd} start --role scheduler,worker > log 2>&1", number=number)
     lab.anna(f"until {taskd} run --name earlier -- true; do sleep 0.2; done", number=number)
 
