@@ -21,7 +21,7 @@ LINT = $(BIN)/ruff check . && { $(BIN)/ruff format --check --quiet . || { echo "
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: docs executables help venv demo test test-slow test-guest test-others test-workflows test-postgres test-applications test-deploy test-container bench-celery test-windows test-web web-libs web-pictures check format integration sim fuzz bench bench-run bench-takeover bench-depth bench-scale bench-idle bench-compare bench-jobs bench-large-files bench-event-loop soak soak-real bench-flood bench-bulk bench-hostile-user bench-arrays bench-dashboard bench-executor bench-usage bench-slurm soak-postgres binary deb release clean
+.PHONY: docs executables help venv demo test test-slow test-guest test-others test-workflows test-postgres test-applications test-deploy test-container bench-celery test-windows test-web web-libs web-pictures check format integration sim fuzz bench bench-run bench-takeover bench-depth bench-scale bench-idle bench-compare bench-jobs bench-large-files bench-event-loop soak soak-real bench-flood bench-bulk bench-hostile-user bench-arrays bench-dashboard bench-executor bench-usage bench-interactive bench-slurm soak-postgres binary deb release clean
 
 help: ## Show this
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -66,7 +66,7 @@ test-others: $(VENV)/.others ## The tests of CPython, joblib and Dask for pools 
 	$(BIN)/python -m tests.others $(ARGS)
 
 test-workflows: $(VENV)/.others ## Job scripts, MPI, and Snakemake, Parsl, JupyterHub and other clients, with our sbatch; twenty minutes
-	$(BIN)/pytest tests/others/job_scripts.py tests/others/slurm_clients.py tests/others/workflows.py $(ARGS)
+	$(BIN)/pytest tests/others/job_scripts.py tests/others/slurm_clients.py tests/others/jupyter.py tests/others/workflows.py $(ARGS)
 
 test-web: $(VENV)/.browses $(WEB)/node_modules ## The dashboard in a real browser: chromium; a minute or two; skipped where there is none
 	$(BIN)/pytest -r s -m browser tests/web $(ARGS)
@@ -136,6 +136,9 @@ bench-executor: $(VENV)/.others ## taskd.Executor, and the pools of Python, jobl
 
 bench-celery: $(VENV)/.applications ## Async calls that wait, and single submissions beside Celery with Redis; needs redis-server; two minutes
 	$(BIN)/python -m bench.beside_celery $(ARGS)
+
+bench-interactive: $(VENV)/.develops ## The echo of a key and a forwarded download, beside ssh; needs root and sshd; a minute
+	$(BIN)/python -m bench.interactive $(ARGS)
 
 bench-slurm: $(VENV)/.develops ## 2,000 calls of sbatch; squeue and sacct with a million tasks; three minutes
 	$(BIN)/python -m bench.slurm $(ARGS)

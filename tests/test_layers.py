@@ -14,7 +14,14 @@ PACKAGE = ROOT / "taskd"
 
 # What modules of the package may import of the package, by the start of the name; `taskd` alone is what stands at its
 # top. Everybody may import from their own package.
-COMMON = ("taskd.errors", "taskd.placeholders", "taskd.private_files", "taskd.values", "taskd.version")
+COMMON = (
+    "taskd.errors",
+    "taskd.stream_frames",
+    "taskd.placeholders",
+    "taskd.private_files",
+    "taskd.values",
+    "taskd.version",
+)
 WORLD = (
     *COMMON,
     "taskd.config.settings",

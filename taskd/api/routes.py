@@ -11,7 +11,20 @@ from urllib.parse import unquote
 
 from taskd.api import array_results, selection
 from taskd.api.bodies import LINES
-from taskd.api.endpoints import checkpoint, cluster, jobs, live, output, queues, retry, schedules, tasks, usage, wait
+from taskd.api.endpoints import (
+    checkpoint,
+    cluster,
+    jobs,
+    live,
+    output,
+    queues,
+    retry,
+    schedules,
+    streams,
+    tasks,
+    usage,
+    wait,
+)
 from taskd.api.openapi import describe
 from taskd.api.route import Route
 from taskd.api.schema import cluster as ct
@@ -120,6 +133,11 @@ ROUTES: tuple[Route, ...] = (
     Route(
         "GET", "/v1/tasks/{id}/files", files.returned_files, "The files that a task has returned, as a tar file",
         {TAR: ()}, by_leader=False, errors=(*_TASK_ERRORS, 503, 507),
+    ),
+    Route(
+        "POST", "/v1/tasks/{id}/streams", streams.open_stream,
+        "Open a stream into a running command, for `taskd exec`, a terminal or a port. Only for its owner",
+        {JSON: (t.NewStream,)}, errors=(*_TASK_ERRORS, 503), changes=True,
     ),
     Route(
         "POST", "/v1/jobs/list", jobs.list_jobs, "List Slurm jobs and the entries of their arrays, a line for each",

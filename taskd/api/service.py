@@ -188,6 +188,9 @@ class Service(Protocol):
     async def requeue(self, keys: list[AttemptKey]) -> list[bytes]:
         """Ask workers to end these attempts as preempted. Returns the ids of the tasks whose worker was asked."""
 
+    async def enter(self, key: AttemptKey, stream: str) -> bool:
+        """Ask the worker of an attempt to connect it to a stream. Returns False if the worker is not connected."""
+
     async def send_signal(self, keys: list[AttemptKey], number: int, target: SignalTarget) -> list[bytes]:
         """Ask workers to send a signal to these attempts. Returns the ids of the tasks whose worker was asked."""
 

@@ -259,6 +259,8 @@ def _spec_fields(spec: TaskSpec) -> dict[str, Any]:
         "submit_dir": spec.submit_dir[0] if spec.submit_dir is not None else "",
         "resources": {name: amount / 1000 for name, amount in spec.resources.items()},
         "exclusive": spec.exclusive,
+        "terminal": spec.terminal,
+        "port": spec.port,
         "constraints": list(spec.constraints),
         "not_before": spec.not_before_s or None,
         "deadline": spec.deadline_s or None,

@@ -88,6 +88,7 @@ class _OwnView:
         self.submit = service.submit
         self.cancel = service.cancel
         self.requeue = service.requeue
+        self.enter = service.enter
         self.send_signal = service.send_signal
         self.set_metadata = service.set_metadata
         self.drain = service.drain

@@ -62,6 +62,7 @@ class GroupedCommand(click.Command):
     )
     GROUPS: ClassVar[Mapping[str, tuple[str, ...]]] = {
         "What to run": ("shell", "type", "params", "http", "http_method", "http_header", "from_json", "from_toml"),
+        "Interactive": ("tty", "port"),
         "Many times": ("each", "array", "each_line", "null", "at_once", "max_failures"),
         "Files and variables": ("project", "send", "data", "fetch", "input", "no_input", "cwd", "env", "secret"),
         "Where": ("cpus", "memory", "gpus", "resource", "exclusive", "software", "constraint"),

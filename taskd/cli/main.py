@@ -35,6 +35,7 @@ SECTIONS: dict[str, dict[str, CommandEntry]] = {
     "Run work": {
         "run": CommandEntry("run", "run", "Run a command on the cluster and print its output."),
         "submit": CommandEntry("submit", "submit", "Submit tasks and print their ids."),
+        "exec": CommandEntry("exec", "exec_in_task", "Start a shell or a command inside a running task."),
         "wait": CommandEntry("wait", "wait", "Wait until tasks have ended."),
         "cancel": CommandEntry("cancel", "cancel", "Cancel tasks, waiting or running."),
         "retry": CommandEntry("cancel", "retry", "Run failed tasks again."),
@@ -58,7 +59,7 @@ SECTIONS: dict[str, dict[str, CommandEntry]] = {
         "start": CommandEntry("start", "start", "Start a daemon: a scheduler, a worker, or both."),
         "reload": CommandEntry("reload", "reload", "Reload the settings and the Python handlers."),
         "cluster": CommandEntry("cluster", "cluster", "Show who leads and who has a copy."),
-        "node": CommandEntry("node", "node", "List, drain, resume and forget machines."),
+        "node": CommandEntry("node", "node", "List, add, upgrade, drain and remove machines."),
         "queue": CommandEntry("queue", "queue", "List, limit, pause and resume queues."),
         "pause": CommandEntry("pause", "pause", "Start no new tasks on this machine for some hours."),
         "resume": CommandEntry("pause", "resume", "End a pause of this machine."),
@@ -121,7 +122,7 @@ ADVICE = {
     "taskd restart": _RESTART,
     "taskd service restart": _RESTART,
     "taskd report": "`taskd results ID` shows the results of an array, and `taskd usage` who has used how much",
-    "taskd shell": "tasks have no terminal. To run a shell line on a worker: taskd run --shell 'pwd; ls'",
+    "taskd shell": "for a shell on a worker: taskd run -t -- bash. For a shell in a running task: taskd exec ID",
     "taskd join": "in the cluster, type `taskd node add HOST`; or here: taskd key import, then taskd start",
     "taskd config set": "edit the settings file. `taskd config check` names that file and checks it",
 }

@@ -170,6 +170,11 @@ def results(task_id: str) -> HttpRequest:
     return HttpRequest("GET", f"/v1/tasks/{quote(task_id)}/results")
 
 
+def open_stream(task_id: str) -> HttpRequest:
+    """A stream into a running command."""
+    return HttpRequest("POST", f"/v1/tasks/{quote(task_id)}/streams")
+
+
 def explain(task_id: str) -> HttpRequest:
     """Why a task is waiting."""
     return HttpRequest("GET", f"/v1/tasks/{quote(task_id)}/explain")

@@ -135,6 +135,7 @@ class WorkerSection(Struct, frozen=True):
         str, rules.text(r"|@submitter|[A-Za-z_][A-Za-z0-9_.-]{0,31}", "the name of a user, or @submitter")
     ] = ""
     task_processes_max: Annotated[int, rules.whole(1, 4_000_000)] = 16_384
+    allow_exec: Annotated[bool, rules.switch()] = True
     secrets_dir: Annotated[str, rules.file_path()] = ""
     output_age_max: Annotated[float, rules.duration(60, 3660 * _DAY_S)] = 7 * _DAY_S
     output_bytes_max: Annotated[int, rules.size(1 << 20, _PIB)] = 10 << 30
@@ -182,7 +183,7 @@ RELOADABLE = frozenset({
     "scheduler.min_replicas", "scheduler.standby_grace_s", "scheduler.hand_over_after_s",
     "scheduler.finished_age_max", "scheduler.fair_share",
     "worker.slots", "worker.cpus", "worker.memory", "worker.gpus", "worker.resources", "worker.labels", "worker.types",
-    "worker.hours", "worker.software", "worker.handlers", "worker.handler_path",
+    "worker.hours", "worker.software", "worker.handlers", "worker.handler_path", "worker.allow_exec",
 })  # fmt: skip
 """The keys that SIGHUP can change. Changes of other keys need a restart."""
 

@@ -233,6 +233,13 @@ class SendSignal(Effect, frozen=True):
     target: SignalTarget
 
 
+class ConnectStream(Effect, frozen=True):
+    """Let the shim of a command connect to a stream."""
+
+    key: AttemptKey
+    stream: str
+
+
 class WriteJournal(Effect, frozen=True):
     """Record what must survive a restart of the worker: started attempts, outcomes, acknowledgements, the term with its
     leader's signature (`proof`), and the newest attempt that the worker has received."""

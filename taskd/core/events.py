@@ -295,6 +295,14 @@ class SignalRequested(Event, frozen=True):
     target: msg.SignalTarget
 
 
+class EntryRequested(Event, frozen=True):
+    """A client asks for a stream into this attempt. The reply is that of RequeueRequested."""
+
+    call: int
+    key: msg.AttemptKey
+    stream: str
+
+
 class MetadataChangeRequested(Event, frozen=True):
     """A client sets a queue or a schedule to `value`, which is JSON. An empty value deletes the queue or schedule."""
 

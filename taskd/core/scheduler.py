@@ -35,6 +35,7 @@ ClientRequest = (
     | ev.CancelRequested
     | ev.RequeueRequested
     | ev.SignalRequested
+    | ev.EntryRequested
     | ev.DrainRequested
     | ev.ForgetRequested
     | ev.MetadataChangeRequested

@@ -359,6 +359,9 @@ class DaemonService:
         ).value
         return reached
 
+    async def enter(self, key: AttemptKey, stream: str) -> bool:
+        return bool((await self._shell.ask(lambda call: ev.EntryRequested(call, key, stream))).value)
+
     def progress(self, array: bytes) -> dict[str, int] | None:
         progress = self._scheduler.progress(array)
         return None if progress is None else asdict(progress)

@@ -5,6 +5,8 @@ It answers `HEAD`, `GET`, `PUT` and `DELETE /v1/files/NAME` on files.sock and, o
 A node that does not lead passes on what it gets to the leader. Schedulers can also ask each other for the list of their
 archives, `GET /v1/files/`. The daemon of the leader gets from that path what each owner has, and asks with
 `POST /v1/files/NAME` how many copies an archive has.
+
+It also carries the streams of `taskd exec`, `-t` and `--port`: see streams.py.
 """
 
 from __future__ import annotations
@@ -42,10 +44,12 @@ from taskd.files.keys import TaskRights, rights_of
 from taskd.fileserver import replication
 from taskd.fileserver.blob_store import NAME, ArchiveStore, Sender, parse_sender
 from taskd.fileserver.schedulers import PART_BYTES, Cluster, OtherSchedulers
+from taskd.fileserver.streams import StreamRelay
 from taskd.http_connection import HttpConnection, error_document
 from taskd.net.handshake_limits import source_of
 from taskd.net.keyring import KeyRing, parse_keys
 from taskd.protocol.messages import NodeInfo
+from taskd.stream_frames import STREAMS_PATH
 
 NICE = 10
 IDLE_S = 75.0  # Time for the headers of a request to arrive.
@@ -115,13 +119,14 @@ class FilesConnection(HttpConnection):
             # Disconnect a peer that stops reading.
             peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, round(replication.SILENCE_S * 1000))
 
-    def check_key(self) -> None:
-        """Raises Forbidden if the grace period of the peer's cluster key has ended since it has connected."""
+    def has_valid_key(self) -> bool:
+        """False if the grace period of the peer's cluster key has ended since it has connected."""
         try:
             if self._tls is not None:
                 self._file_process.ring.of(self._tls.context)
         except Refused:
-            raise Forbidden("this cluster key is no longer accepted") from None
+            return False
+        return True
 
     def connection_lost(self, exc: BaseException | None) -> None:
         """Stop counting this connection."""
@@ -142,6 +147,7 @@ class FileProcess:
         self._store = ArchiveStore(Path(setup.directory), setup.config, is_cache=self._is_cache)
         self._others = OtherSchedulers(setup.node.node_id, self.ring)
         self._copies = replication.Copies(self._store, self._others)
+        self._streams = StreamRelay(self._others)
 
     async def serve(self, control: socket.socket, local: socket.socket, remote: socket.socket | None) -> None:
         """Serve until the daemon closes the control socket."""
@@ -173,7 +179,8 @@ class FileProcess:
         """Raises TaskdError."""
         client = request.protocol
         assert isinstance(client, FilesConnection)
-        client.check_key()
+        if not client.has_valid_key():
+            raise Forbidden("this cluster key is no longer accepted")
         name = request.path.removeprefix("/v1/files/")
         task = None
         if not client.node_id:
@@ -181,8 +188,14 @@ class FileProcess:
         if not (client.node_id or client.caller):
             if task is None:
                 raise Forbidden("this user may not use this socket")
-            if request.method != "PUT":
+            if request.method != "PUT" and not request.path.startswith(STREAMS_PATH):
                 raise Forbidden("a task may only store its results")
+        if request.path.startswith(STREAMS_PATH) and request.transport is not None:
+            path = request.path.removeprefix(STREAMS_PATH)
+            await self._streams.serve(
+                path, request.transport, is_local=not client.node_id, is_allowed=client.has_valid_key
+            )
+            return web.Response()  # The connection is closed, so this is not sent.
         if client.is_scheduler and not name and request.method == "GET":
             # The leader asks for our list often while we lack an archive, so compare now.
             if client.node_id == self._others.cluster.leader:

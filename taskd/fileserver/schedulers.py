@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import AsyncIterator
 from typing import Any
@@ -56,6 +57,25 @@ class OtherSchedulers:
             if port.node_id == self.cluster.leader:
                 return port
         raise NoLeader
+
+    def is_connected(self, node_id: int) -> bool:
+        return any(port.node_id == node_id for port in self.cluster.schedulers)
+
+    async def connect(self, port: FilesPort) -> asyncio.Transport:
+        """A connection of its own to another scheduler. Raises Unavailable."""
+        try:
+            credentials = self._ring.to_dial((port.fingerprint,))
+            async with asyncio.timeout(CONNECT_S):
+                transport, _ = await asyncio.get_running_loop().create_connection(
+                    asyncio.Protocol,
+                    port.host,
+                    port.port,
+                    ssl=credentials.client,
+                    server_hostname=server_name(credentials),
+                )
+        except (Refused, OSError) as error:
+            raise Unavailable(f"{port.name} ({port.host}, port {port.port}): {str(error) or 'no answer'}") from error
+        return transport
 
     async def change(self, cluster: Cluster) -> None:
         """Apply a new view of the cluster. Transfers with a scheduler that is gone fail now, not when TCP gives up."""

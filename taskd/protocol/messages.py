@@ -12,7 +12,7 @@ from typing import Annotated, Literal, TypeVar, Union
 
 from msgspec import Meta, Struct, structs
 
-PROTOCOL_VERSION = 8  # Nodes with another version are refused: see "Versions" in docs/protocol.md.
+PROTOCOL_VERSION = 9  # Nodes with another version are refused: see "Versions" in docs/protocol.md.
 
 TaskId = Annotated[bytes, Meta(min_length=16, max_length=16)]
 StoreId = Annotated[bytes, Meta(min_length=16, max_length=16)]
@@ -32,6 +32,7 @@ _PRINTABLE = r"\A[^\x00-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u206
 # for ever.
 PrintableName = Annotated[str, Meta(max_length=255, pattern=_PRINTABLE)]
 Text = Annotated[str, Meta(max_length=4096)]
+StreamName = Annotated[str, Meta(pattern=r"\A[0-9a-f]{32}\Z")]
 SignalNumber = Annotated[int, Meta(ge=1, le=64)]
 SignalTarget = Literal["all", "script", "steps"]  # all processes of an attempt, or a part of a Slurm job
 Role = Literal["scheduler", "worker"]
@@ -705,6 +706,14 @@ class Signal(Message, frozen=True):
     target: SignalTarget
 
 
+class Enter(Message, frozen=True):
+    """Let the shim of this attempt connect to a stream, at which the owner of the task waits. There is no answer."""
+
+    term: Term
+    key: AttemptKey
+    stream: StreamName
+
+
 class Acknowledged(Message, frozen=True):
     """These outcomes are recorded. The worker may forget them."""
 
@@ -733,7 +742,7 @@ _RULES: tuple[tuple[frozenset[Role], int, tuple[type[Message], ...]], ...] = (
     (_SCHEDULER, _SELDOM, (Claim, Attach, Wanted, HandOver, Registered)),
     (_SCHEDULER, _NOW_AND_THEN, (Schedulers, Denied)),
     (_SCHEDULER, _OFTEN, (Page, PageTaken)),
-    (_SCHEDULER, _DATA, (Replicate, Replicated, Run, Cancel, Recall, Preempt, Signal, Acknowledged)),
+    (_SCHEDULER, _DATA, (Replicate, Replicated, Run, Cancel, Recall, Preempt, Signal, Enter, Acknowledged)),
     (_WORKER, _SELDOM, (Register, Inventory, Usage)),
     (_WORKER, _NOW_AND_THEN, (Offering,)),
     (_WORKER, _DATA, (Started, Finished)),

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 import msgspec
 from msgspec import Struct, structs
 
-from taskd.core.effects import Begin, SendSignal
+from taskd.core.effects import Begin, ConnectStream, SendSignal
 from taskd.core.events import RunningAttempt
 from taskd.core.tasks.spec import REPORTS_KEPT, ErrorInfo, Outcome, Report, TaskSpec, decode_report, error_info
 from taskd.files.keys import task_key
@@ -31,6 +31,7 @@ from taskd.runner.supervisor_client import SupervisorClient
 from taskd.supervisor.messages import (
     UMASK_DEFAULT,
     CommandLine,
+    EnterProcess,
     ProcessBegan,
     ProcessEnded,
     ProcessLimits,
@@ -106,7 +107,13 @@ class CommandRunner:
     def send_signal(self, effect: SendSignal) -> None:
         """Send a signal to processes of the attempt."""
         if (name := effect.key.fence) in self._running:
-            self._supervisor.send_signal(SignalProcess(name, effect.number, effect.target))
+            self._supervisor.pass_to_shim(SignalProcess(name, effect.number, effect.target))
+
+    def connect_stream(self, effect: ConnectStream) -> None:
+        """Let the shim of the attempt connect to a stream."""
+        if (name := effect.key.fence) in self._running:
+            socket, secret = self._files
+            self._supervisor.pass_to_shim(EnterProcess(name, effect.stream, socket, task_key(secret, "", "worker")))
 
     async def close(self) -> None:
         """Unless `keeps_tasks` is set, kill the running commands and wait for them. Then report all ends."""
@@ -191,6 +198,8 @@ class CommandRunner:
             umask=umask(spec),
             input=spec.input,
             files=transfer,
+            has_terminal=spec.terminal,
+            has_port=spec.port,
         )
 
     # -- Attempts of an earlier worker ---------------------------------------------------------------------------------

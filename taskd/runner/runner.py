@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
 
-from taskd.core.effects import Begin, SendSignal
+from taskd.core.effects import Begin, ConnectStream, SendSignal
 from taskd.core.events import RunningAttempt
 from taskd.core.tasks.spec import NOTIFY, ErrorInfo
 from taskd.protocol.messages import AttemptEnded, AttemptKey
@@ -136,6 +136,10 @@ class Runner:
     def send_signal(self, effect: SendSignal) -> None:
         """Send a signal to a running command. Any other attempt is ignored."""
         self._commands.send_signal(effect)
+
+    def connect_stream(self, effect: ConnectStream) -> None:
+        """Connect a running command to a stream. Any other attempt is ignored."""
+        self._commands.connect_stream(effect)
 
     async def close(self) -> None:
         """Kill the running attempts, except commands that continue. Report their ends, and release all resources."""

@@ -39,6 +39,7 @@ SILENT_PROBES_MAX = 10
 RECONNECT_S_MAX = 10.0  # A lost connection is a problem after this time.
 TICKETS_PROTOCOL = 2
 PROJECTS_PROTOCOL = 3
+STREAMS_PROTOCOL = 4
 # Forget is delayed so that it can travel with the next start, because waking the supervisor is expensive.
 FORGET_S = 0.1
 SOCKET_NAME = "tasks.sock"
@@ -170,11 +171,11 @@ class SupervisorClient:
                 self._end_unstarted(name, reason)
 
     def _send_start(self, message: msg.StartProcess, files: Sequence[int]) -> None:
-        if self._channel is not None and self._protocol < PROJECTS_PROTOCOL and _has_new_fields(message):
+        if self._channel is not None and self._protocol < msg.PROTOCOL and self._protocol < _protocol_for(message):
             close_all(files)
             reason = (
                 "this worker still has tasks from before its upgrade, "
-                "and cannot use --project, --data, --resume or --after-files until they end"
+                "and cannot use --project, --data, --resume, --after-files, -t or --port until they end"
             )
             self._loop.call_soon(self._end_unstarted, message.name, reason)
             return
@@ -223,8 +224,8 @@ class SupervisorClient:
         """Kill a process and its descendants."""
         self._signal(name, msg.KillProcess(name))
 
-    def send_signal(self, message: msg.SignalProcess) -> None:
-        """Send a signal to processes of a command, at most once."""
+    def pass_to_shim(self, message: msg.SignalProcess | msg.EnterProcess) -> None:
+        """Send a request to the shim of a command, at most once."""
         self._send(message)
 
     def check_memory(self, name: str, limit_bytes: int) -> None:
@@ -526,8 +527,11 @@ def _words(error: Exception) -> str:
     return str(error) or f"nothing came within {CONNECT_S_MAX:g} s"
 
 
-def _has_new_fields(message: msg.StartProcess) -> bool:
-    """Whether a supervisor from before PROJECTS_PROTOCOL would ignore a part of this request."""
-    transfer = msg.decode_command_line(message.command).files
+def _protocol_for(message: msg.StartProcess) -> int:
+    """The oldest protocol whose supervisors would ignore no part of this request."""
+    line = msg.decode_command_line(message.command)
+    if line.has_terminal or line.has_port:
+        return STREAMS_PROTOCOL
+    transfer = line.files
     has_new_files = transfer is not None and (transfer.project is not None or transfer.resume or transfer.after_files)
-    return bool(message.cached or message.stored or has_new_files)
+    return PROJECTS_PROTOCOL if message.cached or message.stored or has_new_files else 0

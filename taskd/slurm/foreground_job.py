@@ -34,7 +34,14 @@ def run_as_job(options: GivenOptions, arguments: Sequence[str], command: Sequenc
     task = submission.task_of(options, name, command) | {"on_lost": "fail"}  # Output must not be printed twice.
     if opt.CPUS_PER_TASK in options:
         task["env"]["SRUN_CPUS_PER_TASK"] = options.text(opt.CPUS_PER_TASK)
-    script = _script(arguments, b"" if opt.INPUT in options else _read_input())
+    has_terminal = bool(options.get(opt.PTY))
+    if has_terminal:
+        task["terminal"] = True
+        if not task["timeout"] and opt.TIME not in options:
+            del task["timeout"]  # The default for a terminal applies.
+        script = f"#!/bin/bash\nexec {shlex.join(['srun', *arguments])} </dev/tty\n"
+    else:
+        script = _script(arguments, b"" if opt.INPUT in options else _read_input())
     job = submission.input_of(options, script, (), environment.of_submitter(os.environ))
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, _interrupt)
@@ -44,7 +51,13 @@ def run_as_job(options: GivenOptions, arguments: Sequence[str], command: Sequenc
             task["deadline"] = immediate_s
         task_id, job_number = submission.submit(transport, task | notification_fields(options, "srun"), job)
         try:
-            is_complete = _print_output(transport, task_id, job_number, is_quiet=bool(options.get(opt.QUIET)))
+            is_complete = True
+            if has_terminal:
+                from taskd.client.interactive.task_terminal import use_task_terminal
+
+                use_task_terminal(transport, task_id, lambda text: print(f"srun: {text}", file=sys.stderr, flush=True))
+            else:
+                is_complete = _print_output(transport, task_id, job_number, is_quiet=bool(options.get(opt.QUIET)))
             result = wait_for_result(transport, task_id)
         except (KeyboardInterrupt, BrokenPipeError):
             transport.request(endpoints.cancel({"ids": [task_id]}))

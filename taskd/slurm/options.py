@@ -333,6 +333,7 @@ WAIT_FOR_OTHERS = Option(
     "wait", "W", read=values.count, value="SECONDS", help="End the other tasks this long after the first has ended."
 )
 MPI = text_option("mpi", value="TYPE", help="pmi2 (the default) makes the tasks one world of MPICH; none does not.")
+PTY = flag("pty", help="Give task 0 your terminal. The other tasks get no input, and their output is dropped.")
 PRESERVE_ENV = flag("preserve-env", "E", help="Keep SLURM_NTASKS as it is in the job.")
 JOB_ID = text_option("jobid", value="JOB", help="Only the job in which srun runs.")
 
@@ -343,7 +344,7 @@ SRUN = Command(
     [
         *(EXACT, OVERLAP, IMMEDIATE, LABEL, UNBUFFERED, KILL_ON_BAD_EXIT, WAIT_FOR_OTHERS, MPI, PRESERVE_ENV, JOB_ID),
         *_OF_BOTH,
-        flag("pty", refusal="jobs have no terminal, so remove the option and give a command that needs none"),
+        PTY,
         flag("multi-prog", refusal="write a script that chooses the program by $SLURM_PROCID"),
         text_option("het-group", refusal="a job has one machine, so remove the option"),
         text_option("prolog", refusal="run that program in the script, before srun"),

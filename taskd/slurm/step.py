@@ -63,7 +63,29 @@ def run_step(given: GivenOptions, command: Sequence[str]) -> int:
     if allocation.gpus:
         for task, environment in enumerate(environments):
             environment.update(_gpu_variables(gpus, plan.binding.of_task(task, gpus)))
+    if options.get(opt.PTY):
+        return _run_at_terminal(program, command, environments)
     return StepTasks(options, program, command, environments, allocation).run()
+
+
+def _run_at_terminal(program: str, command: Sequence[str], environments: list[dict[str, str]]) -> int:
+    """Task 0 gets our terminal. As in Slurm, the step ends with that task."""
+    from subprocess import DEVNULL, Popen
+
+    for number in (signal.SIGINT, signal.SIGQUIT):  # These keys are meant for the task.
+        signal.signal(number, lambda number, frame: None)
+    first = Popen(command, executable=program, env=environments[0])
+    others = [
+        Popen(
+            command, executable=program, env=variables, stdin=DEVNULL, stdout=DEVNULL, stderr=DEVNULL, process_group=0
+        )
+        for variables in environments[1:]
+    ]
+    status = first.wait()
+    for other in others:
+        other.kill()
+        other.wait()
+    return status if status >= 0 else 128 - status
 
 
 def with_defaults(given: GivenOptions, environ: Mapping[str, str]) -> GivenOptions:

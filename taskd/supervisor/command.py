@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import errno
+import fcntl
 import os
 import subprocess
+import termios
 from collections.abc import Callable, Sequence
 
 from taskd import programs
@@ -55,7 +57,8 @@ def start_process(line: CommandLine, environment: dict[str, str], files: Sequenc
 
     Args:
         environment: All its variables.
-        files: Its descriptors 0, 1, 2, and any more that it inherits. They stay with the caller.
+        files: Its descriptors 0, 1, 2, and any more that it inherits. They stay with the caller. If descriptor 1 is a
+            terminal, the process gets a new session with that terminal.
         cgroup: The open file `cgroup.procs` of the control group that the process joins before it becomes the command.
     """
     if not line.argv or not line.argv[0]:
@@ -91,6 +94,7 @@ def _spawn(
 ) -> int:
     stdin, stdout, stderr, *others = files
     inherited = INHERITED_DESCRIPTORS[: len(others)]
+    has_terminal = os.isatty(stdout)
     try:
         for descriptor, number in zip(others, inherited, strict=True):
             os.dup2(descriptor, number)
@@ -102,8 +106,9 @@ def _spawn(
             stderr=stderr,
             pass_fds=inherited,
             env=environment,
-            process_group=0,
-            preexec_fn=_joining(cgroup),  # noqa: PLW1509  # a shim has only one thread
+            process_group=None if has_terminal else 0,
+            start_new_session=has_terminal,
+            preexec_fn=_before_exec(cgroup, has_terminal=has_terminal),  # noqa: PLW1509  # a shim has only one thread
         )
     finally:
         for number in inherited:
@@ -112,9 +117,14 @@ def _spawn(
     return process.pid
 
 
-def _joining(cgroup: int | None) -> Callable[[], object] | None:
-    """The function that joins the control group before exec, or None. With None, Popen can use vfork, which is much
-    quicker."""
-    if cgroup is None:
-        return None
-    return lambda: os.write(cgroup, b"0")
+def _before_exec(cgroup: int | None, *, has_terminal: bool) -> Callable[[], None] | None:
+    """The function that joins the control group and takes the terminal, or None. With None, Popen can use vfork, which
+    is much quicker."""
+
+    def prepare() -> None:
+        if cgroup is not None:
+            os.write(cgroup, b"0")
+        if has_terminal:
+            fcntl.ioctl(1, termios.TIOCSCTTY, 0)
+
+    return prepare if cgroup is not None or has_terminal else None

@@ -6,6 +6,7 @@ import os
 import resource
 import signal
 import time
+from collections.abc import Callable
 
 from taskd.supervisor import process_tree
 
@@ -20,6 +21,7 @@ class Descendants:
         self.are_alive = False  # whether any process is left
         self.cpu_s = 0.0  # the CPU time of all processes that have ended
         self.memory_peak_bytes = 0  # 0: unknown
+        self.on_child_ended: Callable[[int, int], None] = lambda pid, status: None  # `status` has the form above
 
     def add_first(self, pid: int) -> None:
         """The command has started."""
@@ -37,6 +39,7 @@ class Descendants:
             if pid == 0:
                 return
             self._count(usage)
+            self.on_child_ended(pid, os.waitstatus_to_exitcode(status))
             if pid == self.first_pid and self.status is None:
                 self.status = os.waitstatus_to_exitcode(status)
                 self.ended_s = time.time()

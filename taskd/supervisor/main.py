@@ -184,7 +184,7 @@ class SupervisorServer:
             self._supervisor.on_kill(message)
         elif isinstance(message, msg.QueryGpus):
             self._supervisor.on_query_gpus(message)
-        elif isinstance(message, msg.CheckMemory | msg.SignalProcess):
+        elif isinstance(message, msg.CheckMemory | msg.SignalProcess | msg.EnterProcess):
             self._supervisor.pass_to_shim(message)
         else:
             self._supervisor.on_forget(message)

@@ -17,8 +17,8 @@ from msgspec import Struct
 from taskd.files.staging import FileTransfer
 from taskd.protocol.messages import Problem, SignalTarget
 
-# Version 1 added shims, version 2 start tickets and CheckMachine, and version 3 data and projects.
-PROTOCOL = 3
+# Version 1 added shims, version 2 start tickets and CheckMachine, version 3 data and projects, version 4 streams.
+PROTOCOL = 4
 UMASK_DEFAULT = 0o022
 
 Kind = TypeVar("Kind")
@@ -60,6 +60,8 @@ class CommandLine(SupervisorValue, frozen=True):
     umask: int = UMASK_DEFAULT
     input: bytes = b""  # standard input, unless it comes with `files`
     files: FileTransfer | None = None
+    has_terminal: bool = False
+    has_port: bool = False
 
 
 # -- From the worker ---------------------------------------------------------------------------------------------------
@@ -127,6 +129,15 @@ class SignalProcess(SupervisorMessage, frozen=True):
     name: str
     number: int
     target: SignalTarget
+
+
+class EnterProcess(SupervisorMessage, frozen=True):
+    """Connect the shim of a command to a stream, at the file process with this socket. `key`: see files/keys.py."""
+
+    name: str
+    stream: str
+    socket: str
+    key: str
 
 
 class CheckMemory(SupervisorMessage, frozen=True):
@@ -256,6 +267,7 @@ FromWorker = (
     | TerminateProcess
     | KillProcess
     | SignalProcess
+    | EnterProcess
     | CheckMemory
     | Forget
     | Leave

@@ -17,8 +17,10 @@ import time
 import traceback
 from collections import deque
 from collections.abc import Callable, Sequence
+from functools import partial
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from taskd import job_processes
 from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, ReturnedFiles, encodable, error_info
@@ -32,6 +34,7 @@ from taskd.supervisor.children import KILL_POLL_S, KILL_S_MAX
 from taskd.supervisor.descendants import Descendants
 from taskd.supervisor.machine_check import MACHINE_ERROR, check_space, error_type
 from taskd.supervisor.output import OutputCopier, OutputLost
+from taskd.supervisor.sessions import Sessions
 from taskd.supervisor.shim_process import SupervisorConnection
 from taskd.supervisor.task_files import AttemptDirectory
 from taskd.supervisor.task_setup import TaskSetup
@@ -43,6 +46,8 @@ RETRY_S = 1.0  # Retry interval while files cannot be transferred, or output can
 SETUP_POLL_S = 0.1  # Interval between tries to get the lock of an entry of the cache.
 TOOL_S_MAX = 2 * 3600.0  # Time limit for installing packages. The task's own limit does not apply to that.
 LEFTOVERS_S = 2.0  # Time to wait for processes that a command leaves behind, such as `tee` after `exec > >(tee log)`.
+ATTACH_S_MAX = 60.0
+LAST_OUTPUT_S = 10.0  # Time for clients to read the last output of their sessions.
 USER_SIGNALS_MAX = 100
 WARNINGS_MAX = 10
 WARNING_CHARS_MAX = 1000
@@ -99,6 +104,8 @@ class ShimAttempt:
         self._stored = StoredFiles.of(self._transfer, given[inherited:])
         self._staging = Staging(self._transfer, directory.work, self._wait_for_files)
         self._needs_autogroup = common.settings.nice != 0
+        self._sessions = Sessions(has_terminal=self._line.has_terminal)
+        self.processes.on_child_ended = self._sessions.on_child_ended
 
         # Monotonic times at which something is due.
         self._timeout_at = time.monotonic() + (self._start.timeout_s or math.inf)
@@ -124,6 +131,7 @@ class ShimAttempt:
             stdin = self._prepare()
             self._start_command(stdin)
             self._wait_for_command()
+            self._end_sessions()
             self._wait_for_leftovers()
             self._kill_leftovers()
             self._explain_failure()
@@ -229,11 +237,58 @@ class ShimAttempt:
         if self._start.is_command:
             environment |= self._directory.variables()
             files = [output.write_end for output in self._outputs]
+        files = [stdin, *files]
+        if line.has_port:
+            line = self._with_port(line)
+            environment["TASKD_PORT"] = str(self._sessions.port)
+        if line.has_terminal:
+            terminal, environment["TERM"] = self._wait_for_terminal()
+            files = [stdin or terminal, terminal, terminal]
         self._handle_events(0)
         if self._signal:
             raise Interrupted
-        self.processes.add_first(command.start_process(line, environment, [stdin, *files], self._cgroup))
+        self.processes.add_first(command.start_process(line, environment, files, self._cgroup))
         os.chdir("/")  # A file system cannot be unmounted while it has our working directory.
+        self._sessions.on_task_started(self.processes.first_pid)
+        self._sessions.start_command = partial(self._start_further, working_directory, environment)
+
+    def _with_port(self, line: msg.CommandLine) -> msg.CommandLine:
+        self._sessions.choose_port()
+        return replace(line, argv=tuple(word.replace("{port}", str(self._sessions.port)) for word in line.argv))
+
+    def _wait_for_terminal(self) -> tuple[int, str]:
+        """The command's end of its terminal, and TERM. The command waits for its client, so that no output is lost."""
+        self._wait_while(
+            lambda: self._sessions.task_terminal is None and not self._signal, time.monotonic() + ATTACH_S_MAX
+        )
+        if self._signal:
+            raise Interrupted
+        if self._sessions.task_terminal is None:
+            message = f"no client has attached to its terminal within {ATTACH_S_MAX:g} s: use `taskd run -t`"
+            raise command.NotStarted("NoTerminal", message, command.SETUP_FAILED_STATUS)
+        return self._sessions.task_terminal
+
+    def _start_further(
+        self,
+        directory: str,
+        environment: dict[str, str],
+        argv: Sequence[str],
+        more: dict[str, str],
+        files: Sequence[int],
+    ) -> int:
+        """Start a process for `taskd exec`, as the command was started. Raises NotStarted."""
+        command.enter_directory(directory)
+        try:
+            return command.start_process(replace(self._line, argv=tuple(argv)), environment | more, files, self._cgroup)
+        finally:
+            os.chdir("/")
+
+    def _end_sessions(self) -> None:
+        if self._sessions:
+            self._sessions.on_task_ended()
+            until = time.monotonic() + LAST_OUTPUT_S
+            self._wait_while(lambda: self._sessions.are_open and not self._must_hurry, until)
+        self._sessions.start_command = None
 
     def _wait_for_command(self) -> None:
         self._wait_while(lambda: self.processes.status is None)
@@ -291,6 +346,7 @@ class ShimAttempt:
 
     def _close(self) -> None:
         os.chdir("/")
+        self._sessions.close()
         close_all(self._open_files)
         for output in self._outputs:
             output.close()
@@ -361,9 +417,11 @@ class ShimAttempt:
 
     def _handle_events(self, timeout_s: float) -> None:
         """Wait for an event, and do everything that is due."""
-        readable = self._supervisor.wait(timeout_s, self._outputs)
+        readable = self._supervisor.wait(timeout_s, self._outputs, *self._sessions.descriptors())
         self.processes.reap()
         self._handle_messages()
+        if self._sessions:
+            self._sessions.advance()
         for output in readable:
             self._write_output(output.copy)
         now = time.monotonic()
@@ -386,6 +444,8 @@ class ShimAttempt:
                 self._check_memory(message.limit_bytes)
             elif isinstance(message, msg.SignalProcess):
                 self._user_signals.append(message)
+            elif isinstance(message, msg.EnterProcess):
+                self._sessions.connect(message)
             else:
                 self._send_signal(signal.SIGTERM)
         while self._user_signals and job_processes.has_started(self._directory.work):
@@ -462,6 +522,8 @@ class ShimAttempt:
         self._signal = number
         if number == signal.SIGTERM:
             self.processes.terminate()
+            if self._line.has_terminal:
+                self.processes.send_signal(signal.SIGHUP)  # An interactive shell ignores TERM.
         else:
             self.processes.kill()
 

@@ -8,6 +8,7 @@ from taskd.core.tasks.spec import Outcome, Report
 from taskd.supervisor.messages import (
     CacheKey,
     CheckMemory,
+    EnterProcess,
     KillProcess,
     SignalProcess,
     StartProcess,
@@ -59,7 +60,7 @@ class ShimIdle(SupervisorMessage, frozen=True):
     """Nothing is left of the last assignment, so the shim can take another one."""
 
 
-ToShim = Assign | TerminateProcess | KillProcess | SignalProcess | CheckMemory
+ToShim = Assign | TerminateProcess | KillProcess | SignalProcess | EnterProcess | CheckMemory
 FromShim = SetupStep | SetupEnded | ProgressRead | SendingResults | AssignmentEnded | ShimIdle
 
 TO_SHIM: msgspec.msgpack.Decoder[ToShim] = msgspec.msgpack.Decoder(ToShim)

@@ -84,12 +84,19 @@ class SupervisorConnection:
                 return message, self._stream.take_descriptors(message.start.descriptors + message.has_cgroup)
         return None
 
-    def wait(self, timeout_s: float | None, outputs: Sequence[OutputCopier] = ()) -> list[OutputCopier]:
-        """Wait for a message, for the end of a child, or for output. Returns the outputs that are readable."""
-        sources = [self._wakeup, *(output.fileno() for output in outputs)]
+    def wait(
+        self,
+        timeout_s: float | None,
+        outputs: Sequence[OutputCopier] = (),
+        readers: Sequence[int] = (),
+        writers: Sequence[int] = (),
+    ) -> list[OutputCopier]:
+        """Wait for a message, for the end of a child, for output, or until one of the other descriptors is ready.
+        Returns the outputs that are readable."""
+        sources = [self._wakeup, *(output.fileno() for output in outputs), *readers]
         if not self.is_closed:
             sources.append(self._stream.fileno())
-        readable, _, _ = select.select(sources, [], [], timeout_s)
+        readable, _, _ = select.select(sources, writers, [], timeout_s)
         if self._wakeup in readable:
             os.read(self._wakeup, 4096)
         if self._stream.fileno() in readable:

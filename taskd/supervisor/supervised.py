@@ -114,7 +114,7 @@ class SupervisedProcess:
         if self._group is not None:
             self._group.kill()
 
-    def pass_to_shim(self, message: msg.CheckMemory | msg.SignalProcess) -> None:
+    def pass_to_shim(self, message: msg.CheckMemory | msg.SignalProcess | msg.EnterProcess) -> None:
         """Pass this request on to the shim."""
         if self.shim is not None and not self._is_ending:
             self.shim.send(message)

@@ -195,7 +195,7 @@ class Supervisor:
         if (process := self._processes.get(message.name)) is not None:
             process.kill()
 
-    def pass_to_shim(self, message: msg.CheckMemory | msg.SignalProcess) -> None:
+    def pass_to_shim(self, message: msg.CheckMemory | msg.SignalProcess | msg.EnterProcess) -> None:
         """Pass a request on to the shim of its process."""
         if (process := self._processes.get(message.name)) is not None:
             process.pass_to_shim(message)

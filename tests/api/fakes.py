@@ -224,7 +224,7 @@ class FakeService:
         path, _, text = target.partition("?")
         query = dict(field.split("=", 1) for field in text.split("&")) if text else {}
         raw = body if isinstance(body, bytes) else b"" if body is None else msgspec.json.encode(body)
-        return ApiRequest(method, path, query, caller, raw, upload=upload_of(raw))
+        return ApiRequest(method, path, query, caller, raw, origin=caller.origin, upload=upload_of(raw))
 
     async def add(self, task: dict[str, Any] | None = None, caller: Caller = ALICE) -> str:
         """Submit one task; returns its id."""
@@ -447,6 +447,9 @@ class FakeService:
 
     async def requeue(self, keys: list[AttemptKey]) -> list[bytes]:
         return [key.task_id for key in keys]
+
+    async def enter(self, key: AttemptKey, stream: str) -> bool:
+        return True
 
     async def send_signal(self, keys: list[AttemptKey], number: int, target: SignalTarget) -> list[bytes]:
         return [key.task_id for key in keys]

@@ -103,6 +103,7 @@ BY_KIND: dict[type[msg.Message], st.SearchStrategy[msg.Message]] = {
     msg.Recall: st.builds(msg.Recall, terms, many_keys),
     msg.Preempt: st.builds(msg.Preempt, terms, keys),
     msg.Signal: st.builds(msg.Signal, terms, keys, st.integers(1, 64), st.sampled_from(["all", "script", "steps"])),
+    msg.Enter: st.builds(msg.Enter, terms, keys, st.binary(min_size=16, max_size=16).map(bytes.hex)),
     msg.Acknowledged: st.builds(msg.Acknowledged, terms, many_keys),
 }
 messages = st.one_of(list(BY_KIND.values()))
@@ -148,5 +149,6 @@ ONE_OF_EACH: tuple[msg.Message, ...] = (
     msg.Recall(_TERM, _KEYS),
     msg.Preempt(_TERM, _KEYS[0]),
     msg.Signal(_TERM, _KEYS[0], 10, "steps"),
+    msg.Enter(_TERM, _KEYS[0], "0" * 32),
     msg.Acknowledged(_TERM, _KEYS),
 )

@@ -155,10 +155,12 @@ class Relay:
         self._serving[call] = (wish, origin)
         if wish.kind == "cancel":
             return self.host.tell(ev.CancelRequested(call, wish.ids))
-        if wish.kind in ("requeue", "signal"):
+        if wish.kind in ("requeue", "signal", "enter"):
             tasks = self.host.node.scheduler.task_cache.tasks if self.host.node.scheduler is not None else {}
             keys = [key for task_id in wish.ids if task_id in tasks and (key := tasks[task_id].key) is not None]
-            if wish.kind == "signal":
+            if wish.kind == "enter" and keys:
+                return self.host.tell(ev.EntryRequested(call, keys[0], "0" * 32))
+            if wish.kind != "requeue":
                 return self.host.tell(ev.SignalRequested(call, keys, 10, "all"))
             self.world.clients.requeued.update(keys)
             return self.host.tell(ev.RequeueRequested(call, keys))
@@ -304,7 +306,7 @@ class Clients:
         self.unwanted.update(dict.fromkeys(ids))
         return self._want(Wish(len(self.wishes), "cancel", self.world.engine.now + patience_s, ids=ids), host)
 
-    def interrupt(self, kind: Literal["requeue", "signal"], ids: list[bytes]) -> Wish:
+    def interrupt(self, kind: Literal["requeue", "signal", "enter"], ids: list[bytes]) -> Wish:
         """Requeue the open attempts of these tasks, or send them a signal that they ignore."""
         return self._want(Wish(len(self.wishes), kind, self.world.engine.now + 1.0, ids=ids), None)
 

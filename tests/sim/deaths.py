@@ -31,7 +31,7 @@ _SCHEDULERS = (
     msg.Registered, msg.Run, msg.Acknowledged,
 )  # fmt: skip
 SENT: dict[int, tuple[type[msg.Message], ...]] = {
-    FIRST: (*_SCHEDULERS, msg.Claim, msg.Recall, msg.Cancel, msg.Preempt, msg.Signal),
+    FIRST: (*_SCHEDULERS, msg.Claim, msg.Recall, msg.Cancel, msg.Preempt, msg.Signal, msg.Enter),
     SECOND: (*_SCHEDULERS, msg.Denied, msg.HandOver, msg.Wanted),
     DRAINED: (msg.Leading, msg.Register, msg.Inventory, msg.Started, msg.Finished),
     STOPPED: (msg.Offering,),
@@ -64,6 +64,7 @@ def _play(world: World, node_id: int, side: str, kind: type[msg.Message]) -> Non
     wait(world, 1.0)
     world.clients.drain(DRAINED, None)
     world.clients.interrupt("signal", world.clients.ids[:])
+    world.clients.interrupt("enter", world.clients.ids[:])
     world.clients.interrupt("requeue", world.clients.ids[:])
     stopped.stop(grace_s=0.5, stopped_for_s=0.5)
     wait(world, 1.0)

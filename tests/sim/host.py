@@ -106,7 +106,8 @@ class Host:
             fx.AnnounceRows: self._announce_rows, fx.Superseded: self._superseded,
             fx.Start: self._start, fx.Terminate: self._terminate, fx.Kill: self._kill, fx.WriteJournal: self._journal,
             fx.StartRun: lambda effect: world.schedules.start_run(self, effect.run),
-            fx.SendSignal: self._ignore, fx.Log: self._log, fx.Follow: self._follow, fx.Exit: self._exit,
+            fx.SendSignal: self._ignore, fx.ConnectStream: self._ignore,
+            fx.Log: self._log, fx.Follow: self._follow, fx.Exit: self._exit,
         }  # fmt: skip
 
     def watch(self, kind: type[fx.Effect], then: Callable[[Any], None]) -> None:

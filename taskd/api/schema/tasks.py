@@ -117,6 +117,9 @@ class Submission(Wire, frozen=True):
     gpus: Amount = 0.0
     resources: Annotated[dict[Name, Amount], Meta(max_length=32)] = {}
     exclusive: bool = False  # The task runs alone on its worker, with all CPUs and GPUs.
+    # For `taskd run -t` and `--port`. The defaults of such a command are a `timeout` of 12 hours and `on_lost` "fail".
+    terminal: bool = False  # The command starts when a client attaches to its terminal.
+    port: bool = False  # `{port}` in the command, and TASKD_PORT, are a free port of the worker's loopback.
     constraints: Annotated[tuple[Name, ...], Meta(max_length=32)] = ()
     delay: Duration = 0.0
     at: Instant = 0.0
@@ -126,7 +129,7 @@ class Submission(Wire, frozen=True):
     # If this field is missing, the handler's `retries` applies, or 0.
     retries: Annotated[int, Meta(ge=0, le=RETRIES_MAX)] | msgspec.UnsetType = msgspec.UNSET
     backoff: BackoffRequest = BackoffRequest()  # If this field is missing, the handler's `backoff` applies.
-    on_lost: Literal["retry", "fail"] = "retry"
+    on_lost: Literal["retry", "fail"] | msgspec.UnsetType = msgspec.UNSET  # "retry" by default
     env: dict[Name, str] = {}
     # Maps an environment variable (or a ${VARIABLE} in HTTP headers) to the name of a secret.
     secrets: Annotated[dict[Name, Name], Meta(max_length=32)] = {}
@@ -335,6 +338,8 @@ class TaskDetail(TaskView, frozen=True):
     submit_dir: str = ""
     resources: dict[str, float] = {}  # memory in bytes
     exclusive: bool = False
+    terminal: bool = False
+    port: bool = False
     constraints: list[str] = []
     not_before: float | None = None
     deadline: float | None = None
@@ -412,6 +417,14 @@ class OutputPart(Wire, frozen=True, omit_defaults=False):
     data: bytes
     attempt: int
     missing: int = 0  # bytes just before `data` that the worker has dropped or lost
+
+
+class NewStream(Wire, frozen=True):
+    """A stream into an attempt on the machine `worker`. The client connects to it within 10 s, at the socket for files,
+    with `GET /v1/streams/{stream}/client`."""
+
+    stream: str
+    worker: str
 
 
 class AffectedTasks(Wire, frozen=True, omit_defaults=False):

@@ -23,7 +23,7 @@ from taskd.api.submit.files import constraints_of, directory_of, files_of, impli
 from taskd.api.submit.names import check_name, checked, limits_of
 from taskd.api.submit.notifications import check_whole
 from taskd.core.events import NewTask
-from taskd.core.tasks.constraints import is_label_key, parse
+from taskd.core.tasks.constraints import EXEC_LABEL, EXEC_OFF, FILES_LABEL, is_label_key, parse
 from taskd.core.tasks.spec import NOTIFY, PARAMS_BYTES_MAX, Backoff, HttpCall, Notification, TaskSpec, encode, units
 from taskd.errors import InvalidRequest, TaskdError, TooLarge
 from taskd.notify_address import check_form
@@ -46,6 +46,8 @@ _NO_PARAMS = b"{}"
 
 _BUILT_IN = frozenset({"command", "http", "python"})
 _NO_DEFAULTS = HandlerDefaults()
+_INTERACTIVE_DEFAULTS = HandlerDefaults(timeout_s=12 * 3600.0)  # People forget a shell or a notebook, with its GPU.
+_INTERACTIVE_CONSTRAINTS = (FILES_LABEL, f"{EXEC_LABEL}!={EXEC_OFF}")
 _UNSET = msgspec.UNSET
 _PLAIN = Submission()
 _PLAIN_GRACE = _PLAIN.grace
@@ -163,6 +165,13 @@ def _spec(task: Submission, owner: str, origin: Role, now_s: float, defaults: Ha
     constraints = task.constraints if files is None else (*task.constraints, *constraints_of(files))
     if task.input or task.software:
         constraints += implied_by(task)
+    if task.terminal or task.port:
+        _check_interactive(task)
+        constraints += _INTERACTIVE_CONSTRAINTS
+        defaults = _INTERACTIVE_DEFAULTS
+    on_lost = task.on_lost
+    if on_lost is _UNSET:
+        on_lost = "fail" if task.terminal or task.port else "retry"
     # By position, in the order of TaskSpec: with names a task would take 4.7 µs here instead of 3.6 µs.
     return TaskSpec(
         kind,
@@ -185,7 +194,7 @@ def _spec(task: Submission, owner: str, origin: Role, now_s: float, defaults: Ha
         _GRACE_S if task.grace is _PLAIN_GRACE else _seconds(task.grace, "grace"),
         defaults.retries if task.retries is _UNSET else task.retries,
         (defaults.backoff or _BACKOFF) if task.backoff is _PLAIN_BACKOFF else _backoff(task.backoff),
-        task.on_lost,
+        on_lost,
         _labels(task) if task.labels else task.labels,
         b"",
         _secrets(task) if task.secrets else task.secrets,
@@ -203,6 +212,8 @@ def _spec(task: Submission, owner: str, origin: Role, now_s: float, defaults: Ha
         _parent(task.parent) if task.parent else b"",
         _notification(task) if task.notify or task.notify_on != "end" else None,
         task.exclusive,
+        task.terminal,
+        task.port,
         origin,
     )
 
@@ -225,6 +236,15 @@ def _parent(text: str) -> bytes:
 
 
 # -- What to run -------------------------------------------------------------------------------------------------------
+
+
+def _check_interactive(task: Submission) -> None:
+    field = "terminal" if task.terminal else "port"
+    if task.type != "command" or task.array is not None:
+        raise InvalidRequest("only a single command can have this", field=field)
+    if task.on_lost == "retry" or task.retries not in (_UNSET, 0):
+        wrong = "on_lost" if task.on_lost == "retry" else "retries"
+        raise InvalidRequest(f"a command with a {field} runs only once", field=wrong)
 
 
 def _check_command(task: Submission) -> None:

@@ -16,7 +16,7 @@ from taskd.cli.exit_codes import OUTPUT_MISSING, exit_code_of, print_warnings, t
 from taskd.cli.files import check_words, is_input, warn_of_missing
 from taskd.cli.following import Printer, follow, raw_option
 from taskd.cli.grouped_help import GroupedCommand
-from taskd.cli.output import short, warn
+from taskd.cli.output import clean, short, warn
 from taskd.cli.session import Session, pass_session
 from taskd.cli.submission import conditions, encode, refusal, task_options, with_files
 from taskd.client import endpoints
@@ -24,6 +24,8 @@ from taskd.client.errors import ApiError
 from taskd.client.ids import new_id
 from taskd.client.request import Json
 from taskd.client.result_stream import wait_for_result
+
+PROMPTS = ("sh", "bash", "zsh", "fish", "dash", "csh", "tcsh", "python", "python3", "ipython", "R", "julia", "node")
 
 
 @click.command(
@@ -37,6 +39,8 @@ Examples:
   taskd run --send sim.py --fetch 'out*' -- python3 sim.py 7
   taskd run --cpus 4 --timeout 1h -- make -j4 world
   taskd run -- sort <words.txt
+  taskd run -t --gpus 1 -- bash
+  taskd run --port -- jupyter lab --port {port}
   taskd run --constraint distro=debian --shell 'apt list --upgradable | wc -l'
 
 \b
@@ -51,19 +55,53 @@ Ctrl-C cancels the task.""",
 @click.option("--shell", metavar="LINE", help="Run this line in a shell: pipes, variables, &&.")
 @raw_option
 @click.option("-n", "--no-input", "has_no_input", is_flag=True, help="Send no standard input, like ssh -n: in loops.")
+@click.option("-t", "--tty", "has_terminal", is_flag=True, help="Give the command your terminal, like ssh -t.")
+@click.option("--port", "has_port", is_flag=True, help="Forward a local port to {port} of the command.")
 @task_options
 @pass_session
 def run(
-    session: Session, *, command: tuple[str, ...], shell: str | None, is_raw: bool, has_no_input: bool, options: Json
+    session: Session,
+    *,
+    command: tuple[str, ...],
+    shell: str | None,
+    is_raw: bool,
+    has_no_input: bool,
+    has_terminal: bool,
+    has_port: bool,
+    options: Json,
 ) -> int:
     """Run a command on the cluster, print its output and end with its exit code."""
     task = what_to_do(command, shell=shell, verb="run", ways="--shell")
+    if has_terminal or has_port:
+        task |= _interactive_fields(session, options, has_terminal=has_terminal, has_port=has_port)
+    if not has_terminal and _wants_terminal(command) and not has_no_input and "input" not in options:
+        raise click.UsageError(
+            f"{command[0]} would end at once without a terminal. Add -t: taskd run -t -- {command[0]}"
+        )
     check_words(session, {**task, **options})
     if not has_no_input and "input" not in options and is_input(sys.stdin):
         options["input"] = "-"
     task = with_files(session, {**task, **conditions(session, options), "id": new_id()})
     session.retry_for()
     return Run(session, task, Printer(is_raw=is_raw)).run()
+
+
+def _interactive_fields(session: Session, options: Json, *, has_terminal: bool, has_port: bool) -> Json:
+    from taskd.cli.commands.exec import check_local
+
+    check_local(session, "-t" if has_terminal else "--port")
+    if has_terminal and not (sys.stdin.isatty() and sys.stdout.isatty()):
+        raise click.UsageError("-t needs a terminal as the input and the output. Through ssh, use ssh -t")
+    if has_terminal and "input" in options:
+        raise click.UsageError("with -t the input is your terminal: leave out --input")
+    return {"terminal": has_terminal, "port": has_port}
+
+
+def _wants_terminal(command: tuple[str, ...]) -> bool:
+    """Whether this is a program that only reads commands, typed at a terminal."""
+    return (
+        len(command) == 1 and os.path.basename(command[0]) in PROMPTS and sys.stdin is not None and sys.stdin.isatty()
+    )
 
 
 class Run:
@@ -97,7 +135,14 @@ class Run:
         self._is_submitted = True
         if self._signal:
             self._cancel()
-        follow(self._session, self._id, self._printer)
+        if self._task.get("port"):
+            self._forward_port()
+        if self._task.get("terminal"):
+            from taskd.client.interactive.task_terminal import use_task_terminal
+
+            use_task_terminal(self._session.transport, self._id, lambda text: warn(clean(text)))
+        else:
+            follow(self._session, self._id, self._printer)
         result = wait_for_result(self._session.transport, self._id)
         sys.stdout.flush()
         returned = self._session.returned
@@ -118,6 +163,17 @@ class Run:
             warn(f"task {short(self._id)} {verb}{text_of(result)}")
         lacks_files = returned is not None and returned.problem
         return self._printer.exit_code(exit_code_of(result)) or (OUTPUT_MISSING if lacks_files else 0)
+
+    def _forward_port(self) -> None:
+        from taskd.client.interactive.port import PortForwarder
+
+        def say(text: str) -> None:
+            warn(clean(text) + ("\r" if self._task["terminal"] else ""))  # A raw terminal needs both line ends.
+
+        def on_listening(port: int, worker: str) -> None:
+            say(f"http://127.0.0.1:{port}/ leads to the port of the task on {worker}")
+
+        PortForwarder(self._session.transport, self._id, on_listening, say).start()
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
         """The first signal cancels the task, and the command waits for its end.

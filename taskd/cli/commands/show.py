@@ -122,6 +122,7 @@ def _what(task: Json) -> list[tuple[str, str]]:
         ("labels", pairs_text(task["labels"])),
         ("needs", amounts_text(task["resources"])),
         ("exclusive", "takes its whole worker" if task.get("exclusive") else ""),
+        ("interactive", ", ".join(f"has a {name}" for name in ("terminal", "port") if task.get(name))),
         ("only where", ", ".join(text for text in task["constraints"] if text not in implied)),
         ("returns", _cut(", ".join(task.get("fetch", [])))),
         ("each gets", _cut(", ".join(task.get("send_each", [])))),

@@ -13,6 +13,8 @@ Operator = Literal["=", "!=", "in", "not in", "has", "lacks"]
 
 VALUES_MAX = 64  # The most values in one `key in a,b` constraint.
 FILES_LABEL = "files"  # The label of workers that can reach the files at the leader.
+EXEC_LABEL = "exec"  # A worker with the value EXEC_OFF allows no streams into its tasks.
+EXEC_OFF = "off"
 SOFTWARE_LABEL = "software."  # The prefix of the label for each software that a worker has.
 PYTHON_LABEL = "python."  # The prefix of the label for each Python version that a worker has.
 MIXED = "(mixed)"  # The value of a label that differs between the GPUs of a worker. It does not fulfil `!=`.

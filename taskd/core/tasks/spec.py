@@ -271,6 +271,8 @@ class TaskSpec(Struct, frozen=True, omit_defaults=True, gc=False):
     parent: bytes = b""  # the id of the task that submitted this task, as the client claims (see leader/parents.py)
     notify: Notification | None = None
     exclusive: bool = False  # The task takes all CPUs and GPUs of its worker. `resources` are the least that it needs.
+    terminal: bool = False  # The command starts when a client attaches, and has that client's terminal.
+    port: bool = False  # The command gets a free port of its worker's loopback, which a client forwards.
     # The role of the node that received the submission, from its certificate. A node with only the worker key may lie
     # about the owner. This field must be the last (see backlog.py).
     origin: Role = "scheduler"

@@ -15,8 +15,22 @@ from msgspec.structs import replace
 
 from taskd.core import events as ev
 from taskd.core.deadlines import Deadlines, earliest
-from taskd.core.effects import Begin, Effect, Exit, Follow, Kill, Log, Send, SendSignal, Start, Terminate, WriteJournal
+from taskd.core.effects import (
+    Begin,
+    ConnectStream,
+    Effect,
+    Exit,
+    Follow,
+    Kill,
+    Log,
+    Send,
+    SendSignal,
+    Start,
+    Terminate,
+    WriteJournal,
+)
 from taskd.core.epochs import is_absurd
+from taskd.core.tasks.constraints import EXEC_LABEL, EXEC_OFF
 from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, TaskSpec, decode_spec, encode
 from taskd.core.worker.outcomes import OutcomeBatch, finished_messages
 from taskd.core.worker.run_queue import Allocation, RunQueue
@@ -253,6 +267,11 @@ class Worker:
     def on_signal(self, sender: int, message: msg.Signal, now: float) -> None:
         if message.key in self._running and self._obeys(sender, message.term):
             self._effects.append(SendSignal(message.key, message.number, message.target))
+
+    def on_enter(self, sender: int, message: msg.Enter, now: float) -> None:
+        is_allowed = self._run_queue.offer.labels.get(EXEC_LABEL) != EXEC_OFF
+        if is_allowed and message.key in self._running and self._obeys(sender, message.term):
+            self._effects.append(ConnectStream(message.key, message.stream))
 
     def _give_back(self, key: msg.AttemptKey, now: float) -> None:
         """End an attempt that has not started. It gets a normal outcome, which is resent until it is acknowledged."""
@@ -521,5 +540,6 @@ ON_MESSAGE: dict[type[msg.Message], Callable[[Worker, int, Any, float], None]] =
     msg.Recall: Worker.on_recall,
     msg.Preempt: Worker.on_preempt,
     msg.Signal: Worker.on_signal,
+    msg.Enter: Worker.on_enter,
     msg.Acknowledged: Worker.on_acknowledged,
 }

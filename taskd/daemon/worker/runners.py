@@ -18,7 +18,7 @@ from taskd import paths, user_pool
 from taskd.config.settings import WorkerSection
 from taskd.core import events as ev
 from taskd.core.effects import Begin
-from taskd.core.tasks.constraints import FILES_LABEL, PYTHON_LABEL
+from taskd.core.tasks.constraints import EXEC_LABEL, EXEC_OFF, FILES_LABEL, PYTHON_LABEL
 from taskd.core.tasks.worker_refusals import SUBMITTERS_LABEL, guards
 from taskd.daemon.files import Files
 from taskd.daemon.logs import log
@@ -211,6 +211,8 @@ class WorkerRunners:
         self._offered_gpus = (self._devices.withheld_amount, self.gpus.labels())
         if self.files.is_reachable:
             found = replace(found, labels={**found.labels, FILES_LABEL: "yes"})
+        if not self._current_settings.allow_exec:
+            found = replace(found, labels={**found.labels, EXEC_LABEL: EXEC_OFF})
         if self._settings.task_user == SUBMITTER:
             found = replace(found, labels={**found.labels, SUBMITTERS_LABEL: "yes"})
         if self._is_open:

@@ -1,0 +1,118 @@
+"""`make bench-interactive`: the echo of a key and a forwarded download, through taskd and through ssh.
+
+The client, the leader and the worker are three hosts of a LAN of network namespaces, so this needs root. ssh goes
+directly from the client to the worker.
+"""
+
+from __future__ import annotations
+
+import os
+import pty
+import re
+import subprocess
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+
+from bench import figures
+from bench.ceilings import median
+from bench.figures import Figure
+from tests.integration.cluster import eventually
+from tests.integration.lan import Lan, lan
+from tests.integration.replicas import Replicas, replicas
+
+CLIENT = 2  # the host of the standby
+WORKER = 3
+KEYS = 500
+SSH_PORT = 18000
+ECHO = "stty raw -echo; echo ready; exec cat"
+# It sends the given number of MiB to each client.
+SERVER = """
+import socket, sys
+for connection, _ in iter(socket.create_server(("127.0.0.1", int(sys.argv[1]))).accept, None):
+    with connection:
+        for _ in range(int(sys.argv[2])):
+            connection.sendall(bytes(1 << 20))
+"""
+DOWNLOAD = """
+import socket, sys, time
+start = time.perf_counter()
+connection = socket.create_connection(("127.0.0.1", int(sys.argv[1])))
+size = sum(map(len, iter(lambda: connection.recv(1 << 20), b"")))
+print(size / 2**20 / (time.perf_counter() - start))
+"""
+
+
+@contextmanager
+def started(command: Sequence[str], **streams: int) -> Iterator[subprocess.Popen[bytes]]:
+    with subprocess.Popen(command, **streams) as process:  # type: ignore[call-overload]
+        try:
+            yield process
+        finally:
+            process.terminate()
+
+
+@contextmanager
+def ssh_server(directory: Path, network: Lan) -> Iterator[list[str]]:
+    """The words that log in from the client to the worker."""
+    key = str(directory / "ssh_key")
+    subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", key], check=True)
+    os.makedirs("/run/sshd", exist_ok=True)
+    options = ["-f", "/dev/null", "-h", key, f"-oAuthorizedKeysFile={key}.pub", "-oStrictModes=no"]
+    login = [*network.prefix(CLIENT), "ssh", "-q", "-F", "/dev/null", "-i", key, "-oStrictHostKeyChecking=no"]
+    login += ["-oUserKnownHostsFile=/dev/null", f"10.99.0.{WORKER}"]
+    with started([*network.prefix(WORKER), "/usr/sbin/sshd", "-D", *options]):
+        eventually(lambda: subprocess.call([*login, "true"]) == 0)
+        yield login
+
+
+def echo_ms(command: Sequence[str]) -> float:
+    ours, theirs = pty.openpty()
+    with started(command, stdin=theirs, stdout=theirs):
+        screen = b""
+        while not screen.endswith(b"ready\n"):
+            screen += os.read(ours, 100)
+        times_s = []
+        for _ in range(KEYS):
+            time.sleep(0.005)  # A person's keys find all processes asleep.
+            start = time.perf_counter()
+            os.write(ours, b"k")
+            os.read(ours, 1)
+            times_s.append(time.perf_counter() - start)
+    os.close(ours)
+    os.close(theirs)
+    return median(times_s) * 1e3
+
+
+def download_mib_per_s(network: Lan, port: int) -> float:
+    command = [*network.prefix(CLIENT), sys.executable, "-c", DOWNLOAD, str(port)]
+    return float(subprocess.run(command, capture_output=True, check=False).stdout or 0)
+
+
+def lost_peers(made: Replicas) -> int:
+    return sum(len(re.findall("silent for|worker lost", daemon.log.read_text())) for daemon in made.daemons)
+
+
+def beside_ssh(directory: Path, scale: float) -> Iterator[Figure]:
+    server = [sys.executable, "-c", SERVER]
+    mebibytes = str(int(2048 * scale))
+    with lan(3) as network, replicas(directory, 2, 1, network) as made, ssh_server(directory, network) as ssh:
+        run = [*network.prefix(CLIENT), sys.executable, "-m", "taskd", "run", f"--socket={made.schedulers[1].socket}"]
+        yield Figure(
+            "the echo of a key", echo_ms([*run, "-t", "--shell", ECHO]), "ms", echo_ms([*ssh, "-t", ECHO]), "ssh"
+        )
+        tunnel = [*ssh, "-N", f"-L{SSH_PORT}:127.0.0.1:{SSH_PORT}"]
+        with started([*network.prefix(WORKER), *server, str(SSH_PORT), mebibytes]), started(tunnel):
+            by_ssh = eventually(lambda: download_mib_per_s(network, SSH_PORT))
+        forwarding = [*run, "--port", "-n", "--", *server, "{port}", mebibytes]
+        with started(forwarding, stderr=subprocess.PIPE) as process:
+            assert process.stderr is not None
+            port = next(int(found[1]) for line in process.stderr if (found := re.search(rb":(\d+)/ leads", line)))
+            yield Figure(f"a download of {mebibytes} MiB", download_mib_per_s(network, port), "MiB/s", by_ssh, "ssh")
+        yield Figure("peers that were taken for dead", lost_peers(made), "")
+
+
+if __name__ == "__main__":
+    figures.main("interactive", __doc__, [beside_ssh])

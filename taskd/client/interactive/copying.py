@@ -1,0 +1,67 @@
+"""Copies between a stream and a local input and output, until the remote process or connection ends."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Mapping
+
+from taskd.client.interactive.opening import (
+    OpenStream,
+    StreamBroken,
+    StreamRefused,
+    exit_code_in,
+    read_fields,
+    wait_for,
+)
+from taskd.stream_frames import CHUNK_BYTES, FrameKind
+
+
+def copy_process(
+    stream: OpenStream,
+    input_file: int | None,
+    write: Callable[[int, bytes], None],
+    on_ready: Mapping[int, Callable[[], None]] | None = None,
+) -> int:
+    """Send the input, pass on the output, and return the exit code. Raises StreamBroken, StreamRefused.
+
+    Args:
+        stream: It is closed at the end.
+        input_file: The descriptor of the input; None if the input is empty.
+        write: Gets the kind and the content of each frame of output. While it blocks, the remote process has to wait.
+        on_ready: Further descriptors, each with what to call when it is readable.
+    """
+    end = stream.end
+    others = on_ready or {}
+    frames = stream.frames
+    if input_file is None:
+        end.send(FrameKind.EOF)
+    try:
+        while True:
+            for kind, content in frames:
+                if kind == FrameKind.EXIT:
+                    return exit_code_in(read_fields(content))
+                if kind == FrameKind.REFUSED:
+                    raise StreamRefused(content)
+                if kind in (FrameKind.DATA, FrameKind.STDERR):
+                    write(kind, content)
+            if end.is_closed:
+                raise StreamBroken("the connection to the task was lost")
+            inputs = [input_file] if input_file is not None and not end.is_full else []
+            ready = wait_for([end.fileno(), *inputs, *others], [end.fileno()] if end.wants_to_write else [])
+            end.flush()
+            if input_file in ready and input_file is not None:
+                data = _read(input_file)
+                end.send(FrameKind.DATA if data else FrameKind.EOF, data)
+                input_file = input_file if data else None
+            for descriptor in ready & others.keys():
+                others[descriptor]()
+            frames = end.receive()
+    finally:
+        end.close()
+
+
+def _read(file: int) -> bytes:
+    try:
+        return os.read(file, CHUNK_BYTES)
+    except OSError:  # A terminal that is gone reports an error.
+        return b""

@@ -1,0 +1,119 @@
+"""Opens a stream into a running command (stream_frames.py)."""
+
+from __future__ import annotations
+
+import json
+import select
+import time
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from taskd import paths
+from taskd.client import endpoints
+from taskd.client.request import Json
+from taskd.client.transport import Transport
+from taskd.errors import TaskdError
+from taskd.stream_frames import FrameKind, StreamEnd, request_head
+
+ANSWER_TIMEOUT_S = 20.0
+STREAM_FAILED = 125  # The exit code if taskd fails, and not the command.
+POLL_S_MIN = 0.01
+POLL_S_MAX = 0.5
+_NOT_STARTED = ("queued", "waiting", "scheduled", "retrying", "assigned")
+
+
+class StreamBroken(TaskdError):
+    """A stream has ended early, or could not be opened. Another try may succeed."""
+
+    code = "stream_broken"
+
+
+class StreamRefused(TaskdError):
+    """The shim has refused or ended a stream. `exit_code` is what a shell would give, such as 127."""
+
+    code = "stream_refused"
+
+    def __init__(self, content: bytes) -> None:
+        fields = read_fields(content)
+        super().__init__(str(fields.get("message")))
+        self.exit_code = exit_code_in(fields)
+
+
+class OpenStream(NamedTuple):
+    """A stream that the shim has accepted, with the frames that have come with its answer."""
+
+    end: StreamEnd
+    frames: list[tuple[int, bytes]]
+    worker: str
+    port: int
+
+
+def open_stream(transport: Transport, task_id: str, **request: Any) -> OpenStream:
+    """The arguments are the fields of `OpenRequest` in supervisor/sessions.py.
+
+    Raises ApiError, NoDaemon, ConnectionLost, StreamBroken, StreamRefused.
+    """
+    answer = json.loads(transport.request(endpoints.open_stream(task_id)))
+    try:
+        end = StreamEnd(paths.files_socket(transport.path), request_head(answer["stream"], "client"))
+    except OSError as error:
+        raise StreamBroken(f"the daemon's socket for files does not answer: {error}") from None
+    try:
+        end.send_json(FrameKind.OPEN, **request)
+        (kind, content), *rest = _first_frames(end)
+        if kind != FrameKind.OPENED:
+            raise StreamRefused(content)
+    except BaseException:
+        end.close()
+        raise
+    port = read_fields(content).get("port")
+    return OpenStream(end, rest, answer["worker"], port if isinstance(port, int) and 0 < port < 1 << 16 else 0)
+
+
+def wait_until_running(transport: Transport, task_id: str, on_wait: Callable[[Json], None]) -> bool:
+    """Wait until a task has started. Returns False if it has ended. `on_wait` gets its explanations meanwhile."""
+    pause_s = POLL_S_MIN
+    while True:
+        why = json.loads(transport.request(endpoints.explain(task_id)))
+        if why["state"] not in _NOT_STARTED and why["reason"] != "Setup":
+            return bool(why["state"] == "running")
+        if pause_s == POLL_S_MAX:
+            on_wait(why)
+        time.sleep(pause_s)
+        pause_s = min(pause_s * 1.5, POLL_S_MAX)
+
+
+def read_fields(content: bytes) -> Json:
+    """The object in a frame. The task's user can write anything there."""
+    try:
+        fields = json.loads(content)
+    except (ValueError, RecursionError):
+        return {}
+    return fields if isinstance(fields, dict) else {}
+
+
+def exit_code_in(fields: Json) -> int:
+    code = fields.get("exit_code")
+    return code if isinstance(code, int) and 0 <= code <= 255 else STREAM_FAILED
+
+
+def _first_frames(end: StreamEnd) -> list[tuple[int, bytes]]:
+    deadline = time.monotonic() + ANSWER_TIMEOUT_S
+    while not end.is_closed and (left_s := deadline - time.monotonic()) > 0:
+        wait_for([end.fileno()], [end.fileno()] if end.wants_to_write else [], left_s)
+        end.flush()
+        if frames := end.receive():
+            return frames
+    raise StreamBroken(end.refusal or "the task's machine does not answer")
+
+
+def wait_for(readers: list[int], writers: list[int], timeout_s: float | None = None) -> set[int]:
+    """Wait until a descriptor is ready. Returns the readers that have data, or have ended."""
+    events = dict.fromkeys(readers, select.POLLIN)
+    for writer in writers:
+        events[writer] = events.get(writer, 0) | select.POLLOUT
+    poll = select.poll()
+    for descriptor, wanted in events.items():
+        poll.register(descriptor, wanted)
+    ready = poll.poll(None if timeout_s is None else timeout_s * 1000)
+    return {descriptor for descriptor, found in ready if found & ~select.POLLOUT and descriptor in readers}

@@ -1,0 +1,161 @@
+"""Forwards a port of this machine's loopback to the port of a task. Each connection has its own stream."""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import struct
+import threading
+import time
+from collections.abc import Callable
+
+from taskd.client.errors import ApiError
+from taskd.client.interactive.opening import OpenStream, StreamRefused, open_stream, wait_for, wait_until_running
+from taskd.client.transport import Transport
+from taskd.errors import TaskdError
+from taskd.stream_frames import BUFFER_BYTES_MAX, CHUNK_BYTES, FrameKind
+
+LOOPBACK = "127.0.0.1"
+CONNECTIONS_MAX = 100  # Further connections wait.
+PAUSE_S_MIN = 0.2
+PAUSE_S_MAX = 5.0  # Each question is a line in the audit log.
+_RESET_AT_CLOSE = struct.pack("ii", 1, 0)
+
+
+class PortForwarder:
+    """Forwards in threads of its own, which end with the process.
+
+    Args:
+        on_listening: Gets the local port and the name of the worker, once the task listens.
+        warn: Gets the reason why connections fail, whenever that reason changes.
+    """
+
+    def __init__(
+        self, transport: Transport, task_id: str, on_listening: Callable[[int, str], None], warn: Callable[[str], None]
+    ) -> None:
+        self._transport = transport
+        self._task_id = task_id
+        self._on_listening = on_listening
+        self._warn = warn
+        self._last_warning = ""
+        self._free_places = threading.Semaphore(CONNECTIONS_MAX)
+
+    def start(self) -> None:
+        threading.Thread(target=self._listen, daemon=True).start()
+
+    def _listen(self) -> None:
+        described = self._describe()
+        if described is None:
+            return
+        try:  # With the same number on both sides, the addresses that the program prints work here too.
+            listener = socket.create_server((LOOPBACK, described.port))
+        except OSError:
+            listener = socket.create_server((LOOPBACK, 0))
+        self._on_listening(listener.getsockname()[1], described.worker)
+        while self._free_places.acquire():
+            threading.Thread(target=self._forward, args=[listener.accept()[0]], daemon=True).start()
+
+    def _describe(self) -> OpenStream | None:
+        """Wait until the task listens, and return the shim's answer with the port. None if the task has ended.
+
+        If this process listened earlier on the worker's own machine, it would take the port from the task.
+        """
+        pause_s = PAUSE_S_MIN
+        while True:
+            try:
+                if not wait_until_running(self._transport, self._task_id, lambda why: None):
+                    return None
+                described = open_stream(self._transport, self._task_id, kind="describe")
+                described.end.close()
+                if described.port:
+                    return described
+                if pause_s == PAUSE_S_MAX:
+                    self._report("the task does not listen on its port yet: write {port} where its command takes one")
+            except TaskdError as error:
+                if not (isinstance(error, ApiError) and error.status == 409):  # The task has just ended.
+                    self._report(f"the port is not forwarded yet: {error.message}")
+            time.sleep(pause_s)
+            pause_s = min(pause_s * 1.2, PAUSE_S_MAX)
+
+    def _forward(self, connection: socket.socket) -> None:
+        try:
+            with connection:
+                stream = open_stream(self._transport, self._task_id, kind="port")
+                self._last_warning = ""
+                ForwardedConnection(stream, connection).run()
+        except StreamRefused as error:
+            self._report(f"the task's port does not answer ({error.message}): it must listen on 127.0.0.1:{{port}}")
+        except TaskdError as error:
+            self._report(f"a connection cannot be forwarded: {error.message}")
+        finally:
+            self._free_places.release()
+
+    def _report(self, text: str) -> None:
+        if text != self._last_warning:
+            self._last_warning = text
+            self._warn(text)
+
+
+class ForwardedConnection:
+    """Copies between a local connection and a stream. Each direction continues while the other one is blocked."""
+
+    def __init__(self, stream: OpenStream, connection: socket.socket) -> None:
+        self._end = stream.end
+        self._connection = connection
+        self._unwritten = bytearray()
+        self._is_sending = True  # until the local program has ended its data
+        self._is_receiving = True  # until the task has ended its data
+        self._is_shut_down = False
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        connection.setblocking(False)
+        self._take(stream.frames)
+
+    def run(self) -> None:
+        """Copy until both directions have ended. If the stream breaks, the connection is reset, so that the local
+        program does not take a part of an answer for the whole."""
+        end = self._end
+        with contextlib.suppress(OSError), contextlib.closing(end):  # The local program may reset its connection.
+            while True:
+                self._write()
+                if end.is_closed and self._is_receiving:
+                    self._connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_AT_CLOSE)
+                    return
+                if self._is_shut_down and (end.is_closed or not (self._is_sending or end.wants_to_write)):
+                    return
+                ready = self._wait()
+                end.flush()
+                if self._connection.fileno() in ready:
+                    data = self._connection.recv(CHUNK_BYTES)
+                    end.send(FrameKind.DATA if data else FrameKind.EOF, data)
+                    self._is_sending = bool(data)
+                if end.fileno() in ready:
+                    self._take(end.receive())
+
+    def _take(self, frames: list[tuple[int, bytes]]) -> None:
+        for kind, content in frames:
+            if kind == FrameKind.DATA and self._is_receiving:
+                self._unwritten += content
+            elif kind == FrameKind.EOF:
+                self._is_receiving = False
+
+    def _write(self) -> None:
+        if self._unwritten:
+            with contextlib.suppress(BlockingIOError):
+                del self._unwritten[: self._connection.send(self._unwritten)]
+        if not (self._unwritten or self._is_receiving or self._is_shut_down):
+            self._connection.shutdown(socket.SHUT_WR)
+            self._is_shut_down = True
+
+    def _wait(self) -> set[int]:
+        end = self._end
+        local = self._connection.fileno()
+        readers = []
+        writers = [local] if self._unwritten else []
+        if not end.is_closed:
+            if self._is_sending and not end.is_full:
+                readers.append(local)
+            if len(self._unwritten) < BUFFER_BYTES_MAX:
+                readers.append(end.fileno())
+            if end.wants_to_write:
+                writers.append(end.fileno())
+        return wait_for(readers, writers)

@@ -1,0 +1,117 @@
+"""Connects the user's terminal to a terminal inside an attempt, and attaches again after a broken connection."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import select
+import signal
+import termios
+import time
+import tty
+from collections.abc import Callable, Iterator, Sequence
+
+from taskd.client.errors import ApiError, ConnectionLost
+from taskd.client.interactive.copying import copy_process
+from taskd.client.interactive.opening import OpenStream, StreamBroken, open_stream
+from taskd.client.transport import Transport
+from taskd.errors import NoDaemon
+from taskd.stream_frames import FrameKind
+
+ATTACH_AGAIN_S = 300.0  # as long as the shim keeps a terminal without a client
+FIRST_ATTACH_S = 15.0
+PAUSE_S = 0.2
+# Undoes what a full-screen program leaves when it is cut off: the mouse, bracketed paste, the keypad, a hidden cursor,
+# colours, and the alternate screen.
+_RESET_SCREEN = b"\x1b[?1000l\x1b[?1002l\x1b[?1003l\x1b[?1006l\x1b[?2004l\x1b[?1l\x1b>\x1b[?25h\x1b[0m\x1b[?1047l\r\n"
+
+
+def has_terminal() -> bool:
+    return os.isatty(0) and os.isatty(1)
+
+
+def use_terminal(
+    transport: Transport, task_id: str, name: str, argv: Sequence[str], warn: Callable[[str], None]
+) -> int:
+    """Use the terminal `name` of a task until its program ends, and return the exit code. A new terminal runs `argv`.
+
+    Raises ApiError, also if the task has ended meanwhile; NoDaemon, ConnectionLost, StreamBroken, StreamRefused.
+    """
+    kind = "terminal"
+    has_ended_in_order = False
+    try:
+        while True:
+            stream = _open(transport, task_id, kind=kind, name=name, argv=argv)
+            if kind == "attach":
+                warn("connected again")
+            kind = "attach"
+            with contextlib.suppress(StreamBroken), _raw_mode(), _size_changes() as changes:
+                exit_code = copy_process(stream, 0, _write, {changes: lambda: _send_size(stream, changes)})  # noqa: B023
+                has_ended_in_order = exit_code <= 128
+                return exit_code
+            warn("the connection was lost, and the terminal waits; connecting again. Ctrl-C gives up")
+    finally:
+        if kind == "attach" and not has_ended_in_order:
+            with contextlib.suppress(OSError):
+                _write(FrameKind.DATA, _RESET_SCREEN)
+
+
+def _open(transport: Transport, task_id: str, **request: object) -> OpenStream:
+    deadline = time.monotonic() + (ATTACH_AGAIN_S if request["kind"] == "attach" else FIRST_ATTACH_S)
+    while True:
+        try:
+            return open_stream(transport, task_id, term=os.environ.get("TERM", "xterm"), **_size(), **request)
+        except (ApiError, ConnectionLost, NoDaemon, StreamBroken) as error:
+            is_final = isinstance(error, ApiError) and error.status not in (429, 503)
+            if is_final or time.monotonic() > deadline:
+                raise
+        time.sleep(PAUSE_S)
+
+
+@contextlib.contextmanager
+def _raw_mode() -> Iterator[None]:
+    """Keys such as Ctrl-C go to the remote terminal."""
+    before = termios.tcgetattr(0)
+    try:
+        tty.setraw(0, termios.TCSADRAIN)
+        yield
+    finally:
+        with contextlib.suppress(termios.error):  # The terminal is gone.
+            termios.tcsetattr(0, termios.TCSADRAIN, before)
+
+
+@contextlib.contextmanager
+def _size_changes() -> Iterator[int]:
+    """A descriptor that becomes readable when the window gets another size."""
+    read_end, write_end = os.pipe()
+    os.set_blocking(write_end, False)
+
+    def note(*_: object) -> None:
+        with contextlib.suppress(BlockingIOError):
+            os.write(write_end, b".")
+
+    before = signal.signal(signal.SIGWINCH, note)
+    try:
+        yield read_end
+    finally:
+        signal.signal(signal.SIGWINCH, before)
+        os.close(read_end)
+        os.close(write_end)
+
+
+def _send_size(stream: OpenStream, changes: int) -> None:
+    os.read(changes, 4096)
+    stream.end.send_json(FrameKind.RESIZE, **_size())
+
+
+def _size() -> dict[str, int]:
+    size = os.get_terminal_size(1)
+    return {"rows": size.lines or 24, "columns": size.columns or 80}
+
+
+def _write(kind: int, data: bytes) -> None:
+    while data:
+        try:
+            data = data[os.write(1, data) :]
+        except BlockingIOError:  # Another program has left the terminal in this mode.
+            select.select([], [1], [])

@@ -1,0 +1,47 @@
+"""Who may enter a task, and which tasks can have a terminal or a port."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from taskd.api.service import Caller
+from tests.api.fakes import ALICE, BOB, ROOT, FakeService
+
+
+@pytest.mark.parametrize(
+    ("caller", "text"),
+    [
+        (BOB, "only its owner"),
+        (ROOT, "only its owner"),
+        (replace(ALICE, may_change=False, is_remote=True), "may only read"),
+        (replace(ALICE, is_remote=True), "over HTTPS"),
+        (replace(ALICE, origin="worker"), "on a machine with a scheduler"),
+    ],
+)
+async def test_only_the_owner_enters_a_task(service: FakeService, caller: Caller, text: str) -> None:
+    task_id = await service.add({"argv": ["sleep", "9"]})
+    status, answer = await service.ask("POST", f"/v1/tasks/{task_id}/streams", None, caller)
+    assert (status, text in answer["error"]["message"]) == (403, True)
+
+
+async def test_a_task_from_a_worker_may_be_entered_from_a_worker(service: FakeService) -> None:
+    from_worker = replace(ALICE, origin="worker")
+    task_id = await service.add({"argv": ["sleep", "9"]}, from_worker)
+    status, answer = await service.ask("POST", f"/v1/tasks/{task_id}/streams", None, from_worker)
+    assert (status, answer["error"]["message"]) == (409, "the task is not running: its state is queued")
+
+
+@pytest.mark.parametrize(
+    "task",
+    [
+        {"type": "resize", "port": True},
+        {"argv": ["sh"], "terminal": True, "array": {"numbers": "1-2"}},
+        {"argv": ["sh"], "terminal": True, "retries": 1},
+        {"argv": ["sh"], "port": True, "on_lost": "retry"},
+    ],
+)
+async def test_only_a_command_that_runs_once_is_interactive(service: FakeService, task: dict[str, Any]) -> None:
+    assert (await service.ask("POST", "/v1/tasks", task))[0] == 400

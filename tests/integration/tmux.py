@@ -1,0 +1,59 @@
+"""A real terminal for tests: a tmux server of its own with one shell."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+
+from tests.integration.cluster import eventually
+
+PROMPT = "local>"
+
+
+class Tmux:
+    def __init__(self, socket: Path) -> None:
+        self._socket = socket
+
+    def run(self, *words: str, env: Mapping[str, str] | None = None) -> str:
+        return subprocess.check_output(["tmux", "-f", "/dev/null", "-S", self._socket, *words], env=env, text=True)
+
+    @property
+    def screen(self) -> str:
+        return self.run("capture-pane", "-p", "-J")
+
+    def press(self, *keys: str) -> None:
+        self.run("send-keys", *keys)
+
+    def type(self, line: str, expected: str = "") -> None:
+        """Type a line, and wait until the screen matches the pattern `expected`."""
+        self.press("-l", line)
+        self.press("Enter")
+        self.expect(expected)
+
+    def expect(self, pattern: str) -> None:
+        try:
+            eventually(lambda: re.search(pattern, self.screen, re.MULTILINE))
+        except AssertionError:
+            raise AssertionError(f"the screen lacks {pattern!r}:\n{self.screen}") from None
+
+
+@contextmanager
+def tmux(directory: Path, variables: Mapping[str, str]) -> Iterator[Tmux]:
+    """A window of 100 columns and 40 rows, whose shell finds taskd."""
+    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    env = {**os.environ, "PATH": path, "LANG": "C.UTF-8", **variables}
+    with tempfile.TemporaryDirectory(dir="/tmp") as short:
+        terminal = Tmux(Path(short, "socket"))
+        shell = ("env", f"PS1={PROMPT} ", f"PATH={env['PATH']}", "bash", "--norc")
+        terminal.run("new-session", "-d", "-x", "100", "-y", "40", "-c", str(directory), *shell, env=env)
+        try:
+            terminal.expect(PROMPT)
+            yield terminal
+        finally:
+            terminal.run("kill-server")
