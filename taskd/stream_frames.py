@@ -43,16 +43,23 @@ def request_head(stream: str, side: Side, key: str = "") -> bytes:
     return f"GET {STREAMS_PATH}{stream}/{side} HTTP/1.1\r\nHost: taskd\r\nAuthorization: Bearer {key}\r\n\r\n".encode()
 
 
+def reset_at_close(connection: socket.socket, *, is_wanted: bool) -> None:
+    """A forwarded connection ends with a reset unless its data is complete, so that no program takes a part for all."""
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", is_wanted, 0))
+
+
 class StreamEnd:
     """A connection to the file process that never blocks. The constructor raises OSError.
 
     Attributes:
         is_closed: True once the connection has ended, or has failed.
+        has_write_failed: True if the other end is gone. Its last frames may still be there to read.
         refusal: Why a file process has refused the stream, if one has.
     """
 
     def __init__(self, socket_path: str, request: bytes) -> None:
         self.is_closed = False
+        self.has_write_failed = False
         self.refusal = ""
         self._socket = socket.socket(socket.AF_UNIX)
         self._is_joined = False
@@ -94,7 +101,8 @@ class StreamEnd:
             except BlockingIOError:
                 pass
             except OSError:
-                self._unsent.clear()  # The last frames of the other end may still be there to read.
+                self._unsent.clear()
+                self.has_write_failed = True
 
     def receive(self) -> list[tuple[int, bytes]]:
         """The frames that have arrived, each with its kind. An unknown kind comes from a newer version."""

@@ -136,7 +136,9 @@ class Printer:
     has_written = False
     is_incomplete = False
 
-    def __init__(self, *, is_raw: bool = False) -> None:
+    def __init__(self, *, is_raw: bool = False, is_kept: bool = True) -> None:
+        """`is_kept`: whether the output is that of the task itself, which its worker keeps."""
+        self._advice = ". The task goes on, and `taskd logs` has its output" if is_kept else ""
         self._in_line: set[str] = set()  # streams in the middle of a line
         self._files = {"stdout": sys.stdout, "stderr": sys.stderr}
         self._filters = {name: TerminalFilter() for name, file in self._files.items() if file.isatty() and not is_raw}
@@ -181,4 +183,4 @@ class Printer:
         except OSError as error:
             self.is_incomplete = True
             discard(file)
-            warn(f"{stream} cannot be written: {error.strerror}. The task goes on, and `taskd logs` has its output")
+            warn(f"{stream} cannot be written: {error.strerror}{self._advice}")

@@ -56,6 +56,7 @@ IDLE_S = 75.0  # Time for the headers of a request to arrive.
 # How long to keep reading a refused body. Simple clients read the answer only after they have sent everything.
 LINGER_S = 600.0
 CONNECTIONS_MAX = 250  # Connections from one machine or one local user. Another file process opens at most CALLS_MAX.
+MACHINE_STREAMS_MAX = 2000  # Streams from one other machine, for all its users and tasks.
 UPLOADS_MAX = 8  # Concurrent uploads of one user to the leader. Slow uploads must not use up all connections.
 FROM_WORKERS = "tasks that were submitted on workers"  # All such tasks together count as one machine with a worker key.
 COUNT_COPIES_S = 5.0  # A submission waits this long for copies of its files.
@@ -90,6 +91,7 @@ class FilesConnection(HttpConnection):
         self.has_worker_key = False  # the peer has only the worker key
         self.caller: Caller | None = None  # a user of this machine who may use the API
         self._file_process = process
+        self._counted_as: str | None = None
         self._tls: ssl.SSLObject | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -102,7 +104,7 @@ class FilesConnection(HttpConnection):
             pass  # The peer may not use the API, but may still show the key of a task.
         except (Refused, OSError):
             transport.abort()
-        self._file_process.connections[self.source] += 1
+        self.count_as(self.source)
         if self._file_process.connections[self.source] > CONNECTIONS_MAX:
             transport.abort()
 
@@ -131,7 +133,15 @@ class FilesConnection(HttpConnection):
     def connection_lost(self, exc: BaseException | None) -> None:
         """Stop counting this connection."""
         super().connection_lost(exc)
-        self._file_process.connections -= Counter((self.source,))
+        self.count_as(None)
+
+    def count_as(self, source: str | None) -> None:
+        """Count this connection for this source only, or for none."""
+        if self._counted_as is not None:
+            self._file_process.connections -= Counter((self._counted_as,))
+        if source is not None:
+            self._file_process.connections[source] += 1
+        self._counted_as = source
 
 
 class FileProcess:
@@ -190,12 +200,8 @@ class FileProcess:
                 raise Forbidden("this user may not use this socket")
             if request.method != "PUT" and not request.path.startswith(STREAMS_PATH):
                 raise Forbidden("a task may only store its results")
-        if request.path.startswith(STREAMS_PATH) and request.transport is not None:
-            path = request.path.removeprefix(STREAMS_PATH)
-            await self._streams.serve(
-                path, request.transport, is_local=not client.node_id, is_allowed=client.has_valid_key
-            )
-            return web.Response()  # The connection is closed, so this is not sent.
+        if request.path.startswith(STREAMS_PATH):
+            return await self._serve_stream(request, client)
         if client.is_scheduler and not name and request.method == "GET":
             # The leader asks for our list often while we lack an archive, so compare now.
             if client.node_id == self._others.cluster.leader:
@@ -222,6 +228,18 @@ class FileProcess:
             case "POST" if is_local_admin:
                 return await self._count_copies(name)
         raise NotFound
+
+    async def _serve_stream(self, request: web.BaseRequest, client: FilesConnection) -> web.Response:
+        """Streams last for hours, so they are counted apart from the connections that files need."""
+        is_local = not client.node_id
+        source = f"streams of {client.source}"
+        if self.connections[source] >= (CONNECTIONS_MAX if is_local else MACHINE_STREAMS_MAX):
+            raise Unavailable("too many terminals and forwarded connections are open")
+        if request.transport is not None:
+            client.count_as(source)
+            path = request.path.removeprefix(STREAMS_PATH)
+            await self._streams.serve(path, request.transport, is_local=is_local, is_allowed=client.has_valid_key)
+        return web.Response()  # The connection is closed, so this is not sent.
 
     async def _get(
         self, request: web.BaseRequest, client: FilesConnection, name: str, used_s: float | None

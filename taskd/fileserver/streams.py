@@ -58,8 +58,10 @@ class SplicedEnd(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.closed.set()
-        if self.other is not None:
+        if self.other is not None and exc is None:
             self.other.transport.close()  # It first sends what it still has.
+        elif self.other is not None:
+            self.other.transport.abort()
         self._earlier.connection_lost(exc)
 
 

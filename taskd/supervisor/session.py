@@ -12,9 +12,10 @@ import struct
 import termios
 import time
 
-from taskd.stream_frames import BUFFER_BYTES_MAX, CHUNK_BYTES, FrameKind, StreamEnd
+from taskd.stream_frames import BUFFER_BYTES_MAX, CHUNK_BYTES, FrameKind, StreamEnd, reset_at_close
 from taskd.supervisor import process_tree
 
+PROBE_S = 0.5
 DETACHED_S_MAX = 300.0  # A terminal without a client is hung up after this time.
 
 
@@ -41,6 +42,7 @@ class AttemptSession:
         self.is_terminal = os.isatty(input_file)
         self._stream: StreamEnd | None = None
         self._detached_at = time.monotonic()
+        self._probed_at = time.monotonic()
         self._connection = connection
         self._input = input_file
         self._outputs = outputs
@@ -83,7 +85,9 @@ class AttemptSession:
         stream = self._stream
         if stream is not None and len(self._unwritten) < BUFFER_BYTES_MAX:
             for kind, data in stream.receive():
-                self.on_frame(kind, data)
+                self._on_frame(kind, data)
+        elif stream is not None:
+            self._probe(stream)
         self._write_input()
         if stream is not None and not stream.is_closed:
             stream.flush()
@@ -98,13 +102,22 @@ class AttemptSession:
         if self._stream is None and not (may_attach_again or has_last_request):
             self.close()
 
-    def on_frame(self, kind: int, data: bytes) -> None:
+    def _probe(self, stream: StreamEnd) -> None:
+        """While we do not read, only a write that fails shows that the client is gone."""
+        if time.monotonic() > self._probed_at + PROBE_S and not (stream.is_full or self._has_sent_all):
+            self._probed_at = time.monotonic()
+            stream.send(FrameKind.DATA)
+        if stream.has_write_failed:
+            stream.close()
+            self._unwritten.clear()
+
+    def _on_frame(self, kind: int, data: bytes) -> None:
         if kind == FrameKind.DATA and self._input in self._open_files:
             self._unwritten += data
         elif kind == FrameKind.EOF:
             self._has_input_ended = True
         elif kind == FrameKind.RESIZE and self.is_terminal:
-            with contextlib.suppress(ValueError, LookupError, TypeError):
+            with contextlib.suppress(ValueError, LookupError, TypeError, RecursionError):
                 size = json.loads(data)
                 self.resize(size["rows"], size["columns"])
 
@@ -113,12 +126,16 @@ class AttemptSession:
         if self.pid and self.status is None:
             pids = [pid for pid in process_tree.descendants() if self._has_started(pid)]
             process_tree.signal_groups(pids, signal.SIGKILL)
-            if self._stream is not None:
-                self._stream.send_json(FrameKind.REFUSED, message=message, exit_code=128 + signal.SIGKILL)
-            self._outputs = {}
-            self._has_sent_all = True
+            self.refuse(message)
         if self._stream is None:
             self.close()
+
+    def refuse(self, message: str) -> None:
+        """Send a last frame, so that the client does not take the end for a broken connection."""
+        if self._stream is not None and not self._has_sent_all:
+            self._stream.send_json(FrameKind.REFUSED, message=message, exit_code=128 + signal.SIGKILL)
+        self._outputs = {}
+        self._has_sent_all = True
 
     def close(self) -> None:
         """Release all descriptors. A process that is still running gets SIGHUP, as after a logout."""
@@ -155,6 +172,7 @@ class AttemptSession:
     def _end_input(self) -> None:
         if self._connection is not None:
             with contextlib.suppress(OSError):
+                reset_at_close(self._connection, is_wanted=False)
                 self._connection.shutdown(socket.SHUT_WR)
         elif self._input in self._open_files:
             self._open_files.remove(self._input)
@@ -171,8 +189,11 @@ class AttemptSession:
                     if has_ended:  # A process in the background may keep the output open for ever.
                         del self._outputs[file]
                     break
-                except OSError:  # A terminal reports its end as an error.
-                    data = b""
+                except OSError:
+                    if self._connection is not None:  # The client gets no EOF, and so resets its connection too.
+                        self.close()
+                        return
+                    data = b""  # A terminal reports its end as an error.
                 if not data:
                     del self._outputs[file]
                     break

@@ -15,14 +15,14 @@ from msgspec import Struct
 
 from taskd import programs
 from taskd.ipc.frames import close_all
-from taskd.stream_frames import TASK_TERMINAL, FrameKind, StreamEnd, request_head
+from taskd.stream_frames import TASK_TERMINAL, FrameKind, StreamEnd, request_head, reset_at_close
 from taskd.supervisor.command import SETUP_FAILED_STATUS, NotStarted
 from taskd.supervisor.messages import EnterProcess
 from taskd.supervisor.session import AttemptSession
 
 SESSIONS_MAX = 200  # Each has up to four descriptors, and a shim has 1024.
 OPEN_TIMEOUT_S = 30.0
-PORT_TIMEOUT_S = 1.0
+PORT_TIMEOUT_S = 0.1  # On loopback, a connection takes longer only if the program accepts none.
 LOOPBACK = "127.0.0.1"
 _LISTEN = b"0A"  # the state of a listening socket in /proc/net/tcp
 IUTF8 = 0o40000  # The terminal erases whole characters of UTF-8. The module termios lacks this flag.
@@ -137,6 +137,7 @@ class Sessions:
         for stream in self._opening:
             stream.close()
         for session in self._sessions:
+            session.refuse("the task has ended")
             session.close()
         self.on_task_started(0)
 
@@ -153,7 +154,7 @@ class Sessions:
             session = self._open(_decode_request(content))
         except NotStarted as problem:
             stream.send_json(FrameKind.REFUSED, message=problem.error.message, exit_code=problem.status)
-        except (OSError, ValueError) as error:
+        except (OSError, ValueError, RecursionError) as error:
             message = error.strerror if isinstance(error, OSError) and error.strerror else str(error)
             stream.send_json(FrameKind.REFUSED, message=message, exit_code=SETUP_FAILED_STATUS)
         else:
@@ -205,11 +206,12 @@ class Sessions:
         return session
 
     def _open_port(self, request: OpenRequest) -> AttemptSession:
-        if not self.port:
-            raise ValueError("the task has no port")
+        if not (self.port and _is_listening(self.port)):
+            raise ValueError("no program of the task's user listens")
         connection = socket.socket()
         try:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            reset_at_close(connection, is_wanted=True)
             connection.settimeout(PORT_TIMEOUT_S)
             connection.connect((LOOPBACK, self.port))
         except OSError:
@@ -234,9 +236,11 @@ class Sessions:
 
 
 def _is_listening(port: int) -> bool:
-    """This does not connect, because some programs accept only one connection."""
+    """Whether this user or root listens. Another user may have taken the port, and must not get the client's data."""
+    users = (b"0", b"%d" % os.geteuid())
     for table in ("/proc/net/tcp", "/proc/net/tcp6"):
         with contextlib.suppress(OSError), open(table, "rb") as lines:
-            if any(words[1].endswith(b":%04X" % port) and words[3] == _LISTEN for words in map(bytes.split, lines)):
-                return True
+            for _, address, _, state, _, _, _, user, *_ in map(bytes.split, lines):
+                if state == _LISTEN and address.endswith(b":%04X" % port):
+                    return user in users
     return False

@@ -18,6 +18,7 @@ from tests.api.fakes import ALICE, BOB, ROOT, FakeService
         (ROOT, "only its owner"),
         (replace(ALICE, may_change=False, is_remote=True), "may only read"),
         (replace(ALICE, is_remote=True), "over HTTPS"),
+        (replace(ALICE, token="relayed"), "over HTTPS"),
         (replace(ALICE, origin="worker"), "on a machine with a scheduler"),
     ],
 )

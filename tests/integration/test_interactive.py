@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import select
 import shutil
 import signal
 import socket
@@ -12,14 +13,18 @@ import subprocess
 import sys
 import urllib.request
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
 
 from taskd import Client
 from taskd.client import Handle
+from taskd.client.interactive.copying import copy_process
+from taskd.client.interactive.opening import StreamRefused, open_stream
+from taskd.client.transport import Transport
 from taskd.net.keyring import load_keys
+from taskd.stream_frames import FrameKind
 from tests.integration.cluster import Daemon, eventually
 from tests.integration.replicas import Replicas, leader_at, replicas
 from tests.integration.tmux import PROMPT, Tmux, tmux
@@ -118,8 +123,32 @@ def test_a_reader_that_stalls_stops_the_writer_and_no_process_grows(lab: Replica
     eventually(lambda: not counters.exists())
 
 
+def test_a_process_that_reads_no_input_ends_with_its_client(lab: Replicas, running: Handle) -> None:
+    words = taskd(lab, "exec", running.id, "--", "sh", "-c", "echo $$; exec sleep 600")
+    with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as process:
+        remote = Path(f"/proc/{int(process.stdout.readline())}")
+        os.set_blocking(process.stdin.fileno(), False)
+        while select.select([], [process.stdin], [], 0.5)[1]:
+            process.stdin.write(bytes(1 << 16))
+        process.kill()
+    eventually(lambda: not remote.exists())
+
+
+def test_frames_that_cannot_be_read_do_not_end_the_task(lab: Replicas, running: Handle) -> None:
+    with closing(Transport(str(lab.head.socket))) as transport:
+        stream = open_stream(transport, running.id, kind="terminal", name="a", argv=["sh", "-c", "read a; exit 9"])
+        stream.end.send(FrameKind.RESIZE, b"[" * 200_000)
+        stream.end.send(FrameKind.DATA, b"\n")
+        assert copy_process(stream, None, lambda kind, data: None) == 9
+        with pytest.raises(StreamRefused):
+            open_stream(transport, running.id, kind="nothing")
+
+
 def test_a_shell_has_a_size_job_control_and_an_exit_code(terminal: Tmux) -> None:
     terminal.type("taskd run -- bash", "Add -t: taskd run -t -- bash")
+    terminal.type("taskd run -t -- nothing", "nothing.*PATH|not found")
+    assert "connection was lost" not in terminal.screen
+    expect_end(terminal, 127)
     terminal.type(f"taskd run -t -- {SHELL}", "remote>")
     terminal.type(SIZE, "size=40x100")
     terminal.run("resize-window", "-x", "90", "-y", "30")
@@ -216,6 +245,29 @@ def test_a_port_is_forwarded_and_a_broken_stream_resets_its_connection(lab: Repl
             with pytest.raises(ConnectionResetError), connection.makefile("rb") as answer:
                 answer.read()
         eventually(lambda: fetch(address))
+
+
+RESETTING_SERVER = """
+import socket, struct, sys
+listener = socket.create_server(("127.0.0.1", int(sys.argv[1])))
+first, _ = listener.accept()
+first.recv(1)
+first.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+first.close()
+second, _ = listener.accept()
+second.sendall(bytes(3_000_000))
+"""
+
+
+def test_a_reset_stays_a_reset_and_the_last_data_of_a_task_arrives(lab: Replicas, tmp_path: Path) -> None:
+    with forwarded(lab, tmp_path, sys.executable, "-c", RESETTING_SERVER, "{port}") as address:
+        place = ("127.0.0.1", int(address.split(":")[2][:-1]))
+        with socket.create_connection(place) as connection:
+            connection.sendall(b".")
+            with pytest.raises(ConnectionResetError):
+                connection.recv(1)
+        with socket.create_connection(place) as connection, connection.makefile("rb") as answer:
+            assert len(answer.read()) == 3_000_000
 
 
 def test_srun_gives_a_job_a_terminal(lab: Replicas, tmp_path: Path) -> None:

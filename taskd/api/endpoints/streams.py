@@ -38,7 +38,7 @@ async def open_stream(request: ApiRequest, service: Service) -> ApiResponse:
 def _check_spec(spec: TaskSpec, request: ApiRequest) -> None:
     if request.origin == "worker" and spec.origin != "worker":
         raise Forbidden("the task was submitted on a machine with a scheduler: enter it from such a machine")
-    if request.caller.is_remote:
+    if request.caller.is_remote or request.caller.token:  # A standby relays only the id of a token.
         raise Forbidden("a task cannot be entered over HTTPS: log in to a machine of the cluster, for example with ssh")
     if spec.type != "command":
         raise Conflict("only a command can be entered, because other tasks share their processes")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import secrets
 import signal
 import sys
@@ -40,9 +41,11 @@ def exec_in_task(session: Session, task_id: str, command: tuple[str, ...]) -> in
     whole_id, *others = session.whole_ids([task_id])
     if others:
         raise click.UsageError(f"{task_id} are several tasks: name one")
+    if any(os.fsencode(word).decode(errors="replace") != word for word in command):
+        raise click.UsageError("an argument is not UTF-8: let a shell in the task make it, with sh -c")
     for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):  # An exception lets the terminal be restored.
         signal.signal(number, lambda number, frame: sys.exit(128 + number))
-    printer = Printer()
+    printer = Printer(is_kept=False)
     try:
         if has_terminal():
             return use_terminal(session.transport, whole_id, secrets.token_hex(8), command, warn)

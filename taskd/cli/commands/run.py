@@ -8,6 +8,7 @@ import signal
 import sys
 from collections import Counter
 from types import FrameType
+from typing import TYPE_CHECKING
 
 import click
 
@@ -24,6 +25,9 @@ from taskd.client.errors import ApiError
 from taskd.client.ids import new_id
 from taskd.client.request import Json
 from taskd.client.result_stream import wait_for_result
+
+if TYPE_CHECKING:
+    from taskd.client.interactive.port import PortForwarder
 
 PROMPTS = ("sh", "bash", "zsh", "fish", "dash", "csh", "tcsh", "python", "python3", "ipython", "R", "julia", "node")
 
@@ -135,8 +139,7 @@ class Run:
         self._is_submitted = True
         if self._signal:
             self._cancel()
-        if self._task.get("port"):
-            self._forward_port()
+        forwarder = self._forward_port() if self._task.get("port") else None
         if self._task.get("terminal"):
             from taskd.client.interactive.task_terminal import use_task_terminal
 
@@ -145,6 +148,8 @@ class Run:
             follow(self._session, self._id, self._printer)
         result = wait_for_result(self._session.transport, self._id)
         sys.stdout.flush()
+        if forwarder is not None and not self._signal:
+            forwarder.finish()
         returned = self._session.returned
         if returned and returned.patterns and (result.get("files") or result["state"] == "succeeded"):
             returned = returned.files.collect(self._id, ".", returned.patterns)
@@ -164,7 +169,7 @@ class Run:
         lacks_files = returned is not None and returned.problem
         return self._printer.exit_code(exit_code_of(result)) or (OUTPUT_MISSING if lacks_files else 0)
 
-    def _forward_port(self) -> None:
+    def _forward_port(self) -> PortForwarder:
         from taskd.client.interactive.port import PortForwarder
 
         def say(text: str) -> None:
@@ -173,7 +178,9 @@ class Run:
         def on_listening(port: int, worker: str) -> None:
             say(f"http://127.0.0.1:{port}/ leads to the port of the task on {worker}")
 
-        PortForwarder(self._session.transport, self._id, on_listening, say).start()
+        forwarder = PortForwarder(self._session.transport, self._id, on_listening, say)
+        forwarder.start()
+        return forwarder
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
         """The first signal cancels the task, and the command waits for its end.

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 import os
+import stat
 from collections.abc import Callable, Mapping
 
 from taskd.client.interactive.opening import (
@@ -49,8 +51,7 @@ def copy_process(
             inputs = [input_file] if input_file is not None and not end.is_full else []
             ready = wait_for([end.fileno(), *inputs, *others], [end.fileno()] if end.wants_to_write else [])
             end.flush()
-            if input_file in ready and input_file is not None:
-                data = _read(input_file)
+            if input_file is not None and input_file in ready and (data := _read(input_file)) is not None:
                 end.send(FrameKind.DATA if data else FrameKind.EOF, data)
                 input_file = input_file if data else None
             for descriptor in ready & others.keys():
@@ -60,8 +61,13 @@ def copy_process(
         end.close()
 
 
-def _read(file: int) -> bytes:
+def _read(file: int) -> bytes | None:
+    """None if there is nothing to read now. Raises StreamBroken."""
     try:
         return os.read(file, CHUNK_BYTES)
-    except OSError:  # A terminal that is gone reports an error.
-        return b""
+    except BlockingIOError:
+        return None
+    except OSError as error:
+        if error.errno == errno.EIO and stat.S_ISCHR(os.fstat(file).st_mode):
+            return b""  # The terminal is gone.
+        raise StreamBroken(f"the input cannot be read: {error.strerror}") from None

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import socket
-import struct
 import threading
 import time
 from collections.abc import Callable
@@ -13,13 +12,13 @@ from taskd.client.errors import ApiError
 from taskd.client.interactive.opening import OpenStream, StreamRefused, open_stream, wait_for, wait_until_running
 from taskd.client.transport import Transport
 from taskd.errors import TaskdError
-from taskd.stream_frames import BUFFER_BYTES_MAX, CHUNK_BYTES, FrameKind
+from taskd.stream_frames import BUFFER_BYTES_MAX, CHUNK_BYTES, FrameKind, reset_at_close
 
 LOOPBACK = "127.0.0.1"
 CONNECTIONS_MAX = 100  # Further connections wait.
 PAUSE_S_MIN = 0.2
 PAUSE_S_MAX = 5.0  # Each question is a line in the audit log.
-_RESET_AT_CLOSE = struct.pack("ii", 1, 0)
+FINISH_S = 30.0
 
 
 class PortForwarder:
@@ -38,10 +37,17 @@ class PortForwarder:
         self._on_listening = on_listening
         self._warn = warn
         self._last_warning = ""
+        self._forwarding: set[socket.socket] = set()
         self._free_places = threading.Semaphore(CONNECTIONS_MAX)
 
     def start(self) -> None:
         threading.Thread(target=self._listen, daemon=True).start()
+
+    def finish(self) -> None:
+        """Give local programs some time to read the last data of a task that has ended."""
+        deadline = time.monotonic() + FINISH_S
+        while self._forwarding and time.monotonic() < deadline:
+            time.sleep(PAUSE_S_MIN)
 
     def _listen(self) -> None:
         described = self._describe()
@@ -53,7 +59,18 @@ class PortForwarder:
             listener = socket.create_server((LOOPBACK, 0))
         self._on_listening(listener.getsockname()[1], described.worker)
         while self._free_places.acquire():
-            threading.Thread(target=self._forward, args=[listener.accept()[0]], daemon=True).start()
+            threading.Thread(target=self._forward, args=[self._accept(listener)], daemon=True).start()
+
+    def _accept(self, listener: socket.socket) -> socket.socket:
+        while True:
+            try:
+                connection = listener.accept()[0]
+                reset_at_close(connection, is_wanted=True)
+                self._forwarding.add(connection)
+                return connection
+            except OSError as error:
+                self._report(f"a connection cannot be accepted: {error.strerror}")
+                time.sleep(PAUSE_S_MIN)
 
     def _describe(self) -> OpenStream | None:
         """Wait until the task listens, and return the shim's answer with the port. None if the task has ended.
@@ -88,6 +105,7 @@ class PortForwarder:
         except TaskdError as error:
             self._report(f"a connection cannot be forwarded: {error.message}")
         finally:
+            self._forwarding.discard(connection)
             self._free_places.release()
 
     def _report(self, text: str) -> None:
@@ -118,7 +136,6 @@ class ForwardedConnection:
             while True:
                 self._write()
                 if end.is_closed and self._is_receiving:
-                    self._connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_AT_CLOSE)
                     return
                 if self._is_shut_down and (end.is_closed or not (self._is_sending or end.wants_to_write)):
                     return
@@ -143,6 +160,7 @@ class ForwardedConnection:
             with contextlib.suppress(BlockingIOError):
                 del self._unwritten[: self._connection.send(self._unwritten)]
         if not (self._unwritten or self._is_receiving or self._is_shut_down):
+            reset_at_close(self._connection, is_wanted=False)
             self._connection.shutdown(socket.SHUT_WR)
             self._is_shut_down = True
 
