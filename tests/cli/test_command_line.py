@@ -50,7 +50,7 @@ def test_the_help_lists_a_dozen_commands_and_the_whole_help_all(taskd: Taskd) ->
 
 # Commands without --json, by the reason.
 WITHOUT_JSON = {
-    "prints the bytes that a task has written": ("run", "logs"),
+    "prints the bytes that a task has written": ("run", "logs", "exec"),
     "prints a text that another program reads as it is": ("key show", "token create", "completion"),
     "runs until it is stopped": ("start", "dashboard"),
     "only confirms a change": (
@@ -118,7 +118,7 @@ def test_a_mistyped_command_gets_a_suggestion(taskd: Taskd) -> None:
     ("words", "answer"),
     [
         (("stop",), "systemctl stop"),
-        (("shell",), "taskd run --shell"),
+        (("shell",), "taskd run -t -- bash"),
         (("report",), "`taskd usage` who has used how much"),
         (("report",), "`taskd results ID`"),
         (("config", "set", "slots", "4"), "edit the settings file"),

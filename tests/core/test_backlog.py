@@ -84,16 +84,16 @@ def test_queued_tasks_still_name_their_upstreams(origin: msg.Role, allows_failur
 
 # What of a spec has no part in when and where a task begins, or has a column of its own.
 ELSEWHERE = {
-    "type", "name", "queue", "priority", "owner", "submitted_s", "argv", "shell", "http", "params", "env", "cwd",
+    "type", "name", "queue", "priority", "owner", "submitted_s", "argv", "shell", "http", "params",
     "timeout_s", "grace_s", "retries", "backoff", "labels", "retry_of", "secrets",
     "not_before_s", "after",  # The state says it.
     "array", "entry",  # The id says it.
-    "files", "software",  # A constraint says it.
-    "input", "submit_dir", "umask", "many", "job_number", "notify",
+    "files", "software", "terminal", "port",  # A constraint says it.
+    "input", "submit_dir", "umask", "job_number", "notify",
 }  # fmt: skip
 NEEDS: dict[str, object] = {
     "constraints": ("gpu",), "resources": {"gpus": 1000}, "deadline_s": 9.0, "origin": "worker", "on_lost": "fail",
-    "limits": {"matlab": 5}, "parent": bytes(16), "exclusive": True,
+    "limits": {"matlab": 5}, "parent": bytes(16), "exclusive": True, "env": {"A": "1"}, "cwd": "/", "many": True,
 }  # fmt: skip
 
 
@@ -101,7 +101,7 @@ def test_everything_that_a_task_needs_counts_after_a_restart() -> None:
     """A new field of TaskSpec belongs in one of the two tables. One that placement looks at, in BacklogLoader as
     well."""
     assert {*TaskSpec.__struct_fields__} == ELSEWHERE | NEEDS.keys()
-    plain = TaskSpec("command", submitted_s=1.0)
+    plain = TaskSpec("handler", submitted_s=1.0)
     for name, value in NEEDS.items():
         specs = [plain, replace(plain, **{name: value})]
         tasks = [

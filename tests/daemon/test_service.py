@@ -16,6 +16,7 @@ from taskd.core import events as ev
 from taskd.core.disk.nodes import AWAY_MAX_S, KnownNodes
 from taskd.core.disk.outbox import Outbox
 from taskd.core.effects import Change
+from taskd.core.election.other_versions import OtherVersions
 from taskd.core.replication.standby_tracker import StandbyView
 from taskd.core.tasks.counts import Counts
 from taskd.core.tasks.spec import Record, TaskSpec, TaskState, encode
@@ -47,6 +48,7 @@ class FakeElection:
     def __init__(self) -> None:
         self.ready = True
         self.willing: set[int] = set()
+        self.other_versions = OtherVersions()
 
     def is_ready(self, now: float) -> bool:
         return self.ready

@@ -24,7 +24,8 @@ TABLE = {
     "Claim": "S", "Denied": "S", "Attach": "S", "Wanted": "S", "Page": "S", "PageTaken": "S", "Replicate": "S",
     "Replicated": "S", "HandOver": "S",
     "Register": "W", "Inventory": "W", "Started": "W", "Finished": "W", "Offering": "W", "Usage": "W",
-    "Registered": "S", "Run": "S", "Cancel": "S", "Recall": "S", "Preempt": "S", "Signal": "S", "Acknowledged": "S",
+    "Registered": "S", "Run": "S", "Cancel": "S", "Recall": "S", "Preempt": "S", "Signal": "S", "Enter": "S",
+    "Acknowledged": "S",
 }  # fmt: skip
 ROLES: tuple[tuple[msg.Role, ...], ...] = (("scheduler",), ("worker",), ("scheduler", "worker"))
 PAIRS = list(itertools.product(ROLES, ONE_OF_EACH))

@@ -23,8 +23,8 @@ Examples:
   taskd exec 5b3f2a1c -- tar -c checkpoints > checkpoints.tar
 
 \b
-It runs as the task's user, in its directory and with its variables, limits and
-GPUs, and ends with the task. It gets a terminal if you type it at one.
+It runs as the task's user, in its directory and with its variables, limits
+and GPUs, and ends with the task. It gets a terminal if you type it at one.
 Exit code: that of the command; 125 if the connection fails.""",
 )
 @click.argument("task_id", metavar="ID")

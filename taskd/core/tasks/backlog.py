@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Iterator
 from struct import Struct as Layout
 
@@ -99,11 +100,16 @@ class _ClassOfSpec(Struct):
     limits: dict[str, int] = {}
     parent: bytes = b""
     exclusive: bool = False  # An exclusive task always has resources, so `sift` need not search for this name.
+    # With one of these, a call of a handler cannot share a process: see slots.py.
+    env: msgspec.Raw = msgspec.Raw()
+    cwd: str = ""
+    many: bool = False
 
 
 # The last bytes of the spec of a task that was submitted through a worker. No text ends with them, because they are not
 # UTF-8.
 _FROM_WORKER = b"\xa6origin\xa6worker"
+_OWN_PROCESS = re.compile(b"\xa3(?:env|cwd)|\xa4many")
 _decode_class = msgspec.msgpack.Decoder(_ClassOfSpec).decode
 
 
@@ -142,6 +148,7 @@ class BacklogLoader:
                 and spec.find(b"on_lost") < 0
                 and spec.find(b"limits") < 0
                 and spec.find(b"parent") < 0
+                and (type == "command" or _OWN_PROCESS.search(spec) is None)
             ):
                 # The last item is is_entry(task_id) without the cost of a call, because arrays are never queued.
                 key = type, priority, queue, owner, spec.endswith(_FROM_WORKER), task_id[6] >= 0x80
@@ -181,6 +188,7 @@ class BacklogLoader:
             amounts,
             scheduling_class.parent,
             scheduling_class.exclusive,
+            type != "command" and bool(scheduling_class.env or scheduling_class.cwd or scheduling_class.many),
         )
         if state == _WAITING:
             self._waiting.setdefault(group, WaitingCount(spec, 0)).count += 1
