@@ -31,7 +31,7 @@ class FrameKind(enum.IntEnum):
     OPEN = 1  # The client's first frame: see `Sessions._open` in supervisor/sessions.py.
     OPENED = 2  # The shim's answer, with `port`.
     REFUSED = 3  # The shim's answer, or its last frame: `message`, and the `exit_code` for the client.
-    DATA = 4
+    DATA = 4  # The shim sends an empty one each second, so that the client notices a cut link.
     STDERR = 5
     EOF = 6  # The sender's data has ended. The other direction continues.
     RESIZE = 7  # `rows` and `columns` of the client's terminal.

@@ -58,6 +58,8 @@ class GroupedCommand(click.Command):
         "memory",
         "gpus",
         "env",
+        "tty",
+        "port",
         "wait",
     )
     GROUPS: ClassVar[Mapping[str, tuple[str, ...]]] = {

@@ -135,7 +135,7 @@ class Addition:
             return
         names = ", ".join(machine.label for machine in machines)
         if not (self._console.is_interactive and self._console.confirm(_TRUST.format(names=names))):
-            self._console.say(f"tasks that are submitted on a machine without a scheduler will not run on {names}")
+            self._console.say(f"{names} will run only tasks that are submitted on a scheduler: see `taskd doctor`")
             return
         self._trusting = machines
         if here in machines:

@@ -38,6 +38,12 @@ cd /
 mkdir -p "$programs"
 partial=$(mktemp -d "$programs/partial.XXXXXX")
 trap 'rm -rf "$partial"; rmdir "$programs" 2>/dev/null || true' EXIT
+printf '#!/bin/sh\\n' >"$partial/taskd"
+chmod 755 "$partial/taskd"
+if ! "$partial/taskd" 2>/dev/null; then
+    echo "no program can run from $programs: is its file system mounted with noexec?" >&2
+    exit 1
+fi
 [ -z "$python" ] || "$python" -I -m venv --without-pip "$partial"
 tar -xzf - --no-same-owner --warning=no-timestamp -C "$partial"
 if [ -n "$python" ]; then

@@ -126,7 +126,7 @@ def delegated(
     if not (path / "cgroup.type").exists():
         return "the root of the machine's control groups is not ours to manage"
     if path != root and not _is_marked_delegated(path):
-        return f"the control group {path} is not delegated; set Delegate=yes in the unit"
+        return f"the control group {path} is not delegated to taskd"
     try:
         inhabitants = set((path / "cgroup.procs").read_text().split()) - {str(pid)}
         if inhabitants:

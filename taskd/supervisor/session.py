@@ -15,7 +15,7 @@ import time
 from taskd.stream_frames import BUFFER_BYTES_MAX, CHUNK_BYTES, FrameKind, StreamEnd, reset_at_close
 from taskd.supervisor import process_tree
 
-PROBE_S = 0.5
+HEARTBEAT_S = 0.5  # The shim wakes at least once a second.
 DETACHED_S_MAX = 300.0  # A terminal without a client is hung up after this time.
 
 
@@ -42,7 +42,7 @@ class AttemptSession:
         self.is_terminal = os.isatty(input_file)
         self._stream: StreamEnd | None = None
         self._detached_at = time.monotonic()
-        self._probed_at = time.monotonic()
+        self._heartbeat_at = time.monotonic() + HEARTBEAT_S
         self._connection = connection
         self._input = input_file
         self._outputs = outputs
@@ -86,11 +86,13 @@ class AttemptSession:
         if stream is not None and len(self._unwritten) < BUFFER_BYTES_MAX:
             for kind, data in stream.receive():
                 self._on_frame(kind, data)
-        elif stream is not None:
-            self._probe(stream)
+        elif stream is not None and stream.has_write_failed:  # While we do not read, nothing else shows its end.
+            stream.close()
+            self._unwritten.clear()
         self._write_input()
         if stream is not None and not stream.is_closed:
             stream.flush()
+            self._send_heartbeat(stream)
             self._read_outputs(stream)
         elif stream is not None:
             self._stream = None
@@ -102,14 +104,10 @@ class AttemptSession:
         if self._stream is None and not (may_attach_again or has_last_request):
             self.close()
 
-    def _probe(self, stream: StreamEnd) -> None:
-        """While we do not read, only a write that fails shows that the client is gone."""
-        if time.monotonic() > self._probed_at + PROBE_S and not (stream.is_full or self._has_sent_all):
-            self._probed_at = time.monotonic()
+    def _send_heartbeat(self, stream: StreamEnd) -> None:
+        if time.monotonic() > self._heartbeat_at and not (stream.is_full or self._has_sent_all):
+            self._heartbeat_at = time.monotonic() + HEARTBEAT_S
             stream.send(FrameKind.DATA)
-        if stream.has_write_failed:
-            stream.close()
-            self._unwritten.clear()
 
     def _on_frame(self, kind: int, data: bytes) -> None:
         if kind == FrameKind.DATA and self._input in self._open_files:

@@ -13,7 +13,7 @@ import subprocess
 import sys
 import urllib.request
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import chdir, closing, contextmanager
 from pathlib import Path
 
 import pytest
@@ -210,6 +210,27 @@ def test_a_shell_survives_a_killed_leader_and_a_restarted_worker(lab: Replicas, 
     terminal.type("echo second$kept", "second42")
     terminal.type("exit 4")
     expect_end(terminal, 4)
+
+
+@pytest.mark.slow
+def test_a_terminal_that_gets_no_answer_says_so_and_attaches_again(lab: Replicas, terminal: Tmux) -> None:
+    terminal.type(f"taskd run -t -- {SHELL}", "remote>")
+    children = descendants(lab.workers[0].process.pid)
+    (file_process,) = (pid for pid in children if b"fileserver" in Path(f"/proc/{pid}/cmdline").read_bytes())
+    os.kill(file_process, signal.SIGSTOP)
+    terminal.expect("the connection was lost")
+    os.kill(file_process, signal.SIGCONT)
+    terminal.expect("connected again")
+    terminal.type("exit 4")
+    expect_end(terminal, 4)
+
+
+def test_exec_waits_for_a_task_that_is_about_to_start(lab: Replicas, client: Client, tmp_path: Path) -> None:
+    (tmp_path / "large").write_bytes(os.urandom(30 << 20))
+    with chdir(tmp_path):
+        handle = client.with_options(send=["large"]).submit_command("sleep 600")
+    assert subprocess.check_output(taskd(lab, "exec", handle.id, "ls"), input=b"") == b"large\n"
+    handle.cancel()
 
 
 @contextmanager

@@ -124,7 +124,8 @@ def _supervisor(worker: Json, supervisor: Json) -> Iterator[Finding]:
         yield Finding(WARN, "task user", text, advice)
     if supervisor["no_limits_because"]:
         text = f"a task can take more memory and CPU time than it reserved: {supervisor['no_limits_because']}"
-        yield Finding(NOTE, "limits", text, "a systemd service prevents that: taskd service install")
+        advice = "the system's service prevents that where the kernel has cgroup v2: sudo taskd service install"
+        yield Finding(NOTE, "limits", text, advice)
     else:
         yield Finding(OK, "limits", "tasks cannot take more memory and CPU time than they reserve")
 

@@ -12,6 +12,7 @@ import click
 from taskd.cli.following import Printer
 from taskd.cli.output import clean, warn
 from taskd.cli.session import Session, pass_session
+from taskd.client import endpoints
 
 
 @click.command(
@@ -34,7 +35,13 @@ def exec_in_task(session: Session, task_id: str, command: tuple[str, ...]) -> in
     """Start a shell or a command inside one of your running commands."""
     check_local(session, "taskd exec")
     from taskd.client.interactive.copying import copy_process
-    from taskd.client.interactive.opening import STREAM_FAILED, StreamBroken, StreamRefused, open_stream
+    from taskd.client.interactive.opening import (
+        STREAM_FAILED,
+        StreamBroken,
+        StreamRefused,
+        open_stream,
+        wait_until_running,
+    )
     from taskd.client.interactive.terminal import has_terminal, use_terminal
     from taskd.stream_frames import FrameKind
 
@@ -46,6 +53,8 @@ def exec_in_task(session: Session, task_id: str, command: tuple[str, ...]) -> in
     for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT):  # An exception lets the terminal be restored.
         signal.signal(number, lambda number, frame: sys.exit(128 + number))
     printer = Printer(is_kept=False)
+    if session.ask(endpoints.task(whole_id))["state"] in ("queued", "assigned", "running"):
+        wait_until_running(session.transport, whole_id, lambda text: warn(clean(text)))
     try:
         if has_terminal():
             return use_terminal(session.transport, whole_id, secrets.token_hex(8), command, warn)

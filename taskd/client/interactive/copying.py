@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import stat
+import time
 from collections.abc import Callable, Mapping
 
 from taskd.client.interactive.opening import (
@@ -17,12 +18,16 @@ from taskd.client.interactive.opening import (
 )
 from taskd.stream_frames import CHUNK_BYTES, FrameKind
 
+SILENCE_S = 120.0
+CHECK_S = 1.0
+
 
 def copy_process(
     stream: OpenStream,
     input_file: int | None,
     write: Callable[[int, bytes], None],
     on_ready: Mapping[int, Callable[[], None]] | None = None,
+    silence_s: float = SILENCE_S,
 ) -> int:
     """Send the input, pass on the output, and return the exit code. Raises StreamBroken, StreamRefused.
 
@@ -31,10 +36,12 @@ def copy_process(
         input_file: The descriptor of the input; None if the input is empty.
         write: Gets the kind and the content of each frame of output. While it blocks, the remote process has to wait.
         on_ready: Further descriptors, each with what to call when it is readable.
+        silence_s: The stream counts as broken if the shim sends nothing for this long.
     """
     end = stream.end
     others = on_ready or {}
     frames = stream.frames
+    heard_at = time.monotonic()
     if input_file is None:
         end.send(FrameKind.EOF)
     try:
@@ -46,10 +53,13 @@ def copy_process(
                     raise StreamRefused(content)
                 if kind in (FrameKind.DATA, FrameKind.STDERR):
                     write(kind, content)
-            if end.is_closed:
+            if frames:
+                heard_at = time.monotonic()
+            if end.is_closed or time.monotonic() > heard_at + silence_s:
                 raise StreamBroken("the connection to the task was lost")
             inputs = [input_file] if input_file is not None and not end.is_full else []
-            ready = wait_for([end.fileno(), *inputs, *others], [end.fileno()] if end.wants_to_write else [])
+            writers = [end.fileno()] if end.wants_to_write else []
+            ready = wait_for([end.fileno(), *inputs, *others], writers, CHECK_S)
             end.flush()
             if input_file is not None and input_file in ready and (data := _read(input_file)) is not None:
                 end.send(FrameKind.DATA if data else FrameKind.EOF, data)

@@ -70,15 +70,17 @@ def open_stream(transport: Transport, task_id: str, **request: Any) -> OpenStrea
     return OpenStream(end, rest, answer["worker"], port if isinstance(port, int) and 0 < port < 1 << 16 else 0)
 
 
-def wait_until_running(transport: Transport, task_id: str, on_wait: Callable[[Json], None]) -> bool:
-    """Wait until a task has started. Returns False if it has ended. `on_wait` gets its explanations meanwhile."""
+def wait_until_running(transport: Transport, task_id: str, warn: Callable[[str], None]) -> bool:
+    """Wait until a task has started. Returns False if it has ended. `warn` gets each reason why it waits."""
     pause_s = POLL_S_MIN
+    last_text = ""
     while True:
         why = json.loads(transport.request(endpoints.explain(task_id)))
         if why["state"] not in _NOT_STARTED and why["reason"] != "Setup":
             return bool(why["state"] == "running")
-        if pause_s == POLL_S_MAX:
-            on_wait(why)
+        if pause_s == POLL_S_MAX and why["text"] != last_text and why["reason"] not in ("Starting", "Assigned"):
+            last_text = why["text"]
+            warn(last_text if why["reason"] == "Setup" else f"the task waits: {last_text}")
         time.sleep(pause_s)
         pause_s = min(pause_s * 1.5, POLL_S_MAX)
 

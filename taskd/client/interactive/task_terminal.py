@@ -8,7 +8,6 @@ from taskd.client import endpoints
 from taskd.client.errors import ApiError
 from taskd.client.interactive.opening import StreamRefused, wait_until_running
 from taskd.client.interactive.terminal import use_terminal
-from taskd.client.request import Json
 from taskd.client.transport import Transport
 from taskd.errors import TaskdError
 from taskd.stream_frames import TASK_TERMINAL
@@ -19,16 +18,8 @@ def use_task_terminal(transport: Transport, task_id: str, warn: Callable[[str], 
 
     Raises TaskdError if the terminal cannot be reached. The task is cancelled then, because nobody could use it.
     """
-    last_text = ""
-
-    def report(why: Json) -> None:
-        nonlocal last_text
-        if why["text"] != last_text and why["reason"] not in ("Starting", "Assigned"):
-            last_text = why["text"]
-            warn(why["text"] if why["reason"] == "Setup" else f"the task waits: {why['text']}")
-
     try:
-        if wait_until_running(transport, task_id, report):
+        if wait_until_running(transport, task_id, warn):
             use_terminal(transport, task_id, TASK_TERMINAL, (), warn)
     except TaskdError as error:
         has_ended = isinstance(error, StreamRefused) or (isinstance(error, ApiError) and error.status == 409)

@@ -10,6 +10,7 @@ import termios
 import time
 import tty
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 
 from taskd.client.errors import ApiError, ConnectionLost
 from taskd.client.interactive.copying import copy_process
@@ -20,6 +21,7 @@ from taskd.stream_frames import FrameKind
 
 ATTACH_AGAIN_S = 300.0  # as long as the shim keeps a terminal without a client
 FIRST_ATTACH_S = 15.0
+SILENCE_S = 5.0  # Short, because Ctrl-C works again only after that, and attaching again costs little.
 PAUSE_S = 0.2
 # Undoes what a full-screen program leaves when it is cut off: the mouse, bracketed paste, the keypad, a hidden cursor,
 # colours, and the alternate screen.
@@ -46,7 +48,8 @@ def use_terminal(
                 warn("connected again")
             kind = "attach"
             with contextlib.suppress(StreamBroken), _raw_mode(), _size_changes() as changes:
-                exit_code = copy_process(stream, 0, _write, {changes: lambda: _send_size(stream, changes)})  # noqa: B023
+                on_ready = {changes: partial(_send_size, stream, changes)}
+                exit_code = copy_process(stream, 0, _write, on_ready, SILENCE_S)
                 has_ended_in_order = exit_code <= 128
                 return exit_code
             warn("the connection was lost, and the terminal waits; connecting again. Ctrl-C gives up")
