@@ -7,13 +7,14 @@ name of a stream is a random secret, which the leader has given to the client an
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import re
 import socket
 from collections.abc import Callable
 from typing import cast
 
 from taskd.errors import Conflict, NoLeader, NotFound, Unavailable
-from taskd.fileserver.schedulers import OtherSchedulers
+from taskd.fileserver.schedulers import FilesPort, OtherSchedulers
 from taskd.stream_frames import SWITCHED, Side, request_head
 
 JOIN_TIMEOUT_S = 10.0
@@ -82,11 +83,12 @@ class StreamRelay:
         found = _PATH.fullmatch(path)
         if found is None:
             raise NotFound
-        leader = None if self._others.is_led_from_here or not is_local else self._others.leader()
-        if leader is not None:
-            end = await self._pass_on(found[1], cast(Side, found[2]), transport)
-        elif self._others.is_led_from_here:
+        leader = None
+        if self._others.is_led_from_here:
             end = await self._meet(found[1], found[2], transport)
+        elif is_local:
+            leader = self._others.leader()
+            end = await self._pass_on(leader, request_head(found[1], cast(Side, found[2])), transport)
         else:
             raise NoLeader
         # A stream outlives a change of leaders, as long as the scheduler that has joined it is there.
@@ -95,20 +97,18 @@ class StreamRelay:
                 assert end.other is not None
                 end.other.transport.abort()
                 transport.abort()
-            try:
+            with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(end.closed.wait(), CHECK_S)
-            except TimeoutError:
-                continue
 
-    async def _pass_on(self, name: str, side: Side, transport: asyncio.Transport) -> SplicedEnd:
+    async def _pass_on(self, leader: FilesPort, request: bytes, transport: asyncio.Transport) -> SplicedEnd:
         """The leader's answer passes through like all later bytes."""
-        outgoing = await self._others.connect(self._others.leader())
+        outgoing = await self._others.connect(leader)
         if transport.is_closing():
             outgoing.abort()
             raise Unavailable("the client has left")
         end = SplicedEnd(transport)
         end.join(SplicedEnd(outgoing))
-        outgoing.write(request_head(name, side))
+        outgoing.write(request)
         return end
 
     async def _meet(self, name: str, side: str, transport: asyncio.Transport) -> SplicedEnd:
