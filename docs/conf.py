@@ -4,6 +4,7 @@ import re
 from pathlib import Path
 
 from docutils import nodes
+from sphinx import addnodes
 
 from taskd.version import VERSION
 
@@ -59,6 +60,13 @@ def show_examples_as_code(app, what, name, obj, options, lines):
         lines[index : index + 1] = ["Example::", ""]
 
 
+def unlink_builtin_type(app, doctree):
+    """In a type hint, `type` is the builtin. Sphinx would link it to an attribute of that name."""
+    for reference in list(doctree.findall(addnodes.pending_xref)):
+        if reference["reftarget"] == "type":
+            reference.replace_self(reference.children)
+
+
 def publish_llms_txt(app, error):
     """Copy llms.txt to the root of the site, with links to the pages of the site."""
     text = (Path(app.srcdir).parent / "llms.txt").read_text(encoding="utf-8")
@@ -68,4 +76,5 @@ def publish_llms_txt(app, error):
 def setup(app):
     app.connect("autodoc-process-docstring", show_examples_as_code, priority=400)  # before Napoleon
     app.connect("doctree-read", add_keywords)
+    app.connect("doctree-read", unlink_builtin_type)
     app.connect("build-finished", publish_llms_txt)
