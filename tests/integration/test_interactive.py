@@ -123,6 +123,7 @@ def test_a_reader_that_stalls_stops_the_writer_and_no_process_grows(lab: Replica
     eventually(lambda: not counters.exists())
 
 
+@pytest.mark.slow
 def test_a_process_that_reads_no_input_ends_with_its_client(lab: Replicas, running: Handle) -> None:
     words = taskd(lab, "exec", running.id, "--", "sh", "-c", "echo $$; exec sleep 600")
     with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as process:
@@ -225,6 +226,7 @@ def test_a_terminal_that_gets_no_answer_says_so_and_attaches_again(lab: Replicas
     expect_end(terminal, 4)
 
 
+@pytest.mark.slow
 def test_exec_waits_for_a_task_that_is_about_to_start(lab: Replicas, client: Client, tmp_path: Path) -> None:
     (tmp_path / "large").write_bytes(os.urandom(30 << 20))
     with chdir(tmp_path):
@@ -280,6 +282,7 @@ second.sendall(bytes(3_000_000))
 """
 
 
+@pytest.mark.slow
 def test_a_reset_stays_a_reset_and_the_last_data_of_a_task_arrives(lab: Replicas, tmp_path: Path) -> None:
     with forwarded(lab, tmp_path, sys.executable, "-c", RESETTING_SERVER, "{port}") as address:
         place = ("127.0.0.1", int(address.split(":")[2][:-1]))
@@ -291,6 +294,7 @@ def test_a_reset_stays_a_reset_and_the_last_data_of_a_task_arrives(lab: Replicas
             assert len(answer.read()) == 3_000_000
 
 
+@pytest.mark.slow
 def test_srun_gives_a_job_a_terminal(lab: Replicas, tmp_path: Path) -> None:
     if not shutil.which("tmux"):
         pytest.skip("there is no tmux")

@@ -141,9 +141,12 @@ def test_a_command_that_would_lose_a_key_says_so(fresh: Cluster, tmp_path: Path)
     head.stop()
     worker_key = taskd("key", "show", "--key-file", str(fresh.key))
     taskd("key", "import", "--key-file", str(path), text=worker_key)
+    assert "already has" in taskd("key", "import", "--key-file", str(fresh.key), text=worker_key)
+    taskd("key", "create", "--key-file", str(tmp_path / "other.key"))
+    of_another_cluster = taskd("key", "show", "--key-file", str(tmp_path / "other.key"))
     for arguments, text, complaint in (
         (("rotate", "--key-file", str(path)), "", "on a scheduler's machine"),
-        (("import", "--key-file", str(fresh.key)), worker_key, "holds a scheduler key"),
+        (("import", "--key-file", str(fresh.key)), of_another_cluster, "holds a scheduler key"),
         (("import", "--key-file", str(path)), "nonsense", "not a cluster key"),
         (("show", "--key-file", str(tmp_path / "none")), "", "there is no key"),
     ):

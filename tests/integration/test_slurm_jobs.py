@@ -115,6 +115,7 @@ def test_export_none_gives_the_environment_of_a_login_with_our_commands(user: Sl
     assert "/usr/bin" in set(path.split(":")) & set(found[2].split(":"))
 
 
+@pytest.mark.slow
 def test_a_login_shell_keeps_our_commands(user: SlurmUser):
     assert user.job("", "#!/bin/bash -l\nsrun --version\n").splitlines()[-1] == "slurm-taskd 22.05.8"
 
@@ -163,6 +164,7 @@ rmdir gpu$CUDA_VISIBLE_DEVICES && echo $SLURM_STEP_ID"""
     assert sorted(user.job("-n 2 --gres=gpu:2", body).split()) == list("012345")
 
 
+@pytest.mark.slow
 def test_the_share_of_a_step_is_taken_until_its_srun_is_killed(user: SlurmUser):
     body = """srun sh -c 'echo $$ > pid; exec sleep 600' &
 until test -s pid; do sleep 0.05; done
@@ -177,6 +179,7 @@ def test_the_lines_of_tasks_are_not_mixed(user: SlurmUser):
     assert sorted(user.job("-n 2", f"srun sh -c '{task}'").split()) == ["start0end", "start1end"]
 
 
+@pytest.mark.slow
 def test_a_step_waits_a_moment_for_its_helpers(user: SlurmUser):
     assert user.job("", "srun bash -c 'echo text > >(sleep 0.2; cat > late)'; cat late") == "text\n"
 
@@ -246,6 +249,7 @@ sleep 600 & wait"""
     assert "DUE TO TIME LIMIT" in user.read("err")
 
 
+@pytest.mark.slow
 def test_scontrol_requeues_a_running_job_unless_that_is_forbidden(user: SlurmUser):
     body = 'echo run $SLURM_RESTART_COUNT; test "$SLURM_RESTART_COUNT" || exec sleep 600'
     job = user.submit("--no-requeue", body)
@@ -273,17 +277,20 @@ def compile_world(user: SlurmUser, flavour: str) -> None:
     ("flavour", "launcher"),
     [("mpich", "srun"), ("mpich", "srun --mpi=pmi2"), ("mpich", "mpiexec.mpich"), ("openmpi", "mpirun.openmpi")],
 )
+@pytest.mark.sampled
 def test_four_ranks_are_one_world(user: SlurmUser, flavour: str, launcher: str):
     compile_world(user, flavour)
     assert sorted(user.job("-n 4", f"{launcher} ./world").split()) == ONE_WORLD, user.read("err")
 
 
+@pytest.mark.slow
 def test_srun_ends_a_world_that_has_lost_a_rank(user: SlurmUser):
     compile_world(user, "mpich")
     assert user.job("-n 2", "srun ./world leave || echo failed") == "failed\n"
 
 
 @pytest.mark.parametrize("command", ["./world", "sh -c 'exec ./world'"])
+@pytest.mark.sampled
 def test_srun_never_starts_copies_of_rank_0_of_open_mpi(user: SlurmUser, command: str):
     """Slurm does that, unless it has PMIx."""
     compile_world(user, "openmpi")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Annotated
 
 from msgspec import Meta
@@ -32,7 +33,7 @@ class JobView(Wire, frozen=True, omit_defaults=False):
     id: str  # for entries that have not been created: the id of their array
     number: int
     array_number: int | None
-    indexes: list[tuple[int, int]]  # the entry numbers, as ranges that include both ends; empty outside of arrays
+    indexes: Sequence[Sequence[int]]  # the entry numbers, as pairs of a first and a last one; empty outside of arrays
     at_once: int  # for entries that have not been created: the array's limit, or 0
     name: str
     queue: str
