@@ -329,12 +329,9 @@ def main() -> int:
 NEXT = """
 Now try it yourself:
   [bold]. .venv/bin/activate[/]                 finds the program taskd
-  [bold]taskd start --role scheduler,worker[/]  a cluster of one, here
-  [bold]taskd run -- hostname[/]                runs where there is room
-  [bold]taskd key show --role worker[/]         the key for other machines
-On each of them, after the installation:
-  [bold]taskd key import[/]                     and paste it
-  [bold]taskd start --role worker[/]            finds the first machine by itself"""
+  [bold]taskd service install --role scheduler,worker --now[/]  a cluster of one
+  [bold]taskd node add lab2 lab3[/]  more machines, through ssh
+  [bold]taskd run -- hostname[/]     runs where there is room"""
 
 
 if __name__ == "__main__":
