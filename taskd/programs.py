@@ -64,6 +64,11 @@ def status_of(error: OSError) -> int:
     return NOT_FOUND_STATUS if error.errno == errno.ENOENT else NOT_EXECUTABLE_STATUS
 
 
+def exit_code_of_status(status: int) -> int:
+    """The exit code that a shell gives for a process. A negative `status` is the signal that has ended it."""
+    return status if status >= 0 else 128 - status
+
+
 def _cause(error: OSError, program: str) -> str:
     if error.errno == errno.E2BIG:
         return "its arguments and environment are too long for this system"

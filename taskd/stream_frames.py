@@ -17,6 +17,7 @@ CHUNK_BYTES = 64 << 10  # The largest piece of data in one frame.
 BUFFER_BYTES_MAX = 256 << 10  # An end reads no more from a source while this much waits for its destination.
 FRAME_BYTES_MAX = 1 << 20
 CONNECT_TIMEOUT_S = 2.0
+LOOPBACK = "127.0.0.1"  # Both ends of a forwarded port have this address.
 STREAMS_PATH = "/v1/streams/"
 SWITCHED = b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: taskd-stream\r\n\r\n"
 TASK_TERMINAL = "task"  # The name of the terminal of the task's own command.

@@ -6,6 +6,8 @@ import os
 import signal
 from typing import NoReturn
 
+from taskd.programs import exit_code_of_status
+
 PASSED_ON = frozenset({signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR2})
 
 
@@ -30,4 +32,4 @@ def _serve_as_init(daemon: int, awaited: set[signal.Signals]) -> NoReturn:
         while (ended := os.waitpid(-1, os.WNOHANG))[0]:
             if ended[0] == daemon:
                 status = os.waitstatus_to_exitcode(ended[1])
-                os._exit(status if status >= 0 else 128 - status)
+                os._exit(exit_code_of_status(status))

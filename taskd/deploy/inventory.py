@@ -1,6 +1,6 @@
 """The machines that this user has added from here, by their destination for ssh.
 
-It is a local file and no data of the cluster, because only this user's ssh configuration can reach them.
+It is a local file and not data of the cluster, because only this user's ssh configuration can reach them.
 """
 
 from __future__ import annotations

@@ -39,7 +39,9 @@ class ManagedMachine:
         self.facts = facts = survey(shell)
         self.roles = facts.roles.split()
         may_sudo = facts.sudo == "root" or (facts.sudo != "no" and not avoids_sudo)
-        self.scope: Scope = facts.scope if self.roles and facts.scope else "system" if may_sudo else "user"
+        self.scope: Scope = "system" if may_sudo else "user"
+        if self.roles and facts.scope:
+            self.scope = facts.scope
         if avoids_sudo and shell.destination and self.scope == "system":
             raise MachineFailed("--no-sudo is not possible: you log in as root there, or it has the system's service")
         try:

@@ -47,9 +47,8 @@ def _spread(fleet: Fleet, inventory: dict[str, AddedMachine]) -> bool:
 
     def bring_key(machine: ManagedMachine) -> None:
         machine.check_installed()
-        machine.taskd(
-            "key", "import", stdin=(keys if inventory[machine.label].is_scheduler else keys.of_workers()).text
-        )
+        its_keys = keys if inventory[machine.label].is_scheduler else keys.of_workers()
+        machine.taskd("key", "import", stdin=its_keys.text)
         _reload(machine)
         fleet.console.say(f"{machine.label} has the key {keys.current.fingerprint}")
 

@@ -77,4 +77,7 @@ def _memory_bytes(options: GivenOptions, cpus: int, gpus: int) -> int:
     given = [option for option in factors if option in options]
     if len(given) > 1:
         raise InvalidRequest("--mem, --mem-per-cpu and --mem-per-gpu exclude each other: keep only one of them")
-    return sum(factors[option] * (options.get(option) or 0) for option in given)
+    if not given:
+        return 0
+    size_bytes = options.get(given[0]) or 0
+    return factors[given[0]] * size_bytes

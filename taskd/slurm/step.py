@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from taskd import job_processes
 from taskd.errors import InvalidRequest
-from taskd.programs import find_program
+from taskd.programs import exit_code_of_status, find_program
 from taskd.slurm import mpi
 from taskd.slurm import options as opt
 from taskd.slurm.allocation import JobAllocation, StepDemand, StepShare, acquire
@@ -85,7 +85,7 @@ def _run_at_terminal(program: str, command: Sequence[str], environments: list[di
     for other in others:
         other.kill()
         other.wait()
-    return status if status >= 0 else 128 - status
+    return exit_code_of_status(status)
 
 
 def with_defaults(given: GivenOptions, environ: Mapping[str, str]) -> GivenOptions:

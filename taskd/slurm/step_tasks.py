@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
 from taskd import job_processes, linux
-from taskd.programs import is_shell_script, why_not_started
+from taskd.programs import exit_code_of_status, is_shell_script, why_not_started
 from taskd.slurm import mpi
 from taskd.slurm import options as opt
 from taskd.slurm.allocation import JobAllocation
@@ -138,7 +138,7 @@ class StepTasks:
             self._send_signal(signal.SIGKILL)
 
     def _on_task_ended(self, task: int, status: int) -> None:
-        self._exit_code = max(self._exit_code, status if status >= 0 else 128 - status)
+        self._exit_code = max(self._exit_code, exit_code_of_status(status))
         if status:
             how = f"Exited with exit code {status}" if status > 0 else signal.strsignal(-status)
             _report(f"{self._allocation.host}: task {task}: {how}")

@@ -12,6 +12,7 @@ import struct
 import termios
 import time
 
+from taskd.programs import exit_code_of_status
 from taskd.stream_frames import BUFFER_BYTES_MAX, CHUNK_BYTES, FrameKind, StreamEnd, reset_at_close
 from taskd.supervisor import process_tree
 
@@ -204,5 +205,5 @@ class AttemptSession:
             stream.send(FrameKind.EOF)
             self._has_sent_all = True
         elif self.status is not None:
-            stream.send_json(FrameKind.EXIT, exit_code=self.status if self.status >= 0 else 128 - self.status)
+            stream.send_json(FrameKind.EXIT, exit_code=exit_code_of_status(self.status))
             self._has_sent_all = True

@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from taskd import programs
 from taskd.ipc.frames import close_all
-from taskd.stream_frames import TASK_TERMINAL, FrameKind, StreamEnd, request_head, reset_at_close
+from taskd.stream_frames import LOOPBACK, TASK_TERMINAL, FrameKind, StreamEnd, request_head, reset_at_close
 from taskd.supervisor.command import SETUP_FAILED_STATUS, NotStarted
 from taskd.supervisor.messages import EnterProcess
 from taskd.supervisor.session import AttemptSession
@@ -23,7 +23,6 @@ from taskd.supervisor.session import AttemptSession
 SESSIONS_MAX = 200  # Each has up to four descriptors, and a shim has 1024.
 OPEN_TIMEOUT_S = 30.0
 PORT_TIMEOUT_S = 0.1  # On loopback, a connection takes longer only if the program accepts none.
-LOOPBACK = "127.0.0.1"
 _LISTEN = b"0A"  # the state of a listening socket in /proc/net/tcp
 IUTF8 = 0o40000  # The terminal erases whole characters of UTF-8. The module termios lacks this flag.
 

@@ -12,9 +12,8 @@ from taskd.client.errors import ApiError
 from taskd.client.interactive.opening import OpenStream, StreamRefused, open_stream, wait_for, wait_until_running
 from taskd.client.transport import Transport
 from taskd.errors import TaskdError
-from taskd.stream_frames import BUFFER_BYTES_MAX, CHUNK_BYTES, FrameKind, reset_at_close
+from taskd.stream_frames import BUFFER_BYTES_MAX, CHUNK_BYTES, LOOPBACK, FrameKind, reset_at_close
 
-LOOPBACK = "127.0.0.1"
 CONNECTIONS_MAX = 100  # Further connections wait.
 PAUSE_S_MIN = 0.2
 PAUSE_S_MAX = 5.0  # Each question is a line in the audit log.

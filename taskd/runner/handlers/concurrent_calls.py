@@ -91,7 +91,7 @@ class ConcurrentCalls:
         return self._parts
 
     def takes(self, spec: TaskSpec) -> bool:
-        """Whether a task can share a process. The file of its inputs is no variable for a handler."""
+        """Whether a task can share a process. A handler does not get the path of its inputs as a variable."""
         if spec.type not in self._parts:
             return False
         return not needs_own_process(replace(spec, env={}) if spec.env.keys() == {INPUTS_VARIABLE} else spec)
