@@ -42,7 +42,7 @@ class ProcessManager:
         self._start_child = start_child
         self._broken: tuple[str, ...] = ()  # steps of loading that end the process
         self._loader: Child | None = None  # the process that finds out which handlers exist
-        self._is_reloading = False  # True after the first reload
+        self._reloaded_at: float | None = None  # monotonic: when the last reload began
         self._count = count
         self._failures = 0  # failed starts in a row
         self._is_filling = False  # Whether missing processes are started. False before loading and after `close`.
@@ -107,7 +107,7 @@ class ProcessManager:
         Returns False, and sets `broken_code`, if the new process has problems that the old ones do not have.
         """
         self._loop = asyncio.get_running_loop()
-        self._is_reloading = True
+        self._reloaded_at = time.monotonic()
         try:
             self._loader = child = self._start_child(setup)
         except OSError as error:
@@ -194,23 +194,26 @@ class ProcessManager:
             return
         if child.is_leaving:
             return
+        # A process from before the last reload may have read older files, and must not overrule what the reload found.
+        has_read_last = self._reloaded_at is None or child.started_at > self._reloaded_at
         if not {info.type for info in self.handlers} <= {info.type for info in ready.handlers}:
             # The modules have changed on disk. The process's exit counts as a failed start, so it is tried again later.
-            self.broken_code = list(ready.problems) or ["the modules have lost a handler: reload the worker"]
+            if has_read_last:
+                self.broken_code = _why_unusable(ready)
             child.leave()
             return
         able = [other for other in self.children if other.takes_calls]
         replaced = next((other for other in able if other.wants_recycling), None)
         if replaced is not None and len(able) > self._count:
             replaced.leave()
-        if len(able) == 1:
+        if len(able) == 1 and has_read_last:
             self.broken_code = []  # No process with older code is left.
 
     def _on_loaded(self, child: Child, ready: Ready) -> None:
-        if not self._is_reloading:
+        if self._reloaded_at is None:
             self.problems += [problem for problem in ready.problems if problem not in self.problems]
         elif self._is_worse(ready) or (self.handlers and child.setup.modules and not ready.handlers):
-            self.broken_code = list(ready.problems) or ["the modules have no handlers any more"]
+            self.broken_code = _why_unusable(ready)
             child.is_proved = True
             child.leave()
             return
@@ -291,6 +294,15 @@ class ProcessManager:
     def _fill_again(self) -> None:
         self._filler = None
         self._fill()
+
+
+def _why_unusable(ready: Ready) -> list[str]:
+    """Why a process that has loaded the modules cannot replace one with older code."""
+    if ready.problems:
+        return list(ready.problems)
+    if ready.handlers:
+        return ["the modules have lost a handler: reload the worker"]
+    return ["the modules have no handlers any more"]
 
 
 def _is_machine_at_fault(child: Child) -> bool:
