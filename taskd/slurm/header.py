@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import string
 from collections.abc import Iterator
 from typing import NamedTuple
 
@@ -58,7 +59,7 @@ def _words(line: str, number: int) -> Iterator[str]:
             word = word or ""
         elif not quote and character == "#":
             break
-        elif not quote and character.isspace():
+        elif not quote and character in string.whitespace:  # A no-break space is part of a word.
             if word is not None:
                 yield word
             word = None

@@ -114,6 +114,8 @@ def test_the_header_is_read_as_slurm_reads_it(header, name):
         ("#!/bin/sh\r\nls\r\n", "dos2unix"),
         ("#!/bin/sh\n#SBATCH -J my job\n", "'job' in an #SBATCH line"),
         ("#!/bin/sh\n#SBATCH -J 'my\n", "line 2"),
+        ("#!/bin/sh\n#SBATCH\N{NO-BREAK SPACE}--time=1\n", "xa0--time=1' in an #SBATCH line"),
+        ("#!/bin/sh\n#SBATCH --job-name=a\N{NO-BREAK SPACE}\n", "printable characters"),
         ("#!/bin/sh\n#SBATCH hetjob\n", "a job of its own"),
         ("#!/bin/sh\n#PBS -t 1-9\n", "write them as #SBATCH lines"),
     ],
