@@ -438,6 +438,9 @@ class FetchedFiles:
     ) -> None:
         self.written: dict[str, None] = {}  # the paths that were written, in order
         self.problem = ""  # why the last rejected file was not written
+        # The arrays whose files a later task gets. If their entries return the same name, that is only a `notice`.
+        self.passed_on: set[str] = set()
+        self.notice = ""
         self.gaps = Counter[str]()  # how many tasks have no files, by reason
         self.warnings = Counter[str]()  # how many tasks have each warning
         self.files = files
@@ -449,7 +452,7 @@ class FetchedFiles:
     def sentences(self) -> list[str]:
         """Describe the missing files, with one sentence for each reason."""
         gaps = (f"{count:,} task{'s have' if count > 1 else ' has'} {why}" for why, count in self.gaps.items())
-        return [*filter(None, [self.problem]), *gaps]
+        return [*filter(None, [self.problem, self.notice]), *gaps]
 
     def take(self, result: Result) -> list[str]:
         """Write the files of one task, and return their paths. Raises TaskdError, OSError."""
@@ -475,7 +478,10 @@ class FetchedFiles:
                     )
                 return False
             problem = self._why_not(member, directory, name)
-            self.problem = problem or self.problem
+            if problem and result.array in self.passed_on and _path_in(directory, member.name) in self.written:
+                self.notice = problem
+            else:
+                self.problem = problem or self.problem
             if not problem and member.isreg():
                 path = _path_in(directory, member.name)
                 self._spellings[_folded(path)] = path

@@ -430,7 +430,6 @@ def test_explain_gives_a_reason_for_every_node(taskd: Taskd, daemon: FakeDaemon)
     daemon.explanations = [{"reason": "Entries", "text": text, "position": 0, "until": None, "nodes": []}]
     ran = taskd("explain", "last")
     assert ran.out.splitlines()[0].endswith("42 are waiting"), "a word for programs would only confuse here"
-    assert ".N says why task N of them waits" in ran.out
     daemon.explanations[0].update(reason="Resources", text="every worker is busy, and 1 task comes first")
     assert taskd("explain", "last").out.count("comes first") == 1
 

@@ -11,6 +11,7 @@ from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.spec import Backoff, Outcome, TaskState
 from taskd.core.tasks.worker_refusals import SUBMITTERS_LABEL, guards
 from taskd.protocol import messages as msg
+from tests.core.test_arrays import submit as submit_array
 from tests.core.world import World, offer
 
 
@@ -125,6 +126,29 @@ def test_a_task_needs_more_than_any_worker_has(world: World) -> None:
     assert not fit(world, task).ever
     assert fit(world, task).why == "has 0 of gpus, 1.5 asked, has 4.0 GiB of memory, 8.0 GiB asked"
     assert why(world, task).text == f"no connected worker could ever run it: node11 {fit(world, task).why}"
+
+
+def test_the_worker_that_is_named_is_the_one_that_meets_the_constraints(world: World) -> None:
+    world.cluster(offer=offer(2, memory=4 << 30))
+    world.add(12, "worker", offer=replace(offer(2, memory=1 << 30), labels={"node": "small"}))
+    world.run(1.0)
+    (task,) = world.submit(resources={"memory": (8 << 30) * 1000}, constraints=("node=small",))
+    assert why(world, task).text.endswith("node12 has 1.0 GiB of memory, 8.0 GiB asked")
+
+
+def test_an_array_has_the_reason_of_its_first_entry_that_waits(world: World) -> None:
+    world.cluster()
+    never = submit_array(world, 3, resources={"gpus": 1000})
+    assert why(world, never).reason == "NoMatchingNode"
+    assert why(world, never).text.startswith("0 of its tasks are running, 3 are waiting; number 1: no connected worker")
+    busy = submit_array(world, 3)
+    assert why(world, busy).text.startswith("2 of its tasks are running, 1 are waiting; number 3: ")
+
+
+def test_an_array_that_only_waits_for_its_own_entries(world: World) -> None:
+    world.cluster()
+    array = submit_array(world, 3, at_once=1)
+    assert why(world, array) == WaitReason("Entries", "1 of its tasks are running, 2 are waiting")
 
 
 def test_labels_that_no_worker_has(world: World) -> None:

@@ -116,6 +116,38 @@ def test_a_chain_passes_on_the_newest_files_and_returns_only_changed_ones(here: 
     assert [str(path) for path in Path("inputs").rglob("*") if path.is_file()] == ["inputs/3/out"]
 
 
+@pytest.mark.parametrize(("after_files", "exit_code"), [("true", 0), ("false", 125)])
+def test_files_of_one_name_fail_a_pipeline_only_if_no_task_gets_them_all(
+    here: Path, capfd: pytest.CaptureFixture[str], after_files: str, exit_code: int
+) -> None:
+    sweep = '[task.a]\neach = "n=1,2"\nfetch = ["part"]\nshell = "echo $n > part"\n'
+    join = (
+        f'[task.b]\nafter = "a"\nafter_files = {after_files}\nfetch = ["all"]\nshell = "cat inputs/*/part | cat > all"'
+    )
+    write({"tasks.toml": sweep + join})
+    assert taskd(["submit", "--wait", "--from-toml", "tasks.toml"]) == exit_code
+    assert Path("all").read_text() == ("" if exit_code else "1\n2\n")
+    assert "part came from several tasks" in capfd.readouterr().err
+
+
+def test_an_array_that_can_never_run_says_why_at_once(here: Path, capfd: pytest.CaptureFixture[str]) -> None:
+    assert taskd(["submit", "--gpus", "99", "--array", "100-102", "--", "true"]) == 0
+    assert "number 100: no connected worker could ever run it" in capfd.readouterr().err
+    assert taskd(["explain", "last"]) == 0
+    explanation = capfd.readouterr().out
+    assert "is running" not in explanation
+    assert ".N says why task N of them waits" in explanation
+    assert "No node could ever run it" in explanation
+    assert taskd(["cancel", "last"]) == 0
+
+
+def test_the_table_warns_of_last_lines_that_are_not_json(here: Path, capfd: pytest.CaptureFixture[str]) -> None:
+    assert taskd(["submit", "--each", "n=1,2", "--wait", "--quiet", "--shell", 'echo "{loss: $n}"']) == 0
+    capfd.readouterr()
+    assert taskd(["results", "last"]) == 0
+    assert "JSON" in capfd.readouterr().err
+
+
 def test_an_entry_in_a_project_gets_all_kinds_of_files(here: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     Path(".git").mkdir()
     write({"sub/1.txt": "own ", "sub/table": "data ", "sub/stdin": "input"})

@@ -11,6 +11,7 @@ from taskd.cli.problems import print_problems
 from taskd.cli.selection import for_each, id_argument
 from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
+from taskd.client.arrays import is_array
 
 
 @click.command("explain", epilog="\b\nExample:\n  taskd explain last")
@@ -24,17 +25,19 @@ def explain(session: Session, task_id: str, as_json: bool) -> None:
     if as_json:
         print_json(why)
         return
-    is_array = why["reason"] == "Entries"
+    is_open_array = is_array(why["id"]) and why["state"] == "running"
+    is_held_by_array = why["reason"] == "Entries"
     text = clean(why["text"])
     name = task_id if "." in task_id else short(why["id"])
     if why["reason"] == "Ended":
         click.echo(f"task {name} {text.removeprefix('it ')}")
     else:
-        reason = "" if is_array else f" ({why['reason']})"
-        click.echo(f"task {name} is {state_text(why['state'])}: {text}{reason}")
-    if is_array and "." not in name:
+        state = "" if is_open_array else f" is {state_text(why['state'])}"
+        reason = "" if is_held_by_array else f" ({why['reason']})"
+        click.echo(f"task {name}{state}: {text}{reason}")
+    if is_open_array:
         click.echo(f"taskd explain {name}.N says why task N of them waits")
-    if why["position"] and not is_array and "first" not in text:
+    if why["position"] and not is_held_by_array and "first" not in text:
         click.echo(f"{plural(why['position'], 'task')} {'comes' if why['position'] == 1 else 'come'} first")
     if why["until"] is not None:
         click.echo(f"until {instant_text(why['until'])}")

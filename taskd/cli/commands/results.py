@@ -13,6 +13,7 @@ from typing import Any
 
 import click
 
+from taskd.cli.exit_codes import print_warnings
 from taskd.cli.output import (
     GAP_CHARS,
     cells,
@@ -61,9 +62,12 @@ def results(session: Session, task_id: str, *, sort: str | None, as_csv: bool, a
         raise click.UsageError("--csv and --json do not go together: give one of them")
     rows = []
     has_result = Counter[bool]()  # among the tasks that have succeeded
+    warnings = Counter[str]()
     for result in map(decode_result, session.transport.lines(endpoints.results(task_id))):
         rows.append(row_of(result))
         has_result[result.result is not None] += result.is_success
+        warnings.update(result.warnings)
+    print_warnings(warnings)
     if has_result[True] and has_result[False]:
         warn(f"{plural(has_result[False], 'task')} succeeded without a result")
     columns = columns_of(rows)

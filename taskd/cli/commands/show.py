@@ -30,6 +30,7 @@ from taskd.cli.progress import progress_text
 from taskd.cli.selection import for_each, id_argument
 from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
+from taskd.client.arrays import is_array
 from taskd.client.request import Deadline, Json
 from taskd.errors import TaskdError
 
@@ -69,7 +70,7 @@ def show(session: Session, task_id: str, as_json: bool) -> None:
         note("only its owner and administrators see more")
     elif task["state"] in ("queued", "scheduled", "retrying", "assigned", "waiting"):
         note(f"why it waits: taskd explain {name_of(task)}")
-    elif task["state"] == "running":
+    elif task["state"] == "running" and not is_array(task["id"]):
         # Only the leader can answer, and the cluster may have no leader at the moment.
         with suppress(TaskdError, TimeoutError):
             why = session.ask(endpoints.explain(task["id"]), Deadline(LEADER_S))

@@ -176,6 +176,8 @@ def submit(
         session.retry_for(0.0)  # The task is accepted; the hints below are not worth a delay.
         _warn_of_cluster(session, accepted)
     if wait:
+        if found.run and session.returned is not None:
+            session.returned.passed_on = _passed_on(found, accepted["ids"])
         has_result = "type" in (found.one or ())
         return _wait(session, accepted["ids"], as_json=as_json, quiet=quiet, has_result=has_result, run=found.run)
     if as_json:
@@ -275,11 +277,15 @@ def _submit(session: Session, work: WantedWork, key: str | None) -> Json:
     return accepted
 
 
+def _passed_on(work: WantedWork, ids: list[str]) -> set[str]:
+    """The ids of the tasks of a TOML file whose files a later task of the file gets."""
+    names = {text.partition("@")[2] for task in work.tasks if task.get("after_files") for text in task["after"]}
+    return {task_id for name, task_id in zip(work.names, ids, strict=True) if name in names}
+
+
 def _warn_of_cluster(session: Session, accepted: Json) -> None:
     """Warn if a second scheduler should keep a copy and does not, or if no connected worker can ever run the tasks."""
     task_id = accepted["ids"][0]
-    if is_array(task_id):
-        task_id += ".1"
     with suppress(TaskdError):  # The tasks are accepted in any case.
         if accepted["durability"] == "local" and len(session.ask(endpoints.cluster())["replicas"]) > 1:
             warn("accepted, but on one disk only, because no standby is in sync: see `taskd cluster status`")

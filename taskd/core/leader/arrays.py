@@ -73,6 +73,15 @@ class Arrays:
             text += f"; excluded because its tasks only failed there: {names}"
         return text
 
+    def first_waiting(self, array: bytes) -> bytes | None:
+        """The id of the lowest entry that has a row and does not run. None if there is none."""
+        tally = self._array_counts.get(array)
+        for number in sorted(tally.open if tally is not None else ()):
+            task = self._lifecycle.task_cache.tasks.get(entry_id(array, number))
+            if task is None or task.state not in (RUNNING, CANCELLING):
+                return entry_id(array, number)
+        return None
+
     # -- At the start of a term ----------------------------------------------------------------------------------------
 
     def load(self, then: Callable[[float], None], now: float) -> None:

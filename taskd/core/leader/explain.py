@@ -9,11 +9,13 @@ from itertools import takewhile
 from msgspec import Struct
 from msgspec.structs import replace
 
+from taskd.core.leader.arrays import Arrays
 from taskd.core.leader.avoidance import AVOID_S, avoids_since_s
 from taskd.core.leader.placement_rules import PlacementRule, PlacementRules
 from taskd.core.leader.stalls import deadlock_of
 from taskd.core.leader.worker_registry import KnownWorker, WorkerRegistry
 from taskd.core.scheduler import Scheduler
+from taskd.core.tasks.arrays import number_of
 from taskd.core.tasks.constraints import FILES_LABEL, PYTHON_LABEL, Constraint, matches
 from taskd.core.tasks.scheduling_class import Cap, SchedulingClass
 from taskd.core.tasks.spec import Outcome, TaskState
@@ -64,11 +66,11 @@ def explain(scheduler: Scheduler, task: Task) -> WaitReason:
     """Why this unfinished task has not advanced. Reasons: BeginTime, Dependency, Entries, Backoff, NoHandler,
     NoMatchingNode, WorkerClosed, Resources, MayHaveRun, QueuePaused, QueueFull, QueueRate, Limit, Share, Priority,
     Starting, Reservation, WorkerReserved, WorkerExcluded, FailedThere, Deadlock, Assigned, Setup, Running, Cancelling,
-    WorkerAway."""
+    WorkerAway. An open array has the reason of its first entry that waits, or else Entries."""
     if task.state is TaskState.WAITING and scheduler.leader is not None:
         return WaitReason("Dependency", scheduler.leader.dependencies.text(task.id))
     if task.state is TaskState.OPEN and scheduler.leader is not None:
-        return WaitReason("Entries", scheduler.leader.arrays.text(task.id))
+        return _explain_array(scheduler, scheduler.leader.arrays, task)
     if task.state is TaskState.SCHEDULED:
         return WaitReason("BeginTime", "its start time (--at, --delay) has not come yet", until_s=task.record.due_s)
     if task.state is TaskState.RETRYING:
@@ -79,6 +81,19 @@ def explain(scheduler: Scheduler, task: Task) -> WaitReason:
         return _explain_open(scheduler, task)
     assert task.scheduling_class is not None
     return explain_ready(scheduler, task.scheduling_class, task)
+
+
+def _explain_array(scheduler: Scheduler, arrays: Arrays, array: Task) -> WaitReason:
+    """How far an open array is, and the reason of its first entry that waits."""
+    text = arrays.text(array.id)
+    first = arrays.first_waiting(array.id)
+    if first is None:
+        return WaitReason("Entries", text)
+    if (entry := scheduler.task_cache.tasks.get(first)) is not None:
+        why = explain(scheduler, entry)
+    else:  # It waits on disk, behind many other tasks.
+        why = explain_ready(scheduler, scheduler.task_cache.queue.class_of(array.spec))
+    return replace(why, text=f"{text}; number {number_of(first)}: {why.text}")
 
 
 def _explain_open(scheduler: Scheduler, task: Task) -> WaitReason:
@@ -159,12 +174,9 @@ def explain_ready(scheduler: Scheduler, scheduling_class: SchedulingClass, task:
         return WaitReason("Resources", f"it waits while {outside}", position, fits=fits)
     if not able:
         kept = next((fit for fit in fits if fit.is_connected and fit.why in (*WHY.values(), no_files)), None)
-        if kept is None:  # Name the worker that has most of what the task asks for.
+        if kept is None:
             of_type = (worker for worker in connected if scheduling_class.type in worker.types)
-            best = max(
-                of_type,
-                key=lambda worker: [worker.offer.full_capacity.get(name, 0) for name, _ in scheduling_class.needs],
-            )
+            best = max(of_type, key=lambda worker: _closeness(worker, scheduling_class))
             text = f"could ever run it: {best.name} {_lacks(best, scheduling_class, no_files)}"
         else:
             text = f"may run it: {kept.name} {kept.why}"
@@ -185,6 +197,12 @@ def explain_ready(scheduler: Scheduler, scheduling_class: SchedulingClass, task:
     if why.reason == "Resources" and (outside := _gpus_outside(connected, scheduling_class, no_files)):
         return replace(why, text=f"{why.text}; {outside}")
     return why
+
+
+def _closeness(worker: KnownWorker, scheduling_class: SchedulingClass) -> list[int]:
+    """Greater for a worker that meets more of the constraints, and then for one that has more of the resources."""
+    met = sum(matches(constraint, worker.offer.labels) for constraint in scheduling_class.constraints)
+    return [met, *(worker.offer.full_capacity.get(name, 0) for name, _ in scheduling_class.needs)]
 
 
 def _explain_turn(
