@@ -55,5 +55,7 @@ def service_of(address: str) -> NotifyBase:
     if service is not None and scheme in SCHEMES.get(plugin, ()):
         return service
     if scheme == "https":
-        raise ValueError("https:// is only for webhooks of Slack, Discord and Teams; for others write jsons://")
+        raise ValueError(
+            "https:// is only for webhooks of Slack, Discord and Teams Workflows; for others write jsons://"
+        )
     raise ValueError(f"Apprise cannot use this {scheme}:// address: a part is missing or invalid")

@@ -72,7 +72,7 @@ def array_of(
                 f"the command does not say where each line belongs. Write: -- {shlex.join(command)} {{}}\n"
                 f"If the program reads $TASKD_ITEM itself: --shell {shlex.quote(shlex.join(command))}"
             )
-        note("each task runs the same command. If it needs its number, write {}, not $TASKD_INDEX")
+        note("each task gets the same arguments. For its number, write {}, or let the program read $TASKD_INDEX")
     if each_line is None:
         return {"array": {"numbers": numbers, **limits}}
     items: Iterator[Any] = objects_in(each_line, '{"seed": 1}') if "type" in task else _items(each_line, null)

@@ -6,6 +6,7 @@ import contextlib
 import os
 import re
 import subprocess
+from collections.abc import Iterable
 from pathlib import PurePath
 from typing import NamedTuple
 
@@ -28,15 +29,17 @@ class IgnoreRules(NamedTuple):
     @classmethod
     def above(cls, directory: str, *, is_named: bool) -> IgnoreRules:
         """The rules from above a directory, up to the root of its git repository, and git's rules outside of that.
+        Without a repository, the root is the nearest directory above that has a `.taskdignore`.
 
         They do not count if they exclude this directory. If the user has typed its name (`is_named`), they do not count
         either if they exclude everything in it, as `data/*` does. Raises OSError.
         """
         path = PurePath(directory)
-        root = next((above for above in (path, *path.parents) if os.path.exists(above / ".git")), None)
-        if root is None:
-            return cls()
-        rules = cls().with_files([_global_file(), str(root / ".git/info/exclude")])
+        if root := _first_with(".git", [path, *path.parents]):
+            rules = cls().with_files([_global_file(), str(root / ".git/info/exclude")])
+        else:
+            rules = cls()
+            root = _first_with(".taskdignore", path.parents) or path
         for name in path.relative_to(root).parts:
             rules = rules.with_files_of(str(root))
             if rules.exclude(name, is_directory=True):
@@ -68,6 +71,10 @@ class IgnoreRules(NamedTuple):
             if decision is not None:
                 return decision
         return False
+
+
+def _first_with(name: str, directories: Iterable[PurePath]) -> PurePath | None:
+    return next((directory for directory in directories if os.path.exists(directory / name)), None)
 
 
 def _global_file() -> str:

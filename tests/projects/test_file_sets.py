@@ -100,6 +100,13 @@ def test_rules_from_above_apply_inside_a_named_directory(root: Path) -> None:
     assert sent(send=["app/.env"]) == [".env"]
 
 
+def test_a_taskdignore_above_applies_without_a_repository(root: Path) -> None:
+    (root / ".git").rmdir()
+    fill(root, {".taskdignore": "*.tmp\nruns/", "data/x.tmp": "", "data/x": "", "runs/1.tmp": ""})
+    assert sent(send=["data"]) == ["data/x"]
+    assert sent(send=["runs"]) == ["runs/1.tmp"]
+
+
 def test_data_has_all_its_files_and_is_not_a_part_of_the_project(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     fill(root, {"sets/one/.gitignore": "*", "sets/one/.git/HEAD": "", "sets/two": "", "run/main.py": ""})
     fill(root.parent, {"outside/table": ""})
