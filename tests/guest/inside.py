@@ -4,9 +4,11 @@ tasks of root and for those of another user. And whether tasks give way to peopl
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import re
 import signal
+import struct
 import subprocess
 import sys
 import time
@@ -15,7 +17,9 @@ from pathlib import Path
 
 import pytest
 
+from taskd.core.effects import ConnectStream
 from taskd.core.tasks.spec import Outcome
+from taskd.stream_frames import SWITCHED, FrameKind
 from taskd.supervisor.cgroups import Cgroups, delegated
 from tests.runner.stage import USER, Stage, is_there, open_directory, until
 
@@ -136,6 +140,30 @@ async def test_the_shim_is_outside_the_group_and_its_death_removes_the_group(sta
     assert outside.stdout.endswith("/daemon\n")
     assert (await stage.run(shell=script, resources={"pids": 8_000})).outcome is Outcome.LOST
     assert stage.processes() == []
+
+
+async def test_a_command_of_exec_is_in_the_group_of_its_task_and_has_its_limits(cgroups: None) -> None:
+    limit = 64 * MIB
+    script = f'cat /proc/self/cgroup; read go; {sys.executable} -c "{GROW.format(bytes=4 * limit)}"'
+    streams: asyncio.Queue[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = asyncio.Queue()
+    with open_directory() as directory:
+        socket = str(directory / "files.sock")
+        file_process = await asyncio.start_unix_server(lambda *ends: streams.put_nowait(ends), socket)
+        async with asyncio.timeout(120), file_process, Stage(directory, files=(socket, "key")) as stage:
+            key = stage.start("/bin/sh", "-c", "cat /proc/self/cgroup; sleep 1000", resources={"memory": limit * 1000})
+            group = await stage.follow(key).line()
+            stage.kind.connect_stream(ConnectStream(key, "stream"))
+            reader, writer = await streams.get()
+            request = json.dumps({"kind": "process", "argv": ["/bin/sh", "-c", script]}).encode()
+            writer.write(SWITCHED + frame(FrameKind.OPEN, request))
+            await reader.readuntil(group.encode())
+            writer.write(frame(FrameKind.DATA, b"go\n"))
+            assert (await stage.end_of(key)).outcome is Outcome.OOM
+            writer.close()
+
+
+def frame(kind: FrameKind, content: bytes) -> bytes:
+    return struct.pack("!BI", kind, len(content)) + content
 
 
 async def test_a_limited_task_is_its_user_in_its_group(stage: Stage) -> None:

@@ -49,8 +49,9 @@ def client(lab: Replicas) -> Iterator[Client]:
 
 
 @pytest.fixture
-def running(client: Client) -> Iterator[Handle]:
-    handle = client.with_options(env={"COLOUR": "green"}).submit_command("touch marker; exec sleep 600")
+def running(client: Client, tmp_path: Path) -> Iterator[Handle]:
+    (tmp_path / "marker").touch()
+    handle = client.with_options(env={"COLOUR": "green"}, cwd=str(tmp_path)).submit_command("exec sleep 600")
     eventually(lambda: handle.info().state == "running")
     yield handle
     handle.cancel()
