@@ -84,6 +84,15 @@ def test_the_default_groups_and_the_versions_of_other_tools_count(root: Path) ->
     assert pins(environment()) == ["leaf==1.0", "windows==1.0"]
 
 
+@pytest.mark.parametrize("dev", ["own[gpu]", "plugin"])
+def test_the_project_itself_never_comes_from_the_index(root: Path, index: Index, dev: str) -> None:
+    index.add("own", "9.0")
+    index.add("plugin", "1.0", "Requires-Dist: own[gpu]")
+    more = f"[project.optional-dependencies]\ngpu = ['leaf']\n[dependency-groups]\ndev = ['{dev}']"
+    fill(root, {"pyproject.toml": pyproject("own", "windows", more=more)})
+    assert set(pins(environment())) - {"plugin==1.0"} == {"leaf==2.0", "windows==1.0"}
+
+
 def test_dependencies_that_a_build_backend_reads_from_a_file_are_read_again(root: Path) -> None:
     backend = """
 import os

@@ -13,7 +13,7 @@ from pathlib import Path
 from packaging.specifiers import SpecifierSet
 
 from taskd import paths
-from taskd.client.project.discovery import Project, read_metadata
+from taskd.client.project.discovery import PYPROJECT, Project, read_metadata
 from taskd.errors import InvalidRequest
 from taskd.uv_program import find_uv, uv_variables
 
@@ -92,8 +92,20 @@ def _compile(project: Project, arguments: Sequence[str], preferred: Mapping[str,
         options = [*_PLAIN_OUTPUT, "--output-file", str(output)]
         if project.manifest.name == "requirements.txt":
             options += ["--index-strategy", "unsafe-best-match"]  # as pip does, for which this file was written
+        if name := _own_name(project):
+            # A group or a dependency may need the project itself. uv would look for it on the index.
+            constraints = Path(directory, "constraints.txt")
+            constraints.write_text(f"{name} @ {project.manifest.parent.as_uri()}\n", "utf-8")
+            options += ["--constraints", str(constraints), "--no-emit-package", name]
         _run(["pip", "compile", *arguments, *options], project.manifest.parent, what)
         return output.read_text("utf-8")
+
+
+def _own_name(project: Project) -> str:
+    """The name in the project's pyproject.toml; empty if it has none."""
+    assert project.manifest is not None
+    metadata = read_metadata(project.manifest) if project.manifest.name == PYPROJECT else {}
+    return str(metadata.get("project", {}).get("name", ""))
 
 
 def _own_python(project: Project) -> list[str]:
