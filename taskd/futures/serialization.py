@@ -42,6 +42,8 @@ SINGLETONS = (
     ("dataclasses", "MISSING"),
 )
 
+NOTEBOOK_PACKAGES = ("IPython", "ipykernel")
+
 CachedFunction = type(functools.cache(abs))
 Reduced = Any  # What `__reduce__` returns, or NotImplemented for the way of the standard library.
 WirePickle = tuple[bytes | str, tuple[str, ...]]  # Data or the name of a file, and the names of the files of buffers.
@@ -171,6 +173,8 @@ class CallPickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
         for module, name in SINGLETONS:
             if module in sys.modules and value is vars(sys.modules[module]).get(name):
                 return getattr, (sys.modules[module], name)
+        if _is_warning_of_notebook(value):
+            return type, (value.__name__, (Warning,), {"__module__": value.__module__})  # Nothing raises it there.
         if _is_shared_array(value):
             return _read_only(value).__reduce_ex__(PROTOCOL)
         reduced = super().reducer_override(value)
@@ -243,6 +247,13 @@ def _reduce_class(cls: Any, reduced: Reduced) -> Reduced:
 def is_reserved(attribute: str) -> bool:
     """Whether Python keeps its own data under this name, such as `__slotnames__` or the `_value_` of an enum."""
     return (attribute.startswith("_") and attribute.endswith("_")) or attribute == "_abc_impl"
+
+
+def _is_warning_of_notebook(value: Any) -> bool:
+    """Whether this is a category of warnings of the notebook's kernel. scikit-learn sends all filters of warnings with
+    each call, and the kernel's filters name packages that a worker need not have."""
+    is_category = issubclass(type(value), type) and issubclass(value, Warning)
+    return is_category and value.__module__.partition(".")[0] in NOTEBOOK_PACKAGES
 
 
 def _is_shared_array(value: Any) -> bool:
