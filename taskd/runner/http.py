@@ -13,7 +13,6 @@ module limits only the time to connect.
 from __future__ import annotations
 
 import asyncio
-import re
 import signal
 import time
 from functools import partial
@@ -26,7 +25,16 @@ from multidict import CIMultiDict
 from yarl import URL
 
 from taskd.core.effects import Begin
-from taskd.core.tasks.spec import RESULT_BYTES_MAX, ErrorInfo, HttpCall, Outcome, Report, TaskSpec, error_info
+from taskd.core.tasks.spec import (
+    RESULT_BYTES_MAX,
+    SECRET_REFERENCE,
+    ErrorInfo,
+    HttpCall,
+    Outcome,
+    Report,
+    TaskSpec,
+    error_info,
+)
 from taskd.protocol.messages import AttemptKey, AttemptStarted
 from taskd.runner.base import STARTED_AFTER_S, EndBuffer, OnProgress, ended
 from taskd.supervisor.task_files import ERROR_BYTES_MAX, Fault
@@ -35,8 +43,6 @@ from taskd.version import VERSION
 CONNECT_S_MAX = 30.0
 REDIRECTS_MAX = 5
 EXCERPT_BYTES = 1024  # How much of an error response is shown.
-# Matches a reference to a secret, ${NAME}, in the text of a header.
-_REFERENCE = re.compile(r"\$\{([A-Za-z_][A-Za-z0-9_]*)\}")
 _BODYLESS = ("GET", "HEAD", "DELETE")  # These methods have a body only if the task has params.
 
 
@@ -204,7 +210,7 @@ def _headers(key: AttemptKey, call: HttpCall, secrets: dict[str, str]) -> CIMult
     headers = CIMultiDict(call.headers)
     if secrets:
         for name, text in call.headers.items():
-            headers[name] = _REFERENCE.sub(lambda found: secrets.get(found[1], found[0]), text)
+            headers[name] = SECRET_REFERENCE.sub(lambda found: secrets.get(found[1], found[0]), text)
     headers.setdefault("Content-Type", "application/json")
     headers.setdefault("Accept", "application/json, */*;q=0.5")
     headers["X-Taskd-Task-Id"] = key.task_text

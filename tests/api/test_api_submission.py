@@ -333,6 +333,7 @@ async def test_keyed_ids_are_uuids_of_version_7_and_of_about_now(service: FakeSe
         ({"type": "http", "http": {"url": "http://a", "headers": {"A B": "c"}}}, "http.headers", "name of a header"),
         ({"type": "http", "http": {"url": "http://a", "headers": {"Host": "c"}}}, "http.headers.Host", "itself"),
         ({"type": "http", "http": {"url": "http://a", "headers": {"X": "a\r\nY: b"}}}, "http.headers.X", "one line"),
+        ({"type": "http", "http": {"url": "http://a", "headers": {"X": "${KEY}"}}}, "http.headers.X", "--secret KEY="),
         (
             {"type": "http", "http": {"url": "http://a", "expect_status": [99]}},
             "http.expect_status[0]",

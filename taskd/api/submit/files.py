@@ -110,7 +110,7 @@ def files_of(task: Submission) -> FilesSpec:
         text = "an attempt resumes from the files that an earlier one returned: name them, as in --fetch checkpoints/"
         raise InvalidRequest(text, field="resume")
     if task.type != "command" and (task.fetch or task.input_file or task.type != "python"):
-        given = {"send": task.send, "fetch": task.fetch, "data": task.data, "project": task.project}
+        given = {"project": task.project, "send": task.send, "fetch": task.fetch, "data": task.data}
         field = next((name for name, value in given.items() if value), "input_file")
         raise InvalidRequest("only commands have files", field=field)
     if task.input and task.input_file:

@@ -24,7 +24,17 @@ from taskd.api.submit.names import check_name, checked, limits_of
 from taskd.api.submit.notifications import check_whole
 from taskd.core.events import NewTask
 from taskd.core.tasks.constraints import EXEC_LABEL, EXEC_OFF, FILES_LABEL, is_label_key, parse
-from taskd.core.tasks.spec import NOTIFY, PARAMS_BYTES_MAX, Backoff, HttpCall, Notification, TaskSpec, encode, units
+from taskd.core.tasks.spec import (
+    NOTIFY,
+    PARAMS_BYTES_MAX,
+    SECRET_REFERENCE,
+    Backoff,
+    HttpCall,
+    Notification,
+    TaskSpec,
+    encode,
+    units,
+)
 from taskd.errors import InvalidRequest, TaskdError, TooLarge
 from taskd.notify_address import check_form
 from taskd.protocol.messages import Role
@@ -322,6 +332,9 @@ def _http(task: Submission) -> HttpCall:
             raise InvalidRequest("taskd sets this header itself", field=f"http.headers.{name}")
         if _HEADER_VALUE.fullmatch(value) is None:
             raise InvalidRequest("a header is one line of printable text", field=f"http.headers.{name}")
+        if unknown := [secret for secret in SECRET_REFERENCE.findall(value) if secret not in task.secrets]:
+            text = f"${{{unknown[0]}}} stands for a secret that the task does not have: add --secret {unknown[0]}=NAME"
+            raise InvalidRequest(text, field=f"http.headers.{name}")
     return HttpCall(target.url, target.method, target.headers, target.expect_status)
 
 

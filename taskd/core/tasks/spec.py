@@ -7,6 +7,7 @@ thousandths (`units`), so that sums stay exact; memory too, in thousandths of a 
 from __future__ import annotations
 
 import builtins
+import re
 from enum import IntEnum
 from typing import Annotated, Literal
 
@@ -97,6 +98,9 @@ class Outcome(IntEnum):
     @property
     def word(self) -> str:
         return self.name.lower()
+
+
+SECRET_REFERENCE = re.compile(r"\$\{([A-Za-z_][A-Za-z0-9_]*)\}")  # ${NAME} in a header of an HttpCall
 
 
 class HttpCall(Struct, frozen=True, omit_defaults=True, gc=False):
