@@ -77,6 +77,7 @@ class Connection(asyncio.Protocol):
         self.fingerprint = ""  # identifies the cluster key that both sides use
         self.key_role: Role = "worker"  # the role whose key the peer has proved to have
         self.files_port = 0  # the peer's file port, if it is a scheduler and has reported one
+        self.newest_fingerprint = ""  # identifies the peer's newest key, if the peer has reported that
         self.problems: tuple[Problem, ...] = ()  # the problems that the peer has reported
         self.heard_at = 0.0
         self.greeted: asyncio.Future[None] = asyncio.get_running_loop().create_future()

@@ -62,6 +62,7 @@ class PeerView(Struct, frozen=True):
     buffered_bytes: int
     files_port: int  # 0: none
     problems: tuple[msg.Problem, ...] = ()  # the problems that the peer has reported
+    newest_fingerprint: str = ""  # identifies the newest cluster key that the peer has
 
     @property
     def node_name(self) -> str:
@@ -113,7 +114,7 @@ class Mesh:
         self.address_book = AddressBook()
         self.dial_errors = DialErrors()
         self._refused_nodes = RefusedNodes()
-        self._reported: tuple[msg.Problem, ...] = ()
+        self._reported = msg.Problems(())
         self._dialer = Dialer(self, self.address_book, redial_max_s, random)
         self._peer_exchange = PeerExchange(self)
         self._acceptors: list[Acceptor] = []
@@ -186,6 +187,11 @@ class Mesh:
         """The accepted keys and their TLS contexts."""
         return self.rotation.ring
 
+    @property
+    def fingerprint(self) -> str:
+        """Identifies this node's newest cluster key."""
+        return self.ring.keys.current.fingerprint
+
     def _connections(self) -> list[Connection]:
         """All connections that use a cluster key, also before their hello."""
         return [connection for connection in (*self._open.values(), *self._half_open) if connection.fingerprint]
@@ -231,21 +237,24 @@ class Mesh:
                     buffered_bytes=connection.buffered_bytes,
                     files_port=connection.files_port,
                     problems=connection.problems,
+                    newest_fingerprint=connection.newest_fingerprint or connection.fingerprint,
                 )
             )
         return views
 
     def report(self, problems: tuple[msg.Problem, ...]) -> None:
-        """Send this node's problems to all schedulers if they have changed, and to schedulers that connect later."""
-        if problems != self._reported:
-            self._reported = problems
+        """Send this node's problems and the fingerprint of its key to all schedulers if they have changed, and to
+        schedulers that connect later."""
+        report = msg.Problems(problems, self.fingerprint)
+        if report != self._reported:
+            self._reported = report
             for connection in self._open.values():
                 self._send_problems(connection)
 
     def _send_problems(self, connection: Connection) -> None:
         assert connection.peer is not None
         if "scheduler" in connection.peer.roles:
-            connection.send(msg.Problems(self._reported))
+            connection.send(self._reported)
 
     def problems(self) -> list[msg.Problem]:
         """Problems about other nodes that cannot connect to this node."""
@@ -389,7 +398,7 @@ class Mesh:
         self.peer_hosts[connection.host] += 1
         self._peer_exchange.up(connection)
         self._refused_nodes.connected(connection.host, node.node_id)
-        if self._reported:
+        if self._reported.problems or self._reported.fingerprint not in ("", connection.fingerprint):
             self._send_problems(connection)
         self._on_event(PeerUp(node))
 
@@ -463,6 +472,7 @@ class Mesh:
                 self._peer_exchange.on_schedulers(connection, message)
             elif isinstance(message, msg.Problems):
                 connection.problems = tuple(problem.bounded() for problem in message.problems)
+                connection.newest_fingerprint = message.fingerprint
             else:
                 if isinstance(message, msg.Leading):
                     connection.files_port = message.files_port

@@ -479,9 +479,13 @@ class Leading(Message, frozen=True):
 
 class Problems(Message, frozen=True):
     """All problems that the sender has found on its own machine. Sent to every scheduler at each change, and when a
-    connection opens if there are any. They end with the connection."""
+    connection opens if there is anything to say. They end with the connection.
+
+    `fingerprint` identifies the sender's newest cluster key. An older key may have opened the connection.
+    """
 
     problems: Annotated[tuple[Problem, ...], Meta(max_length=NODE_PROBLEMS_MAX)]
+    fingerprint: Annotated[str, Meta(pattern=r"\A[0-9a-f]{0,16}\Z")] = ""
 
 
 class SchedulerPlace(Part, frozen=True):

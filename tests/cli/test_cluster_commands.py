@@ -437,7 +437,7 @@ def test_the_doctor_looks_at_the_nodes(taskd: Taskd, daemon: FakeDaemon, home: P
     assert (level, text) == ("note", "arm: only tasks submitted on a scheduler's machine run there")
     daemon.nodes[1].update(fingerprint="aa")
     found = findings(taskd)[1]
-    assert found["keys"] == ("ok", "aa: head, arm")
+    assert found["keys"] == ("ok", "aa: arm, head")
 
 
 def test_the_doctor_fails_for_each_problem_of_the_cluster(taskd: Taskd, daemon: FakeDaemon, home: Path) -> None:

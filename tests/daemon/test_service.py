@@ -134,7 +134,7 @@ class Stage:
             leader=None, term=None, is_stopping=False,
             leaderless_since=monotonic(), newest_id=bytes(16), exited=asyncio.get_running_loop().create_future(),
             utc=lambda: self.now_s, ask=self.ask, post_event=self.told.append, lacks_room=False, is_store_away=False,
-            mesh=SimpleNamespace(dial_errors=DialErrors(), peers=lambda: self.peers), leads=False,
+            mesh=SimpleNamespace(dial_errors=DialErrors(), peers=lambda: self.peers, fingerprint=""), leads=False,
         )  # fmt: skip
         shell: Any = self.shell
         calls: Any = None
@@ -175,7 +175,7 @@ class Stage:
                 problems=(),
                 node=info(node_id, *roles),
                 address="10.0.0.1:1",
-                fingerprint="f00d",
+                newest_fingerprint="f00d",
                 round_trip_s=0.001,
                 clock_offset_s=clock_offset_s,
             )

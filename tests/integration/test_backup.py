@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.cluster import Cluster, Daemon, eventually
+from tests.integration.cluster import Cluster, Daemon, eventually, free_port
 from tests.integration.load import Load
 from tests.integration.replicas import replicas, store_of
 
@@ -68,6 +68,29 @@ def test_a_single_scheduler_goes_on_from_its_backup(fresh: Cluster, tmp_path: Pa
     assert node.ask("GET", f"/v1/tasks/{later[0]}")[0] == 404, "what came after the backup is not in it"
     assert node.wait([*ended, *waiting])[waiting[0]]["state"] == "succeeded"
     assert (tmp_path / "ended").read_text() == "run\n", "what had ended is not run again"
+
+
+@pytest.mark.slow
+def test_a_task_that_outlives_its_row_is_a_problem_until_it_ends(fresh: Cluster, tmp_path: Path) -> None:
+    settings = {"TASKD_NETWORK_MDNS": "false", "TASKD_SCHEDULER_EMPTY_WAIT_S": "1"}
+    address = f"127.0.0.1:{free_port()}"
+    head = fresh.add("head", "scheduler", "--listen", address, env=settings).start()
+    fresh.add("hand", "worker", "--join", address, env=settings).start()
+    fresh.wait_for_workers(1)
+    file, release = tmp_path / "backup.tar", tmp_path / "release"
+    assert taskd("backup", str(file), socket=head.socket).returncode == 0
+    (later,) = head.submit({"shell": f"until [ -e {release} ]; do sleep 0.05; done"})
+    eventually(lambda: head.ok("GET", f"/v1/tasks/{later}")["state"] == "running")
+    head.kill()
+    restore(head, file, "--force")
+    head.start()
+
+    def problems() -> list[tuple[str, str]]:
+        return [(problem["kind"], problem["node"]) for problem in head.ok("GET", "/v1/cluster")["problems"]]
+
+    eventually(lambda: problems() == [("unknown_tasks", "hand")], 60)
+    release.touch()
+    eventually(lambda: not problems(), 60)
 
 
 @pytest.mark.slow

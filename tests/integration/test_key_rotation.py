@@ -80,6 +80,11 @@ def test_a_key_is_replaced_and_no_task_notices(fresh: Cluster) -> None:
     assert both.split()[0] not in "".join(lines)
     assert head.log.read_text().count("worker registered") == 2, "a reload closes nothing"
 
+    def nodes_with_new_key() -> set[str]:
+        return {node["name"] for node in head.ok("GET", "/v1/nodes")["nodes"] if node["fingerprint"] in lines[0]}
+
+    eventually(lambda: nodes_with_new_key() == {"head", "hand"})
+
     taskd("key", "end-grace", "--key-file", str(fresh.key))
     taskd("key", "end-grace", "--key-file", str(keys["hand"]))
     reload(hand, "the previous cluster key is no longer accepted")

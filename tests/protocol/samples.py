@@ -126,7 +126,7 @@ ONE_OF_EACH: tuple[msg.Message, ...] = (
     msg.Taken(1, 1),
     msg.Abandon(1, True),
     msg.Leading(_TERM),
-    msg.Problems((msg.Problem("disk", "the disk is full", "df -h", "/var", 5.0, "0 bytes free", "ana"),)),
+    msg.Problems((msg.Problem("disk", "the disk is full", "df -h", "/var", 5.0, "0 bytes free", "ana"),), "3fa0"),
     msg.Schedulers(7710, (msg.SchedulerPlace(7, "10.0.0.7:7710"),)),
     msg.Claim(_TERM, _DOTS),
     msg.Denied(_TERM, None, _TERM),

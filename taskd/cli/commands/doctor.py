@@ -124,7 +124,7 @@ def _supervisor(worker: Json, supervisor: Json) -> Iterator[Finding]:
         yield Finding(WARN, "task user", text, advice)
     if supervisor["no_limits_because"]:
         text = f"a task can take more memory and CPU time than it reserved: {supervisor['no_limits_because']}"
-        advice = "the system's service prevents that where the kernel has cgroup v2: sudo taskd service install"
+        advice = "to prevent that, taskd must run as the system's service, on a kernel with cgroup v2"
         yield Finding(NOTE, "limits", text, advice)
     else:
         yield Finding(OK, "limits", "tasks cannot take more memory and CPU time than they reserve")
@@ -158,15 +158,13 @@ def _kept_away(nodes: list[Json]) -> Iterator[Finding]:
 
 
 def _keys(nodes: list[Json]) -> Finding:
-    """Which keys the nodes use."""
-    by_key: dict[str, list[str]] = {}
+    """The newest key of each connected node."""
+    names_by_key: dict[str, set[str]] = {}
     for node in nodes:
         if node.get("fingerprint"):
-            by_key.setdefault(node["fingerprint"], []).append(node["name"])
-    if not by_key:
-        return Finding(OK, "keys", "no other node is connected")
-    text = "; ".join(f"{fingerprint}: {', '.join(names)}" for fingerprint, names in sorted(by_key.items()))
-    if len(by_key) > 1:
+            names_by_key.setdefault(node["fingerprint"], set()).add(node["name"])
+    text = "; ".join(f"{key}: {', '.join(sorted(names))}" for key, names in sorted(names_by_key.items()))
+    if len(names_by_key) > 1:
         return Finding(
             WARN, "keys", text, "the key is being replaced: give all nodes the new one before the old one ends"
         )

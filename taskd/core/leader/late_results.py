@@ -74,6 +74,8 @@ class LateResults:
     def _acknowledge(self, sender: int, key: AttemptKey) -> None:
         self._acknowledged[sender].append(key)
         self._stats.late_results += 1
+        if (worker := self._registry.get(sender)) is not None:
+            worker.foreign.pop(key, None)
 
     def _call_off(self, task: Task, key: AttemptKey) -> None:
         """Call off the open attempt of a task, because another attempt has succeeded."""

@@ -61,6 +61,7 @@ class ClusterProblems:
             *_idle_reservations(leader, now_s),
             *_stalled_tasks(leader, now_s),
             *_failing_workers(leader),
+            *(_unknown_tasks(leader) if monotonic() >= self._leads_since + RECONNECT_S else ()),
             *_stuck_schedules(leader, now_s),
         ]
 
@@ -186,6 +187,15 @@ def _failing_workers(leader: Leader) -> Iterator[Found]:
             owner=excluded.owner,
         )
         yield excluded.node_id, problem
+
+
+def _unknown_tasks(leader: Leader) -> Iterator[Found]:
+    for worker in leader.registry:
+        if worker.is_connected and worker.foreign:
+            count = "a task" if len(worker.foreign) == 1 else f"{len(worker.foreign):,} tasks"
+            text = f"the worker holds {count} that this leader does not know, and cannot list or cancel"
+            advice = "bring back the scheduler that is away. After a restore, wait: their results will be dropped"
+            yield worker.node_id, Problem("unknown_tasks", text, advice)
 
 
 def _stuck_schedules(leader: Leader, now_s: float) -> Iterator[Found]:

@@ -47,6 +47,7 @@ class _Link(msgspec.Struct, frozen=True):
     clock_offset_s: float | None
     round_trip_s: float | None
     files_port: int
+    fingerprint: str  # of that node's newest cluster key
 
 
 class ClusterViews:
@@ -241,7 +242,7 @@ class ClusterViews:
             lag_commits=replica.lag_commits if replica is not None else None,
             lag_s=replica.lag_s if replica is not None else None,
             may_lead=replica is not None and replica.may_lead,
-            fingerprint=peer.fingerprint if peer is not None else "",
+            fingerprint=link.fingerprint,
             closed=offer.closed if offer is not None and is_connected else "",
             files_port=link.files_port,
         )
@@ -249,10 +250,11 @@ class ClusterViews:
     def _link(self, peer: PeerView | None, *, is_self: bool) -> _Link:
         if is_self:
             scheduler = self._node.scheduler
-            return _Link("local", 0.0, 0.0, scheduler.leadership.files_port if scheduler is not None else 0)
+            files_port = scheduler.leadership.files_port if scheduler is not None else 0
+            return _Link("local", 0.0, 0.0, files_port, self._shell.mesh.fingerprint)
         if peer is not None:
-            return _Link(peer.address, peer.clock_offset_s, peer.round_trip_s, peer.files_port)
-        return _Link("", None, None, 0)
+            return _Link(peer.address, peer.clock_offset_s, peer.round_trip_s, peer.files_port, peer.newest_fingerprint)
+        return _Link("", None, None, 0, "")
 
     # -- Queues and limits ---------------------------------------------------------------------------------------------
 
