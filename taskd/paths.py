@@ -17,6 +17,7 @@ from taskd.errors import ConfigError, NoDaemon
 CONFIG_NAME = "taskd.toml"
 CLIENT_SETTINGS_NAME = "client.toml"
 KEY_NAME = "cluster.key"
+IDENTITY_NAME = "node.json"  # in the state directory of a role
 # The socket of the first daemon on a machine. If this name is in use, a daemon uses the socket name of its role.
 SOCKET_NAME = "taskd.sock"
 ROLE_SOCKET_NAMES = {"scheduler": "taskd-scheduler.sock", "worker": "taskd-worker.sock"}
@@ -167,6 +168,8 @@ def find_socket(explicit: str | None = None) -> str:
         raise NoDaemon(f"no daemon answers on {candidates[0]} ({missing}); {hint}; or name another socket {NAMED}")
     looked = ", ".join(dict.fromkeys(os.path.dirname(path) for path in candidates))
     where = f"Looked in {looked}. If it runs with --state-dir D, name its socket {NAMED}: D/taskd.sock"
+    if os.path.isdir(SYSTEM.runtime):
+        hint = "the service may be stopped, or wait for its key: systemctl status 'taskd@*'"
     raise NoDaemon(f"no daemon is running on this machine; {hint}\n{where}")
 
 

@@ -14,13 +14,13 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import get_args
 
+from taskd import paths
 from taskd.daemon.logs import log
 from taskd.errors import ConfigError
 from taskd.protocol.messages import Role
 
 MACHINE_ID_FILE = Path("/etc/machine-id")
 LOCK_NAME = "lock"
-IDENTITY_NAME = "node.json"
 
 _MACHINE_NAME = "machine"
 _ROLES: tuple[Role, ...] = get_args(Role)
@@ -60,7 +60,7 @@ def mark_as_own(path: Path) -> None:
 
 def _has_state(directory: Path, roles: Sequence[Role]) -> bool:
     """Whether a daemon with one of these roles has run in this directory."""
-    has_identity = any(_read(directory / role / IDENTITY_NAME) for role in _ROLES)
+    has_identity = any(_read(directory / role / paths.IDENTITY_NAME) for role in _ROLES)
     return has_identity and any((directory / role / LOCK_NAME).is_file() for role in roles)
 
 

@@ -20,7 +20,7 @@ from msgspec import Meta, Struct
 
 from taskd import paths
 from taskd.config.settings import NodeSection
-from taskd.daemon.earlier_state import IDENTITY_NAME, LOCK_NAME, check_for_earlier_state, mark_as_own
+from taskd.daemon.earlier_state import LOCK_NAME, check_for_earlier_state, mark_as_own
 from taskd.daemon.logs import log
 from taskd.errors import AlreadyRunning, ConfigError
 from taskd.private_files import save_private, try_lock
@@ -130,7 +130,7 @@ def identify(state: StateDirectory, wanted_id: int, now_s: float) -> Identity:
 
 def known_identity(state: StateDirectory, now_s: float) -> Identity | None:
     """The identity in the state directory; None if it is new. Raises ConfigError if the file is damaged."""
-    path = state.main / IDENTITY_NAME
+    path = state.main / paths.IDENTITY_NAME
     with _explained(path):
         try:
             raw = path.read_bytes()
@@ -148,7 +148,7 @@ def known_identity(state: StateDirectory, now_s: float) -> Identity | None:
 
 def write_identity(state: StateDirectory, identity: Identity | None) -> None:
     """Set the identity from the next start on; None: a new one. Raises ConfigError."""
-    path = state.main / IDENTITY_NAME
+    path = state.main / paths.IDENTITY_NAME
     if identity is not None:
         save_private(path, msgspec.json.format(msgspec.json.encode(identity)).decode(), force=True)
         return

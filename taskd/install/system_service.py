@@ -141,9 +141,11 @@ class SystemService:
 
     def _take_over(self, by_hand: paths.Places, roles: Sequence[str]) -> None:
         steps = self._steps
+        owner = None if steps.is_dry else pwd.getpwnam("taskd")
         if "scheduler" in roles:
-            owner = None if steps.is_dry else pwd.getpwnam("taskd")
             takeover.move_scheduler(steps, Path(by_hand.state), Path(paths.SYSTEM.state), owner)
+        if "worker" in roles:
+            takeover.move_worker_identity(steps, Path(by_hand.state), Path(paths.SYSTEM.state), owner)
         for name in (settings.TOKENS_NAME, "secrets"):
             if Path(by_hand.config, name).exists():
                 steps.report("skip", f"{by_hand.config}/{name}: make these anew for the service")

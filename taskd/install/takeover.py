@@ -83,6 +83,28 @@ def move_scheduler(steps: Steps, source: Path, target: Path, owner: pwd.struct_p
         raise StepFailed(f"the tasks in {old} cannot be moved: {error}") from None
 
 
+def move_worker_identity(steps: Steps, source: Path, target: Path, owner: pwd.struct_passwd | None = None) -> None:
+    """Let the worker of another state directory keep its node id. Otherwise the cluster would miss the old worker.
+
+    Raises StepFailed.
+    """
+    old = source / "worker" / paths.IDENTITY_NAME
+    new = target / "worker" / paths.IDENTITY_NAME
+    if not os.path.isfile(old) or old.is_symlink() or new.exists():
+        return
+    steps.report("move", f"the worker's node id in {old} to {new}")
+    if steps.is_dry:
+        return
+    try:
+        new.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        shutil.move(old, new)
+        if owner is not None:
+            for path in (new, new.parent):
+                os.lchown(path, owner.pw_uid, owner.pw_gid)
+    except OSError as error:
+        raise StepFailed(f"{old} cannot be moved: {error}") from None
+
+
 def _lock_holder(lock: Path) -> int | None:
     """The process that has written its id into this lock, if it still has the file open."""
     try:

@@ -138,6 +138,7 @@ class UserService:
             raise ConfigError(f"{by_hand} has the tasks of a scheduler: use --role scheduler,worker")
         takeover.stop_daemons(self._steps, self._places)
         takeover.move_scheduler(self._steps, by_hand, self._state)
+        takeover.move_worker_identity(self._steps, by_hand, self._state)
 
 
 def enabled_roles(xdg_config: Path) -> list[str]:

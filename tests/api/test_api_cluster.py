@@ -88,6 +88,15 @@ async def test_a_node_is_forgotten_when_it_is_away(service: FakeService) -> None
     assert (await service.ask("POST", "/v1/nodes/worker-a/forget", None, ROOT))[0] == 404
 
 
+async def test_both_nodes_of_a_machine_are_forgotten_by_its_name(service: FakeService) -> None:
+    for node_id, roles in ((21, ["scheduler"]), (22, ["worker"])):
+        view = msgspec.structs.replace(service.nodes_by_id[8], node_id=node_id, name="old", roles=roles, state="lost")
+        service.nodes_by_id[node_id] = view
+        service.node_views.append(view)
+    assert (await service.ask("POST", "/v1/nodes/old/forget", None, ROOT))[0] == 200
+    assert "old" not in [view.name for view in service.node_views]
+
+
 async def test_a_queue_gets_exactly_the_settings_of_the_request(service: FakeService) -> None:
     gpu = "/v1/queues/gpu%2Fbig"
     assert (await service.ask("GET", gpu))[0] == 404

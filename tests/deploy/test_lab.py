@@ -206,13 +206,19 @@ def test_a_worker_that_claims_to_be_a_scheduler_does_not_get_that_key(lab: Lab) 
     assert lab.anna(f"rm {claim} && taskd key fingerprint", number=5).startswith("worker key")
 
 
-def test_the_service_of_the_system_takes_over_a_cluster_that_was_started_by_hand(lab: Lab) -> None:
+def test_the_service_of_the_system_takes_over_the_cluster_of_a_user(lab: Lab) -> None:
     start_by_hand(lab, "tools/*/taskd", 3)
     key = lab.anna("tools/*/taskd key fingerprint", number=3)
-    lab.anna("sudo tools/*/taskd service install --role scheduler,worker --now", number=3)
+    lab.anna("tools/*/taskd service install --role scheduler,worker --now", number=3)
+    lab.anna("until tools/*/taskd run -- true; do sleep 0.2; done", number=3)
+    install = "sudo tools/*/taskd service install --role scheduler,worker --now"
+    assert "has a user service" in lab.anna_fails(install, number=3)
+    lab.anna(f"tools/*/taskd service remove --role scheduler,worker && {install}", number=3)
     assert lab[3].run("/usr/local/bin/taskd key fingerprint") == key
     assert "earlier" in lab.anna("/usr/local/bin/taskd list --all", number=3)
     assert lab.anna("/usr/local/bin/taskd run -- whoami", number=3).splitlines()[-1] == "taskd-task-01"
+    nodes = lab.anna("/usr/local/bin/taskd node list --json", number=3)
+    assert (nodes.count('"node_id"'), nodes.count('"state": "up"')) == (2, 2)
 
 
 def test_a_home_on_a_network_file_system_gets_only_settings(lab: Lab) -> None:

@@ -79,10 +79,11 @@ async def resume(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 async def forget(request: ApiRequest, service: Service) -> ApiResponse:
-    """Forget a node that is away. The answer is what was known about it."""
-    view = _find_node(request.argument, service, lambda view: not _is_connected(view))
-    await service.forget(view.node_id)
-    return answer(view, did=f"forgot {view.name}")
+    """Forget the node with an id, or all nodes of a name that are away. The answer describes the first of them."""
+    views = _find_nodes(request.argument, service, lambda view: not _is_connected(view))
+    for view in views:
+        await service.forget(view.node_id)
+    return answer(views[0], did=f"forgot {views[0].name}")
 
 
 def _is_connected(view: NodeView) -> bool:
@@ -93,15 +94,21 @@ def _find_worker(request: ApiRequest, service: Service) -> NodeView:
     return _find_node(request.argument, service, lambda view: "worker" in view.roles, _is_connected)
 
 
-def _find_node(text: str, service: Service, *likely: Callable[[NodeView], bool]) -> NodeView:
-    """The node with this id, else with this name. A machine with two services has two nodes with one name, and old
-    nodes may be remembered too. Among several, the `likely` ones win. Raises NotFound, Ambiguous."""
+def _find_nodes(text: str, service: Service, *likely: Callable[[NodeView], bool]) -> list[NodeView]:
+    """The node with this id, else those with this name. A machine with two services has two nodes with one name, and
+    old nodes may be remembered too. Among several, the `likely` ones win. Raises NotFound."""
     views = service.nodes()
     found = [view for view in views if str(view.node_id) == text] or [view for view in views if view.name == text]
     if not found:
         raise NotFound(f"there is no node {text}", field="id")
     for is_likely in likely or (_is_connected,):
         found = [view for view in found if is_likely(view)] or found
+    return found
+
+
+def _find_node(text: str, service: Service, *likely: Callable[[NodeView], bool]) -> NodeView:
+    """As `_find_nodes`, for one node. Raises NotFound, Ambiguous."""
+    found = _find_nodes(text, service, *likely)
     if len(found) > 1:
         ids = ", ".join(f"{view.node_id} ({'+'.join(view.roles)})" for view in found)
         raise Ambiguous(f"several nodes are called {text}; give one of their ids: {ids}", field="id")
