@@ -36,6 +36,11 @@ class ApiError(TaskdError):
         self.status = status
         self.code = code
 
+    def __str__(self) -> str:
+        """The message. For an invalid request, it begins with the field that is wrong."""
+        needs_field = self.status == 400 and self.field and self.field not in self.message
+        return f"{self.field}: {self.message}" if needs_field else self.message
+
     def __reduce__(self) -> tuple[type[ApiError], tuple[int, str, str, str | None]]:
         return type(self), (self.status, self.code, self.message, self.field)
 

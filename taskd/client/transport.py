@@ -170,7 +170,10 @@ class AnyTransport:
 
     def _timeout_error(self, call: HttpRequest, deadline: Deadline) -> NoDaemon:
         deadline.left_s()  # Raises TimeoutError if the caller's own deadline has passed.
-        return NoDaemon(f"the daemon at {self.path} has not answered within {call.timeout_s or TIMEOUT_S:g} s")
+        text = f"the daemon at {self.path} has not answered within {call.timeout_s or TIMEOUT_S:g} s"
+        if (call.method, call.target.partition("?")[0]) == ("POST", "/v1/tasks"):
+            text += ". It may still accept the tasks: look at `taskd list` before you submit them again"
+        return NoDaemon(text)
 
     def _connect_error(self, error: OSError) -> NoDaemon | OSError:
         """The error to raise if the daemon's socket cannot be reached."""

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import json
 import os
 import re
@@ -33,7 +34,7 @@ from taskd.daemon.file_transfers import FileTransfers, no_answer, open_session, 
 from taskd.daemon.logs import log
 from taskd.daemon.relay.outputs import error_of
 from taskd.daemon.shell import Shell, monotonic
-from taskd.errors import DiskFull, FilesMissing, Overloaded, StoreError, Unavailable
+from taskd.errors import ConfigError, DiskFull, FilesMissing, Overloaded, StoreError, Unavailable
 from taskd.files.archive import NAME_PATTERN
 from taskd.fileserver.blob_store import RELEASED_S, ArchiveStore
 from taskd.fileserver.main import MESSAGE_BYTES_MAX, Setup
@@ -427,13 +428,16 @@ def _names_in(data: bytes) -> set[str]:
 
 
 def _open_port(addresses: Sequence[str]) -> socket.socket:
-    """Listen where the node listens, or everywhere if that is more than one address."""
+    """Listen where the node listens, or everywhere if that is more than one address. Raises ConfigError."""
     hosts = {split_address(address)[0] for address in addresses}
     host = hosts.pop() if len(hosts) == 1 else ""
     host = "" if host in ALL_ADDRESSES else host
     try:
         made = listener(host, PORT_DEFAULT)
-    except OSError:
+    except OSError as error:
+        if error.errno == errno.EADDRNOTAVAIL:
+            text = f"cannot listen on {host}: this machine does not have that address. Is its network or VPN up?"
+            raise ConfigError(text, field="network.listen") from None
         made = listener(host, 0)
     made.setblocking(False)
     # The kernel reports a connection only when there is something to read. So workers can probe the port without

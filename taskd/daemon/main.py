@@ -352,7 +352,7 @@ class Daemon:
     def _reload_failed(self, text: str, error: TaskdError) -> None:
         """Report a problem until the next reload, because the daemon would not start again with these files."""
         log("error", text, reason=error.message)
-        advice = "correct it there, then: systemctl reload 'taskd@*'"
+        advice = "correct it there, then: taskd reload"
         self._reload_problems.append(Problem("configuration", text, advice, subject=text, detail=error.message))
 
     def _reload_keys(self, mesh: Mesh) -> None:

@@ -23,6 +23,7 @@ from taskd.client import (
     TaskExpired,
     TaskFailed,
     TaskTimedOut,
+    endpoints,
 )
 from tests.client.fake_daemon import FakeDaemon, no_descriptors, silent_daemon
 
@@ -204,6 +205,19 @@ def test_a_wait_times_out_if_the_daemon_is_silent(tmp_path: Path, monkeypatch: p
             Handle(client, "1").result(timeout=0.05)
         with pytest.raises(TimeoutError, match="in time"):
             client.map("echo", [{}], timeout=0.05)
+
+
+def test_a_submission_without_an_answer_may_still_be_accepted(tmp_path: Path) -> None:
+    with silent_daemon(tmp_path / "silent.sock"), Client(tmp_path / "silent.sock") as client:
+        with pytest.raises(NoDaemon, match="may still accept the tasks"):
+            client.transport.request(endpoints.submit(b"{}")._replace(timeout_s=0.01))
+        with pytest.raises(NoDaemon, match=r"within 0.01 s$"):
+            client.transport.request(endpoints.cluster()._replace(timeout_s=0.01))
+
+
+def test_the_error_of_an_invalid_request_names_the_field() -> None:
+    assert str(ApiError(400, "invalid", "must be a list", "constraints")) == "constraints: must be a list"
+    assert str(ApiError(404, "not_found", "there is no such task", "id")) == "there is no such task"
 
 
 def test_retry_is_a_new_task(client: Client) -> None:
@@ -430,7 +444,7 @@ def test_errors_carry_code_and_field(client: Client) -> None:
     with pytest.raises(ApiError) as caught:
         client.submit_command(["true"], memory="lots")
     error = caught.value
-    assert (error.status, error.code, error.field, str(error)) == (400, "invalid", "memory", "'lots' is not a size")
+    assert (error.status, error.code, error.field, error.message) == (400, "invalid", "memory", "'lots' is not a size")
     assert pickle.loads(pickle.dumps(error)).field == "memory"
 
 

@@ -187,7 +187,7 @@ def test_trials_come_at_doubling_intervals_and_a_success_ends_the_exclusion() ->
     lab.end_round()
     assert excluded_workers(lab.leader) == [ExcludedWorker(12, "node12", array, "ann", 3, "exit nonzero")]
     assert lab.why(entry_id(array, 20)).reason == "WorkerExcluded"
-    assert lab.why(array).text.endswith("excluded because its tasks only failed there: node12")
+    assert "excluded because its tasks only failed there: node12" in lab.why(array).text
     for wait_s, starts in ((FIRST_TRIAL_S, 3), (2 * FIRST_TRIAL_S, 4)):
         lab.run(wait_s - 5)
         assert lab.starts_on(12) == starts

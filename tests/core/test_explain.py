@@ -134,6 +134,8 @@ def test_the_worker_that_is_named_is_the_one_that_meets_the_constraints(world: W
     world.run(1.0)
     (task,) = world.submit(resources={"memory": (8 << 30) * 1000}, constraints=("node=small",))
     assert why(world, task).text.endswith("node12 has 1.0 GiB of memory, 8.0 GiB asked")
+    (task,) = world.submit(constraints=("files", "node=small"))
+    assert "may run it: node12 does not reach port" in why(world, task).text
 
 
 def test_an_array_has_the_reason_of_its_first_entry_that_waits(world: World) -> None:

@@ -24,7 +24,7 @@ from taskd.daemon import files as files_module
 from taskd.daemon.files import Files
 from taskd.daemon.shell import Shell
 from taskd.daemon.subscriptions import Subscriptions
-from taskd.errors import FilesMissing
+from taskd.errors import ConfigError, FilesMissing
 from taskd.fileserver.blob_store import SENDER_SUFFIX, Sender
 from taskd.net.keyring import Keys
 from taskd.net.mesh import Mesh, PeerView
@@ -158,6 +158,12 @@ async def test_freeing_deletes_only_files_of_that_owner_which_are_not_in_use(fil
     finally:
         running.cancel()
         store.close()
+
+
+def test_an_address_that_the_machine_lacks_names_the_setting() -> None:
+    with pytest.raises(ConfigError, match="does not have that address") as caught:
+        files_module._open_port(["203.0.113.77:7710"])
+    assert caught.value.field == "network.listen"
 
 
 async def test_a_worker_knows_whether_it_can_fetch_files(files: Files, monkeypatch: pytest.MonkeyPatch) -> None:

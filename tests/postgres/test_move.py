@@ -62,6 +62,8 @@ def test_tasks_move_into_a_database_and_back_while_a_command_runs(durable: Serve
             move_back(made.head.home, durable.url(ADMIN, "nowhere"))
         assert store_of(made.head).exists()
         assert "moved 3 tasks back" in taskd("store", "move", url, "--back", *state)
+        joined_later = ("--state-dir", str(tmp_path / "later"))
+        assert "another scheduler has the tasks" in taskd("store", "move", url, "--back", *joined_later)
         made.head.start()
         assert tasks_of(made) == shared
 

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from taskd.cli.main import run as run_taskd
 from taskd.daemon.admin.migrate import check
 from taskd.errors import StoreError
 from tests.integration.cluster import Daemon, cluster, eventually
@@ -49,6 +50,14 @@ def test_tasks_go_on_when_the_leader_dies_and_the_database_restarts(shared: Repl
     shared.wait_until_whole()
     assert {it["state"] for it in first.wait(ids).values()} == {"succeeded"}
     assert durable.psql("SELECT count(*), count(DISTINCT id) FROM taskd.tasks") == "200|200"
+
+
+def test_schedulers_that_share_one_database_are_one_disk(shared: Replicas, capfd: pytest.CaptureFixture[str]) -> None:
+    socket = ["--socket", str(shared.schedulers[0].socket)]
+    assert run_taskd(["submit", *socket, "--", "true"]) == 0
+    assert "standby" not in capfd.readouterr().err
+    run_taskd(["status", *socket])
+    assert " 1 disk " in capfd.readouterr().out
 
 
 def test_the_leader_rewrites_commits_that_a_promoted_copy_lacks(durable: Server, tmp_path: Path) -> None:

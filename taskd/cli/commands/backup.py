@@ -8,7 +8,7 @@ from pathlib import Path
 
 import click
 
-from taskd.cli.output import note, print_json, size_text
+from taskd.cli.output import note, print_json, size_text, warn
 from taskd.cli.session import Session, daemon_beside, pass_session
 from taskd.client import endpoints
 from taskd.client.errors import ApiError
@@ -102,9 +102,9 @@ def restore(
     who = f"node {done.node_id}" if done.node_id else "a new node"
     click.echo(f"restored the state of {manifest.made} into {done.directory}, as {who}")
     if done.moved_to is not None:
-        note(f"the previous state is now in {done.moved_to}")
+        click.echo(f"the previous state is now in {done.moved_to}")
     for sentence in missing:
-        note(sentence)
+        warn(sentence)
 
 
 def _receive_from_scheduler(session: Session, partial: Path) -> None:

@@ -287,7 +287,8 @@ def _warn_of_cluster(session: Session, accepted: Json) -> None:
     """Warn if a second scheduler should keep a copy and does not, or if no connected worker can ever run the tasks."""
     task_id = accepted["ids"][0]
     with suppress(TaskdError):  # The tasks are accepted in any case.
-        if accepted["durability"] == "local" and len(session.ask(endpoints.cluster())["replicas"]) > 1:
+        standbys = session.ask(endpoints.cluster())["replicas"][1:] if accepted["durability"] == "local" else []
+        if standbys and all(standby["replication"] != "in_sync" for standby in standbys):
             warn("accepted, but on one disk only, because no standby is in sync: see `taskd cluster status`")
         why = session.ask(endpoints.explain(task_id))
         if why["reason"] in ("NoHandler", "NoMatchingNode"):

@@ -25,6 +25,7 @@ from taskd.errors import short_list
 from taskd.protocol.messages import NOTHING_OFFERED
 
 NAMED_MAX = 3  # The most workers that one message lists by name.
+_HAS_FILES = Constraint(FILES_LABEL, "has")
 _ENDINGS = {
     Outcome.SIGNAL: "was ended by a signal",
     Outcome.OOM: "ran out of memory",
@@ -173,14 +174,8 @@ def explain_ready(scheduler: Scheduler, scheduling_class: SchedulingClass, task:
     if not able and (outside := _gpus_outside(connected, scheduling_class, no_files)):
         return WaitReason("Resources", f"it waits while {outside}", position, fits=fits)
     if not able:
-        kept = next((fit for fit in fits if fit.is_connected and fit.why in (*WHY.values(), no_files)), None)
-        if kept is None:
-            of_type = (worker for worker in connected if scheduling_class.type in worker.types)
-            best = max(of_type, key=lambda worker: _closeness(worker, scheduling_class))
-            text = f"could ever run it: {best.name} {_lacks(best, scheduling_class, no_files)}"
-        else:
-            text = f"may run it: {kept.name} {kept.why}"
-        return WaitReason("NoMatchingNode", f"no connected worker {text}", position, fits=fits)
+        of_type = [worker for worker in connected if scheduling_class.type in worker.types]
+        return WaitReason("NoMatchingNode", _none_able(of_type, scheduling_class, no_files), position, fits=fits)
     if not any(worker.may_take for worker in able):
         closed = [
             f"{worker.name} is {worker.offer.closed}"
@@ -199,10 +194,21 @@ def explain_ready(scheduler: Scheduler, scheduling_class: SchedulingClass, task:
     return why
 
 
-def _closeness(worker: KnownWorker, scheduling_class: SchedulingClass) -> list[int]:
-    """Greater for a worker that meets more of the constraints, and then for one that has more of the resources."""
-    met = sum(matches(constraint, worker.offer.labels) for constraint in scheduling_class.constraints)
-    return [met, *(worker.offer.full_capacity.get(name, 0) for name, _ in scheduling_class.needs)]
+def _none_able(workers: list[KnownWorker], scheduling_class: SchedulingClass, no_files: str) -> str:
+    """The text for tasks that none of these workers could run. It names the worker that lacks least."""
+    own_constraints = [constraint for constraint in scheduling_class.constraints if constraint != _HAS_FILES]
+
+    def is_forbidden(worker: KnownWorker) -> bool:
+        return _lacks(worker, scheduling_class, no_files) in (*WHY.values(), no_files)
+
+    def closeness(worker: KnownWorker) -> list[int]:
+        met = sum(matches(constraint, worker.offer.labels) for constraint in own_constraints)
+        amounts = [worker.offer.full_capacity.get(name, 0) for name, _ in scheduling_class.needs]
+        return [met, is_forbidden(worker), *amounts]
+
+    best = max(workers, key=closeness)
+    verb = "may" if is_forbidden(best) else "could ever"
+    return f"no connected worker {verb} run it: {best.name} {_lacks(best, scheduling_class, no_files)}"
 
 
 def _explain_turn(
@@ -363,7 +369,7 @@ def _lacks(worker: KnownWorker, scheduling_class: SchedulingClass, no_files: str
     if scheduling_class.type not in worker.types:
         return f"does not run type {scheduling_class.type!r}"
     if unmet := [constraint for constraint in scheduling_class.constraints if not matches(constraint, offer.labels)]:
-        return no_files if Constraint(FILES_LABEL, "has") in unmet else _unmet_text(unmet)
+        return no_files if _HAS_FILES in unmet else _unmet_text(unmet)
     capacity = offer.full_capacity
     if short := [(name, amount) for name, amount in scheduling_class.needs if capacity.get(name, 0) < amount]:
         return ", ".join(

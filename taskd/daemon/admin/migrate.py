@@ -82,10 +82,9 @@ def move_back(state_dir: Path, url: str) -> int | None:
         try:
             return asyncio.run(copies.move_back(copy, url, replace))
         except MovedBack:
-            if database.exists():
+            if database.exists():  # A scheduler that has joined after the move has none.
                 with contextlib.closing(open_reader(database)) as old:
-                    is_old = queries.moved_to(old) is not None
-                if is_old:
-                    move_aside(database)
-                    return None
-            raise
+                    if queries.moved_to(old) is None:
+                        raise
+                move_aside(database)
+            return None

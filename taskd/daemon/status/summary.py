@@ -67,7 +67,7 @@ def digest(
         health=cluster.health,
         problems=cluster.problems,
         leader=cluster.leader_name or "",
-        disks=1 + sum(1 for replica in cluster.replicas if replica.replication == "in_sync"),
+        disks=_disks(scheduler, cluster),
         tasks=cluster.tasks,
         ended=rates[0],
         failed=rates[1],
@@ -102,6 +102,13 @@ def _node(worker: KnownWorker) -> LiveNode:
         owners=node_owners(worker),
         gpus_outside=gpus_outside(worker.usage),
     )
+
+
+def _disks(scheduler: Scheduler, cluster: ClusterView) -> int:
+    """On how many disks an accepted task is. Schedulers that share a database add no copy."""
+    if scheduler.outbox.is_shared:
+        return 2 if cluster.durability == "replicated" else 1
+    return 1 + sum(1 for replica in cluster.replicas if replica.replication == "in_sync")
 
 
 def _owners(scheduler: Scheduler, running: int) -> list[LiveOwner]:

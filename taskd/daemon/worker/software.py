@@ -38,7 +38,7 @@ class Software:
                 log("warning", "software is not offered", name=name, reason=f"there is no {needed!r}")
                 del self._known[name]
                 text = f"the software {name!r} is not offered, because {needed!r} does not exist"
-                advice = "install it or correct [worker.software], then: systemctl reload taskd@worker"
+                advice = "install it or correct [worker.software], then: taskd reload"
                 self.problems.append(Problem("software", text, advice, subject=name))
         self._known[SLURM_JOB] = tuple(subprograms.command("slurm-job"))  # Every worker offers this software.
         self.labels = {SOFTWARE_LABEL + name: "yes" for name in self._known}

@@ -43,8 +43,9 @@ const frame = () => html`<header class="top">${live.digest ? health(live.digest)
     <span class=${live.state === "live" ? "good" : "warn"} role="status">
       ${icon(live.state === "live" ? "ok" : "retrying")} ${live.state}</span>
     <span class="user">${live.me?.user}</span></header>
-  <main>${live.state === "signed out" ? html`<h1>This page belongs to a dashboard that has ended</h1>
-      <p>Run <code>taskd dashboard</code> again. It opens a new page.</p>`
+  <main>${live.state === "signed out" ? html`<h1>This page is not signed in</h1>
+      <p>Each address works only once, and ends with its dashboard. Open the newest address that <code>taskd dashboard</code>
+        has printed, or run it again.</p>`
     : html`${live.state === "live" ? problems(live.digest) : live.why && warning(live.why)} ${page.view()}`}</main>
   <footer>The same in a terminal: ${command(page.command())}
     <span class="right"><kbd>/</kbd> find <kbd>o t n q s u</kbd> pages <kbd>j k</kbd> rows

@@ -228,7 +228,9 @@ export function changeTasks(word, selection, count) {
       const answer = await ask("POST", `/v1/tasks/${word}`, { ...selection, cursor });
       [done, cursor] = [done + answer.ids.length, answer.cursor ?? null];
     }
-    return `${many(done, "task")} ${word === "retry" ? "submitted again" : "cancelled"}`;
+    // The entries of one array are submitted again as one array, so `done` can be less than `count`.
+    if (word === "cancel") return `${many(done, "task")} cancelled`;
+    return done === count || !done ? `${many(done, "task")} submitted again` : `Submitted again as ${many(done, "new task")}`;
   });
 }
 
