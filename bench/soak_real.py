@@ -1,14 +1,17 @@
 """`make soak-real`: the Debian package on two machines with a booted systemd, for half an hour.
 
-The worker `quiet` runs one long task with progress and files, and nothing else. The worker `busy` has 40 slots on a
-machine with few processors, and two users keep them full of short tasks. Checked are: no attempt starts twice, every
-task succeeds at its first attempt with the right result, the progress never stops, and nothing grows.
+The worker `quiet` runs one long task with progress and files. The worker `busy` has 40 slots on a machine with few
+processors, and two users keep them full of short tasks. On each, a terminal, a forwarded connection and `taskd exec`
+stay open: unused until the end on `quiet`, and used every few seconds on `busy`. Checked are: no attempt starts twice,
+every task succeeds at its first attempt with the right result, the progress never stops, the streams answer, and
+nothing grows.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -24,6 +27,7 @@ from tests.service.machine import Machine, debian_root, why_impossible
 
 ROOT = Path(__file__).parents[1]
 SLOTS = 40
+STREAM_TASKS = 2  # On each worker: one with a terminal, and one with a port.
 USERS = ("anna", "bert")
 ENTRIES = 200  # Of each sweep.
 SWEEPS = 6  # At the same time, so that the queue is never empty while one is checked.
@@ -79,8 +83,8 @@ def install(machine: Machine, name: str, slots: int) -> None:
 
 
 def start_cluster(quiet: Machine, busy: Machine) -> None:
-    install(quiet, "quiet", 1)
-    install(busy, "busy", SLOTS)
+    install(quiet, "quiet", 1 + STREAM_TASKS)
+    install(busy, "busy", SLOTS + STREAM_TASKS)
     quiet.run("systemctl start taskd@scheduler && systemctl start taskd@worker")
     busy.run(f"echo '{quiet.run('taskd key show --role worker | grep ^taskd')}' | taskd key import")
     busy.run(f"systemctl start taskd@worker && install -m 666 /dev/null {STARTS}")
@@ -108,6 +112,21 @@ def sweep_until(quiet: Machine, user: str, directory: str, end: float) -> int:
     return count
 
 
+def open_streams(quiet: Machine, node: str, pause_s: float, seconds: int) -> None:
+    """Start soak_streams.py for one worker, and wait until its streams are open."""
+    program = f"python3 /mnt/soak_streams.py {node} {pause_s} {int(seconds // pause_s)}"
+    log = f"/srv/streams-{node}"
+    quiet.run(f"systemd-run --unit streams-{node} --uid {USERS[0]} -p StandardOutput=file:{log} {program}")
+    assert quiet.until(f"grep . {log}") == "open", quiet.run(f"cat {log}")
+
+
+def check_streams(quiet: Machine, node: str) -> None:
+    quiet.until(f"! systemctl is-active streams-{node}", timeout_s=600)
+    report = quiet.run(f"cat /srv/streams-{node}")
+    assert report.startswith("open\nslowest answers"), report
+    print(f"{node}: {report.splitlines()[-1]}")
+
+
 def watch(quiet: Machine, busy: Machine, task: str, end: float) -> None:
     """Check that the progress of the long task never stops, and print what the machines use."""
     last_fraction = 0.0
@@ -133,6 +152,8 @@ def soak(quiet: Machine, busy: Machine, seconds: int) -> None:
     start_cluster(quiet, busy)
     before = [idle_usage(machine) for machine in (quiet, busy)]
     print("columns:", ", ".join(Usage._fields))
+    open_streams(quiet, "quiet", seconds, seconds)
+    open_streams(quiet, "busy", SAMPLE_S, seconds)
     end = time.monotonic() + seconds
     task = quiet.run(f"taskd submit -q --constraint quiet --send /mnt/long.sh --fetch result -- ./long.sh {seconds}")
     with ThreadPoolExecutor(SWEEPS) as pool:
@@ -141,6 +162,8 @@ def soak(quiet: Machine, busy: Machine, seconds: int) -> None:
         count = sum(sweep.result() for sweep in sweeps)
 
     quiet.until(f"taskd wait -q --timeout 60s {task}", timeout_s=seconds)
+    check_streams(quiet, "quiet")
+    check_streams(quiet, "busy")
     steps = range(1, seconds + 1)
     assert quiet.run(f"cd /tmp && taskd fetch {task} > /dev/null && cat result").split() == [*map(str, steps)]
     assert quiet.run(f"taskd logs {task} 2>&1").splitlines() == [f"step {step}" for step in steps]
@@ -172,6 +195,7 @@ def main() -> None:
         for name, script in (("long.sh", LONG_TASK), ("short.sh", SHORT_TASK)):
             (shared / name).write_text(script)
             (shared / name).chmod(0o755)
+        shutil.copy(ROOT / "bench/soak_streams.py", shared)
         lan = Lan(2)
         stack.callback(lan.down)
         lan.up()
