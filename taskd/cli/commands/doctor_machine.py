@@ -108,21 +108,21 @@ def _state_dir(settings: Config) -> Path:
 
 
 def _existing(path: Path) -> Path:
-    """The path, or its nearest parent that exists."""
-    return next(there for there in (path, *path.parents) if there.exists())
+    """The path, or its nearest parent that exists and that this user can reach."""
+    return next(there for there in (path, *path.parents) if os.path.exists(there))
 
 
 def _state(settings: Config) -> Finding:
     directory = _state_dir(settings)
-    if not directory.exists():
+    if not os.path.exists(directory):
+        if not os.access(_existing(directory), os.X_OK, effective_ids=True):
+            return Finding(WARN, "state", f"{directory} cannot be reached by this user", "run taskd doctor as root")
         return Finding(OK, "state", f"{directory} will be created at the first start")
     for path in (directory, *(directory / role for role in ("scheduler", "worker"))):
         try:
             mode = path.stat().st_mode
-        except FileNotFoundError:
+        except (FileNotFoundError, PermissionError):  # The service's directory is closed to users, as it should be.
             continue
-        except PermissionError:
-            return Finding(WARN, "state", f"{path} cannot be read by this user", "run taskd doctor as root")
         if mode & (stat.S_IWGRP | stat.S_IWOTH):
             return Finding(FAIL, "state", f"{path} can be changed by other users", f"chmod 700 {path}")
     if is_in_memory(str(directory)):
