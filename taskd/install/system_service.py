@@ -145,7 +145,8 @@ class SystemService:
         if "scheduler" in roles:
             takeover.move_scheduler(steps, Path(by_hand.state), Path(paths.SYSTEM.state), owner)
         if "worker" in roles:
-            takeover.move_worker_identity(steps, Path(by_hand.state), Path(paths.SYSTEM.state), owner)
+            users = (self._sudo_user, owner) if self._sudo_user is not None and owner is not None else None
+            takeover.move_worker_identity(steps, Path(by_hand.state), Path(paths.SYSTEM.state), users)
         for name in (settings.TOKENS_NAME, "secrets"):
             if Path(by_hand.config, name).exists():
                 steps.report("skip", f"{by_hand.config}/{name}: make these anew for the service")

@@ -8,6 +8,8 @@ import pwd
 import select
 import shutil
 import signal
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from taskd import paths
@@ -16,6 +18,7 @@ from taskd.client.transport import Transport
 from taskd.errors import Conflict, TaskdError
 from taskd.install.steps import StepFailed, Steps
 from taskd.install.unit_files import ROLES, user_unit
+from taskd.private_files import read_private, save_private
 
 STOP_TIMEOUT_S = 60.0
 
@@ -83,26 +86,50 @@ def move_scheduler(steps: Steps, source: Path, target: Path, owner: pwd.struct_p
         raise StepFailed(f"the tasks in {old} cannot be moved: {error}") from None
 
 
-def move_worker_identity(steps: Steps, source: Path, target: Path, owner: pwd.struct_passwd | None = None) -> None:
+def move_worker_identity(
+    steps: Steps, source: Path, target: Path, users: tuple[pwd.struct_passwd, pwd.struct_passwd] | None = None
+) -> None:
     """Let the worker of another state directory keep its node id. Otherwise the cluster would miss the old worker.
 
-    Raises StepFailed.
+    Root gives the `users` of both directories, and acts as them, because they could have put links there.
+    Raises StepFailed, ConfigError.
     """
     old = source / "worker" / paths.IDENTITY_NAME
     new = target / "worker" / paths.IDENTITY_NAME
-    if not os.path.isfile(old) or old.is_symlink() or new.exists():
+    if not os.path.isfile(old) or os.path.lexists(new):
         return
     steps.report("move", f"the worker's node id in {old} to {new}")
     if steps.is_dry:
         return
+    old_user, new_user = users or (None, None)
     try:
-        new.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        shutil.move(old, new)
-        if owner is not None:
-            for path in (new, new.parent):
-                os.lchown(path, owner.pw_uid, owner.pw_gid)
+        with _acting_as(old_user):
+            identity = read_private(old) or ""
+            old.unlink()  # Two nodes must never start with one id.
+        with _acting_as(new_user):
+            new.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            save_private(new, identity.strip(), force=True)
     except OSError as error:
         raise StepFailed(f"{old} cannot be moved: {error}") from None
+
+
+@contextmanager
+def _acting_as(user: pwd.struct_passwd | None) -> Iterator[None]:
+    """As root, have only the rights of this user inside the block."""
+    if user is None:
+        yield
+        return
+    group = os.getegid()
+    groups = os.getgroups()
+    try:
+        os.setgroups([])
+        os.setegid(user.pw_gid)
+        os.seteuid(user.pw_uid)
+        yield
+    finally:
+        os.seteuid(0)
+        os.setegid(group)
+        os.setgroups(groups)
 
 
 def _lock_holder(lock: Path) -> int | None:
