@@ -7,10 +7,12 @@ import os
 import re
 import subprocess
 from collections.abc import Iterable
-from pathlib import PurePath
+from pathlib import Path, PurePath
 from typing import NamedTuple
 
 from pathspec import GitIgnoreSpec
+
+from taskd.client.project.discovery import directories_upwards
 
 # Later lines win. So `!name` in .taskdignore sends a file that git ignores.
 FILE_NAMES = (".gitignore", ".taskdignore")
@@ -29,7 +31,7 @@ class IgnoreRules(NamedTuple):
     @classmethod
     def above(cls, directory: str, *, is_named: bool) -> IgnoreRules:
         """The rules from above a directory, up to the root of its git repository, and git's rules outside of that.
-        Without a repository, the root is the nearest directory above that has a `.taskdignore`.
+        Without a repository, the root is the outermost of the user's directories above that has a `.taskdignore`.
 
         They do not count if they exclude this directory. If the user has typed its name (`is_named`), they do not count
         either if they exclude everything in it, as `data/*` does. Raises OSError.
@@ -39,7 +41,7 @@ class IgnoreRules(NamedTuple):
             rules = cls().with_files([_global_file(), str(root / ".git/info/exclude")])
         else:
             rules = cls()
-            root = _first_with(".taskdignore", path.parents) or path
+            root = _first_with(".taskdignore", reversed(directories_upwards(Path(path)))) or path
         for name in path.relative_to(root).parts:
             rules = rules.with_files_of(str(root))
             if rules.exclude(name, is_directory=True):

@@ -105,6 +105,10 @@ def test_a_taskdignore_above_applies_without_a_repository(root: Path) -> None:
     fill(root, {".taskdignore": "*.tmp\nruns/", "data/x.tmp": "", "data/x": "", "runs/1.tmp": ""})
     assert sent(send=["data"]) == ["data/x"]
     assert sent(send=["runs"]) == ["runs/1.tmp"]
+    fill(root, {"data/.taskdignore": "*.log", "data/more/x.tmp": "", "data/more/x.log": "", "data/more/x": ""})
+    assert sent(send=["data/more"]) == ["more/x"]
+    root.chmod(0o1777)
+    assert sent(send=["data/more"]) == ["more/x", "more/x.tmp"], "anybody can have written that file"
 
 
 def test_data_has_all_its_files_and_is_not_a_part_of_the_project(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:

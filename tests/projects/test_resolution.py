@@ -93,6 +93,12 @@ def test_the_project_itself_never_comes_from_the_index(root: Path, index: Index,
     assert set(pins(environment())) - {"plugin==1.0"} == {"leaf==2.0", "windows==1.0"}
 
 
+def test_the_constraints_of_the_user_count(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    fill(root, {"pyproject.toml": pyproject("own", "leaf"), "limits.txt": "leaf<2"})
+    monkeypatch.setenv("UV_CONSTRAINT", str(root / "limits.txt"))
+    assert pins(environment()) == ["leaf==1.0"]
+
+
 def test_dependencies_that_a_build_backend_reads_from_a_file_are_read_again(root: Path) -> None:
     backend = """
 import os

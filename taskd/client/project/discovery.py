@@ -45,7 +45,7 @@ def find_project(directory: str, words: Sequence[str] = ()) -> Project:
     script replaces the project's list of packages.
     """
     start = Path(directory)
-    candidates = _directories_upwards(start)
+    candidates = directories_upwards(start)
     package = next((candidate for candidate in candidates if _manifest_in(candidate)), None)
     if package is not None:
         root = _workspace_of(package, candidates)
@@ -78,7 +78,7 @@ def read_metadata(path: Path) -> dict[str, Any]:
         raise InvalidRequest(f"{path} is not valid TOML: {error}") from None
 
 
-def _directories_upwards(start: Path) -> list[Path]:
+def directories_upwards(start: Path) -> list[Path]:
     """`start` and its parents, up to the root of a git repository, and below the user's home.
 
     The search ends at a directory such as /tmp, where other users can put a project: resolving it could run their code.

@@ -96,7 +96,9 @@ def _compile(project: Project, arguments: Sequence[str], preferred: Mapping[str,
             # A group or a dependency may need the project itself. uv would look for it on the index.
             constraints = Path(directory, "constraints.txt")
             constraints.write_text(f"{name} @ {project.manifest.parent.as_uri()}\n", "utf-8")
-            options += ["--constraints", str(constraints), "--no-emit-package", name]
+            paths_of_user = os.environ.get("UV_CONSTRAINT", "").split()  # The option replaces the variable.
+            options += [f"--constraints={path}" for path in (constraints, *paths_of_user)]
+            options += ["--no-emit-package", name]
         _run(["pip", "compile", *arguments, *options], project.manifest.parent, what)
         return output.read_text("utf-8")
 
