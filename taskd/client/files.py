@@ -438,13 +438,14 @@ class FetchedFiles:
     ) -> None:
         self.written: dict[str, None] = {}  # the paths that were written, in order
         self.problem = ""  # why the last rejected file was not written
-        # The arrays whose files a later task gets. If their entries return the same name, that is only a `notice`.
+        # The tasks and arrays whose files a later task gets. If these return the same name, that is only a `notice`.
         self.passed_on: set[str] = set()
         self.notice = ""
         self.gaps = Counter[str]()  # how many tasks have no files, by reason
         self.warnings = Counter[str]()  # how many tasks have each warning
         self.files = files
         self.patterns = list(patterns)
+        self._passed_on_paths: set[str] = set()
         self._to = os.fspath(to)
         self._is_trusted = is_trusted
         self._spellings: dict[str, str] = {}  # the path of each accepted file, by its `_folded` form
@@ -467,6 +468,7 @@ class FetchedFiles:
         if not result.files["name"]:
             raise Forbidden(NOT_OWN)
         directory = directory_for(self._to, result)
+        is_passed_on = (result.array or result.id) in self.passed_on
         general = [_with_items_for_names(pattern, result) for pattern in self.patterns]
         allowed = [*self.patterns, *(wider for pattern in general for wider in for_any_entry(pattern))]
 
@@ -478,7 +480,7 @@ class FetchedFiles:
                     )
                 return False
             problem = self._why_not(member, directory, name)
-            if problem and result.array in self.passed_on and _path_in(directory, member.name) in self.written:
+            if problem and is_passed_on and _path_in(directory, member.name) in self._passed_on_paths:
                 self.notice = problem
             else:
                 self.problem = problem or self.problem
@@ -496,6 +498,8 @@ class FetchedFiles:
             raise OSError(error.errno, again, os.path.join(directory, error.filename or "")) from None
         paths = [_path_in(directory, file) for file in names]
         self.written.update(dict.fromkeys(paths))
+        if is_passed_on:
+            self._passed_on_paths.update(paths)
         return paths
 
     def _unpack(self, file: BinaryIO, directory: str, is_wanted: Callable[[TarInfo], bool]) -> list[str]:

@@ -58,6 +58,18 @@ def test_the_second_task_does_not_replace_the_files_of_the_first(tmp_path: Path)
     assert each.take(result(0, "one")) + each.take(result(2, "two")) == [f"{tmp_path}/0/out", f"{tmp_path}/2/out"]
 
 
+@pytest.mark.parametrize(
+    ("passed_on", "is_problem"), [({"task1", "task2"}, False), ({"task1"}, True), ({"task2"}, True)]
+)
+def test_one_name_from_two_tasks_is_no_problem_if_a_later_task_gets_both(tmp_path: Path, passed_on, is_problem) -> None:
+    files: Any = Archives("out")
+    returned = FetchedFiles(files, ["*"], tmp_path)
+    returned.passed_on = passed_on
+    returned.take(result(1, "one"))
+    returned.take(result(2, "two"))
+    assert (bool(returned.problem), len(returned.sentences())) == (is_problem, 1)
+
+
 def test_missing_files_are_reported(tmp_path: Path) -> None:
     files: Any = Archives("1.csv", "2.csv")
     (tmp_path / "1.csv").mkdir()
