@@ -180,7 +180,7 @@ ROUTES: tuple[Route, ...] = (
         changes=True,
     ),
     Route(
-        "POST", "/v1/nodes/{id}/forget", cluster.forget, "Forget a node that is away and has no tasks",
+        "POST", "/v1/nodes/{id}/forget", cluster.forget, "Forget a node, or all of a name, if away and without tasks",
         {JSON: (ct.NodeView,)}, needs_admin=True, errors=_TASK_ERRORS, changes=True,
     ),
     Route(

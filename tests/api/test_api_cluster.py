@@ -94,6 +94,7 @@ async def test_both_nodes_of_a_machine_are_forgotten_by_its_name(service: FakeSe
         service.nodes_by_id[node_id] = view
         service.node_views.append(view)
     assert (await service.ask("POST", "/v1/nodes/old/forget", None, ROOT))[0] == 200
+    assert service.audited[-1][1].did == "forgot old: 22 (worker), 21 (scheduler)"
     assert "old" not in [view.name for view in service.node_views]
 
 

@@ -81,9 +81,14 @@ async def resume(request: ApiRequest, service: Service) -> ApiResponse:
 async def forget(request: ApiRequest, service: Service) -> ApiResponse:
     """Forget the node with an id, or all nodes of a name that are away. The answer describes the first of them."""
     views = _find_nodes(request.argument, service, lambda view: not _is_connected(view))
+    views.sort(key=lambda view: "worker" not in view.roles)  # Only a worker can be refused, for its tasks.
     for view in views:
         await service.forget(view.node_id)
-    return answer(views[0], did=f"forgot {views[0].name}")
+    return answer(views[0], did=f"forgot {views[0].name}: {_ids_text(views)}")
+
+
+def _ids_text(views: list[NodeView]) -> str:
+    return ", ".join(f"{view.node_id} ({'+'.join(view.roles)})" for view in views)
 
 
 def _is_connected(view: NodeView) -> bool:
@@ -110,8 +115,7 @@ def _find_node(text: str, service: Service, *likely: Callable[[NodeView], bool])
     """As `_find_nodes`, for one node. Raises NotFound, Ambiguous."""
     found = _find_nodes(text, service, *likely)
     if len(found) > 1:
-        ids = ", ".join(f"{view.node_id} ({'+'.join(view.roles)})" for view in found)
-        raise Ambiguous(f"several nodes are called {text}; give one of their ids: {ids}", field="id")
+        raise Ambiguous(f"several nodes are called {text}; give one of their ids: {_ids_text(found)}", field="id")
     return found[0]
 
 

@@ -104,7 +104,7 @@ class NodeView(Wire, frozen=True, omit_defaults=False):
     lag_commits: int | None = None
     lag_s: float | None = None
     may_lead: bool = False
-    fingerprint: str = ""  # identifies the newest cluster key that the node uses; empty if it is not connected
+    fingerprint: str = ""  # identifies the newest cluster key that the node reports; empty if it is not connected
     files_port: int = 0  # the TCP port on which a scheduler serves the files of tasks
     closed: str = ""  # why the node takes no new tasks for now, such as "paused by alice until 17:30"
     usage: UsageView | None = None

@@ -158,7 +158,7 @@ def _kept_away(nodes: list[Json]) -> Iterator[Finding]:
 
 
 def _keys(nodes: list[Json]) -> Finding:
-    """The newest key of each connected node."""
+    """The newest key that each connected node reports."""
     names_by_key: dict[str, set[str]] = {}
     for node in nodes:
         if node.get("fingerprint"):

@@ -169,7 +169,10 @@ def resume(session: Session, node_id: str, as_json: bool) -> None:
 @node.command("forget")
 @_node_options
 def forget(session: Session, node_id: str, as_json: bool) -> None:
-    """Forget a node that is away for good. Workers are also forgotten after a week, unless they are drained."""
+    """Forget a node that is away for good. Workers are also forgotten after a week, unless they are drained.
+
+    A name stands for all nodes of that machine that are away: its scheduler and its worker. An id stands for one.
+    """
     found = session.ask(endpoints.forget(node_id))
     _print(found, as_json, "is forgotten")
 
