@@ -243,7 +243,7 @@ class InvariantChecker:
                 self.reborn[row.id] = None
         self.sweep_rules.judge(host, commit, commit_id)
         self.world.schedules.judge(host, commit, commit_id)
-        self.world.tenants.judge(host, commit, commit_id, context.since)
+        self.world.tenants.judge(host, commit, commit_id, context.since, now)
         for row in rows:
             self._check_own_row(host, row, commit_id)
         for task_id in commit.purged:

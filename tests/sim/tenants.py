@@ -81,14 +81,14 @@ class Tenants:
         if last is None or last.rank() < row.commit_id.rank():
             self._promised[wish.queue] = row.commit_id
 
-    def judge(self, host: Host, commit: fx.Commit, commit_id: CommitId, leads_since: float) -> None:
-        """A leader hands tasks out."""
+    def judge(self, host: Host, commit: fx.Commit, commit_id: CommitId, leads_since: float, asked_at: float) -> None:
+        """A leader hands tasks out. With a shared database, this is called later than the leader has `asked_at`."""
         if not self.is_connected:
             return
         written = {row.id: row for row in (*commit.inserted, *commit.updated)}
         begun = [row for row in written.values() if _is_begun_by(row, commit_id)]
         changed = {row.name for row in commit.metadata if row.kind == "queue"}
-        self._check_rates(host, commit_id.term, leads_since, begun, changed)
+        self._check_rates(host, commit_id.term, leads_since, asked_at, begun, changed)
         if not any(spec_of(row.spec).limits or spec_of(row.spec).queue != "default" for row in begun):
             return
         # All that was open before and still is, and what begins: each limit may have been reached by the last of those.
@@ -111,9 +111,10 @@ class Tenants:
                     raise Violation("20", f"{host.name} begins {short(row.id)} beyond its limit {name}:{most}")
                 self._check_place(host, row, waiting)
 
-    def _check_rates(self, host: Host, term: Term, leads_since: float, begun: list[TaskRow], changed: set[str]) -> None:
-        """The tasks of a commit were handed out at some time since the commit before it."""
-        now = self.world.engine.now
+    def _check_rates(
+        self, host: Host, term: Term, leads_since: float, now: float, begun: list[TaskRow], changed: set[str]
+    ) -> None:
+        """The tasks of a commit were handed out at some time since the commit before it was asked for."""
         committed_before = self._committed_at.get(term, leads_since)
         self._committed_at[term] = now
         for queue in changed:
