@@ -40,8 +40,17 @@ def test_a_new_leader_waits_one_interval_and_a_slow_commit_causes_no_burst() -> 
     assert (rates.take_due(0.09), rates.take_due(0.1)) == ([], ["mail"])
     rates.on_placed("mail")
     assert (rates.take_due(5.0), rates.next_deadline()) == ([], None)
-    rates.on_sent(rates.take_placed())
-    assert rates.take_due(5.0) == ["mail"]
+    rates.on_sent(rates.take_placed(), 5.0)
+    assert (rates.take_due(5.07), rates.take_due(5.1)) == ([], ["mail"])
+
+
+def test_a_quick_commit_does_not_lower_the_rate() -> None:
+    rates = RateLimits()
+    rates.change({"mail": 10.0}, 0.0)
+    rates.take_due(0.1)
+    rates.on_placed("mail")
+    rates.on_sent(rates.take_placed(), 0.115)
+    assert rates.next_deadline() == pytest.approx(0.2)
 
 
 @pytest.fixture

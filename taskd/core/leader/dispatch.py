@@ -111,7 +111,7 @@ class Dispatch:
             self._send_run(self._registry.known(node_id), batch)
         rates = self._registry.policy.rates
         if queues := rates.take_placed():
-            self._context.after_commit(lambda now: rates.on_sent(queues))
+            self._context.after_commit(lambda now: rates.on_sent(queues, now))
 
     def _send_run(self, worker: KnownWorker, batch: list[Assignment]) -> None:
         worker.runs_sent += 1

@@ -66,8 +66,14 @@ class RateLimits:
         self._placed = []
         return placed
 
-    def on_sent(self, queues: list[str]) -> None:
+    def on_sent(self, queues: list[str], now: float) -> None:
+        """Tasks have left. After a slow commit the interval starts now, or the next task would follow them at once."""
         self._unsent -= Counter(queues)
+        for queue, rate in (self._rates or {}).items():
+            if queue in queues:
+                self._next_at[queue] = max(self._next_at[queue], now - UNSENT_S + 1 / rate)
+                if self._next_at[queue] > now:
+                    self._stopped[queue] = None
 
     def _may_hand_out(self, queue: str) -> bool:
         assert self._rates is not None
