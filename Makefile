@@ -65,8 +65,8 @@ test-windows: $(VENV)/.develops ## The client in Windows Python under Wine, with
 test-others: $(VENV)/.others ## The tests of CPython, joblib and Dask for pools of processes, with our Executor; some five minutes
 	$(BIN)/python -m tests.others $(ARGS)
 
-test-workflows: $(VENV)/.others ## Job scripts, MPI, and Snakemake, Parsl, JupyterHub and other clients, with our sbatch; twenty minutes
-	$(BIN)/pytest tests/others/job_scripts.py tests/others/slurm_clients.py tests/others/jupyter.py tests/others/workflows.py $(ARGS)
+test-workflows: $(VENV)/.others $(VENV)/.browses ## Job scripts, MPI, and Snakemake, Parsl, JupyterHub and other clients, with our sbatch; twenty minutes
+	$(BIN)/pytest -r s tests/others/job_scripts.py tests/others/slurm_clients.py tests/others/jupyter.py tests/others/workflows.py $(ARGS)
 
 test-web: $(VENV)/.browses $(WEB)/node_modules ## The dashboard in a real browser: chromium; a minute or two; skipped where there is none
 	$(BIN)/pytest -r s -m browser tests/web $(ARGS)
