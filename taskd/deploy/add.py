@@ -124,7 +124,7 @@ class Addition:
         ]
 
     def _ask_about_trust(self) -> None:
-        """Without the system's service, a worker beside a scheduler key refuses the tasks of the origin `worker`."""
+        """Without the system's service, a worker that can read a scheduler key refuses tasks of origin `worker`."""
         here = self._here
         machines = [it for it in self._fleet.machines if self._roles_of(it) == list(ROLES) and it.roles != list(ROLES)]
         is_first_time = len({node["name"] for node in self._nodes}) == 1

@@ -72,7 +72,7 @@ class MachineShell:
         except subprocess.TimeoutExpired:
             raise MachineFailed(f"a command has not ended within {timeout_s:.0f} s") from None
         except FileNotFoundError:
-            raise MachineFailed(f"there is no program {words[0]} on this machine: install it") from None
+            raise MachineFailed(f"{words[0]} is not installed on this machine: install it") from None
         errors = done.stderr.decode(errors="replace")
         if done.returncode == SSH_FAILED and self.destination:
             raise _unreachable(self.destination, errors)
@@ -84,7 +84,7 @@ class MachineShell:
 def _unreachable(destination: str, errors: str) -> Unreachable:
     if "IDENTIFICATION HAS CHANGED" in errors:
         return Unreachable(
-            "its ssh host key is not the one that you know. If the machine was installed anew, "
+            "its ssh host key is not the one that you know. If the machine was reinstalled, "
             f"`ssh {destination}` prints how to forget the old key"
         )
     if "Host key verification failed" in errors:

@@ -149,7 +149,7 @@ class SystemService:
             takeover.move_worker_identity(steps, Path(by_hand.state), Path(paths.SYSTEM.state), users)
         for name in (settings.TOKENS_NAME, "secrets"):
             if Path(by_hand.config, name).exists():
-                steps.report("skip", f"{by_hand.config}/{name}: make these anew for the service")
+                steps.report("skip", f"{by_hand.config}/{name}: create these again for the service")
         path = Path(by_hand.config, paths.CONFIG_NAME)
         if path.exists():
             own = settings.load(path, {})
