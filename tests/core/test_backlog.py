@@ -12,7 +12,7 @@ from taskd.core.leader import task_cache
 from taskd.core.leader.explain import explain
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks import backlog
-from taskd.core.tasks.spec import Condition, Outcome, Record, TaskSpec, TaskState, decode_spec, encode
+from taskd.core.tasks.spec import Condition, Outcome, Record, TaskSpec, TaskState, encode
 from taskd.core.tasks.task import Task
 from taskd.core.tasks.worker_refusals import SUBMITTERS_LABEL, guards
 from taskd.protocol import messages as msg
@@ -58,25 +58,13 @@ def test_a_long_queue_takes_no_more_memory_than_its_head(world: World) -> None:
     assert (len(world.scheduler.task_cache), ready(world), in_memory(world)) == (0, 0, 0)
 
 
-def test_tasks_from_workers_are_sorted_out_without_being_read(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Most tasks of a cluster come in there. To read each made a restart with a million of them two seconds longer."""
-    monkeypatch.setattr(backlog, "_decode_class", None)
-    record = encode(Record([], accepted=msg.CommitId(msg.Term(1, 1, 1), 1)))
-    backlog_loader = backlog.BacklogLoader()
-    for number, origin in enumerate(("worker", "scheduler", "worker", "scheduler")):
-        spec = encode(TaskSpec("command", argv=("true",), submitted_s=1.0, origin=origin))
-        parts = number.to_bytes(16), int(TaskState.QUEUED), 0, "default", "command", "alice", 1.0, spec, record
-        assert not list(backlog_loader.sift([parts]))
-    ready = backlog_loader.backlog([]).ready
-    assert [decode_spec(group.spec).origin for group in ready] == ["worker", "scheduler"]
-    assert [len(group.entries) // backlog.ENTRY_BYTES for group in ready] == [2, 2]
-
-
 @pytest.mark.parametrize("origin", ["worker", "scheduler"])
 @pytest.mark.parametrize("allows_failure", [False, True])
-def test_queued_tasks_still_name_their_upstreams(origin: msg.Role, allows_failure: bool) -> None:
+@pytest.mark.parametrize("umask", [None, 0o22])
+def test_queued_tasks_still_name_their_upstreams(origin: msg.Role, allows_failure: bool, umask: int | None) -> None:
+    """Otherwise the purge deletes the results that these tasks will read."""
     after = (Condition(bytes(16)), Condition(b"\x01" * 16, allows_failure))
-    spec = TaskSpec("command", argv=("true",), submitted_s=1.0, after=after, origin=origin)
+    spec = TaskSpec("command", argv=("true",), submitted_s=1.0, after=after, umask=umask, origin=origin)
     task = Task(b"\x02" * 16, spec, encode(spec), TaskState.QUEUED, Record([]))
     found = sort_out([task.row(msg.CommitId(msg.Term(1, 1, 1), 1))])
     assert found.dependents == [backlog.Dependent(task.id, TaskState.QUEUED, after)]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterable, Iterator
 from struct import Struct as Layout
 
@@ -25,7 +24,6 @@ _QUEUED = int(TaskState.QUEUED)
 _WAITING = int(TaskState.WAITING)
 _DELAYED = (int(TaskState.SCHEDULED), int(TaskState.RETRYING))
 _IN_BRIEF = frozenset({_QUEUED, _WAITING, *_DELAYED})
-_UNTOUCHED = b"\x90\xc2"  # The msgpack bytes in a record that mean: no attempts, and no request to cancel.
 
 
 class ReadyEntries(Struct, array_like=True):
@@ -87,9 +85,8 @@ class Backlog(Struct, array_like=True):
 
 
 class _ClassOfSpec(Struct):
-    """The fields of a spec that decide where and when a task runs, without the cost of decoding the rest.
-    BacklogLoader.sift searches for these names. After a restart, any other field of TaskSpec has no effect until the
-    task is read."""
+    """The fields of a spec that decide where and when a task runs, without the cost of decoding the rest. After a
+    restart, any other field of TaskSpec has no effect until the task is read."""
 
     constraints: tuple[str, ...] = ()
     resources: dict[str, int] = {}
@@ -99,17 +96,13 @@ class _ClassOfSpec(Struct):
     after: tuple[Condition, ...] = ()
     limits: dict[str, int] = {}
     parent: bytes = b""
-    exclusive: bool = False  # An exclusive task always has resources, so `sift` need not search for this name.
+    exclusive: bool = False
     # With one of these, a call of a handler cannot share a process: see slots.py.
     env: msgspec.Raw = msgspec.Raw()
     cwd: str = ""
     many: bool = False
 
 
-# The last bytes of the spec of a task that was submitted through a worker. No text ends with them, because they are not
-# UTF-8.
-_FROM_WORKER = b"\xa6origin\xa6worker"
-_OWN_PROCESS = re.compile(b"\xa3(?:env|cwd)|\xa4many")
 _decode_class = msgspec.msgpack.Decoder(_ClassOfSpec).decode
 
 
@@ -130,39 +123,15 @@ class BacklogLoader:
 
     def sift(self, tasks: Iterable[Parts]) -> Iterator[Parts]:
         """Add these tasks, which come in the order of their ids, and yield the tasks whose whole row is needed. Raises
-        msgspec.DecodeError if a task is damaged. A million tasks take 0.7 s, which is most of a restart."""
-        ready = self._ready
-        count = 0
-        task_id = b""
+        msgspec.DecodeError if a task is damaged."""
         for parts in tasks:
-            task_id, state, priority, queue, type, owner, submitted_s, spec, record = parts
-            count += 1
-            if (
-                state == _QUEUED
-                and record[1:3] == _UNTOUCHED
-                and spec.find(b"constraints") < 0  # `find` is twice as fast as `in`.
-                and spec.find(b"resources") < 0
-                and spec.find(b"deadline_s") < 0
-                and (spec.find(b"origin") < 0 or (spec.endswith(_FROM_WORKER) and spec.find(b"after") < 0))
-                and spec[-1] & 0xFE != 0xC2  # A spec that ends with conditions ends with a Boolean.
-                and spec.find(b"on_lost") < 0
-                and spec.find(b"limits") < 0
-                and spec.find(b"parent") < 0
-                and (type == "command" or _OWN_PROCESS.search(spec) is None)
-            ):
-                # The last item is is_entry(task_id) without the cost of a call, because arrays are never queued.
-                key = type, priority, queue, owner, spec.endswith(_FROM_WORKER), task_id[6] >= 0x80
-                group = ready.get(key)
-                if group is None:
-                    group = ready[key] = (spec, bytearray())
-                group[1].extend(entry_of(submitted_s, task_id))
-            elif not self._takes(parts):
+            self.count += 1
+            self.last_id = parts[0]
+            if not self._takes(parts):
                 yield parts
-        self.count += count
-        self.last_id = task_id
 
     def _takes(self, parts: Parts) -> bool:
-        """Add a task that has to be decoded. Returns False if its whole row is needed."""
+        """Add a task. Returns False if its whole row is needed."""
         task_id, state, priority, queue, type, owner, submitted_s, spec, record = parts
         if state not in _IN_BRIEF or is_array(task_id):
             return False

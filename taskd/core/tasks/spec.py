@@ -278,7 +278,7 @@ class TaskSpec(Struct, frozen=True, omit_defaults=True, gc=False):
     terminal: bool = False  # The command starts when a client attaches, and has that client's terminal.
     port: bool = False  # The command gets a free port of its worker's loopback, which a client forwards.
     # The role of the node that received the submission, from its certificate. A node with only the worker key may lie
-    # about the owner. This field must be the last (see backlog.py).
+    # about the owner.
     origin: Role = "scheduler"
 
 
