@@ -30,7 +30,7 @@ from taskd.client import files, models, schedules
 from taskd.config.settings import RELOADABLE, SETTINGS
 from taskd.core.disk import metadata
 from taskd.core.leader import admission
-from taskd.core.tasks import arrays, scheduling_class, spec
+from taskd.core.tasks import arrays, bounds, scheduling_class, spec
 from taskd.daemon import file_transfers
 from taskd.files import archive
 from taskd.futures import batches, module_upload
@@ -165,9 +165,12 @@ def limits_page() -> Iterator[str]:
         "One task": [
             ("parameters of a handler or an HTTP call", format_size(spec.PARAMS_BYTES_MAX)),
             ("the result, as JSON", format_size(spec.RESULT_BYTES_MAX)),
+            ("levels of lists and objects in the result", bounds.RESULT_DEPTH_MAX),
+            ("result, error and end of the output of one attempt", format_size(bounds.REPORT_BYTES_MAX)),
+            ("those of all attempts; the oldest are dropped", format_size(bounds.RECORD_BYTES_MAX)),
             ("arguments and environment variables together", format_size(validate.ARGUMENTS_BYTES_MAX)),
             ("one argument or variable", f"{validate.ARGUMENT_BYTES_MAX:,} bytes"),
-            ("the whole task, without its files", format_size(validate.SPEC_BYTES_MAX)),
+            ("the whole task, without its files", format_size(bounds.SPEC_BYTES_MAX)),
             ("the value of a secret", format_size(secrets.VALUE_BYTES_MAX)),
             ("retries", spec.RETRIES_MAX),
             ("priority", f"from {-spec.PRIORITY_MAX:,} to {spec.PRIORITY_MAX:,}"),
@@ -182,6 +185,7 @@ def limits_page() -> Iterator[str]:
             ("the highest number of an entry", arrays.NUMBER_MAX),
             ("named parameters (`--each`)", placeholders.NAMES_MAX),
             ("one entry", format_size(array_requests.ENTRY_BYTES_MAX)),
+            ("the whole array, with its items and paths", format_size(bounds.ARRAY_SPEC_BYTES_MAX)),
             ("all items of one array, compressed", format_size(arrays.ITEMS_BYTES_MAX)),
             ("different paths that entries get with `--send {NAME}`", entry_files.PATHS_MAX),
         ],

@@ -27,6 +27,7 @@ WORLD = (
     "taskd.config.settings",
     "taskd.core.tasks.arrays",
     "taskd.core.tasks.backlog",
+    "taskd.core.tasks.bounds",
     "taskd.core.tasks.checkpoints",
     "taskd.core.tasks.spec",
     "taskd.core.events",

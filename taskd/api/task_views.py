@@ -27,6 +27,7 @@ from taskd.core.tasks.arrays import is_entry, number_of
 from taskd.core.tasks.checkpoints import newest_files
 from taskd.core.tasks.spec import (
     NO_ATTEMPT,
+    NO_REPORT,
     NOTIFY,
     OPEN,
     SUCCEEDED,
@@ -51,28 +52,14 @@ from taskd.protocol.messages import TaskRow, id_text
 COMMAND_CHARS_MAX = 200
 HIDDEN = "(hidden)"
 
-_NO_REPORT = Report()
 _FILES = b"files"  # An encoded report contains this field name if the task returned files.
 _WORDS: dict[int, str] = {state: state.word for state in TaskState}
 _WAITING_FOR_A_TIME = frozenset({TaskState.SCHEDULED, TaskState.RETRYING})
 _read_json = msgspec.json.Decoder(msgspec.Raw).decode
 
 
-class BriefReport(msgspec.Struct):
-    """The part of a Report that lists show. Decoding skips the result."""
-
-    exit_code: int | None = None
-    signal: int | None = None
-    error: ErrorInfo | None = None
-    stderr_tail: bytes = b""
-    cpu_s: float = 0.0
-    memory_peak_bytes: int = 0
-
-
 PARAMS_SHOWN_BYTES_MAX = 1024  # Larger params of a handler are not columns of a table.
 _decode_object = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
-_NO_BRIEF_REPORT = BriefReport()
-_decode_brief_report = msgspec.msgpack.Decoder(BriefReport).decode
 
 
 # -- Lists -------------------------------------------------------------------------------------------------------------
@@ -118,13 +105,13 @@ def _common(row: TaskRow, spec: TaskSpec, record: Record, service: Service) -> d
     }
 
 
-def reason_and_report(state: int, record: Record, last: Attempt | None) -> tuple[str, BriefReport]:
+def reason_and_report(state: int, record: Record, last: Attempt | None) -> tuple[str, Report]:
     """Why a task ended, and the report of its attempt `last`."""
-    report = _brief_report(last.report) if last is not None else _NO_BRIEF_REPORT
+    report = decode_report(last.report) if last is not None else NO_REPORT
     return _reason(state, record, last, report), report
 
 
-def _reason(state: int, record: Record, last: Attempt | None, failure: BriefReport) -> str:
+def _reason(state: int, record: Record, last: Attempt | None, failure: Report) -> str:
     """Why a task ended, or why its newest attempt was lost. For a failed program this is its last line on stderr."""
     reason = record.reason or (last.reason if last is not None else "")
     if reason or state != TaskState.FAILED:
@@ -145,13 +132,6 @@ def last_line(output: bytes) -> str:
 
 def _shortened(text: str) -> str:
     return text if len(text) <= COMMAND_CHARS_MAX else text[: COMMAND_CHARS_MAX - 1] + "…"
-
-
-def _brief_report(report: bytes) -> BriefReport:
-    try:
-        return _decode_brief_report(report) if report else _NO_BRIEF_REPORT
-    except (msgspec.DecodeError, UnicodeDecodeError):
-        return _NO_BRIEF_REPORT  # The detail view of the task shows that the report is unreadable (see `_report`).
 
 
 def command_text(spec: TaskSpec) -> str:
@@ -189,7 +169,7 @@ def task_detail(row: TaskRow, service: Service, caller: Caller) -> TaskDetail:
         params = encode(HIDDEN) if spec.type == "python" else spec.params
         spec = replace(spec, env=dict.fromkeys(spec.env, HIDDEN), files=files, params=params)
     deciding = deciding_attempt(record)
-    report = _report(deciding.report) if deciding is not None else _NO_REPORT
+    report = decode_report(deciding.report) if deciding is not None else NO_REPORT
     is_waiting = row.state in _WAITING_FOR_A_TIME
     return TaskDetail(
         **_common(row, spec, record, service),
@@ -325,7 +305,7 @@ def attempt_views(task_id: bytes, record: Record, service: Service) -> list[Atte
             warnings=report.warnings,
         )
         for attempt in record.attempts
-        for report in (_report(attempt.report),)
+        for report in (decode_report(attempt.report),)
     ]
 
 
@@ -366,7 +346,7 @@ async def results_of(changes: list[Change], service: Service, caller: Caller) ->
 
 def _result(change: Change, row: TaskRow | None, service: Service, caller: Caller) -> TaskResult:
     """`row` is needed for entries of arrays, and for tasks that returned files."""
-    report = _report(change.report)
+    report = decode_report(change.report)
     reason = change.reason
     entry = Entry(b"", number_of(change.id)) if is_entry(change.id) else None
     files = report.files
@@ -452,17 +432,6 @@ def cause_of(result: TaskResult) -> str:
     return result.reason
 
 
-def _report(report: bytes) -> Report:
-    if not report:
-        return _NO_REPORT
-    try:
-        return decode_report(report)
-    except msgspec.DecodeError as error:
-        # Reports are made by workers, and a newer one may use another format. The rest of the task is still worth
-        # showing.
-        return Report(error=ErrorInfo("UnreadableReport", f"this node cannot read the worker's report: {error}"))
-
-
 def _error(error: ErrorInfo | None) -> ErrorView | None:
     return None if error is None else ErrorView(error.type, error.message, error.traceback)
 
@@ -474,6 +443,6 @@ def _json(text: bytes) -> msgspec.Raw | None:
         if not text.isascii():
             text.decode()
         return _read_json(text)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         # Invalid JSON from a task must not break the whole answer, so it is sent as a string.
         return msgspec.Raw(encode(text.decode(errors="replace")))

@@ -74,7 +74,7 @@ from taskd.daemon.status.metrics import NodeCollector
 from taskd.daemon.status.problems import ProblemList
 from taskd.daemon.subscriptions import TaskWatch
 from taskd.daemon.worker.runners import WorkerRunners
-from taskd.errors import Conflict, DiskFull, NoLeader, Overloaded, Stopping, StoreError, Unavailable
+from taskd.errors import Conflict, DiskFull, NoLeader, Overloaded, Stopping, StoreError, TooLarge, Unavailable
 from taskd.protocol.messages import AttemptKey, MetadataKind, NodeRow, Problem, SignalTarget, TaskRow, id_text
 from taskd.store.base import Query, Store
 from taskd.store.usage import UsageQuery, UsageSlice, WorkerSize
@@ -251,7 +251,7 @@ class DaemonService:
                 accepted = max(accepted, number * PART_TASKS + len(part))
         except Stopping:
             raise  # The list is sent again, to the next leader.
-        except (Overloaded, DiskFull, Unavailable) as error:
+        except (Overloaded, DiskFull, Unavailable, TooLarge) as error:
             if not accepted:
                 raise
             raise type(error)(f"only the first {accepted:,} tasks of the list are accepted: {error.message}") from None

@@ -20,7 +20,8 @@ Unsigned = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
 # No cluster changes its leader 2**48 times, so a higher epoch means corruption or an attack.
 Epoch = Annotated[int, Meta(ge=0, le=(1 << 48) - 1)]
 # UTC seconds until the year 5138. NaN or a far-off time would crash the code that formats it as a date.
-Moment = Annotated[float, Meta(ge=0, le=1e11)]
+MOMENT_MAX = 1e11
+Moment = Annotated[float, Meta(ge=0, le=MOMENT_MAX)]
 Fraction = Annotated[float, Meta(ge=0, le=1)]
 Proof = Annotated[bytes, Meta(max_length=64)]
 Signature = Annotated[bytes, Meta(max_length=16)]
@@ -31,7 +32,8 @@ _PRINTABLE = r"\A[^\x00-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u206
 # PrintableName is for names that enter the cluster. Stored rows use Name, because one old row must not stop replication
 # for ever.
 PrintableName = Annotated[str, Meta(max_length=255, pattern=_PRINTABLE)]
-Text = Annotated[str, Meta(max_length=4096)]
+TEXT_CHARS_MAX = 4096
+Text = Annotated[str, Meta(max_length=TEXT_CHARS_MAX)]
 StreamName = Annotated[str, Meta(pattern=r"\A[0-9a-f]{32}\Z")]
 SignalNumber = Annotated[int, Meta(ge=1, le=64)]
 SignalTarget = Literal["all", "script", "steps"]  # all processes of an attempt, or a part of a Slurm job
@@ -42,6 +44,7 @@ SCHEDULER_HINTS_MAX = 32
 # Attempts on one worker, running or waiting, and in each list of its messages. An event loop handles this many in less
 # than 50 ms.
 ATTEMPTS_MAX = 2000
+HANDLERS_MAX = 4096  # Handlers in the offer of one worker.
 GPUS_MAX = 64  # GPUs in the Usage message of one worker.
 PROGRESS_CHARS_MAX = 200  # A task's progress text fits on one line.
 NODE_PROBLEMS_MAX = 20
@@ -249,7 +252,7 @@ class Offer(Part, frozen=True):
     capacity: Annotated[dict[PrintableName, Unsigned], Meta(max_length=1000)]
     labels: Annotated[dict[PrintableName, PrintableName], Meta(max_length=1000)]
     types: Annotated[tuple[PrintableName, ...], Meta(max_length=100)]  # Built-in types: command, http.
-    handlers: Annotated[tuple[HandlerInfo, ...], Meta(max_length=4096)] = ()
+    handlers: Annotated[tuple[HandlerInfo, ...], Meta(max_length=HANDLERS_MAX)] = ()
     # Why the worker takes no tasks now, such as "paused by alice until 17:30". The text follows the word "is" in
     # messages. While it is set, `slots` is 0.
     closed: Text = ""

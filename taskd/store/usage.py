@@ -9,10 +9,9 @@ from typing import Literal
 import msgspec
 from msgspec import Struct
 
-from taskd.core.tasks.spec import NOTIFY, Attempt, decode_record
+from taskd.core.tasks.spec import NOTIFY, Attempt, decode_record, decode_report
 
 SLICE_BYTES = 1 << 20  # Bytes of specs and records in one slice. A single row may be larger.
-CPU_S_MAX = 1e12  # A worker that reports more CPU time for one attempt is broken.
 
 GroupBy = Literal["user", "queue", "machine"]
 # Id, owner, queue, type, finished_s, spec and record. The last two are None if the task is not part of the query.
@@ -84,16 +83,7 @@ class _Reservation(Struct, gc=False):
     exclusive: bool = False
 
 
-class _Measurements(Struct, gc=False):
-    """The fields of a Report that are needed here. 0 means that nothing was measured."""
-
-    cpu_s: float = 0.0
-    memory_peak_bytes: int = 0
-
-
-_NOT_MEASURED = _Measurements()
 _decode_reservation = msgspec.msgpack.Decoder(_Reservation).decode
-_decode_measurements = msgspec.msgpack.Decoder(_Measurements).decode
 
 
 def add_up(rows: Iterable[UsageColumns], query: UsageQuery) -> UsageSlice:
@@ -153,11 +143,8 @@ def _add_reserved(
 
 def _add_used(sums: UsageSums, attempt: Attempt, seconds: float) -> None:
     """Count what the worker has measured. `seconds` is the part of the attempt that is within the query."""
-    try:
-        measured = _decode_measurements(attempt.report) if attempt.report else _NOT_MEASURED
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        measured = _NOT_MEASURED  # The leader stores the reports of workers without checking them.
-    if 0 < measured.cpu_s < CPU_S_MAX:
+    measured = decode_report(attempt.report)
+    if measured.cpu_s > 0:
         duration_s = attempt.ended_s - attempt.started_s
         # Only the sum is known, so the CPU time is spread evenly over the attempt.
         sums.cpu_used_s += measured.cpu_s * seconds / duration_s if duration_s > seconds else measured.cpu_s

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from taskd.core import effects as fx
 from taskd.core import events as ev
-from taskd.core.tasks.spec import Outcome, TaskSpec, decode_report, encode, units
+from taskd.core.tasks.spec import Outcome, Report, TaskSpec, decode_report, encode, units
 from taskd.core.worker.outcomes import FINISHED_BYTES_MAX, REPORT_S
 from taskd.core.worker.run_queue import SCANNED_MAX
 from taskd.core.worker.worker import (
@@ -351,14 +351,10 @@ def test_large_reports_go_in_several_messages() -> None:
     bench = Bench(offer(8))
     keys = bench.keys(5)
     bench.run(*keys)
-    report = bytes(FINISHED_BYTES_MAX // 2)
+    report = encode(Report(stdout_tail=bytes(FINISHED_BYTES_MAX // 2 - 100)))
     effects = bench.progress(ended=dict.fromkeys(keys, Outcome.OK), report=report)
     messages: list[msg.Finished] = of(msg.Finished, effects)  # type: ignore[assignment]
     assert [len(message.attempts) for message in messages] == [2, 2, 1]
-    one = Bench()
-    (key,) = one.keys()
-    one.run(key)
-    assert len(of(msg.Finished, one.progress(ended={key: Outcome.OK}, report=bytes(2 * FINISHED_BYTES_MAX)))) == 1
 
 
 # -- Ends --------------------------------------------------------------------------------------------------------------

@@ -363,9 +363,9 @@ def streams_half_of_a_commit(patch: Patch) -> None:
     """Standbys get one row less than a commit has."""
     parts = standbys_module._parts
 
-    def half(term: msg.Term, commit: fx.Commit, lsn: int) -> list[msg.Replicate]:
+    def half(term: msg.Term, commit: fx.Commit, lsn: int, outbox: Outbox) -> list[msg.Replicate]:
         updated = commit.updated[:-1] if len(commit.updated) > 1 else commit.updated
-        return parts(term, fx.Commit(commit.seq, commit.term, commit.inserted, updated, commit.nodes), lsn)
+        return parts(term, fx.Commit(commit.seq, commit.term, commit.inserted, updated, commit.nodes), lsn, outbox)
 
     patch.set(standbys_module, "_parts", half)
 
@@ -375,10 +375,10 @@ def streams_no_purges(patch: Patch) -> None:
     """Standbys are not told what was purged."""
     parts = standbys_module._parts
 
-    def keeping(term: msg.Term, commit: fx.Commit, lsn: int) -> list[msg.Replicate]:
+    def keeping(term: msg.Term, commit: fx.Commit, lsn: int, outbox: Outbox) -> list[msg.Replicate]:
         return [
             msg.Replicate(part.term, part.lsn, part.rows, part.nodes, (), part.version_vector, part.is_last)
-            for part in parts(term, commit, lsn)
+            for part in parts(term, commit, lsn, outbox)
         ]
 
     patch.set(standbys_module, "_parts", keeping)

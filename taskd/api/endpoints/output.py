@@ -14,7 +14,6 @@ from collections.abc import AsyncGenerator, AsyncIterator, Container
 from contextlib import aclosing, closing, suppress
 from typing import Literal
 
-import msgspec
 from msgspec import Struct
 
 from taskd.api.bodies import LINES, encode, error_line
@@ -25,7 +24,16 @@ from taskd.api.service import ApiRequest, ApiResponse, Service
 from taskd.api.streams import close_stream
 from taskd.api.unwritten_entries import watch_all
 from taskd.api.visibility import check_visible
-from taskd.core.tasks.spec import Attempt, Outcome, Record, TaskState, deciding_attempt, decode_record, decode_report
+from taskd.core.tasks.spec import (
+    UNREADABLE_REPORT,
+    Attempt,
+    Outcome,
+    Record,
+    TaskState,
+    deciding_attempt,
+    decode_record,
+    decode_report,
+)
 from taskd.errors import InvalidRequest, NotFound, TaskdError, Unavailable
 from taskd.protocol.messages import id_text
 
@@ -139,9 +147,8 @@ def _recorded(attempt: Attempt, stream: StreamName) -> tuple[bytes | None, int]:
     """The end of a stream in the report, and the offset where it starts. None if there is no readable report."""
     if attempt.outcome is None or not attempt.report:
         return None, 0
-    try:
-        report = decode_report(attempt.report)
-    except msgspec.DecodeError:
+    report = decode_report(attempt.report)
+    if report == UNREADABLE_REPORT:
         return None, 0
     if stream == "stdout":
         return report.stdout_tail, report.stdout_bytes - len(report.stdout_tail)

@@ -23,6 +23,7 @@ from taskd.api.submit.files import constraints_of, directory_of, files_of, impli
 from taskd.api.submit.names import check_name, checked, limits_of
 from taskd.api.submit.notifications import check_whole
 from taskd.core.events import NewTask
+from taskd.core.tasks.bounds import check_spec_size
 from taskd.core.tasks.constraints import EXEC_LABEL, EXEC_OFF, FILES_LABEL, is_label_key, parse
 from taskd.core.tasks.spec import (
     NOTIFY,
@@ -43,7 +44,6 @@ from taskd.values import duration_s, instant_s, size_bytes
 ARGUMENT_BYTES_MAX = (128 << 10) - 1  # The limit of Linux for a single argument or variable (MAX_ARG_STRLEN).
 ARGUMENTS_BYTES_MAX = 1 << 20  # Size of a command and its environment together: half of Linux's default limit.
 MEMORY_BYTES_MIN = 1 << 20  # A smaller number probably lacks its unit: Slurm counts in megabytes.
-SPEC_BYTES_MAX = 4 << 20  # Size of one encoded task. A frame can hold several tasks of this size.
 
 _VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,254}")
 _SECRET = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
@@ -140,8 +140,7 @@ class SubmissionValidator:
         else:
             task_id = self._id_of(self._place)
         spec_bytes = encode(spec)
-        if len(spec_bytes) > SPEC_BYTES_MAX:
-            raise TooLarge(f"the task takes {len(spec_bytes)} bytes; {SPEC_BYTES_MAX} are allowed")
+        check_spec_size(spec, spec_bytes)
         return NewTask(task_id, spec, spec_bytes)
 
 

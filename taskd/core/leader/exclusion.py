@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 
-import msgspec
 from msgspec import Struct
 
 from taskd.core.leader.array_counts import ArrayCounts
@@ -227,10 +226,7 @@ def entries_at(worker: KnownWorker, array: bytes) -> Iterator[Task]:
 def _error_of(attempt: Attempt) -> str:
     """How an attempt failed, in one line."""
     outcome = (attempt.outcome or Outcome.EXCEPTION).word.replace("_", " ")
-    try:
-        report = decode_report(attempt.report)
-    except msgspec.DecodeError:
-        return outcome
+    report = decode_report(attempt.report)
     if report.error is not None:
         text = report.error.message or report.error.type
     else:

@@ -33,9 +33,10 @@ from taskd.core.leader.worker_registry import KnownWorker, WorkerRegistry
 from taskd.core.replication.merger import Merger
 from taskd.core.replication.standby_tracker import StandbyTracker
 from taskd.core.tasks.backlog import Backlog
+from taskd.core.tasks.bounds import bounded_end, check_spec_size
 from taskd.core.tasks.spec import RUNNING
 from taskd.core.tasks.task import Task
-from taskd.errors import Conflict, DiskFull, NoLeader, NotFound, Overloaded
+from taskd.errors import Conflict, DiskFull, NoLeader, NotFound, Overloaded, TooLarge
 from taskd.protocol import messages as msg
 
 AWAIT_WORKERS_S = 2.0  # A new leader waits this long for connected workers to report what they already run.
@@ -279,7 +280,7 @@ class Leader:
         worker.reported_s = now_s
         acknowledged = self._acknowledged[sender]
         late: list[msg.AttemptEnded] = []
-        for ended in message.attempts:
+        for ended in map(bounded_end, message.attempts):
             task = self.lifecycle.current(ended.key)
             if task is None:
                 late.append(ended)
@@ -303,6 +304,12 @@ class Leader:
         """Take all tasks of a submission, or none."""
         if event.run is not None and not self.schedules.wants(event.run):
             self.outbox.after_durable(Reply(event.call, Conflict("the schedule has changed")))
+            return
+        try:
+            for new in event.tasks:
+                check_spec_size(new.spec, new.spec_bytes)
+        except TooLarge as error:
+            self.outbox.after_durable(Reply(event.call, error))
             return
         why = self.admission.admit(event, now)
         if why is not None:

@@ -7,8 +7,6 @@ task_cache.py decides which tasks are in memory and which are only on disk.
 
 from __future__ import annotations
 
-import msgspec
-
 from taskd.core.context import LeaderContext
 from taskd.core.effects import AnnounceNode
 from taskd.core.events import NewTask
@@ -23,6 +21,7 @@ from taskd.core.tasks.spec import (
     CANCELLING,
     EXPIRED,
     FAILED,
+    NO_REPORT,
     OPEN,
     QUEUED,
     REPORTS_KEPT,
@@ -35,7 +34,6 @@ from taskd.core.tasks.spec import (
     Attempt,
     Outcome,
     Record,
-    Report,
     TaskState,
     decode_report,
 )
@@ -46,7 +44,6 @@ from taskd.protocol.messages import AttemptEnded, AttemptKey, AttemptStarted, Ta
 # Enum members are looked up once, because that is slow (see the states in spec.py).
 _OUTCOMES = {int(outcome): outcome for outcome in Outcome}
 REASON_CHARS_MAX = 200
-_NO_REPORT = Report()
 _OK = Outcome.OK
 _EXCEPTION = Outcome.EXCEPTION
 _LOST = Outcome.LOST
@@ -175,7 +172,7 @@ class TaskLifecycle:
         """Create the next attempt of a task that was just taken from the queue, for this worker."""
         outbox = self._outbox
         attempts = task.record.attempts
-        number = len(attempts) + 1
+        number = max(len(attempts), attempts[-1].number) + 1 if attempts else 1  # Old attempts may be dropped.
         if number == 1 and task.spec.entry is None:  # Entries have the time of their array.
             self._stats.wait.observe(now_s - max(task.spec.submitted_s, task.spec.not_before_s))
         term = outbox.term
@@ -211,7 +208,7 @@ class TaskLifecycle:
 
     def ended(self, task: Task, ended: AttemptEnded, now_s: float) -> None:
         """The open attempt of a task has ended: decide what follows."""
-        outcome = _OUTCOMES.get(ended.outcome, _EXCEPTION)  # An unknown outcome comes from a newer worker.
+        outcome = _OUTCOMES[ended.outcome]
         attempt = task.record.attempts[-1]
         attempt.started_s = ended.started_s or attempt.started_s
         attempt.ended_s = ended.ended_s
@@ -295,7 +292,7 @@ class TaskLifecycle:
     def _failed(self, task: Task, outcome: Outcome, now_s: float) -> None:
         count = retry.failures(task.record)
         has_wishes = outcome is _EXCEPTION and count <= task.spec.retries  # An exception after a timeout has none.
-        wishes = _report_of(task.record.attempts[-1]) if has_wishes else _NO_REPORT
+        wishes = decode_report(task.record.attempts[-1].report) if has_wishes else NO_REPORT
         if count > task.spec.retries or wishes.is_final:
             self.finish(task, TIMED_OUT if outcome is Outcome.TIMEOUT else FAILED, now_s)
             return
@@ -354,7 +351,7 @@ class TaskLifecycle:
 
 
 def _write_result(attempt: Attempt, ended: AttemptEnded) -> None:
-    outcome = _OUTCOMES.get(ended.outcome, _EXCEPTION)
+    outcome = _OUTCOMES[ended.outcome]
     # A lost attempt stays lost unless it has succeeded. It was counted as lost, and it probably failed because we
     # cancelled it. As a failure it would use up a retry.
     if attempt.outcome is not _LOST or outcome is Outcome.OK:
@@ -364,16 +361,9 @@ def _write_result(attempt: Attempt, ended: AttemptEnded) -> None:
     attempt.report = ended.report
 
 
-def _report_of(attempt: Attempt) -> Report:
-    try:
-        return decode_report(attempt.report)
-    except msgspec.DecodeError:
-        return _NO_REPORT
-
-
 def _why_lost(attempt: Attempt) -> str:
     """Why a worker reports an attempt as lost: it has restarted itself, or a process between it and the task died."""
-    error = _report_of(attempt).error
+    error = decode_report(attempt.report).error
     if error is None or error.type == "WorkerRestarted":
         return "its worker restarted"
     return error.message[:REASON_CHARS_MAX]

@@ -10,7 +10,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from taskd.core.tasks.spec import RAN_TWICE, Attempt, Outcome, Record, TaskState, decode_record, encode
+from taskd.core.tasks.bounds import encode_record
+from taskd.core.tasks.spec import RAN_TWICE, Attempt, Outcome, Record, TaskState, decode_record
 from taskd.protocol.messages import CommitId, TaskRow, Term
 
 _RANK = {
@@ -63,7 +64,7 @@ def join(mine: TaskRow, theirs: TaskRow, commit_id: CommitId) -> TaskRow:
     retried_as = max(mine.retried_as, theirs.retried_as)
     base = _with_valid_number(mine, theirs)
     joined = replace(base, state=state, changed_s=changed_s, finished_s=finished_s, retried_as=retried_as)
-    return replace(joined, record=encode(record)).at(commit_id)
+    return replace(joined, record=encode_record(record)).at(commit_id)
 
 
 def _with_valid_number(mine: TaskRow, theirs: TaskRow) -> TaskRow:

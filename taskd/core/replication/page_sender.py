@@ -8,21 +8,24 @@ is sent only when the previous page is durable at the receiver, so that pages do
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from msgspec import Struct
 
+from taskd.core.batches import batches
 from taskd.core.disk.metadata import MetadataKey, MetadataTable, row_bytes
 from taskd.core.disk.outbox import Outbox
 from taskd.core.disk.reads import ReadEffect, Reads
 from taskd.core.disk.version_vector import VersionVector
-from taskd.core.effects import ReadIds, ReadLacking, ReadRows
+from taskd.core.effects import Log, ReadIds, ReadLacking, ReadRows
 from taskd.core.events import IdsRead, RowsRead
-from taskd.protocol.messages import CommitId, MetadataRow, NodeRow, Page, PageTaken, TaskRow, Term
+from taskd.core.tasks.bounds import bounded_row
+from taskd.core.tasks.spec import encode
+from taskd.protocol.messages import CommitId, MetadataRow, NodeRow, Page, PageTaken, TaskRow, Term, id_text
 
 PAGE_ROWS = 500
-# Bytes of specs and records in one page, unless a single row is larger. Far below the size limit of a frame.
+# Bytes of rows of one kind in one message, unless a single row is larger. Far below the size limit of a frame.
 PAGE_BYTES = 1 << 20
 
 
@@ -87,9 +90,20 @@ class PageSender:
             self._read(stream, lambda call: ReadIds(call, after), self._on_ids)
         else:
             metadata = self._take_metadata(stream)
-            self._send(stream, (), metadata=metadata, is_last=not stream.metadata)
-            if not stream.metadata:
+            nodes = self._take_nodes(stream)
+            is_last = not (stream.metadata or stream.nodes)
+            self._send(stream, (), nodes=nodes, metadata=metadata, is_last=is_last)
+            if is_last:
                 self._streams.pop(stream.receiver, None)
+
+    def _take_nodes(self, stream: _Stream) -> tuple[NodeRow, ...]:
+        """The next page of node rows, with their current values."""
+        if stream.nodes is None:
+            stream.nodes = list(self._nodes)
+        rows = [self._nodes[node_id] for node_id in stream.nodes if node_id in self._nodes]
+        page = next(batches(rows, encoded_bytes, PAGE_BYTES, PAGE_ROWS), ())
+        stream.nodes = [row.node_id for row in rows[len(page) :]]
+        return page
 
     def _take_metadata(self, stream: _Stream) -> tuple[MetadataRow, ...]:
         """The next page of metadata rows, with their current values. Metadata is sent after all tasks."""
@@ -112,7 +126,7 @@ class PageSender:
         self._reads.ask(make, answered)
 
     def _on_rows(self, stream: _Stream, event: RowsRead) -> None:
-        stream.rows = event.rows
+        stream.rows = sendable(event.rows, self._outbox)
         stream.after = event.after
         self._go_on(stream)
 
@@ -128,6 +142,7 @@ class PageSender:
         stream: _Stream,
         rows: tuple[TaskRow, ...],
         *,
+        nodes: tuple[NodeRow, ...] = (),
         metadata: tuple[MetadataRow, ...] = (),
         is_last: bool = False,
         present: tuple[bytes, ...] | None = None,
@@ -137,7 +152,6 @@ class PageSender:
         stream.number += 1
         stream.is_sent = True
         stream.given += len(rows)
-        nodes = tuple(self._nodes.values()) if is_last else ()
         page = Page(
             stream.term,
             stream.number,
@@ -170,16 +184,31 @@ class _Stream(Struct, eq=False):
     swept: bytes = b""  # the ids up to this id were sent
     # The keys of the metadata rows still to be sent; None until all tasks are sent.
     metadata: deque[MetadataKey] | None = None
+    nodes: list[int] | None = None  # the same for the ids of nodes
 
     def take_rows(self) -> tuple[TaskRow, ...]:
         """The rows of the next page."""
-        size = 0
-        for count, row in enumerate(self.rows):
-            size += len(row.spec) + len(row.record)
-            if count and size > PAGE_BYTES:
-                break
+        taken = next(batches(self.rows, task_bytes, PAGE_BYTES, PAGE_ROWS))
+        self.rows = self.rows[len(taken) :]
+        return taken
+
+
+def sendable(rows: Iterable[TaskRow], outbox: Outbox) -> list[TaskRow]:
+    """The rows in a form that fits into messages. A row that cannot fit is logged and left out, so that the other rows
+    arrive."""
+    fitting = []
+    for row in rows:
+        if (bounded := bounded_row(row)) is not None:
+            fitting.append(bounded)
         else:
-            count = len(self.rows)
-        taken = self.rows[:count]
-        self.rows = self.rows[count:]
-        return tuple(taken)
+            outbox.at_once(Log("error", "a task is too large to be replicated", {"task": id_text(row.id)}))
+    return fitting
+
+
+def task_bytes(row: TaskRow) -> int:
+    """About half of a row's size or more, because the spec repeats the texts of the columns."""
+    return len(row.spec) + len(row.record)
+
+
+def encoded_bytes(row: NodeRow | MetadataRow) -> int:
+    return len(encode(row))

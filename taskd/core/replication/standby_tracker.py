@@ -13,13 +13,16 @@ from enum import Enum
 from math import inf
 
 from msgspec import Struct
+from msgspec.structs import replace
 
+from taskd.core.batches import batches
 from taskd.core.context import LeaderContext
 from taskd.core.deadlines import earliest
+from taskd.core.disk.outbox import Outbox
 from taskd.core.disk.version_vector import VersionVector
 from taskd.core.effects import AnnounceNode, Commit, Log
 from taskd.core.replication.merger import Merger
-from taskd.core.replication.page_sender import PAGE_BYTES
+from taskd.core.replication.page_sender import PAGE_BYTES, encoded_bytes, sendable, task_bytes
 from taskd.protocol import messages as msg
 
 PUT_OFF_S = 10.0
@@ -122,7 +125,7 @@ class StandbyTracker:
         standby.since = now
         # Pages do not contain the commit in flight, and that commit was streamed before this standby attached.
         if self._in_flight is not None:
-            for part in _parts(self._term, self._in_flight, self.last_lsn):
+            for part in _parts(self._term, self._in_flight, self.last_lsn, self._outbox):
                 self._outbox.send(node_id, part)
         self._sender.start(node_id, self._term, standby.version_vector)
 
@@ -193,7 +196,7 @@ class StandbyTracker:
             for node_id, standby in self._standbys.items()
             if standby.stage is not StandbyStage.MERGING
         ]
-        parts = _parts(self._term, commit, lsn) if receivers else []
+        parts = _parts(self._term, commit, lsn, self._outbox) if receivers else []
         for node_id, standby in receivers:
             for part in parts:
                 self._outbox.send(node_id, part)
@@ -308,30 +311,24 @@ class StandbyTracker:
         self._outbox.at_once(Log(level, event, fields))
 
 
-def _parts(term: msg.Term, commit: Commit, lsn: int) -> list[msg.Replicate]:
-    """Split a commit into messages that are far below the size limit of a frame."""
-    rows = [*commit.inserted, *commit.updated]
-    parts: list[msg.Replicate] = []
-    start = size = 0
-    for position, row in enumerate(rows):
-        size += len(row.spec) + len(row.record)
-        if position > start and (size > PAGE_BYTES or position - start >= PART_ROWS):
-            parts.append(
-                msg.Replicate(term, lsn, tuple(rows[start:position]), (), (), version_vector=(), is_last=False)
-            )
-            start = position
-            size = len(row.spec) + len(row.record)
+def _parts(term: msg.Term, commit: Commit, lsn: int, outbox: Outbox) -> list[msg.Replicate]:
+    """Split a commit into messages that fit into frames. Most commits are one message.
+
+    Tasks go first, so that a standby never has the watermark of a schedule without the tasks of its run.
+    """
+    rows = sendable((*commit.inserted, *commit.updated), outbox)
+    tasks = list(batches(rows, task_bytes, PAGE_BYTES, PART_ROWS))
+    nodes = list(batches(commit.nodes, encoded_bytes, PAGE_BYTES, PART_ROWS))
+    purged = list(batches(commit.purged, len, PAGE_BYTES, PAGE_BYTES))
+    metadata = list(batches(commit.metadata, encoded_bytes, PAGE_BYTES, PART_ROWS))
     others = tuple(commit_id for commit_id in commit.version_vector if commit_id.term != term)
-    parts.append(
-        msg.Replicate(
-            term,
-            lsn,
-            tuple(rows[start:]),
-            tuple(commit.nodes),
-            tuple(commit.purged),
-            version_vector=others,
-            is_last=True,
-            metadata=tuple(commit.metadata),
-        )
-    )
+    if max(len(tasks), len(nodes), len(purged), len(metadata)) <= 1 and sum(map(task_bytes, rows)) <= PAGE_BYTES:
+        whole = tuple(rows), tuple(commit.nodes), tuple(commit.purged)
+        return [msg.Replicate(term, lsn, *whole, others, is_last=True, metadata=tuple(commit.metadata))]
+    empty = msg.Replicate(term, lsn, (), (), (), (), is_last=False)
+    parts = [replace(empty, rows=part) for part in tasks]
+    parts += [replace(empty, nodes=part) for part in nodes]
+    parts += [replace(empty, purged=part) for part in purged]
+    parts += [replace(empty, metadata=part) for part in metadata]
+    parts[-1] = replace(parts[-1], version_vector=others, is_last=True)
     return parts

@@ -170,7 +170,7 @@ class Entries:
             params = params.replace(b'"{}"', item.encode()).replace(b'"{#}"', item.encode())
             params = params.replace(b'"{{}}"', b'"{}"').replace(b'"{{#}}"', b'"{#}"')
         if self._has_places:
-            name = fill_item(name, number, item)
+            name = fill_item(name, number, item)[:NAME_CHARS_MAX]
             argv = tuple([fill_item(argument, number, item) for argument in argv])
             shell = shell.replace("{{}}", "{}").replace("{{#}}", "{#}")  # An item never becomes code.
             if common.files is not None:

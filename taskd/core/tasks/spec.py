@@ -27,7 +27,9 @@ LIMIT_MAX = 1_000_000  # The highest value of a limit on the tasks that run at t
 RETRIES_MAX = 10_000
 NOTIFY = "notify"  # The type, and the queue, of the tasks that send messages.
 NOTIFYING_MAX = 2  # The most `notify` tasks on one worker. They take no slots.
-REPORTS_KEPT = 10  # Attempts whose full report stays in the record. Earlier attempts keep only their outcome and times.
+# The most attempts whose report stays in the record; fewer if the reports are large (see bounds.py). Earlier attempts
+# keep only their outcome and times.
+REPORTS_KEPT = 10
 
 
 class TaskState(IntEnum):
@@ -210,7 +212,7 @@ class FilesSpec(Struct, frozen=True, omit_defaults=True, gc=False):
         return (*self.send, *own, *self.data.values(), *filter(None, (self.environment, self.input)))
 
 
-class ReturnedFiles(Struct, frozen=True, gc=False):
+class ReturnedFiles(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
     """The archive of the files that a command returned. Other users see neither its name nor its data."""
 
     name: str
@@ -282,7 +284,7 @@ class TaskSpec(Struct, frozen=True, omit_defaults=True, gc=False):
     origin: Role = "scheduler"
 
 
-class ErrorInfo(Struct, frozen=True, omit_defaults=True):
+class ErrorInfo(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """Why an attempt failed, in words: for example type "ValueError", the message, and a traceback."""
 
     type: str
@@ -304,8 +306,11 @@ def encodable(text: str) -> str:
     return text if text.isascii() else text.encode(errors="backslashreplace").decode()
 
 
-class Report(Struct, frozen=True, omit_defaults=True):
-    """What an attempt left behind. Output is raw bytes; tails are the last OUTPUT_TAIL_BYTES of each stream."""
+class Report(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
+    """What an attempt left behind. Output is raw bytes; tails are the last OUTPUT_TAIL_BYTES of each stream.
+
+    Unknown fields are refused, because their values could be nested to any depth. bounds.py has the other bounds.
+    """
 
     exit_code: int | None = None
     signal: int | None = None
@@ -316,7 +321,7 @@ class Report(Struct, frozen=True, omit_defaults=True):
     stdout_bytes: int = 0
     stderr_bytes: int = 0
     memory_peak_bytes: int = 0
-    cpu_s: float = 0.0
+    cpu_s: Annotated[float, Meta(ge=0, le=1e12)] = 0.0
     files: ReturnedFiles | None = None
     # The task started in its private directory, because the worker lacks the spec's submit_dir or runs the task as
     # another user.
@@ -400,13 +405,16 @@ decode_spec = msgspec.msgpack.Decoder(TaskSpec).decode
 decode_record = msgspec.msgpack.Decoder(Record).decode
 _decode_report = msgspec.msgpack.Decoder(Report).decode
 
+NO_REPORT = Report()
+UNREADABLE_REPORT = Report(error=ErrorInfo("UnreadableReport", "the report of the attempt is damaged"))
+
 
 def decode_report(data: bytes) -> Report:
-    """Decode a worker's report of an attempt. Raises msgspec.DecodeError for any kind of damage."""
+    """Decode a report of an attempt. Never raises: no data is NO_REPORT, and damaged data is UNREADABLE_REPORT."""
     try:
-        return _decode_report(data)
-    except (UnicodeDecodeError, RecursionError) as error:
-        raise msgspec.DecodeError(f"it cannot be read: {error}") from None
+        return _decode_report(data) if data else NO_REPORT
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        return UNREADABLE_REPORT
 
 
 def units(amount: float) -> int:

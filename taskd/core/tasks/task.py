@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from taskd.core.tasks.bounds import encode_record
 from taskd.core.tasks.scheduling_class import SchedulingClass
 from taskd.core.tasks.spec import (
     SUCCEEDED,
@@ -12,7 +13,6 @@ from taskd.core.tasks.spec import (
     TaskState,
     decode_record,
     decode_spec,
-    encode,
 )
 from taskd.protocol.messages import AttemptKey, AttemptProgress, CommitId, TaskRow
 
@@ -109,7 +109,7 @@ class Task:
             term.boot,
             commit_id.lsn,
             self.spec_bytes,
-            encode(record),
+            encode_record(record),
             self.retried_as,
             spec.job_number,
         )

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from taskd.core.batches import batches
 from taskd.protocol.messages import ATTEMPTS_MAX, AttemptEnded, Finished
 
 REPORT_S = 0.02  # The minimum time between two batches.
@@ -51,14 +52,4 @@ class OutcomeBatch:
 
 def finished_messages(ended: list[AttemptEnded]) -> Iterator[Finished]:
     """Outcomes as messages, none much larger than FINISHED_BYTES_MAX or longer than ATTEMPTS_MAX."""
-    batch: list[AttemptEnded] = []
-    size = 0
-    for attempt in ended:
-        if batch and (size + len(attempt.report) > FINISHED_BYTES_MAX or len(batch) == ATTEMPTS_MAX):
-            yield Finished(tuple(batch))
-            batch = []
-            size = 0
-        batch.append(attempt)
-        size += len(attempt.report)
-    if batch:
-        yield Finished(tuple(batch))
+    return map(Finished, batches(ended, lambda attempt: len(attempt.report), FINISHED_BYTES_MAX, ATTEMPTS_MAX))

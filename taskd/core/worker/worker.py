@@ -14,6 +14,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from taskd.core import events as ev
+from taskd.core.batches import batches
 from taskd.core.deadlines import Deadlines, earliest
 from taskd.core.effects import (
     Begin,
@@ -30,6 +31,7 @@ from taskd.core.effects import (
     WriteJournal,
 )
 from taskd.core.epochs import is_absurd
+from taskd.core.tasks.bounds import bounded_end, bounded_start
 from taskd.core.tasks.constraints import EXEC_LABEL, EXEC_OFF
 from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, TaskSpec, decode_spec, encode
 from taskd.core.worker.outcomes import OutcomeBatch, finished_messages
@@ -37,6 +39,7 @@ from taskd.core.worker.run_queue import Allocation, RunQueue
 from taskd.protocol import messages as msg
 from taskd.protocol.messages import NOTHING_OFFERED
 
+HANDLERS_BYTES_MAX = 8 << 20  # Half a frame. The other half is enough for the rest of Register.
 INVENTORY_S = 10.0
 PROGRESS_S = 1.0  # The time between two messages about the progress of tasks.
 # How long a stopping worker waits, after the grace period, for a leader to acknowledge the last outcomes.
@@ -70,7 +73,8 @@ class Worker:
     def __init__(self, node: msg.NodeInfo, offer: msg.Offer, utc: Callable[[float], float]) -> None:
         """`utc` turns the monotonic `now` of events into UTC."""
         self.node = node
-        self.offer = offer
+        self._effects: list[Effect] = []
+        self.offer = self._fitting(offer)
         self.utc = utc
         self.term: msg.Term | None = None  # the greatest term that this worker has obeyed
         self.leader: int | None = None
@@ -80,7 +84,7 @@ class Worker:
         self._schedulers: dict[int, None] = {}  # the node ids of the connected schedulers
         # The outcomes that were unacknowledged when the last inventory was sent.
         self._unacknowledged_before: dict[msg.AttemptKey, None] = {}
-        self._run_queue = RunQueue(offer)
+        self._run_queue = RunQueue(self.offer)
         self._running: dict[msg.AttemptKey, _Running] = {}
         self._unacknowledged: dict[msg.AttemptKey, msg.AttemptEnded] = {}
         self._usage: msg.Usage | None = None
@@ -91,7 +95,6 @@ class Worker:
         self._unreported: dict[msg.AttemptKey, None] = {}
         self._has_progress = False  # some progress has not yet been sent to the leader
         self._proof = b""  # the leader's signature of our term, which schedulers require from workers
-        self._effects: list[Effect] = []
         self._ended: list[msg.AttemptEnded] = []  # the attempts that ended in this turn
         self._batch = OutcomeBatch()
         self._forgotten: list[msg.AttemptKey] = []
@@ -104,7 +107,7 @@ class Worker:
         self.term = event.term
         self._proof = event.proof
         self._newest = event.newest
-        for ended in event.unacknowledged:
+        for ended in map(bounded_end, event.unacknowledged):  # Earlier versions have written reports of any size.
             self._unacknowledged[ended.key] = ended
         for held in event.held:
             if held.key not in self._unacknowledged:
@@ -288,7 +291,7 @@ class Worker:
     # -- Task processes ------------------------------------------------------------------------------------------------
 
     def on_progressed(self, event: ev.Progressed, now: float) -> None:
-        for started in event.started:
+        for started in map(bounded_start, event.started):
             running = self._running.get(started.key)
             if running is None:
                 continue
@@ -312,7 +315,7 @@ class Worker:
                 # not.
                 ran_s = min(max(0.0, self.utc(now) - started.started_s), now - running.begun)
                 self._limits.set(("timeout", started.key), now + running.spec.timeout_s - ran_s)
-        for ended in event.ended:
+        for ended in map(bounded_end, event.ended):
             self._on_ended(ended)
 
     def _on_ended(self, ended: msg.AttemptEnded) -> None:
@@ -354,15 +357,24 @@ class Worker:
 
     def on_offer_changed(self, event: ev.OfferChanged, now: float) -> None:
         """Use a new offer. All waiting attempts are given back, because they may no longer fit."""
-        self.offer = event.offer
-        self._run_queue.change(event.offer)
+        self.offer = self._fitting(event.offer)
+        self._run_queue.change(self.offer)
         if self.leader is not None and not self.is_stopping:
-            self._effects.append(Send(self.leader, msg.Offering(event.offer)))
+            self._effects.append(Send(self.leader, msg.Offering(self.offer)))
         for key in list(self._run_queue):
             self._give_back(key, now)
         if event.ends_running:
             for key, running in self._running.items():
                 self._preempt(key, now, running.spec.grace_s)
+
+    def _fitting(self, offer: msg.Offer) -> msg.Offer:
+        """The offer with as many of its handlers as fit into a message."""
+        parts = batches(offer.handlers, lambda info: len(encode(info)), HANDLERS_BYTES_MAX, msg.HANDLERS_MAX)
+        handlers = next(parts, ())
+        if left_out := offer.handlers[len(handlers) :]:
+            text = "handlers are not offered, because their descriptions are too large together"
+            self._log("error", text, count=len(left_out), first=left_out[0].type)
+        return replace(offer, handlers=handlers)
 
     def on_usage_measured(self, event: ev.UsageMeasured, now: float) -> None:
         """Send the usage to the leader, and keep it for the next leader."""

@@ -19,7 +19,6 @@ from functools import partial
 from pathlib import Path
 from time import monotonic
 
-import msgspec
 from msgspec.structs import replace
 
 from taskd.core.tasks.spec import Outcome, decode_report
@@ -237,10 +236,7 @@ def _hanging_disk(directory: str) -> Problem:
 def _is_machine_error(attempt: AttemptEnded) -> bool:
     if attempt.outcome != Outcome.SPAWN_FAILED:
         return False
-    try:
-        error = decode_report(attempt.report).error
-    except msgspec.DecodeError:  # A handler process can send anything.
-        return False
+    error = decode_report(attempt.report).error
     return error is not None and error.type == MACHINE_ERROR
 
 

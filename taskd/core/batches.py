@@ -1,0 +1,26 @@
+"""Cuts lists into batches by their size in bytes, so that each batch fits into a message."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from typing import TypeVar
+
+Item = TypeVar("Item")
+
+
+def batches(
+    items: Iterable[Item], size_of: Callable[[Item], int], bytes_max: int, count_max: int
+) -> Iterator[tuple[Item, ...]]:
+    """The items in order, in batches of at most `bytes_max` and `count_max`. A larger item is alone in its batch."""
+    batch: list[Item] = []
+    batch_bytes = 0
+    for item in items:
+        size_bytes = size_of(item)
+        if batch and (batch_bytes + size_bytes > bytes_max or len(batch) == count_max):
+            yield tuple(batch)
+            batch = []
+            batch_bytes = 0
+        batch.append(item)
+        batch_bytes += size_bytes
+    if batch:
+        yield tuple(batch)

@@ -1,0 +1,142 @@
+"""The bounds of everything that users, their code and workers can put into a task's row.
+
+A row is replicated in one message, and a report travels in one message. Stored data that no message can carry would
+stop replication, or a worker, for ever. tests/core/test_bounds.py adds these bounds up and compares them with a frame.
+"""
+
+from __future__ import annotations
+
+from itertools import accumulate
+
+from msgspec.structs import replace
+
+from taskd.core.tasks.checkpoints import checkpoint_attempt
+from taskd.core.tasks.spec import (
+    RESULT_BYTES_MAX,
+    UNREADABLE_REPORT,
+    ErrorInfo,
+    Outcome,
+    Record,
+    Report,
+    TaskSpec,
+    decode_record,
+    decode_report,
+    encode,
+)
+from taskd.errors import TooLarge
+from taskd.protocol.messages import MOMENT_MAX, TEXT_CHARS_MAX, AttemptEnded, AttemptProgress, AttemptStarted, TaskRow
+
+SPEC_BYTES_MAX = 4 << 20
+ARRAY_SPEC_BYTES_MAX = 14 << 20  # An array has the items of its entries, but no attempts.
+REPORT_BYTES_MAX = 2 << 20  # More than a result, an error, two tails and inline files of the largest size.
+RESULT_DEPTH_MAX = 200  # Nested lists and objects. Python's JSON readers fail at 1000, less the depth of their caller.
+RECORD_BYTES_MAX = 8 << 20
+ROW_BYTES_MAX = 15 << 20  # Spec and record. The rest of a frame is for the row's columns and the message around it.
+
+_OUTCOMES = frozenset(Outcome)
+_STEPS = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")  # As signed bytes: one level down, one level up.
+_NOT_STRUCTURE = bytes(byte for byte in range(256) if byte not in b'"[]{}')
+
+
+# -- Specs -------------------------------------------------------------------------------------------------------------
+
+
+def check_spec_size(spec: TaskSpec, spec_bytes: bytes) -> None:
+    """Raises TooLarge."""
+    bytes_max = SPEC_BYTES_MAX if spec.array is None else ARRAY_SPEC_BYTES_MAX
+    if len(spec_bytes) > bytes_max:
+        raise TooLarge(f"the task takes {len(spec_bytes)} bytes; {bytes_max} are allowed")
+
+
+# -- Reports -----------------------------------------------------------------------------------------------------------
+
+
+def bounded_end(ended: AttemptEnded) -> AttemptEnded:
+    """The end of an attempt in a form that every node accepts, and that every reader can decode.
+
+    A report that is out of bounds gets an error that says so. An attempt that loses its result in this way has failed.
+    """
+    outcome = ended.outcome if ended.outcome in _OUTCOMES else Outcome.EXCEPTION
+    substitute = _substitute(ended.report)
+    if substitute is not None and outcome == Outcome.OK:
+        outcome = Outcome.EXCEPTION
+    report = ended.report if substitute is None else substitute
+    return AttemptEnded(ended.key, outcome, _moment(ended.started_s), _moment(ended.ended_s), report)
+
+
+def bounded_start(started: AttemptStarted) -> AttemptStarted:
+    """The start or the progress of an attempt in a form that every node accepts."""
+    progress = started.progress
+    if progress is not None:
+        progress = AttemptProgress.bounded(progress.fraction, progress.text, progress.is_setup)
+    return AttemptStarted(started.key, _moment(started.started_s), progress)
+
+
+def _moment(time_s: float) -> float:
+    """A time that messages can carry. Any other value becomes 0, which means that the time is unknown."""
+    return time_s if 0.0 <= time_s <= MOMENT_MAX else 0.0
+
+
+def _substitute(data: bytes) -> bytes | None:
+    """The report to store instead of this report; None if this report is within the bounds."""
+    if len(data) > REPORT_BYTES_MAX:
+        text = f"the report of the attempt takes {len(data)} bytes; {REPORT_BYTES_MAX} are allowed"
+        return encode(Report(error=ErrorInfo("ResultTooLarge", text)))
+    report = decode_report(data)
+    if report is UNREADABLE_REPORT:
+        return encode(report)
+    result = report.result
+    if len(result) > RESULT_BYTES_MAX:
+        text = f"the result takes {len(result)} bytes of JSON; {RESULT_BYTES_MAX} are allowed"
+    elif len(result) > RESULT_DEPTH_MAX and _is_too_deep(result):
+        text = f"the result has more than {RESULT_DEPTH_MAX} levels of lists and objects"
+    else:
+        return None
+    without_result = encode(replace(report, result=b"", error=ErrorInfo("ResultTooLarge", text)))
+    return _substitute(without_result) or without_result
+
+
+def _is_too_deep(json: bytes) -> bool:
+    """Whether a JSON text is nested too deeply. A decoder cannot tell, because its limit depends on its caller."""
+    if json.count(b"[") + json.count(b"{") <= RESULT_DEPTH_MAX:
+        return False
+    structure = json.replace(b"\\\\", b"").replace(b'\\"', b"").translate(_STEPS, _NOT_STRUCTURE)
+    outside_strings = b"".join(structure.replace(b'""', b"").split(b'"')[::2])
+    return max(accumulate(memoryview(outside_strings).cast("b")), default=0) > RESULT_DEPTH_MAX
+
+
+# -- Records -----------------------------------------------------------------------------------------------------------
+
+
+def encode_record(record: Record) -> bytes:
+    """Encode a record in at most RECORD_BYTES_MAX. A larger record is changed: it loses its oldest reports, and then
+    its oldest attempts. The last attempt and the attempt with the checkpoint stay."""
+    data = encode(record)
+    if len(data) <= RECORD_BYTES_MAX:
+        return data
+    for attempt in record.attempts:  # Earlier versions have stored reports of any size.
+        attempt.report = _substitute(attempt.report) or attempt.report
+    checkpoint = checkpoint_attempt(record.attempts)
+    old = [attempt for attempt in record.attempts[:-1] if attempt is not checkpoint]
+    excess_bytes = len(encode(record)) - RECORD_BYTES_MAX
+    for attempt in old:
+        if excess_bytes > 0:
+            excess_bytes -= len(attempt.report)
+            attempt.report = b""
+    dropped = set()
+    for attempt in old:
+        if excess_bytes > 0:
+            excess_bytes -= len(encode(attempt))
+            dropped.add(id(attempt))
+    record.attempts = [attempt for attempt in record.attempts if id(attempt) not in dropped]
+    return encode(record)
+
+
+def bounded_row(row: TaskRow) -> TaskRow | None:
+    """A stored row in a form that fits into a message; None if its spec is too large for that. Only earlier versions
+    have written rows that do not fit."""
+    if len(row.name) > TEXT_CHARS_MAX:
+        row = replace(row, name=row.name[:TEXT_CHARS_MAX])
+    if len(row.spec) + len(row.record) > ROW_BYTES_MAX:
+        row = replace(row, record=encode_record(decode_record(row.record)))
+    return row if len(row.spec) + len(row.record) <= ROW_BYTES_MAX else None

@@ -1,0 +1,309 @@
+"""Whatever users, their code and workers send: each row and each message fits into a frame, and can be read."""
+
+from __future__ import annotations
+
+import zlib
+from math import nan
+
+import pytest
+from msgspec.structs import replace
+
+from taskd.core import effects as fx
+from taskd.core import events as ev
+from taskd.core.replication.merge_rules import join
+from taskd.core.replication.page_sender import PAGE_BYTES
+from taskd.core.tasks import bounds
+from taskd.core.tasks.arrays import array_id, entry_id
+from taskd.core.tasks.checkpoints import newest_files
+from taskd.core.tasks.spec import (
+    ERROR_TEXT_CHARS_MAX,
+    OUTPUT_TAIL_BYTES,
+    RESULT_BYTES_MAX,
+    ArraySpec,
+    Attempt,
+    Backoff,
+    Outcome,
+    Record,
+    Report,
+    ReturnedFiles,
+    TaskSpec,
+    TaskState,
+    decode_record,
+    decode_report,
+    encode,
+    error_info,
+)
+from taskd.core.tasks.task import Task
+from taskd.core.worker.outcomes import FINISHED_BYTES_MAX
+from taskd.errors import TooLarge
+from taskd.files.archive import INLINE_BYTES_MAX
+from taskd.protocol import frames
+from taskd.protocol import messages as msg
+from taskd.supervisor.shim import WARNING_CHARS_MAX, WARNINGS_MAX
+from tests.core.world import Host, World, offer
+
+LARGEST = (1 << 63) - 1
+TERM = msg.Term((1 << 48) - 1, LARGEST, LARGEST)
+COMMIT = msg.CommitId(TERM, LARGEST)
+WIDE = "\U0001f600"  # four bytes
+AT_ONCE = Backoff(0.0)
+
+
+def nested(depth: int) -> bytes:
+    return b'{"a":' + b"[" * (depth - 1) + b"]" * (depth - 1) + b"}"
+
+
+BAD_REPORTS = {
+    "frame": (encode(Report(result=bytes(frames.FRAME_BYTES_MAX))), "ResultTooLarge"),
+    "output": (encode(Report(stdout_tail=bytes(9 << 20))), "ResultTooLarge"),
+    "result": (encode(Report(result=b"1" * (RESULT_BYTES_MAX + 1))), "ResultTooLarge"),
+    "deep result": (encode(Report(result=nested(bounds.RESULT_DEPTH_MAX + 1))), "ResultTooLarge"),
+    "deep report": (b"\x81\xa1x" + b"\x91" * 5000 + b"\x01", "UnreadableReport"),
+    "garbage": (b"\xc1", "UnreadableReport"),
+    "not UTF-8": (b"\x81\xa5error\x81\xa4type\xa1\xff", "UnreadableReport"),
+    "not a number": (encode(Report(cpu_s=nan)), "UnreadableReport"),
+}
+
+
+class WiredWorld(World):
+    """Each message passes through a frame."""
+
+    def does(self, node_id: int, host: Host, effect: fx.Effect) -> None:
+        if isinstance(effect, fx.Send):
+            frames.FrameReader().feed(frames.encode(effect.message))
+        super().does(node_id, host, effect)
+
+    def report(self, outcome: int, report: bytes, ended_s: float | None = None) -> None:
+        """The only running attempt ends."""
+        key, _ = self.hosts[11].running.popitem()
+        self.post(11, ev.Progressed([], [msg.AttemptEnded(key, outcome, self.utc, ended_s or self.utc, report)]))
+        self.run(0.1)
+
+    def error(self, task_id: bytes) -> str:
+        error = decode_report(self.record(task_id).attempts[-1].report).error
+        return error.type if error is not None else ""
+
+    def is_replicated(self, node_id: int = 2) -> bool:
+        return self.hosts[node_id].rows == self.hosts[1].rows
+
+
+@pytest.fixture
+def world() -> WiredWorld:
+    world = WiredWorld()
+    world.cluster()
+    world.add(2, "scheduler")
+    world.run(2.0)
+    return world
+
+
+# -- The sums ----------------------------------------------------------------------------------------------------------
+
+
+def test_the_largest_row_fits_into_a_frame() -> None:
+    growth_bytes = 1 << 10  # The leader adds a job number to a spec, and a count of restarts.
+    without_attempts = encode(Record([], True, 1.0, WIDE * 4096, COMMIT, COMMIT))
+    assert bounds.SPEC_BYTES_MAX + growth_bytes + bounds.RECORD_BYTES_MAX <= bounds.ROW_BYTES_MAX
+    assert bounds.ARRAY_SPEC_BYTES_MAX + growth_bytes + len(without_attempts) <= bounds.ROW_BYTES_MAX
+    name = WIDE * 255
+    row = msg.TaskRow(
+        bytes(16), 255, -LARGEST, name, name, WIDE * 4096, name, 1.0, 1.0, 1.0, TERM.epoch, LARGEST, LARGEST, LARGEST,
+        bytes(bounds.ROW_BYTES_MAX), b"", bytes(16), (1 << 31) - 1,
+    )  # fmt: skip
+    terms = (COMMIT,) * 25_000  # A change of leaders in every hour of three years.
+    frames.encode(msg.Page(TERM, LARGEST, (row,), (), terms, is_last=False))
+    frames.encode(msg.Replicate(TERM, LARGEST, (row,), (), (), terms, is_last=True))
+    assert PAGE_BYTES + bounds.SPEC_BYTES_MAX + growth_bytes < bounds.ROW_BYTES_MAX  # any batch, also in Run
+    assert FINISHED_BYTES_MAX + bounds.REPORT_BYTES_MAX < bounds.ROW_BYTES_MAX
+
+
+def test_the_largest_lawful_report_is_kept() -> None:
+    text = "\udc80" * ERROR_TEXT_CHARS_MAX  # Each character becomes six bytes.
+    report = Report(
+        result=b"1" * RESULT_BYTES_MAX,
+        error=error_info(text, text, text),
+        stdout_tail=bytes(OUTPUT_TAIL_BYTES),
+        stderr_tail=bytes(OUTPUT_TAIL_BYTES),
+        files=ReturnedFiles("0" * 64, 1, 1, bytes(2 * INLINE_BYTES_MAX)),
+        warnings=(WIDE * WARNING_CHARS_MAX,) * 2 * WARNINGS_MAX,
+    )
+    ended = msg.AttemptEnded(msg.AttemptKey(bytes(16), 1, TERM, 1), Outcome.OK, 1.0, 2.0, encode(report))
+    assert bounds.bounded_end(ended) == ended
+    assert 3 * bounds.REPORT_BYTES_MAX < bounds.RECORD_BYTES_MAX  # The last report and the checkpoint always stay.
+
+
+@pytest.mark.parametrize(
+    "result",
+    [
+        nested(bounds.RESULT_DEPTH_MAX),
+        b"[" + b",".join([b'{"a":[]}'] * 1000) + b"]",
+        b'"' + b"[" * 1000 + b'"',
+        b'["\\\\","","\\"' + b"{" * 1000 + b'"]',
+    ],
+    ids=["deepest", "wide", "text", "escapes"],
+)
+def test_only_nesting_counts_as_depth(world: WiredWorld, result: bytes) -> None:
+    (task,) = world.submit()
+    world.report(Outcome.OK, encode(Report(result=result)))
+    assert world.state(task) is TaskState.SUCCEEDED
+
+
+# -- Reports -----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("name", BAD_REPORTS)
+def test_a_worker_bounds_a_report_before_its_journal(world: WiredWorld, name: str) -> None:
+    report, error = BAD_REPORTS[name]
+    (task,) = world.submit()
+    world.report(Outcome.OK, report)
+    assert (world.state(task), world.error(task)) == (TaskState.FAILED, error)
+    (journaled,) = [ended for entry in world.hosts[11].journal for ended in entry.ended]
+    assert len(journaled.report) < 200
+    assert world.is_replicated()
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+@pytest.mark.parametrize("name", BAD_REPORTS)
+def test_the_leader_bounds_a_report_again(world: WiredWorld, name: str, is_late: bool) -> None:
+    report, error = BAD_REPORTS[name]
+    (task,) = world.submit(on_lost="fail")
+    (key,) = world.hosts[11].running
+    if is_late:
+        world.post(1, ev.Received(11, [msg.Inventory(1, ())]))
+        world.run(0.1)
+        key = replace(key, number=2, signature=world.scheduler.signer.of_attempt(task, 2, key.term, key.lsn))
+    world.post(1, ev.Received(11, [msg.Finished((msg.AttemptEnded(key, Outcome.OK, 1.0, 2.0, report),))]))
+    world.run(0.1)
+    stored = world.record(task).attempts[0].report
+    assert (world.state(task), len(stored) < 200, error.encode() in stored) == (TaskState.FAILED, True, True)
+    assert world.is_replicated()
+
+
+def test_a_result_that_is_too_large_does_not_take_the_output_with_it(world: WiredWorld) -> None:
+    (task,) = world.submit()
+    world.report(Outcome.OK, encode(Report(result=nested(1000), stdout_tail=b"done")))
+    assert decode_report(world.record(task).attempts[-1].report).stdout_tail == b"done"
+
+
+@pytest.mark.parametrize(("outcome", "time_s"), [(Outcome.OK, nan), (Outcome.OK, -1.0), (Outcome.OK, 1e12), (999, 1.0)])
+def test_numbers_that_no_leader_accepts_are_not_sent(world: WiredWorld, outcome: int, time_s: float) -> None:
+    (task,) = world.submit()
+    (key,) = world.hosts[11].running
+    world.post(11, ev.Progressed([msg.AttemptStarted(key, time_s, msg.AttemptProgress(7.0, "x" * 999))], []))
+    world.run(2.0)
+    world.report(outcome, b"", time_s)
+    assert world.state(task).is_final
+
+
+def test_a_report_that_is_too_large_and_in_the_journal_is_not_sent(world: WiredWorld) -> None:
+    (task,) = world.submit()
+    (key,) = world.hosts[11].running
+    world.crash(11)
+    ended = msg.AttemptEnded(key, Outcome.OK, 1.0, 2.0, BAD_REPORTS["frame"][0])
+    world.hosts[11].journal.append(fx.WriteJournal(None, [], [ended], []))
+    world.restart(11)
+    world.run(1.0)
+    assert (world.state(task), world.error(task)) == (TaskState.FAILED, "ResultTooLarge")
+
+
+# -- Rows --------------------------------------------------------------------------------------------------------------
+
+
+def test_old_reports_are_dropped_by_bytes_but_not_the_checkpoint(world: WiredWorld) -> None:
+    (task,) = world.submit(retries=9, backoff=AT_ONCE, input=bytes(bounds.SPEC_BYTES_MAX - 200))
+    files = ReturnedFiles("0" * 64, 1, 1)
+    for number in range(10):
+        report = Report(stdout_tail=bytes(bounds.REPORT_BYTES_MAX - 200), files=None if number else files)
+        world.report(Outcome.EXIT_NONZERO, encode(report))
+    attempts = world.record(task).attempts
+    assert [attempt.number for attempt in attempts if attempt.report] == [1, 8, 9, 10]
+    assert newest_files(attempts) == files
+    assert world.is_replicated()
+
+
+def test_a_task_that_is_given_back_without_end_forgets_its_oldest_attempts(
+    world: WiredWorld, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(bounds, "RECORD_BYTES_MAX", 1000)
+    (task,) = world.submit()
+    for _ in range(50):
+        world.report(Outcome.PREEMPTED, b"")
+    assert len(world.hosts[1].rows[task].record) <= 1000
+    assert [attempt.number for attempt in world.record(task).attempts][-3:] == [49, 50, 51]
+
+
+def failed_row(task_id: bytes, term: msg.Term, reports: list[bytes], **fields: object) -> msg.TaskRow:
+    spec = TaskSpec("command", **fields)  # type: ignore[arg-type]
+    attempts = [
+        Attempt(number, term, 1, 11, 1.0, outcome=Outcome.EXCEPTION, report=report)
+        for number, report in enumerate(reports, 1)
+    ]
+    row = Task(task_id, spec, encode(spec), TaskState.FAILED, Record([])).row(msg.CommitId(term, 1))
+    return replace(row, record=encode(replace(decode_record(row.record), attempts=attempts)))
+
+
+def test_a_join_of_two_full_records_is_bounded() -> None:
+    reports = [encode(Report(stdout_tail=bytes(bounds.REPORT_BYTES_MAX - 200)))] * 3
+    one, other = (failed_row(bytes(16), msg.Term(1, node_id, 1), reports) for node_id in (1, 2))
+    assert len(join(one, other, COMMIT).record) <= bounds.RECORD_BYTES_MAX
+
+
+def test_rows_that_are_too_large_and_in_the_database_do_not_stop_replication(world: WiredWorld) -> None:
+    term = world.scheduler.outbox.term
+    long_record = failed_row(world.fresh_id(), term, [BAD_REPORTS["output"][0]] * 2)
+    long_name = failed_row(world.fresh_id(), term, [], name="x" * 5000)
+    long_spec = failed_row(world.fresh_id(), term, [], input=bytes(frames.FRAME_BYTES_MAX))
+    (task,) = world.submit()
+    world.crash(1)
+    world.crash(2)
+    world.hosts[1].rows |= {row.id: row for row in (long_record, long_name, long_spec)}
+    world.restart(1)
+    world.wipe(2)
+    world.run(15.0)
+    assert world.scheduler.durability == "replicated"
+    assert world.hosts[2].rows.keys() == {long_record.id, long_name.id, task}
+    assert "a task is too large to be replicated" in [log.event for log in world.logs]
+
+
+@pytest.mark.parametrize("is_array", [False, True])
+def test_the_leader_refuses_a_spec_that_is_too_large(world: WiredWorld, is_array: bool) -> None:
+    """The API checks a submission, but then adds conditions. And a retry of an array can have many more ranges."""
+    spec = TaskSpec("command", input=bytes(bounds.SPEC_BYTES_MAX))
+    if is_array:
+        spec = TaskSpec("command", array=ArraySpec(((1, 1),), items=(bytes(bounds.ARRAY_SPEC_BYTES_MAX),)))
+    reply = world.ask(lambda call: ev.Submitted(call, [ev.NewTask(world.fresh_id(), spec, encode(spec))]))
+    assert isinstance(reply, TooLarge)
+    assert not world.hosts[1].rows
+
+
+def test_a_long_item_does_not_make_a_name_that_standbys_refuse(world: WiredWorld) -> None:
+    array = array_id(world.fresh_id(), bytes(16))
+    items = (zlib.compress(b'["' + b"x" * 5000 + b'"]'),)
+    spec = TaskSpec("command", name="{}", argv=("true",), array=ArraySpec(((1, 1),), items=items))
+    world.ask(lambda call: ev.Submitted(call, [ev.NewTask(array, spec, encode(spec))]))
+    world.run(1.0)
+    assert entry_id(array, 1) in world.hosts[2].rows
+    assert world.is_replicated()
+
+
+# -- Batches -----------------------------------------------------------------------------------------------------------
+
+
+def test_rows_of_nodes_and_metadata_travel_in_parts(world: WiredWorld) -> None:
+    for node_id in range(100, 1200):
+        world.scheduler.nodes.write(msg.NodeRow(node_id, "drained", ("worker",), WIDE * 4096, world.utc))
+    for number in range(70):
+        world.scheduler.metadata.mark("", f"mark {number}", 1.0, world.utc, bytes(msg.METADATA_BYTES_MAX))
+    world.run(1.0)
+    world.add(3, "scheduler")
+    world.run(2.0)
+    for standby in (world.hosts[2], world.hosts[3]):
+        assert (standby.node_rows, standby.metadata) == (world.hosts[1].node_rows, world.hosts[1].metadata)
+
+
+def test_a_worker_offers_only_the_handlers_that_fit_into_a_message(world: WiredWorld) -> None:
+    handlers = tuple(msg.HandlerInfo(f"handler{number}", bytes(1 << 16)) for number in range(300))
+    world.add(12, "worker", offer=replace(offer(), handlers=handlers))
+    world.post(11, ev.OfferChanged(replace(offer(), handlers=handlers)))
+    world.run(1.0)
+    assert [0 < len(worker.offer.handlers) < 300 for worker in world.scheduler.registry] == [True, True]
+    assert sum(log.event.startswith("handlers are not offered") for log in world.logs) == 2
