@@ -56,6 +56,7 @@ ALLOWED: dict[str, tuple[str, ...]] = {
         "taskd.programs",
         "taskd.files.keys",
         "taskd.files.staging",
+        "taskd.files.upload",
         "taskd.supervisor",
     ),
     # It runs as root, and forks: no asyncio, no network, no settings.
@@ -69,6 +70,7 @@ ALLOWED: dict[str, tuple[str, ...]] = {
         "taskd.linux",
         "taskd.programs",
         "taskd.files.staging",
+        "taskd.files.upload",
         "taskd.user_pool",
         "taskd.uv_program",
     ),

@@ -52,7 +52,8 @@ def follow(
 
 
 class _Waiting:
-    """Prints why a task is waiting, once for each reason, until it has started."""
+    """Prints why a task is waiting, once for each reason, until it has started. Afterwards it prints the progress of
+    the files that the task returns."""
 
     def __init__(self, session: Session, task_id: str) -> None:
         self._session = session
@@ -64,12 +65,17 @@ class _Waiting:
     def report(self) -> None:
         """Call this after each second without output. Raises NoDaemon."""
         now_s = time.monotonic()
-        if self._seen_running >= SEEN_RUNNING_MAX or now_s < self._ask_at_s:
+        has_started = self._seen_running >= SEEN_RUNNING_MAX
+        returns_files = self._session.returned is not None and bool(self._session.returned.patterns)
+        if (has_started and not returns_files) or now_s < self._ask_at_s:
             return
         try:
             why = self._session.ask(endpoints.explain(self._id))
         except (ConnectionLost, ApiError):
             return  # The stream of output reports errors that last.
+        if has_started and why["reason"] != "Delivery":
+            self._ask_at_s = now_s + ASK_AGAIN_S
+            return
         is_setup = why["reason"] == "Setup"
         if why["state"] in ("running", "cancelling") and not is_setup:
             self._seen_running += 1

@@ -220,9 +220,16 @@ class Terminate(Effect, frozen=True):
 
 
 class Kill(Effect, frozen=True):
-    """End an attempt: KILL to its whole group."""
+    """End an attempt: KILL to its whole group. The files of a command are still delivered."""
 
     key: AttemptKey
+
+
+class EndDelivery(Effect, frozen=True):
+    """End a command as Kill does, and give up its files. `reason` completes the words "lost, because" for users."""
+
+    key: AttemptKey
+    reason: str
 
 
 class SendSignal(Effect, frozen=True):

@@ -380,7 +380,8 @@ class Ticked(Event, frozen=True):
 class StopRequested(Event, frozen=True):
     """Stop in an orderly way, and return the attempts that have not started.
 
-    Commands get TERM, and KILL after `grace_s`. All other tasks may finish within `grace_s`, and are then interrupted.
+    Commands get TERM, and KILL after `grace_s`; their files are waited for. All other tasks may finish within
+    `grace_s`, and are then interrupted.
     With `keeps_tasks` the node restarts at once, and commands keep running meanwhile.
     """
 
@@ -389,4 +390,7 @@ class StopRequested(Event, frozen=True):
 
 
 class StopHurried(Event, frozen=True):
-    """After StopRequested: the user does not want to wait for the grace period."""
+    """After StopRequested: wait neither for the rest of the grace period nor for files. For `reason`, see
+    EndDelivery."""
+
+    reason: str

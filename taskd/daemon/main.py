@@ -41,6 +41,7 @@ from taskd.daemon.startup import (
     start_worker,
 )
 from taskd.daemon.state_dir import StateDirectory, choose_socket, identify
+from taskd.daemon.stopping import wait_until_stopped
 from taskd.daemon.worker.runners import WorkerRunners
 from taskd.errors import ConfigError, TaskdError
 from taskd.net.keyring import Keys, load_keys
@@ -56,8 +57,6 @@ WRONG_SETTINGS = 2
 # New objects before the next garbage collection; the default is 700. There is little garbage in cycles, and checking
 # all tasks again and again took an eighth of the leader's time.
 GARBAGE_THRESHOLD = 50_000
-# Time to stop, in addition to the grace period of running tasks. Then the process ends in any case.
-STOP_MARGIN_S = 10.0
 
 
 def run(roles: tuple[Role, ...], config_path: Path | None, overrides: dict[str, object]) -> int:
@@ -283,15 +282,11 @@ class Daemon:
                 parts.mesh.leave_for_good()
                 if work is not None:
                     work.runner.end_tasks()
-            reporter.stopping(grace_s + 2 * STOP_MARGIN_S)
             log("info", "restarting: commands continue" if is_restarting else "stopping")
             shell.stop(grace_s, keeps_tasks=is_restarting)
             if work is not None:
                 work.stop_starting()
-            try:
-                async with asyncio.timeout(grace_s + STOP_MARGIN_S):
-                    await asyncio.shield(shell.exited)
-            except TimeoutError:
+            if not await wait_until_stopped(shell, work, reporter, grace_s):
                 log("error", "some tasks did not end in time")
                 return 1
         shell.subscriptions.close()  # Clients that wait for tasks get an answer before the socket closes.
@@ -300,9 +295,9 @@ class Daemon:
         return status
 
     async def _hurry_when_wanted(self, shell: Shell) -> None:
-        """At a second Ctrl-C or TERM, stop waiting for running tasks."""
+        """At a second Ctrl-C or TERM, stop waiting for running tasks and their files."""
         await self._hurry_wanted.wait()
-        shell.post_event(ev.StopHurried())
+        shell.post_event(ev.StopHurried("its worker was told a second time to stop"))
 
     async def _reload_when_wanted(self, parts: Parts, reporter: SystemdReporter) -> None:
         """Reload at each SIGHUP. Runs until cancelled."""

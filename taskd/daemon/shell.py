@@ -146,6 +146,7 @@ class Shell:
             handlers[fx.Start] = lambda effect: runner.start(effect.attempts)
             handlers[fx.Terminate] = lambda effect: runner.terminate(effect.key)
             handlers[fx.Kill] = lambda effect: runner.kill(effect.key)
+            handlers[fx.EndDelivery] = runner.end_delivery
             handlers[fx.SendSignal] = runner.send_signal
             handlers[fx.ConnectStream] = runner.connect_stream
             handlers[fx.WriteJournal] = partial(self._write_journal, self.journal, runner)
@@ -430,7 +431,7 @@ def _effects_of(node: Node) -> set[type[fx.Effect]]:
     if node.scheduler is None:
         effects -= {fx.Commit, *reads}
     if node.worker is None:
-        effects -= {fx.Start, fx.Terminate, fx.Kill, fx.SendSignal, fx.ConnectStream, fx.WriteJournal}
+        effects -= {fx.Start, fx.Terminate, fx.Kill, fx.EndDelivery, fx.SendSignal, fx.ConnectStream, fx.WriteJournal}
     return effects
 
 

@@ -37,6 +37,7 @@ EXTENSION_BYTES_MAX = 16 << 10  # Size of one pax header, or of one long name in
 TIME_S_MAX = 1 << 33  # Later modification times are reduced to this value, because setting them would fail.
 OURS = ".taskd-"  # The prefix of a file's temporary name, until the file is complete.
 PAX_KEYS_MAX = 100  # Keys in the pax headers of one archive member.
+_TOO_MANY = f"there are more than {NAMES_MAX} files: pack them into one"
 _LINK_ADVICE = "name it with --data or --send, or leave it out in .taskdignore"
 PROGRAM_STARTS = (b"#!", b"\x7fELF")  # The first bytes of the files that Linux can run.
 
@@ -112,30 +113,34 @@ def write_contents(contents: Mapping[str, bytes], file: Sink) -> None:
     file.write(archive.getvalue())
 
 
-def pack_results(
-    directory: str, patterns: Sequence[str], skip: Mapping[str, State], file: Sink, warn: Callable[[str], object]
-) -> int:
-    """Write the archive of the files that match, and return how many there are. Links are followed.
+def find_results(
+    directory: str, patterns: Sequence[str], skip: Mapping[str, State], warn: Callable[[str], object]
+) -> list[Member]:
+    """The files that match the patterns. Links are followed.
 
     Files that are still in the state that `skip` names are left out. `warn` gets a sentence for each file that cannot
-    be packed, and for each pattern that matches nothing. Raises InvalidRequest, OSError.
+    be returned, and for each pattern that matches nothing. Raises InvalidRequest, OSError.
     """
     unmatched = dict.fromkeys(patterns)
-
-    def on_problem(error: Exception) -> None:
-        warn(f"not returned: {error}")
-
-    def wanted() -> Iterator[Member]:
-        for name, path, status in _results(directory, "", patterns, on_problem, ()):
-            for pattern in [pattern for pattern in unmatched if matches(name, [pattern])]:
-                del unmatched[pattern]
-            if state_of(status) != skip.get(name):
-                yield Member("", name, path, status)
-
-    count = _pack(wanted(), file, on_problem)
+    found: list[Member] = []
+    for name, path, status in _results(directory, "", patterns, lambda error: warn(f"not returned: {error}"), ()):
+        for pattern in [pattern for pattern in unmatched if matches(name, [pattern])]:
+            del unmatched[pattern]
+        if state_of(status) != skip.get(name):
+            found.append(Member("", name, path, status))
+        if len(found) > NAMES_MAX:
+            raise InvalidRequest(_TOO_MANY)
     if unmatched:
         warn(f"no file matches --fetch {', '.join(map(shlex.quote, unmatched))}")
-    return count
+    return found
+
+
+def pack_results(found: Sequence[Member], file: Sink, warn: Callable[[str], object]) -> int:
+    """Write the archive of the files that `find_results` has found, and return how many it has.
+
+    `warn` gets a sentence for each file that cannot be read. Raises InvalidRequest, OSError.
+    """
+    return _pack(found, file, lambda error: warn(f"not returned: {error}"))
 
 
 def _results(
@@ -192,7 +197,7 @@ def _pack(found: Iterable[Member], file: Sink, on_problem: OnProblem) -> int:
         if info.name in names:
             raise InvalidRequest(f"two of these files would have the name {info.name!r}: rename one")
         if len(names) == NAMES_MAX:
-            raise InvalidRequest(f"there are more than {NAMES_MAX} files: pack them into one")
+            raise InvalidRequest(_TOO_MANY)
         try:
             if info.name:
                 _add(info, name, path, status, file)

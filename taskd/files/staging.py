@@ -1,31 +1,24 @@
-"""Puts the files of one attempt into its directory, and returns its results.
+"""Puts the files of one attempt into its directory, and finds its results.
 
 This runs in the shim, as the user of the task. So it can read and write what the command can, and nothing else.
 """
 
 from __future__ import annotations
 
-import contextlib
-import json
 import os
 import shutil
-import socket
-import zlib
 from collections.abc import Callable, Sequence
 from tarfile import TarInfo
 from typing import BinaryIO
 
 from msgspec import Struct
 
-from taskd.core.tasks.spec import ProjectSpec, ReturnedFiles
-from taskd.errors import InvalidRequest, TaskdError
+from taskd.core.tasks.spec import ProjectSpec
+from taskd.errors import InvalidRequest
 from taskd.files import after_files
-from taskd.files.archive import GZIP, INLINE_BYTES_MAX, HashingWriter, Sink, State, pack_results, state_of, unpack
+from taskd.files.archive import Member, State, find_results, state_of, unpack
 from taskd.files.patterns import matches
 
-BUSY = (429, 503, 507)  # HTTP statuses after which the same request can succeed later.
-# Compressed size of an archive inside a report: no more than its file would take on a disk.
-COMPRESSED_BYTES_MAX = 4096
 # Disk space that large files must leave free. With less, the disk guard may end the largest task.
 SPARE_BYTES = 32 << 20
 _NO_STATE: State = (0, 0, 0, 0)
@@ -77,8 +70,7 @@ class Staging:
 
     Args:
         directory: The private directory of the attempt.
-        wait: Called with the reason while a daemon, a scheduler or disk space is missing. It pauses before the next
-            try, or raises to give up.
+        wait: Called with the reason while disk space is missing. It pauses before the next try, or raises to give up.
     """
 
     def __init__(self, transfer: FileTransfer, directory: str, wait: Callable[[str], None]) -> None:
@@ -156,25 +148,14 @@ class Staging:
         with self._open(descriptor) as original:
             shutil.copyfileobj(original, file)
 
-    def send_results(self, warn: Callable[[str], None]) -> ReturnedFiles | None:
-        """Return the files that match the patterns; None if there are none.
-
-        A small archive becomes part of the report. A larger one is in the file store when this returns. It is packed
-        twice, first to compute its name and then for sending, so that it needs no space on this disk.
-        """
+    def find_results(self, warn: Callable[[str], None]) -> list[Member]:
+        """The files to return: those that match the patterns, unless they were sent and have not changed."""
         for name in self._transfer.data:  # Data is never returned.
             if os.path.islink(link := f"{self._directory}/{name}"):
                 os.unlink(link)
-        archive = _SmallCopy()
-        count = self._pack(archive, warn)
-        if not count:
-            return None
-        if archive.bytes <= INLINE_BYTES_MAX:
-            compressed = zlib.compress(archive.content, wbits=GZIP)
-            if len(compressed) <= COMPRESSED_BYTES_MAX:
-                return ReturnedFiles(archive.name, archive.bytes, count, compressed)
-        self._store(archive)
-        return ReturnedFiles(archive.name, archive.bytes, count)
+        start = os.path.join(self._transfer.directory, "")
+        unchanged = {name.removeprefix(start): state for name, state in self._sent.items() if name.startswith(start)}
+        return find_results(os.path.join(self._directory, start), self._transfer.fetch, unchanged, warn)
 
     def first_written(self) -> str:
         """The top-level name of a file that the command has made or changed in its working directory; empty if there is
@@ -188,63 +169,12 @@ class Staging:
                     return os.path.relpath(path, start).partition("/")[0]
         return ""
 
-    def _pack(self, file: Sink, warn: Callable[[str], None] = lambda _: None) -> int:
-        start = os.path.join(self._transfer.directory, "")
-        unchanged = {name.removeprefix(start): state for name, state in self._sent.items() if name.startswith(start)}
-        return pack_results(os.path.join(self._directory, start), self._transfer.fetch, unchanged, file, warn)
-
     def _open(self, descriptor: int) -> BinaryIO:
         """Open a stored file for reading, as soon as the disk has space for a copy."""
         size = os.fstat(descriptor).st_size
         while (disk := os.statvfs(self._directory)).f_bavail * disk.f_frsize < size + min(size, SPARE_BYTES):
             self._wait("the disk of this worker is nearly full")
         return open(descriptor, "rb", closefd=False)
-
-    def _store(self, archive: HashingWriter) -> None:
-        """Upload the results. Retries while the daemon, a scheduler or disk space is unavailable."""
-        while True:
-            status = 503
-            text = b""
-            with contextlib.suppress(ConnectionError, FileNotFoundError):
-                status, text = self._put(archive)
-            if status == 200:
-                return
-            problem = json.loads(text)["error"]["message"] if text[:1] == b"{" else "the local daemon does not answer"
-            if status not in BUSY:
-                raise TaskdError(problem)
-            self._wait(problem)
-
-    def _put(self, archive: HashingWriter) -> tuple[int, bytes]:
-        """Send the archive once. Returns the status and the body of the answer."""
-        head = (
-            f"PUT /v1/files/{archive.name} HTTP/1.0\r\n"
-            "Host: taskd\r\n"
-            f"Content-Length: {archive.bytes}\r\n"
-            f"Authorization: Bearer {self._transfer.key}\r\n\r\n"
-        )
-        with socket.socket(socket.AF_UNIX) as connection, connection.makefile("rb") as answer:
-            connection.connect(self._transfer.socket)
-            # If the daemon stops reading, its answer has the reason.
-            with contextlib.suppress(ConnectionError), connection.makefile("wb") as request:
-                request.write(head.encode())
-                self._pack(sent := HashingWriter(request))
-                if sent.name != archive.name:
-                    raise TaskdError("a file changed while it was sent: copy it into the task's directory first")
-            _, _, status = answer.readline().partition(b" ")
-            while answer.readline().strip():
-                pass  # Skip the headers.
-            return int(status[:3] or 503), b"" if status.startswith(b"200") else answer.read()
-
-
-class _SmallCopy(HashingWriter):
-    """Keeps the content of an archive, unless that is too large for a report."""
-
-    content = b""
-
-    def write(self, data: bytes, /) -> None:
-        super().write(data)
-        if self.bytes <= INLINE_BYTES_MAX:
-            self.content += data
 
 
 def _state_behind_link(path: str) -> State:

@@ -199,9 +199,9 @@ class ArchiveStore:
         used_s = time.time() if is_result or self._is_cache else self._hour_left_s()
         return self._begin(name, size + FILE_BYTES, sender, used_s)
 
-    def check_room(self, size: int, sender: Sender) -> None:
+    def check_room(self, size: int, sender: Sender, *, is_result: bool = False) -> None:
         """Raise what `receive` would raise for so many bytes, but reserve nothing."""
-        self._make_space(size + FILE_BYTES, sender, is_result=False)
+        self._make_space(size + FILE_BYTES, sender, is_result)
 
     def receive_copy(self, name: str, size: int, sender: Sender, used_s: float | None) -> Upload:
         """Like `receive`, for an archive from another scheduler, which has already checked the sender's share."""

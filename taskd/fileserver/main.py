@@ -268,7 +268,7 @@ class FileProcess:
             self._store.renew(name)  # The same archive may have arrived earlier, and be about to expire.
         size = archive_size(request)
         if name == SIZE_CHECK_NAME:
-            self._store.check_room(size, sender)
+            self._store.check_room(size, sender, is_result=is_result)
             return web.json_response({"copies": 0})
         if not self._store.path(name).exists():
             upload = self._store.receive(name, size, sender=sender, is_result=is_result)

@@ -330,12 +330,16 @@ class AttemptProgress(Part, frozen=True):
     text: Annotated[str, Meta(max_length=PROGRESS_CHARS_MAX)] = ""
     # True: the command has not started, and `text` is what the worker does for it, such as "installs 41 packages".
     is_setup: bool = False
+    # True: the command has ended, and `text` is what the worker does with its files, such as "sends 3 files (2GiB)".
+    is_delivery: bool = False
 
     @classmethod
-    def bounded(cls, fraction: float | None, text: str, is_setup: bool = False) -> AttemptProgress:
+    def bounded(
+        cls, fraction: float | None, text: str, is_setup: bool = False, is_delivery: bool = False
+    ) -> AttemptProgress:
         """Clamp `fraction` and shorten `text`, so that other nodes accept them."""
         fraction = None if fraction is None else min(1.0, max(0.0, fraction))
-        return cls(fraction, _one_line(text, PROGRESS_CHARS_MAX), is_setup)
+        return cls(fraction, _one_line(text, PROGRESS_CHARS_MAX), is_setup, is_delivery)
 
     @property
     def line(self) -> str:
@@ -684,10 +688,14 @@ class Run(Message, frozen=True):
 
 
 class Cancel(Message, frozen=True):
-    """End these attempts: TERM, a grace period, KILL. Each is answered by Finished."""
+    """End these attempts: TERM, a grace period, KILL. Each is answered by Finished.
+
+    With `is_repeated`, a user has cancelled these tasks a second time. That ends a delivery of files that has begun.
+    """
 
     term: Term
     keys: tuple[AttemptKey, ...]
+    is_repeated: bool = False
 
 
 class Recall(Message, frozen=True):

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 import msgspec
 from msgspec import Struct, structs
 
-from taskd.core.effects import Begin, ConnectStream, SendSignal
+from taskd.core.effects import Begin, ConnectStream, EndDelivery, SendSignal
 from taskd.core.events import RunningAttempt
 from taskd.core.tasks.spec import REPORTS_KEPT, ErrorInfo, Outcome, Report, TaskSpec, decode_report, error_info
 from taskd.files.keys import task_key
@@ -104,6 +104,11 @@ class CommandRunner:
         if (name := key.fence) in self._running:
             self._supervisor.kill(name)
 
+    def end_delivery(self, effect: EndDelivery) -> None:
+        """Kill the attempt, and do not wait for its files."""
+        if (name := effect.key.fence) in self._running:
+            self._supervisor.kill(name, effect.reason)
+
     def send_signal(self, effect: SendSignal) -> None:
         """Send a signal to processes of the attempt."""
         if (name := effect.key.fence) in self._running:
@@ -119,7 +124,7 @@ class CommandRunner:
         """Unless `keeps_tasks` is set, kill the running commands and wait for them. Then report all ends."""
         if not self.keeps_tasks:
             for capture in tuple(self._running.values()):
-                self.kill(capture.key)
+                self.end_delivery(EndDelivery(capture.key, "its worker has ended"))
             if self._running:
                 self._idle = self._loop.create_future()
                 await asyncio.wait([self._idle], timeout=CLOSE_S_MAX)
@@ -220,7 +225,9 @@ class CommandRunner:
     def on_began(self, began: ProcessBegan) -> None:
         """See ProcessOwner."""
         if (capture := self._running.get(began.name)) is not None:
-            progress = None if began.progress is None else AttemptProgress.bounded(*began.progress, began.is_setup)
+            progress = None
+            if began.progress is not None:
+                progress = AttemptProgress.bounded(*began.progress, began.is_setup, began.is_delivery)
             self._on_progress([AttemptStarted(capture.key, began.started_s, progress)], [])
 
     def on_ended(self, end: ProcessEnded) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
 
-from taskd.core.effects import Begin, ConnectStream, SendSignal
+from taskd.core.effects import Begin, ConnectStream, EndDelivery, SendSignal
 from taskd.core.events import RunningAttempt
 from taskd.core.tasks.spec import NOTIFY, ErrorInfo
 from taskd.protocol.messages import AttemptEnded, AttemptKey
@@ -132,6 +132,10 @@ class Runner:
         """Kill an attempt. An unknown attempt is ignored."""
         for kind in self._kinds:
             kind.kill(key)
+
+    def end_delivery(self, effect: EndDelivery) -> None:
+        """Stop waiting for the files of a command. Any other attempt is ignored."""
+        self._commands.end_delivery(effect)
 
     def send_signal(self, effect: SendSignal) -> None:
         """Send a signal to a running command. Any other attempt is ignored."""

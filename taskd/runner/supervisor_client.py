@@ -220,9 +220,9 @@ class SupervisorClient:
         """Send TERM to a process and its descendants."""
         self._signal(name, msg.TerminateProcess(name))
 
-    def kill(self, name: str) -> None:
-        """Kill a process and its descendants."""
-        self._signal(name, msg.KillProcess(name))
+    def kill(self, name: str, drops_files_because: str = "") -> None:
+        """Kill a process and its descendants. See KillProcess."""
+        self._signal(name, msg.KillProcess(name, drops_files_because))
 
     def pass_to_shim(self, message: msg.SignalProcess | msg.EnterProcess) -> None:
         """Send a request to the shim of a command, at most once."""
@@ -500,7 +500,7 @@ class SupervisorClient:
         # A process reported as lost must not run together with its retry.
         for name in (known & held) - self._owners.keys():
             self._abandoned.add(name)
-            self.kill(name)
+            self.kill(name, "the attempt was given up")
         for signal in self._signals.values():  # The signal may have been in transit when the connection broke.
             self._send(signal)
         waiting = self._unsent

@@ -17,8 +17,9 @@ from msgspec import Struct
 from taskd.files.staging import FileTransfer
 from taskd.protocol.messages import Problem, SignalTarget
 
-# Version 1 added shims, version 2 start tickets and CheckMachine, version 3 data and projects, version 4 streams.
-PROTOCOL = 4
+# Version 1 added shims, version 2 start tickets and CheckMachine, version 3 data and projects, version 4 streams,
+# version 5 deliveries that outlast KillProcess.
+PROTOCOL = 5
 UMASK_DEFAULT = 0o022
 
 Kind = TypeVar("Kind")
@@ -118,9 +119,11 @@ class TerminateProcess(SupervisorMessage, frozen=True):
 
 
 class KillProcess(SupervisorMessage, frozen=True):
-    """Kill a process and its descendants."""
+    """Kill a process and its descendants. A command's files are still delivered, unless `drops_files_because` gives a
+    reason for users. A supervisor before version 5 drops them in any case."""
 
     name: str
+    drops_files_because: str = ""
 
 
 class SignalProcess(SupervisorMessage, frozen=True):
@@ -211,6 +214,7 @@ class ProcessBegan(SupervisorValue, frozen=True):
     started_s: float
     progress: tuple[float | None, str] | None = None
     is_setup: bool = False  # see AttemptProgress
+    is_delivery: bool = False
 
 
 class ProcessEnded(SupervisorValue, frozen=True):

@@ -26,6 +26,7 @@ from taskd import job_processes
 from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, ReturnedFiles, encodable, error_info
 from taskd.errors import TaskdError
 from taskd.files.staging import FileTransfer, Staging, StoredFiles
+from taskd.files.upload import DeliveryProgress, ResultUpload
 from taskd.ipc.frames import close_all
 from taskd.supervisor import command
 from taskd.supervisor import messages as msg
@@ -72,7 +73,7 @@ def serve(supervisor: SupervisorConnection, directory: str, common: ProcessEnvir
 
 
 class Interrupted(Exception):
-    """The attempt has to end before its command has started, or before its results are sent."""
+    """The attempt has to end before its command has started, or its supervisor is gone."""
 
 
 class ShimAttempt:
@@ -115,7 +116,7 @@ class ShimAttempt:
         self._signal = 0  # the last signal that was sent to end the running command
         # Signals of `scancel` wait until the script runs, because they would kill the process that starts it.
         self._user_signals: deque[msg.SignalProcess] = deque(maxlen=USER_SIGNALS_MAX)
-        self._must_hurry = False  # True: the supervisor has asked for KILL, or is gone.
+        self._must_hurry = False  # True: the grace period is over, or the supervisor is gone.
         self._ends_as: Outcome | None = None  # overrides the outcome that follows from the exit code
         self._error: ErrorInfo | None = None
         self._warnings: list[str] = []
@@ -292,6 +293,8 @@ class ShimAttempt:
 
     def _wait_for_command(self) -> None:
         self._wait_while(lambda: self.processes.status is None)
+        # The supervisor expects the delivery to begin by then, whatever sessions and leftovers do.
+        self._kill_at = min(self._kill_at, self._timeout_at + self._start.grace_s + LEFTOVERS_S)
         self._timeout_at = math.inf
 
     def _wait_for_leftovers(self) -> None:
@@ -325,18 +328,25 @@ class ShimAttempt:
             self._fail(error_info("DiskFull", f"the command failed, and {why}"))
 
     def _send_results(self) -> None:
+        """Deliver the files to return. No signal for the command ends this step: see delivery.py."""
         if not self._transfer.fetch:
             self._warn_of_lost_files()
             return
-        self._supervisor.send(shim_msg.SendingResults())
+        self._supervisor.send(shim_msg.DeliveryBegan(self._report(self.processes.status)))
         try:
-            self._returned = self._staging.send_results(self._warn)
+            if found := self._staging.find_results(self._warn):
+                upload = ResultUpload(self._transfer, found, self._report_delivery, self._wait_for_files)
+                self._returned = upload.run(self._warn)
         except (OSError, TaskdError, Interrupted) as error:
             message = f"its results cannot be returned: {_describe(error)}"
             if self.processes.status == 0:
                 self._fail(error_info(type(error).__name__, message))
             else:
                 self._warn(message)  # The command's own failure is the error.
+
+    def _report_delivery(self, progress: DeliveryProgress) -> None:
+        if self._supervisor.is_writable:  # The files must not wait for a supervisor that does not read.
+            self._supervisor.send(shim_msg.DeliveryAdvanced(progress))
 
     def _warn_of_lost_files(self) -> None:
         """A project's command looks as if it ran in the user's own directory, but its files are about to be deleted."""
@@ -430,6 +440,7 @@ class ShimAttempt:
             self._on_timeout(now)
         if now >= self._kill_at:
             self._kill_at = math.inf
+            self._must_hurry = True
             self._send_signal(signal.SIGKILL)
         if now >= self._check_at:
             self._check()
@@ -476,9 +487,8 @@ class ShimAttempt:
         if self._outputs and reason not in self._notices:
             self._notices.add(reason)
             self._write_output(lambda: self._outputs[1].write(f"taskd: files have to wait: {reason}\n".encode()))
-        if not self._must_hurry:
-            self._handle_events(RETRY_S)
-        if self._must_hurry or (self._signal and not self.processes.first_pid):
+        self._handle_events(RETRY_S)
+        if self._supervisor.is_closed or (self._signal and not self.processes.first_pid):
             raise Interrupted(f"the task was ended while its files had to wait: {reason}")
 
     # -- Limits --------------------------------------------------------------------------------------------------------

@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from taskd.core.tasks.spec import Outcome, Report
+from taskd.files.upload import DeliveryProgress
 from taskd.supervisor.messages import (
     CacheKey,
     CheckMemory,
@@ -44,10 +45,6 @@ class ProgressRead(SupervisorMessage, frozen=True):
     text: str
 
 
-class SendingResults(SupervisorMessage, frozen=True):
-    """The command has ended, so its time limit no longer applies."""
-
-
 class AssignmentEnded(SupervisorMessage, frozen=True):
     """The process and its descendants have ended, and its results are stored."""
 
@@ -56,12 +53,24 @@ class AssignmentEnded(SupervisorMessage, frozen=True):
     report: Report
 
 
+class DeliveryBegan(SupervisorMessage, frozen=True):
+    """The command has ended, and its files follow: see delivery.py. `ended` is the end of the attempt without them."""
+
+    ended: AssignmentEnded
+
+
+class DeliveryAdvanced(SupervisorMessage, frozen=True):
+    """Follows DeliveryBegan, while the files are packed and sent."""
+
+    progress: DeliveryProgress
+
+
 class ShimIdle(SupervisorMessage, frozen=True):
     """Nothing is left of the last assignment, so the shim can take another one."""
 
 
 ToShim = Assign | TerminateProcess | KillProcess | SignalProcess | EnterProcess | CheckMemory
-FromShim = SetupStep | SetupEnded | ProgressRead | SendingResults | AssignmentEnded | ShimIdle
+FromShim = SetupStep | SetupEnded | ProgressRead | DeliveryBegan | DeliveryAdvanced | AssignmentEnded | ShimIdle
 
 TO_SHIM: msgspec.msgpack.Decoder[ToShim] = msgspec.msgpack.Decoder(ToShim)
 FROM_SHIM: msgspec.msgpack.Decoder[FromShim] = msgspec.msgpack.Decoder(FromShim)

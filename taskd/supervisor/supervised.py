@@ -20,11 +20,13 @@ from taskd.supervisor import messages as msg
 from taskd.supervisor import shim_messages as shim_msg
 from taskd.supervisor.cache import WorkerCache
 from taskd.supervisor.cgroups import Cgroups, Group
+from taskd.supervisor.delivery import Delivery
 from taskd.supervisor.machine_check import MACHINE_ERROR
 from taskd.supervisor.shim import out_of_memory
 from taskd.supervisor.shim_pool import ShimHandle, ShimKey, ShimPool
 
-# A shim counts as hung, and is killed, if it has not reported the end this long after its command was due to be killed.
+# A shim counts as hung, and is killed, if it has not reported the end of its command this long after the command was
+# due to be killed.
 OVERDUE_S = 5.0
 
 
@@ -49,6 +51,9 @@ class SupervisedProcess:
         self._group: Group | None = None
         self._timeout_overdue_at = math.inf  # monotonic
         self._kill_overdue_at = math.inf
+        self._told_to_end_at = math.inf
+        self._delivery: Delivery | None = None
+        self._drops_files_because = ""
         self._is_preempted = False
         self._error: ErrorInfo | None = None  # why the supervisor has killed the process
         self._is_ending = False  # True: the shim no longer decides the outcome.
@@ -106,9 +111,15 @@ class SupervisedProcess:
         self._is_preempted = True
         self.terminate()
 
-    def kill(self, error: ErrorInfo | None = None) -> None:
-        """Kill the process and its descendants. `error` is the reason to report if the worker did not ask for this."""
+    def kill(self, error: ErrorInfo | None = None, *, drops_files_because: str = "") -> None:
+        """Kill the process and its descendants.
+
+        Args:
+            error: The reason to report if the worker did not ask for this.
+            drops_files_because: Why the files of a command are not waited for. Empty: they are delivered.
+        """
         self._error = self._error or error
+        self._drops_files_because = self._drops_files_because or drops_files_because
         self._kill_overdue_at = min(self._kill_overdue_at, time.monotonic() + OVERDUE_S)
         self._signal(msg.KillProcess(self.start.name))
         if self._group is not None:
@@ -120,13 +131,28 @@ class SupervisedProcess:
             self.shim.send(message)
 
     def check_deadlines(self, now: float) -> None:
-        """Kill the shim if it is overdue at this monotonic time."""
-        if now >= min(self._timeout_overdue_at, self._kill_overdue_at):
+        """Kill the shim if it is overdue at this monotonic time, and report the progress of a delivery."""
+        if self._is_ending:
+            return
+        if self._delivery is not None:
+            self._check_delivery(self._delivery, now)
+        elif now >= min(self._timeout_overdue_at, self._kill_overdue_at):
             outcome = Outcome.TIMEOUT if now >= self._timeout_overdue_at else Outcome.SIGNAL
             problem = "it did not end in time, perhaps because a file system does not answer; its results are lost"
             self._abort(outcome, Report(signal=9, error=error_info("Overdue", problem)))
 
+    def _check_delivery(self, delivery: Delivery, now: float) -> None:
+        progress = delivery.take_report(now)
+        if progress is None:
+            return
+        if reason := self._drops_files_because or delivery.why_stalled(self._told_to_end_at, now):
+            ended = delivery.given_up(reason)
+            self._abort(ended.outcome, ended.report, ended.ended_s)
+        else:
+            self._on_began(msg.ProcessBegan(self.start.name, self.started_s, progress, is_delivery=True))
+
     def _signal(self, message: msg.TerminateProcess | msg.KillProcess) -> None:
+        self._told_to_end_at = min(self._told_to_end_at, time.monotonic())
         if self.shim is None:
             self._abort(Outcome.PREEMPTED, Report())  # The user of the process is still being looked up.
         elif not self._is_ending:
@@ -145,8 +171,11 @@ class SupervisedProcess:
             elif isinstance(message, shim_msg.SetupEnded):
                 self._start_timeout()
                 self._on_began(msg.ProcessBegan(self.start.name, self.started_s, (None, "")))
-            elif isinstance(message, shim_msg.SendingResults):
-                self._timeout_overdue_at = math.inf
+            elif isinstance(message, shim_msg.DeliveryBegan):
+                self._delivery = Delivery(message.ended, time.monotonic())
+            elif isinstance(message, shim_msg.DeliveryAdvanced):
+                assert self._delivery is not None
+                self._delivery.advance(message.progress, time.monotonic())
             elif isinstance(message, shim_msg.AssignmentEnded):
                 self.shim = None  # The shim is free for the next assignment.
                 self._finish(message.outcome, message.report, message.ended_s)
@@ -169,8 +198,8 @@ class SupervisedProcess:
             )
             self._abort(Outcome.EXCEPTION, Report(error=problem))
 
-    def _abort(self, outcome: Outcome, report: Report) -> None:
-        """End the attempt without the help of a shim."""
+    def _abort(self, outcome: Outcome, report: Report, ended_s: float = 0.0) -> None:
+        """End the attempt without the help of a shim. `ended_s` is when its command has ended, if that is known."""
         if self._is_ending:
             return
         self._is_ending = True
@@ -178,7 +207,7 @@ class SupervisedProcess:
         def on_killed(are_gone: bool) -> None:
             if not are_gone:
                 self._error = error_info("Unkillable", "its processes were killed and do not end")
-            self._finish(outcome, report, time.time())
+            self._finish(outcome, report, ended_s or time.time())
 
         if self._group is not None:
             self._group.kill()

@@ -130,22 +130,23 @@ class Supervisor:
     def forget_all(self) -> None:
         """Kill all attempts, and forget their ends. They belong to another worker."""
         self._ended.clear()
-        self._kill_all()
+        self._kill_all("its worker was replaced")
 
     def stop(self) -> None:
         """End all attempts in order: TERM, and KILL after a while. They are reported as preempted."""
         self._is_stopping = True
         for process in list(self._processes.values()):
             process.preempt()
-        self._loop.call_later(STOP_GRACE_S, self._kill_all)
+        reason = "the supervisor of tasks on its machine was stopped"
+        self._loop.call_later(STOP_GRACE_S, lambda: self._kill_all(reason))
 
     def close(self) -> None:
         """Let the idle shims exit, and remove their directories."""
         self._shims.retire_idle(0.0)
 
-    def _kill_all(self) -> None:
+    def _kill_all(self, reason: str) -> None:
         for process in list(self._processes.values()):
-            process.kill()
+            process.kill(drops_files_because=reason)
 
     # -- Requests of the worker ----------------------------------------------------------------------------------------
 
@@ -193,7 +194,7 @@ class Supervisor:
     def on_kill(self, message: msg.KillProcess) -> None:
         """Kill a process and its descendants."""
         if (process := self._processes.get(message.name)) is not None:
-            process.kill()
+            process.kill(drops_files_because=message.drops_files_because)
 
     def pass_to_shim(self, message: msg.CheckMemory | msg.SignalProcess | msg.EnterProcess) -> None:
         """Pass a request on to the shim of its process."""

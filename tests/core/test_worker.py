@@ -568,10 +568,43 @@ def test_a_hurried_stop_skips_the_grace_period() -> None:
     bench.run(call, type="http")
     bench.worker.on_stop_requested(ev.StopRequested(30.0), NOW)
     assert of(fx.Terminate, bench.settle()) == [fx.Terminate(command)]
-    bench.worker.on_stop_hurried(ev.StopHurried(), NOW)
+    bench.worker.on_stop_hurried(ev.StopHurried("the machine was shut down"), NOW)
     assert of(fx.Terminate, bench.settle()) == [fx.Terminate(call)]
     bench.worker.on_ticked(ev.Ticked(), NOW + INTERRUPTED_S)
-    assert of(fx.Kill, bench.settle()) == [fx.Kill(command), fx.Kill(call)]
+    effects = bench.settle()
+    assert of(fx.Kill, effects) == [fx.Kill(call)]
+    assert of(fx.EndDelivery, effects) == [fx.EndDelivery(command, "the machine was shut down")]
+
+
+SENDING = msg.AttemptProgress(0.5, "sends 1 file (2GiB)", is_delivery=True)
+
+
+def test_a_stop_waits_for_files_and_then_for_the_leader(bench: Bench) -> None:
+    (key,) = bench.keys()
+    bench.run(key)
+    bench.worker.on_stop_requested(ev.StopRequested(5.0), NOW)
+    bench.worker.on_progressed(ev.Progressed([msg.AttemptStarted(key, NOW, SENDING)], []), NOW)
+    bench.worker.on_ticked(ev.Ticked(), NOW + 1000.0)
+    assert of(fx.EndDelivery, bench.settle(NOW + 1000.0)) == []
+    assert bench.worker.awaited_deliveries() == {key: SENDING}
+    assert finished(bench.progress(ended={key: Outcome.OK}, now=NOW + 1000.0)) == {key: Outcome.OK}
+    assert not bench.worker.has_stopped
+    bench.worker.on_acknowledged(1, msg.Acknowledged(TERM, (key,)), NOW + 1000.0)
+    assert bench.worker.has_stopped
+
+
+def test_only_a_repeated_cancel_ends_a_delivery_that_has_begun(bench: Bench) -> None:
+    (key,) = bench.keys()
+    bench.run(key)
+
+    def cancel(*, is_repeated: bool) -> list[object]:
+        bench.worker.on_cancel(1, msg.Cancel(TERM, (key,), is_repeated), NOW)
+        return of(fx.EndDelivery, bench.settle())
+
+    assert cancel(is_repeated=False) == cancel(is_repeated=True) == []
+    bench.worker.on_progressed(ev.Progressed([msg.AttemptStarted(key, NOW, SENDING)], []), NOW)
+    assert cancel(is_repeated=False) == [], "a new leader sends the first cancel again"
+    assert cancel(is_repeated=True) == [fx.EndDelivery(key, "the task was cancelled a second time")]
 
 
 def test_a_stop_waits_for_a_leader_only_so_long(bench: Bench) -> None:

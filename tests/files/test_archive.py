@@ -13,7 +13,7 @@ import pytest
 
 from taskd.errors import InvalidRequest, ProtocolError
 from taskd.files import archive
-from taskd.files.archive import HashingWriter, pack_results, state_of, unpack
+from taskd.files.archive import HashingWriter, find_results, pack_results, state_of, unpack
 from taskd.files.patterns import matches
 from tests.files.packing import write_paths
 
@@ -143,7 +143,7 @@ def test_patterns(pattern, wanted, not_wanted):
 def results(directory, *patterns, skip=None):
     """The contents of the files that would be returned, by name, and the warnings."""
     file, warnings = io.BytesIO(), []
-    count = pack_results(str(directory), patterns, skip or {}, file, warnings.append)
+    count = pack_results(find_results(str(directory), patterns, skip or {}, warnings.append), file, warnings.append)
     file.seek(0)
     with tarfile.open(fileobj=file) as tar:
         files = {member.name: (tar.extractfile(member) or io.BytesIO()).read() for member in tar}
@@ -163,7 +163,7 @@ def test_times_keep_their_fractions(here, here_fd, tmp_path, name):
     source = fill(tmp_path / "source", {name: "1"})
     os.utime(source / name, ns=(0, 1_700_000_000_000_000_001))
     file = io.BytesIO()
-    pack_results(str(source), ["."], {}, file, print)
+    pack_results(find_results(str(source), ["."], {}, print), file, print)
     assert unpack(io.BytesIO(file.getvalue()), here_fd) == [name]
     assert (here / name).stat().st_mtime_ns == 1_700_000_000_000_000_001
 
@@ -237,7 +237,7 @@ def test_a_file_that_changes_meanwhile_has_the_size_that_it_had(here, text, sent
             return super().write(data)
 
     file = Meddler()
-    assert pack_results(str(here), ["*"], {}, file, print) == 1
+    assert pack_results(find_results(str(here), ["*"], {}, print), file, print) == 1
     assert file.getvalue()[-(512 + 1024) :] == sent.ljust(512 + 1024, b"\0")
 
 

@@ -88,6 +88,11 @@ class Lan:
             self._bridges = index + 1
         return name
 
+    def limit(self, number: int, bytes_per_s: int) -> None:
+        """Let a host send no faster than this."""
+        rule = ("root", "tbf", "rate", f"{bytes_per_s}bps", "burst", "32k", "latency", "100ms")
+        subprocess.run(["tc", "-n", self.host(number), "qdisc", "add", "dev", "eth0", *rule], check=True)
+
     def cut(self, number: int) -> None:
         """Pull a host's cable."""
         _ip("-n", self._switch, "link", "set", f"p{number}", "down")

@@ -104,7 +104,8 @@ class Host:
             **dict.fromkeys(fx.Read.__subclasses__(), self._read),
             fx.Reply: self._reply, fx.Announce: self._announce, fx.AnnounceNode: self._ignore, fx.Forged: self._ignore,
             fx.AnnounceRows: self._announce_rows, fx.Superseded: self._superseded,
-            fx.Start: self._start, fx.Terminate: self._terminate, fx.Kill: self._kill, fx.WriteJournal: self._journal,
+            fx.Start: self._start, fx.Terminate: self._terminate, fx.Kill: self._kill, fx.EndDelivery: self._kill,
+            fx.WriteJournal: self._journal,
             fx.StartRun: lambda effect: world.schedules.start_run(self, effect.run),
             fx.SendSignal: self._ignore, fx.ConnectStream: self._ignore,
             fx.Log: self._log, fx.Follow: self._follow, fx.Exit: self._exit,
@@ -546,7 +547,7 @@ class Host:
     def _terminate(self, effect: fx.Terminate) -> None:
         self.processes.terminate(effect.key)
 
-    def _kill(self, effect: fx.Kill) -> None:
+    def _kill(self, effect: fx.Kill | fx.EndDelivery) -> None:
         self.processes.kill(effect.key)
 
     def _journal(self, effect: fx.WriteJournal) -> None:

@@ -31,7 +31,10 @@ Examples:
 @click.option("-q", "--quiet", is_flag=True, help="Print nothing.")
 @pass_session
 def cancel(session: Session, *, ids: tuple[str, ...], filters: dict[str, Any], as_json: bool, quiet: bool) -> None:
-    """Cancel tasks. A running command gets TERM, and KILL after its grace time."""
+    """Cancel tasks. A running command gets TERM, and KILL after its grace time.
+
+    The files of --fetch are still returned, however long that takes. If you cancel the task again while they are on
+    their way, they are given up."""
     acted = _cancel(session, selection(ids, filters))
     if as_json:
         print_json({"ids": acted})

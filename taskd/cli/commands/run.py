@@ -117,6 +117,7 @@ class Run:
         self._task = task
         self._id: str = task["id"]
         self._is_submitted = False
+        self._is_cancelled = False
         self._signal = 0  # the first signal that this command received
 
     def run(self) -> int:
@@ -154,9 +155,9 @@ class Run:
         if returned and returned.patterns and (result.get("files") or result["state"] == "succeeded"):
             returned = returned.files.collect(self._id, ".", returned.patterns)
             warn_of_missing(returned)
+        print_warnings(Counter(result.get("warnings", ())))
         if self._signal:
             return 128 + self._signal
-        print_warnings(Counter(result.get("warnings", ())))
         if returned is not None and result["state"] == "failed":
             from taskd.cli.task_inputs import explain_missing_file
 
@@ -200,7 +201,10 @@ class Run:
             self._cancel()
 
     def _cancel(self) -> None:
-        self._session.ask(endpoints.cancel({"ids": [self._id]}))
+        """Cancel the task at most once, because a second cancel would give up its files."""
+        if not self._is_cancelled:
+            self._is_cancelled = True
+            self._session.ask(endpoints.cancel({"ids": [self._id]}))
 
 
 def _cancelling_signals() -> list[signal.Signals]:

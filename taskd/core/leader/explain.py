@@ -22,7 +22,7 @@ from taskd.core.tasks.spec import Outcome, TaskState
 from taskd.core.tasks.task import Task
 from taskd.core.tasks.worker_refusals import WHY
 from taskd.errors import short_list
-from taskd.protocol.messages import NOTHING_OFFERED
+from taskd.protocol.messages import NOTHING_OFFERED, AttemptProgress
 
 NAMED_MAX = 3  # The most workers that one message lists by name.
 _HAS_FILES = Constraint(FILES_LABEL, "has")
@@ -66,8 +66,8 @@ class WaitReason(Struct, frozen=True):
 def explain(scheduler: Scheduler, task: Task) -> WaitReason:
     """Why this unfinished task has not advanced. Reasons: BeginTime, Dependency, Entries, Backoff, NoHandler,
     NoMatchingNode, WorkerClosed, Resources, MayHaveRun, QueuePaused, QueueFull, QueueRate, Limit, Share, Priority,
-    Starting, Reservation, WorkerReserved, WorkerExcluded, FailedThere, Deadlock, Assigned, Setup, Running, Cancelling,
-    WorkerAway. An open array has the reason of its first entry that waits, or else Entries."""
+    Starting, Reservation, WorkerReserved, WorkerExcluded, FailedThere, Deadlock, Assigned, Setup, Running, Delivery,
+    Cancelling, WorkerAway. An open array has the reason of its first entry that waits, or else Entries."""
     if task.state is TaskState.WAITING and scheduler.leader is not None:
         return WaitReason("Dependency", scheduler.leader.dependencies.text(task.id))
     if task.state is TaskState.OPEN and scheduler.leader is not None:
@@ -105,6 +105,9 @@ def _explain_open(scheduler: Scheduler, task: Task) -> WaitReason:
         then = "fails" if task.spec.on_lost == "fail" else "runs elsewhere"
         text = f"{where} is not connected; if it does not come back, the task {then}"
         return WaitReason("WorkerAway", text, until_s=scheduler.gives_up_s(task))
+    if task.progress is not None and task.progress.is_delivery:
+        advice = ". To give up its files, cancel it again" if task.state is TaskState.CANCELLING else ""
+        return WaitReason("Delivery", f"its command has ended, and {where} {_delivery_text(task.progress)}{advice}")
     if task.state is TaskState.CANCELLING:
         return WaitReason("Cancelling", f"it is being stopped on {where}")
     if task.state is TaskState.RUNNING:
@@ -388,6 +391,10 @@ def _running(task: Task, worker: str) -> WaitReason:
     if progress.is_setup:
         return WaitReason("Setup", f"{worker} {progress.text}")
     return WaitReason("Running", f"it runs on {worker}: {progress.line}")
+
+
+def _delivery_text(progress: AttemptProgress) -> str:
+    return progress.text if progress.fraction is None else f"{progress.text}: {progress.fraction:.0%}"
 
 
 def _unmet_text(unmet: list[Constraint]) -> str:

@@ -20,6 +20,7 @@ from taskd.core.leader.arrays import Arrays
 from taskd.core.leader.at_most_once import AtMostOnceGuard
 from taskd.core.leader.dependencies import Dependencies
 from taskd.core.leader.dispatch import STUCK_EVERY_S, Dispatch
+from taskd.core.leader.exclusion import entries_at
 from taskd.core.leader.job_counter import with_job_number
 from taskd.core.leader.late_results import LateResults
 from taskd.core.leader.lifecycle import TaskLifecycle
@@ -361,7 +362,25 @@ class Leader:
             del self._reading_calls[event.call]
             self.outbox.after_durable(Reply(event.call, found))
 
+        self._repeat_cancels(event.ids)
         self._cancel(event.ids, cancelled, now)
+
+    def _repeat_cancels(self, ids: list[bytes]) -> None:
+        """Pass on to workers which of these tasks were cancelled before. An array stands for its entries."""
+        by_worker: dict[int, dict[msg.AttemptKey, None]] = {}
+        for task_id in ids:
+            task = self.lifecycle.tasks.get(task_id)
+            if task is None or not task.record.cancel_wanted:
+                continue
+            meant = [task]
+            if task.spec.array is not None:
+                meant = [entry for worker in self.registry for entry in entries_at(worker, task_id)]
+            for each in meant:
+                if each.key is not None:
+                    by_worker.setdefault(each.record.attempts[-1].worker, {})[each.key] = None
+        for node_id, keys in by_worker.items():
+            if self._registered(node_id) is not None:
+                self.outbox.send(node_id, msg.Cancel(self.term, tuple(keys), is_repeated=True))
 
     def _cancel(self, ids: list[bytes], then: Callable[[list[bytes], float], None], now: float) -> None:
         """Cancel the unfinished tasks among `ids`, then call `then` with their ids."""

@@ -20,6 +20,7 @@ from taskd.core.effects import (
     Begin,
     ConnectStream,
     Effect,
+    EndDelivery,
     Exit,
     Follow,
     Kill,
@@ -66,6 +67,11 @@ class _Running(Struct, eq=False):
         """Whether packages are being installed or data is being unpacked. The time limit does not apply then."""
         return self.progress is not None and self.progress.is_setup
 
+    @property
+    def is_delivering(self) -> bool:
+        """Whether the command has ended, and its files are on their way."""
+        return self.progress is not None and self.progress.is_delivery
+
 
 class Worker:
     """The worker role of one node."""
@@ -80,6 +86,7 @@ class Worker:
         self.leader: int | None = None
         self.is_stopping = False
         self._keeps_tasks = False  # commands keep running during the stop, which is a restart
+        self._hurried_because = ""  # why the stop does not wait for files
         self._registered = False
         self._schedulers: dict[int, None] = {}  # the node ids of the connected schedulers
         # The outcomes that were unacknowledged when the last inventory was sent.
@@ -245,12 +252,15 @@ class Worker:
             self._run_queue.add(key, spec)
 
     def on_cancel(self, sender: int, message: msg.Cancel, now: float) -> None:
-        """End these attempts, whatever they are doing."""
+        """End these attempts. The files of a command are still delivered, unless the user cancels it again."""
         if not self._obeys(sender, message.term):
             return
         for key in message.keys:
-            if key in self._running:
-                self._terminate(key, now, self._running[key].spec.grace_s)
+            running = self._running.get(key)
+            if running is not None and running.is_delivering and message.is_repeated:
+                self._effects.append(EndDelivery(key, "the task was cancelled a second time"))
+            elif running is not None:
+                self._terminate(key, now, running.spec.grace_s)
             elif key not in self._unacknowledged:
                 self._give_back(key, now)  # The attempt is waiting or unknown. In both cases it will never run.
 
@@ -317,6 +327,8 @@ class Worker:
                 self._limits.set(("timeout", started.key), now + running.spec.timeout_s - ran_s)
         for ended in map(bounded_end, event.ended):
             self._on_ended(ended)
+        if event.ended and self.is_stopping and not self._keeps_tasks:  # A delivery can outlast the grace period.
+            self._timers.set("stop", max(self._timers.get("stop") or now, now + STOP_ACKNOWLEDGED_S))
 
     def _on_ended(self, ended: msg.AttemptEnded) -> None:
         key = ended.key
@@ -411,9 +423,10 @@ class Worker:
         self._timers.set("stop", now + event.grace_s + (RESTART_S if event.keeps_tasks else STOP_ACKNOWLEDGED_S))
 
     def on_stop_hurried(self, event: ev.StopHurried, now: float) -> None:
-        """Skip the rest of the grace period."""
+        """Skip the rest of the grace period, and give up the files that have not arrived by then."""
         if not self.is_stopping:
             return
+        self._hurried_because = self._hurried_because or event.reason
         for key, running in self._running.items():
             if not self._survives(running):
                 self._limits.clear(("stop", key))
@@ -421,6 +434,14 @@ class Worker:
 
     def _survives(self, running: _Running) -> bool:
         return self._keeps_tasks and running.spec.type == "command"
+
+    def awaited_deliveries(self) -> dict[msg.AttemptKey, msg.AttemptProgress]:
+        """The attempts whose files a stop waits for, each with its progress."""
+        return {
+            key: running.progress
+            for key, running in self._running.items()
+            if running.progress is not None and running.is_delivering and not self._survives(running)
+        }
 
     @property
     def has_stopped(self) -> bool:
@@ -458,6 +479,8 @@ class Worker:
                 self._terminate(key, now, running.spec.grace_s)
             elif kind == "stop":
                 self._preempt(key, now, INTERRUPTED_S)
+            elif self._hurried_because and running.spec.type == "command" and not self._survives(running):
+                self._effects.append(EndDelivery(key, self._hurried_because))
             else:
                 self._effects.append(Kill(key))
         for timer in self._timers.pop_due(now):

@@ -1,0 +1,71 @@
+"""The wait of a daemon that was told to stop: for the grace period of its tasks, and then for their files."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import subprocess
+import time
+
+from taskd.core import events as ev
+from taskd.daemon.logs import log
+from taskd.daemon.sd_notify import SystemdReporter
+from taskd.daemon.shell import Shell
+from taskd.daemon.worker.runners import WorkerRunners
+from taskd.protocol.messages import AttemptKey, AttemptProgress
+
+# Time to stop, after the grace period and after the last delivery of files. Then the process ends in any case.
+STOP_MARGIN_S = 10.0
+CHECK_S = 1.0
+LOG_EVERY_S = 10.0
+SYSTEMCTL_S_MAX = 5.0
+TASKS_NAMED_MAX = 3
+
+
+async def wait_until_stopped(
+    shell: Shell, work: WorkerRunners | None, reporter: SystemdReporter, grace_s: float
+) -> bool:
+    """Wait for the end of a node that is stopping. Returns False if it has not ended in time.
+
+    The supervisor limits each delivery of files. So the wait goes on while there is one, and the supervisor answers.
+    """
+    reporter.stopping(grace_s + 2 * STOP_MARGIN_S)
+    grace_ends_at = time.monotonic() + grace_s
+    give_up_at = grace_ends_at + STOP_MARGIN_S
+    log_at = 0.0
+    while not shell.exited.done():
+        now = time.monotonic()
+        if now >= give_up_at:
+            return False
+        deliveries = shell.node.worker.awaited_deliveries() if shell.node.worker is not None else {}
+        if deliveries and work is not None and work.supervisor.problem() is None:
+            give_up_at = max(give_up_at, now + STOP_MARGIN_S)
+            reporter.stopping(give_up_at - now + STOP_MARGIN_S)
+            if now >= log_at:
+                log_at = now + LOG_EVERY_S
+                log("info", "waiting for the files of tasks", tasks=len(deliveries), progress=_describe(deliveries))
+            if now >= grace_ends_at and await asyncio.to_thread(is_machine_shutting_down):
+                shell.post_event(ev.StopHurried("the machine was shut down"))
+        await asyncio.wait([shell.exited], timeout=CHECK_S)
+    return True
+
+
+def is_machine_shutting_down() -> bool:
+    """Ask systemd, which sends the same signal at a shutdown as at `systemctl stop`. False if it does not answer."""
+    try:
+        answer = subprocess.run(
+            ["systemctl", "is-system-running"],  # noqa: S607  # its directory differs between systems
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            env={"PATH": os.environ.get("PATH", os.defpath)},  # systemctl would write to NOTIFY_SOCKET.
+            timeout=SYSTEMCTL_S_MAX,
+            check=False,
+        )
+    except (OSError, subprocess.TimeoutExpired):
+        return False
+    return answer.stdout.strip() == b"stopping"
+
+
+def _describe(deliveries: dict[AttemptKey, AttemptProgress]) -> str:
+    named = list(deliveries.items())[:TASKS_NAMED_MAX]
+    return "; ".join(f"task {key.task_text[-8:]}: {progress.line}" for key, progress in named)

@@ -1,0 +1,177 @@
+"""Packs the results of one attempt, and sends them to the file store. This runs in the shim, and blocks."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import socket
+import stat
+import time
+import zlib
+from collections.abc import Callable, Sequence
+from typing import BinaryIO, Literal
+
+from msgspec import Struct
+
+from taskd.core.tasks.spec import ReturnedFiles, encodable
+from taskd.errors import TaskdError
+from taskd.files.archive import GZIP, INLINE_BYTES_MAX, SIZE_CHECK_NAME, HashingWriter, Member, Sink, pack_results
+from taskd.files.staging import FileTransfer
+
+BUSY = (429, 503, 507)  # HTTP statuses after which the same request can succeed later.
+# Compressed size of an archive inside a report: no more than its file would take on a disk.
+COMPRESSED_BYTES_MAX = 4096
+# The store is asked for room before more than this is read. A sparse file can have petabytes.
+UNCHECKED_BYTES_MAX = 256 << 20
+PROGRESS_S = 0.5  # The time between two reports of progress.
+
+Step = Literal["packs", "sends"]
+
+
+class DeliveryProgress(Struct, array_like=True, frozen=True):
+    """How far the results of an attempt have come."""
+
+    files: int
+    size_bytes: int
+    first_name: str
+    step: Step
+    fraction: float  # of this step, from 0 to 1. Above 0 only if bytes have moved since the last report.
+    waits_because: str = ""
+
+
+class ResultUpload:
+    """The results of one attempt on their way to the store.
+
+    Args:
+        found: The files to return; at least one.
+        on_progress: Called while bytes move, and before each wait.
+        wait: Called with the reason while a daemon, a scheduler or disk space is missing. It pauses before the next
+            try, or raises to give up.
+    """
+
+    def __init__(
+        self,
+        transfer: FileTransfer,
+        found: Sequence[Member],
+        on_progress: Callable[[DeliveryProgress], None],
+        wait: Callable[[str], None],
+    ) -> None:
+        self._transfer = transfer
+        self._found = found
+        self._size_bytes = sum(member.status.st_size for member in found if stat.S_ISREG(member.status.st_mode))
+        self._on_progress = on_progress
+        self._wait = wait
+
+    def run(self, warn: Callable[[str], None]) -> ReturnedFiles | None:
+        """Return the files; None if none of them can be read. Raises OSError, TaskdError, and what `wait` raises.
+
+        A small archive becomes part of the report. A larger one is in the file store when this returns. It is packed
+        twice, first to compute its name and then for sending, so that it needs no space on this disk.
+        """
+        if self._size_bytes > UNCHECKED_BYTES_MAX:
+            self._store(SIZE_CHECK_NAME, self._size_bytes)
+        start = _FirstBytes()
+        archive = HashingWriter(
+            _ProgressSink(start, self._size_bytes, lambda fraction: self._report("packs", fraction))
+        )
+        count = pack_results(self._found, archive, warn)
+        if not count:
+            return None
+        if archive.bytes <= INLINE_BYTES_MAX:
+            compressed = zlib.compress(start.content, wbits=GZIP)
+            if len(compressed) <= COMPRESSED_BYTES_MAX:
+                return ReturnedFiles(archive.name, archive.bytes, count, compressed)
+        self._store(archive.name, archive.bytes)
+        return ReturnedFiles(archive.name, archive.bytes, count)
+
+    def _report(self, step: Step, fraction: float, waits_because: str = "") -> None:
+        first_name = encodable(self._found[0].name)
+        self._on_progress(
+            DeliveryProgress(len(self._found), self._size_bytes, first_name, step, fraction, waits_because)
+        )
+
+    def _store(self, name: str, size_bytes: int) -> None:
+        """Upload the archive. Retries while the daemon, a scheduler or disk space is unavailable."""
+        self._report("sends", 0.0)
+        while True:
+            status = 503
+            text = b""
+            with contextlib.suppress(ConnectionError, FileNotFoundError):
+                status, text = self._put(name, size_bytes)
+            if status == 200:
+                return
+            problem = json.loads(text)["error"]["message"] if text[:1] == b"{" else "the local daemon does not answer"
+            if status not in BUSY:
+                raise TaskdError(problem)
+            self._report("sends", 0.0, problem)
+            self._wait(problem)
+
+    def _put(self, name: str, size_bytes: int) -> tuple[int, bytes]:
+        """Send the archive once. Returns the status and the body of the answer.
+
+        The body follows only when the leader has accepted its size, so a refused upload never looks like progress.
+        """
+        head = (
+            f"PUT /v1/files/{name} HTTP/1.0\r\n"
+            "Host: taskd\r\n"
+            f"Content-Length: {size_bytes}\r\n"
+            "Expect: 100-continue\r\n"
+            f"Authorization: Bearer {self._transfer.key}\r\n\r\n"
+        )
+        with socket.socket(socket.AF_UNIX) as connection, connection.makefile("rb") as answer:
+            connection.connect(self._transfer.socket)
+            connection.sendall(head.encode())
+            status, body = _read_response(answer)
+            if status != 100:
+                return status, body
+            # If the daemon stops reading, its answer has the reason.
+            with contextlib.suppress(ConnectionError), connection.makefile("wb") as request:
+                self._send_body(request, name, size_bytes)
+            return _read_response(answer)
+
+    def _send_body(self, request: Sink, name: str, size_bytes: int) -> None:
+        sent = HashingWriter(_ProgressSink(request, size_bytes, lambda fraction: self._report("sends", fraction)))
+        pack_results(self._found, sent, lambda _: None)
+        if sent.name != name:
+            raise TaskdError("a file changed while it was sent: copy it into the task's directory first")
+        self._report("sends", 1.0)
+
+
+class _ProgressSink:
+    """Passes bytes on to a file, and reports at intervals which fraction of `total_bytes` it has taken."""
+
+    def __init__(self, file: Sink, total_bytes: int, report: Callable[[float], None]) -> None:
+        self._file = file
+        self._total_bytes = total_bytes
+        self._report = report
+        self._done_bytes = 0
+        self._report_at = time.monotonic() + PROGRESS_S
+
+    def write(self, data: bytes, /) -> None:
+        self._file.write(data)
+        self._done_bytes += len(data)
+        if (now := time.monotonic()) >= self._report_at:
+            self._report_at = now + PROGRESS_S
+            self._report(self._done_bytes / max(self._done_bytes, self._total_bytes))
+
+
+class _FirstBytes:
+    """Keeps the start of an archive. That is all of it, if the archive is small enough for a report."""
+
+    content = b""
+
+    def write(self, data: bytes, /) -> None:
+        if len(self.content) < INLINE_BYTES_MAX:
+            self.content += data
+
+
+def _read_response(answer: BinaryIO) -> tuple[int, bytes]:
+    """The status and the body of the next HTTP response. A connection that was closed counts as 503."""
+    _, _, status = answer.readline().partition(b" ")
+    length = 0
+    while header := answer.readline().strip():
+        name, _, value = header.partition(b":")
+        if name.lower() == b"content-length":
+            length = int(value)
+    body = answer.read(length)
+    return int(status[:3] or 503), body if len(body) == length else b""

@@ -1,0 +1,90 @@
+"""The delivery of a command's files, as the supervisor sees it: its progress, its limit, and what is lost without it.
+
+The shim packs and sends the files, and may block while it does. So the supervisor ends a delivery by killing the shim,
+and reports the end of the command in its place.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from taskd.core.tasks.spec import Outcome, error_info
+from taskd.files.upload import DeliveryProgress
+from taskd.supervisor.shim_messages import AssignmentEnded
+from taskd.values import format_size
+
+# A delivery that nobody has asked to end has no limit. Any other ends after this time without progress.
+STALLED_S = 60.0
+# After the last byte, the leader copies the archive to its standbys before it answers. It gives up below this speed.
+COPY_BYTES_PER_S_MIN = 1 << 20
+REPORT_AFTER_S = 0.2  # Shorter deliveries are not reported to the worker.
+REPORT_EVERY_S = 1.0
+NAME_CHARS_MAX = 200
+
+
+class Delivery:
+    """The files of one attempt, from the end of its command until they are stored. All times are monotonic.
+
+    Args:
+        ended: How the command has ended, without its files.
+    """
+
+    def __init__(self, ended: AssignmentEnded, now: float) -> None:
+        self._ended = ended
+        self._progress: DeliveryProgress | None = None  # None: the shim is still looking for the files.
+        self._advanced_at = now
+        self._report_at = now + REPORT_AFTER_S
+
+    def advance(self, progress: DeliveryProgress, now: float) -> None:
+        """Record what the shim has reported."""
+        self._progress = progress
+        if progress.fraction:
+            self._advanced_at = now
+
+    def take_report(self, now: float) -> tuple[float | None, str] | None:
+        """The fraction that is done and a text for users, if a report is due."""
+        if now < self._report_at:
+            return None
+        self._report_at = now + REPORT_EVERY_S
+        progress = self._progress
+        if progress is None:
+            return None, "looks for the files to return"
+        if progress.waits_because:
+            return None, f"waits to send {_amount(progress)}: {progress.waits_because}"
+        return progress.fraction, f"{progress.step} {_amount(progress)}"
+
+    def why_stalled(self, told_to_end_at: float, now: float) -> str:
+        """Why this delivery has to be given up; empty if it may go on.
+
+        Args:
+            told_to_end_at: When the attempt was first cancelled or stopped; infinite if it was not.
+        """
+        progress = self._progress
+        limit_s = STALLED_S
+        if progress is not None and progress.step == "sends" and progress.fraction == 1:
+            limit_s += progress.size_bytes / COPY_BYTES_PER_S_MIN
+        if now < max(self._advanced_at, told_to_end_at) + limit_s:
+            return ""
+        cause = f" ({progress.waits_because})" if progress is not None and progress.waits_because else ""
+        return f"the task had to end, and its files made no progress for {limit_s:.0f} s{cause}"
+
+    def given_up(self, reason: str) -> AssignmentEnded:
+        """The end of the attempt if the files do not arrive. `reason` completes the words "lost, because"."""
+        progress = self._progress
+        if progress is None:
+            lost = "the files to return are"
+        elif progress.files == 1:
+            lost = f"{progress.first_name[:NAME_CHARS_MAX]} ({format_size(progress.size_bytes)}) is"
+        else:
+            lost = f"{_amount(progress)}, among them {progress.first_name[:NAME_CHARS_MAX]}, are"
+        ended = self._ended
+        report = replace(ended.report, warnings=(*ended.report.warnings, f"{lost} lost, because {reason}"))
+        if ended.outcome is not Outcome.OK:
+            return replace(ended, report=report)
+        error = error_info("FilesLost", "the command has succeeded, but its files did not arrive")
+        return replace(ended, outcome=Outcome.EXCEPTION, report=replace(report, error=error))
+
+
+def _amount(progress: DeliveryProgress) -> str:
+    files = "1 file" if progress.files == 1 else f"{progress.files:,} files"
+    return f"{files} ({format_size(progress.size_bytes)})"

@@ -1,0 +1,235 @@
+"""The files of a command arrive however the command has ended, also if that takes longer than every grace period."""
+
+from __future__ import annotations
+
+import os
+import random
+import signal
+import sys
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import pytest
+
+from taskd.files.archive import read_members
+from tests.integration.cluster import Cluster, UnixConnection, eventually, supervisor_pid
+from tests.integration.lan import Lan, lan, why_not
+from tests.integration.test_moving_files import file_process
+
+REASON = why_not()
+pytestmark = [pytest.mark.namespaces, pytest.mark.skipif(REASON is not None, reason=str(REASON))]
+
+LINK_BYTES_PER_S = 250_000
+# 20 s on the link. The longest wait for a command is its grace period of 1 s, and 10 s more at the stop of a worker.
+FILE_BYTES = 20 * LINK_BYTES_PER_S
+WAIT_S = 150.0
+SETTINGS = {"TASKD_NETWORK_MDNS": "false", "TASKD_WORKER_TASK_USER": "self", "TASKD_WORKER_STOP_GRACE_S": "1"}
+
+# `save` writes the file to return. `begin` tells the test that the command is ready for what comes.
+EXITS = "save; begin"
+FAILS = "save; begin; exit 3"
+SAVES_AT_TERM = "trap 'save; exit 0' TERM; sleep 1000 & begin; wait"
+IGNORES_TERM = "trap '' TERM; save; begin; sleep 1000"
+TAKES_MEMORY = f"save; begin; {sys.executable} -c 'import time; x = bytes(range(256)) * 2**20; time.sleep(1000)'"
+
+
+class Machine:
+    """A worker behind a slow link, and its one task."""
+
+    def __init__(self, cluster: Cluster, network: Lan, number: int) -> None:
+        self.head = cluster.head
+        self.name = f"slow{number}"
+        self.directory = cluster.directory / f"{self.name}-files"
+        self.directory.mkdir()
+        network.limit(number, LINK_BYTES_PER_S)
+        settings = {**SETTINGS, "PATH": f"{self.directory}:{os.environ['PATH']}"}
+        self.worker = cluster.add(
+            self.name, "worker", "--join", "10.99.0.1:7710", env=settings, prefix=network.prefix(number)
+        )
+        self.content = random.Random(number).randbytes(FILE_BYTES)
+        self.task = ""
+
+    def run(self, script: str, **fields: Any) -> None:
+        """Start the command, as soon as the worker is ready."""
+        self.worker.wait_ready()
+        (self.directory / "state").write_bytes(self.content)
+        functions = f"save() {{ cp {self.directory}/state saved; }}; begin() {{ touch {self.directory}/begun; }}"
+        task = {"shell": f"{functions}; {script}", "fetch": ["saved"], "grace": 1, **fields}
+        (self.task,) = self.head.submit({**task, "constraints": [f"node={self.name}"]})
+        eventually((self.directory / "begun").exists, WAIT_S)
+
+    def wait_for_delivery(self) -> None:
+        eventually(lambda: self.head.ok("GET", f"/v1/tasks/{self.task}/explain")["reason"] == "Delivery", WAIT_S)
+
+    def first_attempt(self) -> dict[str, Any]:
+        """The first attempt, as soon as it has ended."""
+
+        def ended() -> Any:
+            attempt = self.head.ok("GET", f"/v1/tasks/{self.task}")["attempts"][0]
+            return attempt if attempt["outcome"] else None
+
+        attempt: dict[str, Any] = eventually(ended, WAIT_S)
+        return attempt
+
+    def state(self) -> str:
+        state: str = self.head.ok("GET", f"/v1/tasks/{self.task}")["state"]
+        return state
+
+    def has_delivered(self) -> bool:
+        """Whether the leader has the file, with the right bytes."""
+        files = self.head.ok("GET", f"/v1/tasks/{self.task}/checkpoint").get("files")
+        if not files:
+            return False
+        connection = UnixConnection(self.head.socket, WAIT_S)
+        try:
+            connection.request("GET", f"/v1/files/{files['name']}")
+            members = read_members(connection.getresponse())  # type: ignore[arg-type]
+            return {member.name: b"".join(content) for member, content in members} == {"saved": self.content}
+        finally:
+            connection.close()
+
+
+# -- What people do ----------------------------------------------------------------------------------------------------
+
+
+def cancel(machine: Machine) -> None:
+    machine.head.ok("POST", "/v1/tasks/cancel", {"ids": [machine.task]})
+
+
+def pause(machine: Machine) -> None:
+    machine.worker.ok("POST", "/v1/node/pause", {"duration": 3600, "stop": True})
+
+
+def drain(machine: Machine) -> None:
+    machine.head.ok("POST", f"/v1/nodes/{machine.name}/drain", {})
+
+
+def stop(machine: Machine) -> None:
+    machine.worker.signal(signal.SIGTERM)
+
+
+def upgrade(machine: Machine) -> None:
+    machine.worker.signal(signal.SIGUSR2)
+    assert machine.worker.wait_exit() == 0
+    machine.worker.start()
+
+
+def stop_supervisor(machine: Machine) -> None:
+    os.kill(supervisor_pid(machine.worker.home), signal.SIGTERM)
+
+
+def shut_down(machine: Machine) -> None:
+    systemctl = machine.directory / "systemctl"
+    systemctl.write_text("#!/bin/sh\necho stopping; exit 1\n")
+    systemctl.chmod(0o755)
+    stop(machine)
+
+
+def freeze_file_process(machine: Machine) -> None:
+    os.kill(file_process(machine.worker), signal.SIGSTOP)
+
+
+delivering = Machine.wait_for_delivery
+
+
+class Way(NamedTuple):
+    """One way in which an attempt ends, and what follows."""
+
+    script: str
+    steps: list[Callable[[Machine], None]]
+    outcome: str
+    state: str
+    fields: dict[str, Any] = {}  # noqa: RUF012  # never changed
+    lost_because: str = ""
+
+
+ARRIVES = {
+    "exit": Way(EXITS, [], "ok", "succeeded"),
+    "failure": Way(FAILS, [], "exit_nonzero", "failed"),
+    "timeout": Way(SAVES_AT_TERM, [], "timeout", "timed_out", {"timeout": 3}),
+    "timeout and KILL": Way(IGNORES_TERM, [], "timeout", "timed_out", {"timeout": 3}),
+    "memory": Way(TAKES_MEMORY, [], "oom", "failed", {"memory": "100M"}),
+    "cancel": Way(SAVES_AT_TERM, [cancel], "preempted", "cancelled"),
+    "cancel and KILL": Way(IGNORES_TERM, [cancel], "signal", "cancelled"),
+    "pause --stop": Way(SAVES_AT_TERM, [pause], "preempted", "queued"),
+    "stop": Way(SAVES_AT_TERM, [stop], "preempted", "queued"),
+    "cancel, then upgrade": Way(SAVES_AT_TERM, [cancel, delivering, upgrade], "preempted", "cancelled"),
+    "exit, then cancel": Way(EXITS, [delivering, cancel], "ok", "succeeded"),
+    "exit, then pause --stop": Way(EXITS, [delivering, pause], "ok", "succeeded"),
+    "exit, then drain": Way(EXITS, [delivering, drain], "ok", "succeeded"),
+    "exit, then stop": Way(EXITS, [delivering, stop], "ok", "succeeded"),
+    "exit, then upgrade": Way(EXITS, [delivering, upgrade], "ok", "succeeded"),
+}
+GIVEN_UP = {
+    "second cancel": Way(
+        SAVES_AT_TERM, [cancel, delivering, cancel], "preempted", "cancelled", {}, "the task was cancelled"
+    ),
+    "second Ctrl-C": Way(
+        SAVES_AT_TERM, [stop, delivering, stop], "preempted", "queued", {}, "its worker was told a second time to stop"
+    ),
+    "shutdown": Way(EXITS, [delivering, shut_down], "preempted", "queued", {}, "the machine was shut down"),
+    "stop of the supervisor": Way(
+        EXITS, [delivering, drain, stop_supervisor], "preempted", "queued", {}, "the supervisor of tasks on its machine"
+    ),
+    "no progress": Way(
+        SAVES_AT_TERM, [cancel, delivering, freeze_file_process], "preempted", "cancelled", {}, "the task had to end"
+    ),
+}
+
+
+@pytest.fixture
+def network() -> Iterator[Lan]:
+    with lan(1 + len(ARRIVES)) as made:
+        yield made
+
+
+@pytest.fixture
+def cluster(network: Lan, tmp_path: Path) -> Iterator[Cluster]:
+    """A scheduler on the first host."""
+    made = Cluster(tmp_path)
+    made.env = {}
+    try:
+        made.add("head", "scheduler", env=SETTINGS, prefix=network.prefix(1)).start()
+        yield made
+    finally:
+        made.close()
+
+
+def play(ways: dict[str, Way], cluster: Cluster, network: Lan) -> dict[str, tuple[Machine, dict[str, Any]]]:
+    """Let each way happen on a machine of its own, all at once. Returns the machine and the ended attempt of each."""
+    machines = [Machine(cluster, network, 2 + index) for index in range(len(ways))]
+    for machine in machines:
+        machine.worker.start(wait=False)
+
+    def one(way: Way, machine: Machine) -> tuple[Machine, dict[str, Any]]:
+        machine.run(way.script, **way.fields)
+        for step in way.steps:
+            step(machine)
+        return machine, machine.first_attempt()
+
+    with ThreadPoolExecutor(len(ways)) as pool:
+        return dict(zip(ways, pool.map(one, ways.values(), machines), strict=True))
+
+
+@pytest.mark.slow
+def test_the_files_arrive_however_the_attempt_ends(cluster: Cluster, network: Lan) -> None:
+    played = play(ARRIVES, cluster, network)
+    found = {
+        name: (attempt["outcome"], machine.state(), machine.has_delivered())
+        for name, (machine, attempt) in played.items()
+    }
+    assert found == {name: (way.outcome, way.state, True) for name, way in ARRIVES.items()}
+    stopped = played["stop"][0].worker
+    assert stopped.wait_exit() == 0
+    assert "waiting for the files of tasks" in stopped.log.read_text()
+
+
+@pytest.mark.slow
+def test_a_task_says_which_files_were_given_up_and_why(cluster: Cluster, network: Lan) -> None:
+    for name, (machine, attempt) in play(GIVEN_UP, cluster, network).items():
+        way = GIVEN_UP[name]
+        assert (attempt["outcome"], machine.state(), machine.has_delivered()) == (way.outcome, way.state, False), name
+        (warning,) = attempt["warnings"]
+        assert warning.startswith(f"saved (4.77MiB) is lost, because {way.lost_because}"), name
