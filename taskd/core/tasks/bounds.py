@@ -68,7 +68,7 @@ def bounded_start(started: AttemptStarted) -> AttemptStarted:
     """The start or the progress of an attempt in a form that every node accepts."""
     progress = started.progress
     if progress is not None:
-        progress = AttemptProgress.bounded(progress.fraction, progress.text, progress.is_setup)
+        progress = AttemptProgress.bounded(progress.fraction, progress.text, progress.is_setup, progress.is_delivery)
     return AttemptStarted(started.key, _moment(started.started_s), progress)
 
 
