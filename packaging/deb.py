@@ -38,7 +38,7 @@ Architecture: {architecture}
 Maintainer: The taskd developers <taskd@localhost>
 Section: admin
 Priority: optional
-Depends: libc6 (>= {glibc}), systemd (>= 247)
+Depends: libc6 (>= {glibc}), passwd, systemd (>= 247)
 Recommends: iproute2
 Conflicts: taskd
 Installed-Size: {size_kib}

@@ -7,7 +7,7 @@ import pwd
 from collections.abc import Sequence
 from pathlib import Path
 
-from taskd import paths
+from taskd import paths, user_pool
 from taskd.config import settings
 from taskd.errors import ConfigError
 from taskd.install import takeover
@@ -46,6 +46,7 @@ class SystemService:
         self._put(settings_file())
         root = [f"--root={steps.root}"] if steps.is_image else []
         steps.run("systemd-sysusers", *root, "taskd.conf")
+        self._take_homes_from_pool()
         steps.run("systemd-tmpfiles", *root, "--create", "taskd.conf")
         if by_hand is not None:
             self._take_over(by_hand, request.roles)
@@ -160,6 +161,15 @@ class SystemService:
                 steps.report("skip", f"{', '.join(sorted(others))} of {path}: if needed, copy them to /{CONFIG}")
 
     # -- Steps and checks ----------------------------------------------------------------------------------------------
+
+    def _take_homes_from_pool(self) -> None:
+        """Earlier versions named the HOME of tasks in the accounts of the pool, and sysusers changes no account."""
+        steps = self._steps
+        for line in (steps.read("etc/passwd") or "").splitlines():
+            name = line.partition(":")[0]
+            if name in user_pool.NAMES and f":{user_pool.DIRECTORY}/" in line:
+                # With a prefix other than "/", usermod also changes a user whose tasks are running.
+                steps.run("usermod", "--prefix", os.path.join(steps.root, "."), "--home", "/", name)
 
     def _key_path(self) -> Path:
         config = self._steps.root / CONFIG

@@ -37,10 +37,10 @@ def name_for(users: OwnerUsers, owner: str, origin: str = "scheduler") -> str:
     return found.name if isinstance(found, TaskIdentity) else found
 
 
-def test_sysusers_makes_the_pool() -> None:
+def test_sysusers_makes_the_pool_without_a_home_that_sshd_would_read() -> None:
     lines = (resources.files("taskd") / "systemd/sysusers.conf").read_text().splitlines()
     homes = {line.split()[1]: line.split()[-2] for line in lines if line.startswith("u taskd-task-")}
-    assert homes == {name: Leases().home_of(name) for name in NAMES}
+    assert homes == dict.fromkeys(NAMES, "/")
 
 
 def test_a_lease_lasts_until_it_is_freed(leases: Leases) -> None:

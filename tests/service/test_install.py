@@ -77,6 +77,18 @@ def test_a_dry_run_says_every_step_and_does_none(image: Path) -> None:
 
 @needs_root
 @needs_systemd
+def test_users_of_an_earlier_installation_lose_the_home_that_their_tasks_can_write(image: Path) -> None:
+    passwd = image / "etc/passwd"
+    old = "taskd-task-07:x:907:907::/var/lib/taskd-tasks/users/taskd-task-07/home:/usr/sbin/nologin\n"
+    passwd.write_text(passwd.read_text() + old)
+    taskd("install", "--role", "worker", "--root", str(image), "--program", PROGRAM)
+    homes = {line.split(":")[0]: line.split(":")[5] for line in passwd.read_text().splitlines()}
+    assert (homes["root"], homes["taskd"]) == ("/root", "/var/lib/taskd")
+    assert {home for name, home in homes.items() if name.startswith("taskd-task")} == {"/"}
+
+
+@needs_root
+@needs_systemd
 def test_removal_after_two_installations_leaves_the_files_of_the_user(image: Path) -> None:
     before = tree(image)
     options = ("--root", str(image), "--program", PROGRAM)
