@@ -129,6 +129,8 @@ def _check(route: Route, request: ApiRequest, *, is_relayed: bool) -> None:
         raise Forbidden(f"this token may only read; `taskd token create --role {role}` makes one that may do this")
     if route.needs_admin and not request.caller.is_admin:
         raise Forbidden()
+    if route.refuses_tasks and request.caller.is_task:
+        raise Forbidden("a task may not add, change, pause or resume a schedule: do that from a login, or with a token")
     for name in request.query:
         if all(name != parameter.name for parameter in route.parameters):
             # If a misspelt filter were ignored, the request would select everything.

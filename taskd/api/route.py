@@ -44,5 +44,8 @@ class Route(Struct, frozen=True):
     # continue from that moment.
     resumes: Literal["", "results", "events"] = ""
     needs_admin: bool = False
+    # The request leaves something that runs as long as the caller has access. A task may not send it, because nobody
+    # knows which token or account has submitted that task.
+    refuses_tasks: bool = False
     errors: tuple[int, ...] = ()
     otherwise: dict[int, object] = {}

@@ -213,7 +213,7 @@ ROUTES: tuple[Route, ...] = (
     ),
     Route(
         "PUT", "/v1/schedules/{id}", schedules.put_schedule, "Add or replace a schedule", {JSON: (st.ScheduleView,)},
-        (schedules.OWNER,), st.ScheduleRequest, errors=(404, *_SUBMIT_ERRORS), changes=True,
+        (schedules.OWNER,), st.ScheduleRequest, errors=(404, *_SUBMIT_ERRORS), changes=True, refuses_tasks=True,
     ),
     Route(
         "DELETE", "/v1/schedules/{id}", schedules.delete_schedule, "Remove a schedule; its tasks continue",

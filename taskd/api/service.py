@@ -44,6 +44,7 @@ class Caller(Struct, frozen=True):
     origin: Role = "scheduler"
     token: str = ""  # the id of a remote caller's token
     may_pause: bool = False  # may pause this node's worker, as a local member of [worker] pause_group
+    is_task: bool = False  # a user of this machine's pool, which acts for the owner of its tasks. Not relayed.
 
 
 class StreamedBody(Struct, frozen=True):

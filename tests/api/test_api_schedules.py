@@ -11,12 +11,14 @@ from msgspec.structs import replace
 
 from taskd.api.dispatch import dispatch
 from taskd.api.endpoints.schedules import start_run
+from taskd.api.server import unix_auth
 from taskd.api.service import ApiRequest, Caller
 from taskd.core.events import RunLeftOut
 from taskd.core.tasks.schedule import ScheduledRun, watermark_name
 from taskd.core.tasks.spec import decode_spec
 from taskd.errors import FilesMissing, Overloaded
 from taskd.protocol.messages import MetadataRow, Role
+from taskd.user_pool import Lease, Leases
 from tests.api.fakes import ALICE, BOB, NOW_S, ROOT, FakeService
 
 TASK = {"argv": ["true"]}
@@ -192,13 +194,19 @@ async def test_the_owner_renews_the_access_only_with_other_tasks(
     assert len(service.tasks) == (0 if is_paused else 1)
 
 
-async def test_a_schedule_that_would_be_paused_at_its_first_run_is_refused(service: FakeService) -> None:
-    """A task may use the socket of a worker on which its owner has no account."""
-    service.without_access.add("alice")
-    status, answer = await service.ask("PUT", PATH, NIGHTLY)
-    assert status == 403
-    assert "alice has no account on head" in answer["error"]["message"]
-    assert (await service.ask("GET", PATH))[0] == 404
+async def test_a_task_cannot_add_change_or_resume_a_schedule(
+    service: FakeService, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A stolen token may have submitted the task, and the schedule would not end with that token."""
+    monkeypatch.setattr(Leases, "of", lambda _self, _user: Lease("alice", "scheduler"))
+    task = unix_auth._owner_of("taskd-task-01")
+    assert (await service.ask("PUT", PATH, {**NIGHTLY, "paused": True}))[0] == 200
+    for path in (PATH, "/v1/schedules/new"):
+        status, answer = await service.ask("PUT", path, NIGHTLY, task)
+        assert status == 403
+        assert "a task may not" in answer["error"]["message"]
+    schedules = (await service.ask("GET", "/v1/schedules", caller=task))[1]["schedules"]
+    assert [(schedule["name"], schedule["paused"]) for schedule in schedules] == [("nightly", True)]
 
 
 async def test_other_requests_are_served_while_schedules_are_listed(

@@ -65,6 +65,6 @@ def test_a_worker_key_cannot_use_up_the_pool(leases: Leases) -> None:
 def test_on_the_api_a_task_counts_as_its_owner(leases: Leases, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(user_pool, "Leases", lambda: leases)
     name = name_for(OwnerUsers(leases, ()), "root", "worker")
-    assert unix_auth._owner_of(name) == Caller("root", is_admin=False, origin="worker")
+    assert unix_auth._owner_of(name) == Caller("root", is_admin=False, origin="worker", is_task=True)
     with pytest.raises(Forbidden):
         unix_auth._owner_of(NAMES[1])

@@ -222,6 +222,7 @@ def test_a_task_submits_as_its_owner_and_never_as_an_administrator(machine: Mach
         inner = machine.run(f"runuser -u {user} -- taskd run -- taskd submit -q -- true")
         assert json.loads(machine.run(f"taskd show {inner} --json"))["owner"] == user
     assert "taskd-admin" in machine.fails("taskd run -- taskd queue pause default")
+    assert "a task may not" in machine.fails("taskd run -- taskd schedule add inside --every 1h -- true")
 
 
 def test_a_user_that_was_freed_keeps_nothing_of_its_owner(machine: Machine) -> None:
@@ -397,6 +398,13 @@ def test_an_installation_keeps_settings_and_closes_secrets(machine: Machine) -> 
     assert "slots = 3" in machine.run(f"cat {CONFIG}"), "settings are the user's"
     used = machine.run("readlink /proc/[0-9]*/exe | sed -n 's|^/usr/lib/taskd/\\(running[^/]*\\)/.*|\\1|p' | sort -u")
     assert machine.run("cd /usr/lib/taskd && ls -d running.*") == used, "programs stay as long as a process uses them"
+
+
+def test_an_installation_takes_the_home_from_a_user_of_the_pool_that_has_a_process(machine: Machine) -> None:
+    machine.run("usermod --home /var/lib/taskd-tasks/users/taskd-task-64/home taskd-task-64")
+    machine.run("systemd-run --unit=busy --service-type=exec --uid=taskd-task-64 sleep 600")
+    machine.run("/var/lib/dpkg/info/taskd-cluster.postinst configure")
+    assert machine.run("systemctl stop busy && echo ~taskd-task-64") == "/"
 
 
 def test_the_command_for_installing_finds_all_done(machine: Machine) -> None:

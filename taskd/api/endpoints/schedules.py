@@ -63,8 +63,6 @@ async def put_schedule(request: ApiRequest, service: Service) -> ApiResponse:
     if not _NAME.fullmatch(name):
         raise InvalidRequest(f"{name!r}: up to 63 letters, digits, dots, hyphens and underscores make a name")
     schedule = await _schedule(decode(_request, request.body), owner, request, service)
-    if not schedule.paused:
-        await _require_lasting_access(request, service)
     row = service.metadata.get("schedule", owner, name)
     before = decode_schedule(row.value) if row is not None else None
     schedule = _with_rights(schedule, before, owner, request, service)
@@ -160,18 +158,6 @@ async def _schedule(asked: ScheduleRequest, owner: str, request: ApiRequest, ser
         paused=asked.paused,
         origin=request.origin,
     )
-
-
-async def _require_lasting_access(request: ApiRequest, service: Service) -> None:
-    """Raises Forbidden if the check before the first run would fail. That happens to a task whose owner has no account
-    on its worker."""
-    access = _access_of(request, service)
-    if await service.has_ended(access):
-        raise Forbidden(
-            f"{access.user} has no account on {service.node_name(access.node_id)} that may use taskd, and a schedule "
-            f"runs only as long as that account exists. Add the schedule on a machine where {access.user} can log in, "
-            "or with a token"
-        )
 
 
 def _access_of(request: ApiRequest, service: Service) -> Access:

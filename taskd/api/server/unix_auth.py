@@ -101,7 +101,7 @@ def _owner_of(pool_user: str) -> Caller:
     lease = user_pool.Leases().of(pool_user)
     if lease is None:
         raise Forbidden(f"the user {pool_user} is not lent to any owner of tasks")
-    return Caller(lease.owner, False, origin="scheduler" if lease.origin == "scheduler" else "worker")
+    return Caller(lease.owner, False, origin="scheduler" if lease.origin == "scheduler" else "worker", is_task=True)
 
 
 def source_of(peer: socket.socket) -> str:
