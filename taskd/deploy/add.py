@@ -85,7 +85,7 @@ class Addition:
             self._keys[role] = self._here.taskd("key", "show", "--role", role)
         # Before a machine gets the key, so that a rotation cannot miss it.
         change_inventory(
-            {it.label: AddedMachine(it.node_name, self._key_role(it) == "scheduler") for it in fleet.machines}
+            {it.label: AddedMachine(it.node_name, self._key_role(it) == "scheduler", it.scope) for it in fleet.machines}
         )
         started = list(fleet.machines)
         fleet.each(self._install)

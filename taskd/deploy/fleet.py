@@ -9,6 +9,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Protocol, TypeVar
 
+from taskd.deploy.inventory import read_inventory
 from taskd.deploy.machine import ManagedMachine
 from taskd.deploy.shell import MachineFailed, MachineShell, Unreachable
 from taskd.errors import ConfigError
@@ -60,10 +61,11 @@ class Fleet:
         """Log in to machines and survey them. Questions come one after the other. Raises ConfigError."""
         shells = {name: MachineShell(_checked(name), self._control_directory) for name in destinations}
         self._shells += shells.values()
+        scopes = {name: added.scope for name, added in read_inventory().items()}
         found: dict[str, ManagedMachine] = {}
 
         def look(name: str) -> None:
-            found[name] = ManagedMachine(shells[name], avoids_sudo=avoids_sudo)
+            found[name] = ManagedMachine(shells[name], avoids_sudo=avoids_sudo, added_scope=scopes.get(name))
 
         errors = in_parallel(list(shells), look)
         for name, shell in shells.items():

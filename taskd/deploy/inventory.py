@@ -12,6 +12,7 @@ import msgspec
 from msgspec import Struct
 
 from taskd import paths
+from taskd.deploy.survey import Scope
 from taskd.errors import ConfigError
 from taskd.private_files import read_private, save_private
 
@@ -22,10 +23,12 @@ class AddedMachine(Struct, frozen=True):
     Attributes:
         name: The name of its nodes.
         is_scheduler: Whether it may have the scheduler key.
+        scope: The service that it was given. Only a machine with the system's service may get a password for sudo.
     """
 
     name: str
     is_scheduler: bool = False
+    scope: Scope = "user"
 
 
 def inventory_path() -> Path:

@@ -6,6 +6,7 @@ import shlex
 import sys
 from collections.abc import Iterable, Sequence
 
+from taskd.deploy.inventory import inventory_path
 from taskd.deploy.program import Program
 from taskd.deploy.shell import STEP_TIMEOUT_S, MachineFailed, MachineShell
 from taskd.deploy.survey import Scope, survey
@@ -28,20 +29,28 @@ _IN_SESSION = 'export XDG_RUNTIME_DIR="${XDG_RUNTIME_DIR:-/run/user/$(id -u)}"; 
 class ManagedMachine:
     """A machine that was reached and surveyed. The constructor and all steps can raise MachineFailed.
 
+    Args:
+        added_scope: The scope in the inventory, if the machine is there. The machine must still have that scope.
+
     Attributes:
         scope: The service that the machine has, or else the one that it would get.
         roles: The roles of the service that it has.
         program: The command that starts taskd there; empty if there is none.
     """
 
-    def __init__(self, shell: MachineShell, *, avoids_sudo: bool = False) -> None:
+    def __init__(self, shell: MachineShell, *, avoids_sudo: bool = False, added_scope: Scope | None = None) -> None:
         self.shell = shell
         self.facts = facts = survey(shell)
         self.roles = facts.roles.split()
         may_sudo = facts.sudo == "root" or (facts.sudo != "no" and not avoids_sudo)
-        self.scope: Scope = "system" if may_sudo else "user"
+        self.scope: Scope = added_scope or ("system" if may_sudo else "user")
         if self.roles and facts.scope:
             self.scope = facts.scope
+        if added_scope not in (None, self.scope):
+            raise MachineFailed(
+                f"it is listed with the {added_scope} service, but reports the {self.scope} service. A task there may "
+                f'have forged that. If you know that it is true, give it "scope": "{self.scope}" in {inventory_path()}'
+            )
         if avoids_sudo and shell.destination and self.scope == "system":
             raise MachineFailed("--no-sudo is not possible: you log in as root there, or it has the system's service")
         try:
