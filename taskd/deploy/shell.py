@@ -3,16 +3,22 @@
 from __future__ import annotations
 
 import base64
+import os
 import shutil
 import subprocess
+import time
 from pathlib import Path
+from selectors import EVENT_READ, EVENT_WRITE, DefaultSelector
 
 from taskd.errors import TaskdError
+from taskd.values import format_size
 
 CONNECT_TIMEOUT_S = 15
 STEP_TIMEOUT_S = 900.0  # enough to copy the program over a slow line
 SSH_FAILED = 255  # The exit code of ssh for its own errors.
 ERROR_LINES_MAX = 6
+ANSWER_BYTES_MAX = 1 << 20  # Another machine may be hostile, and this machine usually has a scheduler.
+PART_BYTES = 1 << 16
 _ALIVE = ("-oServerAliveInterval=5", "-oServerAliveCountMax=6", f"-oConnectTimeout={CONNECT_TIMEOUT_S}")
 
 
@@ -68,7 +74,8 @@ class MachineShell:
             line = " ".join(f"'{word}'" for word in words)
             words = [*self._ssh, "-oControlPersist=10m", "-oBatchMode=yes", "--", self.destination, line]
         try:
-            done = subprocess.run(words, input=stdin, capture_output=True, timeout=timeout_s, check=False)
+            # This machine is trusted, and its list of nodes can be longer.
+            done = _run(words, stdin, timeout_s, ANSWER_BYTES_MAX if self.destination else None)
         except subprocess.TimeoutExpired:
             raise MachineFailed(f"a command has not ended within {timeout_s:.0f} s") from None
         except FileNotFoundError:
@@ -79,6 +86,56 @@ class MachineShell:
         if done.returncode != 0:
             raise MachineFailed(_last_lines(errors) or f"a command has ended with the exit code {done.returncode}")
         return done.stdout.decode(errors="replace")
+
+
+def _run(
+    words: list[str], stdin: bytes, timeout_s: float | None, bytes_max: int | None
+) -> subprocess.CompletedProcess[bytes]:
+    """Like subprocess.run, but raises MachineFailed if output and errors together are longer than `bytes_max`."""
+    deadline = None if timeout_s is None else time.monotonic() + timeout_s
+
+    def left_s() -> float | None:
+        if deadline is not None and time.monotonic() >= deadline:
+            raise subprocess.TimeoutExpired(words, timeout_s or 0.0)
+        return None if deadline is None else deadline - time.monotonic()
+
+    pipe = subprocess.PIPE
+    with subprocess.Popen(words, stdin=pipe, stdout=pipe, stderr=pipe) as process, DefaultSelector() as selector:
+        assert process.stdin is not None
+        output = bytearray()
+        errors = bytearray()
+        unsent = memoryview(stdin)
+        os.set_blocking(process.stdin.fileno(), False)
+        selector.register(process.stdin, EVENT_WRITE)
+        for file, received in ((process.stdout, output), (process.stderr, errors)):
+            assert file is not None
+            selector.register(file, EVENT_READ, received)
+        try:
+            while selector.get_map():
+                for key, _ in selector.select(left_s()):
+                    if key.fileobj is process.stdin:
+                        unsent = _write_some(key.fd, unsent)
+                        if not unsent:
+                            selector.unregister(process.stdin)
+                            process.stdin.close()
+                    elif part := os.read(key.fd, PART_BYTES):
+                        key.data.extend(part)
+                    else:
+                        selector.unregister(key.fileobj)
+                if bytes_max is not None and len(output) + len(errors) > bytes_max:
+                    raise MachineFailed(f"it has answered with more than {format_size(bytes_max)}: check that machine")
+            return subprocess.CompletedProcess(words, process.wait(left_s()), bytes(output), bytes(errors))
+        except BaseException:
+            process.kill()
+            raise
+
+
+def _write_some(pipe: int, data: memoryview) -> memoryview:
+    """Returns the rest, which is empty if the other process reads no more."""
+    try:
+        return data[os.write(pipe, data[:PART_BYTES]) :]
+    except BrokenPipeError:
+        return data[:0]
 
 
 def _unreachable(destination: str, errors: str) -> Unreachable:

@@ -11,6 +11,7 @@ import pytest
 
 from taskd.deploy.fleet import opened_fleet
 from taskd.deploy.inventory import inventory_path
+from taskd.deploy.shell import MachineFailed, MachineShell
 from taskd.private_files import save_private
 
 Answer = Callable[[str], None]
@@ -71,3 +72,24 @@ def test_only_a_machine_that_was_added_with_sudo_gets_the_password(
     with opened_fleet(administrator) as fleet:
         fleet.connect(["ws9"])
     assert ("Password for sudo on ws9" in administrator.questions, "ws9" in fleet.failures) == (is_asked, is_refused)
+
+
+@pytest.mark.parametrize("redirection", ["", ">&2"])
+def test_a_machine_cannot_answer_without_end(answer: Answer, redirection: str) -> None:
+    answer(f"exec head -c 30000000 /dev/zero {redirection}")
+    with pytest.raises(MachineFailed, match="more than 1MiB"):
+        MachineShell("ws9").run("true")
+
+
+def test_a_large_input_arrives_while_the_machine_answers(answer: Answer) -> None:
+    answer("head -c 500000 /dev/zero >&2; wc -c")
+    assert MachineShell("ws9").run("true", bytes(3_000_000)).strip() == "3000000"
+    answer("echo it reads nothing")
+    assert MachineShell("ws9").run("true", bytes(3_000_000)) == "it reads nothing\n"
+
+
+@pytest.mark.parametrize("script", ["exec sleep 600", "exec sleep 600 <&- >&- 2>&-"])
+def test_a_silent_machine_is_given_up(answer: Answer, script: str) -> None:
+    answer(script)
+    with pytest.raises(MachineFailed, match="has not ended"):
+        MachineShell("ws9").run("true", timeout_s=0.1)
