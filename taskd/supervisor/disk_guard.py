@@ -1,4 +1,8 @@
-"""Finds the task that fills the disk, so that it can be ended before it harms other tasks or a local scheduler."""
+"""Finds the task that fills the disk, so that it can be ended before it harms other tasks or a local scheduler.
+
+Only private directories are measured. Homes, the cache and other programs use the same disk, so the largest directory
+is not always the cause. A task is ended only if its own directory has taken most of the space that was recently free.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +11,7 @@ import os
 import time
 from collections.abc import Iterator, Mapping
 from itertools import islice
-from operator import itemgetter
+from typing import NamedTuple
 
 from taskd.core.tasks.spec import ErrorInfo, error_info
 from taskd.values import format_size
@@ -20,12 +24,22 @@ ENTRIES_MAX = 10_000  # How many entries are examined in all directories togethe
 DEPTH_MAX = 50
 
 
+class _Baseline(NamedTuple):
+    """The disk at an earlier time, with the size of each private directory by the name of its attempt."""
+
+    free_bytes: int
+    sizes: dict[str, int]
+    entries_max: int  # how many entries of each directory were examined
+
+
 class DiskGuard:
     """Watches the disk of the directory that contains the private directories of attempts."""
 
     def __init__(self, directory: str) -> None:
         self._directory = directory
         self._check_at = 0.0
+        self._baseline = _Baseline(0, {}, ENTRIES_MAX)
+        self.find({})  # The first task may fill the disk before the next call.
 
     def find(self, directories: Mapping[str, str]) -> list[tuple[str, ErrorInfo]]:
         """The name of the attempt that has to end, with its error. The list is usually empty.
@@ -33,24 +47,37 @@ class DiskGuard:
         Call this often. `directories` has the private directory of each running attempt, by name.
         """
         now = time.monotonic()
-        if not directories or now < self._check_at:
+        if now < self._check_at:
             return []
         try:
             disk = os.statvfs(self._directory)
         except OSError:
             return []
+        free_bytes = disk.f_bavail * disk.f_frsize
         nearly_full_bytes = min(NEARLY_FULL_BYTES, disk.f_blocks * disk.f_frsize // PART_OF_DISK)
-        if disk.f_bavail * disk.f_frsize >= nearly_full_bytes:
+        entries_max = ENTRIES_MAX // max(len(directories), 1) + 1
+        baseline = self._baseline
+        if free_bytes >= nearly_full_bytes:
+            # Measuring is slow, so it is repeated only when the free space has halved or doubled.
+            if not baseline.free_bytes / 2 < free_bytes < baseline.free_bytes * 2:
+                self._baseline = _Baseline(free_bytes, _measure(directories, entries_max), entries_max)
+            return []
+        if not directories:
             return []
         self._check_at = now + PAUSE_S
-        entries_max = ENTRIES_MAX // len(directories) + 1
-        sizes = ((sum(islice(_sizes(path), entries_max)), name) for name, path in directories.items())
-        size_bytes, name = max(sizes, key=itemgetter(0))
-        if size_bytes < nearly_full_bytes:
+        # Entries that the baseline has left out would look like growth.
+        sizes = _measure(directories, min(entries_max, baseline.entries_max))
+        grown_bytes, name = max((size - baseline.sizes.get(name, 0), name) for name, size in sizes.items())
+        if sizes[name] < nearly_full_bytes or grown_bytes <= baseline.free_bytes / 2:
             return []
-        size = format_size(size_bytes)
-        why = f"the worker's disk is nearly full, and this task had written more than any other: {size}"
+        size = format_size(sizes[name])
+        why = f"the worker's disk is nearly full, and this task has taken most of the free space: it has written {size}"
         return [(name, error_info("DiskFull", why))]
+
+
+def _measure(directories: Mapping[str, str], entries_max: int) -> dict[str, int]:
+    """The bytes in the first `entries_max` entries of each directory."""
+    return {name: sum(islice(_sizes(path), entries_max)) for name, path in directories.items()}
 
 
 def _sizes(name: str, parent: int | None = None, depth: int = 0) -> Iterator[int]:

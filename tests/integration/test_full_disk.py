@@ -115,7 +115,7 @@ def test_the_task_that_fills_the_disk_is_ended_and_others_go_on(disk: Path, daem
     modest_id, greedy_id = daemon.submit(modest, greedy)
     error = daemon.wait([greedy_id])[greedy_id]["error"]
     assert error["type"] == "DiskFull"
-    assert "more than any other" in error["message"]
+    assert "has taken most of the free space" in error["message"]
     (disk / "may_end").touch()
     assert daemon.wait([modest_id])[modest_id]["state"] == "succeeded"
     eventually(lambda: daemon.ask("POST", "/v1/tasks", TRUE)[0] == 200, 10)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -14,42 +13,60 @@ from taskd.supervisor.disk_guard import DiskGuard
 MIB = 1 << 20
 
 
-@pytest.fixture
-def directories(tmp_path: Path) -> dict[str, str]:
-    """Private directories: one with little, one with 20 MiB below it, and one with a link to that."""
-    found = {name: f"{tmp_path}/{name}" for name in ("little", "much", "link")}
-    for path in found.values():
-        os.mkdir(path)
-    Path(found["little"], "file").write_bytes(bytes(MIB))
-    Path(found["much"], "a/b").mkdir(parents=True)
-    Path(found["much"], "a/b/file").write_bytes(bytes(20 * MIB))
-    for name in "abc":
-        Path(found["link"], name).symlink_to(found["much"])
-    return found
+class SmallDisk:
+    """A disk of 1 GiB with private directories, and its guard. Each look of the guard is some seconds later."""
+
+    def __init__(self, path: Path, monkeypatch: pytest.MonkeyPatch, free_mib: int) -> None:
+        self.free_mib = free_mib
+        self.directories: dict[str, str] = {}
+        self._path = path
+        monkeypatch.setattr(disk_guard.os, "statvfs", self._status)
+        monkeypatch.setattr(disk_guard, "PAUSE_S", 0.0)
+        self._guard = DiskGuard(str(path))
+
+    def _status(self, _path: str) -> SimpleNamespace:
+        return SimpleNamespace(f_blocks=1024, f_frsize=MIB, f_bavail=self.free_mib)
+
+    def write(self, task: str, size_mib: int) -> None:
+        self.directories[task] = str(self._path / task)
+        path = self._path / task / "a/b/file"
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with path.open("ab") as file:
+            file.write(bytes(size_mib * MIB))
+        self.free_mib -= size_mib
+
+    def ended(self) -> list[str]:
+        return [name for name, _ in self._guard.find(self.directories)]
 
 
-def disk_with(monkeypatch: pytest.MonkeyPatch, free_bytes: int) -> None:
-    disk = SimpleNamespace(f_blocks=1 << 30, f_frsize=1, f_bavail=free_bytes)
-    monkeypatch.setattr(disk_guard.os, "statvfs", lambda _path: disk)
+def test_a_task_that_fills_the_disk_at_once_is_ended(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    disk = SmallDisk(tmp_path, monkeypatch, free_mib=30)
+    disk.write("little", 1)
+    disk.write("much", 20)
+    for name in "xyz":
+        (tmp_path / "little" / name).symlink_to(tmp_path / "much")
+    assert disk.ended() == ["much"]
 
 
-def test_the_largest_directory_is_found_once_the_disk_is_nearly_full(
-    directories: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_a_task_that_fills_the_disk_slowly_is_ended_and_not_a_larger_task(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    watch = DiskGuard(str(tmp_path))
-    disk_with(monkeypatch, 16 * MIB)
-    assert watch.find(directories) == []
-    disk_with(monkeypatch, 15 * MIB)
-    assert watch.find({}) == []
-    ((name, error),) = watch.find(directories)
-    assert (name, error.type, error.message.endswith(": 20MiB")) == ("much", "DiskFull", True)
-    assert watch.find(directories) == [], "its directory has to be removed first"
+    disk = SmallDisk(tmp_path, monkeypatch, free_mib=80)
+    disk.write("large", 45)
+    while not (ended := disk.ended()) and disk.free_mib:
+        disk.write("growing", 1)
+    assert ended == ["growing"]
+    assert 0 < disk.free_mib < 16
 
 
+@pytest.mark.parametrize("free_mib", [64, 100, 1000])
 def test_no_task_is_ended_for_files_that_others_wrote(
-    directories: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, free_mib: int
 ) -> None:
-    disk_with(monkeypatch, 0)
-    monkeypatch.setattr(disk_guard, "ENTRIES_MAX", 2)  # One of each, of three in the directory with links.
-    del directories["much"]
-    assert DiskGuard(str(tmp_path)).find(directories) == []
+    disk = SmallDisk(tmp_path, monkeypatch, free_mib)
+    disk.write("innocent", 40)
+    assert disk.ended() == []
+    disk.write("innocent", 1)
+    disk.free_mib = 0  # Another task has filled its HOME.
+    assert disk.ended() == []
+    assert disk.ended() == []
