@@ -56,7 +56,8 @@ IDLE_S = 75.0  # Time for the headers of a request to arrive.
 # How long to keep reading a refused body. Simple clients read the answer only after they have sent everything.
 LINGER_S = 600.0
 CONNECTIONS_MAX = 250  # Connections from one machine or one local user. Another file process opens at most CALLS_MAX.
-MACHINE_STREAMS_MAX = 2000  # Streams from one other machine, for all its users and tasks.
+WORKER_CONNECTIONS_MAX = 4096  # Connections with a worker key together, because one key works from many addresses.
+STREAMS_MAX = 1024  # Ends of streams together. Each can hold about 1 MiB that its reader has not taken.
 UPLOADS_MAX = 8  # Concurrent uploads of one user to the leader. Slow uploads must not use up all connections.
 FROM_WORKERS = "tasks that were submitted on workers"  # All such tasks together count as one machine with a worker key.
 COUNT_COPIES_S = 5.0  # A submission waits this long for copies of its files.
@@ -91,7 +92,7 @@ class FilesConnection(HttpConnection):
         self.has_worker_key = False  # the peer has only the worker key
         self.caller: Caller | None = None  # a user of this machine who may use the API
         self._file_process = process
-        self._counted_as: str | None = None
+        self._counted_in: Counter[str] | None = None
         self._tls: ssl.SSLObject | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -104,9 +105,13 @@ class FilesConnection(HttpConnection):
             pass  # The peer may not use the API, but may still show the key of a task.
         except (Refused, OSError):
             transport.abort()
-        self.count_as(self.source)
-        if self._file_process.connections[self.source] > CONNECTIONS_MAX:
+        self.count_in(self._file_process.connections)
+        of_workers = self._file_process.of_workers
+        is_beyond_total = self.has_worker_key and len(of_workers) >= WORKER_CONNECTIONS_MAX
+        if is_beyond_total or self._file_process.connections[self.source] > CONNECTIONS_MAX:
             transport.abort()
+        elif self.has_worker_key:
+            of_workers.add(self)
 
     def _identify(self, peer: socket.socket, tls: ssl.SSLObject | None) -> None:
         if tls is None:
@@ -133,15 +138,16 @@ class FilesConnection(HttpConnection):
     def connection_lost(self, exc: BaseException | None) -> None:
         """Stop counting this connection."""
         super().connection_lost(exc)
-        self.count_as(None)
+        self.count_in(None)
+        self._file_process.of_workers.discard(self)
 
-    def count_as(self, source: str | None) -> None:
-        """Count this connection for this source only, or for none."""
-        if self._counted_as is not None:
-            self._file_process.connections -= Counter((self._counted_as,))
-        if source is not None:
-            self._file_process.connections[source] += 1
-        self._counted_as = source
+    def count_in(self, counter: Counter[str] | None) -> None:
+        """Count this connection for its source in this counter only, or in none."""
+        if self._counted_in is not None:
+            self._counted_in -= Counter((self.source,))
+        if counter is not None:
+            counter[self.source] += 1
+        self._counted_in = counter
 
 
 class FileProcess:
@@ -151,6 +157,8 @@ class FileProcess:
         self.ring = KeyRing(parse_keys(setup.keys), setup.node)
         self.authenticator = unix_auth.UnixAuthenticator(setup.config.api.socket_group, setup.config.api.socket_mode)
         self.connections: Counter[str] = Counter()  # by source
+        self.of_workers: set[FilesConnection] = set()  # the connections with a worker key
+        self._stream_ends: Counter[str] = Counter()  # by source. These are not in `connections`.
         self._secret = setup.secret
         self._uploads: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()  # by user
         self._is_cache = "scheduler" not in setup.node.roles
@@ -232,11 +240,13 @@ class FileProcess:
     async def _serve_stream(self, request: web.BaseRequest, client: FilesConnection) -> web.Response:
         """Streams last for hours, so they are counted apart from the connections that files need."""
         is_local = not client.node_id
-        source = f"streams of {client.source}"
-        if self.connections[source] >= (CONNECTIONS_MAX if is_local else MACHINE_STREAMS_MAX):
+        own_count = self._stream_ends[client.source]
+        free_count = STREAMS_MAX - self._stream_ends.total()
+        # A source gets half of what the others leave, so that one machine cannot take all.
+        if own_count >= free_count or (is_local and own_count >= CONNECTIONS_MAX):
             raise Unavailable("too many terminals and forwarded connections are open")
         if request.transport is not None:
-            client.count_as(source)
+            client.count_in(self._stream_ends)
             path = request.path.removeprefix(STREAMS_PATH)
             await self._streams.serve(path, request.transport, is_local=is_local, is_allowed=client.has_valid_key)
         return web.Response()  # The connection is closed, so this is not sent.

@@ -108,9 +108,9 @@ class Node:
         finally:
             connection.close()
 
-    def connect(self, other: Node) -> ssl.SSLSocket:
-        """A TLS connection to the port of another node."""
-        end = socket.create_connection(("127.0.0.1", other.port))
+    def connect(self, other: Node, source: str = "127.0.0.1") -> ssl.SSLSocket:
+        """A TLS connection to the port of another node, from the address `source`."""
+        end = socket.create_connection(("127.0.0.1", other.port), source_address=(source, 0))
         return self._ring.current.client.wrap_socket(end, server_hostname=server_name(self._ring.current))
 
     def has(self, content: bytes) -> bool:

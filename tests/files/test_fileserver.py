@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import secrets
 import socket
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -23,6 +24,7 @@ from taskd.fileserver import main, replication, schedulers
 from taskd.fileserver.blob_store import Sender
 from taskd.net.keyring import Keys
 from taskd.protocol.messages import Role
+from taskd.stream_frames import request_head
 from tests.files.nodes import KEY, SECRET, TASK, Node, named
 from tests.integration.cluster import eventually
 
@@ -308,6 +310,45 @@ def test_one_machine_has_a_limited_number_of_connections(make: Make, monkeypatch
             hand.ask("HEAD", NAME, at=head)
         silent.close()
         eventually(lambda: is_served(hand, head))
+
+
+def from_address(node: Node, head: Node, number: int) -> socket.socket:
+    """A connection with the key of this node, as if it were on another machine."""
+    return node.connect(head, source=f"127.0.0.{number}")
+
+
+def test_streams_are_limited_in_all_and_no_machine_gets_the_last(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(main, "STREAMS_MAX", 16, raising=False)
+    head, hand = cluster(make, 1, 1)
+    eventually(lambda: hand.ask("PUT", named(b"a"), b"a")[0] == 200)  # The leader knows that it leads.
+    with ExitStack() as stack:
+
+        def is_joined(machine: int) -> bool:
+            name = secrets.token_hex(16)
+            ends = [stack.enter_context(from_address(hand, head, machine)) for _ in range(2)]
+            for end, side in zip(ends, ("client", "task"), strict=True):
+                end.sendall(request_head(name, side))
+            return all(b" 101 " in end.recv(1000) for end in ends)
+
+        assert [is_joined(1) for _ in range(5)] == [True, True, True, True, False]
+        assert [is_joined(2) for _ in range(3)] == [True, True, False]
+        assert [is_joined(3) for _ in range(2)] == [True, False]
+
+
+def test_connections_with_a_worker_key_are_limited_in_all(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(main, "WORKER_CONNECTIONS_MAX", 3, raising=False)
+    head, standby, hand = cluster(make, 2, 1)
+    with ExitStack() as stack:
+
+        def is_answered(machine: int) -> bool:
+            with suppress(ConnectionError):
+                connection = stack.enter_context(from_address(hand, head, machine))
+                connection.sendall(f"HEAD /v1/files/{NAME} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
+                return b" 404 " in connection.recv(1000)
+            return False
+
+        assert [is_answered(machine) for machine in range(2, 7)] == [True, True, True, False, False]
+        assert is_served(standby, head)
 
 
 def is_served(node: Node, head: Node) -> bool:
