@@ -151,13 +151,13 @@ class Sessions:
         """A stream that gets no session stays in `_opening`, until the client has read the answer and closed it."""
         try:
             session = self._open(_decode_request(content))
+            is_described = session is None and self.port and _is_listening(self.port)
         except NotStarted as problem:
             stream.send_json(FrameKind.REFUSED, message=problem.error.message, exit_code=problem.status)
         except (OSError, ValueError, RecursionError) as error:
             message = error.strerror if isinstance(error, OSError) and error.strerror else str(error)
             stream.send_json(FrameKind.REFUSED, message=message, exit_code=SETUP_FAILED_STATUS)
         else:
-            is_described = session is None and self.port and _is_listening(self.port)
             stream.send_json(FrameKind.OPENED, port=self.port if is_described else 0)
             if session is not None:
                 del self._opening[stream]
@@ -206,14 +206,17 @@ class Sessions:
 
     def _open_port(self, request: OpenRequest) -> AttemptSession:
         if not (self.port and _is_listening(self.port)):
-            raise ValueError("no program of the task's user listens")
+            raise ValueError("no program of the task's user listens, or another user has the same port")
         connection = socket.socket()
         try:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             reset_at_close(connection, is_wanted=True)
             connection.settimeout(PORT_TIMEOUT_S)
             connection.connect((LOOPBACK, self.port))
-        except OSError:
+            # Another user may have listened for only a moment since the check above.
+            if not _users_at(self.port, connection.getsockname()[1]) <= {0, os.geteuid()}:
+                raise ValueError("another user has taken the port of the task")
+        except (OSError, ValueError):
             connection.close()
             raise
         return AttemptSession(connection.fileno(), {connection.fileno(): FrameKind.DATA}, connection)
@@ -235,11 +238,20 @@ class Sessions:
 
 
 def _is_listening(port: int) -> bool:
-    """Whether this user or root listens. Another user may have taken the port, and must not get the client's data."""
-    users = (b"0", b"%d" % os.geteuid())
+    """Whether only this user or root listens. Another user may have taken the port on another address, and must not get
+    the client's data."""
+    users = _users_at(port)
+    return bool(users) and users <= {0, os.geteuid()}
+
+
+def _users_at(port: int, from_port: int | None = None) -> set[int]:
+    """The users who listen on this port, on any address, or who have a connection to it from `from_port`."""
+    local_end = b":%04X" % port
+    remote_end = None if from_port is None else b":%04X" % from_port
+    users = set()
     for table in ("/proc/net/tcp", "/proc/net/tcp6"):
-        with contextlib.suppress(OSError), open(table, "rb") as lines:
-            for _, address, _, state, _, _, _, user, *_ in map(bytes.split, lines):
-                if state == _LISTEN and address.endswith(b":%04X" % port):
-                    return user in users
-    return False
+        with contextlib.suppress(FileNotFoundError), open(table, "rb") as lines:  # A machine may have no IPv6.
+            for _, local, remote, state, _, _, _, user, *_ in map(bytes.split, lines):
+                if local.endswith(local_end) and (state == _LISTEN or remote[-5:] == remote_end):
+                    users.add(int(user))
+    return users
