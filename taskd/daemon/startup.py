@@ -38,6 +38,7 @@ from taskd.daemon.files import Files
 from taskd.daemon.https import Https
 from taskd.daemon.join_log import report_search
 from taskd.daemon.logs import log
+from taskd.daemon.lost_state import StateLossCheck
 from taskd.daemon.relay import executors
 from taskd.daemon.relay.calls import CallMessage, Calls
 from taskd.daemon.relay.outputs import PREFIX, answer_output
@@ -56,6 +57,7 @@ from taskd.net.mesh import Mesh, MeshEvent
 from taskd.net.tls import SchedulerKey
 from taskd.protocol.messages import NodeInfo, Role
 from taskd.protocol.session import Standing
+from taskd.runner.output.output import RUNNING_NAME
 from taskd.store.base import Store, StoreUnavailable
 from taskd.store.journal.journal import Journal
 from taskd.store.sqlite.store import SQLiteStore
@@ -184,6 +186,8 @@ async def start_worker(
     stack.callback(journal.close)
     if (damage := journal.damage) is not None:
         log("error", "the journal is damaged", moved_to=damage.moved_to, size_bytes=damage.size_bytes)
+    elif journal.is_new and (directory / RUNNING_NAME).exists():  # Each start makes that directory, after the journal.
+        log("error", "the journal is missing or empty: results that no leader had are lost", state_dir=str(directory))
     work = WorkerRunners(
         directory,
         store_id,
@@ -255,6 +259,11 @@ async def assemble(resources: Resources, keys: Keys, *, is_founder: bool) -> Par
             shell.post_event(left_out)
 
     _connect_scheduler(resources, shell, is_founder=is_founder)
+    if shell.node.scheduler is not None:
+        state_loss = StateLossCheck(resources.state.of("scheduler"), shell.node.scheduler.outbox)
+        service.problems.watch(state_loss.problems)
+        background.start(state_loss.run())
+        stack.callback(state_loss.write_marker)  # The daemon may stop directly after its first commit.
     if resources.work is not None:
         resources.work.connect(shell.post_event)
         resources.work.inputs.connect(lambda request: dispatch(request, service))

@@ -13,8 +13,10 @@ import apsw
 import pytest
 
 from taskd.daemon.admin.migrate import move_back
+from taskd.daemon.lost_state import LOST
 from taskd.errors import StoreError
 from tests.integration.cluster import Cluster, cluster
+from tests.integration.problems import problems_of
 from tests.integration.replicas import replicas, store_of
 from tests.postgres.server import ADMIN, Server
 from tests.postgres.test_shared import durable  # noqa: F401  # a fixture
@@ -66,6 +68,25 @@ def test_tasks_move_into_a_database_and_back_while_a_command_runs(durable: Serve
         assert "another scheduler has the tasks" in taskd("store", "move", url, "--back", *joined_later)
         made.head.start()
         assert tasks_of(made) == shared
+        assert LOST not in made.head.log.read_text()
+
+
+def test_a_database_without_the_tasks_of_a_scheduler_is_a_problem(durable: Server, tmp_path: Path) -> None:  # noqa: F811
+    shared = {"TASKD_STORE_URL": durable.url(ADMIN)}
+    with cluster(tmp_path, 0) as made:
+        head = made.head
+        head.stop()
+        assert problems_of(head.start(env=shared), "lost_state"), "its tasks were not moved"
+        head.stop()
+        durable.psql("DROP SCHEMA taskd CASCADE")
+        taskd("store", "move", durable.url(ADMIN), "--state-dir", str(head.home))
+        for _ in range(2):
+            assert not problems_of(head.start(env=shared), "lost_state")
+            head.stop()
+        durable.psql("DROP SCHEMA taskd CASCADE")
+        for _ in range(2):
+            assert problems_of(head.start(env=shared), "lost_state")
+            head.stop()
 
 
 def test_tasks_are_copied_while_the_scheduler_runs(durable: Server, tmp_path: Path) -> None:  # noqa: F811
@@ -112,3 +133,4 @@ def test_schedulers_move_in_any_order(durable: Server, tmp_path: Path) -> None: 
         first.start()
         second.start()
         made.wait_in_sync(2)
+        assert LOST not in first.log.read_text() + second.log.read_text()

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from taskd.daemon.admin.restore import DATABASE, make_durable, move_aside
+from taskd.daemon.lost_state import expect_other_database
 from taskd.daemon.state_dir import StateDirectory
 from taskd.errors import AlreadyRunning, ConfigError
 from taskd.store.postgres import move as copies
@@ -87,4 +88,5 @@ def move_back(state_dir: Path, url: str) -> int | None:
                     if queries.moved_to(old) is None:
                         raise
                 move_aside(database)
+            expect_other_database(state.main)
             return None

@@ -13,6 +13,7 @@ from msgspec import Struct
 from taskd.api.server.https import CERTIFICATE_NAME
 from taskd.backup_file import BackupFile, Manifest
 from taskd.config.settings import Config, key_path, tokens_path
+from taskd.daemon.lost_state import expect_other_database
 from taskd.daemon.state_dir import Identity, StateDirectory, known_identity, write_identity
 from taskd.errors import Conflict, StoreError
 from taskd.net.keyring import load_keys
@@ -58,6 +59,7 @@ def restore(backup: Path, state_dir: Path, *, is_forced: bool, is_new_node: bool
         try:
             moved_to = move_aside(database) if is_there else None
             copy.replace(database)
+            expect_other_database(directory)
         except OSError as error:
             copy.unlink(missing_ok=True)
             raise StoreError(f"{error.filename or copy} cannot be put in place: {error.strerror}") from None

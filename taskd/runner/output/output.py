@@ -18,6 +18,7 @@ CHUNK_BYTES = 64 << 10
 # The polling interval while a reader follows the output. It grows while no output arrives.
 POLL_S_MIN = 0.01
 POLL_S_MAX = 0.1
+RUNNING_NAME = "running"  # The directory for the output of running commands.
 
 
 class Output:
@@ -25,7 +26,7 @@ class Output:
 
     def __init__(self, directory: Path) -> None:
         self.archive = OutputRetention(directory / "output")
-        self._directory = str(directory / "running")
+        self._directory = str(directory / RUNNING_NAME)
         self._captures: dict[tuple[bytes, int], Capture] = {}  # by task id and number of the attempt
 
     async def open(self, held: Collection[AttemptKey]) -> None:

@@ -107,6 +107,8 @@ class Journal:
 
     damage: Damage | None
     """The damage found when the journal was opened."""
+    is_new = False
+    """Whether the file was missing or had no valid byte when it was opened."""
 
     def __init__(self, path: Path, fd: int, size_bytes: int, live: _Content, damage: Damage | None) -> None:
         self.damage = damage
@@ -136,9 +138,9 @@ class Journal:
             live, good_bytes, ending = _read(path)
             damage = _set_aside(path, good_bytes) if ending is Ending.DAMAGED else None
             os.ftruncate(fd, good_bytes)
-            if not good_bytes:
-                good_bytes = os.write(fd, MAGIC)
-            return cls(path, fd, good_bytes, live, damage)
+            journal = cls(path, fd, good_bytes or os.write(fd, MAGIC), live, damage)
+            journal.is_new = not good_bytes
+            return journal
         except OSError as error:
             os.close(fd)
             raise StoreError(f"{path} cannot be read or mended: {error.strerror}") from error

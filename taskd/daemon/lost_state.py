@@ -1,0 +1,95 @@
+"""Notices that a scheduler's database has lost its content, so that this does not look like a first start.
+
+A file in the scheduler's directory names one commit that the database has had. A database never forgets which commits
+it has, and passes them on to standbys, backups and a shared database. So the content is lost for as long as that commit
+is missing. See docs/decisions/0086-lost-state-is-a-problem.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shlex
+from pathlib import Path
+
+import msgspec
+
+from taskd.core.disk.outbox import Outbox
+from taskd.daemon.logs import log
+from taskd.errors import ConfigError
+from taskd.private_files import save_private
+from taskd.protocol.messages import CommitId, Problem
+
+MARKER_NAME = "first-commit.json"
+FIRST_COMMIT_POLL_S = 0.1  # A loss is noticed only once the file is written.
+POLL_S = 1.0
+LOST = "the database was found empty or was replaced, so this scheduler has lost its tasks and schedules"
+
+
+class StateLossCheck:
+    """Compares the file in `directory` with the durable commits of `outbox`, which has loaded the database.
+
+    Raises ConfigError if the file cannot be read.
+    """
+
+    def __init__(self, directory: Path, outbox: Outbox) -> None:
+        self._path = (directory / MARKER_NAME).absolute()
+        self._outbox = outbox
+        self._expected = _read_marker(self._path)
+        self._advice = (
+            "start a scheduler that has them, or restore a backup. "
+            f"To go on without them, type on that machine: rm {shlex.quote(str(self._path))}"
+        )
+        self._was_lost = False
+        self._log_change()
+
+    def problems(self) -> list[Problem]:
+        return [Problem("lost_state", LOST, self._advice)] if self._is_lost() else []
+
+    async def run(self) -> None:
+        """Write the file when there is a commit, and notice when it is removed. Runs until cancelled."""
+        while True:
+            await asyncio.sleep(FIRST_COMMIT_POLL_S if self._expected is None else POLL_S)
+            self._log_change()
+            if self._is_lost() and not await asyncio.to_thread(os.path.exists, self._path):
+                log("warning", "this scheduler goes on without the tasks that it has lost")
+                self._expected = None
+                self._was_lost = False
+            if self._expected is None:
+                self.write_marker()
+
+    def write_marker(self) -> None:
+        """Write the file, unless it exists or there is no commit yet. This blocks, once in the life of a directory."""
+        if self._expected is None and (commit_ids := self._outbox.version_vector.commit_ids()):
+            self._expected = CommitId(commit_ids[0].term, 1)
+            try:
+                save_private(self._path, msgspec.json.encode(self._expected).decode(), force=True)
+            except ConfigError as error:
+                log("warning", "the next start would not notice a loss of the database", reason=error.message)
+
+    def _log_change(self) -> None:
+        is_lost = self._is_lost()
+        if is_lost and not self._was_lost:
+            log("error", LOST, advice=self._advice)
+        elif self._was_lost and not is_lost:
+            log("info", "the database has its tasks again")
+        self._was_lost = is_lost
+
+    def _is_lost(self) -> bool:
+        return self._expected is not None and not self._outbox.version_vector.covers(self._expected)
+
+
+def expect_other_database(directory: Path) -> None:
+    """Call this when an administrator has replaced the database in this directory on purpose. Raises OSError."""
+    (directory / MARKER_NAME).unlink(missing_ok=True)
+
+
+def _read_marker(path: Path) -> CommitId | None:
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=CommitId)
+    except FileNotFoundError:
+        return None
+    except (OSError, msgspec.DecodeError) as error:
+        raise ConfigError(
+            f"{path} cannot be read ({error}): check that the database is intact, then remove this file"
+        ) from None

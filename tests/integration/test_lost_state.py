@@ -1,0 +1,98 @@
+"""A node whose state has vanished does not look like a new node."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.integration.cluster import Cluster, Daemon, eventually, free_port
+from tests.integration.problems import assert_leaves, assert_shown, problems_of
+from tests.integration.replicas import store_of, wipe
+from tests.integration.test_backup import restore, taskd
+
+QUICK = {"TASKD_NETWORK_MDNS": "false", "TASKD_SCHEDULER_EMPTY_WAIT_S": "0"}
+LATER = {"type": "noop", "delay": 3600}
+LOST = "has lost its tasks and schedules"
+
+
+def lose_database(daemon: Daemon) -> None:
+    assert daemon.stop() == 0
+    for path in store_of(daemon).parent.glob("taskd.db*"):
+        path.unlink()
+
+
+def test_an_empty_database_is_a_problem_also_after_a_restart_until_the_loss_is_accepted(fresh: Cluster) -> None:
+    head = fresh.add("head", "scheduler", env=QUICK).start()
+    head.submit(LATER)
+    head.stop()
+    assert LOST not in head.log.read_text()
+    store_of(head).write_bytes(b"")
+    head.start()
+    assert LOST in head.log.read_text()
+    head.submit(LATER)
+    head.stop()
+    head.start()
+    (problem,) = problems_of(head, "lost_state")
+    Path(problem["advice"].rpartition(" rm ")[2]).unlink()
+    assert_leaves(head, "lost_state")
+
+
+def test_a_worker_logs_that_its_journal_is_gone(fresh: Cluster) -> None:
+    node = fresh.add("node", "scheduler,worker", env=QUICK).start()
+    node.stop()
+    assert "journal" not in node.log.read_text()
+    (node.home / "worker/journal").unlink()
+    node.start()
+    assert "the journal is missing or empty" in node.log.read_text()
+    assert problems_of(node, "lost_state") == []
+
+
+@pytest.mark.slow
+def test_a_backup_ends_the_problem_and_an_empty_directory_is_no_problem(fresh: Cluster, tmp_path: Path) -> None:
+    head = fresh.add("head", "scheduler", env=QUICK).start()
+    assert taskd("backup", str(tmp_path / "backup.tar"), socket=head.socket).returncode == 0
+    lose_database(head)
+    head.start()
+    assert_shown(head, "lost_state", LOST)
+    head.stop()
+    wipe(head)
+    assert problems_of(head.start(), "lost_state") == []
+    lose_database(head)
+    assert problems_of(head.start(), "lost_state")
+    head.stop()
+    restore(head, tmp_path / "backup.tar", "--force")  # The backup is older than the history of this directory.
+    assert problems_of(head.start(), "lost_state") == []
+
+
+@pytest.mark.slow
+def test_only_a_scheduler_that_has_the_tasks_ends_the_problem(fresh: Cluster) -> None:
+    addresses = [f"127.0.0.1:{free_port()}" for _ in range(2)]
+    first, second = (
+        fresh.add(name, "scheduler", "--listen", own, "--join", other, env=QUICK).start()
+        for name, own, other in (("first", *addresses), ("second", *reversed(addresses)))
+    )
+
+    def wait_until_in_sync() -> None:
+        eventually(lambda: first.ok("POST", "/v1/tasks", [LATER])["durability"] != "local")
+
+    wait_until_in_sync()
+    (task,) = first.submit(LATER)
+    lose_database(second)
+    second.start()
+    eventually(lambda: "the database has its tasks again" in second.log.read_text())
+    assert_leaves(first, "lost_state")
+
+    second.stop()
+    lose_database(first)
+    assert problems_of(first.start(), "lost_state")
+    second.start()
+    assert_leaves(first, "lost_state")
+    first.ok("GET", f"/v1/tasks/{task}")
+
+    for daemon in (second, first):
+        lose_database(daemon)
+    first.start()
+    second.start()
+    wait_until_in_sync()
+    eventually(lambda: {problem["node"] for problem in problems_of(first, "lost_state")} == {"first", "second"})
