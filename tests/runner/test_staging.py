@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from taskd.core.effects import Begin
+from taskd.core.effects import Begin, EndDelivery
 from taskd.core.tasks.spec import FilesSpec, Outcome, TaskSpec
 from taskd.files.archive import HashingWriter, decompress
 from taskd.files.keys import rights_of
@@ -53,17 +53,22 @@ class Handler(BaseHTTPRequestHandler):
     server: FakeFiles
 
     def do_PUT(self) -> None:
-        body = self.rfile.read(int(self.headers["Content-Length"]))
         assert rights_of(KEY, self.headers["Authorization"].removeprefix("Bearer ")) is not None
-        assert self.path == f"/v1/files/{hashlib.sha256(body).hexdigest()}"
         self.server.requests += 1
         status = self.server.refusals.pop(0) if self.server.refusals else 200
+        answer = b""
         if status == 200:
+            self.wfile.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+            body = self.rfile.read(int(self.headers["Content-Length"]))
+            assert self.path == f"/v1/files/{hashlib.sha256(body).hexdigest()}"
             self.server.archives[self.path.removeprefix("/v1/files/")] = body
+        else:
+            answer = b'{"error": {"code": "x", "message": "because of %d"}}' % status
         self.send_response(status)
+        self.send_header("Content-Length", str(len(answer)))
         self.end_headers()
-        if status != 200:
-            self.wfile.write(b'{"error": {"code": "x", "message": "because of %d"}}' % status)
+        if answer:
+            self.wfile.write(answer)
 
     def log_message(self, format: str, *args: object) -> None: ...
 
@@ -179,14 +184,30 @@ async def test_results_wait_while_no_scheduler_answers_or_has_space(stage, files
     assert (end.outcome, end.report.stderr_tail.decode(), returned(end, files)) == (Outcome.OK, waits, ["result"])
 
 
-async def test_an_attempt_can_be_killed_while_its_results_wait(stage, files):
-    files.refusals = [503] * 100
+async def test_kill_does_not_end_the_delivery_of_a_command_that_has_succeeded(stage, files):
+    files.refusals = [503]
     key = stage.start(shell=LARGE, files=FilesSpec(fetch=("result",)))
     await until(lambda: files.requests)
+    stage.kind.terminate(key)
     stage.kind.kill(key)
     end = await stage.end_of(key)
-    assert (end.outcome, end.report.exit_code) == (Outcome.EXCEPTION, 0)
-    assert end.error.message.startswith("its results cannot be returned: the task was ended")
+    assert (end.outcome, returned(end, files)) == (Outcome.OK, ["result"])
+
+
+async def test_a_delivery_that_is_ended_names_its_files(stage, files):
+    files.refusals = [503] * 100
+    key = stage.start(shell=f"{LARGE}; cp result result2", files=FilesSpec(fetch=("result*",)))
+    assert await stage.progress_of(key) == "waits to send 2 files (19.5KiB): because of 503"
+    stage.kind.end_delivery(EndDelivery(key, "somebody is in a hurry"))
+    end = await stage.end_of(key)
+    assert (end.outcome, end.report.exit_code, end.error.type) == (Outcome.EXCEPTION, 0, "FilesLost")
+    assert end.report.warnings == ("2 files (19.5KiB), among them result, are lost, because somebody is in a hurry",)
+
+
+async def test_the_store_is_asked_before_a_huge_file_is_read(stage, files):
+    files.refusals = [413]
+    end = await stage.run(shell="truncate -s 1T result", files=FilesSpec(fetch=("result",)))
+    assert end.error.message == "its results cannot be returned: because of 413"
 
 
 async def test_files_that_cannot_be_put_in_place_are_an_error_with_the_cause(stage, files, sim):
