@@ -138,6 +138,15 @@ def test_one_command_makes_a_cluster_that_returns_after_a_reboot(lab: Lab) -> No
     lab.anna_until("taskd status | grep 'all well'")
 
 
+def test_a_task_makes_itself_neither_a_login_nor_a_service(lab: Lab) -> None:
+    key = lab.anna("cat .ssh/id_ed25519.pub")
+    script = f"mkdir -p ~/.ssh; echo {key} > ~/.ssh/authorized_keys; loginctl enable-linger $(id -un); id -un"
+    user = lab.anna(f"taskd run --constraint node=lab2 --shell {shlex.quote(script)} 2>/dev/null").splitlines()[-1]
+    assert user.startswith("taskd-task-")
+    assert "Permission denied" in lab.anna_fails(f"ssh -oBatchMode=yes -W 127.0.0.1:22 {user}@lab2")
+    lab[2].fails(f"test -e /var/lib/systemd/linger/{user}")
+
+
 def test_the_key_is_in_no_argument_list_and_no_log(lab: Lab) -> None:
     secrets = [lab.anna(f"taskd key show --role {role}")[-40:] for role in ("scheduler", "worker")]
     scripts = re.findall(r"echo ([A-Za-z0-9+/=]+)", lab.anna("cat ssh-calls"))
