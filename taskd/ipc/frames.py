@@ -1,7 +1,7 @@
 """One end of a Unix stream socket that carries frames and open files. It never blocks, and needs no event loop.
 
 Open files arrive with the first byte of their frame, so they are here when the frame is complete. Only the size of a
-frame is limited: both ends trust each other to read.
+frame is limited: both ends trust each other. So never receive from a process that runs user code (runner/channels.py).
 """
 
 from __future__ import annotations
@@ -50,6 +50,11 @@ class FrameStream:
     def is_behind(self) -> bool:
         """Whether something waits to be sent."""
         return bool(self._unsent)
+
+    @property
+    def unsent_bytes(self) -> int:
+        """How much waits to be sent."""
+        return sum(len(data) for data, _ in self._unsent)
 
     def send(self, body: bytes, descriptors: Sequence[int] = ()) -> None:
         """Queue a frame for `flush`. The stream closes the descriptors after sending them, or when it is closed."""
@@ -136,6 +141,13 @@ class FrameStream:
 def framed(body: bytes) -> bytes:
     """A body with its length before it."""
     return len(body).to_bytes(HEAD_BYTES, "big") + body
+
+
+def write_all(descriptor: int, data: bytes | memoryview) -> None:
+    """Write all bytes to a descriptor that blocks. Raises OSError."""
+    rest = memoryview(data)
+    while rest:
+        rest = rest[os.write(descriptor, rest) :]
 
 
 def take_frames(received: bytearray) -> list[bytes]:

@@ -148,7 +148,6 @@ class FrameChannel:
         self._on_end = on_end
         self._will_flush = False
         self.is_full = False  # The socket takes no more at the moment.
-        self._is_ending = False
         loop.watch(stream.fileno(), self._on_ready)
 
     @property
@@ -159,11 +158,6 @@ class FrameChannel:
     def send(self, body: bytes, descriptors: Sequence[int] = ()) -> None:
         """Send a frame at the end of this turn. This method takes ownership of the descriptors."""
         self.stream.send(body, descriptors)
-        self._flush_soon()
-
-    def end_sending(self) -> None:
-        """Shut down the sending direction after all queued frames. The peer can still send."""
-        self._is_ending = True
         self._flush_soon()
 
     def read_rest(self) -> None:
@@ -207,5 +201,3 @@ class FrameChannel:
             self.is_full = self.stream.is_behind
             events = select.EPOLLIN | (select.EPOLLOUT if self.is_full else 0)
             self._loop.watch(self.stream.fileno(), self._on_ready, events)
-        if self._is_ending and not self.is_full:
-            self.stream.end_sending()

@@ -8,22 +8,18 @@ from __future__ import annotations
 
 import asyncio
 import os
-import socket
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 
 import msgspec
 
 from taskd import subprograms
-from taskd.core.tasks.spec import RESULT_BYTES_MAX, ErrorInfo, Outcome, TaskSpec, decode_report
-from taskd.ipc.asyncio_loop import AsyncioWatcher
-from taskd.ipc.frames import FrameStream
-from taskd.ipc.loop import FrameChannel
+from taskd.core.tasks.spec import ErrorInfo, Outcome, TaskSpec, decode_report
 from taskd.protocol.messages import AttemptKey
 from taskd.runner.base import WorkerContext
-from taskd.runner.handlers.spawn import own
+from taskd.runner.channels import AnswerPipe, RequestSocket, own
 from taskd.runner.http import CallFailed, CallNotMade
-from taskd.runner.http_program import WORKER_DESCRIPTOR, CallEnded, CancelCall, StartCall
+from taskd.runner.http_program import CallEnded, CancelCall, StartCall
 from taskd.runner.output.memory_capture import make_file
 from taskd.runner.supervisor_client import SupervisorClient
 from taskd.supervisor.machine_check import error_type
@@ -32,6 +28,7 @@ from taskd.supervisor.messages import CommandLine, ProcessBegan, ProcessEnded, S
 IDLE_S = 60.0
 IDLE_PROCESSES_MAX = 4  # Each process takes about 40 MB. The number of busy processes is limited by the worker's slots.
 CLOSE_S_MAX = 5.0
+UNSENT_BYTES_MAX = 64 << 20  # Requests that a process has not read must not pile up after their calls have ended.
 PRINTED_BYTES_MAX = 4096  # How much of the output of a dead process is shown.
 # These variables name the certificate authorities that the operator has chosen for the daemon.
 TRUST_VARIABLES = ("SSL_CERT_FILE", "SSL_CERT_DIR")
@@ -102,19 +99,20 @@ class HttpProcess:
         self._calls: dict[int, asyncio.Future[CallEnded]] = {}
         self._last_number = 0
         self._idle_timer: asyncio.TimerHandle | None = None
-        with ExitStack() as opened:  # The stack closes all files if a step fails.
-            self._printed = own(opened, make_file("taskd-http-output"))
-            stdout = own(opened, os.dup(self._printed))
-            stderr = own(opened, os.dup(self._printed))
-            ours, theirs = socket.socketpair()
-            opened.pop_all()
-        self._channel = FrameChannel(AsyncioWatcher(), FrameStream(ours), self._on_frames, self._on_closed)
+        with ExitStack() as ours, ExitStack() as theirs:  # The stacks close all files if a step fails.
+            self._printed = own(ours, make_file("taskd-http-output"))
+            files = [own(theirs, os.dup(self._printed)), own(theirs, os.dup(self._printed))]
+            self._answers = ours.enter_context(closing(AnswerPipe(self._on_answer, self.stop)))
+            files.append(own(theirs, self._answers.their_end))
+            self._requests = ours.enter_context(closing(RequestSocket()))
+            files.append(own(theirs, self._requests.their_end))
+            theirs.pop_all()  # The supervisor takes ownership of these descriptors.
+            self._files = ours.pop_all()
         variables = {variable: os.environ[variable] for variable in TRUST_VARIABLES if variable in os.environ}
         variables["PYTHONNOUSERSITE"] = "1"  # Tasks may be able to write modules into the home of this user.
         line = CommandLine(tuple(subprograms.command("http")), variables)
-        files = [stdout, stderr, theirs.detach()]
-        assert len(files) == WORKER_DESCRIPTOR
-        supervisor.start(StartProcess(name, _encode(line), len(files), owner=owner, origin=origin), self, files)
+        start = StartProcess(name, _encode(line), len(files), owner=owner, origin=origin, piped=(0, 1, 2))
+        supervisor.start(start, self, files)
 
     @property
     def is_idle(self) -> bool:
@@ -128,11 +126,13 @@ class HttpProcess:
         number = self._last_number
         self._calls[number] = self._loop.create_future()
         try:
-            self._channel.send(_encode(StartCall(number, key.without_signature, spec)))
+            self._requests.send(_encode(StartCall(number, key.without_signature, spec)))
             ended = await self._calls[number]
         except asyncio.CancelledError:
-            if self.is_usable:
-                self._channel.send(_encode(CancelCall(number)))
+            if self._requests.unsent_bytes > UNSENT_BYTES_MAX:  # Another task of its user may have stopped it.
+                self.stop()
+            elif self.is_usable:
+                self._requests.send(_encode(CancelCall(number)))
             raise
         finally:
             del self._calls[number]
@@ -148,21 +148,17 @@ class HttpProcess:
         self.is_usable = False
         self._supervisor.kill(self._name)
 
-    def _on_frames(self, frames: list[bytes]) -> None:
-        for ended in map(_decode, frames):  # After a DecodeError, the channel closes.
-            if len(ended.result) > RESULT_BYTES_MAX:
-                self.stop()
-            elif (call := self._calls.get(ended.number)) is not None and not call.done():
-                call.set_result(ended)
-
-    def _on_closed(self, _reason: str) -> None:
-        self.stop()
+    def _on_answer(self, frame: bytes) -> None:
+        ended = _decode(frame)
+        if (call := self._calls.get(ended.number)) is not None and not call.done():
+            call.set_result(ended)
 
     def on_began(self, began: ProcessBegan) -> None:
         """See ProcessOwner."""
 
     def on_ended(self, ended: ProcessEnded) -> None:
         """See ProcessOwner."""
+        self._answers.read_rest()
         self._has_failed_to_start = ended.outcome == Outcome.SPAWN_FAILED
         printed = os.pread(self._printed, PRINTED_BYTES_MAX, 0).decode(errors="replace")
         died = ErrorInfo("ProcessEnded", "the process that makes HTTP calls has died", printed)
@@ -173,8 +169,7 @@ class HttpProcess:
         self.is_usable = False
         if self._idle_timer is not None:
             self._idle_timer.cancel()
-        self._channel.close()
-        os.close(self._printed)
+        self._files.close()
         for number, call in self._calls.items():
             if not call.done():
                 call.set_result(CallEnded(number, error=error))

@@ -1,6 +1,6 @@
 """The process that makes the HTTP calls of one owner as the task user, and its messages.
 
-It gets a socket to the worker as descriptor 3, and exits when the worker closes that socket.
+It reads requests from a socket, answers through a pipe, and exits when the worker closes the socket.
 """
 
 from __future__ import annotations
@@ -14,12 +14,13 @@ from msgspec import Struct
 from taskd import linux
 from taskd.core.tasks.spec import ErrorInfo, TaskSpec
 from taskd.ipc.asyncio_loop import AsyncioWatcher
-from taskd.ipc.frames import FrameStream
+from taskd.ipc.frames import FrameStream, framed, write_all
 from taskd.ipc.loop import FrameChannel
 from taskd.protocol.messages import AttemptKey
 from taskd.runner.http import DirectCalls, failure_info
 
-WORKER_DESCRIPTOR = 3
+ANSWERS_FD = 3
+REQUESTS_FD = 4
 
 
 class StartCall(Struct, frozen=True, tag=True):
@@ -50,7 +51,7 @@ _decode = msgspec.msgpack.Decoder(StartCall | CancelCall).decode
 def main(_arguments: list[str]) -> None:
     """Run the program."""
     linux.prctl(linux.PR_SET_DUMPABLE, 0)  # Other tasks of this user must not read secrets from our memory.
-    asyncio.run(_serve(socket.socket(fileno=WORKER_DESCRIPTOR)))
+    asyncio.run(_serve(socket.socket(fileno=REQUESTS_FD)))
 
 
 async def _serve(worker: socket.socket) -> None:
@@ -64,7 +65,7 @@ async def _serve(worker: socket.socket) -> None:
         except Exception as error:  # The exception becomes the error of the task.
             ended = CallEnded(start.number, error=failure_info(error))
         running.pop(start.number, None)
-        channel.send(msgspec.msgpack.encode(ended))
+        write_all(ANSWERS_FD, framed(msgspec.msgpack.encode(ended)))
 
     def on_frames(frames: list[bytes]) -> None:
         for message in map(_decode, frames):
@@ -75,7 +76,7 @@ async def _serve(worker: socket.socket) -> None:
 
     await calls.open()
     async with asyncio.TaskGroup() as group:
-        channel = FrameChannel(AsyncioWatcher(), FrameStream(worker), on_frames, lambda _reason: is_closed.set())
+        FrameChannel(AsyncioWatcher(), FrameStream(worker), on_frames, lambda _reason: is_closed.set())
         await is_closed.wait()
         for task in running.values():
             task.cancel()

@@ -10,10 +10,9 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-import socket
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from functools import partial
 from operator import attrgetter
 from pathlib import Path
@@ -25,15 +24,13 @@ from taskd.core.effects import Begin
 from taskd.core.tasks.spec import ErrorInfo, FilesSpec, Outcome, Report, TaskSpec, decode_report, error_info
 from taskd.files.keys import task_key
 from taskd.files.staging import FileTransfer
-from taskd.ipc.asyncio_loop import AsyncioWatcher
-from taskd.ipc.frames import FrameStream, close_all
-from taskd.ipc.loop import FrameChannel
+from taskd.ipc.frames import close_all
 from taskd.programs import find_pythons
 from taskd.protocol.messages import AttemptKey, AttemptProgress, AttemptStarted
 from taskd.runner.base import STARTED_AFTER_S, EndBuffer, OnProgress, WorkerContext, ended, not_started
+from taskd.runner.channels import AnswerPipe, RequestSocket, own
 from taskd.runner.commands import limits, submit_dir, umask
 from taskd.runner.handlers.process_manager import status_words
-from taskd.runner.handlers.spawn import own
 from taskd.runner.output.memory_capture import MemoryCapture, make_file
 from taskd.runner.supervisor_client import SupervisorClient
 from taskd.supervisor.machine_check import error_type
@@ -42,13 +39,15 @@ from taskd.supervisor.task_setup import cache_keys
 
 PROGRAM = Path(__file__).with_name("python_program.py")
 # The program gets its own namespace, because the user's functions may look up their globals in `__main__`.
-START = 'exec(compile(open(4).read(), "taskd", "exec"), {"__name__": "taskd"})'
+START = 'exec(compile(open(5).read(), "taskd", "exec"), {"__name__": "taskd"})'
 IDLE_S = 60.0
 # Idle time after which a process with reserved memory or GPUs exits. Other tasks may already need these resources.
 RESERVED_IDLE_S = 5.0
 LEAVE_S_MAX = 5.0  # Time for the exit hooks of libraries.
 CLOSE_S_MAX = 15.0
-WATCH_S = 1.0  # Interval between checks of the size of a call's output.
+UNREADABLE_ANSWER = ErrorInfo(
+    "UnreadableAnswer", "the function has written to descriptor 3, through which its process answers the worker"
+)
 
 
 class Params(Struct, frozen=True):
@@ -207,6 +206,7 @@ class PythonProcess:
         self.begin: Begin | None = None
         self.is_leaving = False  # True: the process gets no more calls.
         self._was_signalled = False
+        self._error: ErrorInfo | None = None  # why the worker has killed the process
         self.started_s = 0.0  # when the last attempt started
         self._owner = owner
         self._name = name
@@ -215,15 +215,16 @@ class PythonProcess:
         self._timer: asyncio.TimerHandle | None = None
         with ExitStack() as ours, ExitStack() as theirs:  # The stacks close all files if a step fails.
             streams = own(ours, make_file("taskd-python-stdout")), own(ours, make_file("taskd-python-stderr"))
-            stream, their_stream = socket.socketpair()
-            ours.enter_context(stream)
-            given = [own(theirs, each) for each in (*map(os.dup, streams), their_stream.detach())]
+            given = [own(theirs, os.dup(stream)) for stream in streams]
+            self._answers = ours.enter_context(closing(AnswerPipe(self._on_answer, self._on_unreadable)))
+            given.append(own(theirs, self._answers.their_end))
+            self._requests = ours.enter_context(closing(RequestSocket()))
+            given.append(own(theirs, self._requests.their_end))
             given.append(own(theirs, os.open(PROGRAM, os.O_RDONLY | os.O_CLOEXEC)))
             given += [own(theirs, os.dup(descriptor)) for descriptor in stored]
             theirs.pop_all()  # The supervisor takes ownership of these descriptors.
             self._files = ours.pop_all()
         self._printed = MemoryCapture(*streams)
-        self._channel = FrameChannel(AsyncioWatcher(), FrameStream(stream), self._on_frames, self._on_end)
         start = StartProcess(
             name,
             msgspec.msgpack.encode(kind.line),
@@ -234,6 +235,7 @@ class PythonProcess:
             origin=kind.origin,
             cached=cached,
             stored=len(stored),
+            piped=(0, 1, 2),
         )
         owner.supervisor.start(start, self, given)
 
@@ -241,7 +243,8 @@ class PythonProcess:
         """Make the calls of an attempt. This method takes ownership of the open `files`."""
         self.begin = begin
         self.started_s = time.time()
-        self._set_timer(STARTED_AFTER_S, partial(self._watch, [AttemptStarted(begin.key, self.started_s)]))
+        started = AttemptStarted(begin.key, self.started_s)
+        self._set_timer(STARTED_AFTER_S, partial(self._owner.on_progress, [started], []))
         variables = self._owner.context.environment(begin.key.without_signature, begin.spec.entry)
         files_socket, secret = self._owner.files
         spec = begin.spec
@@ -251,7 +254,7 @@ class PythonProcess:
             "files": spec.files.needed if spec.files else (),
             "store": (files_socket, task_key(secret, spec.owner, spec.origin)),
         }
-        self._channel.send(_encode_json(task), files)
+        self._requests.send(_encode_json(task), files)
 
     def signal(self, number: int) -> None:
         """End the process with TERM or KILL."""
@@ -266,7 +269,7 @@ class PythonProcess:
         """Let the process exit as soon as it is idle."""
         self.is_leaving = True
         if self.begin is None:
-            self._channel.end_sending()
+            self._requests.end_sending()
             self._set_timer(LEAVE_S_MAX, partial(self.signal, signal.SIGKILL))
 
     def _set_timer(self, delay_s: float, call: Callable[[], object]) -> None:
@@ -274,21 +277,14 @@ class PythonProcess:
             self._timer.cancel()
         self._timer = self._loop.call_later(delay_s, call)
 
-    def _watch(self, started: list[AttemptStarted]) -> None:
-        if started:
-            self._owner.on_progress(started, [])
-        self._printed.bound()
-        self._set_timer(WATCH_S, partial(self._watch, []))
-
     # -- Messages from the process -------------------------------------------------------------------------------------
 
-    def _on_frames(self, frames: list[bytes]) -> None:
-        try:
-            answer = _decode_answer(b"".join(frames))  # The process sends exactly one answer for each task.
-        except (msgspec.DecodeError, UnicodeDecodeError):
-            answer = None
-        if answer is None or self.begin is None:  # A function has written to our socket.
-            return self.signal(signal.SIGKILL)
+    def _on_answer(self, frame: bytes) -> None:
+        """The process sends exactly one answer for each task, after it has read that task."""
+        if self.begin is None or self._requests.is_unread:
+            self._on_unreadable()
+            return
+        answer = _decode_answer(frame)
         result = _encode_json({"took": answer.took, "calls": answer.calls}) if answer.calls else b""
         error = answer.error and error_info(answer.error.type, answer.error.message, answer.error.traceback)
         if self._was_signalled:  # The function has handled the signal, and its work is not complete.
@@ -299,10 +295,11 @@ class PythonProcess:
             self.leave()
         else:
             self._set_timer(IDLE_S if self.kind.resources.keys() <= {"cpus"} else RESERVED_IDLE_S, self.leave)
-        return None
 
-    def _on_end(self, _reason: str) -> None:
-        self.is_leaving = True  # The process is about to exit.
+    def _on_unreadable(self) -> None:
+        self._error = UNREADABLE_ANSWER
+        self._answers.close()
+        self.signal(signal.SIGKILL)
 
     def _finish(self, outcome: Outcome, report: Report) -> None:
         assert self.begin is not None
@@ -321,13 +318,13 @@ class PythonProcess:
 
     def on_ended(self, end: ProcessEnded) -> None:
         """See ProcessOwner."""
-        self._channel.read_rest()
+        self._answers.read_rest()
         outcome = Outcome(end.outcome)
         report = decode_report(end.report)
         if outcome is not Outcome.SPAWN_FAILED:
             status = report.exit_code if report.exit_code is not None else -(report.signal or signal.SIGKILL)
             problem = error_info("ProcessEnded", f"the process of the function died: {status_words(status)}")
-            report = structs.replace(report, error=report.error or problem)
+            report = structs.replace(report, error=self._error or report.error or problem)
         self._on_exit(Outcome.EXIT_NONZERO if outcome is Outcome.OK else outcome, report)
 
     def on_lost(self, name: str, error: ErrorInfo) -> None:
@@ -341,5 +338,4 @@ class PythonProcess:
             self._timer.cancel()
         self._owner.processes.remove(self)
         self.gone.set_result(None)
-        self._channel.close()
         self._files.close()

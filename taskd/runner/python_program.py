@@ -29,6 +29,8 @@ import zipfile
 from collections.abc import Callable
 from typing import Any
 
+ANSWERS_FD = 3  # a pipe
+REQUESTS_FD = 4  # a socket
 INLINE_BYTES_MAX = 192 << 10  # Size limit for the outcomes of a task that are sent inline. As base64 they take 256 KiB.
 SOURCE_BYTES_MAX = 1 << 30
 CHARS_MAX = 16 << 10
@@ -432,12 +434,13 @@ def _receive(connection: socket.socket, size: int) -> bytes:
 
 
 def main() -> None:
-    """Answer until the worker closes the stream, which is file 3."""
+    """Answer until the worker closes its socket."""
     process = Process()
-    os.set_inheritable(3, False)
+    for descriptor in (ANSWERS_FD, REQUESTS_FD):
+        os.set_inheritable(descriptor, False)
     faulthandler.enable()  # A crash in C code leaves a traceback in stderr.
     sys.stdout.reconfigure(errors="backslashreplace", line_buffering=True)  # type: ignore[union-attr]
-    connection = socket.socket(fileno=3)
+    connection = socket.socket(fileno=REQUESTS_FD)
     while True:
         first_byte, descriptors, _, _ = socket.recv_fds(connection, 1, FILES_MAX)
         if not first_byte:
@@ -453,7 +456,9 @@ def main() -> None:
             with contextlib.suppress(Exception):  # A function may have closed or replaced the stream.
                 stream.flush()
         body = json.dumps(answer).encode()
-        connection.sendall(len(body).to_bytes(4, "big") + body)
+        rest = memoryview(len(body).to_bytes(4, "big") + body)
+        while rest:
+            rest = rest[os.write(ANSWERS_FD, rest) :]
 
 
 if __name__ == "taskd":

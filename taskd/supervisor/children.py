@@ -77,9 +77,11 @@ class ChildProcesses:
         def kill_orphans() -> None:
             # Until we reap a child, no other process can get its number.
             orphans = set(process_tree.children()) - self._forked.keys() - self._unkillable
-            process_tree.signal_groups(orphans, signal.SIGKILL)
+            # A killed shim stays while it waits for a lock that its own child holds, so that child is no orphan yet.
+            below = [descendant for orphan in orphans for descendant in process_tree.descendants(orphan)]
+            process_tree.signal_groups([*orphans, *below], signal.SIGKILL)
             if orphans and time.monotonic() < deadline:
-                self._loop.call_later(KILL_POLL_S, kill_orphans)  # Their children become orphans next.
+                self._loop.call_later(KILL_POLL_S, kill_orphans)
             else:
                 self._unkillable |= orphans
                 on_done(not orphans)

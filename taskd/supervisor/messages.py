@@ -18,7 +18,7 @@ from taskd.files.staging import FileTransfer
 from taskd.protocol.messages import Problem, SignalTarget
 
 # Version 1 added shims, version 2 start tickets and CheckMachine, version 3 data and projects, version 4 streams,
-# version 5 deliveries that outlast KillProcess.
+# version 5 deliveries that outlast KillProcess, and `piped`.
 PROTOCOL = 5
 UMASK_DEFAULT = 0o022
 
@@ -97,7 +97,7 @@ class StartProcess(SupervisorMessage, frozen=True):
     command: bytes  # msgpack of a CommandLine
     descriptors: int  # how many open files come with this message
     # True for an attempt of a command: it outlives the worker, and its output goes through pipes. Other processes
-    # write directly to their files, and are killed when the worker disconnects.
+    # are killed when the worker disconnects.
     is_command: bool = False
     note: bytes = b""  # data about the process that the worker needs after a restart; contains no secrets
     limits: ProcessLimits | None = None
@@ -110,6 +110,9 @@ class StartProcess(SupervisorMessage, frozen=True):
     # The directories of the cache that the process needs, each with the size that it will have in bytes, or 0.
     cached: tuple[tuple[CacheKey, int], ...] = ()
     stored: int = 0  # for a process that is not a command: how many of its open files belong to its FileTransfer
+    # For a process that is not a command: the positions of the open files that it must not share with the worker. It
+    # gets a pipe in place of each, and the shim copies from that pipe to the file.
+    piped: tuple[int, ...] = ()
 
 
 class TerminateProcess(SupervisorMessage, frozen=True):

@@ -1,7 +1,7 @@
-"""Copies stdout or stderr of a command from a pipe to the worker's file.
+"""Copies what a process writes from a pipe to the worker's file: stdout, stderr, or its answers to the worker.
 
-The command gets a pipe and never the file. So `> /dev/stderr` cannot truncate what it wrote before, and no process that
-it leaves behind can write to the file later.
+The process gets a pipe and never the file. So `> /dev/stderr` cannot truncate what it wrote before, no process that it
+leaves behind can write to the file later, and it holds no lock that the worker waits for.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ class OutputCopier:
 
     Args:
         file: The descriptor to append to. It stays with the caller.
-        bytes_max: If the file holds more, its older half is dropped. Offsets stay the same.
+        bytes_max: If the file holds more, its older half is dropped. Offsets stay the same. None for a pipe.
         wait_for_space: Called while the disk is full. It waits a moment, and returns False to give up.
     """
 
-    def __init__(self, file: int, bytes_max: int, wait_for_space: Callable[[], bool]) -> None:
+    def __init__(self, file: int, bytes_max: int | None, wait_for_space: Callable[[], bool]) -> None:
         # The write end stays open here too. The shim waits for the end of processes, not for the end of the pipe.
         self._read_end, self.write_end = os.pipe2(os.O_CLOEXEC)
         os.set_blocking(self._read_end, False)
@@ -68,8 +68,8 @@ class OutputCopier:
             return
         try:
             self._append(data)
-            if self._size - self._dropped > self._bytes_max:
-                self._dropped = drop_before(self._file, self._size - self._bytes_max // 2)
+            if self._bytes_max is not None:
+                self._drop_old(self._bytes_max)
         except OSError as error:
             self._has_failed = True
             problem = f"the worker cannot keep more than {self._size} bytes of its output: {error.strerror}"
@@ -79,6 +79,13 @@ class OutputCopier:
         """Close the pipe."""
         os.close(self._read_end)
         os.close(self.write_end)
+
+    def _drop_old(self, bytes_max: int) -> None:
+        size = os.lseek(self._file, 0, os.SEEK_END)
+        if size < self._dropped:  # The worker has emptied the file between two calls.
+            self._dropped = 0
+        if size - self._dropped > bytes_max:
+            self._dropped = drop_before(self._file, size - bytes_max // 2)
 
     def _append(self, data: bytes) -> None:
         give_up_at = time.monotonic() + DISK_FULL_S_MAX

@@ -52,6 +52,8 @@ LAST_OUTPUT_S = 10.0  # Time for clients to read the last output of their sessio
 USER_SIGNALS_MAX = 100
 WARNINGS_MAX = 10
 WARNING_CHARS_MAX = 1000
+STANDARD_STREAMS = (0, 1)  # The positions of stdout and stderr among the open files of StartProcess.
+CALL_OUTPUT_BYTES_MAX = 1 << 20  # For each stream of a process that is not a command. The worker reads only the end.
 NO_FILES = FileTransfer(socket="", key="")
 
 
@@ -102,6 +104,7 @@ class ShimAttempt:
         given = files[: assignment.start.descriptors]  # see StartProcess
         inherited = 2 if self._start.is_command else len(given) - self._start.stored
         self._given = given[:inherited]
+        self._piped = STANDARD_STREAMS if self._start.is_command else self._start.piped
         self._stored = StoredFiles.of(self._transfer, given[inherited:])
         self._staging = Staging(self._transfer, directory.work, self._wait_for_files)
         self._needs_autogroup = common.settings.nice != 0
@@ -161,10 +164,8 @@ class ShimAttempt:
             self._directory.make()
             if self._start.is_command:
                 self._require_space()
-                for file in self._given[:2]:
-                    self._outputs.append(
-                        OutputCopier(file, self._common.settings.output_bytes_max, self._wait_a_moment)
-                    )
+            for position in self._piped:
+                self._outputs.append(self._copier_for(position))
             stdin = self._make_input()
             os.umask(self._line.umask)
             if self._line.files is not None:
@@ -179,6 +180,12 @@ class ShimAttempt:
             message = f"its files cannot be put in place: {_describe(error)}"
             raise command.NotStarted(error_type(error), message, command.SETUP_FAILED_STATUS) from None
         return stdin
+
+    def _copier_for(self, position: int) -> OutputCopier:
+        bytes_max: int | None = None  # for answers to the worker
+        if position in STANDARD_STREAMS:
+            bytes_max = self._common.settings.output_bytes_max if self._start.is_command else CALL_OUTPUT_BYTES_MAX
+        return OutputCopier(self._given[position], bytes_max, self._wait_a_moment)
 
     def _set_up(self) -> None:
         setup = TaskSetup(
@@ -234,11 +241,10 @@ class ShimAttempt:
             **line.environment,
             **self._activation,
         }
-        files = self._given
         if self._start.is_command:
             environment |= self._directory.variables()
-            files = [output.write_end for output in self._outputs]
-        files = [stdin, *files]
+        pipes = {position: output.write_end for position, output in zip(self._piped, self._outputs, strict=True)}
+        files = [stdin, *(pipes.get(position, file) for position, file in enumerate(self._given))]
         if line.has_port:
             line = self._with_port(line)
             environment["TASKD_PORT"] = str(self._sessions.port)
@@ -433,6 +439,9 @@ class ShimAttempt:
         if self._sessions:
             self._sessions.advance()
         for output in readable:
+            if output in self._outputs[len(STANDARD_STREAMS) :]:  # An answer must not pass what the call has printed.
+                for printed in self._outputs[: len(STANDARD_STREAMS)]:
+                    self._write_output(printed.copy_rest)
             self._write_output(output.copy)
         now = time.monotonic()
         if now >= self._timeout_at:
@@ -484,7 +493,7 @@ class ShimAttempt:
         """Pause because files cannot be moved at the moment. Raises Interrupted, NotStarted."""
         if not self.processes.first_pid:
             self._require_space()
-        if self._outputs and reason not in self._notices:
+        if self._start.is_command and reason not in self._notices:
             self._notices.add(reason)
             self._write_output(lambda: self._outputs[1].write(f"taskd: files have to wait: {reason}\n".encode()))
         self._handle_events(RETRY_S)

@@ -99,7 +99,7 @@ async def test_processes_that_die_at_their_start_are_started_again_later(
         assert await stage.result("mood") == "good"
 
 
-async def test_a_handler_that_writes_to_our_sockets_costs_one_attempt(stage: HandlerStage) -> None:
+async def test_a_handler_that_writes_to_our_pipes_costs_one_attempt(stage: HandlerStage) -> None:
     end = await stage.run("scribble")
     assert (end.outcome, end.report.signal) == (Outcome.SIGNAL, signal.SIGKILL)
     assert await stage.result("add", left=1) == 2

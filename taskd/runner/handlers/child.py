@@ -4,20 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import signal
 import time
 from collections.abc import Callable, Mapping
 from typing import Protocol
 
-import msgspec
-
 from taskd.core.effects import Begin
 from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, TaskSpec, decode_report
-from taskd.ipc.asyncio_loop import AsyncioWatcher
-from taskd.ipc.frames import FrameStream
-from taskd.ipc.loop import FrameChannel
 from taskd.runner.handlers.messages import (
-    PACKET_BYTES_MAX,
     Call,
     Done,
     Logged,
@@ -118,14 +113,13 @@ class Child:
         self._log = log
         self._loop = asyncio.get_running_loop()
         self._last = 0  # the number of the last call that was sent to the process
+        self._may_return_up_to = 0  # the last call that the process was asked to give back or to end
+        self._told_to_end_at: dict[int, float] = {}  # monotonic, by call number
         self._memory_checked_at = 0.0  # monotonic
         self._leave_timer: asyncio.TimerHandle | None = None
         self._process = process = Spawned(supervisor, environment, mark, self)
         self.page = process.page
-        self._control = process.control
-        self._loop.add_reader(self._control.fileno(), self._on_control)
-        self._channel = FrameChannel(AsyncioWatcher(), FrameStream(process.stream), self._on_frames, lambda _: None)
-        self._channel.send(encode(setup))
+        self._process.stream.send(encode(setup))
 
     @property
     def status(self) -> int:
@@ -172,19 +166,31 @@ class Child:
             calls.append(call)
             size += len(spec.params)
             if size > FRAME_CALLS_BYTES:
-                self._channel.send(encode(calls))
+                self._process.stream.send(encode(calls))
                 calls = []
                 size = 0
         if calls:
-            self._channel.send(encode(calls))
+            self._process.stream.send(encode(calls))
 
     def take_back(self) -> None:
         """Ask the process to return all calls that it has not started."""
+        self._may_return_up_to = self._last
         self._send_control(TakeBack(self._last))
 
     def terminate(self, number: int) -> None:
         """Ask a call to end."""
+        self._may_return_up_to = max(self._may_return_up_to, number)
+        if number not in self._told_to_end_at:
+            self._told_to_end_at = {
+                other: at for other, at in self._told_to_end_at.items() if other in self.outstanding
+            }
+            self._told_to_end_at[number] = time.monotonic()
         self._send_control(Terminate(number))
+
+    def has_ignored(self, number: int, for_s: float) -> bool:
+        """Whether the process has kept a call for this long since `terminate`, although it is running no call."""
+        waited_s = time.monotonic() - self._told_to_end_at.get(number, math.inf)
+        return waited_s >= for_s and self.page.begun not in self.outstanding
 
     def kill(self, number: int | None = None) -> None:
         """Kill the process and its group. `number` is the call that has to end, if there is one."""
@@ -203,7 +209,7 @@ class Child:
         """Let the process finish its calls and then exit."""
         if not self.is_leaving:
             self.is_leaving = True
-            self._channel.end_sending()
+            self._process.stream.end_sending()
         if not self.outstanding and self._leave_timer is None:
             self._leave_timer = self._loop.call_later(LEAVE_S_MAX, self.kill)
 
@@ -224,41 +230,28 @@ class Child:
 
     def _send_control(self, message: ToProcess) -> None:
         with contextlib.suppress(OSError):  # The process does not read, or it is dead and the supervisor reports that.
-            self._control.send(encode(message))
+            self._process.control.send(encode(message))
 
     # -- Messages from the process -------------------------------------------------------------------------------------
 
-    def _on_frames(self, frames: list[bytes]) -> None:
-        try:
-            for body in frames:
-                if self.is_ready:
-                    self._owner.on_done(self, decode_done(body))
-                else:
-                    ready = decode_ready(body)
-                    self.is_ready = True
-                    self.pid = ready.pid
-                    self._owner.on_ready(self, ready)
-        except (msgspec.DecodeError, ValueError):
-            # A handler has written to our socket, so no further message can be trusted.
-            self._channel.close()
-            self.kill(self.page.begun)
+    def on_results(self, frame: bytes) -> None:
+        """See ProcessListener."""
+        if self.is_ready:
+            self._owner.on_done(self, decode_done(frame))
+        else:
+            ready = decode_ready(frame)
+            self.is_ready = True
+            self.pid = ready.pid
+            self._owner.on_ready(self, ready)
 
-    def _on_control(self) -> bool:
-        """Handle one control message. Returns False if none was waiting."""
-        try:
-            packet = self._control.recv(PACKET_BYTES_MAX)
-        except BlockingIOError:
-            return False
-        except OSError:
-            packet = b""
-        if not packet:
-            self._loop.remove_reader(self._control.fileno())
-            return False
-        try:
-            message = decode_to_pool.decode(packet)
-        except (msgspec.DecodeError, ValueError):
-            self.kill(self.page.begun)
-            return True
+    def on_unreadable(self) -> None:
+        """A handler has written to one of our pipes, so no further message can be trusted."""
+        self.is_leaving = True
+        self.kill(self.page.begun)
+
+    def on_notice(self, frame: bytes) -> None:
+        """See ProcessListener."""
+        message = decode_to_pool.decode(frame)
         if isinstance(message, Taken):
             self._on_taken(message)
         elif isinstance(message, RecycleRequested):
@@ -270,9 +263,11 @@ class Child:
             self._owner.on_printed(self, message)
         else:
             self._owner.on_progress_reported(self, message)
-        return True
 
     def _on_taken(self, taken: Taken) -> None:
+        if taken.last > self._may_return_up_to:  # Otherwise one call could go from process to process for ever.
+            self.on_unreadable()
+            return
         numbers = [number for number in self.outstanding if taken.first <= number <= taken.last]
         begins = [self.outstanding.pop(number) for number in numbers]
         if begins:
@@ -295,9 +290,8 @@ class Child:
         """The process is gone: read its remaining messages, results and output."""
         self.outcome = outcome
         self.report = report
-        self._channel.read_rest()
-        while self._on_control():
-            pass
+        self._process.results.read_rest()
+        self._process.notices.read_rest()
         if results := self.page.results():  # Results that the process did not send before it died.
             self._owner.on_done(self, results)
         self.step = self.page.step
@@ -306,6 +300,4 @@ class Child:
         self._owner.on_exit(self)
         if self._leave_timer is not None:
             self._leave_timer.cancel()
-        self._loop.remove_reader(self._control.fileno())
-        self._channel.close()
         self._process.close()

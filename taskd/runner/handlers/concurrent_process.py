@@ -13,7 +13,6 @@ import contextvars
 import io
 import logging
 import os
-import socket
 import sys
 import threading
 import time
@@ -45,6 +44,7 @@ from taskd.runner.handlers.messages import (
     encode,
 )
 from taskd.runner.handlers.outcomes import Terminated, UnusableResult, failure_of, result_json
+from taskd.runner.handlers.pool_connection import PoolConnection
 from taskd.runner.handlers.shared_memory import SharedPage
 from taskd.runner.handlers.task_log import TaskLog
 from taskd.runner.output.memory_capture import MemoryCapture
@@ -94,19 +94,19 @@ class CallOutput(io.RawIOBase):
         return len(data)
 
 
-def serve_concurrently(stream: socket.socket, control: socket.socket, page: SharedPage, setup: Setup) -> None:
+def serve_concurrently(pool: PoolConnection, page: SharedPage, setup: Setup) -> None:
     """Serve until the pool closes the stream and all calls have ended."""
     # Before the application is loaded, because its handlers for `logging` keep the streams that they find.
     sys.stdout = io.TextIOWrapper(CallOutput("stdout", 1), "utf-8", "backslashreplace", write_through=True)
     sys.stderr = io.TextIOWrapper(CallOutput("stderr", 2), "utf-8", "backslashreplace", write_through=True)
     handlers, problems = load_application(setup, page.enter)
     page.enter("")
-    stream.sendall(
+    pool.send_results(
         framed(encode(Ready(described(handlers), tuple(map(encodable, problems)), os.getpid(), bool(problems))))
     )
     with new_runner() as runner:
         loop = runner.get_loop()
-        serving = loop.create_task(ConcurrentProcess(stream, control, handlers, setup).serve())
+        serving = loop.create_task(ConcurrentProcess(pool, handlers, setup).serve())
         while not serving.done():
             # If an asyncio task of a call raises one of these, the loop stops. Only that call is to fail.
             with contextlib.suppress(SystemExit, KeyboardInterrupt):
@@ -114,19 +114,16 @@ def serve_concurrently(stream: socket.socket, control: socket.socket, page: Shar
 
 
 class ConcurrentProcess:
-    """The calls of one process. Both sockets block when they are written to, because the pool always reads."""
+    """The calls of one process."""
 
-    def __init__(
-        self, stream: socket.socket, control: socket.socket, handlers: dict[str, Handler], setup: Setup
-    ) -> None:
-        self._stream = stream
-        self._control = control
+    def __init__(self, pool: PoolConnection, handlers: dict[str, Handler], setup: Setup) -> None:
+        self._pool = pool
         self._handlers = handlers
         self._received = bytearray()
         self._running: dict[int, RunningCall] = {}
         self._last_number = 0
         self._terminated_early: set[int] = set()  # calls that have to end, but have not arrived yet
-        self._log = TaskLog(self._send_control)
+        self._log = TaskLog(self._send_notice)
         self._is_closed = asyncio.Event()
         self._has_calls = asyncio.Event()
         self._unowned_output = MemoryCapture(1, 2)
@@ -137,15 +134,15 @@ class ConcurrentProcess:
         logging.getLogger().addHandler(self._log)
         reporter = asyncio.create_task(self._keep_reporting())
         async with asyncio.TaskGroup() as calls:
-            loop.add_reader(self._stream.fileno(), self._read_calls, calls)
-            loop.add_reader(self._control.fileno(), self._read_control)
+            loop.add_reader(self._pool.stream.fileno(), self._read_calls, calls)
+            loop.add_reader(self._pool.control.fileno(), self._read_control)
             await self._is_closed.wait()
         reporter.cancel()
 
     def _read_calls(self, calls: asyncio.TaskGroup) -> None:
-        data = self._stream.recv(READ_BYTES)
+        data = self._pool.stream.recv(READ_BYTES)
         if not data:
-            asyncio.get_running_loop().remove_reader(self._stream.fileno())
+            asyncio.get_running_loop().remove_reader(self._pool.stream.fileno())
             self._is_closed.set()
         self._received += data
         for body in take_frames(self._received):
@@ -158,7 +155,7 @@ class ConcurrentProcess:
                 self._has_calls.set()
 
     def _read_control(self) -> None:
-        packet = self._control.recv(PACKET_BYTES_MAX)
+        packet = self._pool.control.recv(PACKET_BYTES_MAX)
         if not packet:
             os._exit(0)  # The pool is gone.
         message = decode_to_process.decode(packet)
@@ -196,7 +193,7 @@ class ConcurrentProcess:
             stderr_tail=bytes(stderr.data),
         )
         done = Done(call.number, outcome, started_s, time.time(), encode_report(report))
-        self._stream.sendall(framed(encode([done])))
+        self._pool.send_results(framed(encode([done])))
 
     async def _call(self, handler: Handler | None, running: RunningCall) -> Any:
         if handler is None:
@@ -216,11 +213,11 @@ class ConcurrentProcess:
             for running in self._running.values():
                 self._report_output(running)
             for fence, report in take_progress():
-                self._send_control(ProgressReported(fence, AttemptProgress.bounded(*report)))
+                self._send_notice(ProgressReported(fence, AttemptProgress.bounded(*report)))
             self._unowned_output.take()
             if self._memory_bytes_max and _memory_bytes() > self._memory_bytes_max:
                 self._memory_bytes_max = 0
-                self._send_control(RecycleRequested(False))
+                self._send_notice(RecycleRequested(False))
             if not self._running:
                 self._has_calls.clear()
 
@@ -229,11 +226,11 @@ class ConcurrentProcess:
             if tail.size > running.reported[stream]:
                 start, data = tail.read(running.reported[stream])
                 running.reported[stream] = start + len(data)
-                self._send_control(Printed(running.call.number, stream, start + len(data), data))
+                self._send_notice(Printed(running.call.number, stream, start + len(data), data))
 
-    def _send_control(self, message: Control) -> None:
+    def _send_notice(self, message: Control) -> None:
         with contextlib.suppress(OSError):  # The pool is gone, which `_read_control` notices.
-            self._control.send(encode(message))
+            self._pool.send_notice(message)
 
 
 def _exit_if_failed(making: asyncio.Task[None]) -> None:

@@ -1,9 +1,11 @@
 """The messages between the pool and a handler process. Both run the same code, so there are no versions.
 
-Two sockets connect them. The *stream* carries frames of a four-byte length and msgpack. The pool sends Setup, then
-lists of Call; the process sends Ready, then lists of Done. End of file from the pool means "finish your calls, then
-exit". On the *control* socket each packet is one message, which is answered even while a call runs. Results that are
-not yet sent are in shared memory (shared_memory.py).
+The pool sends over two sockets. The *stream* carries frames of a four-byte length and msgpack: Setup, then lists of
+Call. Its end means "finish your calls, then exit". On the *control* socket each packet is one message, which is
+answered even while a call runs.
+
+The process sends frames through two pipes (runner/channels.py). The *results* are Ready, then lists of Done. The
+*notices* are all other messages. Results that are not yet sent are in shared memory (shared_memory.py).
 
 The calls of a process are numbered from 1, and start in that order.
 """
@@ -20,7 +22,7 @@ from taskd.handler import Current
 from taskd.protocol.messages import AttemptKey, AttemptProgress, HandlerInfo
 from taskd.supervisor.task_files import INPUTS_VARIABLE
 
-PACKET_BYTES_MAX = 96 << 10  # Size limit of one message on the control socket.
+PACKET_BYTES_MAX = 4096  # Size limit of one message on the control socket.
 
 
 class Setup(Struct, array_like=True, frozen=True):
@@ -79,7 +81,7 @@ class Done(Struct, array_like=True, frozen=True, gc=False):
 
 
 class Control(Struct, array_like=True, frozen=True, tag=str.lower):
-    """A message on the control socket."""
+    """A message on the control socket, or a notice."""
 
 
 class TakeBack(Control, frozen=True):

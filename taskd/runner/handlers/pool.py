@@ -55,6 +55,7 @@ from taskd.supervisor.shim import out_of_memory
 CHECK_S = STARTED_AFTER_S  # Interval between checks of busy processes.
 STUCK_S = 0.05  # Queued calls should not wait behind a call that has run for this long.
 STUCK_LOAD = 1000  # When a process is chosen, a stuck call counts as this many calls.
+UNANSWERED_S = 5.0  # A process is killed if it neither starts nor gives back a call that has to end at once.
 START_SHARE_MAX = 0.01
 # Time limits for one loading step, such as the import of a module. A step that exceeds the first limit is skipped until
 # the other handlers are available. Then it is tried again with the second limit.
@@ -302,7 +303,7 @@ class HandlerPool:
             for number, begin in child.outstanding.items():
                 if begin.key == key:
                     self._unwanted[key] = by_force or self._unwanted.get(key, False)
-                    if by_force and child.page.begun == number:
+                    if by_force and (child.page.begun == number or child.has_ignored(number, UNANSWERED_S)):
                         child.kill(number)
                     else:  # The call may start before the process gets this message, so `_check` tries again.
                         child.terminate(number)
@@ -387,6 +388,12 @@ class HandlerPool:
         elif child.status != 0 and child.is_ready and not self._is_closing:
             say(logging.WARNING, "an idle handler process has ended", process=child.pid, reason=end_of(child))
         self._process_manager.on_exit(child)
+        for number in [number for number in child.outstanding if number < begun]:
+            # This call may have run, and its result was lost on the way. So the attempt must not start again.
+            begin = child.outstanding.pop(number)
+            self._unwanted.pop(begin.key, None)
+            lost = error_info("ProcessEnded", "the process that ran the handler died before its result had arrived")
+            self._ends.add(ended(begin.key, Outcome.LOST, Report(error=lost)))
         begins = list(child.outstanding.values())
         child.outstanding.clear()
         if begins:
@@ -448,7 +455,6 @@ class HandlerPool:
 
         Reports started calls, checks memory limits, takes back calls that wait behind a long call, and repeats kills.
         """
-        now_s = time.time()
         has_idle = any(child.takes_calls and not child.outstanding for child in self._process_manager.children)
         started: list[AttemptStarted] = []
         is_busy = False
@@ -460,7 +466,9 @@ class HandlerPool:
             if begin is None:
                 continue  # No call is running in this process.
             began_s = child.page.started_s
-            if number != child.reported_as_started and now_s - began_s >= STARTED_AFTER_S:
+            now_s = time.time()
+            # The start may lie in the future, after a step of the clock. The time limit must apply all the same.
+            if number != child.reported_as_started and not 0 <= now_s - began_s < STARTED_AFTER_S:
                 child.reported_as_started = number
                 started.append(AttemptStarted(begin.key, began_s))
             if limit_bytes := memory_limit(begin.spec):

@@ -16,7 +16,6 @@ import logging
 import os
 import select
 import signal
-import socket
 import threading
 import time
 from collections import deque
@@ -49,6 +48,7 @@ from taskd.runner.handlers.messages import (
     encode,
 )
 from taskd.runner.handlers.outcomes import Terminated
+from taskd.runner.handlers.pool_connection import PoolConnection
 from taskd.runner.handlers.shared_memory import SharedPage
 from taskd.runner.handlers.task_log import TaskLog
 from taskd.runner.output.memory_capture import MemoryCapture
@@ -70,10 +70,9 @@ _STATM = "/proc/self/statm"
 class HandlerProcess:
     """One process, from its setup to its end."""
 
-    def __init__(self, stream: socket.socket, control: socket.socket, page: SharedPage) -> None:
+    def __init__(self, pool: PoolConnection, page: SharedPage) -> None:
         self._began_at = time.monotonic()
-        self._stream = stream
-        self._control = control
+        self._pool = pool
         self._page = page
         self._calls: deque[Call] = deque()  # not yet started
         # The main thread adds calls and the watcher removes calls under this lock. `popleft` needs no lock.
@@ -135,13 +134,13 @@ class HandlerProcess:
             )
         self._page.enter("")
         ready = Ready(described(loaded), tuple(map(encodable, problems)), os.getpid(), has_failed_steps)
-        self._stream.sendall(framed(encode(ready)))
+        self._pool.send_results(framed(encode(ready)))
 
     # -- Calls ---------------------------------------------------------------------------------------------------------
 
     def _read_frames(self) -> Iterator[bytes]:
         received = bytearray()
-        while data := self._stream.recv(READ_BYTES):
+        while data := self._pool.stream.recv(READ_BYTES):
             received += data
             yield from take_frames(received)
 
@@ -201,7 +200,7 @@ class HandlerProcess:
             self._is_leaving = True
             if last_result:
                 self._page.add(last_result)
-        self._send_control(RecycleRequested(True))
+        self._send_notice(RecycleRequested(True))
         self._caller.processes.terminate()
         raise SystemExit(0)
 
@@ -226,7 +225,7 @@ class HandlerProcess:
 
     def _send_results(self) -> None:
         try:
-            self._stream.sendall(self._page.frame())
+            self._pool.send_results(self._page.frame())
         except OSError:
             os._exit(0)  # The pool is gone.
         self._page.forget()
@@ -236,10 +235,10 @@ class HandlerProcess:
         if not self._is_urgent and self._memory_bytes_max and self._memory_bytes() > self._memory_bytes_max:
             self._wants_recycling = True
             self._is_urgent = True
-            self._send_control(RecycleRequested(True))
+            self._send_notice(RecycleRequested(True))
         elif not self._wants_recycling and self._calls_made >= self._calls_max and time.monotonic() >= self._old_at:
             self._wants_recycling = True
-            self._send_control(RecycleRequested(False))
+            self._send_notice(RecycleRequested(False))
 
     def _memory_bytes(self) -> int:
         return int(os.pread(self._statm_fd, 200, 0).split()[1]) * self._page_bytes
@@ -249,15 +248,15 @@ class HandlerProcess:
         _, resident, shared, *_ = os.pread(self._statm_fd, 200, 0).split()
         return (int(resident) - int(shared)) * self._page_bytes
 
-    def _send_control(self, message: Control) -> None:
+    def _send_notice(self, message: Control) -> None:
         try:
-            self._control.send(encode(message))
+            self._pool.send_notice(message)
         except OSError:
             os._exit(0)  # The pool is gone.
 
     def _send_record(self, record: Logged) -> None:
-        with contextlib.suppress(OSError):  # A forked child has no socket, and exit hooks may log after the pool's end.
-            self._control.send(encode(record))
+        with contextlib.suppress(OSError):  # A forked child has no pipe, and exit hooks may log after the pool's end.
+            self._pool.send_notice(record)
 
     # -- Signals, forks ------------------------------------------------------------------------------------------------
 
@@ -276,15 +275,14 @@ class HandlerProcess:
     def _on_fork(self) -> None:
         """Disconnect a child that a handler has forked from the pool."""
         self._is_forked = True
-        self._stream.close()
-        self._control.close()
+        self._pool.close()
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
     # -- The watcher ---------------------------------------------------------------------------------------------------
 
     def _watch(self) -> None:
         poll = select.poll()
-        poll.register(self._control, select.POLLIN)
+        poll.register(self._pool.control, select.POLLIN)
         poll.register(self._kick_fd, select.POLLIN)
         begun = 0
         ticks = 0
@@ -318,16 +316,16 @@ class HandlerProcess:
             self._printed.bound()
         if tick % TICKS_PROGRESS == 0:
             for fence, report in take_progress():
-                self._send_control(ProgressReported(fence, AttemptProgress.bounded(*report)))
+                self._send_notice(ProgressReported(fence, AttemptProgress.bounded(*report)))
 
     def _handle_control(self) -> bool:
         """Handle one message from the pool. Returns False if the pool is gone."""
-        packet = self._control.recv(PACKET_BYTES_MAX)
+        packet = self._pool.control.recv(PACKET_BYTES_MAX)
         if not packet:
             return False
         message = decode_to_process.decode(packet)
         if isinstance(message, TakeBack):
-            self._send_control(self._give_back(message.last))
+            self._send_notice(self._give_back(message.last))
         else:
             self._terminate(message.number)
         return True
@@ -354,7 +352,7 @@ class HandlerProcess:
                 except ValueError:  # The main thread has already taken the call.
                     waiting = []
         if is_unread or waiting:
-            self._send_control(Taken(number, number))
+            self._send_notice(Taken(number, number))
             return
         for _ in range(TERMINATE_TRIES):
             if self._caller.running == number:
@@ -367,35 +365,34 @@ class HandlerProcess:
             time.sleep(TICK_S)  # The call is about to start, or was the last to end.
 
 
-def _serve(stream: socket.socket, control: socket.socket, page: SharedPage) -> None:
+def _serve(pool: PoolConnection, page: SharedPage) -> None:
     # The pool sends nothing else before Ready, so exactly one frame is read here.
     received = bytearray()
     while not (frames := list(take_frames(received))):
-        if not (data := stream.recv(READ_BYTES)):
+        if not (data := pool.stream.recv(READ_BYTES)):
             return
         received += data
     setup = decode_setup(frames[0])
     if setup.is_concurrent:
         from taskd.runner.handlers.concurrent_process import serve_concurrently  # noqa: PLC0415  # It imports asyncio.
 
-        serve_concurrently(stream, control, page, setup)
+        serve_concurrently(pool, page, setup)
     else:
-        HandlerProcess(stream, control, page).run(setup)
+        HandlerProcess(pool, page).run(setup)
 
 
 def main(arguments: list[str]) -> None:
-    """The program. Its arguments are the descriptors of the stream, the control socket and the page."""
-    stream_fd, control_fd, page_fd = map(int, arguments)
+    """The program. Its arguments are the descriptors of the PoolConnection, and that of the page."""
+    *connection_fds, page_fd = map(int, arguments)
     linux.prctl(linux.PR_SET_NAME, b"taskd-handlers")
-    for descriptor in (stream_fd, control_fd, page_fd):
+    for descriptor in connection_fds:
         os.set_inheritable(descriptor, False)
     faulthandler.enable(all_threads=False)  # A crash in C code leaves a traceback among what the call has printed.
     page = SharedPage(page_fd)
     os.close(page_fd)
-    stream = socket.socket(fileno=stream_fd)
-    control = socket.socket(fileno=control_fd)
+    pool = PoolConnection(*connection_fds)
     try:
-        _serve(stream, control, page)
+        _serve(pool, page)
     except BaseException:
         # Python would wait for threads and atexit hooks for ever. This signal also ends C code that holds the GIL.
         signal.signal(signal.SIGALRM, signal.SIG_DFL)

@@ -5,29 +5,42 @@ from __future__ import annotations
 import os
 import socket
 from collections.abc import Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
+from typing import Protocol
 
 import msgspec
 
 from taskd import subprograms
+from taskd.runner.channels import AnswerPipe, RequestSocket, own, sending_socket
 from taskd.runner.handlers.shared_memory import SharedPage
 from taskd.runner.output.memory_capture import make_file
 from taskd.runner.supervisor_client import ProcessOwner, SupervisorClient
 from taskd.supervisor.messages import CommandLine, StartProcess
 
-_FILES = (3, 4, 5)  # The descriptors of the stream, the control socket and the page in the new process.
+_FILES = (3, 4, 5, 6, 7)  # The descriptors of the two pipes, the two sockets and the page in the new process.
+_PIPED = (2, 3)  # the positions of the pipes, after stdout and stderr
 _encode = msgspec.msgpack.Encoder().encode
+
+
+class ProcessListener(ProcessOwner, Protocol):
+    """Receives what a handler process sends: see AnswerPipe."""
+
+    def on_results(self, frame: bytes) -> None: ...
+
+    def on_notice(self, frame: bytes) -> None: ...
+
+    def on_unreadable(self) -> None: ...
 
 
 class Spawned:
     """A handler process, and the worker's ends of its connections. Raises OSError.
 
-    The connections are the stream and the control socket (messages.py), which do not block, the shared page
-    (shared_memory.py), and the files for stdout and stderr.
+    The connections are two sockets and two pipes (messages.py), the shared page (shared_memory.py), and the files for
+    stdout and stderr.
     """
 
     def __init__(
-        self, supervisor: SupervisorClient, environment: Mapping[str, str], mark: str, owner: ProcessOwner
+        self, supervisor: SupervisorClient, environment: Mapping[str, str], mark: str, owner: ProcessListener
     ) -> None:
         self._supervisor = supervisor
         self._name = mark
@@ -38,13 +51,15 @@ class Spawned:
             self.stdout_fd = own(ours, make_file("taskd-handler-stdout"))
             self.stderr_fd = own(ours, make_file("taskd-handler-stderr"))
             given = [own(theirs, os.dup(each)) for each in (self.stdout_fd, self.stderr_fd)]
-            self.stream, their_stream = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
-            ours.enter_context(self.stream)
-            given.append(own(theirs, their_stream.detach()))
-            self.control, their_control = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+            self.results = ours.enter_context(closing(AnswerPipe(owner.on_results, owner.on_unreadable)))
+            given.append(own(theirs, self.results.their_end))
+            self.notices = ours.enter_context(closing(AnswerPipe(owner.on_notice, owner.on_unreadable)))
+            given.append(own(theirs, self.notices.their_end))
+            self.stream = ours.enter_context(closing(RequestSocket()))
+            given.append(own(theirs, self.stream.their_end))
+            self.control, their_control = sending_socket(socket.SOCK_SEQPACKET)
             ours.enter_context(self.control)
-            given += own(theirs, their_control.detach()), page_fd
-            self.control.setblocking(False)
+            given += own(theirs, their_control), page_fd
             self._ours = ours.pop_all()
             theirs.pop_all()  # The supervisor takes ownership of these descriptors.
         variables = dict(environment)
@@ -52,7 +67,7 @@ class Spawned:
         if not supervisor.is_for_others:
             variables = subprograms.environment(variables)
         line = CommandLine(tuple(subprograms.command("handlers", *_FILES)), variables)
-        supervisor.start(StartProcess(self._name, _encode(line), len(given)), owner, given)
+        supervisor.start(StartProcess(self._name, _encode(line), len(given), piped=_PIPED), owner, given)
 
     def kill(self) -> None:
         """Kill the process and its descendants."""
@@ -65,9 +80,3 @@ class Spawned:
     def close(self) -> None:
         """Close the connections, after the process has ended."""
         self._ours.close()
-
-
-def own(stack: ExitStack, descriptor: int) -> int:
-    """Close `descriptor` when `stack` exits."""
-    stack.callback(os.close, descriptor)
-    return descriptor

@@ -93,7 +93,7 @@ def _size_and_tail(descriptor: int, start: int) -> tuple[int, bytes]:
             start = 0
         tail_from = max(start, size - OUTPUT_TAIL_BYTES)
         return size - start, os.pread(descriptor, size - tail_from, tail_from)
-    except OSError:
+    except (OSError, OverflowError):  # The process chooses the offset, and the size of the file.
         return 0, b""
 
 

@@ -350,10 +350,10 @@ def start_others(path: str) -> None:
 
 @task
 def scribble() -> None:
-    """Writes to sockets that are not its own."""
+    """Writes to pipes that are not its own."""
     for name in os.listdir("/proc/self/fd"):
         with contextlib.suppress(OSError):
-            if os.readlink(f"/proc/self/fd/{name}").startswith("socket:"):
+            if os.readlink(f"/proc/self/fd/{name}").startswith("pipe:"):
                 os.write(int(name), b"\xff" * 8)
     time.sleep(1000)
 

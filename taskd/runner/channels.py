@@ -1,0 +1,155 @@
+"""The worker's connections to a process that runs user code: requests go over a socket, answers through a pipe.
+
+Nothing that such a process does may block the worker, or take its descriptors:
+
+- A socket could carry descriptors to the worker, and even discarding them can block (SO_LINGER). So the worker shuts
+  down the receiving direction before the process starts.
+- A process that splices into a pipe holds the lock of that pipe while it sleeps, which blocks every reader. So the
+  process writes to a pipe of its shim, and only the shim writes to the worker's pipe: see `StartProcess.piped`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import fcntl
+import os
+import socket
+import termios
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+
+import msgspec
+
+from taskd.ipc.frames import READ_BYTES, FrameStream, take_frames
+
+# What the decoders raise for bytes that are not a message, and `take_frames` for a frame that is too large.
+UNREADABLE = (msgspec.DecodeError, UnicodeDecodeError, RecursionError, EOFError)
+
+
+def own(stack: ExitStack, descriptor: int) -> int:
+    """Close `descriptor` when `stack` exits."""
+    stack.callback(os.close, descriptor)
+    return descriptor
+
+
+def sending_socket(kind: socket.SocketKind) -> tuple[socket.socket, int]:
+    """A socket that does not block and can only send, and the descriptor of its other end. Raises OSError."""
+    ours, theirs = socket.socketpair(socket.AF_UNIX, kind)
+    ours.shutdown(socket.SHUT_RD)
+    ours.setblocking(False)
+    return ours, theirs.detach()
+
+
+class RequestSocket:
+    """Sends frames and open files to a process. The frames of one turn of the event loop are sent together.
+
+    Raises OSError. The caller owns `their_end`.
+    """
+
+    def __init__(self) -> None:
+        connection, self.their_end = sending_socket(socket.SOCK_STREAM)
+        self._stream = FrameStream(connection)
+        self._loop = asyncio.get_running_loop()
+        self._will_flush = False
+        self._is_full = False
+        self._is_ending = False
+
+    @property
+    def is_unread(self) -> bool:
+        """Whether the process has not yet read everything that was sent to it."""
+        if self._stream.is_behind:
+            return True
+        return self._stream.fileno() >= 0 and any(fcntl.ioctl(self._stream.fileno(), termios.TIOCOUTQ, bytes(4)))
+
+    @property
+    def unsent_bytes(self) -> int:
+        """The size of the frames that wait in the worker's memory."""
+        return self._stream.unsent_bytes
+
+    def send(self, body: bytes, descriptors: Sequence[int] = ()) -> None:
+        """Send a frame at the end of this turn. This method takes ownership of the descriptors."""
+        self._stream.send(body, descriptors)
+        self._flush_soon()
+
+    def end_sending(self) -> None:
+        """Let the process read the end of the stream, after all queued frames."""
+        self._is_ending = True
+        self._flush_soon()
+
+    def close(self) -> None:
+        """Close the socket, and drop what was not sent."""
+        if self._is_full:
+            self._is_full = False
+            self._loop.remove_writer(self._stream.fileno())
+        self._stream.close()
+
+    def _flush_soon(self) -> None:
+        if not self._will_flush and not self._is_full:
+            self._will_flush = True
+            self._loop.call_soon(self._flush)
+
+    def _flush(self) -> None:
+        self._will_flush = False
+        if self._stream.fileno() < 0:
+            return
+        try:
+            self._stream.flush()
+            if self._is_ending and not self._stream.is_behind:
+                self._stream.end_sending()
+        except OSError:  # The process has closed its end. The supervisor reports its exit.
+            self.close()
+            return
+        if self._stream.is_behind and not self._is_full:
+            self._loop.add_writer(self._stream.fileno(), self._flush)
+        elif self._is_full and not self._stream.is_behind:
+            self._loop.remove_writer(self._stream.fileno())
+        self._is_full = self._stream.is_behind
+
+
+class AnswerPipe:
+    """Reads the frames that a process sends. Raises OSError. The caller owns `their_end`.
+
+    Args:
+        on_frame: Gets each frame. It may raise one of UNREADABLE.
+        on_unreadable: Called after such an error. Nothing more is read then.
+    """
+
+    def __init__(self, on_frame: Callable[[bytes], None], on_unreadable: Callable[[], None]) -> None:
+        self._descriptor, self.their_end = os.pipe2(os.O_CLOEXEC)
+        os.set_blocking(self._descriptor, False)
+        self._on_frame = on_frame
+        self._on_unreadable = on_unreadable
+        self._received = bytearray()
+        self._loop = asyncio.get_running_loop()
+        self._loop.add_reader(self._descriptor, self._read)
+
+    def read_rest(self) -> None:
+        """Read what a process has sent before it ended. Does not wait."""
+        while self._descriptor >= 0 and self._read():
+            pass
+
+    def close(self) -> None:
+        """Read nothing more."""
+        if self._descriptor >= 0:
+            self._loop.remove_reader(self._descriptor)
+            os.close(self._descriptor)
+            self._descriptor = -1
+
+    def _read(self) -> bool:
+        """Returns whether anything has arrived."""
+        try:
+            data = os.read(self._descriptor, READ_BYTES)
+        except BlockingIOError:
+            return False
+        if not data:
+            self.close()
+            return False
+        self._received += data
+        try:
+            for frame in take_frames(self._received):
+                if self._descriptor >= 0:
+                    self._on_frame(frame)
+        except UNREADABLE:
+            self.close()
+            self._on_unreadable()
+        return True

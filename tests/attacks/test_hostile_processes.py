@@ -1,0 +1,185 @@
+"""A fuzzer plays the user's process (hostile_process.py), or the service of an HTTP task, against real daemons.
+
+Whatever it does, the worker stays in service, the standby stays in sync, and the tasks of another user succeed.
+More seeds: FUZZ_SEEDS=1000 pytest -m slow tests/attacks/test_hostile_processes.py
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import gzip
+import os
+import socketserver
+import sys
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+
+from taskd import subprograms
+from taskd.core.tasks.spec import HttpCall, TaskSpec
+from taskd.runner.base import WorkerContext
+from taskd.runner.http import CallFailed
+from taskd.runner.http_processes import CallsAsTaskUser
+from tests.attacks import hostile_process
+from tests.attacks.hostile_process import ACTS, SIZES, any_json
+from tests.integration.cluster import Daemon, eventually
+from tests.integration.replicas import Replicas, replication
+from tests.integration.test_access import stranger
+from tests.runner.stage import new_key, open_directory, supervisor_client
+
+ROOT = Path(__file__).parents[2]
+SEEDS = int(os.environ.get("FUZZ_SEEDS", 2 * len(ACTS)))
+KINDS = ("command", "function", "handler", "concurrent handler", "http")
+SLOTS = 4
+SETTINGS = {
+    "TASKD_WORKER_HANDLERS": "tests.attacks.hostile_process",
+    "TASKD_WORKER_HANDLER_PATH": str(ROOT),
+    "TASKD_WORKER_HANDLER_PROCESSES": "2",
+    "TASKD_WORKER_SLOTS": str(SLOTS + 2),
+    "TASKD_WORKER_TASK_USER": "self",
+    "TASKD_API_SOCKET_MODE": "0666",
+}
+DESCRIPTORS_MAX = 200
+RSS_KIB_MAX = 512 << 10
+
+
+class HostileService(socketserver.StreamRequestHandler):
+    """Answers an HTTP request as the seed in its path says."""
+
+    def handle(self) -> None:
+        random = Random(int(self.rfile.readline().split()[1][1:]))
+        status = random.choice((b"200", b"200", b"200", b"500", b"302", b"101", b"999", b"x"))
+        body = random.choice((any_json(random), b'{"error":{"message":' + any_json(random) + b"}}"))
+        headers = [b"Content-Type: " + random.choice((b"application/json", b"text/plain", b"text/x; charset=\xff"))]
+        if random.random() < 0.2:
+            body = gzip.compress(bytes(64 << 20), 1)
+            headers.append(b"Content-Encoding: gzip")
+        length = random.choice((len(body), len(body), len(body), -1, 1 << 60))
+        headers.append(b"Content-Length: %d" % length)
+        headers.append(random.choice((b"Location: /1", b"Location: \xff//[", b"X: " + b"x" * random.choice(SIZES))))
+        with contextlib.suppress(OSError):
+            self.wfile.write(b"HTTP/1.1 " + status + b" \x1b[2J\r\n" + b"\r\n".join(headers) + b"\r\n\r\n" + body)
+            self.rfile.read()  # Silence, until the worker gives up.
+
+
+@pytest.fixture(scope="module")
+def service() -> Iterator[str]:
+    with socketserver.ThreadingTCPServer(("127.0.0.1", 0), HostileService) as server:
+        server.daemon_threads = True
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        yield f"http://127.0.0.1:{server.server_address[1]}"
+        server.shutdown()
+
+
+@pytest.fixture
+def cluster() -> Iterator[Replicas]:
+    with open_directory() as directory, contextlib.closing(Replicas(directory)) as made:
+        made.build(2, 1, SETTINGS)
+        made.schedulers[0].home.chmod(0o755)  # for the other user
+        program = directory / "hostile"
+        program.write_text(f"#!/bin/sh\nexec {sys.executable} {hostile_process.__file__}\n")
+        program.chmod(0o755)
+        yield made
+
+
+def hostile_task(kind: str, seed: int, program: Path, service: str) -> dict[str, Any]:
+    by_kind: dict[str, dict[str, Any]] = {
+        "command": {"argv": [str(program)], "env": {"SEED": str(seed)}, "fetch": ["out*"]},
+        "function": {
+            "type": "python",
+            "params": {"python": str(program), "executor": f"e{seed}"},
+            "env": {"SEED": str(seed)},
+        },
+        "handler": {"type": "hostile", "params": {"seed": seed}},
+        "concurrent handler": {"type": "hostile_at_once", "params": {"seed": seed}},
+        "http": {"type": "http", "http": {"url": f"{service}/{seed}"}},
+    }
+    retries = {"retries": 1, "backoff": {"initial": 0.01}} if seed % 2 else {"on_lost": "fail"}
+    return {**by_kind[kind], **retries, "name": f"{kind} {seed}", "timeout": 3, "grace": 0.1}
+
+
+def as_another_user() -> contextlib.AbstractContextManager[None]:
+    return stranger() if os.geteuid() == 0 else contextlib.nullcontext()
+
+
+def wait_or_cancel(leader: Daemon, ids: list[str]) -> None:
+    """A handler can pretend that its call has not started, so that no time limit applies. A cancel must end it."""
+    ended = leader.ok("POST", "/v1/tasks/wait", {"ids": ids, "timeout": 30})["results"]
+    if len(ended) < len(ids):
+        leader.ok("POST", "/v1/tasks/cancel", {"ids": ids})
+    leader.wait(ids)
+
+
+def withstands(cluster: Replicas, service: str, kind: str, seeds: range | list[int]) -> None:
+    leader = cluster.schedulers[0]
+    (worker,) = cluster.workers
+    release = cluster.directory / "release"
+    with as_another_user():
+        (bystander,) = leader.submit({"shell": f"until test -e {release}; do sleep 0.2; done", "on_lost": "fail"})
+    for first in range(0, len(seeds), SLOTS):
+        tasks = [
+            hostile_task(kind, seed, cluster.directory / "hostile", service) for seed in seeds[first : first + SLOTS]
+        ]
+        ids = leader.submit(*tasks)
+        with as_another_user():
+            (meanwhile,) = leader.submit({"argv": ["true"], "on_lost": "fail"})
+        assert leader.wait([meanwhile])[meanwhile]["state"] == "succeeded", tasks
+        wait_or_cancel(leader, ids)
+        for task_id in ids:
+            leader.ok("GET", f"/v1/tasks/{task_id}")
+    release.touch()
+    with as_another_user():
+        last = [bystander, *leader.submit({"type": "harmless"})]
+    assert [end["state"] for end in leader.wait(last).values()] == ["succeeded"] * 2
+    for path in ("/v1/tasks", "/v1/failures", "/v1/usage"):
+        leader.ok("GET", path)
+    eventually(lambda: replication(leader, 2) == "in_sync")
+    assert leader.log.read_text().count("worker registered") == 1
+    for daemon in cluster.daemons:
+        assert daemon.process is not None
+        assert daemon.process.poll() is None
+        assert not [line for line in daemon.log.read_text().splitlines() if " error " in line[:40] or "\x1b" in line]
+        assert len(os.listdir(f"/proc/{daemon.process.pid}/fd")) < DESCRIPTORS_MAX
+    assert worker.process is not None
+    status = Path(f"/proc/{worker.process.pid}/status").read_text()
+    assert int(status.partition("VmHWM:")[2].split()[0]) < RSS_KIB_MAX
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(120 + 10 * SEEDS)
+@pytest.mark.parametrize("kind", KINDS)
+def test_no_process_harms_the_worker_or_other_users(cluster: Replicas, service: str, kind: str) -> None:
+    withstands(cluster, service, kind, range(SEEDS))
+
+
+def test_a_function_can_neither_freeze_nor_flood_its_worker(cluster: Replicas, service: str) -> None:
+    acts = ("largest_answer", "lingering_socket", "many_descriptors", "answer_of_a_function")
+    withstands(cluster, service, "function", [seed for seed, act in enumerate(ACTS) if act.__name__ in acts])
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(120 + 2 * SEEDS)
+async def test_the_process_of_http_calls_cannot_block_the_worker(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """That process runs our code, but as the same user as tasks."""
+    place = WorkerContext(tmp_path, "", "0" * 32)
+    supervisor = supervisor_client(place)
+    await supervisor.open()
+    calls = CallsAsTaskUser(place, supervisor)
+    try:
+        for seed in range(SEEDS):
+            command = [sys.executable, hostile_process.__file__, str(seed)]
+            monkeypatch.setattr(subprograms, "command", lambda _program, command=command: command)
+            spec = TaskSpec("http", owner=f"user{seed}", http=HttpCall("http://127.0.0.1/"))
+            with contextlib.suppress(CallFailed, TimeoutError):
+                await asyncio.wait_for(calls.call(new_key(), spec), 1.5)
+        assert len(os.listdir("/proc/self/fd")) < DESCRIPTORS_MAX
+    finally:
+        await calls.close()
+        await supervisor.close()
