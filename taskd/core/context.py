@@ -6,6 +6,7 @@ from collections.abc import Callable, Container, Iterable
 from random import Random
 from typing import Any
 
+from taskd.core.disk.ages import Ages
 from taskd.core.disk.metadata import MetadataTable
 from taskd.core.disk.nodes import KnownNodes
 from taskd.core.disk.outbox import Continue, Outbox
@@ -41,8 +42,9 @@ class SchedulerContext:
         self.connected: dict[int, NodeInfo] = {}  # the current information about each connected node
         self.outbox = Outbox(is_shared=settings.is_shared)
         self.reads = Reads(self.outbox)
-        self.nodes = KnownNodes(self.outbox)
         self.metadata = MetadataTable(self.outbox)
+        self.ages = Ages(self.metadata)
+        self.nodes = KnownNodes(self.outbox, self.ages)
         self.sender = PageSender(self.outbox, self.reads, self.nodes, self.metadata)
         self.flaps = Flaps()
         self.signer = Signer(b"")  # The daemon sets the real secrets at start-up, if the cluster has a key.

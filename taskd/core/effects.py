@@ -122,16 +122,18 @@ class ReadEntries(Read, frozen=True):
 
 
 class ReadOld(Read, frozen=True):
-    """Read up to 5,000 ids, above `after`, of tasks that ended before `before_s` (UTC); answer IdsRead.
+    """Read up to 5,000 ids, above `after`, of old tasks; answer IdsRead. A task is old if it ended before `before_s`
+    (UTC), and the version vector `old_commits` covers its last change.
 
     The caller continues from the answer's `after`, even if the answer has no ids. None ends the pass. The next pass
     starts with b"" and again finds the tasks that were kept.
 
-    An entry is omitted until its array, if the array exists, has also ended before `before_s`. An array is omitted
+    An entry is omitted until its array, if the array exists, is old too. An array is omitted
     while any of its entries has a row, so that a later pass finds the array.
     """
 
     before_s: float
+    old_commits: tuple[CommitId, ...]
     after: bytes = b""
 
 

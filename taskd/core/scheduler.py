@@ -49,6 +49,7 @@ class Scheduler:
         self.outbox = common.outbox
         self.nodes = common.nodes
         self.metadata = common.metadata
+        self.ages = common.ages
         self.signer = common.signer
         self.stats = common.stats
         self._common = common

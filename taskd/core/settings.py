@@ -49,7 +49,3 @@ class SchedulerSettings(Struct, frozen=True):
     def purge_wait_s(self) -> float:
         """The time between two searches for finished tasks that are old enough to be removed."""
         return min(PURGE_S, max(PURGE_MIN_S, self.finished_age_max_s / 10))
-
-    def may_be_purged(self, finished_s: float, now_s: float) -> bool:
-        """Whether a task that ended at `finished_s` may be removed at any moment. Such a task must not be written."""
-        return bool(self.finished_age_max_s) and finished_s <= now_s - self.finished_age_max_s

@@ -36,7 +36,7 @@ from taskd.daemon.relay.outputs import error_of
 from taskd.daemon.shell import Shell, monotonic
 from taskd.errors import ConfigError, DiskFull, FilesMissing, Overloaded, StoreError, Unavailable
 from taskd.files.archive import NAME_PATTERN
-from taskd.fileserver.blob_store import RELEASED_S, ArchiveStore
+from taskd.fileserver.blob_store import RELEASED_S, UNNAMED_S, ArchiveStore
 from taskd.fileserver.main import MESSAGE_BYTES_MAX, Setup
 from taskd.fileserver.replication import Comparison
 from taskd.fileserver.schedulers import Cluster, FilesPort
@@ -102,6 +102,8 @@ class Files:
         self._start_error = ""
         self._comparison: Comparison | None = None  # the last report of the file process
         self._needed_by: dict[str, bytes] = {}  # for each old archive, the task that needed it at the last purge
+        # For each old archive that no task needed at the last purge: since when that is so, monotonic.
+        self._unneeded_since: dict[str, float] = {}
         # Held while an archive is deleted, so that no task that needs the archive is accepted meanwhile.
         self._deleting = asyncio.Lock()
 
@@ -336,17 +338,23 @@ class Files:
     async def purge(self, store: Store, metadata: MetadataTable) -> None:
         """Delete archives that were not used for a long time, unless a task that is still listed or a schedule names
         them. An archive that its client has released is kept only for unfinished tasks. Raises OSError, StoreError,
-        Overloaded."""
+        Overloaded.
+
+        The clock may be wrong, and the task of a new archive may be on its way. So an archive that was not released
+        must also have been unneeded for an hour of our own running time."""
         archives = ArchiveStore(self._directory, self.config)
         for name in await _names_of_schedules(metadata):
             archives.renew(name)
+        await asyncio.to_thread(archives.correct_times)
         expired = await asyncio.to_thread(archives.expired)
         released = {name for name, used_s in expired.items() if used_s == RELEASED_S}
         needed = await self._needed(store, set(expired), released)
+        now = monotonic()
+        self._unneeded_since = {name: self._unneeded_since.get(name, now) for name in expired.keys() - needed}
         for name in expired:
             if name in needed:
                 await asyncio.to_thread(archives.extend, name)
-            else:
+            elif name in released or now - self._unneeded_since[name] >= UNNAMED_S:
                 async with self._deleting:
                     await asyncio.to_thread(archives.purge, name)
 

@@ -68,8 +68,8 @@ class StoreReader:
                 return ev.StatesRead(call, await store.states(ids))
             case fx.ReadEntries(call, array):
                 return ev.EntriesRead(call, *await store.entries(array))
-            case fx.ReadOld(call, before_s, after):
-                return ev.IdsRead(call, *await store.ended_before(before_s, after))
+            case fx.ReadOld(call, before_s, old_commits, after):
+                return ev.IdsRead(call, *await store.ended_before(before_s, old_commits, after))
         raise TypeError(read)
 
 

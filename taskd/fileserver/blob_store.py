@@ -164,6 +164,12 @@ class ArchiveStore:
         """The expired archives, with their times of last use."""
         return {name: used_s for name, used_s, _ in self.all() if self.is_expired(used_s)}
 
+    def correct_times(self) -> None:
+        """Set times of last use that lie in the future to now. A clock that was ahead has written them."""
+        for name, used_s, _ in self.all():
+            if used_s > time.time():
+                self.renew(name)
+
     def purge(self, name: str) -> None:
         """Remove an expired archive, unless it was renewed meanwhile."""
         path = self.path(name)

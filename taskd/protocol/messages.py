@@ -198,7 +198,7 @@ class MetadataRow(Part, frozen=True):
     kind: MetadataKind
     owner: Name  # empty: the cluster
     name: Name
-    value: Annotated[bytes, Meta(max_length=METADATA_BYTES_MAX)]  # JSON; text for a watermark
+    value: Annotated[bytes, Meta(max_length=METADATA_BYTES_MAX)]  # JSON; a watermark has a format of its own
     number: float
     changed_s: float
     commit_id: CommitId

@@ -95,7 +95,9 @@ class Store(Protocol):
     async def entries(self, array: bytes) -> tuple[dict[int, int], int | None]:
         """How many entries of an array have a row, by state; and the greatest number, None without entries."""
 
-    async def ended_before(self, time_s: float, after: bytes) -> tuple[list[bytes], bytes | None]:
+    async def ended_before(
+        self, time_s: float, old_commits: Sequence[CommitId], after: bytes
+    ) -> tuple[list[bytes], bytes | None]:
         """Ids of tasks that can be purged, and where to continue: see core.effects.ReadOld."""
 
     async def commit(self, commit: Commit) -> None:

@@ -523,7 +523,7 @@ def test_a_task_that_is_due_for_purging_is_not_written(world: World) -> None:
     world.end(task)
     row = world.hosts[1].rows[task]
     world.holds_reads = True  # The purge is slow.
-    world.run(100.0)
+    world.run(130.0)
     world.connect(1, 11)
     world.settle()
     assert isinstance(world.held_reads[-1][1], fx.ReadRows)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import pytest
 
 from taskd.core import events as ev
+from taskd.core.disk.ages import Ages
+from taskd.core.disk.metadata import MetadataTable
 from taskd.core.disk.nodes import AWAY_MAX_S, KnownNodes
 from taskd.core.disk.outbox import Outbox
 from taskd.core.leader import worker_expiry as upkeep_module
@@ -88,7 +90,7 @@ def test_the_oldest_absent_workers_are_dropped_beyond_the_limit(
 
 
 def test_another_schedulers_older_row_does_not_bring_a_node_back() -> None:
-    nodes = KnownNodes(Outbox())
+    nodes = KnownNodes(Outbox(), Ages(MetadataTable(Outbox())))
     old = NodeRow(11, "arm", ("worker",), None, 100.0)
     nodes.write(old)
     nodes.forget(11, 200.0)
@@ -101,7 +103,7 @@ def test_another_schedulers_older_row_does_not_bring_a_node_back() -> None:
 
 
 def test_rows_of_forgotten_nodes_expire() -> None:
-    nodes = KnownNodes(Outbox())
+    nodes = KnownNodes(Outbox(), Ages(MetadataTable(Outbox())))
     nodes.forget(1, 100.0)
     nodes.forget(2, 200.0)
     nodes.forget(3, 150.0 + FORGOTTEN_S)

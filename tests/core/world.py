@@ -127,8 +127,8 @@ class Host:
                 return ev.StatesRead(call, states_of(self.rows, ids))
             case fx.ReadEntries(call, array):
                 return ev.EntriesRead(call, *count_entries(self.rows, array))
-            case fx.ReadOld(call, before_s, after):
-                return ev.IdsRead(call, old_ids(self.rows, before_s, after))
+            case fx.ReadOld(call, before_s, old_commits, after):
+                return ev.IdsRead(call, old_ids(self.rows, before_s, old_commits, after))
         raise AssertionError(effect)
 
 

@@ -22,7 +22,7 @@ from taskd.core.events import NewTask
 from taskd.core.tasks.spec import FilesSpec, Report, ReturnedFiles, TaskSpec, TaskState, encode
 from taskd.daemon import files as files_module
 from taskd.daemon.files import Files
-from taskd.daemon.shell import Shell
+from taskd.daemon.shell import Shell, monotonic
 from taskd.daemon.subscriptions import Subscriptions
 from taskd.errors import ConfigError, FilesMissing
 from taskd.fileserver.blob_store import SENDER_SUFFIX, Sender
@@ -87,11 +87,24 @@ async def test_old_archives_are_deleted_unless_a_listed_task_uses_them(
     try:
         await store.commit(commit(rows))
         await files.purge(store, schedules)
+        assert (tmp_path / "files" / unknown).exists()  # Only the clock says that it is old.
+        monkeypatch.setattr(files_module, "monotonic", lambda: monotonic() + 3600.0)
+        await files.purge(store, schedules)
     finally:
         store.close()
     left = {path.name for path in (tmp_path / "files").iterdir()}
     assert left == {new, waiting, nightly, finished, returned}
     assert unknown not in left
+
+
+async def test_a_time_of_use_from_a_clock_that_was_ahead_is_corrected(files: Files, tmp_path: Path) -> None:
+    name = put(tmp_path, b"future", -12 * MONTH_S)
+    store = SQLiteStore(tmp_path / "taskd.db")
+    try:
+        await files.purge(store, MetadataTable(Outbox()))
+    finally:
+        store.close()
+    assert (tmp_path / "files" / name).stat().st_mtime <= time.time()
 
 
 def naming(number: int, name: str, state: TaskState = TaskState.SUCCEEDED, owner: str = "bob") -> TaskRow:

@@ -13,6 +13,8 @@ import pytest
 from taskd.api.schema.cluster import Handlers
 from taskd.api.service import OwnReads, Receipt
 from taskd.core import events as ev
+from taskd.core.disk.ages import Ages
+from taskd.core.disk.metadata import MetadataTable
 from taskd.core.disk.nodes import AWAY_MAX_S, KnownNodes
 from taskd.core.disk.outbox import Outbox
 from taskd.core.effects import Change
@@ -68,7 +70,7 @@ class FakeScheduler:
         self.durability = "local"
         self.attached: list[StandbyView] = []
         self.missing: list[NodeRow] = []
-        self.nodes = KnownNodes(Outbox())
+        self.nodes = KnownNodes(Outbox(), Ages(MetadataTable(Outbox())))
         self.election = FakeElection()
         counts = Counts()
         counts.add(TaskState.QUEUED, TaskSpec("command", queue="q"), 2)

@@ -70,8 +70,8 @@ class FakeStore:
         await self._answer("entries", array)
         return {20: 7}, 9
 
-    async def ended_before(self, time_s: float, after: bytes) -> tuple[list[bytes], bytes | None]:
-        await self._answer("ended_before", time_s, after)
+    async def ended_before(self, time_s: float, old_commits: object, after: bytes) -> tuple[list[bytes], bytes | None]:
+        await self._answer("ended_before", time_s, old_commits, after)
         return [b"old"], b"next"
 
 
@@ -100,7 +100,7 @@ async def stage() -> AsyncIterator[Stage]:
         (fx.ReadLacking(2, SEEN, b"b"), ("lacking", SEEN, b"b"), ev.RowsRead(2, [row(2)], None)),
         (fx.ReadRows(3, [b"c"]), ("rows", [b"c"]), ev.RowsRead(3, [row(3)])),
         (fx.ReadIds(4, b"d"), ("ids", b"d"), ev.IdsRead(4, [b"id"], b"next")),
-        (fx.ReadOld(5, 6.0, b"e"), ("ended_before", 6.0, b"e"), ev.IdsRead(5, [b"old"], b"next")),
+        (fx.ReadOld(5, 6.0, (), b"e"), ("ended_before", 6.0, (), b"e"), ev.IdsRead(5, [b"old"], b"next")),
         (fx.ReadStates(6, [b"f"]), ("states", [b"f"]), ev.StatesRead(6, {b"id": 3})),
         (fx.ReadEntries(7, b"g"), ("entries", b"g"), ev.EntriesRead(7, {20: 7}, 9)),
     ],

@@ -245,10 +245,20 @@ def _keep(archive: OutputRetention, tmp_path: Path, key: AttemptKey, age_s: floa
 )
 def test_output_that_is_old_or_too_much_is_removed(tmp_path: Path, age_max_s: float, bytes_max: int, kept: int) -> None:
     archive = OutputRetention(tmp_path / "output")
-    archive.sweep(NOW_S, age_max_s, bytes_max)  # Before there is any.
+    archive.sweep(0.0, age_max_s, bytes_max)  # Before there is any.
     keys = [new_key() for _ in range(10)]
-    for age_s, key in enumerate(keys):
-        _keep(archive, tmp_path, key, age_s)
-    archive.sweep(NOW_S, age_max_s, bytes_max)
+    for age_s in reversed(range(10)):
+        _keep(archive, tmp_path, keys[age_s], age_s)
+        archive.sweep(10.0 - age_s, age_max_s, bytes_max)
     found = [os.path.exists(archive.path(key.task_id, 1, "stdout")) for key in keys]
     assert found == [True] * kept + [False] * (10 - kept)
+
+
+def test_the_age_of_output_is_counted_over_restarts_and_without_the_clock(tmp_path: Path) -> None:
+    key = new_key()
+    _keep(OutputRetention(tmp_path / "output"), tmp_path, key, 365 * 86_400.0)
+    for is_kept in (True, True, False):
+        archive = OutputRetention(tmp_path / "output")
+        archive.sweep(NOW_S, 25.0, 1 << 30)
+        archive.sweep(NOW_S + 10.0, 25.0, 1 << 30)
+        assert os.path.exists(archive.path(key.task_id, 1, "stdout")) is is_kept

@@ -394,7 +394,7 @@ class Clients:
             origin="worker" if len(self.wishes) % 3 == 1 else "scheduler",
             software=SLURM_JOB if len(self.wishes) % 6 == 4 else "",
         )
-        return self.world.placement.dress(self.world.tenants.dress(spec))
+        return self.world.placement.dress(self.world.tenants.dress(self.world.contents.dress(spec)))
 
     def draw_plan(self, scale: float = 1.0) -> Plan:
         """What becomes of a task."""
@@ -402,8 +402,8 @@ class Clients:
         scale *= self.world.work_s
         durations = tuple(min(random.expovariate(1.0), 3.0) * scale for _ in range(3))
         if random.random() < 0.7:
-            return Plan(durations)
+            return self.world.contents.with_reports(Plan(durations))
         outcomes = tuple(random.choice((Outcome.OK, *OUTCOMES)) for _ in range(3))
         # A poisonous task kills fewer times than the crash limit, or for ever.
         kills = random.choice((1, 2, 9)) if random.random() < self.world.poison else 0
-        return Plan(durations, outcomes, random.random() < 0.8, kills)
+        return self.world.contents.with_reports(Plan(durations, outcomes, random.random() < 0.8, kills))

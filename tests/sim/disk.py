@@ -107,8 +107,9 @@ class Database:
                 return ev.StatesRead(call, states_of(self.rows, ids))
             case fx.ReadEntries(call, array):
                 return ev.EntriesRead(call, *count_entries(self.rows, array))
-            case fx.ReadOld(call, before_s, after):
-                return ev.IdsRead(call, *_paged(old_ids(self.rows, before_s, after), 2 * self.page, lambda id: id))
+            case fx.ReadOld(call, before_s, old_commits, after):
+                old = old_ids(self.rows, before_s, old_commits, after)
+                return ev.IdsRead(call, *_paged(old, 2 * self.page, lambda id: id))
         raise TypeError(effect)
 
     def _above(self, after: bytes) -> list[TaskRow]:
@@ -147,14 +148,17 @@ def count_entries(rows: Mapping[bytes, TaskRow], array: bytes) -> tuple[dict[int
     return Counter(row.state for row in entries), max((number_of(row.id) for row in entries), default=None)
 
 
-def old_ids(rows: Mapping[bytes, TaskRow], before_s: float, after: bytes) -> list[bytes]:
-    """The ids of tasks that had ended by then and may be purged: an entry when its array is old too, and the array when
+def old_ids(
+    rows: Mapping[bytes, TaskRow], before_s: float, old_commits: Sequence[CommitId], after: bytes
+) -> list[bytes]:
+    """The ids of tasks that are old and may be purged: an entry when its array is old too, and the array when
     no entry is left."""
     arrays = {array_prefix_of(row.id): row for row in rows.values() if is_array(row.id)}
     array_counts = {array_prefix_of(task_id) for task_id in rows if is_entry(task_id)}
+    old_lsns = {commit_id.term: commit_id.lsn for commit_id in old_commits}
 
     def is_old(row: TaskRow) -> bool:
-        return 0 < row.finished_s < before_s
+        return 0 < row.finished_s < before_s and covers(old_lsns, row.commit_id)
 
     def may_go(task_id: bytes) -> bool:
         if is_array(task_id):

@@ -91,6 +91,8 @@ def _stores(world: World) -> str:
     for other in others:
         if text := _difference(first, other):
             return "2 " + text
+        if first.database.metadata != other.database.metadata:
+            return f"22 {first.name} and {other.name} have different settings"
     return ""
 
 
@@ -114,11 +116,11 @@ def check_end(world: World) -> None:
         if task_id not in rows and task_id not in checker.purged and task_id not in checker.excused:
             raise Violation("1", f"{short(task_id)} was accepted ({durability}) and is lost")
     _check_nothing_is_merged(world)
-    may_be_purged = world.schedulers[0].settings.may_be_purged
+    age_max_s = world.schedulers[0].settings.finished_age_max_s
     for row in rows.values():
         repeated = rows.get(spec_of(row.spec).retry_of)
-        if repeated is not None and may_be_purged(repeated.finished_s, world.utc_s):
-            repeated = None  # It is still here only because a task waits for it.
+        if repeated is not None and world.clocks.age_s(repeated) >= age_max_s:
+            repeated = None  # It is still here only because a task waits for it, or because of a clock.
         if row.id in checker.accepted and repeated is not None and repeated.retried_as < row.id:
             raise Violation("1", f"{short(repeated.id)} does not know that {short(row.id)} repeats it")
         if is_array(row.id):

@@ -157,6 +157,7 @@ class Host:
         self.world.engine.after(CLOCK_CHECK_S * self.world.engine.random.random(), self.hear, self._read_clock)
 
     def _read_clock(self) -> None:
+        self.world.clocks.on_clock_read(self)
         self.tell(ev.ClockRead(self.utc() - self.monotonic()))
 
     # -- Life --------------------------------------------------------------------------------------------------------
@@ -415,7 +416,8 @@ class Host:
         end = self.peers.open.get(effect.node_id)
         self.world.checker.on_sent(self, effect.node_id, effect.message, end is not None)
         if end is not None:
-            end.send(effect.message)
+            self.world.contents.check_message(self, effect.message)
+            end.send(self.world.contents.forge(effect.message))
 
     def send_call(self, node_id: int, message: msg.Message) -> bool:
         """The shell's own messages leave when the loop has turned."""

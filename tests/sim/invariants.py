@@ -308,6 +308,10 @@ class InvariantChecker:
             raise Violation("2", f"{host.name} writes {short(row.id)}: {text}")
         old = host.database.rows.get(row.id)
         record = record_of(row.record)
+        self.world.contents.check_row(host, row)
+        for attempt in record.attempts:
+            if attempt.report:
+                self.world.contents.check_report(host, attempt.report)
         known = {token_of(attempt) for attempt in record_of(old.record).attempts} if old is not None else ()
         for attempt in record.attempts:
             key = key_of(row, attempt)
@@ -381,9 +385,9 @@ class InvariantChecker:
     def _check_purge(self, host: Host, task_id: bytes) -> None:
         row = host.database.rows.get(task_id)
         if row is not None and task_id not in self.purged:  # Else it follows what another leader has purged.
-            age_s = host.utc() - row.finished_s
-            if not is_final(row) or age_s < host.settings.finished_age_max_s - 1.0 - self.world.clock_error_s:
-                raise Violation("8", f"{host.name} purges {short(task_id)} too early")
+            self.world.clocks.check_age(host, row)
+            if host.utc() - row.finished_s < host.settings.finished_age_max_s - 1.0 - 2 * self.world.clock_error_s:
+                raise Violation("30", f"{host.name} deletes {short(task_id)}, which is young by its clock")
         self.purged[task_id] = None
 
     def before_write(self, host: Host, commit: fx.Commit) -> Before:
@@ -712,6 +716,7 @@ class InvariantChecker:
         sight = self.sight(host)
         for outcome in entry.ended:
             self._check_end(host, outcome)
+            self.world.contents.check_report(host, outcome.report)
             self.reported[outcome.key] = outcome.outcome
         if entry.term is not None:
             if sight.term is not None and entry.term.rank() < sight.term.rank():

@@ -19,6 +19,7 @@ from taskd.core import scheduler as scheduler_module
 from taskd.core.context import LeaderContext
 from taskd.core.deadlines import Deadlines
 from taskd.core.disk import metadata as metadata_module
+from taskd.core.disk.ages import COUNT, Ages
 from taskd.core.disk.nodes import KnownNodes
 from taskd.core.disk.outbox import Continue, Outbox
 from taskd.core.disk.recent_changes import RecentChanges
@@ -32,6 +33,7 @@ from taskd.core.election.quiesce import Quiesce
 from taskd.core.leader import leader as leader_module
 from taskd.core.leader import placement as placement_module
 from taskd.core.leader import placement_rules as rules_module
+from taskd.core.leader import retention as retention_module
 from taskd.core.leader import worker_registry as registry_module
 from taskd.core.leader.array_counts import ArrayCount, ArrayCounts
 from taskd.core.leader.arrays import Arrays
@@ -46,6 +48,7 @@ from taskd.core.leader.policy import SchedulingPolicy
 from taskd.core.leader.queue_rates import RateLimits
 from taskd.core.leader.reconcile import Reconciler
 from taskd.core.leader.reservation import Reservations
+from taskd.core.leader.retention import Retention
 from taskd.core.leader.schedules import Schedules
 from taskd.core.replication import merge_rules as join_module
 from taskd.core.replication import merger as merger_module
@@ -57,6 +60,8 @@ from taskd.core.replication.standby_tracker import StandbyTracker
 from taskd.core.scheduler import Scheduler
 from taskd.core.settings import SchedulerSettings
 from taskd.core.signing import Signer
+from taskd.core.tasks import backlog as backlog_module
+from taskd.core.tasks import bounds as bounds_module
 from taskd.core.tasks import scheduling_class as class_module
 from taskd.core.tasks.arrays import array_prefix_of, number_of
 from taskd.core.tasks.backlog import Backlog
@@ -402,12 +407,111 @@ def purges_at_once(patch: Patch) -> None:
     ask = Leader._purge
 
     def hasty(leader: Leader, now: float) -> None:
-        context, utc = leader.context, leader.context.utc
-        context.utc = lambda now: utc(now) + context.settings.finished_age_max_s
+        common, settings = leader.context.common, leader.context.settings
+        common.settings = replace(settings, finished_age_max_s=settings.finished_age_max_s / 2)
         ask(leader, now)
-        context.utc = utc
+        common.settings = settings
 
     patch.set(Leader, "_purge", hasty)
+
+
+@mutant
+def trusts_the_clock(patch: Patch) -> None:
+    """A task is deleted when the clock alone says that it is old."""
+    patch.set(
+        Ages, "older_than", lambda ages, age_s: {it.commit_id.term: it.commit_id.lsn for it in ages.stamps.commits}
+    )
+
+
+@mutant
+def trusts_the_count(patch: Patch) -> None:
+    """A task is deleted when the count alone says that it is old."""
+    patch.set(leader_module, "ReadOld", lambda call, before_s, *rest: fx.ReadOld(call, float("inf"), *rest))
+
+
+@mutant
+def joins_the_count_without_its_stamps(patch: Patch) -> None:
+    """A merge takes the greater count of seconds, and keeps the stamps that were made under the lesser count."""
+    learn = metadata_module.MetadataTable.learn
+
+    def mixing(table: metadata_module.MetadataTable, rows: Any) -> list[msg.MetadataRow]:
+        ours = table.get("mark", "", COUNT)
+        if ours is not None and table._outbox.lsn:
+            rows = [replace(row, value=ours.value) if row.key == ours.key else row for row in rows]
+        return learn(table, rows)
+
+    patch.set(metadata_module.MetadataTable, "learn", mixing)
+
+
+@mutant
+def counts_seconds_twice(patch: Patch) -> None:
+    """A leader adds the time since its own last count to a newer count that a merge has brought."""
+    count = Retention.count
+
+    def greedy(retention: Retention, now: float) -> None:
+        retention._count_s = retention._ages.count_s
+        count(retention, now)
+
+    patch.set(Retention, "count", greedy)
+
+
+@mutant
+def stamps_each_term_once(patch: Patch) -> None:
+    """Later commits of a term get no stamp, so their tasks are never deleted."""
+    patch.set(retention_module, "STAMPS_PER_AGE", 1e-9)
+
+
+@mutant
+def gives_up_schedulers_by_the_clock(patch: Patch) -> None:
+    """A clock that is ahead ends the wait for a scheduler, and results that only it can place are dropped."""
+    patch.set(Ages, "unseen_s", lambda ages, row: float("inf"))
+
+
+@mutant
+def journals_any_report(patch: Patch) -> None:
+    """A worker does not bound reports."""
+    patch.set(worker_module, "bounded_end", lambda ended: ended)
+
+
+@mutant
+def believes_any_report(patch: Patch) -> None:
+    """The leader relies on workers to bound their reports."""
+    patch.set(leader_module, "bounded_end", lambda ended: ended)
+
+
+@mutant
+def overlooks_the_depth_of_results(patch: Patch) -> None:
+    """Results are bounded only by bytes."""
+    patch.set(bounds_module, "_is_too_deep", lambda json: False)
+
+
+@mutant
+def drops_reports_only_by_count(patch: Patch) -> None:
+    """A record keeps ten reports, however large they are."""
+    patch.set(bounds_module, "RECORD_BYTES_MAX", 1 << 40)
+
+
+@mutant
+def accepts_any_spec(patch: Patch) -> None:
+    """The leader does not check the size of a spec."""
+    patch.set(leader_module, "check_spec_size", lambda spec, spec_bytes: None)
+
+
+@mutant
+def replicates_by_count(patch: Patch) -> None:
+    """A commit is cut into messages by its number of rows, not by bytes."""
+    patch.set(standbys_module, "task_bytes", lambda row: 0)
+
+
+@mutant
+def overlooks_conditions_of_queued_tasks(patch: Patch) -> None:
+    """A new leader misses the conditions of a queued task that has a umask, and deletes the results that it needs."""
+    decode = backlog_module._decode_class
+
+    def blind(spec: bytes) -> Any:
+        return replace(decode(spec), after=()) if b"umask" in spec else decode(spec)
+
+    patch.set(backlog_module, "_decode_class", blind)
 
 
 @mutant
@@ -902,9 +1006,10 @@ def drops_results_of_entries_to_come(patch: Patch) -> None:
 @mutant
 def purges_entries_of_open_arrays(patch: Patch) -> None:
     """Entries are purged by their own age, though their array goes on."""
+    old_ids = disk_module.old_ids
 
-    def by_age(rows: Mapping[bytes, msg.TaskRow], before_s: float, after: bytes) -> list[bytes]:
-        return sorted(row.id for row in rows.values() if row.id > after and 0 < row.finished_s < before_s)
+    def by_age(rows: Mapping[bytes, msg.TaskRow], before_s: float, old_commits: Any, after: bytes) -> list[bytes]:
+        return sorted(id for row in rows.values() for id in old_ids({row.id: row}, before_s, old_commits, after))
 
     patch.set(disk_module, "old_ids", by_age)
 

@@ -17,6 +17,7 @@ from tests.sim.faults import FAULTS, LATER, strike
 from tests.sim.final_checks import check_end, unfinished
 from tests.sim.host import LOOKED_AT_TWICE
 from tests.sim.invariants import HARMLESS
+from tests.sim.rows import record_of, spec_of
 from tests.sim.schedules import EVERY
 from tests.sim.sweeps import submit_linked
 from tests.sim.violation import Violation
@@ -26,7 +27,9 @@ HEALING_S = 60.0  # Without that any task is decided, while there is something l
 POISONED_S = 300.0  # The same where tasks take workers down: of those that do so at once, thirty have to.
 RESUMED_S = 26.0  # By then all drained workers are in use again.
 HAND_OVER_S = 800.0  # A leader that came and went often waits up to ten minutes before it takes over again.
+PUT_OFF_S_MAX = 400.0  # Tasks that a wrong clock has put off for longer are cancelled.
 IDLE_S = 15.0
+LARGE_EVERY = 49  # One of so many worlds has tasks of many megabytes.
 IDLE_STEPS_MAX = 60  # A second and machine: an idle cluster rests.
 
 
@@ -75,6 +78,8 @@ def play_out(world: World, misfortune: Callable[[], None]) -> Result:
         text = f"{type(error).__name__}: {error} ({where.filename.rsplit('/', 1)[-1]}:{where.lineno})"
         if is_traced:
             world.lines.append(traceback.format_exc())
+    record_of.cache_clear()  # Records and specs can be large.
+    spec_of.cache_clear()
     return Result(
         world.seed, invariant, text, dict(world.faults), world.engine.now, time.process_time() - begun,
         len(world.hosts), len(world.clients.ids), world.engine.steps,
@@ -91,6 +96,7 @@ def _heal_and_judge(world: World) -> None:
         _finish_all(world, 0.0)
     check_end(world)
     _check_idle(world)
+    world.clocks.wait_for_deletions()
 
 
 def _finish_all(world: World, least_s: float) -> None:
@@ -98,6 +104,7 @@ def _finish_all(world: World, least_s: float) -> None:
     decided, problem = 0, "?"
     while problem or world.engine.now < started + least_s:
         world.engine.run_until(world.engine.now + 1.0)
+        world.clocks.cancel_postponed()
         problem = unfinished(world)
         now = world.engine.now
         world.placement.check_no_stall(are_workers_well=now > started + least_s and not world.poison)
@@ -108,7 +115,7 @@ def _finish_all(world: World, least_s: float) -> None:
             progressed = now  # The change of leaders that is waited for brings work of its own.
         since = started if is_about_who_leads else progressed
         # What a clock that was ahead has put off comes that much later.
-        patience_s = (POISONED_S if world.poison else HEALING_S) + world.clock_error_s
+        patience_s = (POISONED_S if world.poison else HEALING_S) + min(world.clock_error_s, PUT_OFF_S_MAX)
         if problem and now - since > (HAND_OVER_S if is_about_who_leads else patience_s):
             raise Violation(problem.split()[0], f"{now - started:.0f} s after healing {problem.split(maxsplit=1)[1]}")
 
@@ -121,7 +128,8 @@ def _check_idle(world: World) -> None:
     per_s = (world.engine.steps - steps) / IDLE_S / len(world.hosts)
     if per_s > IDLE_STEPS_MAX:
         raise Violation("11", f"an idle machine does {per_s:.0f} things a second")
-    if (problem := unfinished(world)) and not problem.startswith("11"):  # It may just be purging.
+    # The leader may just be purging, or writing its count of seconds.
+    if (problem := unfinished(world)) and not problem.startswith(("11", "22")):
         raise Violation(problem.split()[0], f"after all was quiet {problem.split(maxsplit=1)[1]}")
 
 
@@ -168,6 +176,10 @@ def draw_world(seed: int, *, is_traced: bool = False) -> World:
     _draw_faults(world, length_s)
     if seed % EVERY == 1:
         world.schedules.draw(length_s)
+    elif seed % 3 == 0:  # A leap would put the schedules off for years.
+        world.clocks.draw(length_s)
+    if seed % LARGE_EVERY == 3 and not world.plays_bytes:
+        world.contents.draw_large(length_s)
     if seed % 4 >= 2:
         world.tenants.draw(length_s)
     if seed % 7 == 5:

@@ -14,10 +14,11 @@ from msgspec.structs import replace
 from taskd.core import effects as fx
 from taskd.core import events as ev
 from taskd.core.tasks.job_numbers import SLURM_JOB
-from taskd.core.tasks.spec import Outcome, TaskSpec, TaskState, encode
+from taskd.core.tasks.spec import Condition, Outcome, TaskSpec, TaskState, encode
 from taskd.core.tasks.worker_refusals import SUBMITTERS_LABEL
 from taskd.protocol import messages as msg
 from taskd.protocol.session import Standing
+from tests.sim.clocks import YEAR_S
 from tests.sim.disk import covers
 from tests.sim.host import Host
 from tests.sim.run import Result, play_out
@@ -1070,3 +1071,127 @@ def leads_no_workers_for_ever(world: World) -> None:
     _upgrade(world, s2, *workers)
     _expect_only_leader(world, s2, 17.0)
     _upgrade(world, s1)
+
+
+# -- Ages --------------------------------------------------------------------------------------------------------------
+
+
+def _finish_a_task(world: World, leader: Host) -> list[bytes]:
+    ids = submit(world, [leader], [Plan()])
+    wait_for_state(world, leader, ids, TaskState.SUCCEEDED)
+    return ids
+
+
+@scripted_case("30")
+def trusts_the_count(world: World) -> None:
+    """A task ends, and the clock is set back."""
+    s1 = world.add(1, "scheduler", "worker", settings=settings(finished_age_max_s=3.0))
+    lead_and_follow(world, s1)
+    _finish_a_task(world, s1)
+    s1.set_clock(-10.0)
+    wait(world, 10.0)
+
+
+@scripted_case("30")
+def joins_the_count_without_its_stamps(world: World) -> None:
+    """A scheduler leads for long, and is cut off. A new scheduler leads alone, and its clock leaps. Then they meet."""
+    s1, s2 = (world.add(n, "scheduler", "worker", settings=settings(finished_age_max_s=20.0)) for n in (1, 2))
+    cut(world, s1, s2)
+    lead_and_follow(world, s2)
+    wait(world, 30.0)
+    lead_and_follow(world, s1)
+    s1.kill()  # Its second term is the greater one.
+    s1.start()
+    wait_for_lead(world, s1)
+    _finish_a_task(world, s1)
+    world.clocks.leap(s1, YEAR_S)
+    wait(world, 3.0)
+    mend(world, s1, s2)
+    wait(world, 20.0)
+
+
+@scripted_case("30")
+def counts_seconds_twice(world: World) -> None:
+    """Two leaders count on both sides of a cut. One has written its count just before they meet, the other long ago."""
+    s1, s2 = (world.add(node_id, "scheduler", settings=settings(finished_age_max_s=600.0)) for node_id in (1, 2))
+    world.add(11, "worker").start()
+    lead_and_follow(world, s1, s2)
+    wait(world, 59.0)
+    _finish_a_task(world, s1)
+    wait(world, 30.0)
+    cut(world, s1, s2, world.hosts[2])
+    cut(world, s2, world.hosts[2])
+    wait_for_lead(world, s2)
+    s1.kill()  # Its next term is the greatest one, and it counts some seconds after the other leader.
+    wait(world, 20.0)
+    s1.start()
+    wait_for_lead(world, s1)
+    world.clocks.leap(s1, YEAR_S)
+    wait(world, 42.0)
+    mend(world, s1, s2)
+    wait(world, 600.0)
+
+
+@scripted_case("6")
+def gives_up_schedulers_by_the_clock(world: World) -> None:
+    """A scheduler takes a task alone and dies. The worker brings the result to a leader whose clock is ahead."""
+    s1, s2 = (world.add(node_id, "scheduler", settings=settings()) for node_id in (1, 2))
+    w11 = world.add(11, "worker")
+    lead_and_follow(world, s1, s2)
+    until(world, lambda: 2 in s1.database.nodes, "the standby is known")
+    cut(world, s1, s2, w11)
+    wait_for_lead(world, s2)
+    w11.start()
+    submit(world, [s2], [Plan((3.0,))])
+    until(world, lambda: w11.processes.running, "the task runs")
+    s2.kill()
+    world.clocks.leap(s1, YEAR_S)
+    mend(world, s1, w11)
+    until(world, lambda: not w11.processes.running and 1 in w11.peers.open, "the worker has an outcome to report")
+    wait(world, 5.0)
+
+
+@scripted_case("8")
+def overlooks_conditions_of_queued_tasks(world: World) -> None:
+    """A task is queued after the task that it waited for has ended. The leader restarts, and no worker has room."""
+    s1 = world.add(1, "scheduler", settings=settings(finished_age_max_s=3.0))
+    w11 = world.add(11, "worker")
+    lead_and_follow(world, s1)
+    w11.start()
+    (upstream,) = _finish_a_task(world, s1)
+    w11.kill()
+    spec = TaskSpec("command", submitted_s=world.utc_s, after=(Condition(upstream),), umask=0o22)
+    new = ev.NewTask(world.new_id(), spec, encode(spec))
+    world.clients.submit_as([new], s1)
+    wait_for_state(world, s1, [new.id], TaskState.QUEUED)
+    s1.kill()
+    s1.start()
+    wait(world, 10.0)
+
+
+# -- Sizes -------------------------------------------------------------------------------------------------------------
+
+
+@scripted_case("32")
+def drops_reports_only_by_count(world: World) -> None:
+    """A task of the largest size fails again and again, with reports of the largest size."""
+    s1, s2 = (world.add(node_id, "scheduler", settings=settings()) for node_id in (1, 2))
+    lead_and_follow(world, s1, s2)
+    world.add(11, "worker").start()
+    world.contents.submit_failing()
+
+
+@scripted_case("32")
+def accepts_any_spec(world: World) -> None:
+    """A task that is larger than a frame is submitted."""
+    lead_and_follow(world, world.add(1, "scheduler", "worker", settings=settings()))
+    world.contents.submit_too_large()
+
+
+@scripted_case("32")
+def replicates_by_count(world: World) -> None:
+    """Several tasks of the largest size are in one commit."""
+    s1, s2 = (world.add(node_id, "scheduler", settings=settings()) for node_id in (1, 2))
+    lead_and_follow(world, s1, s2)
+    world.add(11, "worker").start()
+    world.contents.submit_together()

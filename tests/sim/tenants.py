@@ -149,11 +149,8 @@ class Tenants:
             raise Violation("20", f"{host.name} has {short(row.id)} wait at {worker}, and it counts")
 
     def check_end(self) -> None:
-        """All stores have the same settings, and none that was acknowledged is lost."""
-        first, *others = self.world.schedulers
-        for other in others:
-            if first.database.metadata != other.database.metadata:
-                raise Violation("22", f"{first.name} and {other.name} have different settings")
+        """No settings that were acknowledged are lost."""
+        first = self.world.schedulers[0]
         for queue, commit_id in self._promised.items() if not self.lost_a_disk else ():
             if first.database.metadata[("queue", "", queue)].commit_id.rank() < commit_id.rank():
                 raise Violation("22", f"older settings of {queue} have replaced those of {commit_id}")

@@ -5,14 +5,16 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from functools import cache
 
 import pytest
 
+from taskd.core.tasks.spec import TaskSpec, decode_spec
 from taskd.protocol import messages as msg
 from tests.sim.deaths import DRAINED, FIRST, SECOND, SENT, play_death
 from tests.sim.mutants import MUTANTS, mutated
 from tests.sim.mutation_score import COMMON_SEEDS, catch
-from tests.sim.run import run
+from tests.sim.run import draw_world, run
 from tests.sim.scripted_cases import SCRIPTED_CASES, play_script
 
 SEEDS = 100
@@ -38,6 +40,25 @@ def test_every_invariant_holds_in_random_worlds(first: int) -> None:
 )
 def test_seeds_that_once_broke_an_invariant_pass(seed: int) -> None:
     assert not run(seed).text
+
+
+@cache
+def drawn_fields() -> set[str]:
+    """The fields that have another value than their default in a task that some leader has written."""
+    plain = TaskSpec("")
+    found = set()
+    for seed in (4, 26, 40, 54):  # These have arrays, jobs, users and resources.
+        world = draw_world(seed)
+        world.engine.run_until(world.calm_from_s)
+        commits = [commit for reign in world.checker.reigns.values() for commit in reign.commits.values()]
+        for spec in map(decode_spec, {row.spec for _, rows, _ in commits for row in rows}):
+            found |= {name for name in spec.__struct_fields__ if getattr(spec, name) != getattr(plain, name)}
+    return found
+
+
+@pytest.mark.parametrize("field", TaskSpec.__struct_fields__)
+def test_each_field_of_a_spec_is_drawn(field: str) -> None:
+    assert field in drawn_fields(), "give it a value in FIELDS of tests/sim/contents.py"
 
 
 @pytest.mark.parametrize("seed", [3, 17, 62])

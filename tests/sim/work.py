@@ -30,6 +30,8 @@ class Plan(Struct):
     outcomes: tuple[Outcome, ...] = (Outcome.OK,)
     obeys_term: bool = True  # else only KILL ends it
     kills_worker: int = 0  # so many of its first attempts take the worker's machine down
+    reports: tuple[bytes, ...] = (b"",)
+    forged_report: bytes = b""  # what the worker sends instead, if an attempt has not succeeded
 
 
 class Process:
@@ -140,7 +142,8 @@ class Supervisor:
         outcome = process.outcome if outcome is None else outcome
         self._world.checker.on_process_ended(self._host, process, outcome)
         started_s = 0.0 if outcome is Outcome.SPAWN_FAILED else process.started_s
-        ended = msg.AttemptEnded(key, outcome, started_s, self._host.utc(), b"")
+        reports = self._world.plan_of(key.task_id).reports
+        ended = msg.AttemptEnded(key, outcome, started_s, self._host.utc(), reports[min(key.number, len(reports)) - 1])
         self.ended[key] = process, ended
         self._progressed([], [ended])
 

@@ -13,6 +13,8 @@ from taskd.core.tasks.spec import units
 from taskd.core.tasks.worker_refusals import guards
 from taskd.protocol import messages as msg
 from tests.sim.clients import Clients
+from tests.sim.clocks import Clocks
+from tests.sim.contents import Contents
 from tests.sim.disk import Database
 from tests.sim.engine import Engine
 from tests.sim.host import UTC_S, Host
@@ -42,6 +44,8 @@ class World:
         self.schedules = SimulatedSchedules(self)
         self.tenants = Tenants(self)
         self.placement = Placement(self)
+        self.clocks = Clocks(self)
+        self.contents = Contents(self)
         self.plans: dict[bytes, Plan] = {}
         self.faults: Counter[str] = Counter()
         self.is_calm = False  # no more faults
@@ -168,6 +172,7 @@ class World:
                 host.resume(host.boot, host.pauses)
             if not host.is_up:
                 self.restart_later(host, 0.1 * self.engine.random.random())
+        self.clocks.end()
         self.schedules.end()
         self.tenants.end()
         for node_id in self.clients.drained:

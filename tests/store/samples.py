@@ -14,6 +14,7 @@ from taskd.protocol.messages import CommitId, NodeRow, TaskRow, Term
 from taskd.store.base import Query, Store
 
 BOOT = (1 << 63) - 1
+ALL_OLD = (CommitId(Term(1, 5, BOOT), 1 << 40),)  # covers the rows of `task_row`
 EMPTY_RECORD = encode(Record([]))
 
 

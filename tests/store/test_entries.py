@@ -6,9 +6,9 @@ import msgspec
 
 from taskd.core.tasks.arrays import array_id, entry_id, number_of
 from taskd.core.tasks.spec import TaskState
-from taskd.protocol.messages import TaskRow
+from taskd.protocol.messages import CommitId, TaskRow, Term
 from taskd.store.base import Query, Store
-from tests.store.samples import commit, task_row
+from tests.store.samples import ALL_OLD, commit, task_row
 
 S = TaskState
 MADE_S = 1_790_000_000.0
@@ -115,7 +115,7 @@ async def old(store: Store, before_s: float) -> list[bytes]:
     found: list[bytes] = []
     after: bytes | None = b""
     while after is not None:
-        ids, after = await store.ended_before(MADE_S + before_s, after)
+        ids, after = await store.ended_before(MADE_S + before_s, ALL_OLD, after)
         found += ids
     return found
 
@@ -142,3 +142,21 @@ async def test_an_entry_that_still_runs_keeps_its_array(store: Store):
     assert await old(store, 30) == [first]
     await store.commit(commit(purged=[first]))
     assert await old(store, 30) == []
+
+
+async def test_a_task_is_old_only_if_its_commit_is_old_too(store: Store):
+    """By the clock, all these tasks are old."""
+    (entry,) = entries(SWEEP, 1)
+    lsns = {BEFORE: 1, entry: 2, SWEEP: 4, AFTER: 3}
+    rows = [msgspec.structs.replace(row(id, ended_s=5), lsn=lsn) for id, lsn in lsns.items()]
+    await store.commit(commit(rows))
+    term = rows[0].commit_id.term
+    other = CommitId(Term(term.epoch, term.node_id, 7), 9)
+
+    async def found(*old_commits: CommitId) -> list[bytes]:
+        return (await store.ended_before(MADE_S + 30, old_commits, b""))[0]
+
+    assert await found() == await found(other) == []
+    assert await found(other, CommitId(term, 2)) == [BEFORE]
+    assert await found(CommitId(term, 3)) == [BEFORE, AFTER]
+    assert await found(CommitId(term, 4)) == [BEFORE, entry, AFTER]

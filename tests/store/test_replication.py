@@ -19,7 +19,7 @@ from taskd.errors import StoreError
 from taskd.protocol.messages import CommitId, NodeRow, TaskRow, Term
 from taskd.store.base import Store
 from tests.store.conftest import OpenStore
-from tests.store.samples import backlog, commit, commit_id, numbers, task_id, task_row, unfinished
+from tests.store.samples import ALL_OLD, backlog, commit, commit_id, numbers, task_id, task_row, unfinished
 
 S = TaskState
 GREATEST = (1 << 63) - 1
@@ -427,14 +427,14 @@ async def test_ended_before_finds_the_tasks_that_ended_before_a_time(store: Stor
     ]
     await store.commit(commit(rows))
     ids = [row.id for row in rows]
-    assert await store.ended_before(TODAY_S - 95, b"") == ([], None)
-    assert await store.ended_before(TODAY_S - 94, b"") == ([ids[3]], None)
-    assert await store.ended_before(TODAY_S - 60, b"") == ([ids[0], ids[3]], None)
-    assert await store.ended_before(TODAY_S, b"") == ([ids[0], ids[2], ids[3], ids[4]], None)
-    assert await store.ended_before(TODAY_S, ids[2]) == ([ids[3], ids[4]], None)
+    assert await store.ended_before(TODAY_S - 95, ALL_OLD, b"") == ([], None)
+    assert await store.ended_before(TODAY_S - 94, ALL_OLD, b"") == ([ids[3]], None)
+    assert await store.ended_before(TODAY_S - 60, ALL_OLD, b"") == ([ids[0], ids[3]], None)
+    assert await store.ended_before(TODAY_S, ALL_OLD, b"") == ([ids[0], ids[2], ids[3], ids[4]], None)
+    assert await store.ended_before(TODAY_S, ALL_OLD, ids[2]) == ([ids[3], ids[4]], None)
     for never_s in (0.0, -1e9):
-        assert await store.ended_before(never_s, b"") == ([], None)
-    assert len((await store.ended_before(float("inf"), b""))[0]) == 4
+        assert await store.ended_before(never_s, ALL_OLD, b"") == ([], None)
+    assert len((await store.ended_before(float("inf"), ALL_OLD, b""))[0]) == 4
 
 
 async def test_purging_continues_after_rows_that_must_stay(store: Store):
@@ -444,13 +444,13 @@ async def test_purging_continues_after_rows_that_must_stay(store: Store):
     rounds = []
     after: bytes | None = b""
     while after is not None:
-        found, after = await store.ended_before(TODAY_S - 400, after)
+        found, after = await store.ended_before(TODAY_S - 400, ALL_OLD, after)
         rounds.append(found)
         await store.commit(commit(purged=found[1:]))  # Others need the first.
     assert [len(found) for found in rounds] == [5000, 5000, 2000]
     kept = [found[0] for found in rounds]
     assert await all_ids(store) == [*kept, *(row.id for row in rest)]
-    assert await store.ended_before(TODAY_S - 400, b"") == (kept, None)
+    assert await store.ended_before(TODAY_S - 400, ALL_OLD, b"") == (kept, None)
 
 
 async def test_old_tasks_are_found_behind_many_unfinished_ones(store: Store, monkeypatch: pytest.MonkeyPatch):
@@ -458,8 +458,8 @@ async def test_old_tasks_are_found_behind_many_unfinished_ones(store: Store, mon
     going_on = [task_at(number, TODAY_S - 1000 + number / 1000, 0.0) for number in range(45_000)]
     late = task_at(50_000, TODAY_S - 900, TODAY_S - 800)
     await store.commit(commit([*going_on, late]))
-    first, after = await store.ended_before(TODAY_S - 700, b"")
+    first, after = await store.ended_before(TODAY_S - 700, ALL_OLD, b"")
     assert (first, after) == ([], going_on[19_999].id)
-    second, after = await store.ended_before(TODAY_S - 700, after)
+    second, after = await store.ended_before(TODAY_S - 700, ALL_OLD, after)
     assert (second, after) == ([], going_on[39_999].id)
-    assert await store.ended_before(TODAY_S - 700, after) == ([late.id], None)
+    assert await store.ended_before(TODAY_S - 700, ALL_OLD, after) == ([late.id], None)

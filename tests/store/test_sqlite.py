@@ -27,7 +27,7 @@ from taskd.store.sqlite.changes import INSERT
 from taskd.store.sqlite.channel import WAITING_MAX
 from taskd.store.sqlite.reserve import SHARED_MEMORY_BYTES
 from taskd.store.sqlite.store import SQLiteStore
-from tests.store.samples import commit, commit_id, numbers, task_id, task_row, unfinished
+from tests.store.samples import ALL_OLD, commit, commit_id, numbers, task_id, task_row, unfinished
 
 
 @pytest.fixture
@@ -180,7 +180,7 @@ Slice = tuple[list[TaskRow] | list[bytes], bytes]
         lambda connection, end: queries.scan(connection, Query(states=(TaskState.QUEUED,), before=end), 10),
         lambda connection, end: queries.scan_ids(connection, "0", end, 10),
         lambda connection, end: queries.submitted_last(connection, "ann", b"", end or queries.TOP),
-        lambda connection, end: queries.ended(connection, 1e9, end, 10),
+        lambda connection, end: queries.ended(connection, 1e9, ALL_OLD, end, 10),
     ],
     ids=["list", "failed", "unfinished", "short ids", "newest", "purge"],
 )
@@ -528,7 +528,7 @@ async def test_reads_of_the_node_do_not_wait_for_searches(path: Path):
             assert numbers(await store.rows([task_id(1)])) == [1]
             assert len((await store.backlog(b""))[0].ready) == 1
             assert await store.ids(b"") == ([task_id(1)], None)
-            assert await store.ended_before(1.0, b"") == ([], None)
+            assert await store.ended_before(1.0, ALL_OLD, b"") == ([], None)
             assert not any(asked.done() for asked in waiting)
         finally:
             os.kill(searcher, signal.SIGCONT)

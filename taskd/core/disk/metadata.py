@@ -1,6 +1,7 @@
 """The metadata: queues, schedules, and watermarks. These rows are stored and replicated like the rows of nodes.
 
-A watermark (kind "mark") is a number that only grows, such as the progress of a schedule or the counter of Slurm jobs.
+A watermark (kind "mark") is a number that only grows, such as the progress of a schedule, the counter of Slurm jobs,
+or the seconds that leaders have run (ages.py).
 
 All metadata is in memory, because it is small: at most METADATA_BYTES_MAX for each row, and TOTAL_BYTES_MAX in total.
 Each owner has a share of the total. Deleted rows count until they are forgotten.

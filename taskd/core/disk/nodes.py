@@ -8,6 +8,7 @@ from operator import itemgetter
 
 from msgspec.structs import replace
 
+from taskd.core.disk.ages import Ages
 from taskd.core.disk.outbox import Outbox
 from taskd.protocol.messages import FORGOTTEN_MAX, FORGOTTEN_S, NodeInfo, NodeRow
 
@@ -21,8 +22,9 @@ class KnownNodes(Mapping[int, NodeRow]):
     store removes such rows by the same rule.
     """
 
-    def __init__(self, outbox: Outbox) -> None:
+    def __init__(self, outbox: Outbox, ages: Ages) -> None:
         self._outbox = outbox
+        self._ages = ages
         self._rows: dict[int, NodeRow] = {}
         self._forgotten: OrderedDict[int, float] = OrderedDict()  # when each node was forgotten, oldest first
 
@@ -95,8 +97,14 @@ class KnownNodes(Mapping[int, NodeRow]):
         return (row for row in self._rows.values() if "worker" in row.roles)
 
     def schedulers(self, now_s: float) -> Iterator[NodeRow]:
-        """The schedulers that were in sync within the last AWAY_MAX_S."""
-        return (row for row in self._rows.values() if "scheduler" in row.roles and row.seen_s > now_s - AWAY_MAX_S)
+        """The schedulers that were in sync within the last AWAY_MAX_S, by the clock or by the count of ages.py."""
+        return (
+            row
+            for row in self._rows.values()
+            if "scheduler" in row.roles
+            and row.seen_s
+            and (row.seen_s > now_s - AWAY_MAX_S or self._ages.unseen_s(row) < AWAY_MAX_S)
+        )
 
     def away(self, now_s: float, present: Container[int]) -> list[NodeRow]:
         """The schedulers not in `present`, which may have commits that we lack. Empty with a shared database."""

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from taskd.core.context import EnsureLoaded, LeaderContext
 from taskd.core.effects import Forged
 from taskd.core.leader.lifecycle import TaskLifecycle
+from taskd.core.leader.retention import Retention
 from taskd.core.leader.worker_registry import WorkerRegistry
 from taskd.core.replication.standby_tracker import StandbyTracker
 from taskd.core.tasks.spec import Outcome
@@ -30,6 +31,7 @@ class LateResults:
         lifecycle: TaskLifecycle,
         registry: WorkerRegistry,
         standbys: StandbyTracker,
+        retention: Retention,
         ensure_loaded: EnsureLoaded,
         acknowledged: defaultdict[int, list[AttemptKey]],
         on_finished: Callable[[int, Finished, float], None],
@@ -41,6 +43,7 @@ class LateResults:
         self._stats = context.common.stats
         self._ensure_loaded = ensure_loaded
         self._standbys = standbys
+        self._retention = retention
         self._acknowledged = acknowledged
         self._on_finished = on_finished
 
@@ -104,7 +107,7 @@ class LateResults:
                 if not (is_known and is_known_still):
                     continue  # The worker will send the result again.
                 # A task that is purged, or is about to be, has no record to update.
-                if row is not None and not self._context.settings.may_be_purged(row.finished_s, self._context.utc(now)):
+                if row is not None and not self._retention.may_be_purged(row):
                     task = ended_tasks.setdefault(task_id, Task.from_row(row))
                     self._lifecycle.note_late(task, ended, sender)
                 self._acknowledge(sender, ended.key)

@@ -27,6 +27,7 @@ from taskd.core.leader.lifecycle import TaskLifecycle
 from taskd.core.leader.placement_rules import PlacementRules
 from taskd.core.leader.policy import SchedulingPolicy
 from taskd.core.leader.reconcile import Reconciler
+from taskd.core.leader.retention import Retention
 from taskd.core.leader.schedules import Schedules
 from taskd.core.leader.task_cache import TaskCache
 from taskd.core.leader.worker_expiry import PRUNE_S, WorkerExpiry
@@ -69,6 +70,7 @@ class Leader:
         self.merger = Merger(context, self.worker_expiry.learn, self._reconciler)
         self.standbys = StandbyTracker(context, self.merger, self._merged)
         # These parts process results.
+        self._retention = Retention(context)
         self.arrays = Arrays(context, self.lifecycle, self.rules.exclusions, self._room_for_entries, self._cancel)
         # The attempts to acknowledge in this turn, by worker.
         self._acknowledged: defaultdict[int, list[msg.AttemptKey]] = defaultdict(list)
@@ -77,6 +79,7 @@ class Leader:
             self.lifecycle,
             self.registry,
             self.standbys,
+            self._retention,
             self.ensure_loaded,
             acknowledged=self._acknowledged,
             on_finished=self.on_finished,
@@ -138,6 +141,7 @@ class Leader:
         for node_id, node in self._connected.items():
             if "worker" in node.roles:
                 self._await(node_id, now)
+        self._retention.begin(now)
         self._timers.set("purge", now + self.context.settings.purge_wait_s)
         self._timers.set("stuck", now + STUCK_EVERY_S)
         self._timers.set("tidy", now + PRUNE_S)
@@ -333,12 +337,10 @@ class Leader:
     def _accept_repeated(self, event: ev.Submitted, rows: dict[bytes, msg.TaskRow], now: float) -> None:
         del self._reading_calls[event.call]
         self.admission.release(event)
-        may_be_purged = self.context.settings.may_be_purged
-        now_s = self.context.utc(now)
         for new in event.tasks:
             task = self.lifecycle.tasks.get(new.spec.retry_of)
             row = rows.get(new.spec.retry_of)
-            if row is not None and not (row.finished_s and may_be_purged(row.finished_s, now_s)):
+            if row is not None and not self._retention.may_be_purged(row):
                 task = Task.from_row(row)
             if task is not None:
                 self.lifecycle.note_retry(task, new.id)
@@ -584,8 +586,9 @@ class Leader:
             self._lose(worker, lost, "its worker is gone", "worker_lost", now)
 
     def _purge(self, now: float) -> None:
-        """Start to delete the finished tasks that are old enough."""
+        """Start to delete the finished tasks that are old both by the clock and by the count of retention.py."""
         self._timers.set("purge", now + self.context.settings.purge_wait_s)
+        self._retention.count(now)
         if not self.context.settings.finished_age_max_s or self.merger.is_busy:
             return
 
@@ -603,8 +606,9 @@ class Leader:
                 self._timers.set("purge", now + 1.0)
 
         before_s = self.context.utc(now) - self.context.settings.finished_age_max_s
+        old_commits = self._retention.old_commits()
         after = self._purged_up_to
-        self.context.read(lambda call: ReadOld(call, before_s, after), found)
+        self.context.read(lambda call: ReadOld(call, before_s, old_commits, after), found)
 
     def gives_up_s(self, task: Task) -> float | None:
         """When the open attempt of this task counts as lost, UTC. Only for a task whose worker is away."""

@@ -269,7 +269,7 @@ class WorkerRunners:
             settings = self._settings
             try:
                 await asyncio.to_thread(
-                    self.output.archive.sweep, time.time(), settings.output_age_max, settings.output_bytes_max
+                    self.output.archive.sweep, time.monotonic(), settings.output_age_max, settings.output_bytes_max
                 )
             except OSError as error:
                 log("error", "old output cannot be deleted", reason=str(error))

@@ -210,9 +210,13 @@ BACKLOG = """SELECT id, state, priority, queue, type, owner, submitted_s, spec, 
 ENTRIES = """SELECT state, count(*) AS count, (array_agg(id ORDER BY id DESC))[1] AS last_id
     FROM taskd.tasks WHERE id >= $1 AND id < $2 GROUP BY state"""
 # An entry can be purged when its array is old too. An array can be purged when no entry is left.
-OLD = f"""SELECT id FROM taskd.tasks AS task WHERE id > $1 AND id <= $2 AND finished_s > 0 AND finished_s < $3 AND CASE
+# $5 to $8 are the columns of the version vector `old_commits`.
+_IS_OLD = """{0}.finished_s > 0 AND {0}.finished_s < $3 AND EXISTS (
+    SELECT FROM unnest($5::int8[], $6::int8[], $7::int8[], $8::int8[]) AS cover (epoch, node_id, boot, lsn)
+    WHERE (cover.epoch, cover.node_id, cover.boot) = ({0}.epoch, {0}.node_id, {0}.boot) AND cover.lsn >= {0}.lsn)"""
+OLD = f"""SELECT id FROM taskd.tasks AS task WHERE id > $1 AND id <= $2 AND {_IS_OLD.format("task")} AND CASE
     WHEN {IS_ENTRY} THEN NOT EXISTS (
-        SELECT FROM taskd.tasks AS array_ WHERE NOT (array_.finished_s > 0 AND array_.finished_s < $3)
+        SELECT FROM taskd.tasks AS array_ WHERE NOT ({_IS_OLD.format("array_")})
         AND array_.id >= set_byte(substr(task.id, 1, 13), 6, get_byte(task.id, 6) - 8)
         AND array_.id <= set_byte(substr(task.id, 1, 13), 6, get_byte(task.id, 6) - 8) || '\\xffffffff')
     WHEN {IS_ARRAY} THEN NOT EXISTS (

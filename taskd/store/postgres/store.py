@@ -297,8 +297,13 @@ class PostgresStore:
         counts = {row["state"]: row["count"] for row in found}
         return counts, max((number_of(row["last_id"]) for row in found), default=None)
 
-    async def ended_before(self, time_s: float, after: bytes) -> tuple[list[bytes], bytes | None]:
-        found = [row["id"] for row in await self._fetch(queries.OLD, after, last_id_of(time_s), time_s, PAGE)]
+    async def ended_before(
+        self, time_s: float, old_commits: Sequence[CommitId], after: bytes
+    ) -> tuple[list[bytes], bytes | None]:
+        if not old_commits:
+            return [], None
+        columns = zip(*map(queries.commit_id_values, old_commits), strict=True)
+        found = [row["id"] for row in await self._fetch(queries.OLD, after, last_id_of(time_s), time_s, PAGE, *columns)]
         return found, found[-1] if len(found) == PAGE else None
 
     # -- Searches by users ---------------------------------------------------------------------------------------------

@@ -161,8 +161,8 @@ def serve_reads(stream: socket.socket, path: Path) -> None:
                     return wire.States(queries.states(connection, ids))
                 case wire.AllIds(after):
                     return wire.Ids(*queries.ids(connection, after))
-                case wire.Ended(before_s, after, limit):
-                    return wire.Ids(*queries.ended(connection, before_s, after, limit))
+                case wire.Ended(before_s, old_commits, after, limit):
+                    return wire.Ids(*queries.ended(connection, before_s, old_commits, after, limit))
                 case wire.AddUpUsage(usage_query, after):
                     return wire.Sums(queries.usage(connection, usage_query, after))
         except apsw.Error as error:

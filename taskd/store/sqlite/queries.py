@@ -74,6 +74,11 @@ IS_COVERED = """EXISTS (
     SELECT 1 FROM cover WHERE cover.epoch = tasks.epoch AND cover.node_id = tasks.node_id
     AND cover.boot = tasks.boot AND cover.lsn >= tasks.lsn)"""
 
+_IS_OLD = f"finished_s > 0 AND finished_s < :before_s AND {IS_COVERED}"
+_OLD = f"""{WITH_COVER} SELECT id FROM tasks {_BY_ID} AND id > :after AND id <= :until AND {_IS_OLD}
+    ORDER BY id LIMIT :limit"""
+_YOUNG = f"{WITH_COVER} SELECT 1 FROM tasks {_BY_ID} AND id >= :first AND id < :top AND NOT ({_IS_OLD}) LIMIT 1"
+
 _LACKING = f"""{WITH_COVER} SELECT {COLUMNS} FROM tasks INDEXED BY sqlite_autoindex_tasks_1
     WHERE id > :after AND id <= :until AND NOT {IS_COVERED} ORDER BY id LIMIT :limit"""
 
@@ -310,32 +315,32 @@ def usage(connection: apsw.Connection, query: UsageQuery, after: bytes) -> Usage
         return add_up(rows, query)
 
 
-def ended(connection: apsw.Connection, before_s: float, after: bytes, limit: int) -> tuple[list[bytes], bytes]:
-    """One slice of the ids of tasks that ended before this time; and `after` of the next. The search stops after
+def ended(
+    connection: apsw.Connection, before_s: float, old_commits: Sequence[CommitId], after: bytes, limit: int
+) -> tuple[list[bytes], bytes]:
+    """One slice of the ids of old tasks (see ReadOld); and `after` of the next. The search stops after
     `limit` ids. Ids contain their time, and no task ends before it was made, so ids later than `before_s` are skipped.
     If the clock that made an id was ahead, the task is found later by that time.
     If an array must stay, the search continues after its entries."""
     until = last_id_of(before_s)
     end = _upper_end_of_slice(connection, after, until)
-    sql = f"""SELECT id FROM tasks {_BY_ID} AND id > ? AND id <= ? AND finished_s > 0 AND finished_s < ?
-        ORDER BY id LIMIT ?"""
-    found = [id for (id,) in connection.execute(sql, (after, end or until, before_s, limit))]
+    old: dict[str, apsw.SQLiteValue] = {"before_s": before_s, "cover": cover(old_commits)}
+    found = [id for (id,) in connection.execute(_OLD, {**old, "after": after, "until": end or until, "limit": limit})]
     if len(found) == limit:
         end = found[-1]
-    can_purge = cache(partial(_can_purge, connection, before_s))  # Entries of one array begin with the same bytes.
+    can_purge = cache(partial(_can_purge, connection, old))  # Entries of one array begin with the same bytes.
     next = entry_id(end, NUMBER_MAX) if end and is_entry(end) and not can_purge(end[:ARRAY_PREFIX_BYTES]) else end
     return [id for id in found if can_purge(id[:ARRAY_PREFIX_BYTES])], next
 
 
-def _can_purge(connection: apsw.Connection, before_s: float, id: bytes) -> bool:
+def _can_purge(connection: apsw.Connection, old: dict[str, apsw.SQLiteValue], id: bytes) -> bool:
     """Whether an old task can be purged. An entry can if its array is old too. An array can if no entry is left."""
     if is_array(id):
         return connection.execute(_FINISHED, range_of(id)).get is None
     if not is_entry(id):
         return True
     array = array_prefix(id)
-    ended_s = connection.execute(_FINISHED, (array, array + TOP)).get
-    return ended_s is None or 0 < ended_s < before_s
+    return connection.execute(_YOUNG, {**old, "first": array, "top": array + TOP}).get is None
 
 
 def _rows(found: apsw.Cursor, bytes_max: int) -> tuple[list[TaskRow], bool]:

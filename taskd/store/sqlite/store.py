@@ -211,16 +211,18 @@ class SQLiteStore:
             if not (before := answer.next):
                 return dict(total), number_of(newest[0].id) if newest else None
 
-    async def ended_before(self, time_s: float, after: bytes) -> tuple[list[bytes], bytes | None]:
-        """Ids above `after` of tasks that ended before this time (UTC), ascending, at most 5,000; and where to
-        continue, None at the end: see core.effects.ReadOld. Raises StoreError, Overloaded.
+    async def ended_before(
+        self, time_s: float, old_commits: Sequence[CommitId], after: bytes
+    ) -> tuple[list[bytes], bytes | None]:
+        """Ids above `after` of old tasks, ascending, at most 5,000; and where to continue,
+        None at the end: see core.effects.ReadOld. Raises StoreError, Overloaded.
 
         Only ids made before this time are read, so this is cheap if nothing is old. If very many old tasks are
         unfinished or ended lately, one call reads 200,000 of them.
         """
         ids: list[bytes] = []
         for _ in range(ENDED_SLICES_MAX):
-            answer = await self._reads.ask(wire.Ended(time_s, after, ENDED_IDS_MAX - len(ids)))
+            answer = await self._reads.ask(wire.Ended(time_s, list(old_commits), after, ENDED_IDS_MAX - len(ids)))
             assert isinstance(answer, wire.Ids), answer
             ids += answer.ids
             after = answer.next

@@ -104,9 +104,10 @@ class AllIds(_Value, frozen=True):
 
 
 class Ended(_Value, frozen=True):
-    """Read one slice of the ids of tasks that ended before this time, ascending, at most `limit`."""
+    """Read one slice of the ids of old tasks, ascending, at most `limit`: see core.effects.ReadOld."""
 
     before_s: float
+    old_commits: list[CommitId]
     after: bytes
     limit: int
 

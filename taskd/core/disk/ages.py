@@ -1,0 +1,63 @@
+"""The ages of commits, measured without a clock: in the seconds that leaders have run.
+
+A clock can be wrong by years, now or when a task ended. So whatever is given up for its age must be old by this count
+too. The count and its stamps are one watermark. Each version of that row is true by itself, so a merge may keep any
+version: an age can become too small, but never too large.
+"""
+
+from __future__ import annotations
+
+from functools import lru_cache
+
+import msgspec
+from msgspec import Struct
+
+from taskd.core.disk.metadata import MetadataTable
+from taskd.protocol.messages import CommitId, NodeRow, Term
+
+COUNT = "leader seconds"  # The name of the watermark. It has no owner.
+
+
+class Stamp(Struct, frozen=True, array_like=True):
+    """This commit, and all earlier commits of its term, existed when the count was `count_s`."""
+
+    count_s: float
+    commit_id: CommitId
+
+
+class Stamps(Struct, frozen=True):
+    """The value of the watermark."""
+
+    commits: tuple[Stamp, ...] = ()  # oldest first
+    # By the node id of a scheduler: the `seen_s` of its row, and the count since which the row has that value.
+    schedulers: dict[int, tuple[float, float]] = {}
+
+
+_decode_stamps = lru_cache(1)(msgspec.msgpack.Decoder(Stamps).decode)
+
+
+class Ages:
+    """Reads the watermark. leader/retention.py writes it."""
+
+    def __init__(self, metadata: MetadataTable) -> None:
+        self._metadata = metadata
+
+    @property
+    def count_s(self) -> float:
+        """The seconds that leaders have run, as last written."""
+        return self._metadata.watermark("", COUNT)
+
+    @property
+    def stamps(self) -> Stamps:
+        row = self._metadata.get("mark", "", COUNT)
+        return _decode_stamps(row.value) if row is not None else Stamps()
+
+    def older_than(self, age_s: float) -> dict[Term, int]:
+        """For each term, the last commit that is at least this old."""
+        until_s = self.count_s - age_s
+        return {stamp.commit_id.term: stamp.commit_id.lsn for stamp in self.stamps.commits if stamp.count_s <= until_s}
+
+    def unseen_s(self, scheduler: NodeRow) -> float:
+        """For how long, at least, this scheduler has not been in sync."""
+        seen_s, since_s = self.stamps.schedulers.get(scheduler.node_id, (None, 0.0))
+        return self.count_s - since_s if seen_s == scheduler.seen_s else 0.0

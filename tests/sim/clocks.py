@@ -1,0 +1,115 @@
+"""Clocks that are wrong by years, and the promise that no clock deletes a task early.
+
+They have a chance of their own, so that worlds without them stay as they are.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from random import Random
+from typing import TYPE_CHECKING
+
+from taskd.protocol.messages import CommitId, TaskRow
+from tests.sim.disk import old_ids
+from tests.sim.host import UTC_S
+from tests.sim.rows import is_final, record_of
+from tests.sim.trace_format import short
+from tests.sim.violation import Violation
+
+if TYPE_CHECKING:
+    from tests.sim.host import Host
+    from tests.sim.world import World
+
+YEAR_S = 365 * 86_400.0
+LEAP = "clock_leap"
+DECIDED_S_MAX = 60.0  # A task has ended at most this long before the commit that says so was asked for.
+SHORT_AGE_S = 60.0  # A world that keeps tasks for longer does not wait for their deletion.
+
+
+class Clocks:
+    """The clocks of one world."""
+
+    def __init__(self, world: World) -> None:
+        self.world = world
+        self.random = Random(world.seed ^ 0xC10C5)
+        self._leaps: dict[Host, float] = {}
+        self._skews: defaultdict[Host, set[float]] = defaultdict(set)  # all by which a clock has been wrong
+
+    # -- Faults --------------------------------------------------------------------------------------------------------
+
+    def draw(self, length_s: float) -> None:
+        """Let some clocks leap by years, ahead or back, and be corrected later."""
+        random, at = self.random, self.world.engine.at
+        for _ in range(random.choice((1, 2, 4))):
+            leap_s = random.choice((-1, 1)) * random.randint(1, 10) * YEAR_S
+            at(random.uniform(0.0, length_s), self._strike, leap_s, random.uniform(1.0, 20.0))
+
+    def _strike(self, leap_s: float, duration_s: float) -> None:
+        world = self.world
+        host = self.random.choice(world.leaders() * 8 + world.members)
+        if host not in self._leaps and not world.is_calm:
+            self.leap(host, leap_s)
+            world.engine.after(duration_s, self.correct, host)
+
+    def leap(self, host: Host, leap_s: float) -> None:
+        """Set a clock wrong, until it is corrected or the world is healed."""
+        self.world.count_fault(LEAP)
+        self.world.clock_error_s = max(self.world.clock_error_s, 25 * YEAR_S)
+        self._leaps[host] = leap_s
+        host.set_clock(host.skew_s + leap_s)
+
+    def correct(self, host: Host) -> None:
+        if host in self._leaps:
+            host.set_clock(host.skew_s - self._leaps.pop(host))
+
+    def end(self) -> None:
+        """Correct all clocks."""
+        for host in list(self._leaps):
+            self.correct(host)
+
+    def cancel_postponed(self) -> None:
+        """Delays follow the leader's clock. So users cancel the retries that a leap has put off for years."""
+        world = self.world
+        for host in world.leaders() if LEAP in world.faults else ():
+            rows = [row for row in host.database.rows.values() if not is_final(row)]
+            if ids := [row.id for row in rows if record_of(row.record).due_s > world.utc_s + YEAR_S / 2]:
+                world.clients.cancel(ids)
+
+    # -- The judge -----------------------------------------------------------------------------------------------------
+
+    def on_clock_read(self, host: Host) -> None:
+        self._skews[host].add(host.skew_s)
+
+    def check_age(self, host: Host, row: TaskRow) -> None:
+        """A leader deletes this task."""
+        if (age_s := self.age_s(row)) < host.settings.finished_age_max_s - 0.01:
+            raise Violation("30", f"{host.name} deletes {short(row.id)} at an age of {age_s:.1f} s")
+
+    def age_s(self, row: TaskRow) -> float:
+        """The true time since a task has ended; 0 if it has not."""
+        decided = record_of(row.record).decided
+        if decided is None:
+            return 0.0
+        reign = self.world.checker.reigns[decided.term]
+        asked_at = reign.commits[decided.lsn][0]
+        # The row has the time of its leader's clock. Of that clock's errors, only few fit to the time of the commit.
+        times = [row.finished_s - UTC_S - skew_s for skew_s in self._skews[reign.host]]
+        return self.world.engine.now - min(time for time in times if asked_at - DECIDED_S_MAX < time < asked_at + 0.01)
+
+    def wait_for_deletions(self) -> None:
+        """All is healed and has ended. Each task that the leader's clock calls old is deleted in the end."""
+        engine = self.world.engine
+        (leader,) = self.world.leaders()
+        age_max_s = leader.settings.finished_age_max_s
+        if age_max_s > SHORT_AGE_S:
+            return
+        rows = leader.database.rows
+        before_s = leader.utc()
+        all_commits = sorted((row.commit_id for row in rows.values()), key=CommitId.rank)
+        count, deleted_at = len(rows), engine.now
+        while left := old_ids(rows, before_s, all_commits, b""):
+            if len(rows) < count:
+                count, deleted_at = len(rows), engine.now
+            if engine.now > deleted_at + age_max_s + 10.0:
+                raise Violation("31", f"{leader.name} never deletes {short(left[0])}")
+            engine.run_until(engine.now + 1.0)

@@ -1,0 +1,166 @@
+"""What tasks and their reports contain: every field of a spec, and sizes up to the bounds and beyond them.
+
+They have a chance of their own, so that they change no other draw.
+"""
+
+from __future__ import annotations
+
+from random import Random
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+from msgspec.structs import replace
+
+from taskd.core import events as ev
+from taskd.core.tasks.bounds import REPORT_BYTES_MAX, RESULT_DEPTH_MAX, SPEC_BYTES_MAX
+from taskd.core.tasks.spec import (
+    RESULT_BYTES_MAX,
+    Backoff,
+    ErrorInfo,
+    FilesSpec,
+    HttpCall,
+    Notification,
+    Outcome,
+    Report,
+    ReturnedFiles,
+    TaskSpec,
+    encode,
+)
+from taskd.errors import ProtocolError
+from taskd.protocol import frames
+from taskd.protocol import messages as msg
+from tests.sim.violation import Violation
+from tests.sim.work import Plan
+
+if TYPE_CHECKING:
+    from tests.sim.host import Host
+    from tests.sim.world import World
+
+ARCHIVE = "0" * 64
+BEYOND_A_FRAME = frames.FRAME_BYTES_MAX + 1
+# The fields that clients.py, sweeps.py, tenants.py and placement.py do not draw, and that the leader does not set.
+FIELDS: dict[str, Any] = {
+    "name": "after origin {}",  # The names of other fields, as a text.
+    "shell": "true",
+    "http": HttpCall("http://localhost/"),
+    "params": b'{"n":"{}"}',
+    "env": {"A": "1"},
+    "cwd": "/tmp",
+    "constraints": ("os!=none",),
+    "labels": {"team": "a"},
+    "secrets": {"TOKEN": "token"},
+    "files": FilesSpec((ARCHIVE,), ("out-{}",), resume=True),
+    "input": b"\xc2",
+    "submit_dir": ("/home/ann", 7),
+    "umask": 0o22,
+    "many": True,
+    "notify": Notification("json://localhost"),
+    "terminal": True,
+    "port": True,
+}
+
+
+def _nested(depth: int) -> bytes:
+    return encode(Report(result=b"[" * depth + b"]" * depth))
+
+
+SMALL_REPORTS = (
+    encode(Report(exit_code=0, result=b"7", stdout_tail=b"done")),
+    encode(Report(files=ReturnedFiles(ARCHIVE, 1, 1))),
+    encode(Report(error=ErrorInfo("ValueError"), retry_after_s=0.1)),
+    _nested(RESULT_DEPTH_MAX),
+)
+BAD_REPORTS = (_nested(RESULT_DEPTH_MAX + 1), b"\xc1", b"\x81\xa1x" + b"\x91" * 5000 + b"\x01")
+_decode_report = msgspec.msgpack.Decoder(Report).decode
+
+
+class Contents:
+    """Those of one world."""
+
+    def __init__(self, world: World) -> None:
+        self.world = world
+        self.random = Random(world.seed ^ 0xC0117)
+        self.is_large = False  # Only then each message is encoded, because that takes time.
+
+    # -- Drawing -------------------------------------------------------------------------------------------------------
+
+    def dress(self, spec: TaskSpec) -> TaskSpec:
+        """The task with some more fields."""
+        names = self.random.sample(list(FIELDS), self.random.choice((0, 1, 3, len(FIELDS))))
+        return replace(spec, **{name: FIELDS[name] for name in names})
+
+    def with_reports(self, plan: Plan) -> Plan:
+        """The plan with what its attempts report. Now and then a worker sends something else than it has checked."""
+        random = self.random
+        chance = random.random()
+        if chance < 0.3:
+            plan.reports = tuple(random.choices(SMALL_REPORTS + BAD_REPORTS * (chance < 0.1), k=3))
+        plan.forged_report = random.choice(BAD_REPORTS) if chance > 0.95 else b""
+        return plan
+
+    def draw_large(self, length_s: float) -> None:
+        """Let this world have tasks and reports of the largest sizes, and larger ones."""
+        for submit in (self.submit_failing, self.submit_together, self.submit_too_large):
+            self.world.engine.at(self.random.uniform(0.3, length_s), submit)
+
+    def submit_failing(self) -> None:
+        """The largest task fails eight times, with the largest report."""
+        report = encode(_padded(Report(result=b"1" * RESULT_BYTES_MAX), "stdout_tail", REPORT_BYTES_MAX))
+        self._submit(SPEC_BYTES_MAX, 1, Plan((0.01,), (Outcome.EXCEPTION,), reports=(report,)), retries=7)
+
+    def submit_together(self) -> None:
+        """More than a frame of tasks at once. Their reports are too large."""
+        report = encode(_padded(Report(), "stdout_tail", self.random.choice((REPORT_BYTES_MAX + 1, BEYOND_A_FRAME))))
+        self._submit(SPEC_BYTES_MAX, 5, Plan((0.01,), reports=(report,)))
+
+    def submit_too_large(self) -> None:
+        self._submit(BEYOND_A_FRAME, 1, Plan())
+
+    def _submit(self, spec_bytes: int, count: int, plan: Plan, retries: int = 0) -> None:
+        self.is_large = True
+        world = self.world
+        spec = TaskSpec("command", submitted_s=world.utc_s, retries=retries, backoff=Backoff(0.01, 1.0))
+        spec = _padded(spec, "input", spec_bytes)
+        encoded = encode(spec)
+        for _ in range(count):  # Each is a submission of its own, and all arrive together.
+            new = ev.NewTask(world.new_id(), spec, encoded)
+            world.plans[new.id] = plan
+            world.clients.submit_as([new], world.schedulers[0], patience_s=1.5)
+
+    def forge(self, message: msg.Message) -> msg.Message:
+        """What a worker really sends. Only failures are forged, because the judge believes a success in a journal."""
+        if type(message) is not msg.Finished:
+            return message
+        attempts = []
+        for ended in message.attempts:
+            report = self.world.plan_of(ended.key.task_id).forged_report
+            attempts.append(replace(ended, report=report) if report and ended.outcome != Outcome.OK else ended)
+        return msg.Finished(tuple(attempts))
+
+    # -- The judge -----------------------------------------------------------------------------------------------------
+
+    def check_message(self, host: Host, message: msg.Message) -> None:
+        if self.is_large:
+            try:
+                frames.encode(message)
+            except ProtocolError as error:
+                raise Violation("32", f"{host.name} cannot send its message: {error}") from None
+
+    def check_row(self, host: Host, row: msg.TaskRow) -> None:
+        if len(row.spec) + len(row.record) > frames.FRAME_BYTES_MAX:
+            raise Violation("32", f"{host.name} stores a task that fits into no frame")
+
+    def check_report(self, host: Host, data: bytes) -> None:
+        """A report goes into a journal or into a row."""
+        try:
+            result = _decode_report(data).result if data else b""
+        except (msgspec.DecodeError, RecursionError):
+            raise Violation("32", f"{host.name} stores a report that cannot be read") from None
+        if len(data) > REPORT_BYTES_MAX or result.startswith(b"[" * (RESULT_DEPTH_MAX + 1)):
+            raise Violation("32", f"{host.name} stores a report that is too large or too deep")
+
+
+def _padded(value: Any, field: str, size_bytes: int) -> Any:
+    """A spec or a report whose msgpack has exactly this size."""
+    others_bytes = len(encode(replace(value, **{field: bytes(1 << 16)}))) - (1 << 16)
+    return replace(value, **{field: bytes(size_bytes - others_bytes)})
