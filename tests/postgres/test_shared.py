@@ -16,6 +16,7 @@ from taskd.errors import StoreError
 from tests.integration.cluster import Daemon, cluster, eventually
 from tests.integration.replicas import Replicas, replicas
 from tests.integration.test_usage_report import WORKER, check_sums_across_a_change_of_leaders
+from tests.integration.test_wrong_clock import check_deletion_with_a_wrong_clock
 from tests.postgres.server import ADMIN, Server, programs
 
 
@@ -121,3 +122,7 @@ def submit_one(leader: Daemon) -> list[str]:
 def test_usage_agrees_with_the_tasks_after_a_change_of_leaders(durable: Server, tmp_path: Path) -> None:
     with replicas(tmp_path, 2, 1, env={"TASKD_STORE_URL": durable.url(ADMIN), **WORKER}) as lab:
         check_sums_across_a_change_of_leaders(lab, tmp_path)
+
+
+def test_a_leader_with_a_wrong_clock_deletes_nothing_early(durable: Server, tmp_path: Path) -> None:
+    check_deletion_with_a_wrong_clock(tmp_path, {"TASKD_STORE_URL": durable.url(ADMIN)})
