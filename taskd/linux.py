@@ -1,8 +1,12 @@
-"""System calls of Linux that the standard library lacks."""
+"""System calls of Linux that the standard library lacks, or has only in some builds of Python.
+
+A Python that was built for an old C library, such as conda's, has no memfd, no pidfd and no seals.
+"""
 
 from __future__ import annotations
 
 import ctypes
+import fcntl
 import os
 import struct
 
@@ -20,6 +24,15 @@ _KCMP_VM = 1
 # The C library has no function for kcmp(2), and its number depends on the processor.
 _KCMP_NUMBERS = {"x86_64": 312, "aarch64": 272, "riscv64": 272, "armv7l": 378, "armv6l": 378, "ppc64le": 354}
 _KCMP = _KCMP_NUMBERS.get(os.uname().machine)
+# These calls have the same number on all those processors. glibc has functions for them only from 2.36 on.
+_PIDFD_SEND_SIGNAL = 424
+_PIDFD_OPEN = 434
+_MFD_CLOEXEC = 1
+_MFD_ALLOW_SEALING = 2
+_F_ADD_SEALS = 1033
+_F_SEAL_SEAL = 1
+_F_SEAL_SHRINK = 2
+_F_SEAL_GROW = 4
 
 _libc = ctypes.CDLL(None, use_errno=True)
 # In glibc only fallocate64 always takes 64-bit offsets. In musl the plain name does.
@@ -45,8 +58,28 @@ def release_free_memory() -> None:
 
 def share_memory(pid: int, other_pid: int) -> bool:
     """Whether two processes have one address space, as between vfork and exec. False if the kernel does not say."""
-    arguments = (_KCMP or 0, pid, other_pid, _KCMP_VM, 0, 0)
-    return _KCMP is not None and _libc.syscall(*map(ctypes.c_long, arguments)) == 0
+    return _KCMP is not None and _syscall(_KCMP, pid, other_pid, _KCMP_VM, 0, 0) == 0
+
+
+def pidfd_open(pid: int) -> int:
+    """A descriptor for a process, which is closed at exec: see pidfd_open(2). Raises OSError."""
+    return _check(_syscall(_PIDFD_OPEN, pid, 0))
+
+
+def pidfd_send_signal(pidfd: int, number: int) -> None:
+    """Send a signal to the process of a descriptor from `pidfd_open`. Raises OSError."""
+    _check(_syscall(_PIDFD_SEND_SIGNAL, pidfd, number, 0, 0))
+
+
+def memfd_create(name: str, *, allows_sealing: bool = False) -> int:
+    """The descriptor of a new file in memory, which is closed at exec: see memfd_create(2). Raises OSError."""
+    flags = _MFD_CLOEXEC | (_MFD_ALLOW_SEALING if allows_sealing else 0)
+    return _check(_libc.memfd_create(os.fsencode(name), flags))
+
+
+def seal_size(descriptor: int) -> None:
+    """Forbid any change of the size of a file from `memfd_create` that allows sealing. Raises OSError."""
+    fcntl.fcntl(descriptor, _F_ADD_SEALS, _F_SEAL_SHRINK | _F_SEAL_GROW | _F_SEAL_SEAL)
 
 
 def drop_before(descriptor: int, offset: int) -> int:
@@ -64,7 +97,12 @@ def sync_file_system(descriptor: int) -> None:
     _check(_libc.syncfs(descriptor))
 
 
-def _check(returned: int) -> None:
-    if returned != 0:
+def _syscall(number: int, *arguments: int) -> int:
+    return int(_libc.syscall(*map(ctypes.c_long, (number, *arguments))))
+
+
+def _check(returned: int) -> int:
+    if returned < 0:
         number = ctypes.get_errno()
         raise OSError(number, os.strerror(number))
+    return returned

@@ -37,7 +37,7 @@ WORLD = (
 ALLOWED: dict[str, tuple[str, ...]] = {
     "taskd.protocol": ("taskd.errors",),
     "taskd.core": ("taskd.errors", "taskd.placeholders", "taskd.protocol.messages"),
-    "taskd.net": (*COMMON, "taskd.protocol", "taskd.core.events", "taskd.token_bucket"),
+    "taskd.net": (*COMMON, "taskd.protocol", "taskd.core.events", "taskd.linux", "taskd.token_bucket"),
     "taskd.store": (*WORLD, "taskd.store.base", "taskd.failpoints", "taskd.linux", "taskd.subprograms"),
     # Its processes load what the user's modules do, and say of wrong params what the leader says.
     "taskd.runner": (
@@ -121,7 +121,15 @@ ALLOWED: dict[str, tuple[str, ...]] = {
     "taskd.web": ("taskd.errors", "taskd.version", "taskd.client", "taskd.http_connection", "taskd.paths"),
     "taskd.forwarder": (*COMMON, "taskd.client"),
     "taskd.notify": ("taskd.client", "taskd.core.tasks.spec", "taskd.linux", "taskd.notify_address"),
-    "taskd.install": (*COMMON, "taskd.client", "taskd.config", "taskd.net.keyring", "taskd.paths", "taskd.user_pool"),
+    "taskd.install": (
+        *COMMON,
+        "taskd.client",
+        "taskd.config",
+        "taskd.linux",
+        "taskd.net.keyring",
+        "taskd.paths",
+        "taskd.user_pool",
+    ),
     "taskd.deploy": (
         *COMMON,
         "taskd.config",
@@ -296,6 +304,21 @@ def test_imports_go_one_way(path):
 )  # fmt: skip
 def test_the_core_and_the_protocol_are_pure(path):
     assert impurities(name_of(path), path.read_text()) == []
+
+
+# A Python that was built for an old C library, such as conda's, lacks these names. taskd/linux.py has what they do.
+NOT_IN_EVERY_PYTHON = ("os.memfd_create", "os.MFD_", "os.pidfd_open", "os.P_PIDFD", "signal.pidfd_send_signal",
+                       "fcntl.F_ADD_SEALS", "fcntl.F_GET_SEALS", "fcntl.F_SEAL_")  # fmt: skip
+
+
+def names_not_in_every_python(source: str) -> list[str]:
+    names = [ast.unparse(node) for node in ast.walk(ast.parse(source)) if isinstance(node, ast.Attribute)]
+    return [name for name in (*names, *(it.module for it in imports(source))) if name.startswith(NOT_IN_EVERY_PYTHON)]
+
+
+def test_no_module_uses_a_name_that_the_python_of_conda_lacks():
+    assert {name_of(path): found for path in MODULES if (found := names_not_in_every_python(path.read_text()))} == {}
+    assert len(names_not_in_every_python("from os import pidfd_open\nos.memfd_create('a', os.MFD_CLOEXEC)")) == 3
 
 
 def cycle(sources: dict[str, str]) -> list[str]:

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from taskd import paths
+from taskd import linux, paths
 from taskd.client import endpoints
 from taskd.client.transport import Transport
 from taskd.errors import Conflict, TaskdError
@@ -160,11 +160,11 @@ def _running_tasks(places: paths.Places) -> int:
 
 def _stop(pid: int) -> None:
     try:
-        process = os.pidfd_open(pid)
+        process = linux.pidfd_open(pid)
     except ProcessLookupError:
         return
     try:
-        signal.pidfd_send_signal(process, signal.SIGTERM)
+        linux.pidfd_send_signal(process, signal.SIGTERM)
         if not select.select([process], [], [], STOP_TIMEOUT_S)[0]:
             raise StepFailed(f"the daemon with the process id {pid} has not stopped within {STOP_TIMEOUT_S:.0f} s")
     finally:

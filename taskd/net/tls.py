@@ -25,6 +25,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from taskd import linux
 from taskd.errors import ConfigError, Refused
 from taskd.private_files import save_private
 from taskd.protocol.messages import NodeInfo, Role
@@ -279,7 +280,7 @@ def _context(protocol: int, pem: bytes, authorities: list[bytes]) -> ssl.SSLCont
     for authority in authorities:
         context.load_verify_locations(cadata=authority)
     # The loader only takes a path. A file in memory keeps the private key off every disk.
-    descriptor = os.memfd_create("certificate", os.MFD_CLOEXEC)
+    descriptor = linux.memfd_create("certificate")
     try:
         os.write(descriptor, pem)
         context.load_cert_chain(f"/proc/self/fd/{descriptor}")

@@ -15,6 +15,7 @@ from collections.abc import Callable
 
 import msgspec
 
+from taskd import linux
 from taskd.supervisor import messages as msg
 from taskd.supervisor import process_tree
 from taskd.supervisor.children import ChildProcesses
@@ -67,7 +68,7 @@ class GpuQueries:
             self._tell(msg.GpuReport(error=f"{PROGRAM} cannot be started: {error.strerror}"))
 
     def _start_helper(self, environment: dict[str, str], time_max_s: float) -> None:
-        answer = os.memfd_create("gpus")
+        answer = linux.memfd_create("gpus")
         supervisor = os.getpid()
 
         def work() -> None:
@@ -116,7 +117,7 @@ def _run(
     command: list[str], environment: dict[str, str], become_user: Callable[[], None], time_max_s: float
 ) -> list[str]:
     """The lines that a query prints. Raises ValueError with a phrase that follows the program's name, OSError."""
-    with open(os.memfd_create("output"), "rb") as output:
+    with open(linux.memfd_create("output"), "rb") as output:
         process = subprocess.Popen(
             [*command, "--format=csv,noheader,nounits"],
             env=environment,

@@ -139,13 +139,13 @@ def end_leftovers(worker: str) -> int:
 def _kill_if_marked(pid: int, mark: bytes) -> bool:
     try:
         # Open the pidfd first, so that the signal cannot reach another process that reuses this id.
-        pidfd = os.pidfd_open(pid)
+        pidfd = linux.pidfd_open(pid)
     except OSError:
         return False
     try:
         if mark not in _read(pid, "environ").split(b"\0"):
             return False
-        signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+        linux.pidfd_send_signal(pidfd, signal.SIGKILL)
     except OSError:
         return False
     finally:

@@ -7,6 +7,7 @@ import tarfile
 
 import msgspec
 
+from taskd import linux
 from taskd.api.schema.tasks import Checkpoint
 from taskd.api.service import ApiRequest, Caller
 from taskd.daemon.files import Files
@@ -36,7 +37,7 @@ async def open_checkpoint(task_id: bytes, owner: str, ask: Answer, archives: Fil
 
 
 def _in_memory(content: bytes) -> int:
-    with open(os.memfd_create("checkpoint"), "w+b") as file:
+    with open(linux.memfd_create("checkpoint"), "w+b") as file:
         file.write(content)
         file.seek(0)
         return os.dup(file.fileno())

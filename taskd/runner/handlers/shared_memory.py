@@ -9,12 +9,12 @@ Only the process writes. The pool reads the results only after the process has d
 
 from __future__ import annotations
 
-import fcntl
 import mmap
 import os
 
 import msgspec
 
+from taskd import linux
 from taskd.ipc.frames import HEAD_BYTES
 from taskd.runner.handlers.messages import Done, decode_done
 
@@ -40,11 +40,11 @@ class SharedPage:
     @staticmethod
     def make() -> int:
         """The descriptor of a new, empty page. Raises OSError."""
-        descriptor = os.memfd_create("taskd-handler-page", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+        descriptor = linux.memfd_create("taskd-handler-page", allows_sealing=True)
         try:
             os.ftruncate(descriptor, PAGE_BYTES)
             # A handler could truncate the file, and then reading it would crash the daemon (SIGBUS).
-            fcntl.fcntl(descriptor, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL)
+            linux.seal_size(descriptor)
         except OSError:
             os.close(descriptor)
             raise

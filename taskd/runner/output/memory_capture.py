@@ -14,7 +14,7 @@ from io import TextIOWrapper
 from typing import NamedTuple
 
 from taskd.core.tasks.spec import OUTPUT_TAIL_BYTES
-from taskd.linux import drop_before
+from taskd.linux import drop_before, memfd_create
 
 KEPT_BYTES_MAX = 1 << 20  # Per stream. Beyond this size, everything except the tail is dropped.
 STDOUT = 1
@@ -32,7 +32,7 @@ class WrittenOutput(NamedTuple):
 
 def make_file(name: str) -> int:
     """The descriptor of a new file in memory that can only be appended to. Raises OSError."""
-    descriptor = os.memfd_create(name, os.MFD_CLOEXEC)
+    descriptor = memfd_create(name)
     fcntl.fcntl(descriptor, fcntl.F_SETFL, os.O_APPEND)
     return descriptor
 
