@@ -64,7 +64,7 @@ def cache_keys(transfer: FileTransfer, stored: Sequence[int]) -> tuple[tuple[Cac
 
 def _environment_key(transfer: FileTransfer, project: ProjectSpec) -> CacheKey:
     wheelhouse = transfer.data.get(project.wheelhouse, "")
-    return CacheKey("environment", " ".join((project.environment, wheelhouse, *project.pythons)))
+    return CacheKey("environment", " ".join((project.environment, wheelhouse, *project.pythons, *project.python_path)))
 
 
 class TaskSetup:
@@ -106,12 +106,7 @@ class TaskSetup:
             return {}
         environment = self._environment(project, stored.environment)
         variables = {**self._worker_variables, **self._task_variables}
-        python_path = [os.path.normpath(f"{self._root}/{path}") for path in project.python_path]
-        return {
-            "VIRTUAL_ENV": environment,
-            "PATH": f"{environment}/bin:{variables.get('PATH', os.defpath)}",
-            "PYTHONPATH": ":".join(filter(None, (variables.get("PYTHONPATH"), *python_path))),
-        }
+        return {"VIRTUAL_ENV": environment, "PATH": f"{environment}/bin:{variables.get('PATH', os.defpath)}"}
 
     # -- Data ----------------------------------------------------------------------------------------------------------
 
@@ -157,6 +152,7 @@ class TaskSetup:
                 if status := self._host.run_tool([self._uv, *arguments], variables, [0, *[log.fileno()] * 2, lock]):
                     log.seek(0)
                     raise self._failure(entry, log.read().strip() or f"uv ended with the status {status}")
+        _add_own_code(project.python_path)
         cache_entry.mark_complete(self._cached[DOWNLOADS])
         cache_entry.mark_complete(entry)
 
@@ -210,6 +206,18 @@ class TaskSetup:
             kept_s = FAILURE_KEPT_S if is_same_array and not is_retry else 0.0
             if self._started_s < failure.failed_s + kept_s:
                 raise _not_built(failure.message)
+
+
+def _add_own_code(directories: Sequence[str]) -> None:
+    """Let the new environment import from these directories of each attempt.
+
+    As after an editable install, they come last. On PYTHONPATH they would hide the standard library and the packages.
+    """
+    # Python runs each line of a .pth file that begins with `import`.
+    line = "import os, sys; top = os.getenv('TASKD_TASK_DIR'); top and sys.path.append(os.path.normpath(top + {!a}))\n"
+    for site_packages in glob.glob("venv/lib/*/site-packages"):
+        with open(f"{site_packages}/taskd-project.pth", "w", encoding="ascii") as file:
+            file.writelines(line.format(f"/{directory}") for directory in directories)
 
 
 def _not_built(message: str) -> NotStarted:

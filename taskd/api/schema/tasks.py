@@ -92,7 +92,7 @@ class ProjectRequest(Wire, frozen=True):
     # The versions of Python that fit, the preferred one first.
     pythons: Annotated[tuple[Annotated[str, Meta(pattern="^3[.][0-9]{1,2}$")], ...], Meta(max_length=16)] = ()
     may_download_python: bool = False  # False: only workers that have one of `pythons` get the task.
-    python_path: Annotated[tuple[Path, ...], Meta(max_length=200)] = ()  # the directories for PYTHONPATH
+    python_path: Annotated[tuple[Path, ...], Meta(max_length=200)] = ()  # added to the end of sys.path
     wheelhouse: Path = ""  # a key of `data`: packages come only from the wheels in that directory
 
 

@@ -91,10 +91,13 @@ def environment_of(
 
 def _import_roots(package: Path) -> list[Path]:
     """The directories from which the modules of one of the project's own packages are imported."""
-    setuptools = read_metadata(package / PYPROJECT).get("tool", {}).get("setuptools", {})
+    metadata = read_metadata(package / PYPROJECT)
+    setuptools = metadata.get("tool", {}).get("setuptools", {})
     packages = setuptools.get("packages")
     found_in = packages.get("find", {}).get("where", []) if isinstance(packages, dict) else []
-    names = ["", "src", setuptools.get("package-dir", {}).get("", ""), *found_in]
+    # Unless a build backend installs its contents, a directory `src` with this file is imported as `src`.
+    is_src_a_package = (package / "src" / "__init__.py").exists() and "build-system" not in metadata
+    names = ["", "" if is_src_a_package else "src", setuptools.get("package-dir", {}).get("", ""), *found_in]
     return list(filter(Path.is_dir, dict.fromkeys(package / name for name in names)))
 
 

@@ -1,6 +1,6 @@
 """A wheel that has only the metadata of one of the project's own packages.
 
-The code of such a package comes with each task, on PYTHONPATH. With this wheel, its commands and
+The code of such a package comes with each task, and is in sys.path. With this wheel, its commands and
 `importlib.metadata.version` work too, as after an editable install. The format is that of PEP 427.
 """
 

@@ -181,7 +181,7 @@ class ProjectSpec(Struct, frozen=True, omit_defaults=True, gc=False):
     packages: int = 0  # how many packages the environment has, for messages
     pythons: tuple[str, ...] = ()  # the versions of Python that fit, such as "3.11"; the preferred one first
     may_download_python: bool = False  # False: only workers that have one of `pythons` get the task.
-    python_path: tuple[str, ...] = ()  # the directories for PYTHONPATH, relative to the root
+    python_path: tuple[str, ...] = ()  # the directories at the end of sys.path, relative to the root
     wheelhouse: str = ""  # the key in `FilesSpec.data` of the only source of packages. Empty: the worker's index
 
 
