@@ -1,21 +1,24 @@
-"""Which files `.gitignore` and `.taskdignore` exclude. Both have the syntax of gitignore(5)."""
+"""Which files `.gitignore` and `.taskdignore` exclude. Both have the syntax of gitignore(5).
+
+As in git, the rules of git do not apply to a file that git tracks. Those of `.taskdignore` do.
+"""
 
 from __future__ import annotations
 
-import contextlib
 import os
 import re
 import subprocess
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from pathlib import Path, PurePath
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from pathspec import GitIgnoreSpec
 
 from taskd.client.project.discovery import directories_upwards
 
+OWN_FILE_NAME = ".taskdignore"
 # Later lines win. So `!name` in .taskdignore sends a file that git ignores.
-FILE_NAMES = (".gitignore", ".taskdignore")
+FILE_NAMES = (".gitignore", OWN_FILE_NAME)
 # A path is checked with one of these names appended, which no file can have: see `_for_the_entry_itself`.
 _DIRECTORY = "\0d"
 _FILE = "\0f"
@@ -23,10 +26,13 @@ _ANY_NAME = "any-name-8f3a"  # A rule that matches this name matches all files o
 
 
 class IgnoreRules(NamedTuple):
-    """The rules that apply in one directory: its own, and those of the directories above it."""
+    """What is excluded in one directory."""
 
-    # For each directory that has rules, the outermost first: the path from there to this directory, and the rules.
-    levels: tuple[tuple[str, GitIgnoreSpec], ...] = ()
+    patterns: _Patterns  # of all ignore files
+    own_patterns: _Patterns  # only those of .taskdignore
+    # The entries that git tracks, or in which it tracks files. Each has such a mapping of its own entries.
+    tracked: Mapping[str, Any]
+    is_ignored: bool = False  # The patterns exclude this directory, so only its tracked files are sent.
 
     @classmethod
     def above(cls, directory: str, *, is_named: bool) -> IgnoreRules:
@@ -37,37 +43,67 @@ class IgnoreRules(NamedTuple):
         either if they exclude everything in it, as `data/*` does. Raises OSError.
         """
         path = PurePath(directory)
-        if root := _first_with(".git", [path, *path.parents]):
-            rules = cls().with_files([_global_file(), str(root / ".git/info/exclude")])
+        none = cls(_Patterns(), _Patterns(), {})
+        if root := _repository_of(path):
+            rules = none._replace(patterns=_Patterns().with_files([_global_file(), str(root / ".git/info/exclude")]))
+            tracked = {} if root == path else _tracked_in(directory)  # In a root, `with_files_of` asks git.
         else:
-            rules = cls()
-            root = _first_with(".taskdignore", reversed(directories_upwards(Path(path)))) or path
+            rules = none
+            root = _first_with(OWN_FILE_NAME, reversed(directories_upwards(Path(path)))) or path
+            tracked = {}
         for name in path.relative_to(root).parts:
-            rules = rules.with_files_of(str(root))
-            if rules.exclude(name, is_directory=True):
-                rules = cls()
-            rules = rules.inside(name)
+            rules = rules._with_patterns_of(str(root))
+            rules = none if rules.exclude(name, is_directory=True) else rules.inside(name)
             root /= name
-        return cls() if is_named and rules.exclude(_ANY_NAME, is_directory=False) else rules
+        return none if is_named and rules.exclude(_ANY_NAME, is_directory=False) else rules._replace(tracked=tracked)
 
     def with_files_of(self, directory: str) -> IgnoreRules:
         """These rules, and those in the files of the directory to which they apply. Raises OSError."""
-        return self.with_files([os.path.join(directory, name) for name in FILE_NAMES])
+        rules = self._with_patterns_of(directory)
+        is_repository = os.path.exists(os.path.join(directory, ".git"))
+        return rules._replace(tracked=_tracked_in(directory)) if is_repository else rules
 
-    def with_files(self, paths: list[str]) -> IgnoreRules:
-        """These rules, and those in the files that exist. Raises OSError."""
+    def _with_patterns_of(self, directory: str) -> IgnoreRules:
+        return self._replace(
+            patterns=self.patterns.with_files([os.path.join(directory, name) for name in FILE_NAMES]),
+            own_patterns=self.own_patterns.with_files([os.path.join(directory, OWN_FILE_NAME)]),
+        )
+
+    def inside(self, name: str) -> IgnoreRules:
+        """The same rules, for a subdirectory."""
+        return IgnoreRules(
+            self.patterns.inside(name),
+            self.own_patterns.inside(name),
+            self.tracked.get(name, {}),
+            is_ignored=self.is_ignored or self.patterns.exclude(name, is_directory=True),
+        )
+
+    def exclude(self, name: str, *, is_directory: bool) -> bool:
+        """Whether an entry of the directory is excluded."""
+        if name in self.tracked:
+            return self.own_patterns.exclude(name, is_directory=is_directory)
+        return self.is_ignored or self.patterns.exclude(name, is_directory=is_directory)
+
+
+class _Patterns(NamedTuple):
+    """The patterns that apply in one directory: its own, and those of the directories above it."""
+
+    # For each directory that has any, the outermost first: the path from there to this directory, and its patterns.
+    levels: tuple[tuple[str, GitIgnoreSpec], ...] = ()
+
+    def with_files(self, paths: list[str]) -> _Patterns:
+        """These patterns, and those in the files that exist. Raises OSError."""
         lines: list[str] = []
         for path in filter(os.path.isfile, paths):
             with open(path, encoding="utf-8-sig", errors="surrogateescape") as file:
                 lines += filter(None, map(_for_the_entry_itself, file.read().splitlines()))
-        return IgnoreRules((*self.levels, ("", GitIgnoreSpec.from_lines(lines)))) if lines else self
+        return _Patterns((*self.levels, ("", GitIgnoreSpec.from_lines(lines)))) if lines else self
 
-    def inside(self, name: str) -> IgnoreRules:
-        """The same rules, for a subdirectory."""
-        return IgnoreRules(tuple((f"{prefix}{name}/", spec) for prefix, spec in self.levels))
+    def inside(self, name: str) -> _Patterns:
+        return _Patterns(tuple((f"{prefix}{name}/", spec) for prefix, spec in self.levels))
 
     def exclude(self, name: str, *, is_directory: bool) -> bool:
-        """Whether an entry of the directory is excluded. The innermost file with a matching rule decides."""
+        """The innermost file with a matching pattern decides."""
         for prefix, spec in reversed(self.levels):
             decision = spec.check_file(f"{prefix}{name}/{_DIRECTORY if is_directory else _FILE}").include
             if decision is not None:
@@ -75,16 +111,43 @@ class IgnoreRules(NamedTuple):
         return False
 
 
+def _repository_of(path: PurePath) -> PurePath | None:
+    """The root of the git repository around a directory. One that another user has made, as in /tmp, does not count."""
+    root = _first_with(".git", [path, *path.parents])
+    if root is None or os.name != "posix":
+        return root
+    return root if os.lstat(root / ".git").st_uid in (0, os.geteuid(), os.stat(path).st_uid) else None
+
+
 def _first_with(name: str, directories: Iterable[PurePath]) -> PurePath | None:
     return next((directory for directory in directories if os.path.exists(directory / name)), None)
 
 
+def _tracked_in(directory: str) -> dict[str, Any]:
+    """The value of `IgnoreRules.tracked`. Empty if git is not installed, or refuses the repository."""
+    tree: dict[str, Any] = {}
+    # With core.fsmonitor, the settings of a repository would name a program that `ls-files` runs.
+    for path in filter(None, _git("-C", directory, "-c", "core.fsmonitor=", "ls-files", "-z").split("\0")):
+        entries = tree
+        for name in path.split("/"):
+            entries = entries.setdefault(name, {})
+    return tree
+
+
+def _git(*arguments: str) -> str:
+    """What git prints; nothing if it is not installed."""
+    command = ["git", *arguments]
+    try:
+        done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, check=False)
+    except OSError:
+        return ""
+    return os.fsdecode(done.stdout)
+
+
 def _global_file() -> str:
     """The file with the rules that git applies to all repositories of this user."""
-    command = ["git", "config", "--global", "--includes", "--path", "--get", "core.excludesFile"]
-    with contextlib.suppress(OSError):  # git is not installed.
-        if configured := subprocess.run(command, capture_output=True, check=False).stdout.strip():
-            return os.fsdecode(configured)
+    if configured := _git("config", "--global", "--includes", "--path", "--get", "core.excludesFile").strip():
+        return configured
     return os.path.join(os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config"), "git", "ignore")
 
 

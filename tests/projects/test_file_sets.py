@@ -19,6 +19,7 @@ from taskd.client.task_inputs import TaskInputs, gather
 from taskd.client.user_cache import Records
 from taskd.errors import InvalidRequest
 from tests.projects.index import fill
+from tests.runner.stage import needs_root
 
 NAMES = ["a", "b", "a.log", "b.py", ".env", "c d"]
 RULES = [
@@ -75,6 +76,42 @@ def test_a_directory_is_sent_without_what_git_ignores(root: Path) -> None:
         command = ["git", "ls-files", "-z", "--others", "--exclude-per-directory=.gitignore"]
         listed = subprocess.run(command, cwd=directory, capture_output=True, text=True, check=True).stdout
         assert sent(send=[f"{directory}/."]) == sorted(listed.split("\0")[:-1]), seed
+
+
+@pytest.mark.skipif(not shutil.which("git"), reason="git is not installed")
+def test_what_git_tracks_is_sent_although_a_rule_matches_it(root: Path) -> None:
+    for seed in range(15):
+        directory = root / str(seed)
+        subprocess.run(["git", "init", "-q", "--template=", directory], check=True)
+        random_tree(random.Random(seed), directory, 3)
+        files = sorted(str(path) for path in directory.rglob("*") if path.is_file() and ".git/" not in str(path))
+        subprocess.run(
+            ["git", "add", "-f", *random.Random(seed).sample(files, len(files) // 3)], cwd=directory, check=True
+        )
+        command = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-per-directory=.gitignore"]
+        listed = subprocess.check_output(command, cwd=directory, text=True)
+        assert sent(send=[f"{directory}/."]) == sorted(listed.split("\0")[:-1]), seed
+
+
+@pytest.mark.skipif(not shutil.which("git"), reason="git is not installed")
+def test_tracked_files_in_named_directories_and_inner_repositories(root: Path) -> None:
+    fill(root, {"lib/.gitignore": "*.csv\nruns/", "lib/.taskdignore": "big.csv\n.*"})
+    tracked = ["data/a.csv", "data/big.csv", "runs/keep"]
+    fill(root / "lib", dict.fromkeys([*tracked, "data/new.csv", "runs/1"], ""))
+    for words in (["init", "-q"], ["add", "-f", *tracked], ["config", "core.fsmonitor", f"touch {root}/has-run #"]):
+        subprocess.run(["git", *words], cwd="lib", check=True)
+
+    assert sent(send=["."]) == ["lib/data/a.csv", "lib/runs/keep"]
+    assert sent(send=["lib/data"]) == ["data/a.csv"]
+    assert sent(send=["lib/runs"]) == ["runs/1", "runs/keep"]
+    assert not (root / "has-run").exists()
+
+
+@needs_root
+def test_a_repository_of_another_user_above_decides_nothing(root: Path) -> None:
+    fill(root, {".gitignore": "*.csv", "mine/a.csv": ""})
+    os.chown(root / ".git", 4242, 4242)
+    assert sent(send=["mine"]) == ["mine/a.csv"]
 
 
 def test_taskdignore_adds_to_the_rules_of_git_and_overrides_them(root: Path) -> None:
