@@ -5,7 +5,13 @@ from __future__ import annotations
 import glob
 import os
 import sys
+from collections.abc import Iterable
+from pathlib import Path
 
+from taskd.errors import InvalidRequest
+
+# uv looks for these names in its working directory and in all directories above. Each can make it run a program.
+_FOUND_UPWARDS = ("uv.toml", "pyproject.toml", ".python-version", ".python-versions", ".venv", "pyvenv.cfg")
 SYSTEM_CERTIFICATES = ("/etc/ssl/certs/*", "/etc/ssl/*.pem", "/etc/pki/tls/certs/*")  # patterns, for Linux
 
 
@@ -17,6 +23,26 @@ def uv_variables() -> dict[str, str]:
     if sys.platform != "linux" or any(map(glob.glob, SYSTEM_CERTIFICATES)):
         variables["UV_SYSTEM_CERTS"] = "1"
     return variables
+
+
+def refuse_foreign_files(directory: Path, owner_uid: int, inputs: Iterable[Path] = ()) -> None:
+    """Raise InvalidRequest if uv, started in `directory` with these input files, could obey a file of another user.
+
+    The files of this user, of root and of `owner_uid` are trusted. On Windows all files are.
+    """
+    if sys.platform == "win32":
+        return
+    places = [place for start in (directory, directory.resolve()) for place in (start, *start.parents)]
+    for path in (*inputs, *(place / name for place in dict.fromkeys(places) for name in _FOUND_UPWARDS)):
+        try:
+            owners = {path.lstat().st_uid, path.stat().st_uid}
+        except OSError:
+            continue  # uv cannot read this file either.
+        if owners - {0, os.geteuid(), owner_uid}:
+            raise InvalidRequest(
+                f"{path} belongs to another user, and could make uv run that user's programs: "
+                f"have it removed, or use a directory outside of {path.parent}"
+            )
 
 
 def find_uv() -> str:

@@ -11,6 +11,7 @@ import os
 import stat
 import time
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Protocol
 
 import msgspec
@@ -25,7 +26,7 @@ from taskd.supervisor.command import SETUP_FAILED_STATUS, NotStarted
 from taskd.supervisor.machine_check import MACHINE_ERROR, check_space
 from taskd.supervisor.messages import CacheKey
 from taskd.supervisor.shim_messages import Assign
-from taskd.uv_program import uv_variables
+from taskd.uv_program import refuse_foreign_files, uv_variables
 
 DOWNLOADS = CacheKey("downloads")  # uv's own cache. With it, a new environment downloads only the changed packages.
 FAILURE_KEPT_S = 60.0  # For this time after a failed build, other entries of the same array fail without a new build.
@@ -141,6 +142,12 @@ class TaskSetup:
         return f"{entry}/venv"
 
     def _build(self, project: ProjectSpec, archive: int, entry: str, lock: int) -> None:
+        try:
+            refuse_foreign_files(Path(entry), Path(entry).parent.stat().st_uid)
+        except InvalidRequest as error:
+            raise _not_built(
+                f"this worker cannot install packages below its state directory: {error.message}"
+            ) from None
         cache_entry.clear(entry)
         os.mkdir(f"{entry}/source")
         self._staging.unpack_into(f"{entry}/source", archive)

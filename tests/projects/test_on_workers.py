@@ -15,9 +15,11 @@ import pytest
 from taskd.client import Client
 from taskd.private_files import save_private
 from taskd.supervisor import process_tree
+from taskd.uv_program import find_uv
 from tests.integration.cluster import Cluster, cluster, eventually
 from tests.integration.inbox import running_inbox
 from tests.projects.index import Index, fill, pyproject, wheel
+from tests.runner.stage import needs_root
 
 Taskd = Callable[..., subprocess.CompletedProcess[str]]
 
@@ -247,3 +249,28 @@ print(json.dumps({"loss": lr * seed}))
     rows = csv.DictReader(taskd("results", "last", "--sort", "loss", "--csv").stdout.splitlines())
     expected = sorted((lr * seed, lr, seed) for lr in (0.1, 0.01, 0.001) for seed in range(1, 5))
     assert [(float(row["loss"]), float(row["lr"]), int(row["seed"])) for row in rows] == expected
+
+
+def test_the_projects_files_hide_no_module_that_they_do_not_hide_under_uv_run(root: Path, index: Index, taskd: Taskd):
+    index.add("alpha", "1.0")
+    show = "import alpha, colorsys, importlib.util as u; print(alpha.VERSION, colorsys.ONE_SIXTH, u.find_spec('beta'))"
+    fill(root, {"pyproject.toml": '[project]\nname = "p"\nversion = "1"\ndependencies = ["alpha"]', "run/a.py": show})
+    fill(root, dict.fromkeys(["alpha.py", "colorsys.py", "src/__init__.py", "src/alpha.py", "src/beta.py"], ""))
+
+    ran = taskd("run", "--project", "--", "python", "run/a.py")
+
+    by_hand = subprocess.check_output([find_uv(), "run", "-q", "--python", sys.executable, "run/a.py"], text=True)
+    assert ran.stdout == by_hand, ran.stderr
+
+
+@needs_root
+def test_a_worker_does_not_start_uv_below_the_settings_of_another_user(root: Path, lab: Cluster, taskd: Taskd) -> None:
+    planted = lab.head.home.parent / "uv.toml"
+    planted.touch()
+    os.chown(planted, 4242, 4242)
+    fill(root, {"requirements.txt": "", "pyproject.toml": pyproject("planted")})
+    try:
+        ran = taskd("run", "--project", "--", "true")
+    finally:
+        planted.unlink()
+    assert (ran.returncode, f"{planted} belongs to another user" in ran.stderr) == (125, True), ran.stderr

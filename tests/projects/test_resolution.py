@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -13,6 +14,7 @@ from taskd.client.project.environment import ProjectEnvironment, environment_of
 from taskd.errors import InvalidRequest
 from taskd.uv_program import find_uv
 from tests.projects.index import Index, fill, pyproject, wheel
+from tests.runner.stage import needs_root
 
 HEADER = '# /// script\n# requires-python = ">=3.10"\n#\n# dependencies = ["leaf<2"]\n# ///\n'
 
@@ -212,4 +214,38 @@ def test_only_the_projects_own_indexes_reach_the_workers(root: Path, index: Inde
 def test_a_user_without_a_home_directory_can_resolve(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", "/dev/null/cache")
     fill(root, {"requirements.txt": "leaf"})
+    assert pins(environment()) == ["leaf==2.0"]
+
+
+@needs_root
+@pytest.mark.parametrize(
+    ("planted", "content"),
+    [
+        ("uv.toml", "pip.python = '{program}'"),
+        ("pyproject.toml", "tool.uv.pip.python = '{program}'"),
+        (".python-version", "{program}"),
+        (".python-versions", "{program}"),
+        (".venv/pyvenv.cfg", ""),
+        ("pyvenv.cfg", ""),
+        ("project/requirements.txt", "leaf"),
+    ],
+)
+def test_uv_is_not_started_where_it_would_read_a_file_of_another_user(root: Path, planted: str, content: str) -> None:
+    program = root.parent / (".venv" if ".venv" in planted else "") / "bin/python"
+    fill(program.parent, {"python": f"#!/bin/sh\ntouch {root}/has-run"})
+    program.chmod(0o755)
+    fill(root.parent, {"project/requirements.txt": "leaf", planted: content.format(program=program)})
+    foreign = root.parent / planted.replace(".venv/pyvenv.cfg", ".venv")
+    os.chown(foreign, 4242, 4242)
+
+    with pytest.raises(InvalidRequest, match=f"{foreign} belongs to another user"):
+        environment()
+    assert not (root / "has-run").exists()
+
+
+@needs_root
+def test_the_settings_of_the_projects_owner_are_accepted(root: Path) -> None:
+    fill(root, {"requirements.txt": "leaf", "../uv.toml": ""})
+    for path in (root, root / "requirements.txt", root.parent / "uv.toml"):
+        os.chown(path, 4242, 4242)
     assert pins(environment()) == ["leaf==2.0"]

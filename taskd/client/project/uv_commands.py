@@ -15,7 +15,7 @@ from packaging.specifiers import SpecifierSet
 from taskd import paths
 from taskd.client.project.discovery import PYPROJECT, Project, read_metadata
 from taskd.errors import InvalidRequest
-from taskd.uv_program import find_uv, uv_variables
+from taskd.uv_program import find_uv, refuse_foreign_files, uv_variables
 
 _PLAIN_OUTPUT = ("--no-header", "--no-annotate")
 _NEWEST_GLIBC = "manylinux_2_40"  # The client does not know the workers' glibc, so it accepts the wheels for any.
@@ -35,7 +35,7 @@ def export(project: Project, *, with_hashes: bool) -> str:
     arguments = ["export", "--locked", *_PLAIN_OUTPUT, *_own_python(project)]
     arguments += ["--script", str(project.manifest)] if project.is_script else []
     arguments += [] if with_hashes else ["--no-hashes"]
-    return _run(arguments, project.manifest.parent, f"{project.lock} cannot be used")
+    return _run(project, arguments, f"{project.lock} cannot be used")
 
 
 def resolve(project: Project, oldest_python: str, preferred: Mapping[str, str]) -> str:
@@ -71,7 +71,7 @@ def resolve_in_wheelhouse(project: Project, locked: str | None, wheelhouse: str,
 
 def downloadable_pythons(project: Project) -> list[str]:
     """The minor versions of CPython that uv can download, the newest first. This needs no network."""
-    listed = _run(["python", "list", "--only-downloads"], Path(project.root), "uv cannot list the versions of Python")
+    listed = _run(project, ["python", "list", "--only-downloads"], "uv cannot list the versions of Python")
     return list(dict.fromkeys(re.findall(r"^cpython-(3\.[0-9]+)\.[0-9]+-", listed, re.MULTILINE)))
 
 
@@ -99,7 +99,7 @@ def _compile(project: Project, arguments: Sequence[str], preferred: Mapping[str,
             paths_of_user = os.environ.get("UV_CONSTRAINT", "").split()  # The option replaces the variable.
             options += [f"--constraints={path}" for path in (constraints, *paths_of_user)]
             options += ["--no-emit-package", name]
-        _run(["pip", "compile", *arguments, *options], project.manifest.parent, what)
+        _run(project, ["pip", "compile", *arguments, *options], what)
         return output.read_text("utf-8")
 
 
@@ -126,7 +126,10 @@ def _cache_options() -> list[str]:
     return []
 
 
-def _run(arguments: Sequence[str], directory: Path, what: str) -> str:
+def _run(project: Project, arguments: Sequence[str], what: str) -> str:
+    assert project.manifest is not None
+    directory = project.manifest.parent
+    refuse_foreign_files(directory, os.stat(project.root).st_uid, filter(None, (project.manifest, project.lock)))
     done = subprocess.run(
         [find_uv(), *_cache_options(), *arguments],
         cwd=directory,
