@@ -6,6 +6,7 @@ import json
 import os
 import re
 import select
+import shlex
 import shutil
 import signal
 import socket
@@ -336,3 +337,11 @@ def test_a_worker_can_turn_it_off(tmp_path: Path) -> None:
         assert (status, "allow_exec" in answer["error"]["message"]) == (403, True)
         assert "exec" in json.dumps(made.head.ok("GET", f"/v1/tasks/{shell}/explain"))
         made.head.ok("POST", "/v1/tasks/cancel", {"ids": [command]})
+
+
+def test_a_command_in_the_background_leaves_the_terminal_alone(lab: Replicas, running: Handle, terminal: Tmux) -> None:
+    """In a script, `timeout` starts its command in a process group that does not own the terminal."""
+    echo = shlex.join(taskd(lab, "exec", running.id, "--", "sh", "-c", "cat; echo hel''lo"))
+    terminal.type(shlex.join(["sh", "-c", f"timeout 60 {echo}; echo exec=$?"]), r"hello\s+exec=0")
+    run = shlex.join(taskd(lab, "run", "-t", "--", "true"))
+    terminal.type(shlex.join(["sh", "-c", f"timeout 60 {run}; echo run=$?"]), r"(?s)foreground.*run=2")

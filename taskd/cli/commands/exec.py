@@ -25,7 +25,8 @@ Examples:
 
 \b
 It runs as the task's user, in its directory and with its variables, limits
-and GPUs, and ends with the task. It gets a terminal if you type it at one.
+and GPUs, and ends with the task. It gets a terminal if you type it at one,
+but not in the background or under `timeout` in a script.
 Exit code: that of the command; 125 if the connection fails.""",
 )
 @click.argument("task_id", metavar="ID")
@@ -42,7 +43,7 @@ def exec_in_task(session: Session, task_id: str, command: tuple[str, ...]) -> in
         open_stream,
         wait_until_running,
     )
-    from taskd.client.interactive.terminal import has_terminal, use_terminal
+    from taskd.client.interactive.terminal import has_terminal, is_in_background, use_terminal
     from taskd.stream_frames import FrameKind
 
     whole_id, *others = session.whole_ids([task_id])
@@ -60,7 +61,9 @@ def exec_in_task(session: Session, task_id: str, command: tuple[str, ...]) -> in
             return use_terminal(session.transport, whole_id, secrets.token_hex(8), command, warn)
         stream = open_stream(session.transport, whole_id, kind="process", argv=command)
         exit_code = copy_process(
-            stream, 0, lambda kind, data: printer.write("stdout" if kind == FrameKind.DATA else "stderr", data)
+            stream,
+            None if is_in_background() else 0,
+            lambda kind, data: printer.write("stdout" if kind == FrameKind.DATA else "stderr", data),
         )
     except (StreamBroken, StreamRefused) as error:
         warn(clean(error.message))

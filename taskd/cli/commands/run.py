@@ -94,8 +94,13 @@ def _interactive_fields(session: Session, options: Json, *, has_terminal: bool, 
     from taskd.cli.commands.exec import check_local
 
     check_local(session, "-t" if has_terminal else "--port")
-    if has_terminal and not (sys.stdin.isatty() and sys.stdout.isatty()):
-        raise click.UsageError("-t needs a terminal as the input and the output. Through ssh, use ssh -t")
+    from taskd.client.interactive import terminal
+
+    if has_terminal and not terminal.has_terminal():
+        raise click.UsageError(
+            "-t needs a terminal as the input and the output, and must run in the foreground. "
+            "Use ssh -t instead of ssh, and timeout --foreground instead of timeout"
+        )
     if has_terminal and "input" in options:
         raise click.UsageError("with -t the input is your terminal: leave out --input")
     return {"terminal": has_terminal, "port": has_port}

@@ -29,7 +29,16 @@ _RESET_SCREEN = b"\x1b[?1000l\x1b[?1002l\x1b[?1003l\x1b[?1006l\x1b[?2004l\x1b[?1
 
 
 def has_terminal() -> bool:
-    return os.isatty(0) and os.isatty(1)
+    """Whether the input and the output are a terminal that this process may use."""
+    return os.isatty(0) and os.isatty(1) and not is_in_background()
+
+
+def is_in_background() -> bool:
+    """Whether the input is a terminal that another process group owns. Using it would stop this process."""
+    try:
+        return os.tcgetpgrp(0) != os.getpgrp()
+    except OSError:
+        return False  # Only the controlling terminal of a process stops it.
 
 
 def use_terminal(
@@ -80,7 +89,8 @@ def _raw_mode() -> Iterator[None]:
         yield
     finally:
         with contextlib.suppress(termios.error):  # The terminal is gone.
-            termios.tcsetattr(0, termios.TCSADRAIN, before)
+            if not is_in_background():
+                termios.tcsetattr(0, termios.TCSADRAIN, before)
 
 
 @contextlib.contextmanager

@@ -17,8 +17,13 @@ def run(arguments: Sequence[str]) -> int:
         raise InvalidRequest("no command is given. Example: srun -n 4 hostname")
     if ":" in command:
         raise InvalidRequest("heterogeneous steps are not supported: write one srun for each program, or use mpirun")
-    if options.get(opt.PTY) and not (os.isatty(0) and os.isatty(1)):
-        raise InvalidRequest("--pty needs a terminal: remove the option, or type the command at one")
+    if options.get(opt.PTY):
+        from taskd.client.interactive.terminal import has_terminal
+
+        if not has_terminal():
+            raise InvalidRequest(
+                "--pty needs a terminal: remove the option, or type the command at one, in the foreground"
+            )
     own_job = os.environ.get("SLURM_JOB_ID") if "TASKD_TASK_DIR" in os.environ else None
     if options.get(opt.JOB_ID) not in (None, own_job):
         raise InvalidRequest("--jobid: a step can only be started from inside its job, so put srun into the script")
