@@ -141,20 +141,42 @@ def instant_s(text: str, now_s: float, zone: tzinfo | None = UTC) -> float:
     return seconds
 
 
-def past_instant_s(text: str, now_s: float, zone: tzinfo | None = UTC) -> float:
-    """UTC seconds from a duration before now, such as "30d", or from a date or time in ISO 8601.
-
-    `zone` is for times that name none; None is the machine's local time.
-    """
+def past_instant_s(text: str, now_s: float) -> float:
+    """UTC seconds from a duration before now, such as "30d", or from a time in ISO 8601 with its zone."""
     try:
         return now_s - duration_s(text)
     except ValueError:
         pass  # It may be a date.
+    require_zone(text)
     try:
-        moment = datetime.fromisoformat(text.strip())
-        return max(0.0, (moment if moment.tzinfo else moment.replace(tzinfo=zone)).timestamp())
+        return max(0.0, datetime.fromisoformat(text.strip()).timestamp())
     except (ValueError, OverflowError, OSError):
         raise ValueError(f"{text!r} is not a time: write text such as 30d, 2026-03-01 or 2026-03-01T09:00") from None
+
+
+def lacks_zone(text: str) -> bool:
+    """Whether this is a date or a time of day that does not name its time zone."""
+    stripped = text.strip()
+    try:
+        return bool(stripped and _DAY_WORD.fullmatch(stripped.lower())) or not datetime.fromisoformat(stripped).tzinfo
+    except ValueError:
+        return False
+
+
+def in_local_zone(text: str, now_s: float) -> str:
+    """A time that lacks a zone, in ISO 8601 with this machine's offset. Other text stays, also if it is wrong."""
+    if not lacks_zone(text):
+        return text
+    try:
+        return datetime.fromtimestamp(instant_s(text, now_s, None), UTC).astimezone().isoformat()
+    except (ValueError, OverflowError, OSError):
+        return text
+
+
+def require_zone(text: str) -> None:
+    """Raise ValueError if a time lacks its zone. A daemon does not know the zone of its client."""
+    if lacks_zone(text):
+        raise ValueError(f"{text!r} has no time zone: write 2026-03-01T09:00:00+01:00, or with Z for UTC")
 
 
 def _on_day(found: re.Match[str], now_s: float, zone: tzinfo | None) -> datetime:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import datetime
 import os
+import time
 import tomllib
 from collections.abc import Callable, Collection, Iterable
-from datetime import datetime
 from difflib import get_close_matches
 from graphlib import CycleError, TopologicalSorter
 
@@ -14,6 +15,7 @@ import click
 from taskd.cli.submission import with_address
 from taskd.client.request import Json
 from taskd.client.submission import OPTION_NAMES
+from taskd.values import in_local_zone
 
 # TOML also accepts these dotted names for the fields of `array`.
 ARRAY_FIELDS = {"array.numbers", "array.items", "array.at_once", "array.max_failures"}
@@ -51,6 +53,8 @@ def read_tasks(source: str, options: Json, prepare: Callable[[Json], Json] = dic
             options,
             {"labels": {"run": run}},
         )
+        if isinstance(tasks[name].get("at"), str):
+            tasks[name]["at"] = in_local_zone(tasks[name]["at"], time.time())
         if isinstance(tasks[name]["after"], str):
             tasks[name]["after"] = [tasks[name]["after"]]
         upstreams[name] = [text.rpartition(":")[2] for text in tasks[name]["after"]]
@@ -81,5 +85,5 @@ def _merged(*layers: Json) -> Json:
             if isinstance(value, dict):
                 found[name] = {**found.get(name, {}), **value}
             else:
-                found[name] = value.isoformat() if isinstance(value, datetime) else value
+                found[name] = value.isoformat() if isinstance(value, datetime.date | datetime.time) else value
     return found

@@ -740,8 +740,8 @@ class Client(AnyClient[Transport]):
         """Add up the CPU hours, GPU hours and memory of the tasks that are kept. This takes seconds for each million.
 
         Args:
-            since: The start: how long ago, in seconds or as text such as "30d", or a datetime. A datetime without a
-                time zone is local time.
+            since: The start: how long ago, in seconds or as text such as "30d"; or a datetime, or ISO 8601 text. A
+                time without a zone is local time.
             until: The end, in the same form. None means now.
             by: What a row of the report stands for.
 

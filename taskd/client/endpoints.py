@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple, TypedDict, Unpack, cast
@@ -289,14 +290,17 @@ def reload() -> HttpRequest:
 
 def usage(since: float | str | datetime, until: float | str | datetime | None, by: str) -> HttpRequest:
     """What tasks have reserved and used. The leader reads all tasks for this, which takes seconds for each million."""
-    fields = query(since=_time_text(since), until=None if until is None else _time_text(until), by=by)
+    fields = query(since=past_time_text(since), until=None if until is None else past_time_text(until), by=by)
     return HttpRequest("GET", "/v1/usage" + fields, timeout_s=None)
 
 
-def _time_text(time: float | str | datetime) -> str:
-    if isinstance(time, str):
-        return time
-    return f"{time:.3f}" if isinstance(time, int | float) else time.astimezone().isoformat()
+def past_time_text(moment: float | str | datetime) -> str:
+    """A time of `usage` in the form of the API. A duration stays, so that it counts from the clock of the leader."""
+    from taskd.values import in_local_zone  # noqa: PLC0415  # Most commands start faster without it.
+
+    if isinstance(moment, str):
+        return moment if moment.strip().isdecimal() else in_local_zone(moment, time.time())
+    return f"{moment:.3f}" if isinstance(moment, int | float) else moment.astimezone().isoformat()
 
 
 def pause(duration_s: float, is_stop: bool) -> HttpRequest:

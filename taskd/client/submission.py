@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from itertools import islice
@@ -18,6 +19,7 @@ from taskd.client.user_settings import notify_address
 from taskd.client.windows import IS_WINDOWS, worker_path
 from taskd.json_form import to_json
 from taskd.running_task import parent_field
+from taskd.values import in_local_zone
 
 Duration = float | str | timedelta
 Instant = float | str | datetime
@@ -43,7 +45,8 @@ class Options(TypedDict, total=False):
         exclusive: Run alone on a worker, with all its CPUs and GPUs.
         constraints: Conditions on the labels of the worker, such as "distro=debian" or "arch!=arm64".
         delay: The duration after the submission before which the task does not start.
-        at: The earliest start: a datetime (local time if it has no zone), ISO 8601 text, or UTC seconds since 1970.
+        at: The earliest start: a datetime, text such as "2026-03-01T09:00" or "tomorrow 09:00", or UTC seconds since
+            1970. A datetime or text without a time zone is local time.
         deadline: The duration after the submission within which the task must start. Otherwise it expires.
         timeout: The longest duration of one attempt; 0 means no limit. The default is that of the handler, or no limit.
         grace: The duration between SIGTERM and SIGKILL when the task is stopped. The default is 5 seconds.
@@ -297,6 +300,8 @@ def _plain(name: str, value: Any) -> Any:
         return value.total_seconds()
     if isinstance(value, datetime):
         return value.timestamp()  # Without a time zone it is local time, as usual in Python.
+    if name == "at" and isinstance(value, str):
+        return in_local_zone(value, time.time())
     if name == "after":
         return [task if isinstance(task, str) else task.id for task in value]
     if name == "backoff":

@@ -12,8 +12,8 @@ from tests.api.fakes import NOW_S, FakeService
     [
         ("", NOW_S - 7 * 86_400, NOW_S),
         ("since=2h&until=30m", NOW_S - 7200, NOW_S - 1800),
-        ("since=2020-01-01&until=2020-01-01T03:00+01:00", 1_577_836_800, 1_577_844_000),
-        ("since=0001-01-01&until=9999-12-31", 0, NOW_S),
+        ("since=2020-01-01T00:00Z&until=2020-01-01T03:00+01:00", 1_577_836_800, 1_577_844_000),
+        ("since=0001-01-01T00:00Z&until=9999-12-31T00:00Z", 0, NOW_S),
     ],
 )
 async def test_times_are_durations_or_dates(service: FakeService, query: str, since_s: float, until_s: float) -> None:
@@ -21,7 +21,18 @@ async def test_times_are_durations_or_dates(service: FakeService, query: str, si
     assert (report["since"], report["until"]) == (since_s, until_s)
 
 
-@pytest.mark.parametrize("query", ["since=soon", "since=0", "since=1h&until=2h", "since=9999-01-01", "by=colour"])
+@pytest.mark.parametrize(
+    "query",
+    [
+        "since=soon",
+        "since=0",
+        "since=1h&until=2h",
+        "since=9999-01-01T00:00Z",
+        "since=2020-01-01",
+        "until=9999-01-01T09:00",
+        "by=colour",
+    ],
+)
 async def test_a_wrong_query_is_refused(service: FakeService, query: str) -> None:
     assert (await service.ask("GET", f"/v1/usage?{query}"))[0] == 400
 

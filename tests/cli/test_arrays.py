@@ -10,6 +10,7 @@ import sys
 import zlib
 from base64 import b64decode
 from collections.abc import Callable
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 
@@ -234,7 +235,7 @@ def test_a_file_of_tasks_that_wait_for_each_other(taskd: Taskd, daemon: FakeDaem
     assert [(task["name"], task["after"], task["retries"]) for task in (fetch, scan, report)] == [
         ("fetch", [], 2), ("scan", ["@fetch"], 0), ("daily report", ["any:@scan", "@fetch"], 2)
     ]  # fmt: skip
-    assert scan["at"] == "2026-12-17T03:00:00"
+    assert scan["at"] == datetime(2026, 12, 17, 3).astimezone().isoformat()
     assert scan["array"] == {"numbers": "1-4"}
     assert (ran.code, len(ran.out.split())) == (1, 3)
     for text in ("(fetch): succeeded", "(scan): 0 succeeded, 4 failed", "6 of 6  2 succeeded  4 failed", ".2 failed"):

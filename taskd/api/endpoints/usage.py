@@ -15,7 +15,7 @@ from taskd.errors import InvalidRequest
 from taskd.store.usage import GroupBy, UsageQuery, UsageSlice, UsageSums
 from taskd.values import format_duration, format_instant, past_instant_s
 
-SINCE = TextLine("since", "The start: a duration before now such as 30d, or a time in ISO 8601. Default: 7d", 64)
+SINCE = TextLine("since", "The start: a duration before now such as 30d, or ISO 8601 with a zone. Default: 7d", 64)
 UNTIL = TextLine("until", "The end, in the same form. Default: now", 64)
 BY = Choice("by", "What a row stands for", get_args(GroupBy), "user")
 

@@ -1,7 +1,7 @@
 """The JSON of the API: requests and answers. The OpenAPI description is made from these types.
 
-Task ids are UUIDs. Times in answers are UTC seconds since 1970; requests can also use ISO 8601. Durations are seconds
-or text such as "1h30m", sizes are bytes or text such as "2GiB".
+Task ids are UUIDs. Times in answers are UTC seconds since 1970; requests can also use ISO 8601 with a time zone.
+Durations are seconds or text such as "1h30m", sizes are bytes or text such as "2GiB".
 """
 
 from __future__ import annotations

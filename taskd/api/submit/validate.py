@@ -39,7 +39,7 @@ from taskd.core.tasks.spec import (
 from taskd.errors import InvalidRequest, TaskdError, TooLarge
 from taskd.notify_address import check_form
 from taskd.protocol.messages import Role
-from taskd.values import duration_s, instant_s, size_bytes
+from taskd.values import duration_s, instant_s, require_zone, size_bytes
 
 ARGUMENT_BYTES_MAX = (128 << 10) - 1  # The limit of Linux for a single argument or variable (MAX_ARG_STRLEN).
 ARGUMENTS_BYTES_MAX = 1 << 20  # Size of a command and its environment together: half of Linux's default limit.
@@ -401,7 +401,10 @@ def _not_before_s(task: Submission, now_s: float) -> float:
         return now_s + delay_s if delay_s else NO_TIME_S
     if task.delay:
         raise InvalidRequest("give either `delay` or `at`, not both", field="at")
-    return parsed(lambda text: instant_s(text, now_s), task.at, "at") if isinstance(task.at, str) else task.at
+    if not isinstance(task.at, str):
+        return task.at
+    parsed(require_zone, task.at, "at")
+    return parsed(lambda text: instant_s(text, now_s), task.at, "at")
 
 
 def _deadline_s(task: Submission, now_s: float, not_before_s: float) -> float:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import csv
 import sys
 import time
-from datetime import UTC, datetime
 
 import click
 
@@ -14,18 +13,16 @@ from taskd.cli.parameters import Parsed
 from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
 from taskd.client.request import Json
-from taskd.values import duration_s, format_instant, past_instant_s
+from taskd.values import format_instant, past_instant_s
 
 HEADINGS = ("TASKS", "ATTEMPTS", "CPU HOURS", "USED", "GPU HOURS", "GiB HOURS", "AT PEAK")
 FORMULA_STARTS = ("=", "+", "-", "@")
 
 
 def _past_time(text: str) -> str:
-    """A time in the form of the API. A duration stays as it is, so that it counts from the clock of the leader."""
-    try:
-        duration_s(text)
-    except ValueError:
-        return datetime.fromtimestamp(past_instant_s(text, time.time(), zone=None), UTC).isoformat()
+    """A time in the form of the API. Raises ValueError."""
+    text = endpoints.past_time_text(text)
+    past_instant_s(text, time.time())
     return text
 
 
