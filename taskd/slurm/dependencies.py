@@ -16,7 +16,7 @@ _FORMS = "write afterok:JOB, afterany:JOB, afternotok:JOB or singleton"
 
 
 class JobDependencies(NamedTuple):
-    """`after` is the field of the task. `is_singleton`: only one job of this user and name may run at a time."""
+    """`after` is the field of the task. `is_singleton`: the job waits for the earlier ones of this user and name."""
 
     after: list[str]
     is_singleton: bool

@@ -46,6 +46,7 @@ def run_as_job(options: GivenOptions, arguments: Sequence[str], command: Sequenc
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, _interrupt)
     with connect() as transport:
+        task = submission.after_earlier_jobs(transport, task, options)
         submission.check_machines(transport, task, "srun")
         if immediate_s := options.get(opt.IMMEDIATE):
             task["deadline"] = immediate_s

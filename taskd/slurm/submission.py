@@ -30,6 +30,7 @@ from taskd.slurm.table import printable
 GRACE_S = 30  # The time between TERM and KILL, as Slurm's KillWait.
 INLINE_BYTES_MAX = 32 << 10  # A larger input is sent as a file, because each entry of an array has a copy.
 AT_ONCE_MAX = 10_000  # The API takes no higher limit for an array.
+DEPENDENCIES_MAX = 1000  # The API takes no more for one task.
 # Hosts that fit into one constraint, which has at most 64 values and 255 characters.
 HOSTS_MAX = 64
 HOSTS_CHARS_MAX = 240
@@ -125,6 +126,26 @@ def _start_fields(options: GivenOptions, name: str) -> Json:
         if dependencies.is_singleton:  # The name is hashed, because all users see the names of limits.
             fields["limits"] = [f"own/singleton-{zlib.crc32(os.fsencode(name))}:1"]
     return fields
+
+
+def after_earlier_jobs(transport: Transport, task: Json, options: GivenOptions) -> Json:
+    """The task, which with `--dependency=singleton` also waits for the user's unfinished jobs of its name.
+
+    Its limit only keeps it apart from other singletons, such as one that is submitted at the same moment.
+    Raises InvalidRequest, ApiError.
+    """
+    dependencies = options.get(opt.DEPENDENCY)
+    if not (dependencies and dependencies.is_singleton):
+        return task
+    from taskd.slurm.jobs import JobFilter, find_jobs
+
+    jobs = find_jobs(transport, JobFilter(owners=["me"], names=[task["name"]]), ended_within_s=0)
+    after = [*task["after"], *dict.fromkeys(f"any:{job.array_number or job.number}" for job in jobs)]
+    if len(after) > DEPENDENCIES_MAX:
+        raise InvalidRequest(
+            f"--dependency=singleton would wait for more than {DEPENDENCIES_MAX:,} jobs: submit them as one --array"
+        )
+    return task | {"after": after}
 
 
 def input_of(options: GivenOptions, script: str, arguments: Sequence[str], variables: Mapping[str, str]) -> JobInput:

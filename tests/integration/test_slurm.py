@@ -63,6 +63,20 @@ exit 3
     assert job in slurm("squeue", "-h", "-t", "all", "-o", "%i")
 
 
+def test_a_singleton_waits_for_all_earlier_jobs_of_its_name(slurm: Slurm):
+    def submit(*options: str) -> str:
+        return slurm("sbatch", "--parsable", *options, "--wrap", "true").strip()
+
+    part, parts = (submit("-J", "sweep", "--begin=now+1hour", *more) for more in ((), ("-a", "1-3")))
+    other = submit("-J", "other", "--begin=now+1hour")
+    collector = submit("-J", "sweep", "-d", "singleton")
+    for earlier in (part, parts):
+        assert slurm("squeue", "-h", "-j", collector, "-o", "%t %r") == "PD Dependency\n"
+        slurm("scancel", earlier)
+    assert eventually(lambda: ended(slurm, collector)) == [f"{collector}|COMPLETED|0:0"]
+    slurm("scancel", other)
+
+
 def test_an_array_is_shown_followed_and_cancelled(slurm: Slurm):
     first = slurm("sbatch", "--parsable", "-a", "1,3%1", "--wrap", "echo $SLURM_ARRAY_TASK_ID $SLURM_JOB_ID").strip()
     assert sorted(eventually(lambda: ended(slurm, first))) == [f"{first}_1|COMPLETED|0:0", f"{first}_3|COMPLETED|0:0"]

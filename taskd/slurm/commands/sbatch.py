@@ -37,6 +37,7 @@ def run(arguments: Sequence[str]) -> int:
     options = all_options(script.text, given, os.environ)
     task, job = job_of(script, options, os.environ)
     with connect() as transport:
+        task = submission.after_earlier_jobs(transport, task, options)
         submission.check_machines(transport, task, COMMAND.name)
         if options.get(opt.TEST_ONLY):
             print("sbatch: the job would be accepted")
