@@ -128,8 +128,8 @@ def _fill(file: Any, pipe: BinaryIO) -> BinaryIO:
     return file  # type: ignore[no-any-return]
 
 
-def warn_of_missing(returned: FetchedFiles) -> None:
-    """Print which files were not written, and how many tasks have no files."""
+def report_fetched(returned: FetchedFiles) -> None:
+    """Print which files were replaced, written elsewhere or not written, and how many tasks have no files."""
     for sentence in returned.sentences():
         warn(clean(sentence))
 

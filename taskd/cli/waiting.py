@@ -12,7 +12,7 @@ import msgspec
 
 from taskd.cli.commands.cancel import RETRIED_STATES
 from taskd.cli.exit_codes import OUTPUT_MISSING, TIMED_OUT, exit_code_of, print_warnings, sentence, text_of
-from taskd.cli.files import warn_of_missing
+from taskd.cli.files import report_fetched
 from taskd.cli.output import clean, note, plural, print_json, print_lines, short, warn
 from taskd.cli.progress import ProgressLine
 from taskd.cli.session import Session
@@ -78,7 +78,7 @@ class Waiting:
         if self._returned is not None:
             if self._run:
                 self._returned.gaps.clear()  # Not all tasks of a TOML file have `fetch`.
-            warn_of_missing(self._returned)
+            report_fetched(self._returned)
         if not self._is_quiet:
             self._summarise()
 

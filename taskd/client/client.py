@@ -291,14 +291,15 @@ class Handle(TaskReference["Client"]):
     ) -> list[str]:
         """Wait without a time limit until the task has ended, and write the files that it has returned.
 
-        Existing files are overwritten, and dot files are written, only if you give `patterns` or `force`, or have
-        submitted the task on this machine.
+        Some files go into a new directory task-ID inside `directory`: all of them, unless you give `patterns` or have
+        submitted the task on this machine; and those that would replace a file, if the task has not succeeded and
+        does not have the option `resume`.
 
         Args:
             directory: Where to write the files. It is created if needed. For an array, "runs/{#}" gives each entry its
                 own directory.
             patterns: Write only the files that match these patterns. The default is the task's option `fetch`.
-            force: Overwrite files and write dot files, even if the patterns were not typed on this machine.
+            force: Make no directory task-ID: write all files into `directory`, and replace those that are there.
 
         Returns:
             The paths of the files that were written.

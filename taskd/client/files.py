@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import io
+import itertools
 import json
 import os
 import re
@@ -18,7 +19,7 @@ import unicodedata
 from binascii import a2b_base64, b2a_base64
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from tarfile import TarInfo
 from typing import Any, BinaryIO, cast
 
@@ -34,7 +35,7 @@ from taskd.client.sent_files import SentFiles
 from taskd.client.transport import Transport
 from taskd.client.user_cache import Records
 from taskd.client.windows import IS_WINDOWS, unpack_by_path, why_invalid, worker_path
-from taskd.errors import Conflict, DiskFull, Forbidden, InvalidRequest, ProtocolError, TooLarge
+from taskd.errors import Conflict, DiskFull, Forbidden, InvalidRequest, ProtocolError, TooLarge, short_list
 from taskd.files.archive import NAME_PATTERN, SIZE_CHECK_NAME, HashingWriter, Sink, decompress, unpack
 from taskd.files.patterns import for_any_entry, matches
 from taskd.paths import files_socket
@@ -44,6 +45,7 @@ NOT_OWN = "only the owner of a task and administrators can fetch its files"
 INPUT_BYTES_MAX = 1 << 20  # A larger input is a file, so that the leader does not have to keep it in memory.
 ENTRY_INPUT_BYTES_MAX = 32 << 10  # The limit is lower for arrays, because each entry has a copy.
 RETRIES_FOLLOWED_MAX = 20
+NAMED_MAX = 4  # The most files that one sentence names.
 # The most rounds of uploads for one submission. Several are needed if the leader changes meanwhile.
 UPLOAD_ROUNDS_MAX = 6
 # The pause before files are uploaded again, multiplied by the number of earlier rounds. After a change of leaders,
@@ -54,7 +56,7 @@ RESEND_PAUSE_S = 0.5
 OnBytes = Callable[[int, int], object]
 
 # The `fetch` patterns by task. A task's own patterns come from the daemon, and somebody else may have chosen them. Only
-# patterns that the user has typed allow a later `taskd fetch` to overwrite files.
+# patterns that the user has typed let a later `taskd fetch` write among the user's files.
 _TYPED_PATTERNS = Records("fetch-patterns")
 _PYTHON_LABEL = re.compile(r"python\.(3\.[0-9]+)")
 _NO_ROOM = (TooLarge.code, DiskFull.code)
@@ -325,7 +327,8 @@ class TaskFiles:
             task: An id, or entries of an array: ID.17 or ID.1-20.
             to: The directory. "{#}" in it becomes the number of the entry, and "{name}" the value of its parameter.
             patterns: Write only the files that match these patterns. The default is the task's option `fetch`.
-            force: Overwrite files and write dot files, even if this user has not typed the patterns on this machine.
+            force: Write all files into `to` and replace those that are there, even if this user has not typed the
+                patterns on this machine, or the task has not succeeded.
 
         Returns:
             The paths that were written, and what is missing.
@@ -345,7 +348,7 @@ class TaskFiles:
             detail = decode_detail(self.api.request(endpoints.task(detail.retried_as)))
         if not detail.type:
             raise Forbidden(NOT_OWN)  # The setting [api] read hides whether the task has files.
-        returned = FetchedFiles(self, typed or detail.fetch, to, is_trusted=force or bool(typed))
+        returned = FetchedFiles(self, typed or detail.fetch, to, is_typed=bool(typed), force=force)
         for result in map(decode_result, self.api.lines(endpoints.results(detail.array or detail.id))):
             if wanted is None or result.index in wanted:
                 if result.is_success or result.files:  # Otherwise the task's failure explains why files are missing.
@@ -371,6 +374,21 @@ class TaskFiles:
             except ApiError:  # The original task was purged.
                 return cast(list[str] | None, _TYPED_PATTERNS.recall(original))
         return None
+
+    def resumes(self, task_id: str) -> bool:
+        """Ask whether a task or an array has the option `resume`.
+
+        Args:
+            task_id: Its id.
+
+        Returns:
+            The value of the option.
+
+        Raises:
+            ApiError: The daemon rejected the request.
+            NoDaemon: No daemon answers.
+        """
+        return decode_detail(self.api.request(endpoints.task(task_id))).resume
 
     def forget(self, name: str) -> None:
         """Release an archive, so that it is deleted when no unfinished task needs it. Does nothing over HTTPS.
@@ -429,12 +447,20 @@ def words_of(command: Sequence[object] | str) -> list[str]:
 class FetchedFiles:
     """Writes files that match the patterns to one directory, or to one for each entry (`{#}` in `to`).
 
-    `is_trusted`: the user has typed the patterns. Otherwise somebody else may have chosen them, so no file is
-    overwritten, no dot file is written, and no link is followed.
+    Without `force`, two kinds of files go into a new directory there, which is named after the task:
+
+    - all files, unless the user has typed the patterns (`is_typed`). Somebody else may have chosen their names;
+    - those that would replace a file, if their task has not succeeded and does not resume. They may be incomplete.
     """
 
     def __init__(
-        self, files: TaskFiles, patterns: Sequence[str], to: str | os.PathLike[str], *, is_trusted: bool = True
+        self,
+        files: TaskFiles,
+        patterns: Sequence[str],
+        to: str | os.PathLike[str],
+        *,
+        is_typed: bool = True,
+        force: bool = False,
     ) -> None:
         self.written: dict[str, None] = {}  # the paths that were written, in order
         self.problem = ""  # why the last rejected file was not written
@@ -447,13 +473,33 @@ class FetchedFiles:
         self.patterns = list(patterns)
         self._passed_on_paths: set[str] = set()
         self._to = os.fspath(to)
-        self._is_trusted = is_trusted
+        self._is_trusted = is_typed or force
+        self._force = force
+        self._resumes: dict[str, bool] = {}  # by the id of a task or an array
+        self._new_directories: dict[tuple[str, str], str] = {}  # by their parent and their task
+        self._replaced: list[str] = []  # the paths of local files that were replaced
+        self._diverted: dict[str, list[str]] = {}  # by task: the files that were written elsewhere, to keep local ones
         self._spellings: dict[str, str] = {}  # the path of each accepted file, by its `_folded` form
 
     def sentences(self) -> list[str]:
-        """Describe the missing files, with one sentence for each reason."""
+        """Describe the files that were replaced, written elsewhere or are missing: one sentence for each reason."""
         gaps = (f"{count:,} task{'s have' if count > 1 else ' has'} {why}" for why, count in self.gaps.items())
-        return [*filter(None, [self.problem, self.notice]), *gaps]
+        return [*self._about_local_files(), *filter(None, [self.problem, self.notice]), *gaps]
+
+    def _about_local_files(self) -> Iterator[str]:
+        if self._replaced:
+            yield f"replaced {_count(self._replaced)}: {_listed(self._replaced)}"
+        to = "" if self._to == "." else f" --to {shlex.quote(self._to)}"
+        for task, paths in self._diverted.items():
+            yield (
+                f"kept {_count(paths)} of yours, because a task did not succeed. It returned {_listed(paths)}. "
+                f"To replace yours: taskd fetch {task} --force{to}"
+            )
+        if not self._is_trusted and self.written:
+            yield (
+                "the files are in a new directory, because you have not typed the patterns of this task here. "
+                "To write them among your files, name them in the command, or add --force"
+            )
 
     def take(self, result: Result) -> list[str]:
         """Write the files of one task, and return their paths. Raises TaskdError, OSError."""
@@ -468,6 +514,60 @@ class FetchedFiles:
         if not result.files["name"]:
             raise Forbidden(NOT_OWN)
         directory = directory_for(self._to, result)
+        os.makedirs(directory, exist_ok=True)
+        try:
+            with self._archive(result.files, directory) as file:
+                if not self._is_trusted:
+                    return self._write(file, self._new_directory(directory, name), result, lambda member: True)
+                return self._write_among_local_files(file, directory, result)
+        except OSError as error:
+            again = f"{error.strerror or error}. To try again: taskd fetch {name}"
+            raise OSError(error.errno, again, error.filename or directory) from None
+
+    def _write_among_local_files(self, file: BinaryIO, directory: str, result: Result) -> list[str]:
+        name = short_id(result.array or result.id)
+        kept: set[str] = set()  # the names in the archive that must not replace the local file
+
+        def is_for_here(member: TarInfo) -> bool:
+            path = _path_in(directory, member.name)
+            is_local_file = os.path.lexists(path) and not os.path.isdir(path) and path not in self.written
+            if member.isreg() and is_local_file and not self._may_replace(result):
+                kept.add(member.name)
+            return member.name not in kept
+
+        paths = self._write(file, directory, result, is_for_here)
+        if kept:
+            file.seek(0)
+            diverted = self._write(file, self._new_directory(directory, name), result, lambda it: it.name in kept)
+            if diverted:
+                self._diverted.setdefault(name, []).extend(diverted)
+            paths += diverted
+        return paths
+
+    def _may_replace(self, result: Result) -> bool:
+        if result.is_success or self._force:
+            return True
+        task_id = result.array or result.id
+        if task_id not in self._resumes:
+            self._resumes[task_id] = self.files.resumes(task_id)
+        return self._resumes[task_id]
+
+    def _new_directory(self, parent: str, task: str) -> str:
+        """A directory for a task that this object has made. One that was there could hold anything, also links."""
+        if (parent, task) not in self._new_directories:
+            first = os.path.join(parent, "task-" + re.sub(r"[^0-9a-z]", "", task))  # The id comes from the daemon.
+            for path in itertools.chain([first], (f"{first}-{number}" for number in itertools.count(2))):
+                with suppress(FileExistsError):
+                    os.mkdir(path)
+                    break
+            self._new_directories[parent, task] = path
+        return self._new_directories[parent, task]
+
+    def _write(
+        self, file: BinaryIO, directory: str, result: Result, is_for_here: Callable[[TarInfo], bool]
+    ) -> list[str]:
+        """Write those files of an archive that match the patterns and belong in this directory. Returns their paths."""
+        name = short_id(result.array or result.id)
         is_passed_on = (result.array or result.id) in self.passed_on
         general = [_with_items_for_names(pattern, result) for pattern in self.patterns]
         allowed = [*self.patterns, *(wider for pattern in general for wider in for_any_entry(pattern))]
@@ -479,43 +579,32 @@ class FetchedFiles:
                         f"{member.name} is hidden, and was not written: taskd fetch {name} {shlex.quote(member.name)}"
                     )
                 return False
+            # This check is the first, because Windows would connect to another computer to look at some names.
+            if IS_WINDOWS and (why := why_invalid(member.name, directory)):
+                self.problem = f"{member.name} was not written, because {why}. Let the task use another name"
+                return False
+            if not is_for_here(member):
+                return False
+            path = _path_in(directory, member.name)
             problem = self._why_not(member, directory, name)
-            if problem and is_passed_on and _path_in(directory, member.name) in self._passed_on_paths:
+            if problem and is_passed_on and path in self._passed_on_paths:
                 self.notice = problem
             else:
                 self.problem = problem or self.problem
             if not problem and member.isreg():
-                path = _path_in(directory, member.name)
                 self._spellings[_folded(path)] = path
+                if os.path.lexists(path):
+                    self._replaced.append(path)
             return not problem
 
-        os.makedirs(directory, exist_ok=True)
-        try:
-            with self._archive(result.files, directory) as file:
-                names = self._unpack(file, directory, is_wanted)
-        except OSError as error:
-            again = f"{error.strerror or error}. To try again: taskd fetch {name}"
-            raise OSError(error.errno, again, os.path.join(directory, error.filename or "")) from None
-        paths = [_path_in(directory, file) for file in names]
+        paths = [_path_in(directory, written) for written in _unpack(file, directory, is_wanted)]
         self.written.update(dict.fromkeys(paths))
         if is_passed_on:
             self._passed_on_paths.update(paths)
         return paths
 
-    def _unpack(self, file: BinaryIO, directory: str, is_wanted: Callable[[TarInfo], bool]) -> list[str]:
-        if IS_WINDOWS:
-            return unpack_by_path(file, directory, is_wanted)
-        directory_fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
-            return unpack(file, directory_fd, is_wanted, follows_links=self._is_trusted)
-        finally:
-            os.close(directory_fd)
-
     def _why_not(self, member: TarInfo, directory: str, task: str) -> str:
         """Why a file that matches is not written; empty if it is."""
-        # This check is the first, because Windows would connect to another computer to look at some names.
-        if IS_WINDOWS and (why := why_invalid(member.name, directory)):
-            return f"{member.name} was not written, because {why}. Let the task use another name"
         path = _path_in(directory, member.name)
         shown = os.path.normpath(path)
         if member.issym():  # A worker sends the content instead. A link could redirect the files of the next task.
@@ -534,21 +623,7 @@ class FetchedFiles:
                 f"{shown} was changed here while the task ran, and is kept. "
                 f"To replace it: taskd fetch {task} {shlex.quote(member.name)}"
             )
-        if self._is_trusted:
-            return ""
-        parts = member.name.split("/")
-        if any(part.startswith(".") for part in parts):
-            why = "is hidden"
-        elif any(_is_link(os.path.join(directory, *parts[:depth])) for depth in range(1, len(parts) + 1)):
-            why = "would go through a link"
-        elif os.path.lexists(path) and not member.isdir():
-            why = "already exists"
-        else:
-            return ""
-        return (
-            f"{shown} {why}, and was not written because you have not typed the patterns of this task here. "
-            f"If you want it: taskd fetch {task} {shlex.quote(member.name)}; for all files: --force"
-        )
+        return ""
 
     @contextmanager
     def _archive(self, returned: Mapping[str, Any], directory: str) -> Iterator[BinaryIO]:
@@ -559,6 +634,29 @@ class FetchedFiles:
             with tempfile.TemporaryFile(dir=directory) as file:
                 self.files.get(returned["name"], returned["bytes"], file)
                 yield file
+
+
+def _unpack(file: BinaryIO, directory: str, is_wanted: Callable[[TarInfo], bool]) -> list[str]:
+    """Write the wanted files of an archive, and return their names. Raises OSError with the whole path."""
+    directory_fd = None if IS_WINDOWS else os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        if directory_fd is None:
+            return unpack_by_path(file, directory, is_wanted)
+        return unpack(file, directory_fd, is_wanted, follows_links=True)
+    except OSError as error:
+        error.filename = os.path.join(directory, error.filename or "")
+        raise
+    finally:
+        if directory_fd is not None:
+            os.close(directory_fd)
+
+
+def _count(paths: Sequence[str]) -> str:
+    return f"{len(paths):,} file{'' if len(paths) == 1 else 's'}"
+
+
+def _listed(paths: Sequence[str]) -> str:
+    return short_list([os.path.normpath(path) for path in paths], NAMED_MAX)
 
 
 def _with_items_for_names(pattern: str, result: Result) -> str:
@@ -592,15 +690,6 @@ def _was_changed_since(path: str, time_ns: int) -> bool:
         return 0 < time_ns < os.stat(path).st_mtime_ns <= time.time_ns()
     except OSError:
         return False
-
-
-def _is_link(path: str) -> bool:
-    """Like `os.path.islink`, but also true for a junction of Windows."""
-    try:
-        os.readlink(path)
-    except (OSError, ValueError):
-        return False
-    return True
 
 
 class _Accepted(Exception):

@@ -53,7 +53,8 @@ def test_the_second_task_does_not_replace_the_files_of_the_first(tmp_path: Path)
     returned = FetchedFiles(files, ["*"], tmp_path)
     assert (returned.take(result(1, "one")), returned.take(result(2, "two"))) == ([f"{tmp_path}/out"], [])
     assert (tmp_path / "out").read_text() == "one"
-    assert "came from several tasks. To get all: taskd fetch task2 --to 'runs/{#}'" in returned.sentences()[0]
+    assert "came from several tasks. To get all: taskd fetch task2 --to 'runs/{#}'" in returned.sentences()[1]
+    assert returned.sentences()[0] == f"replaced 1 file: {tmp_path}/out"
     each = FetchedFiles(files, ["*"], tmp_path / "{#}")
     assert each.take(result(0, "one")) + each.take(result(2, "two")) == [f"{tmp_path}/0/out", f"{tmp_path}/2/out"]
 

@@ -79,7 +79,7 @@ def test_an_item_in_a_pattern_means_exactly_that_item(shared: Cluster, here: Pat
     assert Path("notes.out").read_text() == "mine"
 
 
-def test_patterns_of_somebody_else_overwrite_nothing(
+def test_files_that_somebody_else_has_named_go_into_a_new_directory(
     shared: Cluster, here: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("TASKD_SOCKET", str(shared.head.socket))
@@ -89,12 +89,18 @@ def test_patterns_of_somebody_else_overwrite_nothing(
         task = client.submit_command(line, fetch=[".ssh", "sim.sh", "link", "result.csv"])
         task.result()
     Path("link").symlink_to("data")
+    Path(f"task-{task.id[-8:]}").symlink_to(".")
+    before = set(os.listdir())
 
-    assert taskd(["fetch", task.id]) == 1
+    assert taskd(["fetch", task.id]) == 0
     out, err = capfd.readouterr()
-    assert (out, Path("sim.sh").read_text()) == ("result.csv\n", SCRIPT)
+    new = f"task-{task.id[-8:]}-2"
+    assert set(os.listdir()) - before == {new}
+    assert sorted(out.split()) == [
+        f"{new}/{name}" for name in (".ssh/authorized_keys", "link/file", "result.csv", "sim.sh")
+    ]
     assert "you have not typed the patterns" in err
-    assert not Path(".ssh").exists()
+    assert Path("sim.sh").read_text() == SCRIPT
     assert not Path("data/file").exists()
 
     assert taskd(["fetch", task.id, "*.sh"]) == 0
@@ -102,6 +108,57 @@ def test_patterns_of_somebody_else_overwrite_nothing(
     assert not Path(".ssh").exists()
     assert taskd(["fetch", task.id, "--force"]) == 0
     assert Path(".ssh/authorized_keys").read_text() == Path("data/file").read_text() == "evil\n"
+
+
+@pytest.mark.parametrize("way", ["run", "submit", "array", "pipeline", "fetch", "client", "async"])
+def test_a_task_that_did_not_succeed_replaces_no_file(
+    shared: Cluster, here: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str], way: str
+) -> None:
+    monkeypatch.setenv("TASKD_SOCKET", str(shared.head.socket))
+    line = "mkdir data; echo broken | tee data/factor log; exit 3"
+    Path("a.toml").write_text(f"[task.a]\nshell = '{line}'\nfetch = ['data/', 'log']")
+    options = ["--fetch", "data/", "--fetch", "log", "--shell", line]
+    commands = {
+        "run": [["run", "-n", *options]],
+        "submit": [["submit", "--wait", *options]],
+        "array": [["submit", "--wait", "--array", "1", *options]],
+        "pipeline": [["submit", "--wait", "--from-toml", "a.toml"]],
+        "fetch": [["submit", *options], ["wait", "last"], ["fetch", "last", "data/", "log"]],
+    }
+
+    async def fetch() -> list[str]:
+        async with AsyncClient() as client:
+            return await (await client.submit_command(line, fetch=["data/", "log"])).fetch()
+
+    if way == "client":
+        with Client() as client:
+            stated = str(client.submit_command(line, fetch=["data/", "log"]).fetch())
+    elif way == "async":
+        stated = str(asyncio.run(fetch()))
+    else:
+        for command in commands[way]:
+            taskd(command)
+        stated = capfd.readouterr().err
+
+    assert (Path("data/factor").read_text(), Path("log").read_text()) == ("5\n", "broken\n")
+    (other,) = Path().glob("task-*/data/factor")
+    assert (other.read_text(), str(other) in stated) == ("broken\n", True)
+
+
+def test_success_resume_and_force_replace_files_and_one_line_counts_them(
+    shared: Cluster, here: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("TASKD_SOCKET", str(shared.head.socket))
+    options = ["--fetch", "*", "--shell"]
+    assert taskd(["run", "-n", *options, "echo succeeded > sim.sh; touch new"]) == 0
+    assert (Path("sim.sh").read_text(), capfd.readouterr().err) == ("succeeded\n", "taskd: replaced 1 file: sim.sh\n")
+
+    assert taskd(["submit", "--wait", "--array", "1", "--resume", *options, "echo resumes > sim.sh; false"]) == 1
+    assert Path("sim.sh").read_text() == "resumes\n"
+
+    assert taskd(["run", "-n", *options, "echo forced > sim.sh; false"]) == 1
+    assert taskd(capfd.readouterr().err.rpartition(": taskd ")[2].split()) == 0, "the advice works"
+    assert Path("sim.sh").read_text() == "forced\n"
 
 
 def test_patterns_that_were_typed_at_the_submission_are_remembered(

@@ -8,7 +8,7 @@ import shlex
 import click
 
 from taskd.cli.exit_codes import print_warnings
-from taskd.cli.files import show_bytes, warn_of_missing
+from taskd.cli.files import report_fetched, show_bytes
 from taskd.cli.output import clean, print_json
 from taskd.cli.selection import id_argument
 from taskd.cli.session import Session, pass_session
@@ -29,15 +29,17 @@ These are the files that match --fetch of `taskd submit`. Of an array, you get
 those of all tasks that have ended. After a retry, you get the newest results.
 
 \b
-Files here are overwritten, and dot files are written, only if you have typed
-the pattern: in this command, or when you submitted the task on this machine.""",
+All files go into a new directory task-ID, unless you have typed their
+pattern: in this command, or when you submitted the task on this machine.
+A file also goes there instead of replacing yours, if its task did not
+succeed and has no --resume.""",
 )
 @id_argument
 @click.argument("patterns", nargs=-1, metavar="[PATTERN]...")
 @click.option(
     "--to", default=".", metavar="DIR", help="Write to this directory; {#} is each task's number, {NAME} its value."
 )
-@click.option("--force", is_flag=True, help="Write all files, even if somebody else has chosen their names.")
+@click.option("--force", is_flag=True, help="Make no directory task-ID: replace the files that are here.")
 @click.option("--json", "as_json", is_flag=True, help="Print the names of the files as JSON.")
 @pass_session
 def fetch(session: Session, task_id: str, patterns: tuple[str, ...], to: str, *, force: bool, as_json: bool) -> int:
@@ -52,7 +54,7 @@ def fetch(session: Session, task_id: str, patterns: tuple[str, ...], to: str, *,
         for path in paths:
             click.echo(clean(path))
     print_warnings(returned.warnings)
-    warn_of_missing(returned)
+    report_fetched(returned)
     if not (returned.written or returned.warnings or returned.sentences()):
         raise NotFound(
             f"no file of {task_id} matches {shlex.join(patterns)}" if patterns else f"there is no task {task_id}"

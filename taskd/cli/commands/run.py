@@ -14,7 +14,7 @@ import click
 
 from taskd.cli.commands.submit import what_to_do
 from taskd.cli.exit_codes import OUTPUT_MISSING, exit_code_of, print_warnings, text_of
-from taskd.cli.files import check_words, is_input, warn_of_missing
+from taskd.cli.files import check_words, is_input, report_fetched
 from taskd.cli.following import Printer, follow, raw_option
 from taskd.cli.grouped_help import GroupedCommand
 from taskd.cli.output import clean, short, warn
@@ -159,7 +159,7 @@ class Run:
         returned = self._session.returned
         if returned and returned.patterns and (result.get("files") or result["state"] == "succeeded"):
             returned = returned.files.collect(self._id, ".", returned.patterns)
-            warn_of_missing(returned)
+            report_fetched(returned)
         print_warnings(Counter(result.get("warnings", ())))
         if self._signal:
             return 128 + self._signal
