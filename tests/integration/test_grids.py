@@ -98,3 +98,12 @@ def test_a_retry_of_one_entry_keeps_the_others_in_sight(taskd: Taskd, tmp_path: 
     assert "this retry left out 1 failed task" in taskd("wait", "partly").stderr
     assert taskd("logs", "partly.3").stdout == "{'n': 3}\n"
     assert taskd("retry", "partly.3").returncode == 0
+
+
+def test_csv_has_no_cell_that_a_spreadsheet_would_run(taskd: Taskd) -> None:
+    result = json.dumps({"=key": '=HYPERLINK("x")', "spaced": " @a", "number": -1.5, "list": [-1]})
+    ran = taskd("submit", "--each", "x=-1e-3", "--env", f"R={result}", "--wait", "--shell", 'echo "$R" # $x')
+    assert ran.returncode == 0, ran.stderr
+    (row,) = csv.DictReader(taskd("results", "last", "--csv").stdout.splitlines())
+    cells = [row[column] for column in ("'=key", "spaced", "number", "list", "x")]
+    assert cells == ['\'=HYPERLINK("x")', "' @a", "-1.5", "[-1]", "-1e-3"]

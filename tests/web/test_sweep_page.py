@@ -81,9 +81,8 @@ def test_the_table_and_its_file_agree_with_the_command(visit: Visit, lab: Replic
         printed = cells_of(subprocess.run(command, capture_output=True, text=True, check=True).stdout)
         with page.expect_download() as download:
             page.get_by_role("button", name="download CSV").click()
-        without_formulas = [[f"'{cell}" if cell.startswith("=") else cell for cell in row] for row in printed]
-        assert without_formulas != printed
-        assert cells_of(Path(download.value.path()).read_text()) == without_formulas
+        assert any(cell.startswith("'=") for row in printed for cell in row)
+        assert cells_of(Path(download.value.path()).read_text()) == printed
         assert page.locator("td.name").all_inner_texts() == [row[0] for row in printed[1:]]
 
 

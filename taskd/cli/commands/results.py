@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import csv
 import json
 import math
 import sys
@@ -13,6 +12,7 @@ from typing import Any
 
 import click
 
+from taskd.cli.csv_output import print_csv
 from taskd.cli.exit_codes import print_warnings
 from taskd.cli.output import (
     GAP_CHARS,
@@ -49,7 +49,11 @@ Examples:
 \b
 A task returns a result as JSON in the file $TASKD_RESULT_FILE. With --each,
 it can print a JSON object as its last line instead. After a retry, each row
-has the newest result. This command does not wait: use `taskd wait` first.""",
+has the newest result. This command does not wait: use `taskd wait` first.
+
+\b
+In CSV, text that a spreadsheet would run as a formula, such as =A1 or --fast,
+gets a leading '. --json prints all text as it is.""",
 )
 @id_argument
 @click.option("--sort", metavar="COLUMN", help="Sort by this column; -COLUMN puts the largest first.")
@@ -76,21 +80,13 @@ def results(session: Session, task_id: str, *, sort: str | None, as_csv: bool, a
     if as_json:
         _print_lines([json_text({name: _for_json(value) for name, value in row.items()}) for row in rows])
     elif as_csv:
-        writer = csv.writer(_UnixLines())
-        writer.writerow(columns)
-        writer.writerows([_exact(row.get(column)) for column in columns] for row in rows)
+        print_csv([columns])
+        print_csv([_exact(row.get(column)) for column in columns] for row in rows)
     else:
         _print_table(rows, columns)
         counts = Counter(row["state"].replace("_", " ") for row in rows)
         if len(counts) > 1:
             note(", ".join(f"{count:,} {state}" for state, count in counts.most_common()))
-
-
-class _UnixLines:
-    """Writes the rows of a csv.writer with LF. With LF as its `lineterminator`, it would not quote a CR in a cell."""
-
-    def write(self, row: str) -> None:
-        sys.stdout.write(row.removesuffix("\r\n") + "\n")
 
 
 def _sorted(rows: list[Row], columns: Sequence[str], sort: str) -> list[Row]:

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import csv
 import sys
 import time
 
 import click
 
+from taskd.cli.csv_output import print_csv
 from taskd.cli.output import clean, plural, print_json, print_table, warn, wrapped
 from taskd.cli.parameters import Parsed
 from taskd.cli.session import Session, pass_session
@@ -16,7 +16,6 @@ from taskd.client.request import Json
 from taskd.values import format_instant, past_instant_s
 
 HEADINGS = ("TASKS", "ATTEMPTS", "CPU HOURS", "USED", "GPU HOURS", "GiB HOURS", "AT PEAK")
-FORMULA_STARTS = ("=", "+", "-", "@")
 
 
 def _past_time(text: str) -> str:
@@ -69,13 +68,8 @@ def usage(session: Session, *, since: str, until: str | None, by: str, as_csv: b
 
 def _print_csv(report: Json) -> None:
     columns = [column for column in report["total"] if column != "name"]
-    writer = csv.writer(sys.stdout, lineterminator="\n")
-    writer.writerow([report["by"], *columns])
-    for row in report["rows"]:
-        name = clean(row["name"])
-        if name.startswith(FORMULA_STARTS):  # Other users choose these names, and a spreadsheet would run a formula.
-            name = f"'{name}"
-        writer.writerow([name, *(row[column] for column in columns)])
+    print_csv([[report["by"], *columns]])
+    print_csv([clean(row["name"]), *(row[column] for column in columns)] for row in report["rows"])
 
 
 def _print_table(report: Json) -> None:

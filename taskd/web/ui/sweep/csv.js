@@ -1,4 +1,4 @@
-// The table as CSV, as `taskd results --csv` prints it. Only text that a spreadsheet would run as a formula differs.
+// The table as CSV, as `taskd results --csv` prints it.
 
 import { lines, open } from "../api.js";
 import { ExactNumber, numberOf, rowOf, sortedBy, textOf } from "./rows.js";

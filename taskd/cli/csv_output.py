@@ -1,0 +1,29 @@
+"""Prints CSV that is safe to open in a spreadsheet. The dashboard has the same rule in web/ui/sweep/csv.js."""
+
+from __future__ import annotations
+
+import csv
+import re
+import sys
+from collections.abc import Iterable
+
+from taskd.client.result_table import number_of
+
+_FORMULA = re.compile(r"\s*[=+\-@]|[\t\r]")
+
+
+def print_csv(rows: Iterable[Iterable[object]]) -> None:
+    """Print these rows. Tasks and other users choose the text, so text that looks like a formula gets a leading '."""
+    csv.writer(_UnixLines()).writerows(map(_cell, row) for row in rows)
+
+
+def _cell(value: object) -> object:
+    is_formula = isinstance(value, str) and _FORMULA.match(value) and number_of(value) is None
+    return f"'{value}" if is_formula else value
+
+
+class _UnixLines:
+    """Writes the rows of a csv.writer with LF. With LF as its `lineterminator`, it would not quote a CR in a cell."""
+
+    def write(self, row: str) -> None:
+        sys.stdout.write(row.removesuffix("\r\n") + "\n")
