@@ -19,6 +19,7 @@ COMMON = (
     "taskd.stream_frames",
     "taskd.placeholders",
     "taskd.private_files",
+    "taskd.urls",
     "taskd.values",
     "taskd.version",
 )
@@ -186,7 +187,7 @@ ALLOWED: dict[str, tuple[str, ...]] = {
         "taskd.json_form",
         "taskd.task_function",
     ),
-    "taskd.config": ("taskd.errors", "taskd.paths", "taskd.values"),
+    "taskd.config": ("taskd.errors", "taskd.paths", "taskd.urls", "taskd.values"),
     "taskd.user_pool": ("taskd.private_files",),
     "taskd.tokens": ("taskd.errors", "taskd.private_files"),
 }

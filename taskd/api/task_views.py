@@ -48,6 +48,7 @@ from taskd.core.tasks.spec import (
     decode_spec,
 )
 from taskd.protocol.messages import TaskRow, id_text
+from taskd.urls import without_password
 
 COMMAND_CHARS_MAX = 200
 HIDDEN = "(hidden)"
@@ -142,7 +143,7 @@ def command_text(spec: TaskSpec) -> str:
     elif spec.shell:
         text = spec.shell
     elif spec.http is not None:
-        text = f"{spec.http.method} {spec.http.url}"
+        text = f"{spec.http.method} {without_password(spec.http.url)}"
     elif spec.type == NOTIFY and spec.after:
         text = f"notify after {id_text(spec.after[0].id)[-8:]}" + (" and others" if len(spec.after) > 1 else "")
     elif spec.params in (b"", b"{}") or spec.type == "python":  # The params of a function name its files.
@@ -276,7 +277,7 @@ def _array_spec(array: ArraySpec) -> dict[str, str | int | None]:
 
 
 def _target(http: HttpCall) -> HttpTarget:
-    return HttpTarget(http.url, cast(Any, http.method), http.headers, http.expect_status)
+    return HttpTarget(without_password(http.url), cast(Any, http.method), http.headers, http.expect_status)
 
 
 def attempt_views(task_id: bytes, record: Record, service: Service) -> list[AttemptView]:

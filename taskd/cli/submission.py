@@ -13,6 +13,7 @@ from typing import Any
 
 import click
 
+from taskd.cli.output import clean, note
 from taskd.cli.parameters import AMOUNT, BACKOFF, DURATION, INSTANT, PAIR, QUANTITY, SECRET, SIZE, VARIABLE, count
 from taskd.cli.session import Session
 from taskd.client import endpoints
@@ -23,6 +24,7 @@ from taskd.client.request import Json
 from taskd.client.windows import IS_WINDOWS, worker_path
 from taskd.errors import ConfigError
 from taskd.running_task import parent_field
+from taskd.urls import without_password
 
 Function = Callable[..., Any]
 
@@ -137,6 +139,7 @@ _FIELDS = (
     "labels",
     "notify",
 )
+SECRET_NAME_ENDS = ("PASSWORD", "PASSWD", "SECRET", "TOKEN", "API_KEY", "ACCESS_KEY", "SECRET_KEY")
 # Fields whose option has another name. Only some commands have these options.
 _FLAGS = {
     "argv": "CMD",
@@ -177,11 +180,18 @@ def _fields(given: Json) -> Json:
     elif fields["cwd"] and not any(fields[name] for name in FILE_OPTIONS):  # With files, it is relative to them.
         fields["cwd"] = os.path.abspath(fields["cwd"])
     fields = with_address(fields)
+    _suggest_secrets(dict(fields["env"]))
     fields["submit_dir"] = current_directory()
     fields["umask"] = current_umask()
     fields.update(parent_field())
     pairs = ("env", "resources", "secrets", "labels")
     return {name: dict(value) if name in pairs else value for name, value in fields.items() if value not in (None, ())}
+
+
+def _suggest_secrets(variables: dict[str, str]) -> None:
+    for name, value in variables.items():
+        if name.upper().endswith(SECRET_NAME_ENDS) or without_password(value) != value:
+            note(clean(f"--env {name} is stored with the task, and administrators see it. For passwords use --secret"))
 
 
 def with_address(task: Json) -> Json:

@@ -35,7 +35,8 @@ class Remote:
             port = parts.port or 443
         except ValueError:
             port = 0
-        if parts.scheme != "https" or not parts.hostname or not port or parts.path not in ("", "/") or parts.query:
+        has_more = parts.path not in ("", "/") or parts.query or "@" in parts.netloc
+        if parts.scheme != "https" or not parts.hostname or not port or has_more:
             raise ConfigError(f"{path}: url is not of the form https://HOST:PORT")
         self.host = parts.hostname
         self.port = port

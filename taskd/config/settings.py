@@ -18,6 +18,7 @@ from taskd import paths
 from taskd.config import rules
 from taskd.config.hours import HOURS
 from taskd.config.sources import Sources
+from taskd.urls import DATABASE_URL_PATTERN, STORE_URL_EXAMPLE
 
 PORT_DEFAULT = 7710
 API_PORT_DEFAULT = 7711
@@ -97,9 +98,7 @@ class SchedulerSection(Struct, frozen=True):
 class StoreSection(Struct, frozen=True):
     """[store] Where schedulers keep the tasks."""
 
-    url: Annotated[
-        str, rules.text(r"(postgres(ql)?://[^\x00-\x20]{1,4096})?", "a URL such as postgresql://taskd@db1,db2/taskd")
-    ] = ""
+    url: Annotated[str, rules.text(f"({DATABASE_URL_PATTERN})?", f"a URL such as {STORE_URL_EXAMPLE}")] = ""
 
 
 class WorkerSection(Struct, frozen=True):

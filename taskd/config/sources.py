@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import stat
 import tomllib
 from collections.abc import Mapping, Sequence
@@ -13,6 +12,7 @@ from typing import Any
 
 from taskd.config.rules import KEY_MARK, Rule, did_you_mean
 from taskd.errors import ConfigError
+from taskd.urls import without_password
 
 FILE_BYTES_MAX = 1 << 20  # A larger file is probably not a configuration file.
 # Dots in one line. The TOML parser's memory grows with the square of the number of a key's dotted parts. A valid list
@@ -127,7 +127,9 @@ class Sources:
             self._origins[key] = origin
         except ValueError as error:
             more = f"; {_printable(str(error))}" if str(error) else ""
-            self._problem(key, f"{origin}: {written} = {_shown(value)}: must be {rule.allowed}{more}")
+            # In a URL that cannot be parsed, any part may be the password.
+            shown = "(not shown)" if key == "store.url" else _shown(value)
+            self._problem(key, f"{origin}: {written} = {shown}: must be {rule.allowed}{more}")
 
     def _problem(self, key: str, text: str) -> None:
         self._problems.append((key, text))
@@ -161,12 +163,6 @@ class Sources:
         return [_section(key) for key in self._settings if _name(key) == name]
 
 
-def without_password(url: str) -> str:
-    """The URL with its password hidden. The URL need not be valid, because error messages show it too."""
-    url = re.sub(r"(password=)[^&]*", r"\1***", url, flags=re.IGNORECASE)
-    return re.sub(r"^([^:]*://[^:]*:).*@", r"\1***@", url, flags=re.DOTALL)
-
-
 def _is_open_to_all(file: int | str) -> bool:
     """Whether every user can change a file or a directory. Raises OSError."""
     status = os.stat(file)
@@ -183,8 +179,16 @@ def _name(key: str) -> str:
 
 def _shown(value: object) -> str:
     """A value as it was written, on one line and shortened. Keys and passwords are never shown."""
-    text = json.dumps(without_password(value) if isinstance(value, str) else value, ensure_ascii=False, default=str)
+    text = json.dumps(_without_passwords(value), ensure_ascii=False, default=str)
     return "(a key)" if KEY_MARK in text else _printable(text)
+
+
+def _without_passwords(value: object) -> object:
+    if isinstance(value, dict):
+        return {name: _without_passwords(part) for name, part in value.items()}
+    if isinstance(value, list | tuple):
+        return [_without_passwords(part) for part in value]
+    return without_password(value) if isinstance(value, str) else value
 
 
 def _printable(text: str) -> str:

@@ -9,6 +9,7 @@ import asyncpg
 from asyncpg import Connection
 
 from taskd.errors import ConfigError, TaskdError, Unavailable
+from taskd.urls import FORWARD_URL_EXAMPLE, check_database_url
 
 VERSION_MIN = 13  # The first version of PostgreSQL with gen_random_uuid().
 CONNECT_S = 10.0
@@ -22,6 +23,7 @@ async def connected(url: str) -> AsyncIterator[Connection]:
     Raises Unavailable if the database cannot be reached, also while the body runs, and ConfigError for a problem that
     needs an administrator.
     """
+    check_database_url(url, FORWARD_URL_EXAMPLE)
     try:
         connection = await asyncpg.connect(
             url,
@@ -57,5 +59,5 @@ def _explained(error: Exception, url: str) -> TaskdError:
         case asyncpg.InvalidCatalogNameError():
             return ConfigError(f"{text}: `psql --list` shows all databases")
         case ValueError():
-            return ConfigError(f"{text}. Example of a URL: postgresql://taskd-forward@db.example.org/shop")
+            return ConfigError(f"{text}. Example of a URL: {FORWARD_URL_EXAMPLE}")
     return Unavailable(f"the database does not answer: {text}")

@@ -389,6 +389,8 @@ async def test_keyed_ids_are_uuids_of_version_7_and_of_about_now(service: FakeSe
         ({"argv": ["a"], "delay": "soon"}, "delay", "is not a duration"),
         ({"argv": ["a"], "delay": 1, "at": 5}, "at", "not both"),
         ({"argv": ["a"], "at": "soon"}, "at", "is not an instant"),
+        ({"argv": ["a"], "at": "2030-01-01T09:00"}, "at", "has no time zone"),
+        ({"argv": ["a"], "at": "tomorrow 09:00"}, "at", "has no time zone"),
         ({"argv": ["a"], "at": 1e12}, "at", "must be a number of at most 100,000,000,000"),
         ({"argv": ["a"], "delay": "2h", "deadline": "1h"}, "deadline", "before the task may begin"),
         ({"argv": ["a"], "timeout": -1}, "timeout", "must be a number of at least 0"),
@@ -554,3 +556,14 @@ async def test_a_plain_submission_is_encoded_without_its_defaults(service: FakeS
     await service.add({"type": "resize", "params": {"a": 1}})
     fields = msgspec.msgpack.decode(service.submissions[0][0].spec_bytes)
     assert fields.keys() == {"type", "owner", "submitted_s", "params"}
+
+
+async def test_no_answer_shows_the_password_in_the_url_of_a_service(service: FakeService) -> None:
+    task_id = await service.add({"type": "http", "http": {"url": "https://ann:hunter2@shop:8443/to/a@b"}})
+    for path in ("/v1/tasks", f"/v1/tasks/{task_id}"):
+        answer = str(await service.ask("GET", path))
+        assert ("https://ann:***@shop:8443/to/a@b" in answer, "hunter2" in answer) == (True, False)
+    mistyped = str(
+        await service.ask("POST", "/v1/tasks", {"type": "http", "http": {"url": "https://ann:hunter2/@shop"}})
+    )
+    assert "'https://ann:***@shop' is not the URL" in mistyped

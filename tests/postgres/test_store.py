@@ -221,7 +221,7 @@ async def test_a_server_that_does_not_answer_does_not_hide_the_next_one(
         ("postgresql://admin@/missing?host=DIRECTORY", "createdb"),
         ("postgresql://nobody@/shop?host=DIRECTORY", "pgpass"),
         ("postgresql://admin@/shop?host=DIRECTORY&sslmod=require", "Correct the URL"),
-        ("postgresql://admin@localhost:x/shop", "Correct the URL"),
+        ("postgresql://admin@localhost/shop?sslmode=x", "Correct the URL"),
     ],
 )
 async def test_a_wrong_setting_is_not_waited_for(server: Server, url: str, advice: str) -> None:

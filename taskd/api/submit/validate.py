@@ -39,6 +39,7 @@ from taskd.core.tasks.spec import (
 from taskd.errors import InvalidRequest, TaskdError, TooLarge
 from taskd.notify_address import check_form
 from taskd.protocol.messages import Role
+from taskd.urls import without_password
 from taskd.values import duration_s, instant_s, require_zone, size_bytes
 
 ARGUMENT_BYTES_MAX = (128 << 10) - 1  # The limit of Linux for a single argument or variable (MAX_ARG_STRLEN).
@@ -345,7 +346,7 @@ def _check_url(target: HttpTarget) -> None:
     except ValueError:
         is_good = False
     if not is_good:
-        raise InvalidRequest(f"{url!r} is not the URL of a service", field="http.url")
+        raise InvalidRequest(f"{without_password(url)!r} is not the URL of a service", field="http.url")
 
 
 # -- Where -------------------------------------------------------------------------------------------------------------

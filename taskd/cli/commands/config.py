@@ -62,7 +62,7 @@ def show(file: str | None, as_json: bool) -> None:
 def _load(file: str | None) -> dict[str, Any]:
     """All settings by key, without passwords. Raises ConfigError."""
     from taskd.config import settings
-    from taskd.config.sources import without_password
+    from taskd.urls import without_password
 
     found = settings.load(file or None)
     values = {key: settings.value_of(found, key) for key in settings.SETTINGS}

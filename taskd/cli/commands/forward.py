@@ -11,6 +11,7 @@ from taskd.cli.output import clean, plural, print_lines, warn
 from taskd.cli.parameters import DURATION
 from taskd.client.request import RETRY_TIMEOUT_S
 from taskd.errors import ConfigError
+from taskd.urls import FORWARD_URL_EXAMPLE, check_database_url
 
 ROLE = "taskd-forward"  # The user of the systemd unit. PostgreSQL lets it in without a password, on the same machine.
 
@@ -60,6 +61,8 @@ def forward(
     if sql is not None:
         from taskd.forwarder.schema import schema
 
+        if url:
+            check_database_url(url, FORWARD_URL_EXAMPLE)
         click.echo(schema(sql, urlsplit(url or "").username or ROLE), nl=False)
         return
     if url is None:

@@ -12,6 +12,7 @@ import click
 
 from taskd.cli.output import plural, print_json
 from taskd.errors import ConfigError
+from taskd.urls import without_password
 
 
 @click.group("store")
@@ -62,7 +63,11 @@ def move(url: str, state_dir: str | None, *, back: bool) -> None:
         click.echo(f"copied {plural(count, 'task')}. Now stop all schedulers, and run this again")
         return
     what = "another scheduler has moved the tasks already" if count is None else f"moved {plural(count, 'task')}"
-    click.echo(f'{what}. Set this in /etc/taskd/taskd.toml, and start the scheduler:\n[store]\nurl = "{url}"')
+    shown = without_password(url)
+    password = "" if shown == url else " with the password instead of ***"
+    click.echo(
+        f'{what}. Set this in /etc/taskd/taskd.toml{password}, and start the scheduler:\n[store]\nurl = "{shown}"'
+    )
 
 
 def _tools() -> ModuleType:

@@ -16,6 +16,7 @@ from taskd.client.project.metadata_wheel import metadata_wheel
 from taskd.client.project.requirements import Pin, index_options, with_includes
 from taskd.client.project.resolution import LocalEnvironment, own_indexes, resolution_of
 from taskd.errors import InvalidRequest
+from taskd.urls import without_password
 
 
 class ProjectEnvironment(NamedTuple):
@@ -109,7 +110,7 @@ def _index_lines(project: Project) -> Iterator[str]:
         sources += [source for file in with_includes(project.manifest) for source in index_options(file)]
     for is_index, location in sources:
         if not location.startswith(("http://", "https://")):
-            text = f"the project takes packages from {location}, which the workers do not have"
+            text = f"the project takes packages from {without_password(location)}, which the workers do not have"
             raise InvalidRequest(f"{text}: put all its wheels into the directory wheelhouse/ of the project")
         yield f"{'--extra-index-url' if is_index else '--find-links'} {location}"
 

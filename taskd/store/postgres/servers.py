@@ -12,6 +12,7 @@ import asyncpg
 
 from taskd.errors import NoRoom, StoreError
 from taskd.store.base import StoreUnavailable
+from taskd.urls import STORE_URL_EXAMPLE, check_database_url
 
 CONNECT_S = 5.0  # The timeout for connecting to one server.
 
@@ -49,14 +50,15 @@ _ADVICE = {
     asyncpg.InsufficientPrivilegeError: "Connect as the owner of the database",
     asyncpg.ProtocolViolationError: "Connect to PostgreSQL itself, not through PgBouncer",
     asyncpg.UndefinedObjectError: "Correct the URL",
-    ValueError: "Correct the URL, for example postgresql://taskd@db1,db2/taskd",
+    ValueError: f"Correct the URL, for example {STORE_URL_EXAMPLE}",
 }
 
 
 class Servers:
-    """The servers that a URL names. One of them is the primary."""
+    """The servers that a URL names. One of them is the primary. Raises ConfigError if the URL is mistyped."""
 
     def __init__(self, url: str) -> None:
+        check_database_url(url, STORE_URL_EXAMPLE)
         self._urls = _each_server(url)  # The last known primary comes first.
         self._has_connected = False
 

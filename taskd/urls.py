@@ -1,0 +1,35 @@
+"""URLs that may contain a password: how to show them, and the form of a database's URL."""
+
+from __future__ import annotations
+
+import re
+
+from taskd.errors import ConfigError
+
+_HOST = r"(?:\[[^\]/?#@]*\]|[^\[\]/?#@:,]*)(?::[0-9]*)?"
+_AUTHORITY = rf"(?:[^\[\]/?#@]*@)?{_HOST}(?:,{_HOST})*"
+_WELL_FORMED = re.compile(rf"[\w+.-]+://{_AUTHORITY}(?:[/?#]|$)")
+_PARAMETER = r"\w+=[^&#]*"
+# In any other URL, the driver could take a part of the password for a port or a database, and repeat it in an error.
+DATABASE_URL_PATTERN = (
+    rf"(?=[^\x00-\x20]{{1,4096}}$)postgres(?:ql)?://{_AUTHORITY}(?:/[^?#@]*)?(?:\?{_PARAMETER}(?:&{_PARAMETER})*)?"
+)
+STORE_URL_EXAMPLE = "postgresql://taskd@db1,db2/taskd"
+FORWARD_URL_EXAMPLE = "postgresql://taskd-forward@db.example.org/shop"
+
+
+def check_database_url(url: str, example: str) -> None:
+    """Raise ConfigError if this is not the URL of a PostgreSQL database. The error does not repeat the URL."""
+    if not re.fullmatch(DATABASE_URL_PATTERN, url):
+        raise ConfigError(
+            f"the database must be given as a URL such as {example}. Put a password into ~/.pgpass, "
+            "or write its special characters as in %40 for @"
+        )
+
+
+def without_password(text: str) -> str:
+    """A URL with *** for its password. If the URL is mistyped, all that could be the password is hidden."""
+    text = re.sub(r"(password\s*=)[^&]*", r"\1***", text, flags=re.IGNORECASE)
+    if _WELL_FORMED.match(text):
+        return re.sub(r"^([^:]*://[^:/?#]*:)[^/?#]*@", r"\1***@", text)
+    return re.sub(r"^((?:[^:]*:/+)?[^:]*:).*@", r"\1***@", text, flags=re.DOTALL)

@@ -1,0 +1,61 @@
+"""Commands do not print the password in a URL, and point to --secret for passwords."""
+
+from __future__ import annotations
+
+import json
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.cli.conftest import Taskd
+from tests.client.fake_daemon import FakeDaemon
+
+MISTYPED_URLS = [
+    "postgres:/taskd:hunter2@db",
+    "postgres//taskd:hunter2@db",
+    "taskd:hunter2@db",
+    "postgresql://taskd:hunter2",
+    "postgresql://taskd:hunter2/x@db/taskd",
+    "postgresql://taskd:12/hunter2@db",
+    "postgresql://taskd:12?hunter2@db",
+    "postgresql://taskd:hunter2#x@db",
+    "postgresql://taskd:[hunter2]@db",
+    "postgresql://taskd:x@hunter2@db",
+    "host=db password = hunter2",
+]
+
+
+@pytest.mark.parametrize("url", MISTYPED_URLS)
+def test_a_mistyped_url_of_a_database_is_refused_and_not_shown(taskd: Taskd, tmp_path: Path, url: str) -> None:
+    pytest.importorskip("asyncpg")
+    file = tmp_path / "taskd.toml"
+    answers = [taskd("store", "check", url), taskd("forward", url, "--status")]
+    for value in (url, [url]):
+        file.write_text(f"[store]\nurl = {json.dumps(value)}")
+        answers += [taskd("config", "check", str(file)), taskd("config", "show", "--config", str(file))]
+
+    for ran in answers:
+        assert (ran.code != 0, "postgresql://" in ran.err, "hunter2" in ran.out + ran.err) == (True, True, False), ran
+
+
+def test_a_url_in_the_wrong_setting_is_shown_without_its_password(taskd: Taskd, tmp_path: Path) -> None:
+    (tmp_path / "taskd.toml").write_text("[worker]\nslots = ['postgres:/taskd:hunter2@db']")
+    assert "postgres:/taskd:***@db" in taskd("config", "check", str(tmp_path / "taskd.toml")).err
+
+
+@pytest.mark.parametrize(
+    ("variable", "has_hint"),
+    [
+        ("HF_TOKEN=hunter2", True),
+        ("PGPASSWORD=hunter2", True),
+        ("DB=mysql://a:hunter2@b", True),
+        ("MAX_TOKENS=5", False),
+    ],
+)
+def test_a_variable_that_looks_like_a_password_gets_a_hint(
+    taskd: Taskd, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch, variable: str, has_hint: bool
+) -> None:
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
+    ran = taskd("submit", "--env", variable, "--", "true")
+    assert (ran.code, "--secret" in ran.err, "hunter2" in ran.err) == (0, has_hint, False)
