@@ -351,6 +351,29 @@ def test_a_stop_ends_tasks_that_do_not_want_to_and_leaves_no_process(machine: Ma
     machine.run(f"taskd cancel {task}")
 
 
+def hold_up_a_delivery(machine: Machine) -> tuple[str, str]:
+    """Run a command whose file cannot leave the worker. Returns its id, and the pid of the stopped file process."""
+    machine.run("taskd run --fetch warm -- sh -c 'head -c 100000 /dev/urandom > warm' && rm warm")
+    worker = shown(machine, "taskd@worker", "MainPID")
+    (files,) = machine.run(f"cat /proc/{worker}/task/{worker}/children").split()
+    machine.run(f"kill -STOP {files}")
+    task = machine.run("taskd submit -q --fetch model -- sh -c 'head -c 100000 /dev/urandom > model'")
+    machine.until(f"taskd explain {task} | grep 'sends 1 file'")
+    return task, files
+
+
+def test_a_stop_waits_for_files_beyond_the_time_limit_of_the_unit(machine: Machine) -> None:
+    task, files = hold_up_a_delivery(machine)
+    machine.run("systemctl stop --no-block taskd@worker")
+    # The worker logs this every 10 s, and the unit allows 30 s.
+    machine.until("test $(journalctl -u taskd@worker | grep -c 'waiting for the files of tasks') -ge 5", 90)
+    machine.run(f"kill -CONT {files} && systemctl stop taskd@worker")
+    assert shown(machine, "taskd@worker", "Result") == "success"
+    machine.run(f"taskd wait {task} && taskd fetch {task}")
+    assert machine.run("wc -c < model && rm model") == "100000"
+    machine.run("systemctl start taskd@worker")
+
+
 def test_a_command_outlives_crashes_restarts_and_an_upgrade_of_its_worker(machine: Machine) -> None:
     machine.run("rm /srv/go")
     # On a busy machine, a worker needs more than 5 s to return.
