@@ -12,7 +12,7 @@ from typing import Annotated, Literal, TypeVar, Union
 
 from msgspec import Meta, Struct, structs
 
-PROTOCOL_VERSION = 9  # Nodes with another version are refused: see "Versions" in docs/protocol.md.
+PROTOCOL_VERSION = 10  # Nodes with another version are refused: see "Versions" in docs/protocol.md.
 
 TaskId = Annotated[bytes, Meta(min_length=16, max_length=16)]
 StoreId = Annotated[bytes, Meta(min_length=16, max_length=16)]

@@ -310,6 +310,7 @@ class Report(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True
     """What an attempt left behind. Output is raw bytes; tails are the last OUTPUT_TAIL_BYTES of each stream.
 
     Unknown fields are refused, because their values could be nested to any depth. bounds.py has the other bounds.
+    So never remove a field. A new field needs a new PROTOCOL_VERSION, and a new PROTOCOL of the supervisor.
     """
 
     exit_code: int | None = None
