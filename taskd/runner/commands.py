@@ -173,6 +173,7 @@ class CommandRunner:
             timeout_s=spec.timeout_s,
             grace_s=spec.grace_s,
             cached=cached,
+            returns_files=spec.files is not None and bool(spec.files.fetch),
         )
         if advice := _advice_for_missing_module(spec):
             self._module_advice[key.fence] = advice

@@ -113,6 +113,7 @@ class StartProcess(SupervisorMessage, frozen=True):
     # For a process that is not a command: the positions of the open files that it must not share with the worker. It
     # gets a pipe in place of each, and the shim copies from that pipe to the file.
     piped: tuple[int, ...] = ()
+    returns_files: bool = False
 
 
 class TerminateProcess(SupervisorMessage, frozen=True):

@@ -20,7 +20,7 @@ from taskd.supervisor import messages as msg
 from taskd.supervisor import shim_messages as shim_msg
 from taskd.supervisor.cache import WorkerCache
 from taskd.supervisor.cgroups import Cgroups, Group
-from taskd.supervisor.delivery import Delivery
+from taskd.supervisor.delivery import STALLED_S, Delivery
 from taskd.supervisor.machine_check import MACHINE_ERROR
 from taskd.supervisor.shim import out_of_memory
 from taskd.supervisor.shim_pool import ShimHandle, ShimKey, ShimPool
@@ -49,6 +49,8 @@ class SupervisedProcess:
         self._on_began = on_began
         self._on_end = on_end
         self._group: Group | None = None
+        # A process with much memory takes many seconds to die. Its files are worth the wait.
+        self._overdue_s = STALLED_S if start.returns_files else OVERDUE_S
         self._timeout_overdue_at = math.inf  # monotonic
         self._kill_overdue_at = math.inf
         self._told_to_end_at = math.inf
@@ -89,7 +91,7 @@ class SupervisedProcess:
 
     def _start_timeout(self) -> None:
         if self.start.timeout_s:
-            self._timeout_overdue_at = time.monotonic() + self.start.timeout_s + self.start.grace_s + OVERDUE_S
+            self._timeout_overdue_at = time.monotonic() + self.start.timeout_s + self.start.grace_s + self._overdue_s
 
     def refuse(self, error: ErrorInfo) -> None:
         """End with SPAWN_FAILED, because the process cannot be started."""
@@ -119,8 +121,10 @@ class SupervisedProcess:
             drops_files_because: Why the files of a command are not waited for. Empty: they are delivered.
         """
         self._error = self._error or error
-        self._drops_files_because = self._drops_files_because or drops_files_because
-        self._kill_overdue_at = min(self._kill_overdue_at, time.monotonic() + OVERDUE_S)
+        if drops_files_because and not self._drops_files_because:
+            self._drops_files_because = drops_files_because
+            self._overdue_s = OVERDUE_S
+        self._kill_overdue_at = min(self._kill_overdue_at, time.monotonic() + self._overdue_s)
         self._signal(msg.KillProcess(self.start.name))
         if self._group is not None:
             self._group.kill()

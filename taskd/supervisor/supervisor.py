@@ -238,7 +238,8 @@ class Supervisor:
             name: process.shim.directory for name, process in self._processes.items() if process.shim is not None
         }
         for name, error in self._disk_guard.find(directories):
-            self._processes[name].kill(error)
+            # Its directory has to go now, or other tasks would fail while its files are delivered.
+            self._processes[name].kill(error, drops_files_because="the task has filled the disk of its worker")
 
     def _trim_cache(self) -> None:
         self._loop.call_later(TRIM_S, self._trim_cache)

@@ -110,11 +110,13 @@ def test_a_restart_on_a_full_disk_waits_for_space(disk: Path, daemon: Daemon):
 
 @pytest.mark.parametrize("daemon", ["", USER], indirect=True)
 def test_the_task_that_fills_the_disk_is_ended_and_others_go_on(disk: Path, daemon: Daemon):
-    greedy = {"type": "command", "shell": "cat /dev/zero > large; exec sleep 600"}
+    greedy = {"type": "command", "shell": "cat /dev/zero > large; exec sleep 600", "fetch": ["large"]}
     modest = {"type": "command", "shell": f"echo small > file; while [ ! -e {disk}/may_end ]; do sleep 0.05; done"}
     modest_id, greedy_id = daemon.submit(modest, greedy)
-    error = daemon.wait([greedy_id])[greedy_id]["error"]
+    end = daemon.wait([greedy_id])[greedy_id]
+    error = end["error"]
     assert error["type"] == "DiskFull"
+    assert end["warnings"][-1].endswith("lost, because the task has filled the disk of its worker")
     assert "has taken most of the free space" in error["message"]
     (disk / "may_end").touch()
     assert daemon.wait([modest_id])[modest_id]["state"] == "succeeded"
