@@ -128,6 +128,8 @@ class SupervisorClient:
             say(logging.INFO, "tasks run as another user", user=self.user)
         if why := self.no_groups_because:
             say(logging.INFO, "tasks can take more memory and CPU time than they reserved", reason=why)
+        if not self._is_current(welcome.version, welcome.protocol):
+            say(logging.WARNING, "the supervisor of tasks is from before the upgrade; it is replaced when it is idle")
         if welcome.killed:
             say(logging.WARNING, "processes of an earlier supervisor were ended", killed=welcome.killed)
         self._keeper = asyncio.create_task(self._keep())
@@ -282,8 +284,7 @@ class SupervisorClient:
                 await asyncio.sleep(RETRY_S)
                 continue  # The supervisor of the previous worker was just exiting.
             if isinstance(answer, msg.Welcome):
-                is_current = answer.version == self._connect_message.version and answer.protocol == msg.PROTOCOL
-                if not (is_current or answer.held or self._has_dismissed):
+                if not (self._is_current(answer.version, answer.protocol) or answer.held or self._has_dismissed):
                     await self._dismiss(stream)
                     continue
                 if answer.protocol == 0:
@@ -305,6 +306,9 @@ class SupervisorClient:
         for message in news:
             self._loop.call_soon(self._on_message, message)
         return answer
+
+    def _is_current(self, version: str, protocol: int) -> bool:
+        return (version, protocol) == (self._connect_message.version, msg.PROTOCOL)
 
     def _too_old(self, welcome: msg.Welcome) -> str:
         command = "systemctl restart taskd-tasks" if self._service else f"kill {welcome.pid}"
@@ -466,7 +470,7 @@ class SupervisorClient:
             if self._lost.is_set():
                 say(logging.ERROR, "the connection to the supervisor of tasks is lost", reason=self.trouble)
                 await self._connect_again()
-            elif self.version != self._connect_message.version and not self._owners and not self._has_dismissed:
+            elif not (self._is_current(self.version, self._protocol) or self._owners or self._has_dismissed):
                 self._disconnect()
                 await self._connect_again()  # The supervisor of another version is idle now, so it is replaced.
             else:
@@ -528,7 +532,7 @@ def _words(error: Exception) -> str:
 
 
 def _protocol_for(message: msg.StartProcess) -> int:
-    """The oldest protocol whose supervisors would ignore no part of this request."""
+    """The oldest protocol whose supervisors would ignore nothing that the user has asked for."""
     line = msg.decode_command_line(message.command)
     if line.has_terminal or line.has_port:
         return STREAMS_PROTOCOL
