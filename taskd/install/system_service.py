@@ -63,7 +63,8 @@ class SystemService:
         steps.run("systemctl", *root, "enable", "--quiet", *units)
         if request.is_now and not steps.is_image:
             # The supervisor is not restarted here: the worker replaces an old supervisor when no task is running.
-            steps.run("systemctl", "restart" if has_changed else "start", *units)
+            for name in units:  # In one call, the worker would be away for as long as the scheduler restarts.
+                steps.run("systemctl", "restart" if has_changed else "start", name)
 
     def remove(self, roles: Sequence[str], is_purge: bool) -> None:
         """Remove the service. State, settings and key stay, unless `is_purge`. Raises StepFailed, ConfigError."""

@@ -25,6 +25,11 @@ from taskd.install.unit_files import ROLES, user_unit, user_unit_text
 
 MANAGER_TIMEOUT_S = 20.0
 POLL_S = 0.1
+ORDER_FILE = "10-worker.conf"
+ORDER = """[Unit]
+# The files that tasks return at a stop need a leader, which may be on this machine.
+After={scheduler}
+"""
 LIMITS = "all tasks run as this user, no other user can submit there, and CPU time is not limited"
 
 
@@ -45,6 +50,7 @@ class UserService:
         self._state = directory / "state" if is_home_shared else Path(self._places.state)
         self._xdg_config = Path(self._places.config).parent
         self._template = str(self._xdg_config / "systemd/user" / _unit(""))
+        self._worker_drop_ins = str(self._xdg_config / "systemd/user" / f"{_unit('worker')}.d")
         self._command = Path.home() / ".local/bin/taskd"
 
     def install(self, request: InstallRequest) -> None:
@@ -60,6 +66,7 @@ class UserService:
             self._take_over(request.roles)
         text = user_unit_text(request.program, paths.host_name(), self._directory, self._state)
         has_changed = steps.write(self._template, text)
+        steps.write(f"{self._worker_drop_ins}/{ORDER_FILE}", ORDER.format(scheduler=_unit("scheduler")))
         has_changed |= change_settings(steps, paths.config_file(), request.settings)
         if request.keys is not None:
             steps.report("store", f"the key of cluster {request.keys.current.fingerprint} in {key_path}")
@@ -69,7 +76,8 @@ class UserService:
         steps.run("systemctl", "--user", "daemon-reload")
         steps.run("systemctl", "--user", "enable", "--quiet", *units)
         if request.is_now:
-            steps.run("systemctl", "--user", "restart" if has_changed else "start", *units)
+            for name in units:  # In one call, the worker would be away for as long as the scheduler restarts.
+                steps.run("systemctl", "--user", "restart" if has_changed else "start", name)
 
     def remove(self, roles: Sequence[str], is_purge: bool) -> None:
         """Remove the service. State, settings and key stay, unless `is_purge`. Raises StepFailed, ConfigError."""
@@ -84,6 +92,7 @@ class UserService:
             steps.run("systemctl", "--user", "disable", "--now", "--quiet", *map(_unit, roles))
         if others:
             return
+        steps.remove(f"{self._worker_drop_ins}/{ORDER_FILE}")
         if steps.remove(self._template):
             steps.run("systemctl", "--user", "daemon-reload")
         if is_purge:

@@ -364,11 +364,12 @@ def hold_up_a_delivery(machine: Machine) -> tuple[str, str]:
 
 def test_a_stop_waits_for_files_beyond_the_time_limit_of_the_unit(machine: Machine) -> None:
     task, files = hold_up_a_delivery(machine)
-    machine.run("systemctl stop --no-block taskd@worker")
+    machine.run("systemctl stop --no-block taskd@scheduler taskd@worker")
     # The worker logs this every 10 s, and the unit allows 30 s.
     machine.until("test $(journalctl -u taskd@worker | grep -c 'waiting for the files of tasks') -ge 5", 90)
-    machine.run(f"kill -CONT {files} && systemctl stop taskd@worker")
+    machine.run(f"kill -CONT {files} && systemctl stop taskd@scheduler taskd@worker")
     assert shown(machine, "taskd@worker", "Result") == "success"
+    machine.run("systemctl start taskd@scheduler")
     machine.run(f"taskd wait {task} && taskd fetch {task}")
     assert machine.run("wc -c < model && rm model") == "100000"
     machine.run("systemctl start taskd@worker")

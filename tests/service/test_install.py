@@ -154,7 +154,8 @@ def test_an_upgrade_restarts_both_roles(tmp_path: Path, monkeypatch: pytest.Monk
     SystemService(Steps(Path("/"), True, said.append)).install(InstallRequest(["scheduler", "worker"], [PROGRAM], True))
     assert said[-2:] == [
         "run      systemctl enable --quiet taskd@scheduler.service taskd@worker.service",
-        "run      systemctl restart taskd@scheduler.service taskd@worker.service",
+        "run      systemctl restart taskd@scheduler.service",
+        "run      systemctl restart taskd@worker.service",
     ], "the supervisor is not restarted"
 
 
