@@ -32,6 +32,7 @@ DOWNLOADS = CacheKey("downloads")  # uv's own cache. With it, a new environment 
 FAILURE_KEPT_S = 60.0  # For this time after a failed build, other entries of the same array fail without a new build.
 MESSAGE_CHARS_MAX = 3000  # of uv's output, in an error
 CREDENTIALS_PREFIX = "UV_INDEX"  # Variables of the task that uv gets: private indexes with their logins.
+PROJECT_VARIABLE = "TASKD_PROJECT_DIR"  # The environment imports the code of the project from this directory.
 _WRITE_BITS = stat.S_IWUSR | stat.S_IWGRP | stat.S_IWOTH
 
 
@@ -107,7 +108,8 @@ class TaskSetup:
             return {}
         environment = self._environment(project, stored.environment)
         variables = {**self._worker_variables, **self._task_variables}
-        return {"VIRTUAL_ENV": environment, "PATH": f"{environment}/bin:{variables.get('PATH', os.defpath)}"}
+        path = f"{environment}/bin:{variables.get('PATH', os.defpath)}"
+        return {"VIRTUAL_ENV": environment, "PATH": path, PROJECT_VARIABLE: self._root}
 
     # -- Data ----------------------------------------------------------------------------------------------------------
 
@@ -221,10 +223,10 @@ def _add_own_code(directories: Sequence[str]) -> None:
     As after an editable install, they come last. On PYTHONPATH they would hide the standard library and the packages.
     """
     # Python runs each line of a .pth file that begins with `import`.
-    line = "import os, sys; top = os.getenv('TASKD_TASK_DIR'); top and sys.path.append(os.path.normpath(top + {!a}))\n"
+    line = "import os, sys; top = os.getenv({!a}); top and sys.path.append(os.path.normpath(top + {!a}))\n"
     for site_packages in glob.glob("venv/lib/*/site-packages"):
         with open(f"{site_packages}/taskd-project.pth", "w", encoding="ascii") as file:
-            file.writelines(line.format(f"/{directory}") for directory in directories)
+            file.writelines(line.format(PROJECT_VARIABLE, f"/{directory}") for directory in directories)
 
 
 def _not_built(message: str) -> NotStarted:

@@ -165,7 +165,8 @@ def test_an_executor_imports_the_projects_modules_and_packages(root: Path, index
     model = """
 from pathlib import Path
 def train(number):
-    import pooled
+    import pooled, subprocess, sys
+    subprocess.run([sys.executable, "-m", "shop"], cwd="/", check=True)
     return pooled.VERSION, Path(__file__).with_name("settings").read_text(), Path("data/table").read_text()
 """
     main = """
@@ -173,7 +174,7 @@ import model, taskd
 with taskd.Executor(project=True, data=["data"]) as pool:
     print(*pool.map(model.train, [1]))
 """
-    fill(root, {"requirements.txt": "pooled", "data/table": "rows"})
+    fill(root, {"requirements.txt": "pooled", "data/table": "rows", "src/shop/__main__.py": ""})
     fill(root / "scripts", {"model.py": model, "settings": "fast", "main.py": main})
     variables = {**os.environ, "TASKD_SOCKET": str(lab.head.socket)}
     ran = subprocess.run(
