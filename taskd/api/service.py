@@ -183,8 +183,8 @@ class Service(Protocol):
         task is accepted. After NoLeader or Unavailable, some tasks may have been accepted; a second call reports them
         as known."""
 
-    async def cancel(self, ids: list[bytes]) -> list[bytes]:
-        """Cancel these tasks. Returns those that were unfinished. Raises NoLeader."""
+    async def cancel(self, ids: list[bytes], *, is_by_id: bool) -> list[bytes]:
+        """Cancel these tasks: see CancelRequested. Returns those that were unfinished. Raises NoLeader."""
 
     async def requeue(self, keys: list[AttemptKey]) -> list[bytes]:
         """Ask workers to end these attempts as preempted. Returns the ids of the tasks whose worker was asked."""

@@ -269,10 +269,15 @@ class RunLeftOut(Event, frozen=True):
 
 
 class CancelRequested(Event, frozen=True):
-    """A client asks to cancel these tasks. Unknown and finished tasks are ignored."""
+    """A client asks to cancel these tasks. Unknown and finished tasks are ignored.
+
+    `is_by_id`: the client has named each task. Only such a request, for a task that was cancelled before, gives up the
+    files that the task is returning.
+    """
 
     call: int
     ids: list[bytes]
+    is_by_id: bool = True
 
 
 class RequeueRequested(Event, frozen=True):

@@ -345,8 +345,8 @@ class DaemonService:
         if bool(self._views.disk_full) != was_full:
             self._shell.post_event(ev.SpaceChanged(not was_full))
 
-    async def cancel(self, ids: list[bytes]) -> list[bytes]:
-        found: list[bytes] = (await self._shell.ask(lambda call: ev.CancelRequested(call, ids))).value
+    async def cancel(self, ids: list[bytes], *, is_by_id: bool) -> list[bytes]:
+        found: list[bytes] = (await self._shell.ask(lambda call: ev.CancelRequested(call, ids, is_by_id))).value
         return found
 
     async def requeue(self, keys: list[AttemptKey]) -> list[bytes]:

@@ -369,7 +369,7 @@ class FakeService:
                 self.tasks[repeated.id] = replace(repeated, retried_as=task.id)
         return Receipt(known, self.durability)
 
-    async def cancel(self, ids: list[bytes]) -> list[bytes]:
+    async def cancel(self, ids: list[bytes], *, is_by_id: bool) -> list[bytes]:
         if self.cancel_error is not None:
             raise self.cancel_error
         unfinished = [task_id for task_id in ids if not TaskState(self.tasks[task_id].state).is_final]

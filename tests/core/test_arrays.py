@@ -15,6 +15,7 @@ from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.arrays import array_id, entry_id, is_entry, number_of
 from taskd.core.tasks.spec import ArraySpec, Outcome, TaskSpec, TaskState, encode
 from taskd.errors import Overloaded
+from taskd.protocol.messages import Cancel
 from tests.core.world import World, offer
 
 
@@ -181,3 +182,21 @@ def test_the_items_of_open_arrays_have_room_in_memory_or_are_refused(monkeypatch
     new = [ev.NewTask(array_id(world.fresh_id(), world.fresh_id()), spec, encode(spec)) for _ in range(2)]
     first, second = (world.ask(lambda call, one=one: ev.Submitted(call, [one])) for one in new)  # type: ignore[misc]
     assert (first, type(second)) == ([], Overloaded)
+
+
+def test_only_the_second_cancel_of_a_user_gives_up_the_files_of_entries() -> None:
+    world = World().cluster(offer=offer(2))
+    array = submit(world, 2, max_failures=0)
+    world.run(1.0)
+    world.end(entry_id(array, 1), Outcome.EXIT_NONZERO)
+    world.run(1.0)
+    assert world.state(entry_id(array, 2)) is TaskState.CANCELLING, "the leader itself has cancelled it"
+
+    def repeated() -> list[bytes]:
+        cancels = [message for _, _, message in world.sent if isinstance(message, Cancel) and message.is_repeated]
+        return [key.task_id for cancel in cancels for key in cancel.keys]
+
+    world.cancel(array)
+    assert repeated() == []
+    world.cancel(array)
+    assert repeated() == [entry_id(array, 2)]

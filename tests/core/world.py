@@ -365,7 +365,7 @@ class World:
             case fx.Start(attempts):
                 for begin in attempts:
                     self._begin(node_id, host, begin)
-            case fx.Terminate() | fx.Kill():
+            case fx.Terminate() | fx.Kill() | fx.EndDelivery():
                 host.signals.append(effect)
             case fx.WriteJournal():
                 host.journal.append(effect)

@@ -56,7 +56,7 @@ class Machine:
         self.worker.wait_ready()
         (self.directory / "state").write_bytes(self.content)
         functions = f"save() {{ cp {self.directory}/state saved; }}; begin() {{ touch {self.directory}/begun; }}"
-        task = {"shell": f"{functions}; {script}", "fetch": ["saved"], "grace": 1, **fields}
+        task = {"shell": f"{functions}; {script}", "fetch": ["saved"], "grace": 1, "name": self.name, **fields}
         (self.task,) = self.head.submit({**task, "constraints": [f"node={self.name}"]})
         eventually((self.directory / "begun").exists, WAIT_S)
 
@@ -96,6 +96,10 @@ class Machine:
 
 def cancel(machine: Machine) -> None:
     machine.head.ok("POST", "/v1/tasks/cancel", {"ids": [machine.task]})
+
+
+def cancel_by_filter(machine: Machine) -> None:
+    machine.head.ok("POST", "/v1/tasks/cancel", {"names": [machine.name]})
 
 
 def pause(machine: Machine) -> None:
@@ -153,6 +157,7 @@ ARRIVES = {
     "memory": Way(TAKES_MEMORY, [], "oom", "failed", {"memory": "100M"}),
     "cancel": Way(SAVES_AT_TERM, [cancel], "preempted", "cancelled"),
     "cancel and KILL": Way(IGNORES_TERM, [cancel], "signal", "cancelled"),
+    "cancel, then a filter": Way(SAVES_AT_TERM, [cancel, delivering, cancel_by_filter], "preempted", "cancelled"),
     "pause --stop": Way(SAVES_AT_TERM, [pause], "preempted", "queued"),
     "stop": Way(SAVES_AT_TERM, [stop], "preempted", "queued"),
     "cancel, then upgrade": Way(SAVES_AT_TERM, [cancel, delivering, upgrade], "preempted", "cancelled"),

@@ -152,7 +152,7 @@ def test_an_upgrade_restarts_both_roles(tmp_path: Path, monkeypatch: pytest.Monk
     monkeypatch.setattr(system_service, "files", lambda program, is_package: [File("etc/none/taskd.conf", "new")])
     said: list[str] = []
     SystemService(Steps(Path("/"), True, said.append)).install(InstallRequest(["scheduler", "worker"], [PROGRAM], True))
-    assert said[-2:] == [
+    assert said[-3:] == [
         "run      systemctl enable --quiet taskd@scheduler.service taskd@worker.service",
         "run      systemctl restart taskd@scheduler.service",
         "run      systemctl restart taskd@worker.service",

@@ -245,7 +245,7 @@ async def explain(request: ApiRequest, service: Service) -> ApiResponse:
 async def cancel(request: ApiRequest, service: Service) -> ApiResponse:
     """Cancel one task: at once if it is waiting, with TERM, a grace period and KILL if it is running."""
     row = await find_own_row(request, service)
-    cancelled = await service.cancel([row.id])
+    cancelled = await service.cancel([row.id], is_by_id=True)
     if not cancelled:
         state = TaskState((await service.rows([row.id]) or [row])[0].state)
         if state is not TaskState.CANCELLED:
@@ -266,7 +266,8 @@ async def cancel_selected(request: ApiRequest, service: Service) -> ApiResponse:
             if not rows:
                 continue
             try:
-                done += await service.cancel([row.id for row in rows if row.type != NOTIFY or is_notify_meant])
+                ids = [row.id for row in rows if row.type != NOTIFY or is_notify_meant]
+                done += await service.cancel(ids, is_by_id=bool(selection.ids))
             except TaskdError:
                 if not done:
                     raise

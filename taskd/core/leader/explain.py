@@ -106,7 +106,8 @@ def _explain_open(scheduler: Scheduler, task: Task) -> WaitReason:
         text = f"{where} is not connected; if it does not come back, the task {then}"
         return WaitReason("WorkerAway", text, until_s=scheduler.gives_up_s(task))
     if task.progress is not None and task.progress.is_delivery:
-        advice = ". To give up its files, cancel it again" if task.state is TaskState.CANCELLING else ""
+        is_cancelled = scheduler.leader is not None and scheduler.leader.was_cancelled_by_user(task)
+        advice = ". To give up its files, cancel it again" if is_cancelled else ""
         return WaitReason("Delivery", f"its command has ended, and {where} {_delivery_text(task.progress)}{advice}")
     if task.state is TaskState.CANCELLING:
         return WaitReason("Cancelling", f"it is being stopped on {where}")

@@ -364,15 +364,24 @@ class Leader:
             del self._reading_calls[event.call]
             self.outbox.after_durable(Reply(event.call, found))
 
-        self._repeat_cancels(event.ids)
+        if event.is_by_id:
+            self._repeat_cancels(event.ids)
+        for task_id in event.ids:
+            if (task := self.lifecycle.tasks.get(task_id)) is not None:
+                task.is_cancelled_by_user = True
         self._cancel(event.ids, cancelled, now)
 
+    def was_cancelled_by_user(self, task: Task) -> bool:
+        """Whether a client has asked this leader to cancel the task, or its array."""
+        array = self.lifecycle.tasks.get(task.spec.entry.array) if task.spec.entry is not None else None
+        return task.is_cancelled_by_user or (array is not None and array.is_cancelled_by_user)
+
     def _repeat_cancels(self, ids: list[bytes]) -> None:
-        """Pass on to workers which of these tasks were cancelled before. An array stands for its entries."""
+        """Pass on to workers which of these tasks a user has cancelled before. An array stands for its entries."""
         by_worker: dict[int, dict[msg.AttemptKey, None]] = {}
         for task_id in ids:
             task = self.lifecycle.tasks.get(task_id)
-            if task is None or not task.record.cancel_wanted:
+            if task is None or not self.was_cancelled_by_user(task):
                 continue
             meant = [task]
             if task.spec.array is not None:

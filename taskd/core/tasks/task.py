@@ -28,6 +28,7 @@ class Task:
         "changed_s",
         "finished_s",
         "id",
+        "is_cancelled_by_user",
         "is_recalled",
         "key",
         "progress",
@@ -52,6 +53,8 @@ class Task:
         self.scheduling_class: SchedulingClass | None = None  # set by the ready queue
         self.run_number = 0  # which Run message carried the open attempt
         self.is_recalled = False  # whether the open attempt was recalled
+        # Unlike `record.cancel_wanted`: a client has asked this leader for it. Never stored.
+        self.is_cancelled_by_user = False
         self.progress: AttemptProgress | None = None  # the progress that the open attempt has reported; never stored
         self.retried_as = b""  # the id of the newest manual retry of this task
 
