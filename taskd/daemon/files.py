@@ -24,6 +24,7 @@ from msgspec.structs import replace
 from taskd import paths, subprograms
 from taskd.api.dispatch import error_response
 from taskd.api.schema.cluster import FileStore, FreeRequest
+from taskd.api.server.unix_listener import close_listener
 from taskd.api.server.unix_socket import open_socket
 from taskd.api.service import ApiResponse
 from taskd.config.settings import Config
@@ -58,6 +59,7 @@ DOWNLOAD_RETRY_TIMEOUT_S = 60.0
 DOWNLOADS_MAX = 3
 PURGE_S = 600.0
 MISSING_NAMED_MAX = 10_000  # Archives in one error. Clients read 1 MiB of it, and learn of the others next time.
+EXIT_WAIT_S = 2.0
 ROWS_MAX = 1000  # Rows in one read.
 RENEWALS_AT_ONCE = 100  # Archives that are renewed in one turn of the event loop.
 COUNTS_AT_ONCE = 4  # Concurrent requests for the copies of one submission. The file process limits our connections.
@@ -260,6 +262,8 @@ class Files:
             self._ended()
         for each in self._listeners:
             asyncio.get_running_loop().remove_reader(each)
+            if each.family == socket.AF_UNIX:
+                close_listener(each)
             each.close()
 
     def _has_archives(self) -> bool:
@@ -320,7 +324,8 @@ class Files:
         self._control.close()
         self._control = None
         self._process.kill()  # The process may still be waiting for its disk.
-        self._process.wait()
+        with contextlib.suppress(subprocess.TimeoutExpired):  # Its exit can hang while it closes its files.
+            self._process.wait(EXIT_WAIT_S)
         self._comparison = None
         self._process = None
 

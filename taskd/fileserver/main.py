@@ -29,6 +29,7 @@ from msgspec import Struct
 from taskd.api.server import unix_auth
 from taskd.api.server.https import TlsListener, plain_host
 from taskd.api.server.request_reader import accept_body, archive_size, body_parts
+from taskd.api.server.unix_listener import UnixListener
 from taskd.api.service import Caller
 from taskd.config.settings import Config
 from taskd.errors import (
@@ -178,7 +179,7 @@ class FileProcess:
         self._store.open()
         http = web.Server(self._handle, handler_cancellation=True)
         serving: list[object] = [  # References that keep the servers alive until the end.
-            await loop.create_unix_server(lambda: FilesConnection(self, http), sock=local),
+            UnixListener(local, lambda: FilesConnection(self, http)),
         ]
         if remote is not None and (tls := self.ring.current.server) is not None:
             serving.append(TlsListener(remote, tls, lambda: FilesConnection(self, http)))

@@ -11,6 +11,7 @@ import ssl
 from pathlib import Path
 
 import msgspec
+from aiohttp import web_fileresponse
 
 from taskd.config.settings import Config, NodeSection, SchedulerSection
 from taskd.files.keys import task_key
@@ -56,6 +57,7 @@ class Node:
         if self._pid == 0:
             try:
                 self._control.close()
+                web_fileresponse.NOSENDFILE = True  # as the daemon sets it, by a variable
                 for each in listeners:
                     each.setblocking(False)
                 main([str(each.detach()) for each in (theirs, *listeners)])

@@ -23,7 +23,8 @@ from taskd.api.server.rate_limits import AnonymousConnections, UserLimits
 from taskd.api.server.request_reader import archive_size, body_parts, read_body, skip_body, target_of
 from taskd.api.server.token_auth import TokenAuthenticator
 from taskd.api.server.unix_auth import UnixAuthenticator
-from taskd.api.server.unix_socket import BACKLOG, open_socket
+from taskd.api.server.unix_listener import UnixListener
+from taskd.api.server.unix_socket import open_socket
 from taskd.api.service import ApiRequest, ApiResponse, Caller, Service, StreamedBody
 from taskd.api.streams import close_stream
 from taskd.errors import (
@@ -73,9 +74,7 @@ async def serve(
     listener, mode = open_socket(path, mode, group)
     server = ApiServer(service, UnixAuthenticator(group, mode, pause_group), body_bytes_max, user_limits)
     server.file = path
-    # Pass the backlog again, because asyncio's default of 100 would refuse a burst of connections.
-    loop = asyncio.get_running_loop()
-    server.listeners.append(await loop.create_unix_server(server.http, sock=listener, backlog=BACKLOG))
+    server.listeners.append(UnixListener(listener, server.http))
     return server
 
 
@@ -89,7 +88,7 @@ class ApiServer:
         body_bytes_max: int,
         user_limits: UserLimits | None,
     ) -> None:
-        self.listeners: list[asyncio.Server | TlsListener] = []
+        self.listeners: list[UnixListener | TlsListener] = []
         self.file: Path | None = None  # the path of the Unix socket
         self._service = service
         self._body_bytes_max = body_bytes_max
