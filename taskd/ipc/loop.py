@@ -194,9 +194,14 @@ class FrameChannel:
         self._will_flush = False
         if self.stream.fileno() < 0:
             return
-        # If the peer is gone, `receive` still returns its last frames and then reports the end.
-        with contextlib.suppress(OSError):
+        try:
             self.stream.flush()
+        except ConnectionError:
+            pass  # `receive` still returns the last frames of the peer, and then reports the end.
+        except OSError as error:  # A frame is lost, so the two ends no longer agree.
+            self.close()
+            self._on_end(f"a message could not be sent: {error.strerror}")
+            return
         if self.is_full != self.stream.is_behind:
             self.is_full = self.stream.is_behind
             events = select.EPOLLIN | (select.EPOLLOUT if self.is_full else 0)

@@ -11,6 +11,7 @@ Nothing that such a process does may block the worker, or take its descriptors:
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import fcntl
 import os
 import socket
@@ -47,7 +48,14 @@ class RequestSocket:
     """
 
     def __init__(self) -> None:
-        connection, self.their_end = sending_socket(socket.SOCK_STREAM)
+        connection, their_end = sending_socket(socket.SOCK_STREAM)
+        self._their_socket = socket.socket(fileno=their_end)  # kept for `close`
+        try:
+            self.their_end = os.dup(their_end)
+        except OSError:
+            connection.close()
+            self._their_socket.close()
+            raise
         self._stream = FrameStream(connection)
         self._loop = asyncio.get_running_loop()
         self._will_flush = False
@@ -77,11 +85,18 @@ class RequestSocket:
         self._flush_soon()
 
     def close(self) -> None:
-        """Close the socket, and drop what was not sent."""
+        """Close the socket, and drop what was not sent or not read.
+
+        The kernel counts unread descriptors against the limit of the worker's user, and the process may have passed its
+        end on to a process that stays.
+        """
         if self._is_full:
             self._is_full = False
             self._loop.remove_writer(self._stream.fileno())
         self._stream.close()
+        with self._their_socket, contextlib.suppress(OSError):
+            while self._their_socket.recv(READ_BYTES, socket.MSG_DONTWAIT):
+                pass
 
     def _flush_soon(self) -> None:
         if not self._will_flush and not self._is_full:
@@ -96,7 +111,7 @@ class RequestSocket:
             self._stream.flush()
             if self._is_ending and not self._stream.is_behind:
                 self._stream.end_sending()
-        except OSError:  # The process has closed its end. The supervisor reports its exit.
+        except OSError:  # The process reads the end of the stream, if it reads at all, and exits.
             self.close()
             return
         if self._stream.is_behind and not self._is_full:
