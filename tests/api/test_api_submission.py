@@ -395,6 +395,7 @@ async def test_keyed_ids_are_uuids_of_version_7_and_of_about_now(service: FakeSe
         ({"argv": ["a"], "delay": "2h", "deadline": "1h"}, "deadline", "before the task may begin"),
         ({"argv": ["a"], "timeout": -1}, "timeout", "must be a number of at least 0"),
         ({"argv": ["a"], "timeout": "20y"}, "timeout", "is not a duration"),
+        ({"argv": ["a"], "grace": "3000d"}, "grace", "at most 1h is allowed"),
         ({"argv": ["a"], "grace": "x"}, "grace", "is not a duration"),
         ({"argv": ["a"], "retries": -1}, "retries", "must be a whole number of at least 0"),
         ({"argv": ["a"], "backoff": {"factor": 0.5}}, "backoff.factor", "must be a number of at least 1"),

@@ -651,3 +651,13 @@ def test_attempts_adopted_by_a_closed_worker_leave_capacity_when_it_opens() -> N
     bench.register()
     bench.worker.on_offer_changed(ev.OfferChanged(offer(2)), NOW)
     assert begun(bench.run(new)) == [new]
+
+
+def test_a_second_cancel_shortens_a_long_grace_period(bench: Bench) -> None:
+    (key,) = bench.keys()
+    bench.run(key, grace_s=3600.0)
+    for is_repeated in (False, True):
+        bench.worker.on_cancel(1, msg.Cancel(TERM, (key,), is_repeated), NOW)
+    bench.worker.on_ticked(ev.Ticked(), NOW + 10.0)
+    effects = bench.settle()
+    assert (of(fx.Kill, effects), of(fx.EndDelivery, effects)) == ([fx.Kill(key)], [])

@@ -61,6 +61,7 @@ _INTERACTIVE_DEFAULTS = HandlerDefaults(timeout_s=12 * 3600.0)  # People forget 
 _INTERACTIVE_CONSTRAINTS = (FILES_LABEL, f"{EXEC_LABEL}!={EXEC_OFF}")
 _UNSET = msgspec.UNSET
 _PLAIN = Submission()
+GRACE_S_MAX = 3600.0
 _PLAIN_GRACE = _PLAIN.grace
 _PLAIN_BACKOFF = _PLAIN.backoff
 # Reuse the default objects of TaskSpec, because the encoder omits a field only if it is the very same object.
@@ -201,7 +202,7 @@ def _spec(task: Submission, owner: str, origin: Role, now_s: float, defaults: Ha
         not_before_s,
         _deadline_s(task, now_s, not_before_s) if task.deadline else NO_TIME_S,
         _timeout_s(task.timeout, defaults) if task.timeout is not _UNSET or defaults.timeout_s else NO_TIME_S,
-        _GRACE_S if task.grace is _PLAIN_GRACE else _seconds(task.grace, "grace"),
+        _GRACE_S if task.grace is _PLAIN_GRACE else _grace_s(task.grace),
         defaults.retries if task.retries is _UNSET else task.retries,
         (defaults.backoff or _BACKOFF) if task.backoff is _PLAIN_BACKOFF else _backoff(task.backoff),
         on_lost,
@@ -394,6 +395,13 @@ def _constraints(texts: tuple[str, ...]) -> tuple[str, ...]:
 
 def _seconds(value: float | str, field: str) -> float:
     return (parsed(duration_s, value, field) or NO_TIME_S) if isinstance(value, str) else value
+
+
+def _grace_s(value: float | str) -> float:
+    grace_s = _seconds(value, "grace")
+    if grace_s > GRACE_S_MAX:
+        raise InvalidRequest("at most 1h is allowed, because others may wait for this task to end", field="grace")
+    return grace_s
 
 
 def _not_before_s(task: Submission, now_s: float) -> float:

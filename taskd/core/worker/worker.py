@@ -46,6 +46,7 @@ PROGRESS_S = 1.0  # The time between two messages about the progress of tasks.
 # How long a stopping worker waits, after the grace period, for a leader to acknowledge the last outcomes.
 # Unacknowledged outcomes stay in the journal.
 STOP_ACKNOWLEDGED_S = 5.0
+REPEATED_CANCEL_S = 10.0  # What is left of a longer grace period after a second cancel.
 INTERRUPTED_S = 2.0  # The time from TERM to KILL for a call that has not finished in the grace period of a stop.
 # How long a restart waits, after the grace period, for interrupted calls. They end with the worker in any case.
 RESTART_S = INTERRUPTED_S + 1.0
@@ -260,7 +261,8 @@ class Worker:
             if running is not None and running.is_delivering and message.is_repeated:
                 self._effects.append(EndDelivery(key, "the task was cancelled a second time"))
             elif running is not None:
-                self._terminate(key, now, running.spec.grace_s)
+                grace_s = running.spec.grace_s
+                self._terminate(key, now, min(grace_s, REPEATED_CANCEL_S) if message.is_repeated else grace_s)
             elif key not in self._unacknowledged:
                 self._give_back(key, now)  # The attempt is waiting or unknown. In both cases it will never run.
 
