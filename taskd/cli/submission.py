@@ -66,7 +66,9 @@ _OPTIONS = (
     click.option("--at", type=INSTANT, metavar="WHEN", help='Start at this time: 03:00, "tomorrow 09:00", ISO 8601.'),
     click.option("--deadline", type=DURATION, metavar="TIME", help="Give up if it has not started in this time."),
     click.option("--timeout", type=DURATION, metavar="TIME", help="Stop the task if it runs longer, such as 90m."),
-    click.option("--grace", type=DURATION, metavar="TIME", help="Time between TERM and KILL when it is stopped: 5s, at most 1h."),
+    click.option(
+        "--grace", type=DURATION, metavar="TIME", help="Time between TERM and KILL when it is stopped: 5s, at most 1h."
+    ),
     click.option("--retries", type=count(10_000), metavar="N", help="Try again up to N times if it fails."),
     click.option(
         "--backoff", type=BACKOFF, metavar="TIME", help="Time before a retry: 5s, or initial=1s,factor=2,max=5m."

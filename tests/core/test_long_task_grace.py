@@ -8,7 +8,7 @@ from taskd.core import effects as fx
 from taskd.core import events as ev
 from taskd.core.leader.explain import explain
 from taskd.core.settings import SchedulerSettings
-from taskd.core.tasks.spec import Outcome, TaskState
+from taskd.core.tasks.spec import FilesSpec, Outcome, TaskState
 from taskd.protocol import messages as msg
 from taskd.protocol.messages import NOTHING_OFFERED
 from tests.core.test_take_over import cluster, submit
@@ -143,3 +143,20 @@ def test_a_worker_that_answers_an_earlier_term_of_its_leader_has_lost_nothing(wo
     world.post(1, ev.Received(11, [msg.Register(NOTHING_OFFERED, (), (), before)]), 11)
     world.settle()
     assert world.outcomes(task) == [None]
+
+
+def test_a_cancelled_task_waits_for_its_files_until_a_second_cancel(world: World) -> None:
+    world.cluster()
+    patient, impatient = world.submit(2, files=FilesSpec(fetch=("checkpoint",)))
+    world.run(1)
+    world.cancel(patient, impatient)
+    world.cut(1, 11)
+    world.run(60)
+    assert world.state(patient) is world.state(impatient) is TaskState.CANCELLING
+    world.cancel(impatient)
+    world.run(1)
+    assert (world.state(patient), world.state(impatient)) == (TaskState.CANCELLING, TaskState.CANCELLED)
+    world.connect(1, 11)
+    world.end(patient, Outcome.SIGNAL)
+    world.run(1)
+    assert (world.state(patient), world.outcomes(patient)) == (TaskState.CANCELLED, [Outcome.SIGNAL])

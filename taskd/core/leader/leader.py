@@ -36,7 +36,7 @@ from taskd.core.replication.merger import Merger
 from taskd.core.replication.standby_tracker import StandbyTracker
 from taskd.core.tasks.backlog import Backlog
 from taskd.core.tasks.bounds import bounded_end, check_spec_size
-from taskd.core.tasks.spec import RUNNING
+from taskd.core.tasks.spec import CANCELLING, RUNNING
 from taskd.core.tasks.task import Task
 from taskd.errors import Conflict, DiskFull, NoLeader, NotFound, Overloaded, TooLarge
 from taskd.protocol import messages as msg
@@ -188,11 +188,13 @@ class Leader:
         if self._long_task_grace.get(worker.node_id) is None:
             self._long_task_grace.set(worker.node_id, now + max(grace_s, self.context.settings.long_task_grace_s))
 
-    def _has_run_for_long(self, task: Task, now: float) -> bool:
-        """Whether the task has run so long that its disconnected worker gets more time. A new attempt would waste that
-        work."""
-        ran_s = self.context.utc(now) - task.record.attempts[-1].started_s
-        return task.state is RUNNING and ran_s > self.context.settings.long_task_grace_s
+    def _is_worth_waiting(self, task: Task, now: float) -> bool:
+        """Whether the disconnected worker of this task gets more time. A new attempt would waste the work of a task that
+        has run for long, and a cancelled task gets no new attempt that could return its files."""
+        started_s = task.record.attempts[-1].started_s
+        if task.state is CANCELLING:
+            return bool(started_s and task.spec.files is not None and task.spec.files.fetch)
+        return task.state is RUNNING and self.context.utc(now) - started_s > self.context.settings.long_task_grace_s
 
     def _lose(self, worker: KnownWorker, tasks: Iterable[Task], reason: str, cause: str, now: float) -> None:
         for task in list(tasks):
@@ -365,7 +367,7 @@ class Leader:
             self.outbox.after_durable(Reply(event.call, found))
 
         if event.is_by_id:
-            self._repeat_cancels(event.ids)
+            self._repeat_cancels(event.ids, now)
         for task_id in event.ids:
             if (task := self.lifecycle.tasks.get(task_id)) is not None:
                 task.is_cancelled_by_user = True
@@ -376,9 +378,9 @@ class Leader:
         array = self.lifecycle.tasks.get(task.spec.entry.array) if task.spec.entry is not None else None
         return task.is_cancelled_by_user or (array is not None and array.is_cancelled_by_user)
 
-    def _repeat_cancels(self, ids: list[bytes]) -> None:
+    def _repeat_cancels(self, ids: list[bytes], now: float) -> None:
         """Pass on to workers which of these tasks a user has cancelled before. An array stands for its entries."""
-        by_worker: dict[int, dict[msg.AttemptKey, None]] = {}
+        by_worker: dict[int, dict[msg.AttemptKey, Task]] = {}
         for task_id in ids:
             task = self.lifecycle.tasks.get(task_id)
             if task is None or not self.was_cancelled_by_user(task):
@@ -388,10 +390,12 @@ class Leader:
                 meant = [entry for worker in self.registry for entry in entries_at(worker, task_id)]
             for each in meant:
                 if each.key is not None:
-                    by_worker.setdefault(each.record.attempts[-1].worker, {})[each.key] = None
-        for node_id, keys in by_worker.items():
+                    by_worker.setdefault(each.record.attempts[-1].worker, {})[each.key] = each
+        for node_id, tasks in by_worker.items():
             if self._registered(node_id) is not None:
-                self.outbox.send(node_id, msg.Cancel(self.term, tuple(keys), is_repeated=True))
+                self.outbox.send(node_id, msg.Cancel(self.term, tuple(tasks), is_repeated=True))
+            elif self._long_task_grace.get(node_id) is not None and self._grace.get(node_id) is None:
+                self._lose(self.registry.known(node_id), tasks.values(), "its worker is gone", "worker_lost", now)
 
     def _cancel(self, ids: list[bytes], then: Callable[[list[bytes], float], None], now: float) -> None:
         """Cancel the unfinished tasks among `ids`, then call `then` with their ids."""
@@ -413,7 +417,7 @@ class Leader:
             if self._registered(node_id) is not None:
                 self.outbox.send(node_id, msg.Cancel(self.term, tuple(keys)))
             elif self._long_task_grace.get(node_id) is not None and self._grace.get(node_id) is None:
-                self._grace.set(node_id, now)  # A cancelled task is not worth the longer grace period.
+                self._grace.set(node_id, now)  # A cancelled task may not be worth the longer grace period.
         return found
 
     def on_requeue_requested(self, event: ev.RequeueRequested, now: float) -> None:
@@ -588,7 +592,7 @@ class Leader:
             lost = [
                 task
                 for task in worker.assigned.values()
-                if not (spares_long_tasks and self._has_run_for_long(task, now))
+                if not (spares_long_tasks and self._is_worth_waiting(task, now))
             ]
             if lost or not spares_long_tasks:
                 self._log("warning", "worker given up", worker=worker.name, open=len(lost))
@@ -623,7 +627,7 @@ class Leader:
         """When the open attempt of this task counts as lost, UTC. Only for a task whose worker is away."""
         node_id = task.record.attempts[-1].worker
         due = self._grace.get(node_id)
-        if due is None or self._has_run_for_long(task, due):
+        if due is None or self._is_worth_waiting(task, due):
             due = self._long_task_grace.get(node_id)
         return None if due is None else self.context.utc(due)
 
