@@ -69,7 +69,10 @@ class Delivery:
         return f"the task had to end, and its files made no progress for {limit_s:.0f} s{cause}"
 
     def given_up(self, reason: str) -> AssignmentEnded:
-        """The end of the attempt if the files do not arrive. `reason` completes the words "lost, because"."""
+        """The end of the attempt if the files do not arrive. `reason` completes the words "lost, because".
+
+        A success without its files does not count, so the task runs again unless it was cancelled.
+        """
         progress = self._progress
         if progress is None:
             lost = "the files to return are"
@@ -82,7 +85,7 @@ class Delivery:
         if ended.outcome is not Outcome.OK:
             return replace(ended, report=report)
         error = error_info("FilesLost", "the command has succeeded, but its files did not arrive")
-        return replace(ended, outcome=Outcome.EXCEPTION, report=replace(report, error=error))
+        return replace(ended, outcome=Outcome.PREEMPTED, report=replace(report, error=error))
 
 
 def _amount(progress: DeliveryProgress) -> str:

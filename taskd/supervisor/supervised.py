@@ -109,8 +109,8 @@ class SupervisedProcess:
         self._signal(msg.TerminateProcess(self.start.name))
 
     def preempt(self) -> None:
-        """Send TERM because the supervisor stops. The attempt runs again unless it has already succeeded."""
-        self._is_preempted = True
+        """Send TERM because the supervisor stops. The attempt runs again unless its command has already ended."""
+        self._is_preempted = self._is_preempted or self._delivery is None
         self.terminate()
 
     def kill(self, error: ErrorInfo | None = None, *, drops_files_because: str = "") -> None:
@@ -151,7 +151,8 @@ class SupervisedProcess:
             return
         if reason := self._drops_files_because or delivery.why_stalled(self._told_to_end_at, now):
             ended = delivery.given_up(reason)
-            self._abort(ended.outcome, ended.report, ended.ended_s)
+            is_own_fault = self._error is not None and ended.outcome is Outcome.PREEMPTED  # It has filled the disk.
+            self._abort(Outcome.EXCEPTION if is_own_fault else ended.outcome, ended.report, ended.ended_s)
         else:
             self._on_began(msg.ProcessBegan(self.start.name, self.started_s, progress, is_delivery=True))
 

@@ -161,6 +161,8 @@ ARRIVES = {
     "pause --stop": Way(SAVES_AT_TERM, [pause], "preempted", "queued"),
     "stop": Way(SAVES_AT_TERM, [stop], "preempted", "queued"),
     "cancel, then upgrade": Way(SAVES_AT_TERM, [cancel, delivering, upgrade], "preempted", "cancelled"),
+    "timeout, then stop": Way(SAVES_AT_TERM, [delivering, stop], "timeout", "timed_out", {"timeout": 3}),
+    "failure, then pause --stop": Way(FAILS, [delivering, pause], "exit_nonzero", "failed"),
     "exit, then cancel": Way(EXITS, [delivering, cancel], "ok", "succeeded"),
     "exit, then pause --stop": Way(EXITS, [delivering, pause], "ok", "succeeded"),
     "exit, then drain": Way(EXITS, [delivering, drain], "ok", "succeeded"),

@@ -200,7 +200,7 @@ async def test_a_delivery_that_is_ended_names_its_files(stage, files):
     assert await stage.progress_of(key) == "waits to send 2 files (19.5KiB): because of 503"
     stage.kind.end_delivery(EndDelivery(key, "somebody is in a hurry"))
     end = await stage.end_of(key)
-    assert (end.outcome, end.report.exit_code, end.error.type) == (Outcome.EXCEPTION, 0, "FilesLost")
+    assert (end.outcome, end.report.exit_code, end.error.type) == (Outcome.PREEMPTED, 0, "FilesLost")
     assert end.report.warnings == ("2 files (19.5KiB), among them result, are lost, because somebody is in a hurry",)
 
 

@@ -345,7 +345,7 @@ class Worker:
             self._limits.clear(("stop", key))
             self._limits.clear(("grace", key))
         self._unreported.pop(key, None)
-        if running.ends_as is not None and ended.outcome != Outcome.OK:
+        if running.ends_as is not None and ended.outcome not in (Outcome.OK, Outcome.TIMEOUT):
             ended = replace(ended, outcome=running.ends_as)
         self._end(ended)
 
@@ -362,9 +362,10 @@ class Worker:
             self._limits.set(("grace", key), now + grace_s)
 
     def _preempt(self, key: msg.AttemptKey, now: float, grace_s: float) -> None:
-        """End a running attempt so that it runs again."""
+        """End a running attempt so that it runs again. A command that has already ended keeps its outcome."""
         running = self._running[key]
-        running.ends_as = running.ends_as or Outcome.PREEMPTED
+        if not running.is_delivering:
+            running.ends_as = running.ends_as or Outcome.PREEMPTED
         self._terminate(key, now, grace_s)
 
     # -- The node ------------------------------------------------------------------------------------------------------
