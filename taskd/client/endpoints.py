@@ -202,6 +202,11 @@ def output(
     return HttpRequest("GET", target + fields, timeout_s=None if follow else TIMEOUT_S)
 
 
+def cancel_once(task_id: str) -> HttpRequest:
+    """Cancel a task, unless it is already being cancelled. A second cancel would give up its files."""
+    return cancel({"ids": [task_id], "states": ["scheduled", "waiting", "queued", "assigned", "running", "retrying"]})
+
+
 def cancel(selection: Selection) -> HttpRequest:
     """Cancel all tasks of a selection."""
     return HttpRequest("POST", "/v1/tasks/cancel", encode(selection))

@@ -61,7 +61,7 @@ def run_as_job(options: GivenOptions, arguments: Sequence[str], command: Sequenc
                 is_complete = _print_output(transport, task_id, job_number, is_quiet=bool(options.get(opt.QUIET)))
             result = wait_for_result(transport, task_id)
         except (KeyboardInterrupt, BrokenPipeError):
-            transport.request(endpoints.cancel({"ids": [task_id]}))
+            transport.request(endpoints.cancel_once(task_id))
             print(f"srun: job {job_number} is cancelled", file=sys.stderr, flush=True)
             raise
     if result["state"] != "succeeded" and (result["state"] != "failed" or not result["exit_code"]):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import random
 import signal
@@ -13,6 +14,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
+from taskd.client import endpoints
 from taskd.files.archive import read_members
 from tests.integration.cluster import Cluster, UnixConnection, eventually, supervisor_pid
 from tests.integration.lan import Lan, lan, why_not
@@ -98,6 +100,11 @@ def cancel(machine: Machine) -> None:
     machine.head.ok("POST", "/v1/tasks/cancel", {"ids": [machine.task]})
 
 
+def interrupt_run(machine: Machine) -> None:
+    """What `taskd run` sends at Ctrl-C."""
+    machine.head.ok("POST", "/v1/tasks/cancel", json.loads(endpoints.cancel_once(machine.task).body))
+
+
 def cancel_by_filter(machine: Machine) -> None:
     machine.head.ok("POST", "/v1/tasks/cancel", {"names": [machine.name]})
 
@@ -157,7 +164,9 @@ ARRIVES = {
     "memory": Way(TAKES_MEMORY, [], "oom", "failed", {"memory": "100M"}),
     "cancel": Way(SAVES_AT_TERM, [cancel], "preempted", "cancelled"),
     "cancel and KILL": Way(IGNORES_TERM, [cancel], "signal", "cancelled"),
-    "cancel, then a filter": Way(SAVES_AT_TERM, [cancel, delivering, cancel_by_filter], "preempted", "cancelled"),
+    "cancels that do not count twice": Way(
+        SAVES_AT_TERM, [interrupt_run, delivering, cancel_by_filter, interrupt_run], "preempted", "cancelled"
+    ),
     "pause --stop": Way(SAVES_AT_TERM, [pause], "preempted", "queued"),
     "stop": Way(SAVES_AT_TERM, [stop], "preempted", "queued"),
     "cancel, then upgrade": Way(SAVES_AT_TERM, [cancel, delivering, upgrade], "preempted", "cancelled"),

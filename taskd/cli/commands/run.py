@@ -122,7 +122,6 @@ class Run:
         self._task = task
         self._id: str = task["id"]
         self._is_submitted = False
-        self._is_cancelled = False
         self._signal = 0  # the first signal that this command received
 
     def run(self) -> int:
@@ -206,10 +205,7 @@ class Run:
             self._cancel()
 
     def _cancel(self) -> None:
-        """Cancel the task at most once, because a second cancel would give up its files."""
-        if not self._is_cancelled:
-            self._is_cancelled = True
-            self._session.ask(endpoints.cancel({"ids": [self._id]}))
+        self._session.ask(endpoints.cancel_once(self._id))
 
 
 def _cancelling_signals() -> list[signal.Signals]:

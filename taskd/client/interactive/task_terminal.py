@@ -24,5 +24,5 @@ def use_task_terminal(transport: Transport, task_id: str, warn: Callable[[str], 
     except TaskdError as error:
         has_ended = isinstance(error, StreamRefused) or (isinstance(error, ApiError) and error.status == 409)
         if not has_ended:
-            transport.request(endpoints.cancel({"ids": [task_id]}))
+            transport.request(endpoints.cancel_once(task_id))
             raise
