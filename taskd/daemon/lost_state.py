@@ -20,6 +20,7 @@ from taskd.errors import ConfigError
 from taskd.private_files import save_private
 from taskd.protocol.messages import CommitId, Problem
 
+LOST_STATE = "lost_state"  # the kind of the problem
 MARKER_NAME = "first-commit.json"
 FIRST_COMMIT_POLL_S = 0.1  # A loss is noticed only once the file is written.
 POLL_S = 1.0
@@ -44,7 +45,7 @@ class StateLossCheck:
         self._log_change()
 
     def problems(self) -> list[Problem]:
-        return [Problem("lost_state", LOST, self._advice)] if self._is_lost() else []
+        return [Problem(LOST_STATE, LOST, self._advice)] if self._is_lost() else []
 
     async def run(self) -> None:
         """Write the file when there is a commit, and notice when it is removed. Runs until cancelled."""

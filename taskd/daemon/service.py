@@ -61,6 +61,7 @@ from taskd.daemon.audit import AuditLog
 from taskd.daemon.files import Files
 from taskd.daemon.handler_registry import find_handler
 from taskd.daemon.ids import IdSource
+from taskd.daemon.lost_state import LOST_STATE
 from taskd.daemon.relay.calls import Calls
 from taskd.daemon.relay.executors import ExecutorEnds
 from taskd.daemon.relay.outputs import output_request, read_answer
@@ -515,6 +516,8 @@ class DaemonService:
             raise Conflict("the tasks are in PostgreSQL: back up that database, for example with pg_dump")
         if self._backups is None:
             raise Conflict("this node is a worker only, and keeps nothing that outlives it: ask a scheduler's daemon")
+        if (lost := self.problems.own_problem(LOST_STATE)) is not None:
+            raise Conflict(f"no backup is made, because it could replace a good one: {lost.text}. First {lost.advice}")
         return self._backups.parts()
 
     # -- Stored tasks --------------------------------------------------------------------------------------------------

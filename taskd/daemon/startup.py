@@ -38,7 +38,7 @@ from taskd.daemon.files import Files
 from taskd.daemon.https import Https
 from taskd.daemon.join_log import report_search
 from taskd.daemon.logs import log
-from taskd.daemon.lost_state import StateLossCheck
+from taskd.daemon.lost_state import LOST_STATE, StateLossCheck
 from taskd.daemon.relay import executors
 from taskd.daemon.relay.calls import CallMessage, Calls
 from taskd.daemon.relay.outputs import PREFIX, answer_output
@@ -428,7 +428,8 @@ def start_background_work(parts: Parts) -> None:
         start(work.pool.load(work.report_offer))
     start(parts.service.problems.run(parts.mesh.report))
     if store is not None:
-        start(files.keep_pruning(store, parts.service.metadata))
+        problems = parts.service.problems
+        start(files.keep_pruning(store, parts.service.metadata, lambda: problems.own_problem(LOST_STATE) is not None))
         start(parts.service.feed.run())
         start(parts.service.watch_disk())
         if store.is_shared:

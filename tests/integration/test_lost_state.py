@@ -34,6 +34,8 @@ def test_an_empty_database_is_a_problem_also_after_a_restart_until_the_loss_is_a
     head.stop()
     head.start()
     (problem,) = problems_of(head, "lost_state")
+    status, answer = head.ask("GET", "/v1/backup")
+    assert (status, "could replace a good one" in answer["error"]["message"]) == (409, True)
     Path(problem["advice"].rpartition(" rm ")[2]).unlink()
     assert_leaves(head, "lost_state")
 

@@ -64,6 +64,10 @@ class ProblemList:
         """The problems now: those of the cluster, then those of this node, then those of other nodes."""
         return list(self._by_key(self._of_cluster(), self._own()).values())
 
+    def own_problem(self, kind: str) -> Problem | None:
+        """The first problem of this kind that this node has now."""
+        return next((problem for problem in self._own() if problem.kind == kind), None)
+
     async def run(self, report: Callable[[tuple[Problem, ...]], None]) -> None:
         """Pass this node's problems to `report`, and announce changes of the list. Runs until cancelled."""
         while True:
