@@ -351,8 +351,7 @@ class TaskFiles:
         returned = FetchedFiles(self, typed or detail.fetch, to, is_typed=bool(typed), force=force)
         for result in map(decode_result, self.api.lines(endpoints.results(detail.array or detail.id))):
             if wanted is None or result.index in wanted:
-                if result.is_success or result.files:  # Otherwise the task's failure explains why files are missing.
-                    returned.warnings.update(result.warnings)
+                returned.warnings.update(result.warnings)
                 returned.take(result)
         return returned
 
@@ -479,6 +478,7 @@ class FetchedFiles:
         self._new_directories: dict[tuple[str, str], str] = {}  # by their parent and their task
         self._replaced: list[str] = []  # the paths of local files that were replaced
         self._diverted: dict[str, list[str]] = {}  # by task: the files that were written elsewhere, to keep local ones
+        self._unsuccessful_paths: set[str] = set()  # the written paths whose task has not succeeded
         self._spellings: dict[str, str] = {}  # the path of each accepted file, by its `_folded` form
 
     def sentences(self) -> list[str]:
@@ -531,7 +531,8 @@ class FetchedFiles:
         def is_for_here(member: TarInfo) -> bool:
             path = _path_in(directory, member.name)
             is_local_file = os.path.lexists(path) and not os.path.isdir(path) and path not in self.written
-            if member.isreg() and is_local_file and not self._may_replace(result):
+            is_in_the_way = is_local_file or _has_file_as_parent(directory, member.name)
+            if is_in_the_way and not self._may_replace(result):
                 kept.add(member.name)
             return member.name not in kept
 
@@ -587,6 +588,10 @@ class FetchedFiles:
                 return False
             path = _path_in(directory, member.name)
             problem = self._why_not(member, directory, name)
+            if result.is_success and member.isreg() and path in self._unsuccessful_paths:
+                self._unsuccessful_paths.remove(path)  # The file of a task that has succeeded goes first.
+                self.problem = problem
+                return True
             if problem and is_passed_on and path in self._passed_on_paths:
                 self.notice = problem
             else:
@@ -599,6 +604,8 @@ class FetchedFiles:
 
         paths = [_path_in(directory, written) for written in _unpack(file, directory, is_wanted)]
         self.written.update(dict.fromkeys(paths))
+        if not result.is_success:
+            self._unsuccessful_paths.update(paths)
         if is_passed_on:
             self._passed_on_paths.update(paths)
         return paths
@@ -671,6 +678,13 @@ def _with_items_for_names(pattern: str, result: Result) -> str:
 def _path_in(directory: str, name: str) -> str:
     """The path for a name from an archive, with the separators of this system."""
     return os.path.join(directory, *name.split("/"))
+
+
+def _has_file_as_parent(directory: str, name: str) -> bool:
+    """Whether a name from an archive needs a directory where there is a file."""
+    parts = name.split("/")
+    parents = (os.path.join(directory, *parts[:depth]) for depth in range(1, len(parts)))
+    return any(os.path.lexists(parent) and not os.path.isdir(parent) for parent in parents)
 
 
 def _folded(path: str) -> str:

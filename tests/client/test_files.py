@@ -110,3 +110,29 @@ def test_an_input_is_a_part_of_the_task_unless_it_is_large() -> None:
     file = io.BytesIO(b"a line\n" + bytes(1 << 21))
     file.readline()
     assert files.named({"input": file}) == {"input_file": hashlib.sha256(bytes(1 << 21)).hexdigest()}
+
+
+class ArchivesWithoutResume(Archives):
+    def resumes(self, task_id: str) -> bool:
+        return False
+
+
+def failed(index: int, name: str) -> Result:
+    return Result(f"task{index}", "failed", index=index, files={"name": name, "bytes": 1, "count": 1})
+
+
+def test_the_file_of_a_task_that_succeeded_goes_before_that_of_a_failed_task(tmp_path: Path) -> None:
+    files: Any = ArchivesWithoutResume("out")
+    returned = FetchedFiles(files, ["*"], tmp_path)
+    for each in (failed(1, "bad"), result(2, "good"), result(3, "late"), failed(4, "worse")):
+        returned.take(each)
+    assert (tmp_path / "out").read_text() == "good"
+    assert "came from several tasks" in returned.problem
+
+
+def test_a_directory_of_a_failed_task_goes_elsewhere_if_a_local_file_has_its_name(tmp_path: Path) -> None:
+    files: Any = ArchivesWithoutResume("a/x", "z")
+    (tmp_path / "a").write_text("good")
+    written = FetchedFiles(files, ["*"], tmp_path).take(failed(1, "bad"))
+    assert written == [f"{tmp_path}/z", f"{tmp_path}/task-task1/a/x"]
+    assert (tmp_path / "a").read_text() == "good"
