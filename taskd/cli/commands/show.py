@@ -40,6 +40,7 @@ TAB = "\t"
 VALUE_CHARS_MAX = 2000  # The limit for params and results; --json prints everything.
 PROVISIONAL = "it ended while a scheduler was away; that scheduler may have another result"
 DIVIDED = "two leaders that could not reach each other both started it"
+CAME_BACK = "a worker that had been given up came back with a result"
 TOO_OFTEN = "it ran more often than its retries allow, because a worker or scheduler was out of reach"
 ELSEWHERE = "a new one, because this worker does not have yours or runs tasks as another user"
 UNCOUNTED = (None, "lost", "preempted")  # Attempts with these outcomes do not count as retries.
@@ -173,9 +174,11 @@ def _input_text(task: Json) -> str:
 def _history(task: Json) -> str:
     """A remark if a task has more attempts than usual."""
     attempts = task["attempts"]
-    if any(later["number"] <= earlier["number"] for earlier, later in pairwise(attempts)):
+    if len({attempt["number"] for attempt in attempts}) < len(attempts):
         # Both sides of the network partition continued from the same attempt number.
         return f"{DIVIDED}; the last attempt counts"
+    if any(later["number"] < earlier["number"] for earlier, later in pairwise(attempts)):
+        return f"{CAME_BACK}; the last attempt counts"
     if sum(attempt["outcome"] not in UNCOUNTED for attempt in attempts) > task["retries"] + 1:
         return f"{TOO_OFTEN}; the last attempt counts"
     return ""
