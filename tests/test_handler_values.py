@@ -31,6 +31,7 @@ from taskd.client.models import decode_result
 from taskd.hints import InvalidParams, Parameters, UnusableHint
 from taskd.json_form import to_json
 from taskd.param_schema import Checker
+from taskd.runner.handlers.outcomes import failure_of
 
 
 class Colour(enum.Enum):
@@ -497,3 +498,12 @@ def test_neither_pydantic_nor_numpy_is_imported_for_a_handler() -> None:
         "assert not {'pydantic', 'numpy'} & sys.modules.keys()\n"
     )
     subprocess.run([sys.executable, "-c", program], check=True)
+
+
+def test_a_deeply_nested_group_is_the_error_of_its_call() -> None:
+    error: Exception = ValueError()
+    for _ in range(1500):
+        error = ExceptionGroup("group", [error])
+    _, report = failure_of(error, None)
+    assert report.error is not None
+    assert report.error.type == "ExceptionGroup"

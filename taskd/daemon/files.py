@@ -332,8 +332,8 @@ class Files:
     # -- Old archives --------------------------------------------------------------------------------------------------
 
     async def keep_pruning(self, store: Store, metadata: MetadataTable, is_state_lost: Callable[[], bool]) -> None:
-        """Delete old archives from time to time, until cancelled. The tasks of a lost database may come back, so nothing
-        is deleted meanwhile."""
+        """Delete old archives from time to time, until cancelled. The tasks of a lost database may come back, so
+        nothing is deleted meanwhile."""
         while True:
             await asyncio.sleep(PURGE_S)
             if is_state_lost():

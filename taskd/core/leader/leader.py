@@ -189,8 +189,8 @@ class Leader:
             self._long_task_grace.set(worker.node_id, now + max(grace_s, self.context.settings.long_task_grace_s))
 
     def _is_worth_waiting(self, task: Task, now: float) -> bool:
-        """Whether the disconnected worker of this task gets more time. A new attempt would waste the work of a task that
-        has run for long, and a cancelled task gets no new attempt that could return its files."""
+        """Whether the disconnected worker of this task gets more time. A new attempt would waste the work of a task
+        that has run for long, and a cancelled task gets no new attempt that could return its files."""
         started_s = task.record.attempts[-1].started_s
         if task.state is CANCELLING:
             return bool(started_s and task.spec.files is not None and task.spec.files.fetch)

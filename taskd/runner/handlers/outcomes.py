@@ -68,10 +68,11 @@ def failure_of(error: BaseException, handler: Handler | None) -> tuple[Outcome, 
 
 def _ungrouped(error: BaseException) -> Iterator[BaseException]:
     """An exception and all that it contains, such as the errors of an `asyncio.TaskGroup`."""
-    yield error
-    if isinstance(error, BaseExceptionGroup):
-        for inner in error.exceptions:
-            yield from _ungrouped(inner)
+    pending = [error]  # No recursion, because groups can be nested to any depth.
+    while pending:
+        yield (found := pending.pop())
+        if isinstance(found, BaseExceptionGroup):
+            pending += reversed(found.exceptions)
 
 
 def error_of(error: BaseException) -> ErrorInfo:
