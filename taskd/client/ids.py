@@ -6,7 +6,6 @@ import math
 import os
 import threading
 import time
-from collections.abc import Callable
 
 _COUNTER_BITS = 42  # The counter starts at a random value in each millisecond, and keeps the ids of a source in order.
 # Only 31 of the lowest 32 bits of an id are random, and the top bit is 0. So the daemon can number the tasks of a
@@ -18,12 +17,10 @@ class IdGenerator:
     """Makes UUIDv7 ids in strictly increasing order, for clients and daemons. Not safe for threads.
 
     Args:
-        random_bits: Returns an integer with the given number of random bits.
         set_back_s_max: If the clock is set back by more seconds than this, ids follow the clock and not their order.
     """
 
-    def __init__(self, random_bits: Callable[[int], int], set_back_s_max: float = math.inf) -> None:
-        self._random_bits = random_bits
+    def __init__(self, set_back_s_max: float = math.inf) -> None:
         self._set_back_ms_max = set_back_s_max * 1000
         self._last_ms = 0
         self._counter = 0
@@ -33,23 +30,24 @@ class IdGenerator:
         now_ms = int(now_s * 1000)
         if now_ms > self._last_ms or now_ms < self._last_ms - self._set_back_ms_max:
             self._last_ms = now_ms
-            self._counter = self._random_bits(_COUNTER_BITS - 1)  # The top bit stays free for counting.
+            self._counter = _random_bits(_COUNTER_BITS - 1)  # The top bit stays free for counting.
         else:
             self._counter += 1
         counter = self._counter
         # 48 bits of time, version 7, 12 bits of the counter, variant 2, its other 30 bits, a zero, and 31 random bits.
         high = self._last_ms << 16 | 0x7000 | counter >> 30
-        low = 0b10 << 62 | (counter & 0x3FFF_FFFF) << 32 | self._random_bits(_RANDOM_BITS)
+        low = 0b10 << 62 | (counter & 0x3FFF_FFFF) << 32 | _random_bits(_RANDOM_BITS)
         return (high << 64 | low).to_bytes(16)
 
 
-def _system_random_bits(count: int) -> int:
-    """Up to 64 bits from the kernel. With a seeded generator, a forked child would repeat the ids of its parent."""
+def _random_bits(count: int) -> int:
+    """Up to 64 bits from the kernel. With a seeded generator, a forked child would repeat the ids of its parent, and a
+    user could compute the next ids of a daemon, and take them before other users do."""
     return int.from_bytes(os.urandom(8)) >> 64 - count
 
 
 _lock = threading.Lock()
-_generator = IdGenerator(_system_random_bits)
+_generator = IdGenerator()
 
 
 def new_id() -> str:

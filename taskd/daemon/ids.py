@@ -4,8 +4,6 @@ tree.
 
 from __future__ import annotations
 
-from random import Random, SystemRandom
-
 from taskd.api.ids import FUTURE_S_MAX
 from taskd.client.ids import IdGenerator
 
@@ -17,6 +15,4 @@ class IdSource(IdGenerator):
     that was a year ahead for a moment would put all later tasks into the future."""
 
     def __init__(self) -> None:
-        # Ids must be unique, not secret, so one random seed from the system is enough.
-        random = Random(SystemRandom().getrandbits(256))  # noqa: S311
-        super().__init__(random.getrandbits, FUTURE_S_MAX)
+        super().__init__(FUTURE_S_MAX)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from uuid import RFC_4122, UUID
 
 from taskd.daemon.ids import NO_ID, IdSource
@@ -40,3 +41,10 @@ def test_ids_of_two_sources_do_not_collide() -> None:
 def test_users_see_the_usual_form() -> None:
     made = IdSource().next(NOW_S)
     assert id_text(made) == str(UUID(bytes=made))
+
+
+def test_the_next_id_does_not_follow_from_the_state_of_its_source() -> None:
+    """A user who had computed that state could submit a task with the id that the next user's task will get."""
+    source = IdSource()
+    assert copy.deepcopy(source).next(NOW_S) != copy.deepcopy(source).next(NOW_S)
+    assert all(isinstance(value, int | float) for value in vars(source).values())
