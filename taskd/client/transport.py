@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import os
 import socket
+import struct
 import threading
 import time
 import weakref
@@ -331,8 +332,7 @@ class Transport(AnyTransport):
         try:
             connection = socket.socket(socket.AF_UNIX)
             try:
-                connection.settimeout(timeout_s)
-                connection.connect(path)
+                connect_in_turn(connection, path, timeout_s)
             except BaseException:
                 connection.close()
                 raise
@@ -384,3 +384,22 @@ def _receive_in_steps(connection: socket.socket, timeout_s: float | None) -> byt
         left_s -= WAIT_STEP_S
     connection.settimeout(left_s)
     return connection.recv(READ_BYTES)
+
+
+def connect_in_turn(connection: socket.socket, path: str, timeout_s: float) -> None:
+    """Connect a Unix socket, which has this timeout afterwards. Raises OSError, TimeoutError.
+
+    If the listener's queue is full, Linux lets only a blocking socket wait for a place in it.
+    """
+    connection.settimeout(timeout_s)
+    try:
+        connection.connect(path)
+    except BlockingIOError:
+        seconds, microseconds = divmod(max(1, round(timeout_s * 1e6)), 1_000_000)
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, struct.pack("ll", seconds, microseconds))
+        connection.setblocking(True)
+        try:
+            connection.connect(path)
+        except BlockingIOError:
+            raise TimeoutError from None
+        connection.settimeout(timeout_s)

@@ -192,6 +192,8 @@ class HealthCheck:
                 with contextlib.closing(writer):
                     writer.write(_REQUEST)
                     return (await reader.read(1024)).startswith(b"HTTP/1.1 ")
+        except BlockingIOError:
+            return True  # Any user can fill the queue of connections. That must not get the daemon killed.
         except (OSError, TimeoutError):
             return False
 

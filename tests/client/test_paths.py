@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import os
 import socket
+import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
 
 from taskd import paths
+from taskd.client.transport import connect_in_turn
 from taskd.errors import ConfigError, NoDaemon
 
 
@@ -123,3 +125,19 @@ def test_a_path_too_long_for_a_socket_is_a_clear_error() -> None:
         paths.checked_socket_path(longest + "x")
     with pytest.raises(ConfigError, match="108 bytes"):
         paths.find_socket("/" + "é" * 53 + "x")
+
+
+def test_a_client_waits_for_a_place_in_a_full_queue_of_connections(tmp_path: Path) -> None:
+    path = str(tmp_path / "s")
+    with ExitStack() as stack:
+        crowded, first, second, third = (stack.enter_context(socket.socket(socket.AF_UNIX)) for _ in range(4))
+        crowded.bind(path)
+        crowded.listen(0)
+        first.connect(path)
+        with pytest.raises(TimeoutError):
+            connect_in_turn(second, path, 0.01)
+        accepting = threading.Timer(0.05, lambda: stack.enter_context(crowded.accept()[0]))
+        accepting.start()
+        connect_in_turn(third, path, 20.0)
+        accepting.join()
+        assert (third.getpeername(), third.gettimeout()) == (path, 20.0)

@@ -12,6 +12,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+import uvloop
 
 from taskd.api.schema.cluster import ClusterView, Ready, SchedulerView
 from taskd.daemon import sd_notify as manager_module
@@ -228,3 +229,11 @@ async def test_a_missing_or_silent_socket_is_unhealthy(tmp_path: Path, monkeypat
         deaf.bind(str(tmp_path / "s"))
         deaf.listen()
         assert "does not answer" in await health_check.why_not()
+
+
+def test_a_full_queue_of_connections_is_no_reason_for_a_restart(tmp_path: Path) -> None:
+    with socket.socket(socket.AF_UNIX) as crowded, socket.socket(socket.AF_UNIX) as user:
+        crowded.bind(str(tmp_path / "s"))
+        crowded.listen(0)
+        user.connect(str(tmp_path / "s"))
+        assert uvloop.run(HealthCheck(str(tmp_path / "s"), float, float, 2.5).why_not()) == ""
