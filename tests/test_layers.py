@@ -50,6 +50,7 @@ ALLOWED: dict[str, tuple[str, ...]] = {
         "taskd.handler",
         "taskd.hints",
         "taskd.json_form",
+        "taskd.own_thread",
         "taskd.param_schema",
         "taskd.subprograms",
         "taskd.ipc",

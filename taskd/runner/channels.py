@@ -18,10 +18,12 @@ import socket
 import termios
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from functools import partial
 
 import msgspec
 
 from taskd.ipc.frames import READ_BYTES, FrameStream, take_frames
+from taskd.own_thread import in_own_thread
 
 # What the decoders raise for bytes that are not a message, and `take_frames` for a frame that is too large.
 UNREADABLE = (msgspec.DecodeError, UnicodeDecodeError, RecursionError, EOFError)
@@ -93,10 +95,14 @@ class RequestSocket:
         if self._is_full:
             self._is_full = False
             self._loop.remove_writer(self._stream.fileno())
+        if self._stream.fileno() < 0:
+            return
+        is_unread = self.is_unread
         self._stream.close()
-        with self._their_socket, contextlib.suppress(OSError):
-            while self._their_socket.recv(READ_BYTES, socket.MSG_DONTWAIT):
-                pass
+        if is_unread:
+            in_own_thread(partial(_drain, self._their_socket))  # The process can hold the lock that reading needs.
+        else:
+            self._their_socket.close()
 
     def _flush_soon(self) -> None:
         if not self._will_flush and not self._is_full:
@@ -119,6 +125,12 @@ class RequestSocket:
         elif self._is_full and not self._stream.is_behind:
             self._loop.remove_writer(self._stream.fileno())
         self._is_full = self._stream.is_behind
+
+
+def _drain(connection: socket.socket) -> None:
+    with connection, contextlib.suppress(OSError):
+        while connection.recv(READ_BYTES, socket.MSG_DONTWAIT):
+            pass
 
 
 class AnswerPipe:

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import fcntl
 import os
 import socket
+import termios
 
 from taskd.ipc.asyncio_loop import AsyncioWatcher
 from taskd.ipc.frames import FrameStream
 from taskd.ipc.loop import FrameChannel
 from taskd.runner.channels import RequestSocket
+from tests.runner.stage import until
 
 
 async def test_a_process_cannot_keep_descriptors_of_the_worker_in_flight() -> None:
@@ -19,6 +22,7 @@ async def test_a_process_cannot_keep_descriptors_of_the_worker_in_flight() -> No
         await asyncio.sleep(0)
         assert requests.is_unread
         requests.close()
+        await until(lambda: not any(fcntl.ioctl(kept, termios.FIONREAD, bytes(4))))
         assert socket.recv_fds(kept, 100, 1)[:2] == (b"", [])
 
 

@@ -4,33 +4,35 @@ A client can attach descriptors to its bytes. A plain `recv` closes them, and so
 close of a file can block for as long as the client likes: a TCP socket with SO_LINGER, or a pipe whose lock it holds.
 asyncio's own transports would then stop the event loop, and Linux can refuse descriptors only from version 6.16 on.
 
-So this transport always asks for the descriptors. If any arrive, it ends the connection, and leaves the closing to a
-child process.
+Receiving the descriptors is no way out, because every close of a file on FUSE waits for its server.
+
+So this transport peeks before it reads. If descriptors are attached, it ends the connection, and a child process closes
+it.
 """
 
 from __future__ import annotations
 
-import array
 import asyncio
 import contextlib
 import logging
-import os
 import socket
 import struct
 import subprocess
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 READ_BYTES = 256 << 10
 WRITE_BUFFER_BYTES = 64 << 10  # Above this the protocol stops writing, until a quarter is left.
 ACCEPTS_A_TURN = 32
 TROUBLE_PAUSE_S = 0.5  # Pause when this process cannot open more files or has no memory.
-REAP_S = 1.0
-_DESCRIPTORS_MAX = 253  # SCM_MAX_FD of Linux. One `recvmsg` returns the descriptors of one message at most.
-_ANCILLARY_BYTES = socket.CMSG_SPACE(_DESCRIPTORS_MAX * array.array("i").itemsize)
+RETRY_S = 1.0
 _CREDENTIALS = struct.Struct("iII")
 
 _buffer = memoryview(bytearray(READ_BYTES))  # Shared, because only the event loop reads.
 _reported_uids: set[int] = set()
+
+
+class _DescriptorsAttached(ConnectionAbortedError):
+    """The next bytes of a connection come with descriptors."""
 
 
 class UnixListener:
@@ -85,7 +87,6 @@ class _UnixTransport(asyncio.Transport):
         self._is_protocol_paused = False
         self._is_closing = False
         self._is_lost = False
-        self._received_descriptors: list[int] = []
         self.resume_reading()
         protocol.connection_made(self)
 
@@ -113,15 +114,13 @@ class _UnixTransport(asyncio.Transport):
 
     def _read(self) -> None:
         try:
-            size, self._received_descriptors = _receive(self._socket)
+            size = _receive(self._socket)
         except BlockingIOError:
             return
         except OSError as error:
             self._lose(error)
             return
-        if self._received_descriptors:
-            self._lose(ConnectionAbortedError("the client has sent file descriptors"))
-        elif size:
+        if size:
             self._protocol.data_received(bytes(_buffer[:size]))
         elif self._protocol.eof_received():
             self.pause_reading()
@@ -191,8 +190,6 @@ class _UnixTransport(asyncio.Transport):
         self.pause_reading()
         self._loop.remove_writer(self._socket.fileno())
         self._unsent = bytearray()
-        if self._received_descriptors:  # At once, or other connections could use up our descriptors in this turn.
-            _close_in_child(self._socket, self._received_descriptors)
         self._loop.call_soon(self._finish, error)
 
     def _finish(self, error: Exception | None) -> None:
@@ -219,55 +216,60 @@ def _prepare(connection: socket.socket) -> None:
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_OOBINLINE, 1)
 
 
-def _receive(connection: socket.socket) -> tuple[int, list[int]]:
-    """Read into `_buffer`. Returns the number of bytes, and the descriptors that came with them. Raises OSError."""
-    size, ancillary, _, _ = connection.recvmsg_into([_buffer], _ANCILLARY_BYTES, socket.MSG_CMSG_CLOEXEC)
-    return size, [number for *_, data in ancillary for number in array.array("i", data)]
+def _receive(connection: socket.socket) -> int:
+    """Read into `_buffer`, and return the number of bytes. Raises _DescriptorsAttached, OSError."""
+    size, _, flags, _ = connection.recvmsg_into([_buffer], 0, socket.MSG_PEEK)
+    if flags & socket.MSG_CTRUNC:
+        raise _DescriptorsAttached
+    return connection.recv_into(_buffer, size) if size else 0
 
 
 def _close(connection: socket.socket) -> None:
     """Close a connection. What it has not read is read first, because that may have descriptors."""
-    if connection.fileno() < 0:
-        return
     connection.shutdown(socket.SHUT_RDWR)
     while True:
         try:
-            size, descriptors = _receive(connection)
+            if not _receive(connection):
+                break
+        except _DescriptorsAttached:
+            _report_sender(connection)
+            _close_in_child(connection)
+            return
         except ConnectionResetError:  # This is reported once, and more may follow.
             continue
         except OSError:
             break
-        if descriptors:
-            _close_in_child(connection, descriptors)
-        if descriptors or not size:
-            break
     connection.close()
 
 
-def _close_in_child(connection: socket.socket, descriptors: Sequence[int]) -> None:
-    """Close a connection and these descriptors. A child has copies of them, and exits after we have closed ours."""
+def _report_sender(connection: socket.socket) -> None:
     pid, uid, _ = _CREDENTIALS.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size))
     if uid not in _reported_uids:
         _reported_uids.add(uid)
-        logging.getLogger("taskd").warning(f"connection closed: user {uid}, process {pid}, has sent file descriptors")
-    connection.shutdown(socket.SHUT_RDWR)
-    child = None
-    with contextlib.suppress(OSError):
+        logging.getLogger("taskd").warning(
+            "connection closed: user %d, process %d, has sent file descriptors", uid, pid
+        )
+
+
+def _close_in_child(connection: socket.socket) -> None:
+    """Give a copy of the connection to a child, which exits after we have closed ours."""
+    try:
         child = subprocess.Popen(
             ["/bin/sh", "-c", "read _"],
             stdin=subprocess.PIPE,
-            pass_fds=(connection.fileno(), *descriptors),
+            pass_fds=(connection.fileno(),),
             env={},
             start_new_session=True,
         )
+    except OSError:
+        asyncio.get_running_loop().call_later(RETRY_S, _close_in_child, connection)
+        return
     connection.close()
-    for descriptor in descriptors:
-        os.close(descriptor)
-    if child is not None and child.stdin is not None:
-        child.stdin.close()
-        _reap(child)
+    assert child.stdin is not None
+    child.stdin.close()
+    _reap(child)
 
 
 def _reap(child: subprocess.Popen[bytes]) -> None:
     if child.poll() is None:
-        asyncio.get_running_loop().call_later(REAP_S, _reap, child)
+        asyncio.get_running_loop().call_later(RETRY_S, _reap, child)
