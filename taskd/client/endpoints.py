@@ -202,9 +202,9 @@ def output(
     return HttpRequest("GET", target + fields, timeout_s=None if follow else TIMEOUT_S)
 
 
-def cancel_once(task_id: str) -> HttpRequest:
-    """Cancel a task, unless it is already being cancelled. A second cancel would give up its files."""
-    return cancel({"ids": [task_id], "states": ["scheduled", "waiting", "queued", "assigned", "running", "retrying"]})
+def cancel_once(*ids: str) -> HttpRequest:
+    """Cancel tasks in a way that never counts as a second cancel, which would give up their files."""
+    return cancel({"ids": list(ids), "states": ["unfinished"]})
 
 
 def cancel(selection: Selection) -> HttpRequest:

@@ -690,7 +690,7 @@ class Run(Message, frozen=True):
 class Cancel(Message, frozen=True):
     """End these attempts: TERM, a grace period, KILL. Each is answered by Finished.
 
-    With `is_repeated`, a user has cancelled these tasks a second time. That shortens a long grace period, or ends a
+    With `is_repeated`, a user has cancelled these tasks a second time. That ends a long grace period, or a
     delivery of files that has begun.
     """
 

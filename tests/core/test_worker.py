@@ -653,11 +653,14 @@ def test_attempts_adopted_by_a_closed_worker_leave_capacity_when_it_opens() -> N
     assert begun(bench.run(new)) == [new]
 
 
-def test_a_second_cancel_shortens_a_long_grace_period(bench: Bench) -> None:
+@pytest.mark.parametrize(("after_s", "kills"), [(1.0, False), (10.0, True)])
+def test_a_second_cancel_ends_the_grace_period_unless_it_comes_at_once(
+    bench: Bench, after_s: float, kills: bool
+) -> None:
     (key,) = bench.keys()
     bench.run(key, grace_s=3600.0)
-    for is_repeated in (False, True):
-        bench.worker.on_cancel(1, msg.Cancel(TERM, (key,), is_repeated), NOW)
-    bench.worker.on_ticked(ev.Ticked(), NOW + 10.0)
+    bench.worker.on_cancel(1, msg.Cancel(TERM, (key,)), NOW)
+    bench.worker.on_cancel(1, msg.Cancel(TERM, (key,), is_repeated=True), NOW + after_s)
+    bench.worker.on_ticked(ev.Ticked(), NOW + 60.0)
     effects = bench.settle()
-    assert (of(fx.Kill, effects), of(fx.EndDelivery, effects)) == ([fx.Kill(key)], [])
+    assert (of(fx.Kill, effects), of(fx.EndDelivery, effects)) == ([fx.Kill(key)] if kills else [], [])

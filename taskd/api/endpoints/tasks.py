@@ -261,13 +261,14 @@ async def cancel_selected(request: ApiRequest, service: Service) -> ApiResponse:
     selection = decode(_selection, request.body)
     # Otherwise `--state waiting` would cancel the message about a running task.
     is_notify_meant = bool(selection.ids or selection.types or selection.queues)
+    is_by_id = selection == Selection(ids=selection.ids, cursor=selection.cursor)
     async with aclosing(selected(selection, CANCELLABLE, request, service)) as batches:
         async for rows in batches:
             if not rows:
                 continue
             try:
                 ids = [row.id for row in rows if row.type != NOTIFY or is_notify_meant]
-                done += await service.cancel(ids, is_by_id=bool(selection.ids))
+                done += await service.cancel(ids, is_by_id=is_by_id)
             except TaskdError:
                 if not done:
                     raise

@@ -6,6 +6,7 @@ continues to run its attempts.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -46,7 +47,8 @@ PROGRESS_S = 1.0  # The time between two messages about the progress of tasks.
 # How long a stopping worker waits, after the grace period, for a leader to acknowledge the last outcomes.
 # Unacknowledged outcomes stay in the journal.
 STOP_ACKNOWLEDGED_S = 5.0
-REPEATED_CANCEL_S = 10.0  # What is left of a longer grace period after a second cancel.
+# A second cancel ends the grace period, if it comes this long after TERM. Programs repeat cancels sooner.
+REPEATED_CANCEL_S = 10.0
 INTERRUPTED_S = 2.0  # The time from TERM to KILL for a call that has not finished in the grace period of a stop.
 # How long a restart waits, after the grace period, for interrupted calls. They end with the worker in any case.
 RESTART_S = INTERRUPTED_S + 1.0
@@ -59,6 +61,7 @@ class _Running(Struct, eq=False):
     allocation: Allocation
     begun: float  # monotonic; when the attempt was passed to the runner
     started_s: float = 0.0
+    terminated_at: float = math.inf  # monotonic; when TERM was first sent
     progress: msg.AttemptProgress | None = None
     # The outcome to report if we stop the attempt. Runners report OK only if the attempt ended before the signal.
     ends_as: Outcome | None = None
@@ -261,8 +264,8 @@ class Worker:
             if running is not None and running.is_delivering and message.is_repeated:
                 self._effects.append(EndDelivery(key, "the task was cancelled a second time"))
             elif running is not None:
-                grace_s = running.spec.grace_s
-                self._terminate(key, now, min(grace_s, REPEATED_CANCEL_S) if message.is_repeated else grace_s)
+                is_impatient = message.is_repeated and now >= running.terminated_at + REPEATED_CANCEL_S
+                self._terminate(key, now, 0.0 if is_impatient else running.spec.grace_s)
             elif key not in self._unacknowledged:
                 self._give_back(key, now)  # The attempt is waiting or unknown. In both cases it will never run.
 
@@ -358,6 +361,7 @@ class Worker:
         due = self._limits.get(("grace", key))
         if due is None:
             self._effects.append(Terminate(key))
+            self._running[key].terminated_at = min(self._running[key].terminated_at, now)
         if due is None or due > now + grace_s:
             self._limits.set(("grace", key), now + grace_s)
 

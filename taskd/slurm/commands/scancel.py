@@ -99,7 +99,9 @@ def _cancel(transport: Transport, found: Sequence[Job], wanted: JobFilter) -> It
         requests += [ids[start : start + JOBS_AT_ONCE] for start in range(0, len(ids), JOBS_AT_ONCE)]
     for references in requests:
         try:
-            transport.request(endpoints.cancel({"ids": references}))
+            transport.request(
+                endpoints.cancel({"ids": references}) if wanted.ids else endpoints.cancel_once(*references)
+            )
         except ApiError as error:
             yield f"Kill job error: {error.message}"
 
