@@ -81,6 +81,7 @@ ALLOWED: dict[str, tuple[str, ...]] = {
         *WORLD,
         "taskd.store.base",
         "taskd.store.usage",
+        "taskd.core.batches",
         "taskd.core.tasks.constraints",
         "taskd.core.tasks.job_numbers",
         "taskd.core.tasks.schedule",

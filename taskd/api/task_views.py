@@ -47,6 +47,7 @@ from taskd.core.tasks.spec import (
     decode_report,
     decode_spec,
 )
+from taskd.errors import NotFound
 from taskd.protocol.messages import TaskRow, id_text
 from taskd.urls import without_password
 
@@ -339,10 +340,21 @@ def result_of_row(row: TaskRow, service: Service, caller: Caller) -> TaskResult:
 
 
 async def results_of(changes: list[Change], service: Service, caller: Caller) -> list[TaskResult]:
-    """The results of tasks that have just ended, up to 1,000."""
-    in_rows = [change.id for change in changes if is_entry(change.id) or _FILES in change.report]
+    """The results of tasks that have just ended, up to 1,000. Raises NotFound."""
+    in_rows = [
+        change.id for change in changes if is_entry(change.id) or change.omitted_bytes or _FILES in change.report
+    ]
     rows = {row.id: row for row in await service.rows(in_rows)} if in_rows else {}
-    return await service.time_slicer.each(lambda change: _result(change, rows.get(change.id), service, caller), changes)
+
+    def result_of(change: Change) -> TaskResult:
+        row = rows.get(change.id)
+        if change.omitted_bytes:
+            if row is None:
+                raise NotFound(f"the task {id_text(change.id)} is no longer there")
+            change = change_of(row)
+        return _result(change, row, service, caller)
+
+    return await service.time_slicer.each(result_of, changes)
 
 
 def _result(change: Change, row: TaskRow | None, service: Service, caller: Caller) -> TaskResult:

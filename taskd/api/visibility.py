@@ -214,7 +214,7 @@ class _OwnWatch:
 
     async def next(self, timeout_s: float) -> list[Change]:
         return [
-            change if change.owner == self._user else replace(change, report=b"", reason="", name="")
+            change if change.owner == self._user else replace(change, report=b"", reason="", name="", omitted_bytes=0)
             for change in await self._watch.next(timeout_s)
         ]
 

@@ -162,6 +162,11 @@ class Change(Struct, frozen=True, gc=False):
     decided_by: int = 0  # node id of the leader that ended the task
     name: str = ""  # the name that the user gave the task
     owner: str = ""
+    omitted_bytes: int = 0  # the size of a report that was left out to save memory. It is in the task's row.
+
+    @property
+    def report_bytes(self) -> int:
+        return len(self.report) + self.omitted_bytes
 
 
 class Announce(Effect, frozen=True):

@@ -18,6 +18,7 @@ from taskd.core.effects import AnnounceNode, Change, Superseded
 from taskd.core.tasks.spec import SUCCEEDED, TaskState
 from taskd.protocol.messages import TaskRow, id_text
 
+WATCH_BYTES_MAX = 4 << 20  # The reports that a watch keeps for its reader. Further reports are read again from disk.
 # A reader with more unread events than this is disconnected when more arrive. One submission brings at most 100,000,
 # and four events follow for each task. Streams share unread events: some 200 bytes each.
 UNREAD_MAX = 200_000
@@ -38,6 +39,7 @@ class TaskWatch:
         self._subscriptions = subscriptions
         self._open: set[bytes] = set()
         self._ended: list[Change] = []
+        self._report_bytes = 0  # of the tasks in `_ended`
         self._waiter: asyncio.Future[None] | None = None
 
     @property
@@ -56,7 +58,13 @@ class TaskWatch:
         """Report a task that had already ended, unless `on_ended` has reported it meanwhile."""
         if change.id in self._open:
             self.drop([change.id])
-            self._ended.append(change)
+            self._keep(change)
+
+    def _keep(self, change: Change) -> None:
+        self._report_bytes += len(change.report)
+        if self._report_bytes > WATCH_BYTES_MAX:
+            change = replace(change, report=b"", omitted_bytes=len(change.report))
+        self._ended.append(change)
 
     def drop(self, task_ids: list[bytes]) -> None:
         """Do not wait for these tasks."""
@@ -67,7 +75,7 @@ class TaskWatch:
     def on_ended(self, change: Change) -> None:
         """Called by Subscriptions when one of the tasks has ended."""
         self._open.discard(change.id)
-        self._ended.append(change)
+        self._keep(change)
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(None)
 
@@ -82,6 +90,7 @@ class TaskWatch:
                 self._waiter = None
         ended = self._ended
         self._ended = []
+        self._report_bytes = 0
         return ended
 
     def close(self) -> None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import closing
+from operator import attrgetter
 
 import msgspec
 from msgspec.structs import replace
@@ -19,6 +20,7 @@ from taskd.api.selection import ROWS_AT_ONCE, find_ids, find_row
 from taskd.api.service import ApiRequest, ApiResponse, Caller, Service, Watch
 from taskd.api.task_views import result_of_row, results_of
 from taskd.api.unwritten_entries import watch_all
+from taskd.core.batches import batches
 from taskd.core.effects import Change
 from taskd.core.tasks.arrays import is_array
 from taskd.core.tasks.spec import TaskState
@@ -32,6 +34,7 @@ RESULTS_BYTES_MAX = 64 << 20  # Total size of the results in one answer. A strea
 COUNT_S = 1.0  # Time between two progress lines in a stream, for an array or for the only awaited task.
 COUNTED_MAX = 100  # Arrays in one request that get progress lines.
 RESULTS_AT_ONCE = 256  # Lines in one part of a stream.
+PART_BYTES_MAX = 1 << 20  # The size of their reports. A part stays in memory until the client has read it.
 
 WAIT_PATH = "/v1/tasks/wait"
 WAIT = Span("wait", "Wait up to this time for the task to end, and return its state", WAIT_S_MAX)
@@ -116,13 +119,12 @@ async def waited(
     changes: dict[bytes, Change] = {}
     size = 0
     with closing(await watch_all(ids, service)) as watch:
-        for change in await _first(watch, ids, service):
-            changes[change.id] = change
+        first = await _first(watch, ids, service)
         yield b""
-        async for batch in _ended(watch, wait_s):
+        async for batch in _ended(watch, wait_s, first):
             for change in batch:
                 changes[change.id] = change
-                size += len(change.report)
+                size += change.report_bytes
             if size > RESULTS_BYTES_MAX:
                 raise TooLarge("the results together are too large for one answer: ask for them as a stream")
         if not watch.open and len(changes) < len(ids):
@@ -156,8 +158,8 @@ async def lines(
         yield head
         async for changes in _ended(watch, wait_s, first, COUNT_S if watched else WAIT_S_MAX):
             missing -= len(changes)
-            for start in range(0, len(changes), RESULTS_AT_ONCE):
-                yield encode_lines(await results_of(changes[start : start + RESULTS_AT_ONCE], service, caller))
+            for part in batches(changes, attrgetter("report_bytes"), PART_BYTES_MAX, RESULTS_AT_ONCE):
+                yield encode_lines(await results_of(list(part), service, caller))
                 await asyncio.sleep(0)
             if watched and clock() >= next_s:
                 known = {
