@@ -93,6 +93,7 @@ class Files:
             # lock.
             path.unlink()
         self._listeners = [open_socket(path, mode, config.api.socket_group)[0]]
+        self.socket_for_tasks = _lasting_name(path, node) if node.roles == ("worker",) else self.socket
         if "scheduler" in node.roles:
             self._listeners.append(_open_port(config.network.listen))
             self.port = self._listeners[1].getsockname()[1]
@@ -256,8 +257,9 @@ class Files:
 
     def close(self) -> None:
         """End the process and remove the socket."""
-        with contextlib.suppress(OSError):
-            os.unlink(self.socket)
+        for path in (self.socket, self.socket_for_tasks):
+            with contextlib.suppress(OSError):
+                os.unlink(path)
         if self._process is not None:
             self._ended()
         for each in self._listeners:
@@ -409,6 +411,20 @@ class Files:
         response = await self._ask(session, "DELETE", name)
         if response.status != HTTPStatus.OK:
             raise error_of(response)
+
+
+def _lasting_name(socket_path: Path, node: NodeInfo) -> str:
+    """A link to the socket, whose name is the same at each start. Commands keep that name while their worker restarts.
+
+    The socket's own name depends on whether the scheduler of this machine has started first.
+    """
+    link = socket_path.with_name(f"files-{node.store_id.hex()[:6]}.sock")
+    if len(bytes(link)) <= paths.SOCKET_PATH_BYTES_MAX:
+        with contextlib.suppress(OSError):
+            link.unlink(missing_ok=True)
+            link.symlink_to(socket_path.name)
+            return str(link)
+    return str(socket_path)
 
 
 def _needed_by(spec: TaskSpec) -> tuple[str, ...]:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.cluster import Cluster, Daemon, eventually
+from tests.integration.cluster import Cluster, Daemon, eventually, free_port
 from tests.integration.replicas import replicas
 from tests.runner.stage import is_alive
 
@@ -103,3 +103,23 @@ def test_a_stop_ends_all_of_a_task_which_runs_elsewhere(fresh: Cluster, tmp_path
     detail = eventually(lambda: (it := head.ok("GET", f"/v1/tasks/{task}"))["state"] == "running" and it)
     assert [attempt["outcome"] for attempt in detail["attempts"]] == ["preempted", None]
     assert detail["worker_name"] != first
+
+
+def test_files_arrive_although_the_worker_has_another_socket_after_its_restart(fresh: Cluster, tmp_path: Path) -> None:
+    address = f"127.0.0.1:{free_port()}"
+    head = fresh.add("machine", "scheduler", "--listen", address, env={"TASKD_NETWORK_MDNS": "false"}).start()
+    worker = fresh.add("machine", "worker", "--join", address, env={"TASKD_NETWORK_MDNS": "false"}).start()
+    fresh.wait_for_workers(1)
+    began, go = tmp_path / "began", tmp_path / "go"
+    script = f"touch {began}; until test -e {go}; do sleep 0.05; done; head -c 100000 /dev/urandom > out"
+    (task,) = head.submit({"shell": script, "fetch": ["out"]})
+    eventually(began.exists)
+    head.stop()
+    worker.signal(signal.SIGUSR2)
+    worker.wait_exit()
+    worker.start(wait=False)
+    eventually(worker.socket.exists)  # Now the worker has the usual name.
+    head.start()
+    go.touch()
+    end = head.wait([task], 30)[task]
+    assert (end["state"], end["attempts"], end["files"]["count"]) == ("succeeded", 1, 1)

@@ -114,7 +114,9 @@ class WorkerRunners:
         self.runner = Runner(
             self.output,
             self.supervisor,
-            CommandRunner(context, self._progressed, self.output, self.supervisor, (files.socket, files.secret)),
+            CommandRunner(
+                context, self._progressed, self.output, self.supervisor, (files.socket_for_tasks, files.secret)
+            ),
             HttpRunner(self._progressed, calls),
             self.python,
             self.pool,
