@@ -27,6 +27,7 @@ from taskd.api.schema.cluster import FileStore, FreeRequest
 from taskd.api.server.unix_listener import close_listener
 from taskd.api.server.unix_socket import open_socket
 from taskd.api.service import ApiResponse
+from taskd.api.time_slicing import FairShare
 from taskd.config.settings import Config
 from taskd.core.disk.metadata import MetadataTable
 from taskd.core.events import NewTask
@@ -63,6 +64,8 @@ EXIT_WAIT_S = 2.0
 ROWS_MAX = 1000  # Rows in one read.
 RENEWALS_AT_ONCE = 100  # Archives that are renewed in one turn of the event loop.
 COUNTS_AT_ONCE = 4  # Concurrent requests for the copies of one submission. The file process limits our connections.
+COUNTING_MAX = 24  # Submissions that make such requests at the same time.
+OWNER_COUNTING_MAX = 8
 IDLE_S = 300.0  # Archives that were used more recently are not freed: their task or result may not be written yet.
 _UNFINISHED = tuple(set(TaskState) - FINAL)
 _NAMES = re.compile(NAME_PATTERN.encode())
@@ -109,6 +112,7 @@ class Files:
         self._unneeded_since: dict[str, float] = {}
         # Held while an archive is deleted, so that no task that needs the archive is accepted meanwhile.
         self._deleting = asyncio.Lock()
+        self._counting = FairShare(COUNTING_MAX, OWNER_COUNTING_MAX)
 
     # -- For tasks -----------------------------------------------------------------------------------------------------
 
@@ -150,11 +154,13 @@ class Files:
 
         Files that this scheduler lacks are fetched from the other schedulers. Raises FilesMissing.
         """
-        names = {name for task in tasks if task.spec.files is not None for name in _needed_by(task.spec)}
+        specs = [task.spec for task in tasks if task.spec.files is not None]
+        names = {name for spec in specs for name in _needed_by(spec)}
         if not names:
             return True
+        owner = specs[0].owner
         store = ArchiveStore(self._directory, self.config)
-        has_copies = bool(self._cluster.schedulers) and await self._have_copies(names)
+        has_copies = bool(self._cluster.schedulers) and await self._have_copies(names, owner)
         async with self._deleting:
             missing = []
             for count, name in enumerate(names, 1):
@@ -167,7 +173,7 @@ class Files:
             raise FilesMissing(f"the leader lacks files of this task; submit it again: {listed}")
         return has_copies
 
-    async def _have_copies(self, names: set[str]) -> bool:
+    async def _have_copies(self, names: set[str], owner: str) -> bool:
         """Copy these archives to all connected schedulers. Returns whether each has at least two copies."""
         waiting = set(names)
         copied = set()
@@ -179,7 +185,7 @@ class Files:
                 if response.status == HTTPStatus.OK and json.loads(response.body)["copies"] > 1:
                     copied.add(name)
 
-        async with open_session(self.socket) as session:
+        async with self._counting.hold(owner, 1), open_session(self.socket) as session:
             await asyncio.gather(*(ask_for_some(session) for _ in range(COUNTS_AT_ONCE)))
         return copied == names
 

@@ -59,6 +59,7 @@ LINGER_S = 600.0
 CONNECTIONS_MAX = 250  # Connections from one machine or one local user. Another file process opens at most CALLS_MAX.
 WORKER_CONNECTIONS_MAX = 4096  # Connections with a worker key together, because one key works from many addresses.
 STREAMS_MAX = 1024  # Ends of streams together. Each can hold about 1.6 MiB that its reader has not taken.
+USER_STREAMS_MAX = 200  # Of one local user. Less than the half that the leader gives to a whole machine.
 UPLOADS_MAX = 8  # Concurrent uploads of one user to the leader. Slow uploads must not use up all connections.
 FROM_WORKERS = "tasks that were submitted on workers"  # All such tasks together count as one machine with a worker key.
 COUNT_COPIES_S = 5.0  # A submission waits this long for copies of its files.
@@ -241,10 +242,14 @@ class FileProcess:
     async def _serve_stream(self, request: web.BaseRequest, client: FilesConnection) -> web.Response:
         """Streams last for hours, so they are counted apart from the connections that files need."""
         is_local = not client.node_id
+        if client.caller is not None:
+            client.count_in(None)
+            client.source = f"user {client.caller.user}"  # An owner's login and tasks have two uids, and one share.
         own_count = self._stream_ends[client.source]
         free_count = STREAMS_MAX - self._stream_ends.total()
         # A source gets half of what the others leave, so that one machine cannot take all.
-        if own_count >= free_count or (is_local and own_count >= CONNECTIONS_MAX):
+        if own_count >= free_count or (is_local and own_count >= USER_STREAMS_MAX):
+            client.count_in(self.connections)
             raise Unavailable("too many terminals and forwarded connections are open")
         if request.transport is not None:
             client.count_in(self._stream_ends)
