@@ -43,11 +43,11 @@ class StoreReader:
                 event = await self._read(read)
                 if self._store.is_shared and (leads := (await self._store.look(None)).term) != term_of(self._node):
                     self._post_event(ev.LeaderSeen(leads))  # Another leader's rows must not count as ours.
-            except StoreUnavailable:
+            except (StoreUnavailable, Overloaded):
                 await asyncio.sleep(AGAIN_S)
                 self.want(read)
                 continue
-            except (StoreError, Overloaded) as error:
+            except StoreError as error:
                 event = ev.ReadFailed(read.call, error.message)
             self._post_event(event)
 

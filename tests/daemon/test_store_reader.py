@@ -111,9 +111,17 @@ async def test_every_read_runs_and_posts_its_result(stage: Stage, effect: Any, a
     assert stage.store.asked == [asked]
 
 
-@pytest.mark.parametrize("error", [StoreError("the disk is gone"), Overloaded("too much")])
-async def test_a_failed_read_is_reported_and_the_next_read_runs(stage: Stage, error: Exception) -> None:
-    stage.store.failure = error
+async def test_a_read_that_found_the_store_busy_is_repeated(stage: Stage) -> None:
+    stage.store.failure = Overloaded("too much")
+    stage.store_reader.want(fx.ReadIds(1, b""))
+    while not stage.store.asked:  # noqa: ASYNC110
+        await asyncio.sleep(0)
+    stage.store.failure = None
+    assert await stage.told.get() == ev.IdsRead(1, [b"id"], b"next")
+
+
+async def test_a_failed_read_is_reported_and_the_next_read_runs(stage: Stage) -> None:
+    stage.store.failure = error = StoreError("the disk is gone")
     stage.store_reader.want(fx.ReadIds(1, b""))
     assert await stage.told.get() == ev.ReadFailed(1, str(error))
     stage.store.failure = None

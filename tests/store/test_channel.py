@@ -11,7 +11,7 @@ import pytest
 
 from taskd.errors import Overloaded, StoreError
 from taskd.store.sqlite import wire
-from taskd.store.sqlite.channel import WAITING_MAX, Channel
+from taskd.store.sqlite.channel import SENT_MAX, WAITING_MAX, Channel
 
 
 @pytest.fixture
@@ -108,3 +108,18 @@ async def test_a_daemon_that_was_killed_is_the_end_of_the_stream(ends):
         assert wire.receive(requests) is None
     with pytest.raises(StoreError):
         await waiting
+
+
+async def test_requests_whose_callers_have_left_are_not_sent_and_take_no_place(ends):
+    channel, theirs = ends
+    for _ in range(2):
+        for left in await asked(channel, WAITING_MAX):
+            assert left.cancel()
+        await asyncio.sleep(0)
+    (waiting,) = await asked(channel)
+    theirs.sendall(wire.frame(wire.Counts({}, b"")) * SENT_MAX)
+    request = wire.frame(wire.Count(b""))
+    received = await asyncio.to_thread(theirs.recv, len(request) * (SENT_MAX + 1), socket.MSG_WAITALL)
+    assert received == request * (SENT_MAX + 1)
+    theirs.sendall(wire.frame(wire.Counts({1: 1}, b"")))
+    assert await waiting == wire.Counts({1: 1}, b"")

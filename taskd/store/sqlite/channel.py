@@ -13,7 +13,9 @@ from taskd.errors import NoRoom, Overloaded, StoreError
 from taskd.store.sqlite import wire
 
 RECEIVE_BYTES = 1 << 18
-WAITING_MAX = 1000  # Unanswered requests. This is far above normal use, so further requests are rejected.
+WAITING_MAX = 1000  # Callers that wait. This is far above normal use, so further requests are rejected.
+# Requests that are sent and not answered. The others are not sent yet, so they cost nothing once their caller has left.
+SENT_MAX = 8
 
 
 class Channel:
@@ -24,7 +26,9 @@ class Channel:
         self._socket = stream
         self._why_ended = why_ended
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._waiting: deque[asyncio.Future[wire.Answer]] = deque()
+        self._callers = 0
+        self._turns = asyncio.Semaphore(SENT_MAX)  # A turn ends with the answer, even if the caller has left.
+        self._waiting: deque[asyncio.Future[wire.Answer]] = deque()  # for the requests that are sent
         self._outgoing: deque[memoryview] = deque()
         self._incoming = bytearray()
         self._ended = ""  # why the channel has ended; empty while it is open
@@ -34,22 +38,33 @@ class Channel:
         gone; Overloaded."""
         if self._ended:
             raise StoreError(self._ended)
-        if len(self._waiting) >= WAITING_MAX:
+        if self._callers >= WAITING_MAX:
             raise Overloaded()
         try:
             data = memoryview(wire.frame(request))
         except (TypeError, ValueError, OverflowError) as error:  # A value that msgpack cannot encode.
             raise StoreError(f"a request to the database cannot be made: {error}") from error
+        self._callers += 1
+        try:
+            answer = await self._exchange(data)
+        finally:
+            self._callers -= 1
+        if isinstance(answer, wire.Failed):
+            raise (NoRoom if answer.lacks_room else StoreError)(answer.reason)
+        return answer
+
+    async def _exchange(self, data: memoryview) -> wire.Answer:
+        await self._turns.acquire()
+        if self._ended:
+            self._turns.release()
+            raise StoreError(self._ended)
         if self._loop is None:
             self._loop = asyncio.get_running_loop()
             self._loop.add_reader(self._socket, self._on_readable)
         future: asyncio.Future[wire.Answer] = self._loop.create_future()
         self._waiting.append(future)
         self._send(data)
-        answer = await future
-        if isinstance(answer, wire.Failed):
-            raise (NoRoom if answer.lacks_room else StoreError)(answer.reason)
-        return answer
+        return await future
 
     def _send(self, data: memoryview) -> None:
         assert self._loop is not None
@@ -107,6 +122,7 @@ class Channel:
             with memoryview(incoming) as view:
                 answer = wire.decode_answer(view[start + wire.LENGTH.size : end])
             future = self._waiting.popleft()
+            self._turns.release()
             if not future.done():  # The caller may have been cancelled.
                 future.set_result(answer)
             start = end
@@ -122,6 +138,7 @@ class Channel:
             self._loop.remove_writer(self._socket)
         self._socket.close()
         for future in self._waiting:
+            self._turns.release()
             if not future.done():
                 future.set_exception(StoreError(reason))
         self._waiting.clear()
