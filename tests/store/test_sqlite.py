@@ -596,3 +596,12 @@ async def test_signals_meant_for_the_daemon_do_not_end_the_process(path: Path):
         assert os.getpgid(store._process.pid) != os.getpgid(0)
         # Of one session: the worker's reaper takes other sessions for what tasks left behind.
         assert os.getsid(store._process.pid) == os.getsid(0)
+
+
+async def test_large_rows_are_not_read_on_the_event_loop(path: Path, monkeypatch: pytest.MonkeyPatch):
+    rows = [task_row(number, env={"LARGE": "x" * (1 << 20)}) for number in range(1, 11)]
+    with opened(path) as store:
+        await store.commit(commit(rows))
+        monkeypatch.delattr(queries, "get")
+        wanted = [row.id for row in reversed(rows)]
+        assert await asyncio.gather(*(store.rows(wanted) for _ in range(3))) == [rows[::-1]] * 3

@@ -37,6 +37,7 @@ IDS = 20_000  # Ids in one answer of `ids`.
 USAGE_TASKS = 1000  # Tasks in one slice of `usage`, which decodes each of them: about 7 ms.
 
 _GET = f"SELECT {COLUMNS} FROM carray(?) CROSS JOIN tasks ON id = value"  # CROSS JOIN keeps the order of the array.
+_SIZE = "SELECT total(length(spec) + length(record)) FROM carray(?) CROSS JOIN tasks ON id = value"
 _STATES = "SELECT id, state FROM carray(?) CROSS JOIN tasks ON id = value"
 _EXISTING = "SELECT value FROM carray(?) CROSS JOIN tasks ON id = value"
 _JOBS = """SELECT id FROM tasks INDEXED BY tasks_job_number WHERE job_number > 0 AND job_number = ?
@@ -129,6 +130,15 @@ def load(connection: apsw.Connection) -> Loaded:
 def moved_to(connection: apsw.Connection) -> object:
     """The shared database that has these tasks now, as text; None if they are here."""
     return connection.execute("SELECT CAST(value AS TEXT) FROM meta WHERE key = 'moved'").get
+
+
+def size_bytes(connection: apsw.Connection, ids: Sequence[bytes]) -> float:
+    """The size of the specs and records of these tasks. SQLite finds the length of a blob without reading it."""
+    if not ids:
+        return 0
+    total = connection.execute(_SIZE, (apsw.carray(tuple(ids)),)).get
+    assert isinstance(total, float)
+    return total
 
 
 def get(connection: apsw.Connection, ids: Sequence[bytes]) -> list[TaskRow]:

@@ -7,6 +7,7 @@ process, so they never delay the node's own reads.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
 import socket
@@ -41,6 +42,7 @@ EXIT_S = 0.1  # When a process dies, its sockets close a moment before its exit 
 SOCKET_BYTES = 1 << 20
 
 ROWS_ON_LOOP = 200
+BYTES_ON_LOOP = 256 << 10
 ENDED_IDS_MAX = 5000
 ENDED_SLICES_MAX = 10  # Slices that one call of `ended_before` reads: about 50 ms.
 
@@ -88,6 +90,7 @@ class SQLiteStore:
         self._commits = Channel(commits, self._why_ended)
         self._reads = Channel(reads, self._why_ended)  # the node's own long reads
         self._searches = Channel(searches, self._why_ended)  # searches by users
+        self._large_read = asyncio.Lock()
         self._is_closed = False
 
     # -- Writing -------------------------------------------------------------------------------------------------------
@@ -167,20 +170,29 @@ class SQLiteStore:
         return await self._slice_of_rows(wire.Lacking(list(version_vector), after))
 
     async def rows(self, ids: Sequence[bytes]) -> list[TaskRow]:
-        """The rows of those ids that exist, in the order of `ids`, for any number of ids. Up to 200 are read here, in
-        less than a millisecond if they are recent. Raises StoreError, Overloaded."""
-        if len(ids) <= ROWS_ON_LOOP:
+        """The rows of those ids that exist, in the order of `ids`, for any number of ids. Up to 200 small ones are read
+        here, in less than a millisecond if they are recent. Raises StoreError, Overloaded."""
+        distinct = tuple(dict.fromkeys(ids))
+        if len(distinct) <= ROWS_ON_LOOP:
             with self._reading():
-                return queries.get(self._reader, tuple(dict.fromkeys(ids)))
-        wanted = sorted(set(ids))
+                if queries.size_bytes(self._reader, distinct) <= BYTES_ON_LOOP:
+                    return queries.get(self._reader, distinct)
         rows: dict[bytes, TaskRow] = {}
-        start = 0
-        while start < len(wanted):
-            part = wanted[start : start + queries.FETCH_IDS]
-            found, after = await self._slice_of_rows(wire.Fetch(part))
+        left = await self._fetch(sorted(distinct), rows)
+        if left:
+            async with self._large_read:  # So the memory of large reads does not add up.
+                while left:
+                    left = await self._fetch(left, rows)
+        return [rows[task_id] for task_id in distinct if task_id in rows]
+
+    async def _fetch(self, ids: list[bytes], rows: dict[bytes, TaskRow]) -> list[bytes]:
+        """Add the rows of these ascending ids to `rows`, until a slice is full. Returns the ids that are left."""
+        for start in range(0, len(ids), queries.FETCH_IDS):
+            found, after = await self._slice_of_rows(wire.Fetch(ids[start : start + queries.FETCH_IDS]))
             rows |= {row.id: row for row in found}
-            start = start + len(part) if after is None else bisect_right(wanted, after, start)
-        return [rows[task_id] for task_id in dict.fromkeys(ids) if task_id in rows]
+            if after is not None:
+                return ids[bisect_right(ids, after) :]
+        return []
 
     async def ids(self, after: bytes) -> tuple[list[bytes], bytes | None]:
         """All ids above `after`, ascending, about 20,000; and where to continue, None at the end. Raises StoreError,
