@@ -90,7 +90,7 @@ class FrameStream:
             if sent < len(data):
                 unsent.appendleft((memoryview(data)[sent:], ()))
 
-    def receive(self) -> list[bytes] | None:
+    def receive(self, bytes_max: int = FRAME_BYTES_MAX) -> list[bytes] | None:
         """The frames that are complete now, or None if nothing has arrived.
 
         Raises EOFError at the end of the stream, and for a frame that is too large.
@@ -116,7 +116,7 @@ class FrameStream:
         if not data:
             raise EOFError
         self._received += data
-        return take_frames(self._received)
+        return take_frames(self._received, bytes_max)
 
     def take_descriptors(self, count: int) -> list[int]:
         """The open files of the next frame that has some. They belong to the caller now. Raises ValueError."""
@@ -150,13 +150,13 @@ def write_all(descriptor: int, data: bytes | memoryview) -> None:
         rest = rest[os.write(descriptor, rest) :]
 
 
-def take_frames(received: bytearray) -> list[bytes]:
+def take_frames(received: bytearray, bytes_max: int = FRAME_BYTES_MAX) -> list[bytes]:
     """Remove all complete frames from `received`, and return their bodies. Raises EOFError if a frame is too large."""
     frames = []
     start = 0
     while len(received) - start >= HEAD_BYTES:
         stop = start + HEAD_BYTES + int.from_bytes(received[start : start + HEAD_BYTES], "big")
-        if stop - start > FRAME_BYTES_MAX:
+        if stop - start > bytes_max:
             raise EOFError(f"a frame of {stop - start} bytes")
         if len(received) < stop:
             break

@@ -30,6 +30,8 @@ from taskd.supervisor.start_ticket import make_ticket, take_ticket
 
 ADDRESS_VARIABLE = "TASKD_SUPERVISOR"  # The socket of a supervisor that runs as a service.
 CONNECT_S_MAX = 30.0  # A machine that has just been switched on is slow.
+# A Welcome has a note for each attempt that the supervisor holds, and refusing it would lose them all.
+WELCOME_BYTES_MAX = 1 << 32
 RETRY_S = 0.02
 LEAVE_S_MAX = 2.0
 PROBE_S = 1.0
@@ -376,7 +378,7 @@ class SupervisorClient:
         self._loop.add_reader(stream.fileno(), arrived.set)
         try:
             while True:
-                if frames := stream.receive():
+                if frames := stream.receive(WELCOME_BYTES_MAX):
                     decoded = (msg.decode(msg.FROM_SUPERVISOR, frame) for frame in frames)
                     return [message for message in decoded if message is not None]
                 arrived.clear()

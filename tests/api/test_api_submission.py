@@ -342,6 +342,8 @@ async def test_keyed_ids_are_uuids_of_version_7_and_of_about_now(service: FakeSe
         ({"type": "http", "http": {"url": "http://a"}, "env": {"A": "b"}}, "env", "runs no program"),
         ({"argv": ["a"], "env": {"": "b"}}, "env", "environment variable"),
         ({"argv": ["a"], "env": {"A=B": "c"}}, "env", "environment variable"),
+        ({"argv": ["a"], "env": {"TASKD_RESOURCE_GPUS": "0"}}, "env.TASKD_RESOURCE_GPUS", "the worker sets"),
+        ({"argv": ["a"], "env": {"TASKD_INPUTS": "/etc/passwd"}}, "env.TASKD_INPUTS", "the worker sets"),
         ({"argv": ["a"], "env": {"A": "b\0"}}, "env.A", "NUL"),
         ({"argv": ["a"], "secrets": {"A=B": "key"}}, "secrets", "cannot be the variable"),
         ({"argv": ["a"], "secrets": {"TASKD_FENCE": "key"}}, "secrets", "cannot be the variable"),

@@ -15,6 +15,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from taskd.core.tasks.spec import Outcome
+from taskd.ipc.frames import FRAME_BYTES_MAX
 from tests.runner.asking import AskingFiles, asking_files
 from tests.runner.stage import USER, Stage, is_alive, is_there, let_go, needs_root, parent_of, until
 from tests.runner.test_ending import DAEMON, HIDDEN
@@ -58,6 +59,18 @@ async def test_commands_outlive_their_worker(directory: Path, user: str) -> None
         assert (await second.run("true")).outcome is Outcome.OK
         await follower.close()
     await until(lambda: not is_alive(first.supervisor.pid))
+
+
+async def test_a_worker_resumes_commands_whose_notes_are_larger_than_a_frame(directory: Path) -> None:
+    worker = uuid.uuid4().hex
+    resources = {"x" * (FRAME_BYTES_MAX // 4): 1000}
+    async with Stage(directory, worker=worker) as first:
+        first.keeps_tasks = True
+        keys = [first.start(shell=WAITS, resources=resources) for _ in range(5)]
+        for key in keys:
+            await first.start_of(key)
+    async with Stage(directory, worker=worker) as second:
+        assert {it.key for it in second.held} == set(keys)
 
 
 async def test_an_unjournaled_outcome_is_reported_again(directory: Path) -> None:

@@ -62,6 +62,7 @@ _INTERACTIVE_CONSTRAINTS = (FILES_LABEL, f"{EXEC_LABEL}!={EXEC_OFF}")
 _UNSET = msgspec.UNSET
 _PLAIN = Submission()
 GRACE_S_MAX = 3600.0
+_SET_BY_WORKER = ("TASKD_RESOURCE_", "TASKD_INPUTS")  # Prefixes of variables that a worker believes after its restart.
 _PLAIN_GRACE = _PLAIN.grace
 _PLAIN_BACKOFF = _PLAIN.backoff
 # Reuse the default objects of TaskSpec, because the encoder omits a field only if it is the very same object.
@@ -297,6 +298,8 @@ def _env(task: Submission) -> dict[str, str]:
     for name, value in task.env.items():
         if not name or "=" in name or "\0" in name:
             raise InvalidRequest(f"{name!r} cannot be the name of an environment variable", field="env")
+        if name.startswith(_SET_BY_WORKER):
+            raise InvalidRequest("the worker sets this variable: choose another name", field=f"env.{name}")
         if "\0" in value:
             raise InvalidRequest("a NUL character cannot be passed to a program", field=f"env.{name}")
         if len(name.encode()) + len(value.encode()) + 1 > ARGUMENT_BYTES_MAX:
