@@ -111,7 +111,7 @@ INSTEAD = {
     "edit": "add",
     "create": "add",
 }
-_STOP = "press Ctrl-C where `taskd start` runs; a service: systemctl stop 'taskd@*'"
+_STOP = "press Ctrl-C where `taskd start` runs; a service: systemctl stop taskd@worker taskd@scheduler"
 _RELOAD = "to read the settings and the handlers again: taskd reload"
 _RESTART = "press Ctrl-C where `taskd start` runs, and start it again; a service: systemctl restart 'taskd@*'"
 # Commands that people guess, and what to do instead.

@@ -16,7 +16,19 @@ from taskd.install.program_copies import SYSTEM_COMMAND, SYSTEM_PROGRAMS, remove
 from taskd.install.request import InstallRequest
 from taskd.install.settings_file import change_settings
 from taskd.install.steps import Steps, is_active
-from taskd.install.unit_files import CONFIG, KEY, NEEDRESTART, ROLES, STATE, USERS, File, files, settings_file, unit
+from taskd.install.unit_files import (
+    CONFIG,
+    KEY,
+    NEEDRESTART,
+    ROLES,
+    STATE,
+    STOP_ORDER,
+    USERS,
+    File,
+    files,
+    settings_file,
+    unit,
+)
 from taskd.install.user_service import enabled_roles
 from taskd.net.keyring import Keys, load_keys
 
@@ -81,7 +93,7 @@ class SystemService:
         own = files(["/usr/bin/taskd"], is_package=False)
         has_units = (steps.root / _UNITS / "taskd@.service").exists()
         if has_units or self._is_package():
-            self._disable(*map(unit, roles))
+            self._disable(*(unit(role) for role in STOP_ORDER if role in roles))
         else:
             steps.report("keep", "nothing: the service is not installed")
         if others:

@@ -16,6 +16,7 @@ from msgspec import Struct
 from taskd.errors import ConfigError
 
 ROLES = ("scheduler", "worker")
+STOP_ORDER = ("worker", "scheduler")  # The files that tasks return at a stop need a leader.
 USERS = ("taskd", "taskd-task", "taskd-task-NN", "taskd-forward")
 CONFIG = "etc/taskd/taskd.toml"
 KEY = "var/lib/taskd/cluster.key"

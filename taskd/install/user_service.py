@@ -21,7 +21,7 @@ from taskd.install.program_copies import remove_copies, use_copy
 from taskd.install.request import InstallRequest
 from taskd.install.settings_file import change_settings
 from taskd.install.steps import Steps, is_active, run_program
-from taskd.install.unit_files import ROLES, user_unit, user_unit_text
+from taskd.install.unit_files import ROLES, STOP_ORDER, user_unit, user_unit_text
 
 MANAGER_TIMEOUT_S = 20.0
 POLL_S = 0.1
@@ -89,7 +89,8 @@ class UserService:
         if steps.read(self._template) is None:
             steps.report("keep", "nothing: this user has no service. For the system's service, use sudo")
         else:
-            steps.run("systemctl", "--user", "disable", "--now", "--quiet", *map(_unit, roles))
+            units = [_unit(role) for role in STOP_ORDER if role in roles]
+            steps.run("systemctl", "--user", "disable", "--now", "--quiet", *units)
         if others:
             return
         steps.remove(f"{self._worker_drop_ins}/{ORDER_FILE}")
