@@ -25,7 +25,7 @@ IDS_MAX = 100_000  # Task ids in one request.
 ENDINGS_MAX = 100  # Shortened ids (only the last digits) in one request. Few, because each needs a search.
 ENTRIES_NAMED_MAX = 10_000  # Array entries that one range such as `ID.1-20` can name.
 ROWS_AT_ONCE = 200  # Rows in memory at once. One row can have several MiB of params and output.
-JOBS_SHOWN = 10  # Slurm jobs that an error lists if several have the same job number.
+CHOICES_SHOWN = 10  # Tasks that an error lists if several have the same job number, or the same end of their ids.
 
 _JOB_NUMBER = re.compile(r"[0-9]{9,10}")
 _ENDING = re.compile(r"[0-9a-f-]{4,36}")
@@ -120,7 +120,7 @@ async def _find_task(text: str, request: ApiRequest, service: Service, field: st
     found: bytes | None = None
     missing = None
     try:
-        found = await _find_by_digits(text, service, field)
+        found = await _find_by_digits(text, request, service, field)
     except NotFound as error:
         missing = error
     # Any user can choose the end of an id, so that of another user's task must not hide a name such as "2026-12".
@@ -142,18 +142,20 @@ async def _is_own(task_id: bytes, request: ApiRequest, service: Service) -> bool
     return any(row.owner == request.caller.user for row in await service.rows([task_id]))
 
 
-async def _find_by_digits(text: str, service: Service, field: str) -> bytes | None:
+async def _find_by_digits(text: str, request: ApiRequest, service: Service, field: str) -> bytes | None:
     """The task with this job number or this end of an id; None if the text is neither. Raises NotFound, Ambiguous."""
     if _JOB_NUMBER.fullmatch(text):
         return await _find_job(int(text), service, field)
     digits = text.lower().replace("-", "")
     if _ENDING.fullmatch(text.lower()) is None or not 4 <= len(digits) < 32:
         return None
-    found = await service.ending_in(digits, 2)
+    found = await service.ending_in(digits, CHOICES_SHOWN)
     if not found:
         raise NotFound(f"no task's id ends in {text}", field=field)
     if len(found) > 1:
-        raise Ambiguous(f"the ids of several tasks end in {text}; give more of it", field=field)
+        # Any user can choose the end of an id, and lists show only the end.
+        ids = [id_text(task_id) + " (yours)" * await _is_own(task_id, request, service) for task_id in found]
+        raise Ambiguous(f"the ids of several tasks end in {text}; give a whole id: {', '.join(ids)}", field=field)
     return found[0]
 
 
@@ -166,7 +168,7 @@ async def _find_by_name(name: str, request: ApiRequest, service: Service, *, onl
 
 async def _find_job(number: int, service: Service, field: str) -> bytes:
     """The Slurm job with this number. Ends of ids are not searched, because any user can choose the end of an id."""
-    found = await service.jobs(number, JOBS_SHOWN)
+    found = await service.jobs(number, CHOICES_SHOWN)
     if not found:
         raise NotFound(f"there is no job {number}", field=field)
     if len(found) > 1:

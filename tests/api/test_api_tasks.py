@@ -258,6 +258,7 @@ async def test_an_end_that_fits_two_tasks(service: FakeService) -> None:
     service.tasks[other] = service.tasks[raw_id(task)]
     status, answer = await service.ask("GET", f"/v1/tasks/{task[-6:]}")
     assert (status, error(answer)) == (409, ("ambiguous", "id"))
+    assert f"{task} (yours)" in answer["error"]["message"]
     assert (await service.ask("GET", f"/v1/tasks/{task}"))[0] == 200
 
 
@@ -428,8 +429,8 @@ async def test_an_error_after_the_first_batch_leaves_a_cursor(
     ids = [await service.add() for _ in range(3)]
     cancel = service.cancel
 
-    async def cancel_once(batch: list[bytes]) -> list[bytes]:
-        done = await cancel(batch)
+    async def cancel_once(batch: list[bytes], *, is_by_id: bool) -> list[bytes]:
+        done = await cancel(batch, is_by_id=is_by_id)
         service.cancel_error = Unavailable("the disk is gone")
         return done
 

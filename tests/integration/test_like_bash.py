@@ -225,7 +225,8 @@ def assert_same(comparison: Comparison, argv: list[str], *options: str) -> None:
     found = comparison.in_taskd(argv, *options)
     if b"ended by signal" in found.stderr:  # An interactive bash prints such a line too.
         found = found._replace(stderr=found.stderr.rpartition(b"taskd: task ")[0])
-    stderr = re.sub(rb"taskd: (sending \d+ files|task \w+ waits:) .*\n", b"", found.stderr)  # taskd's own notices
+    # taskd's own notices
+    stderr = re.sub(rb"taskd: (sending \d+ files|task \w+ waits:|replaced \d+ files?:) .*\n", b"", found.stderr)
     assert found._replace(stderr=stderr) == expected
 
 

@@ -13,7 +13,7 @@ from taskd.api.ids import parse_id
 from taskd.api.job_views import JobViews
 from taskd.api.schema.jobs import JobAttempts, JobSelection, JobView, SignalRequest
 from taskd.api.schema.tasks import AffectedTasks
-from taskd.api.selection import JOBS_SHOWN, ROWS_AT_ONCE, check_owner, find_owners, find_states
+from taskd.api.selection import CHOICES_SHOWN, ROWS_AT_ONCE, check_owner, find_owners, find_states
 from taskd.api.service import ApiRequest, ApiResponse, Service
 from taskd.core.tasks.arrays import array_prefix, array_prefix_of, is_array, is_entry, number_of
 from taskd.core.tasks.job_numbers import JOB_LABEL
@@ -73,7 +73,7 @@ async def _named(selection: JobSelection, service: Service) -> AsyncIterator[lis
     """The rows with these job numbers. An entry is left out if its array is named too."""
     ids: list[bytes] = []
     for count, number in enumerate(set(selection.numbers), 1):
-        ids += await service.jobs(number, JOBS_SHOWN)
+        ids += await service.jobs(number, CHOICES_SHOWN)
         if count % NUMBERS_AT_ONCE == 0:
             await service.time_slicer.wait()
     arrays = {array_prefix_of(task_id) for task_id in ids if is_array(task_id)}
