@@ -93,6 +93,7 @@ async def test_the_same_request_makes_the_same_array(service: FakeService) -> No
     assert status == 409
 
 
+NOT_UTF8 = b64encode(zlib.compress(b'["\xff"]')).decode()
 BOMB = b64encode(zlib.compress(b"[" + b"0," * (8 << 20) + b"0]")).decode()
 
 
@@ -118,6 +119,7 @@ BOMB = b64encode(zlib.compress(b"[" + b"0," * (8 << 20) + b"0]")).decode()
         ({"array": {"items": [0] * 100_002}}, "array.items", "as `packed`"),
         ({"argv": ["{}"] * 100, "array": {"items": ["a" * 1000]}}, "array.items", "text of at most 6"),
         ({"array": {"packed": ["AAAA"]}}, "array.packed[0]", "cannot be read"),
+        ({"array": {"packed": [block(*"a" * 1000), NOT_UTF8]}}, "array.packed", "item 1001 cannot be read"),
         ({"array": {"packed": [BOMB]}}, "array.packed[0]", "more than 1048576 bytes"),
         ({"array": {"packed": [block("a"), block("b")]}}, "array.packed", "only the last one fewer"),
         ({"array": {"packed": [block()]}}, "array.packed", "only the last one fewer"),

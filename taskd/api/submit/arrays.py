@@ -214,6 +214,10 @@ async def _read_items(asked: ArrayRequest, spec: TaskSpec, copies: int) -> Array
             if not is_valid(item) or len(item) > item_bytes_max or b"\\u0000" in item:
                 text = f"item {count} must be {what} of at most {item_bytes_max} bytes, without NUL characters"
                 raise InvalidRequest(text, field=field)
+            try:
+                msgspec.json.decode(item)  # The leader decodes it much later, when it cannot refuse any more.
+            except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+                raise InvalidRequest(f"item {count} cannot be read: {error}", field=field) from None
         blocks.append(block)
         await asyncio.sleep(0)
     return ArraySpec(((1, count),), items=tuple(blocks))
