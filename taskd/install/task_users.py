@@ -11,12 +11,14 @@ import subprocess
 from taskd.errors import Conflict, Forbidden, NotFound
 from taskd.user_pool import DIRECTORY, NAMES, Leases
 
-TEMPORARY = ("/tmp", "/var/tmp", "/dev/shm")  # noqa: S108  # The service's private /tmp is below these.
+# Directories in which every user can write. The service's private /tmp is below these.
+TEMPORARY = ("/tmp", "/var/tmp", "/dev/shm", "/dev/mqueue", "/run/lock")  # noqa: S108
+IPC_OPTIONS = {"shm": "--shmem-id", "sem": "--semaphore-id", "msg": "--queue-id"}  # of ipcrm, by table in /proc/sysvipc
 CACHE = f"{os.path.dirname(DIRECTORY)}/cache"  # see supervisor/cache.py
 
 
 def free_user(name: str) -> None:
-    """End the lease of a user, and delete its home, its temporary files and its entries of the worker's cache.
+    """End the lease of a user, and delete its home, its temporary files, its IPC objects and its cache entries.
 
     Raises TaskdError, OSError.
     """
@@ -36,8 +38,21 @@ def free_user(name: str) -> None:
     # These programs follow no links, and cope with any depth.
     places = filter(os.path.isdir, (*TEMPORARY, CACHE))
     subprocess.run(["find", *places, "-xdev", "-uid", str(uid), "-delete"], check=False)  # noqa: S607
+    if objects := _ipc_objects_of(uid):
+        subprocess.run(["ipcrm", *objects], check=False)  # noqa: S607
     if subprocess.run(["rm", "-rf", "--one-file-system", leases.directory_of(name)], check=False).returncode:  # noqa: S607
         raise Conflict(f"{name} stays out of use until {leases.directory_of(name)} is removed")
+
+
+def _ipc_objects_of(uid: int) -> list[str]:
+    """The System V IPC objects that a user owns or has created, as options of ipcrm."""
+    options = []
+    for table, option in IPC_OPTIONS.items():
+        with contextlib.suppress(FileNotFoundError), open(f"/proc/sysvipc/{table}") as file:
+            columns, *rows = map(str.split, file)
+            owner, creator = columns.index("uid"), columns.index("cuid")
+            options += [f"{option}={row[1]}" for row in rows if str(uid) in (row[owner], row[creator])]
+    return options
 
 
 def _processes_of(uid: int) -> list[int]:

@@ -226,14 +226,15 @@ def test_a_task_submits_as_its_owner_and_never_as_an_administrator(machine: Mach
 
 
 def test_a_user_that_was_freed_keeps_nothing_of_its_owner(machine: Machine) -> None:
-    user = machine.run("runuser -u carl -- taskd run --shell 'touch $HOME/secret /tmp/secret /dev/shm/secret; id -un'")
+    leave = "for at in $HOME /tmp /dev/shm /run/lock; do touch $at/secret; done; ipcmk -M 100 >/dev/null; id -un"
+    user = machine.run(f"runuser -u carl -- taskd run --shell '{leave}'")
     assert {"user": user, "owner": "carl", "origin": "scheduler"} in json.loads(
         machine.run("taskd service users --json")
     )
     machine.until(f"taskd service free-user {user}")  # Its shim stays for some seconds.
     machine.run("useradd --groups taskd dora")
     assert machine.run(f"find /var/lib/taskd-tasks -user {user}") == ""
-    look = "id -un; find $HOME /tmp /dev/shm -name secret"
+    look = "id -un; find $HOME /tmp /dev/shm /run/lock -name secret; tail -n +2 /proc/sysvipc/shm"
     assert machine.run(f"runuser -u dora -- taskd run --shell '{look}'") == user
 
 
@@ -364,10 +365,10 @@ def hold_up_a_delivery(machine: Machine) -> tuple[str, str]:
 
 def test_a_stop_waits_for_files_beyond_the_time_limit_of_the_unit(machine: Machine) -> None:
     task, files = hold_up_a_delivery(machine)
-    machine.run("systemctl stop --no-block taskd@scheduler taskd@worker")
+    machine.run("systemctl stop --no-block taskd@worker taskd@scheduler")
     # The worker logs this every 10 s, and the unit allows 30 s.
     machine.until("test $(journalctl -u taskd@worker | grep -c 'waiting for the files of tasks') -ge 5", 90)
-    machine.run(f"kill -CONT {files} && systemctl stop taskd@scheduler taskd@worker")
+    machine.run(f"kill -CONT {files} && systemctl stop taskd@worker taskd@scheduler")
     assert shown(machine, "taskd@worker", "Result") == "success"
     machine.run("systemctl start taskd@scheduler")
     machine.run(f"taskd wait {task} && taskd fetch {task}")
