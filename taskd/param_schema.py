@@ -30,7 +30,7 @@ _INT_MIN = -(1 << 63)  # The range of bounds that msgspec accepts.
 _INT_MAX = (1 << 63) - 1
 
 # The error messages of msgspec that we reword.
-_PLACE = re.compile(r"(.*?)(?: - at (`key` in )?`\$?(.*)`)?", re.DOTALL)
+_PLACE = re.compile(r"(.*?)(?: - at (`key` in )?`\$?([^`]*)`)?", re.DOTALL)
 _MISSING = re.compile(r"Object missing required field `(.*)`", re.DOTALL)
 _UNKNOWN = re.compile(r"Object contains unknown field `(.*)`", re.DOTALL)
 

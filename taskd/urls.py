@@ -32,4 +32,4 @@ def without_password(text: str) -> str:
     text = re.sub(r"(password\s*=)[^&]*", r"\1***", text, flags=re.IGNORECASE)
     if _WELL_FORMED.match(text):
         return re.sub(r"^([^:]*://[^:/?#]*:)[^/?#]*@", r"\1***@", text)
-    return re.sub(r"^((?:[^:]*:/+)?[^:]*:).*@", r"\1***@", text, flags=re.DOTALL)
+    return re.sub(r"^((?:[^:]*:/++)?[^:]*:).*@", r"\1***@", text, flags=re.DOTALL)

@@ -27,7 +27,7 @@ encode_lines = _encoder.encode_lines
 # take a tenth of the time of a large submission.
 KEYS_CHECKED_BYTES_MAX = 64 << 10
 
-_PLACE = re.compile(r"(?P<message>.*?)(?: - at (?P<key>`key` in )?`\$?(?P<path>.*)`)?", re.DOTALL)
+_PLACE = re.compile(r"(?P<message>.*?)(?: - at (?P<key>`key` in )?`\$?(?P<path>[^`]*)`)?", re.DOTALL)
 
 
 def decode(decoder: msgspec.json.Decoder[_Answer], body: bytes | msgspec.Raw) -> _Answer:

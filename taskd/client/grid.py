@@ -21,7 +21,7 @@ _RANGE = re.compile(r"([0-9]+)-([0-9]+)(?::([0-9]+))?")
 _NUMBER = r"-?[0-9]+(?:[.][0-9]+)?(?:e-?[0-9]+)?"
 _OTHER_RANGE = re.compile(rf"{_NUMBER}(?:-|[.][.]){_NUMBER}(?:[:%]{_NUMBER})?")
 _SHELL = re.compile(r"(.*/)?[a-z]{0,3}sh")
-_OPTION_C = re.compile(r"-[A-Za-z]*c[A-Za-z]*|--command")
+_OPTION_C = re.compile(r"-[A-Zabd-z]*c[A-Za-z]*|--command")
 _WITHOUT_PLACEHOLDERS = ("cwd", "data", "input", "labels", "constraints", "secrets", "queue", "limits", "software")
 _IN_BRACES = re.compile(rf"(?<![${{])\{{({NAME_PATTERN})([.:][\w.]+)?\}}")
 

@@ -21,6 +21,7 @@ FILES_MAX = 56  # Archives of one task. A worker passes them on as open files, a
 ENTRY_ARCHIVES_MAX = 10_000  # Stored files for the entries of one array.
 
 Name = Annotated[str, Meta(max_length=255)]
+Choices = Annotated[tuple[Name, ...], Meta(max_length=1000)]
 Duration = Annotated[float, Meta(ge=0, le=10 * 366 * 86400)] | Annotated[str, Meta(max_length=64)]
 Size = Annotated[int, Meta(ge=0, le=1 << 50)] | Annotated[str, Meta(max_length=64)]
 Instant = Annotated[float, Meta(ge=0, le=1e11)] | Annotated[str, Meta(max_length=64)]
@@ -39,8 +40,8 @@ class HttpTarget(Wire, frozen=True):
 
     url: Annotated[str, Meta(max_length=8192, pattern="^https?://")]
     method: Literal["GET", "POST", "PUT", "PATCH", "DELETE"] = "POST"
-    headers: dict[Name, Annotated[str, Meta(max_length=8192)]] = {}
-    expect_status: tuple[Annotated[int, Meta(ge=100, le=599)], ...] = ()
+    headers: Annotated[dict[Name, Annotated[str, Meta(max_length=8192)]], Meta(max_length=1000)] = {}
+    expect_status: Annotated[tuple[Annotated[int, Meta(ge=100, le=599)], ...], Meta(max_length=500)] = ()
 
 
 class BackoffRequest(Wire, frozen=True):
@@ -130,7 +131,7 @@ class Submission(Wire, frozen=True):
     retries: Annotated[int, Meta(ge=0, le=RETRIES_MAX)] | msgspec.UnsetType = msgspec.UNSET
     backoff: BackoffRequest = BackoffRequest()  # If this field is missing, the handler's `backoff` applies.
     on_lost: Literal["retry", "fail"] | msgspec.UnsetType = msgspec.UNSET  # "retry" by default
-    env: dict[Name, str] = {}
+    env: Annotated[dict[Name, str], Meta(max_length=100_000)] = {}
     # Maps an environment variable (or a ${VARIABLE} in HTTP headers) to the name of a secret.
     secrets: Annotated[dict[Name, Name], Meta(max_length=32)] = {}
     cwd: Annotated[str, Meta(max_length=4096)] = ""
@@ -173,12 +174,12 @@ class Selection(Wire, frozen=True):
     several values of one field match any of them. `states` also takes `unfinished` and `finished`."""
 
     ids: tuple[Name, ...] = ()
-    states: tuple[Name, ...] = ()
-    queues: tuple[Name, ...] = ()
-    types: tuple[Name, ...] = ()
-    owners: tuple[Name, ...] = ()
-    names: tuple[Name, ...] = ()
-    labels: dict[Name, Name] = {}
+    states: Choices = ()
+    queues: Choices = ()
+    types: Choices = ()
+    owners: Choices = ()
+    names: Choices = ()
+    labels: Annotated[dict[Name, Name], Meta(max_length=64)] = {}
     # The id of an array: selects its entries, which are left out otherwise.
     within: Name = msgspec.field(default="", name="in")
     cursor: Annotated[str, Meta(max_length=36)] = ""  # where an earlier call stopped

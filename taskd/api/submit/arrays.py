@@ -36,7 +36,7 @@ LITERAL = "For the braces themselves, write {{}}"
 _RANGE = re.compile(r" *([0-9]{1,8})(?:-([0-9]{1,8}))? *")
 _STEP = re.compile(r"[0-9]{1,8} *")
 _SHELL = re.compile(r"(.*/)?(a|ba|c|da|fi|k|mk|rba|tc|ya|z)?sh")
-_OPTION_C = re.compile(r"-[A-Za-z]*c[A-Za-z]*|--command")
+_OPTION_C = re.compile(r"-[A-Zabd-z]*c[A-Za-z]*|--command")
 _TAKES_VALUE = re.compile(r"[-+][A-Za-z]*[oO]|--rcfile|--init-file")  # as in `bash -o pipefail`
 _SHELL_VARIABLE = re.compile(
     r"_|PATH|HOME|IFS|PWD|ENV|TMPDIR|RANDOM|SECONDS|LINENO|OPTIND|SHELLOPTS|PS4|PPID|E?UID|(BASH|LD|TASKD)_.*"

@@ -1,0 +1,70 @@
+"""A request is checked on the leader's event loop, so the work must grow only in proportion to its size."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from typing import Any
+
+import msgspec
+import pytest
+
+from taskd.api.schema.tasks import Selection, Submission
+from tests.api.fakes import FakeService
+
+LENGTH = 100_000
+# Linear work takes some milliseconds at this length, and quadratic work ten seconds or more.
+CPU_S_MAX = 1.0
+# The start of a text, and what is repeated after it.
+TEXTS = [
+    ("-", "c"), ("", "a"), ("", "1"), ("", " "), ("", "/"), ("", "{"), ("", "{a"), ("", "$"), ("", "1,"), ("", "a."),
+    ("", "a:"), ("", " - at `"), ("http:", "/"), ("ntfy://", "?"), ("ntfy://a?", " "),
+]  # fmt: skip
+BASES: list[dict[str, Any]] = [
+    {"argv": ["sh"]},
+    {"argv": ["sh"], "array": {"items": ["a"]}},
+    {"argv": ["sh"], "array": {"items": [["a"]], "names": ["a"]}},
+    {"array": {"items": [["a"]], "names": ["a"]}},
+]
+
+
+def fields_with(text: str, kind: type[msgspec.Struct]) -> Iterator[dict[str, Any]]:
+    """The text in each field of a request, in each form that a field can have; and as the name of a field."""
+    yield {text: 1}
+    for field in msgspec.structs.fields(kind):
+        for value in (text, ["sh", text], {"A": text}, {text: "a"}):
+            yield {field.encode_name: value}
+
+
+async def assert_cheap(service: FakeService, path: str, body: dict[str, Any]) -> None:
+    started = time.thread_time()
+    status, _ = await service.ask("POST", path, body)
+    assert time.thread_time() - started < CPU_S_MAX, f"{body!r:.200}"
+    assert status < 500, f"{body!r:.200}"
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(("start", "repeated"), TEXTS)
+async def test_a_long_text_in_any_field_is_checked_in_linear_time(
+    service: FakeService, start: str, repeated: str
+) -> None:
+    text = start + repeated * (LENGTH // len(repeated)) + "!"
+    for fields in fields_with(text, Submission):
+        for base in BASES:
+            await assert_cheap(service, "/v1/tasks/plan", base | fields)
+    await assert_cheap(service, "/v1/tasks/plan", {"argv": ["sh"], "array": {"numbers": text}})
+    for fields in fields_with(text, Selection):
+        await assert_cheap(service, "/v1/tasks/cancel", fields)
+
+
+@pytest.mark.parametrize(
+    ("task", "field"),
+    [
+        ({"argv": ["a"], "env": dict.fromkeys(map(str, range(100_001)), "")}, "env"),
+        ({"type": "http", "http": {"url": "http://a", "headers": dict.fromkeys(map(str, range(1001)), "")}}, "http.headers"),
+    ],
+    ids=["env", "headers"],
+)  # fmt: skip
+async def test_entries_are_counted_before_each_is_checked(service: FakeService, task: Any, field: str) -> None:
+    status, answer = await service.ask("POST", "/v1/tasks", task)
+    assert (status, answer["error"]["field"]) == (400, field)
