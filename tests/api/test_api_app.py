@@ -301,6 +301,19 @@ async def test_one_user_does_not_keep_all_others_out(
             await http.close()
 
 
+async def test_two_users_do_not_keep_an_administrator_out(
+    service: FakeService, path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(app, "CONNECTIONS_MAX", 16)
+    callers = iter([*[BOB, ALICE] * 8, ROOT])
+    monkeypatch.setattr(app.UnixAuthenticator, "admit", lambda authenticator, peer: next(callers))
+    async with connected(service, path):
+        others = [await Http.open(path) for _ in range(16)]
+        assert [(await other.ask("GET", "/healthz"))[0] for other in others] == [200] * 16
+        for http in others:
+            await http.close()
+
+
 @on_both_loops
 async def test_temporary_refusals_say_when_to_retry(service: FakeService, path: Path) -> None:
     service.submit_error = Unavailable()

@@ -297,8 +297,10 @@ class _Connection(HttpConnection):
             self._user = caller.user if caller is not None else self.source
             http.by_user[self._user] += 1
         is_bounded = caller is None or not caller.is_admin
+        # Local administrators have a reserve, so that two users cannot lock them out.
+        connections_max = CONNECTIONS_MAX if is_bounded else CONNECTIONS_MAX + CONNECTIONS_MAX // 16
         if self.transport is not None and (
-            len(http.connections) > CONNECTIONS_MAX or (is_bounded and http.by_user[self._user] > USER_CONNECTIONS_MAX)
+            len(http.connections) > connections_max or (is_bounded and http.by_user[self._user] > USER_CONNECTIONS_MAX)
         ):
             self.transport.write(_REFUSED)
             self.force_close()
