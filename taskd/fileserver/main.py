@@ -234,7 +234,7 @@ class FileProcess:
                 is_result = task is not None or (client.node_id != 0 and _RESULT_HEADER in request.headers)
                 return await self._put(request, name, _sender(request, client, task), is_result)
             case "DELETE":
-                return await self._delete(client, name)
+                return await self._delete(request, client, name)
             case "POST" if is_local_admin:
                 return await self._count_copies(name)
         raise NotFound
@@ -317,14 +317,21 @@ class FileProcess:
             body = await response.read()
             return web.Response(status=response.status, body=body, content_type="application/json")
 
-    async def _delete(self, client: FilesConnection, name: str) -> web.Response:
-        """Release an archive. It is kept only as long as unfinished tasks need it."""
+    async def _delete(self, request: web.BaseRequest, client: FilesConnection, name: str) -> web.Response:
+        """Release an archive. It is kept only as long as unfinished tasks need it.
+
+        Another user's archive stays. That is no error, because two users can send the same bytes.
+        """
+        asker = _sender(request, client, None)
+        is_for_user = not asker.is_admin and (not client.node_id or USER_HEADER in request.headers)
+        if is_for_user and self._store.sender(name).user not in ("", asker.user):
+            return web.Response()
         if self._others.is_led_from_here:
             await self._copies.release(name)
             return web.Response()
         self._store.release(name)
         if not client.node_id:
-            async with self._others.ask(self._others.leader(), "DELETE", name):
+            async with self._others.ask(self._others.leader(), "DELETE", name, headers=sender_headers(asker)):
                 pass
         return web.Response()
 

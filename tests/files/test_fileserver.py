@@ -232,11 +232,19 @@ def test_a_result_that_its_client_has_read_can_be_purged(make: Make) -> None:
 
     def is_released_everywhere() -> bool:
         """Asks again, because the standby's first comparison may still be fetching the archive."""
-        assert hand.ask("DELETE", NAME)[0] == 200
+        assert hand.ask("DELETE", NAME, **{main.USER_HEADER: "ana"})[0] == 200
         assert (head.files / NAME).stat().st_mtime == 0, "the next purge removes it, unless an unfinished task names it"
         return (standby.files / NAME).stat().st_mtime == 0  # Otherwise the leader would fetch it again.
 
     eventually(is_released_everywhere)
+
+
+def test_nobody_releases_the_result_of_another_user(make: Make) -> None:
+    head, hand = cluster(make, 1, 1)
+    hand.ask("PUT", NAME, CONTENT, **TASK)
+    for node in (head, hand):
+        assert node.ask("DELETE", NAME, **{main.USER_HEADER: "ben"})[0] == 200
+        assert (head.files / NAME).stat().st_mtime > 0
 
 
 def test_a_refused_upload_says_why(make: Make) -> None:
