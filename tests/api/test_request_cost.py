@@ -57,14 +57,18 @@ async def test_a_long_text_in_any_field_is_checked_in_linear_time(
         await assert_cheap(service, "/v1/tasks/cancel", fields)
 
 
+def entries(count: int) -> dict[str, str]:
+    return dict.fromkeys(map(str, range(count)), "")
+
+
 @pytest.mark.parametrize(
     ("task", "field"),
     [
-        ({"argv": ["a"], "env": dict.fromkeys(map(str, range(100_001)), "")}, "env"),
-        ({"type": "http", "http": {"url": "http://a", "headers": dict.fromkeys(map(str, range(1001)), "")}}, "http.headers"),
+        ({"argv": ["a"], "env": entries(100_001)}, "env"),
+        ({"type": "http", "http": {"url": "http://a", "headers": entries(1001)}}, "http.headers"),
     ],
     ids=["env", "headers"],
-)  # fmt: skip
+)
 async def test_entries_are_counted_before_each_is_checked(service: FakeService, task: Any, field: str) -> None:
     status, answer = await service.ask("POST", "/v1/tasks", task)
     assert (status, answer["error"]["field"]) == (400, field)
