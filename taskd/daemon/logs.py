@@ -2,6 +2,7 @@
 
 Data from outside cannot forge a line: unprintable characters are escaped, and tracebacks are indented. Cluster keys
 that got into a field by mistake are removed. Lines go directly to stderr, so the last one before a crash is there.
+While its reader takes nothing, lines are dropped and counted, so that the daemon continues.
 """
 
 from __future__ import annotations
@@ -11,12 +12,14 @@ import logging
 import math
 import os
 import re
+import select
 import sys
 from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import IO, Any
 
 VALUE_CHARS_MAX = 2000  # Length limit for one field, for example an error from a peer.
+STALLED_S = 0.2  # Time to wait for the reader of the log, before lines are dropped.
 
 _LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
 # The numbers of syslog. journald reads them at the start of a line.
@@ -71,6 +74,18 @@ class _Handler(logging.StreamHandler[IO[str]]):
     def __init__(self, stream: IO[str], is_journal: bool) -> None:
         super().__init__(stream)
         self._is_journal = is_journal
+        self._dropped = 0
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if not _has_room(self.stream, 0 if self._dropped else STALLED_S):
+            self._dropped += 1
+            return
+        if self._dropped:
+            event = "lines were dropped, because nothing has read the log"
+            extra = {"fields": {"lines": self._dropped}}
+            super().emit(_logger.makeRecord(_logger.name, logging.WARNING, "", 0, event, (), None, extra=extra))
+            self._dropped = 0
+        super().emit(record)
 
     def format(self, record: logging.LogRecord) -> str:
         prefix = f"<{_SYSLOG.get(record.levelno, 6)}>" if self._is_journal else ""
@@ -166,6 +181,16 @@ def _without_keys(text: str) -> str:
 
 def _cut(text: str) -> str:
     return text if len(text) <= VALUE_CHARS_MAX else text[: VALUE_CHARS_MAX - 1] + "…"
+
+
+def _has_room(stream: IO[str], wait_s: float) -> bool:
+    """Whether a line of usual length can be written without blocking."""
+    watched = select.poll()
+    try:
+        watched.register(stream, select.POLLOUT)
+    except (OSError, ValueError):  # The stream is closed, or is not a file.
+        return True
+    return bool(watched.poll(wait_s * 1000))
 
 
 def _is_journal(stream: IO[str], environ: Mapping[str, str]) -> bool:

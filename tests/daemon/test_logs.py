@@ -198,3 +198,15 @@ def test_a_log_that_cannot_be_written_stops_nothing(capsys):
         except OSError:
             os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
     assert stream_errors == ""
+
+
+def test_lines_are_dropped_and_counted_while_nothing_reads_the_log():
+    reading, writing = os.pipe()
+    with open(reading, "rb", buffering=0) as reader, open(writing, "w") as stream:
+        set_up("info", "json", {}, stream)
+        for number in range(10_000):
+            log("info", "refused", number=number)
+        kept = reader.read(1 << 20).splitlines()
+        log("info", "later")
+        notice, later = map(json.loads, reader.read(1 << 20).splitlines())
+    assert (notice["lines"], later["event"]) == (10_000 - len(kept), "later")
