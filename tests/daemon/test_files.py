@@ -197,3 +197,23 @@ async def test_a_worker_knows_whether_it_can_fetch_files(files: Files, monkeypat
         assert await seen.get() is False
     running.cancel()
     assert files._process is None
+
+
+async def test_the_submissions_of_one_owner_leave_connections_for_others(
+    files: Files, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    asked: list[str] = []
+    is_answered = asyncio.Event()
+
+    async def ask(session: object, method: str, name: str) -> SimpleNamespace:
+        asked.append(name)
+        if name == "of bert":
+            await is_answered.wait()
+        return SimpleNamespace(status=404)
+
+    monkeypatch.setattr(files, "_ask", ask)
+    many = asyncio.gather(*(files._have_copies({"of bert"}, "bert") for _ in range(100)))
+    await asyncio.create_task(files._have_copies({"of anna"}, "anna"))
+    assert asked.count("of bert") == files_module.OWNER_COUNTING_MAX
+    is_answered.set()
+    await many

@@ -343,6 +343,23 @@ def test_streams_are_limited_in_all_and_no_machine_gets_the_last(make: Make, mon
         assert [is_joined(3) for _ in range(2)] == [True, False]
 
 
+def test_a_local_user_gets_only_a_share_of_the_streams(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(main, "USER_STREAMS_MAX", 2)
+    (head,) = cluster(make, 1, 0)
+    eventually(lambda: head.ask("PUT", named(b"a"), b"a")[0] == 200)  # The leader knows that it leads.
+    with ExitStack() as stack:
+
+        def is_joined() -> bool:
+            name = secrets.token_hex(16)
+            ends = [stack.enter_context(socket.socket(socket.AF_UNIX)) for _ in range(2)]
+            for end, side in zip(ends, ("client", "task"), strict=True):
+                end.connect(head.socket)
+                end.sendall(request_head(name, side))
+            return all(b" 101 " in end.recv(1000) for end in ends)
+
+        assert [is_joined(), is_joined()] == [True, False]
+
+
 def test_connections_with_a_worker_key_are_limited_in_all(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(main, "WORKER_CONNECTIONS_MAX", 3, raising=False)
     head, standby, hand = cluster(make, 2, 1)
