@@ -471,6 +471,14 @@ def test_the_time_limit_of_a_command_is_left_to_its_shim(bench: Bench) -> None:
     assert finished(bench.progress(ended={key: Outcome.TIMEOUT})) == {key: Outcome.TIMEOUT}
 
 
+def test_a_command_that_is_requeued_at_its_time_limit_runs_again(bench: Bench) -> None:
+    (key,) = bench.keys()
+    bench.run(key, timeout_s=1.0)
+    bench.progress(started=[key])
+    bench.worker.on_preempt(1, msg.Preempt(TERM, key), NOW + 2.0)
+    assert finished(bench.progress(ended={key: Outcome.TIMEOUT})) == {key: Outcome.PREEMPTED}
+
+
 def test_at_a_restart_commands_run_on_and_all_else_goes_back() -> None:
     bench = Bench(msg.Offer(2, {"cpus": units(2)}, {}, ("command", "http")))
     command, call, waiting = bench.keys(3)

@@ -65,6 +65,7 @@ class _Running(Struct, eq=False):
     progress: msg.AttemptProgress | None = None
     # The outcome to report if we stop the attempt. Runners report OK only if the attempt ended before the signal.
     ends_as: Outcome | None = None
+    is_requeued: bool = False  # Its user has asked for another attempt, so it gets one even after its time limit.
 
     @property
     def is_in_setup(self) -> bool:
@@ -280,6 +281,7 @@ class Worker:
     def on_preempt(self, sender: int, message: msg.Preempt, now: float) -> None:
         running = self._running.get(message.key)
         if running is not None and self._obeys(sender, message.term):
+            running.is_requeued = True
             self._preempt(message.key, now, running.spec.grace_s)
 
     def on_signal(self, sender: int, message: msg.Signal, now: float) -> None:
@@ -348,7 +350,8 @@ class Worker:
             self._limits.clear(("stop", key))
             self._limits.clear(("grace", key))
         self._unreported.pop(key, None)
-        if running.ends_as is not None and ended.outcome not in (Outcome.OK, Outcome.TIMEOUT):
+        is_final = ended.outcome == Outcome.OK or (ended.outcome == Outcome.TIMEOUT and not running.is_requeued)
+        if running.ends_as is not None and not is_final:
             ended = replace(ended, outcome=running.ends_as)
         self._end(ended)
 
