@@ -38,7 +38,14 @@ WORLD = (
 ALLOWED: dict[str, tuple[str, ...]] = {
     "taskd.protocol": ("taskd.errors",),
     "taskd.core": ("taskd.errors", "taskd.placeholders", "taskd.protocol.messages"),
-    "taskd.net": (*COMMON, "taskd.protocol", "taskd.core.events", "taskd.linux", "taskd.token_bucket"),
+    "taskd.net": (
+        *COMMON,
+        "taskd.protocol",
+        "taskd.core.events",
+        "taskd.linux",
+        "taskd.own_thread",
+        "taskd.token_bucket",
+    ),
     "taskd.store": (*WORLD, "taskd.store.base", "taskd.failpoints", "taskd.linux", "taskd.subprograms"),
     # Its processes load what the user's modules do, and say of wrong params what the leader says.
     "taskd.runner": (

@@ -14,6 +14,7 @@ class DialCause(Enum):
     """Why a connection to a scheduler failed."""
 
     NO_ANSWER = auto()
+    NO_ADDRESS = auto()  # The name cannot be resolved.
     KEY = auto()  # The two sides have, or seem to have, different cluster keys.
     VERSION = auto()  # The two sides have different versions of the protocol.
     OTHER = auto()

@@ -14,9 +14,10 @@ from random import Random
 from taskd.net.address_book import AddressBook
 from taskd.net.connection import Connection, MeshContext, monotonic
 from taskd.net.dial_errors import REMEMBERED_S, DialCause
+from taskd.net.resolver import NotResolved, Resolver
 from taskd.token_bucket import TokenBucket
 
-DIAL_TIMEOUT_S = 3.0
+DIAL_TIMEOUT_S = 3.0  # for one IP address, after the look-up of its name
 DIAL_STAGGER_S = 0.1  # Delay before the next address of the same node is tried in parallel.
 REDIAL_MIN_S = 0.05
 # For this long after losing a peer, redial often: a restarted node is back within seconds, and may have to lead soon.
@@ -39,6 +40,7 @@ class Dialer:
         self._address_book = address_book
         self._redial_max_s = redial_max_s
         self._random = random
+        self._resolver = Resolver()
         self._unmet = TokenBucket(UNMET_PER_S, UNMET_BURST, monotonic())
         self._itself: set[int | str] = set()  # addresses from the settings that lead to ourselves
         self._other_versions: set[str] = set()  # addresses that have just led to a scheduler of another version
@@ -142,14 +144,27 @@ class Dialer:
                 attempt.cancel()
             await asyncio.gather(*attempts, return_exceptions=True)
 
-    async def _dial(self, address: str, wanted: int | None) -> Connection | None:
-        connection = self._mesh.new_connection()
+    async def _connect(self, address: str) -> Connection | None:
+        """Open a TCP connection. If that fails, note the cause."""
         try:
             host, port = split_address(address)
-            async with asyncio.timeout(DIAL_TIMEOUT_S):
-                await asyncio.get_running_loop().create_connection(lambda: connection, host, port)
-        except (OSError, ValueError, OverflowError):  # The host does not answer, or cannot be resolved.
-            self._mesh.dial_errors.note(address, DialCause.NO_ANSWER, "does not answer", monotonic() + REMEMBERED_S)
+            for ip_address in await self._resolver.addresses(host):
+                with contextlib.suppress(OSError):
+                    async with asyncio.timeout(DIAL_TIMEOUT_S):
+                        loop = asyncio.get_running_loop()
+                        _, connection = await loop.create_connection(self._mesh.new_connection, ip_address, port)
+                        return connection
+            cause, problem = DialCause.NO_ANSWER, "does not answer"
+        except NotResolved as error:
+            cause, problem = DialCause.NO_ADDRESS, f"cannot be resolved ({error})"
+        except (ValueError, OverflowError):
+            cause, problem = DialCause.NO_ADDRESS, "is not HOST:PORT"
+        self._mesh.dial_errors.note(address, cause, problem, monotonic() + REMEMBERED_S)
+        return None
+
+    async def _dial(self, address: str, wanted: int | None) -> Connection | None:
+        connection = await self._connect(address)
+        if connection is None:
             return None
         connection.address = address
         self._mesh.begun(connection)

@@ -223,4 +223,6 @@ def _advice_without_leader(causes: set[DialCause]) -> str:
         return VERSION_ADVICE
     if DialCause.NO_ANSWER in causes:
         return "start the scheduler there, or open its port in the firewall"
+    if DialCause.NO_ADDRESS in causes:
+        return "correct the name in --join or [network] join, or check the name server: getent hosts NAME"
     return "start a scheduler, or see its log"
