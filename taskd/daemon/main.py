@@ -231,6 +231,7 @@ class Daemon:
             work = await start_worker(
                 stack, state, store_id, api_socket.path, config, keys=keys, files=files, name=name
             )
+            await work.software.check()
         return Resources(
             stack=stack,
             config=config,
@@ -326,6 +327,8 @@ class Daemon:
             self._apply_settings(parts, config)
         parts.resources.files.reload()
         if parts.resources.work is not None:
+            await parts.resources.work.software.check()
+            parts.resources.work.report_offer()
             await parts.resources.work.reload_handlers()
         reporter.reloaded()
 

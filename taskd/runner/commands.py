@@ -206,6 +206,7 @@ class CommandRunner:
             files=transfer,
             has_terminal=spec.terminal,
             has_port=spec.port,
+            software=spec.software,
         )
 
     # -- Attempts of an earlier worker ---------------------------------------------------------------------------------

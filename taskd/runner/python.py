@@ -175,6 +175,7 @@ class PythonRunner:
             submit_dir=directory,
             has_secret_path="PATH" in spec.secrets,
             umask=umask(spec),
+            software=spec.software,
             files=FileTransfer(socket="", key="", data=files.data, project=files.project) if stored else None,
         )
         return ProcessKind(spec.owner, spec.origin, line, spec.resources, params.executor, params.modules, stored)

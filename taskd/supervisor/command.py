@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 
 from taskd import programs
 from taskd.core.tasks.spec import error_info
-from taskd.supervisor.machine_check import error_type
+from taskd.supervisor.machine_check import MACHINE_ERROR, error_type
 from taskd.supervisor.messages import CommandLine
 
 # A shim reserves these descriptors for the files that a process inherits, so that its own files get other numbers.
@@ -27,6 +27,13 @@ class NotStarted(Exception):
         super().__init__(message)
         self.error = error_info(kind, message)
         self.status = status
+
+
+def require_software(line: CommandLine) -> None:
+    """Raises NotStarted if the task's environment is gone. PATH would silently lead to the system's programs."""
+    if line.software and not os.access(f"{line.software}/bin", os.X_OK):
+        message = f"its software is not available: {line.software}/bin does not exist, or its user cannot enter it"
+        raise NotStarted(MACHINE_ERROR, message, SETUP_FAILED_STATUS)
 
 
 def enter_submit_dir(line: CommandLine) -> str | None:

@@ -18,7 +18,7 @@ from taskd.files.staging import FileTransfer
 from taskd.protocol.messages import Problem, SignalTarget
 
 # Version 1 added shims, version 2 start tickets and CheckMachine, version 3 data and projects, version 4 streams,
-# version 5 deliveries that outlast KillProcess, and `piped`.
+# version 5 deliveries that outlast KillProcess, `piped`, and the check of `software`.
 PROTOCOL = 5
 UMASK_DEFAULT = 0o022
 
@@ -63,6 +63,7 @@ class CommandLine(SupervisorValue, frozen=True):
     files: FileTransfer | None = None
     has_terminal: bool = False
     has_port: bool = False
+    software: str = ""  # the directory of the environment that comes first in PATH
 
 
 # -- From the worker ---------------------------------------------------------------------------------------------------

@@ -229,6 +229,7 @@ class ShimAttempt:
 
     def _start_command(self, stdin: int) -> None:
         line = self._line
+        command.require_software(line)
         working_directory = command.enter_submit_dir(line)
         if working_directory is None:
             self._missed_submit_dir = line.submit_dir is not None

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import threading
 from pathlib import Path
 
 import pytest
@@ -9,10 +11,17 @@ import pytest
 from taskd.config.settings import WorkerSection
 from taskd.core.effects import Begin
 from taskd.core.tasks.spec import ErrorInfo, TaskSpec
+from taskd.daemon.worker import software as software_module
 from taskd.daemon.worker.software import Software
 from taskd.protocol.messages import AttemptKey, Term
 
 KEY = AttemptKey(bytes(16), 1, Term(1, 2, 3), 4)
+
+
+async def checked(settings: WorkerSection) -> Software:
+    software = Software(settings)
+    await software.check()
+    return software
 
 
 def spec_with(software: Software, /, **options: object) -> TaskSpec:
@@ -21,35 +30,74 @@ def spec_with(software: Software, /, **options: object) -> TaskSpec:
     return begin.spec
 
 
-def test_a_command_finds_the_programs_of_an_environment_first(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_command_finds_the_programs_of_an_environment_first(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("PATH", "/usr/bin")
     for name in ("venv", "conda"):
         (tmp_path / name / "bin").mkdir(parents=True)
     (tmp_path / "venv/pyvenv.cfg").touch()
-    software = Software(WorkerSection(software={name: f"{tmp_path}/{name}" for name in ("venv", "conda")}))
+    software = await checked(WorkerSection(software={name: f"{tmp_path}/{name}" for name in ("venv", "conda")}))
     assert spec_with(software, argv=("python",), software="venv") == TaskSpec(
-        "command", argv=("python",), env={"PATH": f"{tmp_path}/venv/bin:/usr/bin", "VIRTUAL_ENV": f"{tmp_path}/venv"}
+        "command",
+        argv=("python",),
+        env={"PATH": f"{tmp_path}/venv/bin:/usr/bin", "VIRTUAL_ENV": f"{tmp_path}/venv"},
+        software=f"{tmp_path}/venv",
     )
     env = spec_with(software, software="conda", env={"PATH": "/own"}).env
     assert env == {"PATH": f"{tmp_path}/conda/bin:/own", "CONDA_PREFIX": f"{tmp_path}/conda"}
 
 
-def test_words_go_before_the_command() -> None:
-    software = Software(WorkerSection(software={"slow": ("nice", "-n", "5", "nice", "-n", "5")}))
+async def test_words_go_before_the_command() -> None:
+    software = await checked(WorkerSection(software={"slow": ("nice", "-n", "5", "nice", "-n", "5")}))
     words = ("nice", "-n", "5", "nice", "-n", "5")
     assert spec_with(software, argv=("true",), software="slow") == TaskSpec("command", argv=(*words, "true"))
     assert spec_with(software, shell="a | b", software="slow").argv == (*words, "/bin/sh", "-c", "a | b")
     assert spec_with(software, shell="a | b") == TaskSpec("command", shell="a | b")
 
 
-def test_missing_software_is_not_offered(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_missing_software_is_not_offered(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     (tmp_path / "bin").mkdir()
     known = {"it": str(tmp_path), "no": ("no-such-program",), "nothing": (), "empty": f"{tmp_path}/bin"}
     there, gone = WorkerSection(software=known), WorkerSection()
-    software = Software(there)
+    software = await checked(there)
     assert software.labels == {"software.it": "yes", "software.slurm-job": "yes"}
     assert caplog.messages == ["software is not offered"] * 3
     software.change(gone)
     problem = software.into(Begin(KEY, TaskSpec("command", software="it")))
     assert isinstance(problem, ErrorInfo)
     assert "'it'" in problem.message
+
+
+async def test_software_on_a_disk_that_hangs_is_withdrawn_until_the_disk_answers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("near", "far"):
+        (tmp_path / name / "bin").mkdir(parents=True)
+    software = await checked(WorkerSection(software={name: f"{tmp_path}/{name}" for name in ("near", "far")}))
+    answers = threading.Event()
+    waiting: list[str] = []
+    stat = os.stat
+
+    def hanging_stat(path: object, **options: object) -> os.stat_result:
+        if str(path).startswith(f"{tmp_path}/far"):
+            assert threading.current_thread() is not threading.main_thread()
+            waiting.append(str(path))
+            answers.wait()
+        return stat(path, **options)
+
+    monkeypatch.setattr(os, "stat", hanging_stat)
+    monkeypatch.setattr(software_module, "ANSWER_WAIT_S", 0.01)
+    monkeypatch.setattr(software_module, "HANGS_S", 0.1)
+    spec_with(software, software="far")
+    while not software.problems:
+        await software.check()
+    assert [problem.text for problem in software.problems] == [
+        "the software 'far' is not offered, because its disk does not answer"
+    ]
+    assert ("software.near" in software.labels, "software.far" in software.labels) == (True, False)
+    assert len(waiting) == 1
+    answers.set()
+    while software.problems:
+        await software.check()
+    assert "software.far" in software.labels

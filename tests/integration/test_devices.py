@@ -59,3 +59,18 @@ def test_a_gpu_that_another_program_holds_is_waited_for(fresh: Cluster, tmp_path
         eventually(lambda: outside() == [False, False])
         first.cancel()
         assert (both.result(), both.output()) == (None, b"0,1\n")
+
+
+def test_a_task_waits_for_software_that_is_gone_instead_of_using_the_system(fresh: Cluster, tmp_path: Path) -> None:
+    (tmp_path / "tools/bin").mkdir(parents=True)
+    (tmp_path / "tools/bin/hostname").write_text("#!/bin/sh\necho ours\n")
+    (tmp_path / "tools/bin/hostname").chmod(0o755)
+    settings = {"TASKD_WORKER_SOFTWARE": f"tools={tmp_path}/tools", "TASKD_NETWORK_MDNS": "false"}
+    node = fresh.add("node", "scheduler,worker", env=settings).start()
+    with Client(node.socket, software="tools") as client:
+        (tmp_path / "tools").rename(tmp_path / "away")
+        task = client.submit_command(["hostname"])
+        eventually(lambda: [problem["kind"] for problem in node.ok("GET", "/v1/cluster")["problems"]] == ["software"])
+        (tmp_path / "away").rename(tmp_path / "tools")
+        assert (task.result(), task.output()) == (None, b"ours\n")
+    assert node.ok("GET", "/v1/cluster")["problems"] == []

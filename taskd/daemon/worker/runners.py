@@ -84,7 +84,7 @@ class WorkerRunners:
         context = WorkerContext(directory, socket, store_id.hex(), is_for_submitters)
         self.supervisor = _supervisor_client(context, settings, files.config.node.files_max)
         self._devices = Devices(settings)
-        self._software = Software(settings)
+        self.software = Software(settings)
         self.gpus = GpuMonitor(self._devices, self.supervisor.query_gpus, self._check_gpus)
         self._offered_gpus: tuple[int, dict[str, str]] = (0, {})  # in the last offer: the withheld amount, and labels
         tasks_directory = Path(user_pool.DIRECTORY).parent if self.supervisor.is_service else directory
@@ -123,7 +123,7 @@ class WorkerRunners:
             self.inputs,
             on_progress=self._progressed,
             secrets=Secrets(Path(settings.secrets_dir or paths.secrets_directory())),
-            steps=(with_thread_counts, self._software.into, self._devices.into),
+            steps=(with_thread_counts, self.software.into, self._devices.into),
         )
         written = (context.directory, context.directory / "running", directory)
         self.health = WorkerHealth(written, self.supervisor, lambda ended: self._report([], ended))
@@ -179,7 +179,7 @@ class WorkerRunners:
         """The settings were read again."""
         self._current_settings = settings
         self._devices.change(settings)
-        self._software.change(settings)
+        self.software.change(settings)
 
     def stop_starting(self) -> None:
         """Give back the attempts that wait for their files or for a handler process. Running attempts continue."""
@@ -208,7 +208,7 @@ class WorkerRunners:
             offer(self._current_settings, self.pool.handlers), self._current_settings.hours
         )
         pythons = {PYTHON_LABEL + version: "yes" for version in self.python.pythons}
-        found = replace(found, labels={"node": self._name} | found.labels | pythons | self._software.labels)
+        found = replace(found, labels={"node": self._name} | found.labels | pythons | self.software.labels)
         found = self._devices.applied(replace(found, labels=self.gpus.labels() | found.labels))
         self._offered_gpus = (self._devices.withheld_amount, self.gpus.labels())
         if self.files.is_reachable:
@@ -227,7 +227,7 @@ class WorkerRunners:
         return [
             *self.health.problems(),
             *self.handler_problems(),
-            *self._software.problems,
+            *self.software.problems,
             *self.gpus.problems(),
         ]
 

@@ -1,11 +1,21 @@
 """Software that this worker has under a name ([worker.software]): virtual and conda environments, and programs that run
-a command, such as those for containers."""
+a command, such as those for containers.
+
+Software often lies on a network disk, which can hang or go away. So its paths are only touched in threads and in shims,
+and they are checked again and again.
+"""
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import os
 import shutil
+from collections.abc import Callable
+from functools import partial
+from time import monotonic
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from taskd import subprograms
@@ -15,53 +25,120 @@ from taskd.core.tasks.constraints import SOFTWARE_LABEL
 from taskd.core.tasks.job_numbers import SLURM_JOB
 from taskd.core.tasks.spec import ErrorInfo, TaskSpec, error_info
 from taskd.daemon.logs import log
+from taskd.own_thread import in_own_thread
 from taskd.programs import SHELL
 from taskd.protocol.messages import Problem
 from taskd.runner.base import base_environment
+from taskd.supervisor.machine_check import MACHINE_ERROR
+
+CHECK_S = 3.0
+ANSWER_WAIT_S = 1.0  # Time to wait for a check. A slower check continues, and its previous result counts meanwhile.
+HANGS_S = 15.0
+
+Given = str | tuple[str, ...]  # the directory of an environment, or the words before a command
+
+
+class _Finding(Struct, frozen=True):
+    why_unusable: str = ""
+    is_venv: bool = False
+
+
+class _Installation:
+    """One name of [worker.software]. At most one check of it runs at a time."""
+
+    def __init__(self, given: Given) -> None:
+        self.given = given
+        self.finding: _Finding | None = None  # None until the first check has ended
+        self._check: asyncio.Future[_Finding] | None = None
+        self._started_at = 0.0
+
+    async def check(self, path: str) -> None:
+        """Update `finding`. `path` is the PATH of tasks."""
+        if self._check is None:
+            self._check = asyncio.wrap_future(in_own_thread(partial(_look_at, self.given, path)))
+            self._started_at = monotonic()
+        check = self._check
+        await asyncio.wait([check], timeout=ANSWER_WAIT_S)
+        if check.done():
+            self._check = None
+            with contextlib.suppress(OSError):  # No thread could be started.
+                self.finding = check.result()
+        elif monotonic() - self._started_at > HANGS_S:
+            self.finding = _Finding("its disk does not answer")
 
 
 class Software:
-    """The software of one worker."""
+    """The software of one worker. Only software that the last check has found is offered."""
 
     def __init__(self, settings: WorkerSection) -> None:
+        self._entries: dict[str, _Installation] = {}
+        self._known: dict[str, Given] = {}
+        self.problems: list[Problem] = []
         self.change(settings)
 
+    @property
+    def labels(self) -> dict[str, str]:
+        return {SOFTWARE_LABEL + name: "yes" for name in self._known}
+
     def change(self, settings: WorkerSection) -> None:
-        """The settings were read again. Software that does not exist is not offered."""
+        """The settings were read again. New software is offered after the next `check`."""
         self._path = base_environment(settings.environment)["PATH"]
-        self._known = {**settings.software}
-        self.problems: list[Problem] = []
-        for name, given in settings.software.items():
-            program = "".join(given[:1])
-            needed = f"{given}/bin" if isinstance(given, str) else shutil.which(program, path=self._path) or program
-            if _is_missing(needed):
-                log("warning", "software is not offered", name=name, reason=f"there is no {needed!r}")
-                del self._known[name]
-                text = f"the software {name!r} is not offered, because {needed!r} does not exist"
-                advice = "install it or correct [worker.software], then: taskd reload"
-                self.problems.append(Problem("software", text, advice, subject=name))
-        self._known[SLURM_JOB] = tuple(subprograms.command("slurm-job"))  # Every worker offers this software.
-        self.labels = {SOFTWARE_LABEL + name: "yes" for name in self._known}
+        kept = {name: entry for name, entry in self._entries.items() if settings.software.get(name) == entry.given}
+        self._entries = {name: kept.get(name) or _Installation(given) for name, given in settings.software.items()}
+        self._update()
+
+    async def check(self) -> None:
+        """Look at all software again. Returns within ANSWER_WAIT_S."""
+        await asyncio.gather(*(entry.check(self._path) for entry in self._entries.values()))
+        self._update()
+
+    async def watch(self, on_change: Callable[[], None]) -> None:
+        """Check again and again, until cancelled. `on_change` is called when `labels` have changed."""
+        while True:
+            await asyncio.sleep(CHECK_S)
+            before = self.labels
+            await self.check()
+            if self.labels != before:
+                on_change()
+
+    def _update(self) -> None:
+        reported = self.problems
+        self.problems = []
+        self._known = {SLURM_JOB: tuple(subprograms.command("slurm-job"))}  # Every worker offers this software.
+        for name, entry in self._entries.items():
+            if entry.finding is None:
+                continue
+            if not entry.finding.why_unusable:
+                self._known.setdefault(name, entry.given)
+                continue
+            text = f"the software {name!r} is not offered, because {entry.finding.why_unusable}"
+            advice = "install it or check its disk. Or correct [worker.software], then: taskd reload"
+            self.problems.append(Problem("software", text, advice, subject=name))
+            if self.problems[-1] not in reported:
+                log("warning", "software is not offered", name=name, reason=entry.finding.why_unusable)
 
     def into(self, begin: Begin) -> Begin | ErrorInfo:
-        """The same attempt, to be run with the software that it names, or why it cannot be."""
+        """The same attempt, to be run with the software that it names, or why it cannot be.
+
+        Afterwards `spec.software` is the directory of an environment, which the shim checks, or empty.
+        """
         spec = begin.spec
         if not spec.software:
             return begin
         given = self._known.get(spec.software)
         if given is None:
-            return error_info("NoSoftware", f"this worker does not have the software {spec.software!r} any more")
+            return error_info(MACHINE_ERROR, f"this worker does not have the software {spec.software!r} any more")
         if isinstance(given, str):
-            kind = "VIRTUAL_ENV" if os.path.exists(f"{given}/pyvenv.cfg") else "CONDA_PREFIX"
+            finding = self._entries[spec.software].finding
+            kind = "VIRTUAL_ENV" if finding is not None and finding.is_venv else "CONDA_PREFIX"
             path = f"{given}/bin:{spec.env.get('PATH', self._path)}"
-            spec = replace(spec, env={**spec.env, "PATH": path, kind: given})
-        elif spec.type == "python":
+            return Begin(begin.key, replace(spec, env={**spec.env, "PATH": path, kind: given}, software=given))
+        if spec.type == "python":
             problem = f"{spec.software!r} is a command on this worker: functions need a directory with bin/python3"
             return error_info("NoSoftware", problem)
-        else:
-            env = _job_environment(spec) if spec.software == SLURM_JOB else spec.env
-            spec = replace(spec, argv=(*given, *(spec.argv or (SHELL, "-c", spec.shell))), shell="", env=env)
-        return Begin(begin.key, replace(spec, software=""))
+        env = _job_environment(spec) if spec.software == SLURM_JOB else spec.env
+        argv = (*given, *(spec.argv or (SHELL, "-c", spec.shell)))
+        return Begin(begin.key, replace(spec, argv=argv, shell="", env=env, software=""))
 
 
 def _job_environment(spec: TaskSpec) -> dict[str, str]:
@@ -71,6 +148,15 @@ def _job_environment(spec: TaskSpec) -> dict[str, str]:
     if spec.entry is not None:
         numbers["SLURM_ARRAY_JOB_ID"] = str(spec.entry.array_job_number)
     return subprograms.environment(spec.env) | numbers
+
+
+def _look_at(given: Given, path: str) -> _Finding:
+    """Blocks if a disk hangs."""
+    program = "".join(given[:1])
+    needed = f"{given}/bin" if isinstance(given, str) else shutil.which(program, path=path) or program
+    if _is_missing(needed):
+        return _Finding(f"{needed!r} does not exist")
+    return _Finding(is_venv=isinstance(given, str) and os.path.exists(f"{given}/pyvenv.cfg"))
 
 
 def _is_missing(path: str) -> bool:
