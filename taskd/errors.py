@@ -157,6 +157,10 @@ class NoRoom(StoreError):
     """The disk of the database is full. Nothing was written, so the same can be tried again."""
 
 
+class DatabaseDamaged(StoreError):
+    """A part of the database cannot be read, and never will be."""
+
+
 class ProtocolError(TaskdError):
     """The peer violates the protocol."""
 

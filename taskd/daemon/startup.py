@@ -335,6 +335,8 @@ def _open_service(resources: Resources, shell: Shell, calls: Calls, audit: Audit
     service.problems.watch(shell.problems, shell.mesh.problems, resources.files.problems)
     if work is not None:
         service.problems.watch(work.problems)
+    if isinstance(store, SQLiteStore):
+        service.problems.watch(store.problems)
 
     async def answer(request: ApiRequest) -> ApiResponse:
         """Answer another node: a relayed request if this node leads, or a request of the leader."""

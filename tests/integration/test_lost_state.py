@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 from pathlib import Path
 
+import apsw
 import pytest
 
 from tests.integration.cluster import Cluster, Daemon, eventually, free_port
@@ -98,3 +100,20 @@ def test_only_a_scheduler_that_has_the_tasks_ends_the_problem(fresh: Cluster) ->
     second.start()
     wait_until_in_sync()
     eventually(lambda: {problem["node"] for problem in problems_of(first, "lost_state")} == {"first", "second"})
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("path", ["/v1/backup", "/v1/usage"])
+def test_the_first_read_that_meets_damage_begins_a_problem(fresh: Cluster, path: str) -> None:
+    head = fresh.add("head", "scheduler", env=QUICK).start()
+    head.ok("POST", "/v1/tasks/cancel", {"ids": head.submit(*[LATER] * 300)})
+    head.stop()
+    with contextlib.closing(apsw.Connection(str(store_of(head)))) as database:
+        pages = database.execute("SELECT pageno FROM dbstat WHERE name = 'tasks' AND pagetype = 'leaf'").get
+        page_bytes = database.pragma("page_size")
+    with store_of(head).open("r+b") as file:
+        file.seek((pages[len(pages) // 2] - 1) * page_bytes)
+        file.write(bytes(page_bytes))
+    head.start()
+    assert head.ask("GET", path)[0] >= 500
+    assert_shown(head, "database", "is damaged")

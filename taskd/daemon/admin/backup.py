@@ -16,9 +16,9 @@ import msgspec
 from taskd import subprograms
 from taskd.backup_file import FORMAT, READ_BYTES, Manifest, head, tail
 from taskd.daemon.logs import log
-from taskd.errors import Conflict, DiskFull, StoreError
+from taskd.errors import Conflict, DatabaseDamaged, DiskFull, StoreError
 from taskd.protocol.messages import NodeInfo
-from taskd.store.sqlite.online_backup import Snapshot
+from taskd.store.sqlite.online_backup import DAMAGED_STATUS, Snapshot
 from taskd.store.sqlite.store import SQLiteStore
 from taskd.values import format_instant
 
@@ -97,7 +97,8 @@ class Backups:
             finally:
                 process.kill()
         if process.returncode:
-            raise StoreError(f"the backup could not be made: {answer.decode(errors='replace').strip()}")
+            kind = DatabaseDamaged if process.returncode == DAMAGED_STATUS else StoreError
+            raise self._store.noted(kind(f"the backup could not be made: {answer.decode(errors='replace').strip()}"))
         return msgspec.json.decode(answer, type=Snapshot)
 
 

@@ -23,6 +23,7 @@ class Channel:
 
     def __init__(self, stream: socket.socket, why_ended: Callable[[], str]) -> None:
         """`why_ended` returns in words why the other end closed the socket."""
+        self.damage = ""  # the first answer that has called the database damaged
         self._socket = stream
         self._why_ended = why_ended
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -50,6 +51,8 @@ class Channel:
         finally:
             self._callers -= 1
         if isinstance(answer, wire.Failed):
+            if answer.is_damaged:
+                self.damage = self.damage or answer.reason
             raise (NoRoom if answer.lacks_room else StoreError)(answer.reason)
         return answer
 

@@ -19,11 +19,12 @@ import msgspec
 from msgspec import Struct
 
 from taskd import linux
-from taskd.errors import StoreError
+from taskd.errors import DatabaseDamaged, StoreError
 from taskd.store.sqlite.schema import APPLICATION_ID, explain, newest_version, open_reader, open_writer
 
 NICE = 10  # The backup process runs at a lower priority than the daemon.
 READ_BYTES = 1 << 20
+DAMAGED_STATUS = 3  # The exit code if the database is damaged.
 
 
 class Snapshot(Struct, frozen=True):
@@ -67,7 +68,8 @@ def main(arguments: list[str]) -> None:
     try:
         made = snapshot(Path(database), Path(target))
     except StoreError as error:
-        sys.exit(error.message)
+        sys.stderr.write(error.message)
+        sys.exit(DAMAGED_STATUS if isinstance(error, DatabaseDamaged) else 1)
     os.write(sys.stdout.fileno(), msgspec.json.encode(made))
 
 

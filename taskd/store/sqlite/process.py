@@ -21,7 +21,7 @@ import apsw
 import msgspec
 
 from taskd import failpoints
-from taskd.errors import NoRoom, StoreError
+from taskd.errors import DatabaseDamaged, NoRoom, StoreError
 from taskd.store.sqlite import changes, queries, wire
 from taskd.store.sqlite.reserve import Reserve, allocate_shared_memory
 from taskd.store.sqlite.schema import explain, open_reader, open_writer
@@ -166,9 +166,10 @@ def serve_reads(stream: socket.socket, path: Path) -> None:
                 case wire.AddUpUsage(usage_query, after):
                     return wire.Sums(queries.usage(connection, usage_query, after))
         except apsw.Error as error:
-            return wire.Failed(explain(error, path).message)
+            failure = explain(error, path)
+            return wire.Failed(failure.message, is_damaged=isinstance(failure, DatabaseDamaged))
         except msgspec.DecodeError as error:
-            return wire.Failed(f"{path} is damaged ({error}): restore a backup")
+            return wire.Failed(f"{path} is damaged ({error}): restore a backup", is_damaged=True)
         except (TypeError, ValueError, OverflowError) as error:  # A value that SQLite cannot hold.
             return wire.Failed(f"{path}: {error}")
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import apsw
 from msgspec import Struct
 
-from taskd.errors import NoRoom, StoreError
+from taskd.errors import DatabaseDamaged, NoRoom, StoreError
 from taskd.store.sqlite.reserve import Reserve
 
 APPLICATION_ID = 0x7461736B  # "task": identifies our files.
@@ -105,7 +105,7 @@ def explain(error: apsw.Error, path: Path) -> StoreError:
         text += f", {code}"
     match error:
         case apsw.CorruptError() | apsw.NotADBError():
-            what = f"{path} is damaged or not a database ({text}): {_DAMAGE_ADVICE}"
+            return DatabaseDamaged(f"{path} is damaged or not a database ({text}): {_DAMAGE_ADVICE}")
         case apsw.FullError():
             return NoRoom(f"the disk of {path} is full ({text}): free some space")
         case apsw.ReadOnlyError() | apsw.PermissionsError():

@@ -26,8 +26,8 @@ from taskd.core.effects import Commit
 from taskd.core.events import Loaded
 from taskd.core.tasks.arrays import number_of
 from taskd.core.tasks.backlog import Backlog
-from taskd.errors import StoreError
-from taskd.protocol.messages import CommitId, TaskRow, Term
+from taskd.errors import DatabaseDamaged, StoreError
+from taskd.protocol.messages import CommitId, Problem, TaskRow, Term
 from taskd.store.base import LeaderHeartbeat, Query, metadata_values, node_values
 from taskd.store.searches import newest_of, page_of
 from taskd.store.sqlite import queries, wire
@@ -92,6 +92,24 @@ class SQLiteStore:
         self._searches = Channel(searches, self._why_ended)  # searches by users
         self._large_read = asyncio.Lock()
         self._is_closed = False
+        self._damage = ""  # the first error that has called the database damaged
+
+    def problems(self) -> list[Problem]:
+        """The damage that any read has met. It concerns the whole node, and not only the caller who got the error."""
+        damage = self._damage or self._reads.damage or self._searches.damage
+        if not damage:
+            return []
+        advice = (
+            "stop this scheduler. If another scheduler is in sync, move the file away and start it again. "
+            "Otherwise restore a backup: taskd restore FILE --force"
+        )
+        return [Problem("database", f"the database {self.path} is damaged", advice, detail=damage)]
+
+    def noted(self, error: StoreError) -> StoreError:
+        """Return an error of this database, after noting it for `problems` if it reports damage."""
+        if isinstance(error, DatabaseDamaged):
+            self._damage = self._damage or error.message
+        return error
 
     # -- Writing -------------------------------------------------------------------------------------------------------
 
@@ -148,9 +166,9 @@ class SQLiteStore:
         try:
             yield
         except apsw.Error as error:
-            raise explain(error, self.path) from error
+            raise self.noted(explain(error, self.path)) from error
         except msgspec.DecodeError as error:
-            raise StoreError(f"{self.path} is damaged ({error}): restore a backup") from error
+            raise self.noted(DatabaseDamaged(f"{self.path} is damaged ({error}): restore a backup")) from error
         except (TypeError, ValueError, OverflowError) as error:  # A value that SQLite or Python cannot represent.
             raise StoreError(f"{self.path}: {error}") from error
 

@@ -168,6 +168,7 @@ class Failed(_Value, frozen=True):
 
     reason: str
     lacks_room: bool = False  # Nothing was written, because the disk is full.
+    is_damaged: bool = False
 
 
 Read = Scan | ScanIds | Count | SubmittedLast | Unfinished | Lacking | Fetch | ReadStates | AllIds | Ended | AddUpUsage
