@@ -31,6 +31,7 @@ class TimeSlicer:
         self.lists = FairShare(LISTS_BYTES_MAX, USER_LISTS_BYTES_MAX)
         self._turn = asyncio.Lock()  # Fair: the longest waiter is next.
         self._shared: dict[object, tuple[float, asyncio.Task[object]]] = {}
+        self._sharers: Counter[asyncio.Task[object]] = Counter()  # the requests that wait for each shared result
 
     async def each(self, do: Callable[[Item], Result], items: Sequence[Item]) -> list[Result]:
         """What `do` returns for each item, in order. If it raises, the remaining items are skipped."""
@@ -54,12 +55,24 @@ class TimeSlicer:
             await asyncio.sleep(0)
 
     async def shared(self, key: object, age_s: float, make: Callable[[], Coroutine[None, None, Result]]) -> Result:
-        """The result of `make`, shared by all requests with the same key that arrive within `age_s` of the first."""
+        """The result of `make`, shared by all requests with the same key that arrive within `age_s` of the first.
+
+        The work is cancelled when the last of them has left, so that the limit on requests also limits the work.
+        """
         now_s = perf_counter()
         self._shared = {key: kept for key, kept in self._shared.items() if kept[0] > now_s}
         if key not in self._shared:
             self._shared[key] = (now_s + age_s, asyncio.create_task(make()))
-        return cast(Result, await asyncio.shield(self._shared[key][1]))
+        _, work = self._shared[key]
+        self._sharers[work] += 1
+        try:
+            return cast(Result, await asyncio.shield(work))
+        finally:
+            self._sharers[work] -= 1
+            if not self._sharers[work]:
+                del self._sharers[work]
+                if work.cancel():
+                    self._shared = {key: kept for key, kept in self._shared.items() if kept[1] is not work}
 
 
 class FairShare:

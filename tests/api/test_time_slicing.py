@@ -107,3 +107,24 @@ async def test_requests_at_one_time_share_an_answer():
     assert await time_slicer.shared("b", 0.0, make) == 2
     assert await time_slicer.shared("b", 0.0, make) == 3
     assert await time_slicer.shared("a", 60.0, make) == 1
+
+
+async def test_shared_work_ends_when_its_last_request_has_left() -> None:
+    time_slicer = TimeSlicer()
+    results: asyncio.Queue[asyncio.Future[str]] = asyncio.Queue()
+
+    async def make() -> str:
+        result = asyncio.Future[str]()
+        results.put_nowait(result)
+        return await result
+
+    first, second = (asyncio.create_task(time_slicer.shared("a", 60.0, make)) for _ in range(2))
+    abandoned = await results.get()
+    for request in (first, second):
+        assert not abandoned.cancelled()
+        request.cancel()
+        await asyncio.wait([request])
+    assert abandoned.cancelled()
+    third = asyncio.create_task(time_slicer.shared("a", 60.0, make))
+    (await results.get()).set_result("new")
+    assert await third == "new"
