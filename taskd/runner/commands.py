@@ -17,7 +17,16 @@ from msgspec import Struct, structs
 
 from taskd.core.effects import Begin, ConnectStream, EndDelivery, SendSignal
 from taskd.core.events import RunningAttempt
-from taskd.core.tasks.spec import REPORTS_KEPT, ErrorInfo, Outcome, Report, TaskSpec, decode_report, error_info
+from taskd.core.tasks.spec import (
+    REPORTS_KEPT,
+    WORKER_VARIABLES,
+    ErrorInfo,
+    Outcome,
+    Report,
+    TaskSpec,
+    decode_report,
+    error_info,
+)
 from taskd.files.keys import task_key
 from taskd.files.staging import FileTransfer
 from taskd.ipc.frames import close_all
@@ -38,11 +47,9 @@ from taskd.supervisor.messages import (
     SignalProcess,
     StartProcess,
 )
-from taskd.supervisor.task_files import INPUTS_VARIABLE
 from taskd.supervisor.task_setup import cache_keys
 
 CLOSE_S_MAX = 15.0
-KEPT_VARIABLES = ("TASKD_RESOURCE_", INPUTS_VARIABLE)  # Prefixes of the variables that the next worker needs.
 # Python buffers its output to a pipe. Without this variable, a killed task would lose its last output.
 DEFAULT_VARIABLES = {"PYTHONUNBUFFERED": "1"}
 _NO_MODULE = re.compile(rb"ModuleNotFoundError: |: No module named ")  # The second form is that of `python -m`.
@@ -287,7 +294,7 @@ def umask(spec: TaskSpec) -> int:
 
 def note(key: AttemptKey, spec: TaskSpec) -> Note:
     """The facts about this attempt that the worker needs after a restart."""
-    env = {name: value for name, value in spec.env.items() if name.startswith(KEPT_VARIABLES)} if spec.env else {}
+    env = {name: value for name, value in spec.env.items() if name.startswith(WORKER_VARIABLES)} if spec.env else {}
     entry = None
     if spec.entry is not None and spec.entry.parameters:
         entry = structs.replace(spec.entry, parameters=dict.fromkeys(spec.entry.parameters, ""))

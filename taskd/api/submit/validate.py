@@ -29,6 +29,7 @@ from taskd.core.tasks.spec import (
     NOTIFY,
     PARAMS_BYTES_MAX,
     SECRET_REFERENCE,
+    WORKER_VARIABLES,
     Backoff,
     HttpCall,
     Notification,
@@ -62,7 +63,6 @@ _INTERACTIVE_CONSTRAINTS = (FILES_LABEL, f"{EXEC_LABEL}!={EXEC_OFF}")
 _UNSET = msgspec.UNSET
 _PLAIN = Submission()
 GRACE_S_MAX = 3600.0
-_SET_BY_WORKER = ("TASKD_RESOURCE_", "TASKD_INPUTS")  # Prefixes of variables that a worker believes after its restart.
 _PLAIN_GRACE = _PLAIN.grace
 _PLAIN_BACKOFF = _PLAIN.backoff
 # Reuse the default objects of TaskSpec, because the encoder omits a field only if it is the very same object.
@@ -298,7 +298,7 @@ def _env(task: Submission) -> dict[str, str]:
     for name, value in task.env.items():
         if not name or "=" in name or "\0" in name:
             raise InvalidRequest(f"{name!r} cannot be the name of an environment variable", field="env")
-        if name.startswith(_SET_BY_WORKER):
+        if name.startswith(WORKER_VARIABLES):
             raise InvalidRequest("the worker sets this variable: choose another name", field=f"env.{name}")
         if "\0" in value:
             raise InvalidRequest("a NUL character cannot be passed to a program", field=f"env.{name}")

@@ -25,6 +25,8 @@ ERROR_TEXT_CHARS_MAX = 16 << 10
 PRIORITY_MAX = 1_000_000
 LIMIT_MAX = 1_000_000  # The highest value of a limit on the tasks that run at the same time.
 RETRIES_MAX = 10_000
+# Prefixes of the variables in which a worker records an attempt's devices and inputs. It reads them after a restart.
+WORKER_VARIABLES = ("TASKD_RESOURCE_", "TASKD_INPUTS")
 NOTIFY = "notify"  # The type, and the queue, of the tasks that send messages.
 NOTIFYING_MAX = 2  # The most `notify` tasks on one worker. They take no slots.
 # The most attempts whose report stays in the record; fewer if the reports are large (see bounds.py). Earlier attempts
