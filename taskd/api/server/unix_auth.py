@@ -57,7 +57,7 @@ class UnixAuthenticator:
 
     def admit(self, peer: socket.socket) -> Caller:
         """The user of the peer. Raises Forbidden."""
-        _, uid, gid = _CREDENTIALS.unpack(peer.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size))
+        _, uid, gid = peer_credentials(peer)
         user: str = self._look_up("user", user_name, uid)
         if uid in (0, self._own_uid):
             return Caller(user, True)
@@ -104,9 +104,14 @@ def _owner_of(pool_user: str) -> Caller:
     return Caller(lease.owner, False, origin="scheduler" if lease.origin == "scheduler" else "worker", is_task=True)
 
 
+def peer_credentials(peer: socket.socket) -> tuple[int, int, int]:
+    """The pid, uid and gid of the process at the other end, when it connected. Raises OSError."""
+    return _CREDENTIALS.unpack(peer.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size))
+
+
 def source_of(peer: socket.socket) -> str:
     """The process at the other end, for the audit file."""
-    pid, uid, _ = _CREDENTIALS.unpack(peer.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size))
+    pid, uid, _ = peer_credentials(peer)
     return f"pid {pid} uid {uid}"
 
 

@@ -4,7 +4,7 @@ A client can attach descriptors to its bytes. A plain `recv` closes them, and so
 close of a file can block for as long as the client likes: a TCP socket with SO_LINGER, or a pipe whose lock it holds.
 asyncio's own transports would then stop the event loop, and Linux can refuse descriptors only from version 6.16 on.
 
-Receiving the descriptors is no way out, because every close of a file on FUSE waits for its server.
+Receiving the descriptors does not help, because every close of a file on FUSE waits for its server.
 
 So this transport peeks before it reads. If descriptors are attached, it ends the connection, and a child process closes
 it.
@@ -16,16 +16,16 @@ import asyncio
 import contextlib
 import logging
 import socket
-import struct
 import subprocess
 from collections.abc import Callable
+
+from taskd.api.server.unix_auth import peer_credentials
 
 READ_BYTES = 256 << 10
 WRITE_BUFFER_BYTES = 64 << 10  # Above this the protocol stops writing, until a quarter is left.
 ACCEPTS_A_TURN = 32
 TROUBLE_PAUSE_S = 0.5  # Pause when this process cannot open more files or has no memory.
 RETRY_S = 1.0
-_CREDENTIALS = struct.Struct("iII")
 
 _buffer = memoryview(bytearray(READ_BYTES))  # Shared, because only the event loop reads.
 _reported_uids: set[int] = set()
@@ -243,7 +243,7 @@ def _close(connection: socket.socket) -> None:
 
 
 def _report_sender(connection: socket.socket) -> None:
-    pid, uid, _ = _CREDENTIALS.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size))
+    pid, uid, _ = peer_credentials(connection)
     if uid not in _reported_uids:
         _reported_uids.add(uid)
         logging.getLogger("taskd").warning(
