@@ -154,7 +154,7 @@ async def _find_by_digits(text: str, request: ApiRequest, service: Service, fiel
         raise NotFound(f"no task's id ends in {text}", field=field)
     if len(found) > 1:
         # Any user can choose the end of an id, and lists show only the end.
-        ids = [id_text(task_id) + " (yours)" * await _is_own(task_id, request, service) for task_id in found]
+        ids = [id_text(task_id) + (" (yours)" if await _is_own(task_id, request, service) else "") for task_id in found]
         raise Ambiguous(f"the ids of several tasks end in {text}; give a whole id: {', '.join(ids)}", field=field)
     return found[0]
 

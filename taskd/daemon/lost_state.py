@@ -60,7 +60,7 @@ class StateLossCheck:
                 self.write_marker()
 
     def write_marker(self) -> None:
-        """Write the file, unless it exists or there is no commit yet. This blocks, once in the life of a directory."""
+        """Write the file, unless it exists or there is no commit yet. This blocks, but only once per directory."""
         if self._expected is None and (commit_ids := self._outbox.version_vector.commit_ids()):
             self._expected = CommitId(commit_ids[0].term, 1)
             try:

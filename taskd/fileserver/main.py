@@ -320,7 +320,7 @@ class FileProcess:
     async def _delete(self, request: web.BaseRequest, client: FilesConnection, name: str) -> web.Response:
         """Release an archive. It is kept only as long as unfinished tasks need it.
 
-        Another user's archive stays. That is no error, because two users can send the same bytes.
+        Another user's archive is kept. This is not an error, because two users can send the same bytes.
         """
         asker = _sender(request, client, None)
         is_for_user = not asker.is_admin and (not client.node_id or USER_HEADER in request.headers)

@@ -77,7 +77,7 @@ class ChildProcesses:
         def kill_orphans() -> None:
             # Until we reap a child, no other process can get its number.
             orphans = set(process_tree.children()) - self._forked.keys() - self._unkillable
-            # A killed shim stays while it waits for a lock that its own child holds, so that child is no orphan yet.
+            # A killed shim cannot exit while its child holds a lock that it needs, so kill the descendants too.
             below = [descendant for orphan in orphans for descendant in process_tree.descendants(orphan)]
             process_tree.signal_groups([*orphans, *below], signal.SIGKILL)
             if orphans and time.monotonic() < deadline:

@@ -13,7 +13,7 @@ from taskd.files.upload import DeliveryProgress
 from taskd.supervisor.shim_messages import AssignmentEnded
 from taskd.values import format_size
 
-# A delivery that nobody has asked to end has no limit. Any other ends after this time without progress.
+# After a cancel or a stop, a delivery is given up after this long without progress. Otherwise it has no time limit.
 STALLED_S = 60.0
 # After the last byte, the leader copies the archive to its standbys before it answers. It gives up below this speed.
 COPY_BYTES_PER_S_MIN = 1 << 20

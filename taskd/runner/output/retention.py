@@ -1,7 +1,7 @@
 """Keeps long outputs of ended attempts on the worker, up to an age and a total size.
 
 Short outputs are stored completely in the report of their attempt. The modification time of a file is the end of its
-attempt. A clock can be wrong, so the age of a file is the time for which workers have run beside it. That time is
+attempt. A clock can be wrong, so the age of a file is how long the worker has run since then. That time is
 counted at each sweep, and stored next to the directory.
 """
 
