@@ -161,6 +161,10 @@ class DatabaseDamaged(StoreError):
     """A part of the database cannot be read, and never will be."""
 
 
+class FilesDamaged(TaskdError):
+    """A stored copy of the files of a task does not have the bytes that were sent."""
+
+
 class ProtocolError(TaskdError):
     """The peer violates the protocol."""
 

@@ -27,7 +27,7 @@ from taskd.client import endpoints, task_inputs
 from taskd.client.archives import Archives
 from taskd.client.arrays import short_id
 from taskd.client.entry_directory import directory_for, valid_names
-from taskd.client.errors import ApiError, NoDaemon
+from taskd.client.errors import ApiError, ConnectionLost, NoDaemon
 from taskd.client.http1 import quote
 from taskd.client.models import UNFINISHED, Result, TaskDetail, decode_detail, decode_nodes, decode_result
 from taskd.client.request import HttpRequest
@@ -35,7 +35,7 @@ from taskd.client.sent_files import SentFiles
 from taskd.client.transport import Transport
 from taskd.client.user_cache import Records
 from taskd.client.windows import IS_WINDOWS, unpack_by_path, why_invalid, worker_path
-from taskd.errors import Conflict, DiskFull, Forbidden, InvalidRequest, ProtocolError, TooLarge, short_list
+from taskd.errors import Conflict, DiskFull, Forbidden, InvalidRequest, ProtocolError, TooLarge, Unavailable, short_list
 from taskd.files.archive import NAME_PATTERN, SIZE_CHECK_NAME, HashingWriter, Sink, decompress, unpack
 from taskd.files.patterns import for_any_entry, matches
 from taskd.paths import files_socket
@@ -51,6 +51,9 @@ UPLOAD_ROUNDS_MAX = 6
 # The pause before files are uploaded again, multiplied by the number of earlier rounds. After a change of leaders,
 # uploads briefly go to the former leader.
 RESEND_PAUSE_S = 0.5
+# A node that finds its copy of an archive damaged breaks off the download, and uses another copy for the next one. The
+# copies of this machine and of the schedulers may each cost one try.
+DOWNLOADS_MAX = 3
 
 # Gets how many bytes of an archive were moved, and its size. Gets (0, 0) when the transfer has ended or failed.
 OnBytes = Callable[[int, int], object]
@@ -416,6 +419,17 @@ class TaskFiles:
             ApiError: The daemon rejected the request.
             NoDaemon: No daemon answers.
         """
+        for tries_left in reversed(range(DOWNLOADS_MAX)):
+            try:
+                self._download(name, size, file)
+                return
+            except (ConnectionLost, ApiError) as error:
+                if not tries_left or (isinstance(error, ApiError) and error.code != Unavailable.code):
+                    raise
+            file.seek(0)
+            file.truncate()
+
+    def _download(self, name: str, size: int, file: BinaryIO) -> None:
         meter = _Meter(file, size, self._on_bytes)
         call = HttpRequest("GET", f"/v1/files/{quote(name)}", timeout_s=None)
         with self._transport() as transport, transport.open(call) as stream, meter:

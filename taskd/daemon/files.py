@@ -36,8 +36,9 @@ from taskd.daemon.file_transfers import FileTransfers, no_answer, open_session, 
 from taskd.daemon.logs import log
 from taskd.daemon.relay.outputs import error_of
 from taskd.daemon.shell import Shell, monotonic
-from taskd.errors import ConfigError, DiskFull, FilesMissing, Overloaded, StoreError, Unavailable
+from taskd.errors import ConfigError, DiskFull, FilesDamaged, FilesMissing, Overloaded, StoreError, Unavailable
 from taskd.files.archive import NAME_PATTERN
+from taskd.files.verify import VerifyingReader
 from taskd.fileserver.blob_store import RELEASED_S, UNNAMED_S, ArchiveStore
 from taskd.fileserver.main import MESSAGE_BYTES_MAX, Setup
 from taskd.fileserver.replication import Comparison
@@ -116,17 +117,19 @@ class Files:
 
     # -- For tasks -----------------------------------------------------------------------------------------------------
 
-    async def open(self, name: str) -> int:
+    async def open(self, name: str, *, verifies: bool = False) -> int:
         """Download an archive if it is missing, and open it. The descriptor works even if the cache evicts the archive.
 
-        Raises OSError and TaskdError; Unavailable only after a minute.
+        With `verifies`, a damaged copy is removed and downloaded again. Raises OSError and TaskdError; Unavailable only
+        after a minute.
         """
         store = ArchiveStore(self._directory, self.config)
         for _ in range(DOWNLOADS_MAX):  # In a small cache, another download can evict the archive before we open it.
             if not store.renew(name):
                 await self._download(name)
-            with contextlib.suppress(FileNotFoundError):
-                return os.open(store.path(name), os.O_RDONLY | os.O_CLOEXEC)
+            with contextlib.suppress(FileNotFoundError), store.path(name).open("rb") as file:
+                if not verifies or await _is_intact(store, name, file.fileno()):
+                    return os.dup(file.fileno())
         raise DiskFull("the worker's cache is too small for the files of its tasks: raise [node] files_max")
 
     async def _download(self, name: str) -> None:
@@ -417,6 +420,20 @@ class Files:
         response = await self._ask(session, "DELETE", name)
         if response.status != HTTPStatus.OK:
             raise error_of(response)
+
+
+async def _is_intact(store: ArchiveStore, name: str, descriptor: int) -> bool:
+    """Verify an open archive, and remove it if it is damaged. Raises OSError."""
+    with VerifyingReader(descriptor, name) as reader:
+        try:
+            while await asyncio.to_thread(reader.read_unhashed):
+                pass
+            reader.verify()
+        except FilesDamaged as error:
+            log("warning", "damaged files of tasks are fetched again", reason=error.message)
+            store.drop_damaged(name, descriptor)
+            return False
+    return True
 
 
 def _lasting_name(socket_path: Path, node: NodeInfo) -> str:

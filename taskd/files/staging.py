@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import shutil
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from tarfile import TarInfo
 from typing import BinaryIO
 
@@ -18,6 +19,7 @@ from taskd.errors import InvalidRequest
 from taskd.files import after_files
 from taskd.files.archive import Member, State, find_results, state_of, unpack
 from taskd.files.patterns import matches
+from taskd.files.verify import verified
 
 # Disk space that large files must leave free. With less, the disk guard may end the largest task.
 SPARE_BYTES = 32 << 20
@@ -35,6 +37,7 @@ class FileTransfer(Struct, array_like=True, frozen=True):
     project: ProjectSpec | None = None
     resume: bool = False
     after_files: bool = False
+    names: tuple[str, ...] = ()  # `FilesSpec.needed`
 
     @property
     def directory(self) -> str:
@@ -51,6 +54,8 @@ class StoredFiles(Struct, frozen=True):
     input: int | None
     checkpoint: int | None  # the files that an earlier attempt has returned
     after_files: int | None  # the files that earlier tasks have returned: see after_files.py
+    # The name of each descriptor that the shim has to verify. The worker has verified `checkpoint` and `after_files`.
+    names: dict[int, str]
 
     @classmethod
     def of(cls, transfer: FileTransfer, descriptors: Sequence[int]) -> StoredFiles:
@@ -62,7 +67,8 @@ class StoredFiles(Struct, frozen=True):
         environment = rest.pop() if transfer.project is not None and transfer.project.environment else None
         sent = len(rest) - len(transfer.data)
         data = dict(zip(transfer.data, rest[sent:], strict=True))
-        return cls(rest[:sent], data, environment, input_file, checkpoint, earlier)
+        names = dict(zip(descriptors, transfer.names, strict=False))
+        return cls(rest[:sent], data, environment, input_file, checkpoint, earlier, names)
 
 
 class Staging:
@@ -70,10 +76,14 @@ class Staging:
 
     Args:
         directory: The private directory of the attempt.
+        names: See `StoredFiles`.
         wait: Called with the reason while disk space is missing. It pauses before the next try, or raises to give up.
     """
 
-    def __init__(self, transfer: FileTransfer, directory: str, wait: Callable[[str], None]) -> None:
+    def __init__(
+        self, transfer: FileTransfer, directory: str, names: dict[int, str], wait: Callable[[str], None]
+    ) -> None:
+        self._names = names
         self._transfer = transfer
         self._directory = directory
         self._wait = wait
@@ -169,11 +179,13 @@ class Staging:
                     return os.path.relpath(path, start).partition("/")[0]
         return ""
 
-    def _open(self, descriptor: int) -> BinaryIO:
-        """Open a stored file for reading, as soon as the disk has space for a copy."""
+    def _open(self, descriptor: int) -> AbstractContextManager[BinaryIO]:
+        """Open a stored file for reading, as soon as the disk has space for a copy. Closing raises FilesDamaged."""
         size = os.fstat(descriptor).st_size
         while (disk := os.statvfs(self._directory)).f_bavail * disk.f_frsize < size + min(size, SPARE_BYTES):
             self._wait("the disk of this worker is nearly full")
+        if descriptor in self._names:
+            return verified(descriptor, self._names[descriptor])
         return open(descriptor, "rb", closefd=False)
 
 

@@ -177,6 +177,14 @@ class ArchiveStore:
             path.with_suffix(SENDER_SUFFIX).unlink(missing_ok=True)
             path.unlink()
 
+    def drop_damaged(self, name: str, descriptor: int) -> None:
+        """Remove an archive that was found damaged through this descriptor, unless it was replaced meanwhile."""
+        path = self.path(name)
+        with contextlib.suppress(FileNotFoundError):
+            if os.path.samestat(path.stat(), os.fstat(descriptor)):
+                path.unlink()
+                path.with_suffix(SENDER_SUFFIX).unlink(missing_ok=True)
+
     def _hour_left_s(self) -> float:
         return time.time() + UNNAMED_S - self._keep_s
 

@@ -44,6 +44,7 @@ from taskd.files.archive import SIZE_CHECK_NAME
 from taskd.files.keys import TaskRights, rights_of
 from taskd.fileserver import replication
 from taskd.fileserver.blob_store import NAME, ArchiveStore, Sender, parse_sender
+from taskd.fileserver.download import send_verified
 from taskd.fileserver.schedulers import PART_BYTES, Cluster, OtherSchedulers
 from taskd.fileserver.streams import StreamRelay
 from taskd.http_connection import HttpConnection, error_document
@@ -274,7 +275,9 @@ class FileProcess:
             if not self._store.path(name).exists():
                 raise NotFound
             headers[replication.SENDER_HEADER] = self._store.sender(name).text
-        return web.FileResponse(self._store.path(name), PART_BYTES, headers=headers)
+        if request.method == "HEAD" or "Range" in request.headers:
+            return web.FileResponse(self._store.path(name), PART_BYTES, headers=headers)
+        return await send_verified(request, self._store, name, headers, on_damaged=self._copies.compare_now.set)
 
     async def _put(self, request: web.BaseRequest, name: str, sender: Sender, is_result: bool) -> web.StreamResponse:
         if not self._others.is_led_from_here:

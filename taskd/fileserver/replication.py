@@ -97,7 +97,9 @@ class Copies:
 
     async def _download(self, name: str, used_s: float | None) -> None:
         cluster = self._others.cluster
-        problem: TaskdError = NotFound(f"no scheduler that answers has the files {name}: submit the task again")
+        problem: TaskdError = NotFound(
+            f"no scheduler that answers has an intact copy of the files {name}: submit the task again"
+        )
         if not self._others.is_led_from_here and all(port.node_id != cluster.leader for port in cluster.schedulers):
             problem = NoLeader()
         for port in sorted(cluster.schedulers, key=lambda port: port.node_id != cluster.leader):
@@ -110,8 +112,10 @@ class Copies:
                         return await self.fill(upload, response.content)
                     if response.status != HTTPStatus.NOT_FOUND:
                         problem = Unavailable(f"{port.name} does not send the files {name}: {response.status}")
-            except (Unavailable, Conflict) as error:  # Conflict: that scheduler's copy is damaged.
+            except Unavailable as error:
                 problem = error
+            except Conflict:
+                problem = Unavailable(f"the files {name} have arrived damaged from {port.name}")
             except TooSlow:
                 problem = Unavailable(f"{port.name} has stopped sending the files {name}")
         raise problem

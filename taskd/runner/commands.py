@@ -201,6 +201,7 @@ class CommandRunner:
                 files.project,
                 files.resume,
                 files.after_files,
+                files.needed,
             )
         return CommandLine(
             argv=(SHELL, "-c", spec.shell) if spec.shell else spec.argv,

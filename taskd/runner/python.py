@@ -168,6 +168,7 @@ class PythonRunner:
             program = "python3"  # The shim puts the project's environment first in PATH.
         environment = {**spec.env, **spec.secrets}
         directory = submit_dir(spec, self.context, self.supervisor)
+        transfer = FileTransfer(socket="", key="", data=files.data, project=files.project, names=stored)
         line = CommandLine(
             argv=(program, "-c", START),
             environment=environment,
@@ -176,7 +177,7 @@ class PythonRunner:
             has_secret_path="PATH" in spec.secrets,
             umask=umask(spec),
             software=spec.software,
-            files=FileTransfer(socket="", key="", data=files.data, project=files.project) if stored else None,
+            files=transfer if stored else None,
         )
         return ProcessKind(spec.owner, spec.origin, line, spec.resources, params.executor, params.modules, stored)
 

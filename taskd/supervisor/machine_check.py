@@ -17,6 +17,7 @@ from collections.abc import Callable
 import msgspec
 
 from taskd import linux
+from taskd.errors import FilesDamaged
 from taskd.ipc.frames import close_all
 from taskd.protocol.messages import Problem
 from taskd.supervisor.children import ChildProcesses
@@ -42,7 +43,7 @@ _decode_problems = msgspec.msgpack.Decoder(list[Problem]).decode
 
 def error_type(error: Exception) -> str:
     """The error type to report for an attempt that could not start because of this exception."""
-    if isinstance(error, OSError) and error.errno in _MACHINE_ERRNOS:
+    if isinstance(error, FilesDamaged) or (isinstance(error, OSError) and error.errno in _MACHINE_ERRNOS):
         return MACHINE_ERROR
     return type(error).__name__
 

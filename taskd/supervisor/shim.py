@@ -106,7 +106,7 @@ class ShimAttempt:
         self._given = given[:inherited]
         self._piped = STANDARD_STREAMS if self._start.is_command else self._start.piped
         self._stored = StoredFiles.of(self._transfer, given[inherited:])
-        self._staging = Staging(self._transfer, directory.work, self._wait_for_files)
+        self._staging = Staging(self._transfer, directory.work, self._stored.names, self._wait_for_files)
         self._needs_autogroup = common.settings.nice != 0
         self._sessions = Sessions(has_terminal=self._line.has_terminal)
         self.processes.on_child_ended = self._sessions.on_child_ended
@@ -410,6 +410,9 @@ class ShimAttempt:
         self._handle_events(SETUP_POLL_S)
         if self._signal:
             raise Interrupted
+
+    def close_at_end(self, descriptor: int) -> None:
+        self._open_files.append(descriptor)
 
     def run_tool(self, argv: Sequence[str], variables: dict[str, str], files: Sequence[int]) -> int:
         tool = Descendants()

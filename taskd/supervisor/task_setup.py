@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import glob
 import os
-import stat
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -18,10 +17,10 @@ import msgspec
 from msgspec import Struct
 
 from taskd.core.tasks.spec import ProjectSpec
-from taskd.errors import InvalidRequest
+from taskd.errors import FilesDamaged, InvalidRequest
 from taskd.files.staging import FileTransfer, Staging, StoredFiles
 from taskd.programs import find_pythons
-from taskd.supervisor import cache_entry
+from taskd.supervisor import cache_entry, unpacked_data
 from taskd.supervisor.command import SETUP_FAILED_STATUS, NotStarted
 from taskd.supervisor.machine_check import MACHINE_ERROR, check_space
 from taskd.supervisor.messages import CacheKey
@@ -33,7 +32,6 @@ FAILURE_KEPT_S = 60.0  # For this time after a failed build, other entries of th
 MESSAGE_CHARS_MAX = 3000  # of uv's output, in an error
 CREDENTIALS_PREFIX = "UV_INDEX"  # Variables of the task that uv gets: private indexes with their logins.
 PROJECT_VARIABLE = "TASKD_PROJECT_DIR"  # The environment imports the code of the project from this directory.
-_WRITE_BITS = stat.S_IWUSR | stat.S_IWGRP | stat.S_IWOTH
 
 
 class SetupHost(Protocol):
@@ -44,6 +42,9 @@ class SetupHost(Protocol):
 
     def pause(self) -> None:
         """Wait for a moment."""
+
+    def close_at_end(self, descriptor: int) -> None:
+        """Keep a descriptor open until the attempt has ended."""
 
     def run_tool(self, argv: Sequence[str], variables: dict[str, str], files: Sequence[int]) -> int:
         """Run a program with these descriptors, from 0 on, and return its exit status."""
@@ -117,18 +118,23 @@ class TaskSetup:
         """The path of the data for a link. The first task that needs the data unpacks it."""
         entry = self._cached[CacheKey("data", self._transfer.data[link])]
         name = os.path.basename(link)
-        if cache_entry.recorded_bytes(entry) is None:
+
+        def unpack_into(directory: str) -> None:
             self._host.report_step(f"unpacks {link}")
-            with cache_entry.locked(entry, self._host.pause):
-                if cache_entry.recorded_bytes(entry) is None:
-                    cache_entry.clear(entry)
-                    os.mkdir(f"{entry}/files")
-                    self._staging.unpack_into(f"{entry}/files", archive)
-                    _remove_write_bits(f"{entry}/files")
-                    cache_entry.mark_complete(entry)
-        if not os.path.lexists(f"{entry}/files/{name}"):
+            self._staging.unpack_into(directory, archive)
+
+        copy = unpacked_data.open_if_recent(entry)
+        if copy is None:
+            self._host.report_step(f"{'unpacks' if cache_entry.recorded_bytes(entry) is None else 'checks'} {link}")
+            try:
+                with cache_entry.locked(entry, self._host.pause):
+                    copy = unpacked_data.open_or_unpack(entry, unpack_into)
+            except FileNotFoundError:
+                raise FilesDamaged(f"the data {link!r} was removed from the cache while it was unpacked") from None
+        self._host.close_at_end(copy.lock)
+        if not os.path.lexists(f"{copy.path}/{name}"):
             raise InvalidRequest(f"the archive of the data {link!r} does not contain {name!r}")
-        return f"{entry}/files/{name}"
+        return f"{copy.path}/{name}"
 
     # -- The environment -----------------------------------------------------------------------------------------------
 
@@ -236,11 +242,3 @@ def _not_built(message: str) -> NotStarted:
 def _is_usable(entry: str) -> bool:
     """Whether an environment is complete, and its Python was not removed since."""
     return cache_entry.recorded_bytes(entry) is not None and os.path.exists(f"{entry}/venv/bin/python")
-
-
-def _remove_write_bits(directory: str) -> None:
-    for parent, _, names in os.walk(directory):
-        for path in (parent, *(f"{parent}/{name}" for name in names)):
-            mode = os.lstat(path).st_mode
-            if not stat.S_ISLNK(mode):
-                os.chmod(path, stat.S_IMODE(mode) & ~_WRITE_BITS)

@@ -295,11 +295,14 @@ def test_an_open_connection_is_refused_when_its_key_has_ended(
             (tmp_path / "ended").touch()
 
 
-def test_a_damaged_copy_is_not_accepted(make: Make) -> None:
+def test_a_damaged_copy_is_removed_and_can_be_uploaded_again(make: Make) -> None:
     head, hand = cluster(make, 1, 1)
     (head.files / NAME).write_bytes(CONTENT[:-1] + b"!")
-    assert hand.ask("GET", NAME, **TASK)[0] == 409
-    assert list(hand.files.iterdir()) == []
+    assert hand.ask("GET", NAME, **TASK)[0] == 503
+    assert list(hand.files.iterdir()) == list(head.files.iterdir()) == []
+    assert hand.ask("GET", NAME, **TASK)[0] == 404
+    assert hand.ask("PUT", NAME, CONTENT)[0] == 200
+    assert hand.ask("GET", NAME, **TASK) == (200, CONTENT)
 
 
 def test_silent_connections_do_not_block_clients(make: Make) -> None:

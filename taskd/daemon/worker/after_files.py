@@ -41,7 +41,7 @@ async def open_after_files(results_path: str, archives: Files) -> int:
     ):
         while lines := await asyncio.to_thread(results.readlines, LINES_BYTES):
             for directory, name in await asyncio.to_thread(_append_small, lines, joined):
-                with open(await archives.open(name), "rb") as archive:  # noqa: ASYNC230  # it is already open
+                with open(await archives.open(name, verifies=True), "rb") as archive:  # noqa: ASYNC230  # it is already open
                     _require_room(joined, os.fstat(archive.fileno()).st_size, archives.config.node.files_max)
                     await asyncio.to_thread(append, joined, directory, archive)
             _require_room(joined, 0, archives.config.node.files_max)

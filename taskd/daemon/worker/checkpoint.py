@@ -33,7 +33,7 @@ async def open_checkpoint(task_id: bytes, owner: str, ask: Answer, archives: Fil
         return _in_memory(EMPTY_ARCHIVE)
     if files.data is not None:
         return _in_memory(decompress(files.data))
-    return await archives.open(files.name)
+    return await archives.open(files.name, verifies=True)
 
 
 def _in_memory(content: bytes) -> int:

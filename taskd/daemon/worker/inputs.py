@@ -27,6 +27,7 @@ from taskd.daemon.relay.calls import Answer
 from taskd.daemon.relay.outputs import error_of
 from taskd.daemon.worker.after_files import open_after_files
 from taskd.daemon.worker.checkpoint import open_checkpoint
+from taskd.daemon.worker.task_archives import TaskArchives
 from taskd.errors import NotFound, TaskdError, TooLarge, Unavailable
 from taskd.ipc.frames import close_all
 from taskd.protocol.messages import AttemptKey, id_text
@@ -53,6 +54,7 @@ class Inputs:
         self._waiting: dict[AttemptKey, asyncio.Task[None]] = {}
         self._directory = directory
         self._archives = files
+        self.task_archives = TaskArchives(files)
         self._ends = EndBuffer(on_progress)
         self._is_closed = False
 
@@ -121,7 +123,7 @@ class Inputs:
             if spec.files is not None:
                 what = "its files"
                 for name in spec.files.needed:
-                    stored.append(await self._archives.open(name))
+                    stored.append(await self.task_archives.open(name, key, spec))
                 for descriptor, (_, offset) in zip(stored[len(spec.files.send) :], spec.files.own, strict=False):
                     # The shim reads one archive from here on. It refuses an empty rest.
                     os.lseek(descriptor, min(offset, os.fstat(descriptor).st_size), os.SEEK_SET)

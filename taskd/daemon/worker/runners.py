@@ -145,6 +145,7 @@ class WorkerRunners:
         self.runner.start_with_inputs(begin, archives)
 
     def _progressed(self, started: list[AttemptStarted], ended: list[AttemptEnded]) -> None:
+        self.inputs.task_archives.on_ended(ended)
         self._report(started, self.health.hold_back(ended))
 
     def _report(self, started: list[AttemptStarted], ended: list[AttemptEnded]) -> None:

@@ -1,0 +1,74 @@
+"""Compares a stored file with its name, which is the SHA-256 of its bytes, while the file is read."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import io
+import os
+from collections.abc import Iterator
+from typing import Any, BinaryIO
+
+from taskd.errors import FilesDamaged, ProtocolError
+from taskd.files.archive import HashingWriter
+
+PART_BYTES = 1 << 20
+
+
+class VerifyingReader(io.FileIO):
+    """Reads an open file, and hashes the bytes that are read in order. `verify` reads the others.
+
+    Closing the reader leaves the descriptor open.
+    """
+
+    def __init__(self, descriptor: int, name: str) -> None:
+        super().__init__(descriptor, closefd=False)
+        self._name = name
+        self._hashed = HashingWriter()
+
+    def readinto(self, buffer: Any) -> int:
+        """See io.RawIOBase. Raises FilesDamaged, OSError."""
+        start = self.tell()
+        part = self.read_at(start, len(buffer))
+        buffer[: len(part)] = part
+        self.seek(start + len(part))
+        return len(part)
+
+    def read_at(self, start: int, size: int) -> bytes:
+        """Read without changing the position. Raises FilesDamaged, OSError."""
+        try:
+            part = os.pread(self.fileno(), size, start)
+        except OSError as error:
+            if error.errno == errno.EIO:
+                raise FilesDamaged(f"a copy of the files {self._name} cannot be read from its disk") from None
+            raise
+        if start <= self._hashed.bytes:
+            self._hashed.write(part[self._hashed.bytes - start :])
+        return part
+
+    def read_unhashed(self) -> bytes:
+        """The next part that was not hashed yet; empty at the end of the file. Raises FilesDamaged, OSError."""
+        return self.read_at(self._hashed.bytes, PART_BYTES)
+
+    def verify(self) -> None:
+        """Raises FilesDamaged if the bytes of the whole file do not match its name, and OSError."""
+        while self.read_unhashed():
+            pass
+        if self._hashed.name != self._name:
+            raise FilesDamaged(f"a copy of the files {self._name} is damaged")
+
+
+@contextlib.contextmanager
+def verified(descriptor: int, name: str) -> Iterator[BinaryIO]:
+    """Yield a stored file for reading. Raises FilesDamaged afterwards if the file does not match its name.
+
+    The file is also verified if the block fails, because damage can cause any error of unpacking.
+    """
+    reader = VerifyingReader(descriptor, name)
+    with io.BufferedReader(reader) as file:
+        try:
+            yield file
+        except (OSError, ProtocolError):
+            reader.verify()
+            raise
+        reader.verify()
