@@ -46,7 +46,7 @@ class Stage(Audience):
             self.inputs.lent.pop(attempt.key, None)
         super().on_progress(started, ended)
 
-    async def open_archive(self, name: str) -> int:
+    async def open_archive(self, name: str, *, verifies: bool) -> int:
         await self.has_files.wait()
         if name == LOST:
             raise NotFound("they were on lab1 only")
