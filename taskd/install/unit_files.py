@@ -5,6 +5,7 @@ The sources are in taskd/systemd. They name the program /usr/bin/taskd, which is
 
 from __future__ import annotations
 
+import re
 import stat
 from collections.abc import Iterable, Sequence
 from importlib import resources
@@ -83,6 +84,12 @@ def user_unit_text(program: Sequence[str], host: str, directory: Path, state: Pa
     text = text.replace("HOST_NAME", host).replace("STATE_VARIABLE", _quoted(f"STATE_DIRECTORY={state}"))
     text = text.replace("OWN_DIRECTORY", _quoted(str(directory)))
     return text.replace(PROGRAM, " ".join(map(_quoted, program)))
+
+
+def state_in_user_unit(text: str) -> str:
+    """The state directory that `user_unit_text` has written into a template; empty if it names none."""
+    found = re.search(r'^Environment="?STATE_DIRECTORY=(.*?)"?$', text, re.MULTILINE)
+    return re.sub(r"\\(.)|%(%)|\$(\$)", r"\1\2\3", found[1]) if found else ""
 
 
 def check_reachable(words: Sequence[str]) -> None:

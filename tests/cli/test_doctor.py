@@ -4,12 +4,18 @@ from __future__ import annotations
 
 import os
 import pwd
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from taskd.cli.commands.doctor_machine import _state, shared_memory
+from taskd import paths
+from taskd.cli.commands.doctor_machine import Finding, _state, shared_memory
+from taskd.cli.commands.doctor_service import look_at_installation
 from taskd.config.settings import Config, NodeSection
+from taskd.install.installed import user_service
+from taskd.install.unit_files import CONFIG, KEY, unit, user_unit, user_unit_text
+from taskd.net.tls import SchedulerKey
 from tests.runner.stage import USER, needs_root, open_directory
 
 
@@ -36,3 +42,51 @@ def test_the_doctor_looks_at_the_state_of_another_user(monkeypatch: pytest.Monke
             assert text in _state(Config(NodeSection(state_dir=str(directory / name)))).text
         finally:
             os.seteuid(0)
+
+
+@pytest.fixture
+def machine(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    """The files of a machine with the system's service, which is down."""
+    monkeypatch.setattr("taskd.cli.commands.doctor_machine._discovery", lambda settings: Finding("ok", "discovery", ""))
+    with open_directory() as root:
+        for directory in ("etc/systemd/system/multi-user.target.wants", "etc/taskd", "var/lib"):
+            (root / directory).mkdir(parents=True)
+        (root / "etc/systemd/system/multi-user.target.wants" / unit("worker")).symlink_to("../taskd@.service")
+        (root / "var/lib/taskd").mkdir(mode=0o700)
+        SchedulerKey.generate().save(root / KEY)
+        (root / CONFIG).write_text(f'[node]\nkey_file = "{root / KEY}"\n[worker]\nslot = 4\n')
+        yield root
+
+
+def found_on(root: Path) -> dict[str, Finding]:
+    return {finding.what: finding for finding in look_at_installation("", is_system=None, root=root)}
+
+
+@needs_root
+def test_root_finds_the_key_of_a_service_whose_settings_have_a_mistake(machine: Path) -> None:
+    found = found_on(machine)
+    assert (found["settings"].level, found["key"].level) == ("fail", "ok")
+
+
+@needs_root
+def test_a_user_sees_the_mistake_of_the_service_and_what_needs_sudo(machine: Path) -> None:
+    found_on(machine)  # This imports the modules, which the other user may be unable to read.
+    os.seteuid(pwd.getpwnam(USER).pw_uid)
+    try:
+        found = found_on(machine)
+    finally:
+        os.seteuid(0)
+    assert "slot: there is no such key" in found["settings"].text
+    assert "sudo taskd doctor" in found["service"].advice
+    assert "key" not in found
+
+
+def test_the_state_of_a_users_service_is_taken_from_its_unit(tmp_path: Path) -> None:
+    places = paths.Places(str(tmp_path / "taskd"), "/usual", "/run")
+    assert user_service(places) is None
+    host = paths.host_name()
+    (wants := tmp_path / "systemd/user/default.target.wants").mkdir(parents=True)
+    (wants / user_unit(host, "worker")).symlink_to("template")
+    for state in ("/var/tmp/state", '/with "a" 100% $pace'):
+        (wants.parent / user_unit(host, "")).write_text(user_unit_text(["taskd"], host, tmp_path, Path(state)))
+        assert user_service(places) == places._replace(state=state)

@@ -10,7 +10,9 @@ from collections.abc import Iterator
 
 import click
 
-from taskd.cli.commands.doctor_machine import FAIL, NOTE, OK, WARN, Finding, look_at_machine
+from taskd import paths
+from taskd.cli.commands.doctor_machine import FAIL, NOTE, OK, WARN, Finding, Installation, look_at_machine
+from taskd.cli.commands.doctor_service import look_at_installation
 from taskd.cli.commands.doctor_tasks import run_tasks
 from taskd.cli.commands.node import present
 from taskd.cli.output import clean, print_json, state_text, wrapped
@@ -33,6 +35,7 @@ Examples:
   taskd doctor --state-dir /srv/taskd   for a daemon that does not answer
   taskd doctor --access laptop.access   from another machine
 
+If a service is installed, it checks the service; the system's service needs sudo for that.
 It runs a small task as you on each worker that is not busy.
 The exit code is 1 if a check fails, or if the cluster has a problem.""",
 )
@@ -51,7 +54,13 @@ def doctor(session: Session, *, config: str | None, state_dir: str | None, as_js
     findings: list[Finding] = []
     # A laptop that uses the daemon of another machine need not be a node.
     if not is_remote and sys.platform == "linux":
-        findings += look_at_machine(config, state_dir or found.get("state_dir", ""), has_daemon=not trouble)
+        known_state_dir = state_dir or found.get("state_dir", "")
+        if config or state_dir:
+            own = Installation(paths.places(), os.environ)
+            findings += look_at_machine(config, known_state_dir, own, has_daemon=not trouble)
+        else:
+            is_system = None if trouble else os.path.dirname(session.transport.path) == paths.SYSTEM.runtime
+            findings += look_at_installation(known_state_dir, is_system=is_system)
     findings += [Finding(FAIL, "daemon", trouble)] if trouble else _daemon(session, found)
     if as_json:
         print_json([finding._asdict() for finding in findings])

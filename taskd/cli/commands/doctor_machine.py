@@ -8,11 +8,12 @@ import stat
 import statistics
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
+from taskd import paths
 from taskd.cli.output import size_text
 from taskd.errors import TaskdError
 from taskd.paths import is_in_memory
@@ -29,6 +30,8 @@ PORT_WAIT_S = 1.0
 # How long to listen for mDNS answers. If a daemon on this machine uses mDNS too, the first answer takes 1.2 s.
 LISTEN_S = 2.5
 
+SUDO_ADVICE = "type: sudo taskd doctor"
+
 OK = "ok"
 NOTE = "note"  # Something is missing, although nothing is wrong.
 WARN = "warn"
@@ -44,24 +47,33 @@ class Finding(NamedTuple):
     advice: str = ""
 
 
-def look_at_machine(file: str | None, state_dir: str, *, has_daemon: bool) -> Iterator[Finding]:
+class Installation(NamedTuple):
+    """Where a daemon finds what its settings do not name."""
+
+    places: paths.Places
+    environ: Mapping[str, str]
+    key_file: str = ""  # the key that the settings usually name, for the case that they have a mistake
+    needs_sudo: bool = False  # The key, the secrets and the state are closed to this user.
+
+
+def look_at_machine(
+    file: str | None, state_dir: str, installation: Installation, *, has_daemon: bool
+) -> Iterator[Finding]:
     """All findings about this machine.
 
     `file` is the settings file, or None for the default. An empty `state_dir` means the directory in the settings.
     `has_daemon` is whether the daemon of this machine answers.
     """
-    from taskd.config import settings as config
-
-    overrides = {"node.state_dir": state_dir} if state_dir else {}
-    try:
-        settings = config.load(file, os.environ, overrides)
-    except TaskdError as error:
-        yield Finding(FAIL, "settings", error.message, "correct the file or the variable, then: taskd config check")
-        settings = config.Config(config.NodeSection(state_dir=state_dir))
+    settings, finding = _settings(file, state_dir, installation)
+    yield finding
+    checks = [_state, _disk, _interfaces, _discovery]
+    if installation.needs_sudo:
+        text = "only root can check the key, the secrets and the state of the system's service"
+        yield Finding(NOTE if has_daemon else WARN, "service", text, SUDO_ADVICE)
     else:
-        yield Finding(OK, "settings", "no mistakes")
-    yield _key(settings, has_daemon=has_daemon)
-    for check in (_state, _secrets, _disk, _sync, _interfaces, _discovery):
+        yield _key(settings, has_daemon=has_daemon, are_settings_read=finding.level == OK)
+        checks = [_state, _secrets, _disk, _sync, _interfaces, _discovery]
+    for check in checks:
         yield check(settings)
     if settings.worker.task_user == "@submitter":
         yield from shared_memory()
@@ -69,7 +81,34 @@ def look_at_machine(file: str | None, state_dir: str, *, has_daemon: bool) -> It
         yield _port(settings)
 
 
-def _key(settings: Config, *, has_daemon: bool) -> Finding:
+def _settings(file: str | None, state_dir: str, installation: Installation) -> tuple[Config, Finding]:
+    """The settings, with all paths filled in. They are the defaults if the file has a mistake."""
+    from msgspec.structs import replace
+
+    from taskd.config import settings as config
+
+    places = installation.places
+    path = file or f"{places.config}/{paths.CONFIG_NAME}"
+    settings = config.Config(config.NodeSection(key_file=installation.key_file))
+    finding = Finding(OK, "settings", f"no mistakes in {path}" if os.path.exists(path) else "no mistakes")
+    try:
+        if installation.needs_sudo and os.path.exists(path) and not os.access(path, os.R_OK, effective_ids=True):
+            finding = Finding(WARN, "settings", f"this user cannot read {path}", SUDO_ADVICE)
+        else:
+            settings = config.load(path if os.path.exists(path) else file, installation.environ)
+    except TaskdError as error:
+        check = "sudo taskd config check" if installation.needs_sudo else "taskd config check"
+        finding = Finding(FAIL, "settings", error.message, f"correct the file or the variable, then: {check}")
+    node = replace(
+        settings.node,
+        state_dir=os.path.abspath(state_dir or settings.node.state_dir or places.state),
+        key_file=settings.node.key_file or f"{places.config}/{paths.KEY_NAME}",
+    )
+    worker = replace(settings.worker, secrets_dir=settings.worker.secrets_dir or f"{places.config}/secrets")
+    return replace(settings, node=node, worker=worker), finding
+
+
+def _key(settings: Config, *, has_daemon: bool, are_settings_read: bool) -> Finding:
     from taskd.config.settings import key_path
     from taskd.net.keyring import load_keys
 
@@ -80,6 +119,8 @@ def _key(settings: Config, *, has_daemon: bool) -> Finding:
         return Finding(FAIL, "key", error.message, f"chmod 600 {path}, or import it again: taskd key import --force")
     if keys is None and has_daemon:
         return Finding(OK, "key", "the daemon uses one in another place")
+    if keys is None and not are_settings_read:
+        return Finding(NOTE, "key", "it is checked when the settings are correct, because they may name its file")
     if keys is None:
         advice = "a scheduler makes one at its first start; a worker needs: taskd key import"
         return Finding(WARN, "key", f"there is none in {path}", advice)
@@ -102,9 +143,7 @@ def shared_memory(root: Path = Path("/")) -> Iterator[Finding]:
 
 
 def _state_dir(settings: Config) -> Path:
-    from taskd import paths
-
-    return Path(settings.node.state_dir or paths.places().state)
+    return Path(settings.node.state_dir)
 
 
 def _existing(path: Path) -> Path:
@@ -116,7 +155,7 @@ def _state(settings: Config) -> Finding:
     directory = _state_dir(settings)
     if not os.path.exists(directory):
         if not os.access(_existing(directory), os.X_OK, effective_ids=True):
-            return Finding(WARN, "state", f"{directory} cannot be reached by this user", "run taskd doctor as root")
+            return Finding(WARN, "state", f"{directory} cannot be reached by this user", SUDO_ADVICE)
         return Finding(OK, "state", f"{directory} will be created at the first start")
     for path in (directory, *(directory / role for role in ("scheduler", "worker"))):
         try:
@@ -133,9 +172,7 @@ def _state(settings: Config) -> Finding:
 
 def _secrets(settings: Config) -> Finding:
     """Whether only the user of the worker can read its secrets. Otherwise tasks do not get them."""
-    from taskd import paths
-
-    directory = Path(settings.worker.secrets_dir or paths.secrets_directory())
+    directory = Path(settings.worker.secrets_dir)
     try:
         owner = directory.stat().st_uid
         for path in (directory, *sorted(directory.iterdir())):
@@ -149,7 +186,7 @@ def _secrets(settings: Config) -> Finding:
     except FileNotFoundError:
         return Finding(OK, "secrets", f"there is no directory {directory}")
     except OSError as error:
-        return Finding(WARN, "secrets", f"{directory}: {error.strerror}", "run taskd doctor as root")
+        return Finding(WARN, "secrets", f"{directory}: {error.strerror}", SUDO_ADVICE)
     return Finding(OK, "secrets", f"{directory} is private")
 
 
@@ -166,7 +203,7 @@ def _sync(settings: Config) -> Finding:
                 os.fdatasync(file.fileno())
                 took_s.append(time.perf_counter() - started_s)
     except OSError as error:
-        return Finding(WARN, "sync", f"cannot be tested in {directory}: {error.strerror}", "run taskd doctor as root")
+        return Finding(WARN, "sync", f"cannot be tested in {directory}: {error.strerror}", SUDO_ADVICE)
     median_s = statistics.median(took_s)
     text = f"{median_s * 1000:.1f}ms to write a page safely to disk in {directory}"
     if median_s >= SYNC_WARN_S:
