@@ -55,6 +55,8 @@ PEER_CHECK_S = 0.5  # How soon the file process learns of schedulers that connec
 PROBE_S = 20.0  # Interval between probes of the leader's file port.
 PROBE_AGAIN_S = 5.0  # Interval between probes while that port is closed.
 PROBE_TIMEOUT_S = 3.0
+# A comparison of files is a problem only after this time. It follows each change of schedulers, and starts processes.
+COMPARISON_S_MAX = 25.0
 DEFER_S = 10
 RETRY_S = 1.0
 DOWNLOAD_RETRY_TIMEOUT_S = 60.0
@@ -108,6 +110,7 @@ class Files:
         self._closed_port: FilesPort | None = None
         self._start_error = ""
         self._comparison: Comparison | None = None  # the last report of the file process
+        self._compared_at = monotonic()  # when no comparison was outstanding for the last time
         self._needed_by: dict[str, bytes] = {}  # for each old archive, the task that needed it at the last purge
         # For each old archive that no task needed at the last purge: since when that is so, monotonic.
         self._unneeded_since: dict[str, float] = {}
@@ -214,11 +217,16 @@ class Files:
 
     def copies_problem(self) -> str:
         """Why some archives may not be on all connected schedulers; empty if they are."""
+        if self._is_comparing:
+            is_overdue = monotonic() > self._compared_at + COMPARISON_S_MAX
+            return "the schedulers have not finished comparing their files" if is_overdue else ""
+        return self._comparison.problem if self._comparison is not None and self._cluster.schedulers else ""
+
+    @property
+    def _is_comparing(self) -> bool:
         if self._process is None or not self._cluster.schedulers:
-            return ""
-        if self._comparison is None or self._comparison.cluster != self._cluster:
-            return "the schedulers are comparing their files"
-        return self._comparison.problem
+            return False
+        return self._comparison is None or self._comparison.cluster != self._cluster
 
     # -- The process ---------------------------------------------------------------------------------------------------
 
@@ -239,6 +247,8 @@ class Files:
             ]
             cluster = Cluster(shell.leader, tuple(ports))
             has_changed = cluster != self._cluster
+            if not self._is_comparing:
+                self._compared_at = monotonic()
             self._cluster = cluster
             if self._process is None and self.port and ports and self._has_archives():
                 self._start(mesh)  # The first request of our file process makes the other schedulers start theirs.
