@@ -12,7 +12,7 @@ from typing import Annotated, Literal, TypeVar, Union
 
 from msgspec import Meta, Struct, structs
 
-PROTOCOL_VERSION = 10  # Nodes with another version are refused: see "Versions" in docs/protocol.md.
+PROTOCOL_VERSION = 11  # Nodes with another version are refused: see "Versions" in docs/protocol.md.
 
 TaskId = Annotated[bytes, Meta(min_length=16, max_length=16)]
 StoreId = Annotated[bytes, Meta(min_length=16, max_length=16)]
@@ -182,6 +182,7 @@ class NodeRow(Part, frozen=True):
     drain_reason: Text | None  # None: not drained
     seen_s: float
     has_stopped: bool = False  # the node is disconnected because it was stopped on purpose
+    excused_until_s: Moment = 0.0  # from the node's last offer
 
 
 MetadataKind = Literal["queue", "schedule", "mark"]
@@ -257,6 +258,8 @@ class Offer(Part, frozen=True):
     # messages. While it is set, `slots` is 0.
     closed: Text = ""
     withheld_gpus: Unsigned = 0  # GPUs that are in use outside taskd, and therefore not in `capacity`.
+    # If the worker is stopped now, nobody misses it before this time (UTC), because it is paused or outside its hours.
+    excused_until_s: Moment = 0.0
 
     @property
     def full_capacity(self) -> dict[str, int]:

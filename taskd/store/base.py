@@ -142,7 +142,7 @@ class Store(Protocol):
 def node_values(row: NodeRow) -> tuple[Any, ...]:
     """The column values of a node's row. Text in PostgreSQL cannot contain a NUL."""
     reason = row.drain_reason.replace("\0", "") if row.drain_reason is not None else None
-    return row.node_id, row.name, ",".join(row.roles), reason, row.seen_s, row.has_stopped
+    return row.node_id, row.name, ",".join(row.roles), reason, row.seen_s, row.has_stopped, row.excused_until_s
 
 
 def metadata_values(row: MetadataRow) -> tuple[Any, ...]:

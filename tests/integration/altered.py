@@ -2,7 +2,7 @@
 
 ALTERED_VERSION and ALTERED_PROTOCOL are the versions. ALTERED_CLOCK names a file with the seconds to add to UTC.
 With ALTERED_RUN_QUEUE, the worker accepts tasks and never starts them. ALTERED_IDLE_S is the time after which
-an idle reservation is a problem.
+an idle reservation is a problem, and ALTERED_STOPPED_S that for a worker that was stopped.
 """
 
 from __future__ import annotations
@@ -15,12 +15,14 @@ from pathlib import Path
 from taskd import version
 from taskd.core.leader import stalls
 from taskd.core.worker.run_queue import RunQueue
+from taskd.daemon.status import cluster_problems
 from taskd.protocol import messages
 
 if __name__ == "__main__":
     version.VERSION = os.environ.get("ALTERED_VERSION", version.VERSION)
     messages.PROTOCOL_VERSION = int(os.environ.get("ALTERED_PROTOCOL", messages.PROTOCOL_VERSION))
     stalls.IDLE_RESERVATION_S = float(os.environ.get("ALTERED_IDLE_S", stalls.IDLE_RESERVATION_S))
+    cluster_problems.STOPPED_S = float(os.environ.get("ALTERED_STOPPED_S", cluster_problems.STOPPED_S))
     if clock := os.environ.get("ALTERED_CLOCK"):
         real_time = time.time
         time.time = lambda: real_time() + float(Path(clock).read_text())

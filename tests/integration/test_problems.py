@@ -6,10 +6,12 @@ import os
 import shutil
 import signal
 import sys
+from datetime import datetime, timedelta
 from pathlib import Path
 
 import pytest
 
+from taskd.client import Client
 from taskd.net.tls import SchedulerKey
 from tests.integration.cluster import Cluster, Daemon, Events, eventually, free_port
 from tests.integration.problems import assert_all_well, assert_leaves, assert_shown, problems_of
@@ -81,7 +83,53 @@ def test_a_lost_worker(fresh: Cluster) -> None:
     worker.start()
     assert_all_well(head)
     worker.stop()
-    assert head.ok("GET", "/v1/cluster")["problems"] == [], "a worker that was stopped is not a problem"
+    assert head.ok("GET", "/v1/cluster")["problems"] == [], "a worker that was stopped is not a problem at once"
+
+
+@pytest.mark.usefixtures("altered")
+def test_a_stopped_worker_that_stays_away_unless_somebody_wanted_that(tmp_path: Path) -> None:
+    with replicas(tmp_path, 2, 0, env={"ALTERED_STOPPED_S": "1"}) as made:
+        leader, standby = made.schedulers
+        joins = [word for address in made.addresses for word in ("--join", address)]
+        other_day = f"{datetime.now() + timedelta(days=3):%a}"
+        settings = {"paused": {}, "closed": {"TASKD_WORKER_HOURS": other_day}, "drained": {}, "missed": {}}
+        workers = {name: made.add(name, "worker", *joins, env=env).start() for name, env in settings.items()}
+        made.wait_for_workers(len(workers))
+        workers["paused"].ok("POST", "/v1/node/pause", {})
+        ids = {node["name"]: node["node_id"] for node in leader.ok("GET", "/v1/nodes")["nodes"]}
+        leader.ok("POST", f"/v1/nodes/{ids['drained']}/drain", {})
+        for worker in workers.values():
+            worker.stop()
+
+        def missed(daemon: Daemon) -> list[str]:
+            return [problem["node"] for problem in problems_of(daemon, "node_lost") if "stopped" in problem["text"]]
+
+        assert_shown(leader, "node_lost", "stopped, and has not come back")
+        assert missed(leader) == ["missed"]
+        leader.kill()
+        assert eventually(lambda: missed(standby)) == ["missed"]
+        standby.stop()
+        standby.start()
+        assert eventually(lambda: missed(standby)) == ["missed"]
+        standby.ok("POST", f"/v1/nodes/{ids['missed']}/drain", {})
+        assert missed(standby) == []
+
+
+def test_a_comparison_of_files_that_takes_seconds_is_no_problem(tmp_path: Path) -> None:
+    with replicas(tmp_path, 2, 1) as made:
+        leader, standby = made.schedulers
+        with Client(leader.socket) as client:
+            client.files.store(b"This starts the file processes.")
+        assert_all_well(leader)
+        standby.stop()
+        standby.start(wait=False)
+
+        def is_well_again() -> bool:
+            problems = leader.ok("GET", "/v1/cluster")["problems"]
+            assert "comparing" not in str(problems)
+            return not problems
+
+        eventually(is_well_again)
 
 
 def test_a_configuration_with_which_the_daemon_would_not_start_again(fresh: Cluster, tmp_path: Path) -> None:

@@ -87,7 +87,7 @@ async def test_nodes_that_were_forgotten_are_removed_after_a_week(open_store: Op
 async def test_a_restart_loads_unfinished_tasks_nodes_and_the_term(open_store: OpenStore):
     store = open_store()
     rows = [task_row(number, state) for number, state in enumerate(S)]
-    nodes = [NodeRow(3, "b", ("worker",), None, 1.5), NodeRow(2, "a", ("scheduler", "worker"), "", 2.5)]
+    nodes = [NodeRow(3, "b", ("worker",), None, 1.5), NodeRow(2, "a", ("scheduler", "worker"), "", 2.5, True, 7.5)]
     await store.commit(commit(rows, nodes=nodes, term=Term(4, 2, (1 << 63) - 1)))
     await store.commit(commit(nodes=[NodeRow(3, "c", (), "kernel update", 9.0)]))
     store.close()

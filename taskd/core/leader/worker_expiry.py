@@ -42,7 +42,15 @@ class WorkerExpiry:
     def _write(self, worker: KnownWorker) -> None:
         info = worker.info
         roles: tuple[msg.Role, ...] = info.roles if info is not None else ("worker",)
-        row = msg.NodeRow(worker.node_id, worker.name, roles, worker.drain_reason, worker.seen_s, worker.has_stopped)
+        row = msg.NodeRow(
+            worker.node_id,
+            worker.name,
+            roles,
+            worker.drain_reason,
+            worker.seen_s,
+            worker.has_stopped,
+            worker.excused_until_s,
+        )
         self._nodes.write_worker(row, is_connected=info is not None)
 
     # -- Forgetting ----------------------------------------------------------------------------------------------------

@@ -57,6 +57,7 @@ class KnownWorker:
         self.seen_s = 0.0  # when the worker was last connected, UTC
         self.reported_s = 0.0  # when the worker last reported the end of attempts, UTC
         self.has_stopped = False  # whether the worker disconnected in an orderly way
+        self.excused_until_s = 0.0  # from the last offer, which a later leader does not know
         self.usage: Usage | None = None  # the measured usage of the worker's machine; only for display
         self._share = 0  # one slot's share of the cpus; a task that asks for no cpus takes this amount
         self._with_more_cpus: set[bytes] = set()  # the ids of the tasks that the worker had when its cpus last shrank
@@ -93,6 +94,7 @@ class KnownWorker:
         share_before = self._share
         offer = bounded(offer)
         self.offer = offer
+        self.excused_until_s = offer.excused_until_s
         self.has_new_offer = True
         self._policy.totals = {}
         self._grown[self.node_id] = self
@@ -377,3 +379,4 @@ class WorkerRegistry:
         worker.drain(row.drain_reason)  # Another leader may have resumed the worker, so placement must look again.
         worker.seen_s = row.seen_s
         worker.has_stopped = row.has_stopped
+        worker.excused_until_s = row.excused_until_s

@@ -228,7 +228,9 @@ class Worker:
     def _offered(self) -> msg.Offer:
         if self._keeps_tasks:
             return replace(self.offer, slots=0, closed="restarting")
-        return NOTHING_OFFERED if self.is_stopping else self.offer
+        if self.is_stopping:
+            return replace(NOTHING_OFFERED, excused_until_s=self.offer.excused_until_s)
+        return self.offer
 
     def _obeys(self, sender: int, term: msg.Term) -> bool:
         return sender == self.leader and term == self.term

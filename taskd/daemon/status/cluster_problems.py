@@ -21,6 +21,7 @@ from taskd.values import format_duration
 
 CLOCK_OFFSET_S_MAX = 1.0  # With a larger offset between clocks, times from different nodes are confusing.
 RECONNECT_S = 10.0  # A node gets this time to restart, or to find a new leader, before it counts as lost.
+STOPPED_S = 600.0  # A worker that was stopped in good order gets this time, because its machine may be rebooting.
 # A deadlock is reported only after this time. A parent that submits a task and keeps computing often ends sooner.
 DEADLOCK_S = 15.0
 NAMED_MAX = 5
@@ -76,6 +77,7 @@ class ClusterProblems:
             yield from self._workers(scheduler)
             yield from self._copies(scheduler)
             yield from self._lost_nodes(scheduler)
+            yield from self._stopped_workers(scheduler)
             yield from self._versions()
         yield from self._clocks()
 
@@ -122,6 +124,24 @@ class ClusterProblems:
         for node_id, seen_s in seen_s_by_id.items():
             if abs(self._shell.utc() - seen_s) >= RECONNECT_S:
                 yield node_id, Problem("node_lost", "not connected", advice, since_s=seen_s)
+
+    def _stopped_workers(self, scheduler: Scheduler) -> Iterator[Found]:
+        """Workers that were stopped in good order, and have not come back."""
+        if self._leads_since is None or monotonic() < self._leads_since + RECONNECT_S:
+            return
+        # A machine whose roles have changed has a new node id. Its old id remains as a stopped worker.
+        present = {worker.name for worker in scheduler.registry if worker.is_connected}
+        advice = (
+            "start it. If it is off on purpose: taskd node drain NAME. If it is gone for good: taskd node forget NAME"
+        )
+        for worker in scheduler.registry:
+            if not worker.has_stopped or worker.drain_reason is not None or worker.name in present:
+                continue
+            if self._shell.utc() >= max(worker.seen_s, worker.excused_until_s) + STOPPED_S:
+                yield (
+                    worker.node_id,
+                    Problem("node_lost", "stopped, and has not come back", advice, since_s=worker.seen_s),
+                )
 
     def _versions(self) -> Iterator[Found]:
         own = self._shell.node.info.version

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from taskd.api.schema.cluster import OwnWorker, PauseRequest
 from taskd.config.hours import minutes_closed
 from taskd.core import events as ev
+from taskd.core.disk.nodes import AWAY_MAX_S
 from taskd.daemon.logs import log
 from taskd.daemon.shell import Shell
 from taskd.errors import ConfigError
@@ -44,6 +45,7 @@ class Availability:
         self._saving = asyncio.Lock()
         self._hours: tuple[str, ...] = ()
         self._offered_reason = ""  # the reason in the last offer
+        self._offered_excuse_s = 0.0
         self._pause: _Pause | None = None
         try:
             self._pause = _decode(read_private(path) or "null")
@@ -54,7 +56,18 @@ class Availability:
         """The offer as it is now. It has no slots while this worker is closed."""
         self._hours = hours
         self._offered_reason = self._why_closed()
-        return replace(offer, slots=0, closed=self._offered_reason) if self._offered_reason else offer
+        self._offered_excuse_s = self._excused_until_s()
+        if not self._offered_reason:
+            return offer
+        return replace(offer, slots=0, closed=self._offered_reason, excused_until_s=self._offered_excuse_s)
+
+    def _excused_until_s(self) -> float:
+        """See `Offer`. A machine that is shut down during a pause may stay away until the cluster forgets it."""
+        if self._pause is not None and time.time() < self._pause.until_s:
+            return self._pause.until_s + AWAY_MAX_S
+        now = datetime.now().replace(second=0, microsecond=0)  # local time
+        minutes = minutes_closed(self._hours, now) if self._hours else 0
+        return (now + timedelta(minutes=minutes)).timestamp() if minutes else 0.0
 
     def _why_closed(self) -> str:
         now = datetime.now()  # local time
@@ -70,7 +83,7 @@ class Availability:
         """Send the node a new offer when this worker opens or closes. Runs until cancelled."""
         while True:
             await asyncio.sleep(CHECK_S)
-            if self._why_closed() != self._offered_reason:
+            if (self._why_closed(), self._excused_until_s()) != (self._offered_reason, self._offered_excuse_s):
                 shell.post_event(ev.OfferChanged(offer()))
 
     async def set_pause(

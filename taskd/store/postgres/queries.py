@@ -48,6 +48,7 @@ NODE_COLUMNS = {
     "drain_reason": "text",
     "seen_s": "float8",
     "has_stopped": "bool",
+    "excused_until_s": "float8",
 }
 METADATA_COLUMNS = {
     "kind": "text",
@@ -110,7 +111,10 @@ _WRITE_TASKS = _upsert(
     changing=["state", "changed_s", "finished_s", *COMMIT_ID_COLUMNS, "record", "retried_as"],
 )
 _WRITE_NODES = _upsert(
-    "nodes", NODE_COLUMNS, key=["node_id"], changing=["name", "roles", "drain_reason", "seen_s", "has_stopped"]
+    "nodes",
+    NODE_COLUMNS,
+    key=["node_id"],
+    changing=["name", "roles", "drain_reason", "seen_s", "has_stopped", "excused_until_s"],
 )
 _WRITE_METADATA = _upsert(
     "metadata",
@@ -185,6 +189,7 @@ def read_node(row: Mapping[str, Any]) -> NodeRow:
         drain_reason=row["drain_reason"],
         seen_s=row["seen_s"],
         has_stopped=row["has_stopped"],
+        excused_until_s=row["excused_until_s"],
     )
 
 

@@ -24,7 +24,7 @@ UPDATE = f"UPDATE tasks SET {', '.join(f'{name} = ?{n}' for n, name in enumerate
 _TAKE = f"""{INSERT} ON CONFLICT (id) DO UPDATE
     SET {", ".join(f"{name} = excluded.{name}" for name in TaskRow.__struct_fields__ if name != "id")}
     WHERE (excluded.epoch, -excluded.node_id, excluded.boot, excluded.lsn) > (epoch, -node_id, boot, lsn)"""
-_NODE = "INSERT OR REPLACE INTO nodes VALUES (?, ?, ?, ?, ?, ?)"
+_NODE = "INSERT OR REPLACE INTO nodes VALUES (?, ?, ?, ?, ?, ?, ?)"
 # See NodeRow.
 _REMOVE_FORGOTTEN = f"""DELETE FROM nodes WHERE roles = '' AND node_id NOT IN (
     SELECT node_id FROM nodes WHERE roles = '' AND seen_s >= (SELECT max(seen_s) FROM nodes) - {FORGOTTEN_S}

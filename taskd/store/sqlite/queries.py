@@ -99,9 +99,10 @@ def load(connection: apsw.Connection) -> Loaded:
         ]
         newest_id = connection.execute("SELECT max(id) FROM tasks").get
         nodes = [
-            NodeRow(node_id, name, tuple(roles.split(",")) if roles else (), drain_reason, seen_s, bool(stopped))
-            for node_id, name, roles, drain_reason, seen_s, stopped in connection.execute(
-                "SELECT node_id, name, roles, drain_reason, seen_s, has_stopped FROM nodes ORDER BY node_id"
+            NodeRow(node_id, name, tuple(roles.split(",")) if roles else (), reason, seen_s, bool(stopped), until_s)
+            for node_id, name, roles, reason, seen_s, stopped, until_s in connection.execute(
+                "SELECT node_id, name, roles, drain_reason, seen_s, has_stopped, excused_until_s "
+                "FROM nodes ORDER BY node_id"
             )
         ]
         metadata = [
