@@ -144,9 +144,11 @@ def test_each_disk_is_replaced_in_turn(made: Replicas) -> None:
         waiting = client.submit_command("cat data > twice", after=[f"any:{gate.id}"])
         for daemon in made.schedulers:
             daemon.stop()
+            stored = list(daemon.home.glob(f"scheduler/files/{'?' * 64}"))
             wipe(daemon)
             daemon.start()
             wait_until_healthy(made)
+            eventually(lambda stored=stored: all(path.exists() for path in stored))
         for cached in made.workers[0].home.glob("worker/files/*"):
             cached.unlink()
         gate.cancel()
