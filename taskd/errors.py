@@ -121,6 +121,10 @@ class Stopping(Unavailable):
     """This daemon is stopping; ask again."""
 
 
+class DiskHangs(Unavailable):
+    """A disk does not answer."""
+
+
 class DiskFull(TaskdError):
     """The scheduler's disk is nearly full: no new tasks are taken until space is free again."""
 

@@ -33,6 +33,7 @@ WORLD = (
     "taskd.core.tasks.spec",
     "taskd.core.events",
     "taskd.core.effects",
+    "taskd.named_path",
     "taskd.protocol.messages",
 )
 ALLOWED: dict[str, tuple[str, ...]] = {
@@ -186,6 +187,7 @@ ALLOWED: dict[str, tuple[str, ...]] = {
     "taskd.task_function": ("taskd.client", "taskd.errors", "taskd.json_form", "taskd.values"),
     "taskd.hints": ("taskd.hint_reader", "taskd.param_schema"),
     "taskd.hint_reader": ("taskd.json_form",),
+    "taskd.named_path": ("taskd.errors", "taskd.own_thread", "taskd.protocol.messages"),
     "taskd.subprograms": ("taskd.linux",),
     "taskd.testing": (
         "taskd.client",

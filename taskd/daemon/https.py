@@ -7,6 +7,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import socket
+import ssl
 import time
 from contextlib import ExitStack
 from pathlib import Path
@@ -18,7 +19,8 @@ from taskd.api.server.token_auth import TokenAuthenticator
 from taskd.api.service import Service
 from taskd.config.settings import Config, key_path, tokens_path
 from taskd.daemon.logs import log
-from taskd.errors import AlreadyRunning, ConfigError, TaskdError
+from taskd.errors import AlreadyRunning, ConfigError, DiskHangs, TaskdError
+from taskd.named_path import NamedPath
 from taskd.net.acceptor import listener
 from taskd.net.dialing import split_address
 from taskd.net.refusal_log import RefusalLog
@@ -31,7 +33,6 @@ class Https:
     """The HTTPS server of one daemon."""
 
     def __init__(self, service: Service, config: Config, user_limits: UserLimits) -> None:
-        """Raises ConfigError if the certificate cannot be used."""
         self._service = service
         self._api = config.api
         self._user_limits = user_limits
@@ -39,19 +40,21 @@ class Https:
         self._authenticator = TokenAuthenticator(
             tokens_path(config), lambda what: complaints.say(what, time.monotonic(), "warning", what)
         )
-        if self._api.certificate:
-            self._certificate, self._key = Path(self._api.certificate), Path(self._api.certificate_key)
-        else:
-            self._certificate, self._key = own_certificate(key_path(config).parent)
+        self._key_directory = key_path(config).parent
+        self._certificate_disk = NamedPath(self._api.certificate or str(self._key_directory), "HTTPS is off")
         self._server: ApiServer | None = None
         self._is_closed = False
         self._logged_reason = ""
         self._certificate_error = ""
 
-    def open(self) -> bool:
-        """Start to serve. Returns False if another process uses the port. Raises ConfigError."""
-        context = server_context(self._certificate, self._key)
-        fingerprint = fingerprint_of(self._certificate)
+    async def open(self) -> bool:
+        """Start to serve. Returns False if another process uses the port, or a disk hangs. Raises ConfigError."""
+        try:
+            context, fingerprint = await self._certificate_disk.run(self._load_certificate)
+        except (DiskHangs, OSError):
+            return False
+        if self._is_closed:
+            return False
         try:
             with ExitStack() as opened:  # If one address fails, the sockets of the others are closed.
                 sockets = [opened.enter_context(_listen(address)) for address in self._api.listen]
@@ -65,25 +68,35 @@ class Https:
         log("info", "the API listens", address=",".join(each.address for each in listeners), fingerprint=fingerprint)
         return True
 
+    def _load_certificate(self) -> tuple[ssl.SSLContext, str]:
+        """The context and the fingerprint. Blocks if a disk hangs. Raises ConfigError."""
+        certificate, key = Path(self._api.certificate), Path(self._api.certificate_key)
+        if not self._api.certificate:
+            certificate, key = own_certificate(self._key_directory)
+        return server_context(certificate, key), fingerprint_of(certificate)
+
     async def keep_trying(self) -> None:
         """Serve as soon as the port is free. If the certificate cannot be used at that time, for example because it is
         being renewed, this method keeps trying: an error would end a daemon with running tasks."""
         while not self._is_closed:
             await asyncio.sleep(RETRY_S)
-            self._certificate_error = ""
             try:
-                if self._is_closed or self.open():
-                    return
+                is_open = await self.open()
             except ConfigError as error:
                 self._log_once("error", "HTTPS is off until the certificate can be read", error)
                 self._certificate_error = error.message
+            else:
+                self._certificate_error = ""
+                if is_open:
+                    return
 
     def problems(self) -> list[Problem]:
-        """Report a certificate that cannot be read. A port in use is not reported: that is normal with two daemons on
-        one machine."""
-        if not self._certificate_error:
-            return []
-        return [Problem("https", f"HTTPS is off: {self._certificate_error}", "check [api] certificate there")]
+        """Report a certificate or tokens that cannot be read. A port in use is not reported: that is normal with two
+        daemons on one machine."""
+        found = [*self._certificate_disk.problems(), *self._authenticator.disk.problems()]
+        if self._certificate_error:
+            found.append(Problem("https", f"HTTPS is off: {self._certificate_error}", "check [api] certificate there"))
+        return found
 
     def _log_once(self, level: str, what: str, error: TaskdError) -> None:
         if error.message != self._logged_reason:

@@ -43,7 +43,8 @@ from taskd.daemon.startup import (
 from taskd.daemon.state_dir import StateDirectory, choose_socket, identify
 from taskd.daemon.stopping import wait_until_stopped
 from taskd.daemon.worker.runners import WorkerRunners
-from taskd.errors import ConfigError, TaskdError
+from taskd.errors import ConfigError, DiskHangs, TaskdError
+from taskd.named_path import NamedPath
 from taskd.net.keyring import Keys, load_keys
 from taskd.net.mesh import Mesh
 from taskd.net.tls import SchedulerKey
@@ -119,6 +120,8 @@ class Daemon:
         self._was_signalled = False  # whether TERM or INT was received
         self._hurry_wanted = asyncio.Event()
         self._reload_wanted = asyncio.Event()
+        self._key_disk = NamedPath(str(self._key_path), "the cluster key cannot be read")
+        self._settings_disk = NamedPath("the settings or of [worker] handler_path", "the settings cannot be read")
 
     async def run(self) -> int:
         """Open everything, serve, and close everything. Returns the exit code."""
@@ -157,29 +160,37 @@ class Daemon:
 
     async def _keys(self) -> Keys | None:
         """The cluster key. The first scheduler makes it; a worker waits for it. None: stopped meanwhile."""
-        path = self._key_path
-        keys = self._load_keys()
-        if keys is None and "scheduler" in self._roles:
-            made = SchedulerKey.generate()
+        reported = ""
+        while True:
             try:
-                made.save(path)
-            except ConfigError:
-                keys = self._load_keys()  # Another scheduler created the key first, so use that key.
-                if keys is None:
-                    raise
-            else:
-                self._is_founder = True
-                log("info", "a new cluster key was made", path=str(path), cluster=made.fingerprint)
-                return Keys(made)
-        if keys is None:
-            log("warning", "waiting for the cluster key", path=str(path), advice="taskd key import")
-            self._startup.waits_for(f"the cluster key: bring it with `taskd key import` ({path})")
-        while keys is None:
+                if keys := await self._key_disk.run(self._load_or_make_keys):
+                    return keys
+                event, advice = "waiting for the cluster key", "bring it with `taskd key import`"
+            except DiskHangs:
+                event, advice = "waiting for the disk of the cluster key", "check its disk, which does not answer"
+            if event != reported:
+                reported = event
+                log("warning", event, path=str(self._key_path), advice=advice)
+                self._startup.waits_for(f"the cluster key: {advice} ({self._key_path})")
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._stop_wanted.wait(), KEY_POLL_S)
                 return None
-            keys = self._load_keys()
-        return keys
+
+    def _load_or_make_keys(self) -> Keys | None:
+        """Runs in another thread. Raises ConfigError."""
+        keys = self._load_keys()
+        if keys is not None or "scheduler" not in self._roles:
+            return keys
+        made = SchedulerKey.generate()
+        try:
+            made.save(self._key_path)
+        except ConfigError:
+            if keys := self._load_keys():  # Another scheduler created the key first, so use that key.
+                return keys
+            raise
+        self._is_founder = True
+        log("info", "a new cluster key was made", path=str(self._key_path), cluster=made.fingerprint)
+        return Keys(made)
 
     def _load_keys(self) -> Keys | None:
         """The content of the key file, if there is one. Raises ConfigError."""
@@ -199,7 +210,9 @@ class Daemon:
         start_background_work(parts)
         await serve_api(parts)
         reporter = self._report_started(parts)
-        parts.service.problems.watch(lambda: self._reload_problems)
+        parts.service.problems.watch(self._problems_of_reload)
+        self._key_disk.on_recovered = self._reload_wanted.set
+        self._settings_disk.on_recovered = self._reload_wanted.set
         parts.service.reload = partial(self._reload_for_client, parts, reporter)
         parts.background.start(self._reload_when_wanted(parts, reporter))
         parts.background.start(self._hurry_when_wanted(parts.shell))
@@ -311,26 +324,35 @@ class Daemon:
         """Returns what could not be loaded. The reload continues if the client leaves."""
         await asyncio.shield(parts.background.start(self._reload(parts, reporter)))
         work = parts.resources.work
-        return self._reload_problems + (work.handler_problems() if work is not None else [])
+        return self._problems_of_reload() + (work.handler_problems() if work is not None else [])
+
+    def _problems_of_reload(self) -> list[Problem]:
+        return [*self._reload_problems, *self._key_disk.problems(), *self._settings_disk.problems()]
 
     async def _reload(self, parts: Parts, reporter: SystemdReporter) -> None:
-        """Read the keys, the settings and the handlers again."""
+        """Read the keys, the settings and the handlers again. If a disk hangs, another reload follows its recovery."""
         reporter.reloading()
         parts.audit.close()
-        self._reload_problems = []
-        self._reload_keys(parts.mesh)
-        try:
-            config = self._reload_config()
-        except TaskdError as error:
-            self._reload_failed("the configuration is not valid; the old one stays in use", error)
-        else:
-            self._apply_settings(parts, config)
+        found = await asyncio.gather(self._reload_keys(parts.mesh), self._reload_settings(parts))
+        self._reload_problems = [problem for problem in found if problem is not None]
         parts.resources.files.reload()
-        if parts.resources.work is not None:
-            await parts.resources.work.software.check()
-            parts.resources.work.report_offer()
-            await parts.resources.work.reload_handlers()
+        if (work := parts.resources.work) is not None:
+            work.holds_scheduler_key = isinstance(parts.mesh.ring.keys.current, SchedulerKey)
+            await work.software.check()
+            work.report_offer()
+            if not self._settings_disk.problems():  # The import of the handlers would probably hang too.
+                await work.reload_handlers()
         reporter.reloaded()
+
+    async def _reload_settings(self, parts: Parts) -> Problem | None:
+        try:
+            config = await self._settings_disk.run(self._reload_config)
+        except DiskHangs:
+            return None
+        except (TaskdError, OSError) as error:
+            return _reload_failed("the configuration is not valid; the old one stays in use", error)
+        self._apply_settings(parts, config)
+        return None
 
     def _apply_settings(self, parts: Parts, config: Config) -> None:
         """Apply the settings that can change while the daemon runs, and log those that need a restart."""
@@ -343,30 +365,31 @@ class Daemon:
         if (work := parts.resources.work) is not None:
             work.change(config.worker)
             work.supervisor.limit_data(config.node.files_max)
-            work.holds_scheduler_key = isinstance(parts.mesh.ring.keys.current, SchedulerKey)
             work.report_offer()
         log("info", "configuration reloaded", changed=",".join(reloaded), needs_restart=",".join(waiting))
 
-    def _reload_failed(self, text: str, error: TaskdError) -> None:
-        """Report a problem until the next reload, because the daemon would not start again with these files."""
-        log("error", text, reason=error.message)
-        advice = "correct it there, then: taskd reload"
-        self._reload_problems.append(Problem("configuration", text, advice, subject=text, detail=error.message))
-
-    def _reload_keys(self, mesh: Mesh) -> None:
+    async def _reload_keys(self, mesh: Mesh) -> Problem | None:
         """Use the content of the key file from now on, if this node can. Connections whose key is still accepted stay
         open."""
         try:
-            keys = self._load_keys()
+            keys = await self._key_disk.run(self._load_keys)
             if keys is None:
                 raise ConfigError(f"there is no key in {self._key_path} any more")
             is_new = mesh.rotation.change(keys)
-        except ConfigError as error:
-            self._reload_failed("the new cluster key cannot be used; the old one stays in use", error)
-            return
+        except DiskHangs:
+            return None
+        except (ConfigError, OSError) as error:
+            return _reload_failed("the new cluster key cannot be used; the old one stays in use", error)
         if is_new:
             accepted = ",".join(mesh.ring.fingerprints)
             log("info", "cluster key reloaded", cluster=keys.current.fingerprint, accepted=accepted)
+        return None
+
+
+def _reload_failed(text: str, error: Exception) -> Problem:
+    """A problem until the next reload, because the daemon would not start again with these files."""
+    log("error", text, reason=str(error))
+    return Problem("configuration", text, "correct it there, then: taskd reload", subject=text, detail=str(error))
 
 
 def check_host_name(name: str) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 from taskd.api.service import ApiRequest, ApiResponse, Caller
@@ -16,6 +17,7 @@ from taskd.core.tasks.schedule import Access
 from taskd.daemon.relay.calls import Calls
 from taskd.daemon.shell import Shell
 from taskd.errors import ConfigError, Forbidden, TaskdError
+from taskd.own_thread import in_own_thread
 from taskd.tokens import TokenFile
 
 ACCESS_PATH = "/internal/access"
@@ -32,7 +34,7 @@ class AccessCheck:
         self._calls = calls
         self._tokens = TokenFile(tokens)
         self._may_connect = may_connect
-        self._lookups = asyncio.Semaphore(2)  # A user database that hangs must not block all threads.
+        self._lookups = asyncio.Semaphore(2)  # A user database or a disk that hangs must not use up threads.
 
     async def has_ended(self, access: Access) -> bool:
         """Whether the node of this access reports that the token or the user is not accepted any more."""
@@ -52,7 +54,7 @@ class AccessCheck:
         if request.origin != "scheduler":
             raise Forbidden("only schedulers may ask about the users of a node")
         await self._lookups.acquire()
-        lookup = asyncio.get_running_loop().run_in_executor(None, self._is_accepted, request.caller)
+        lookup = asyncio.wrap_future(in_own_thread(partial(self._is_accepted, request.caller)))
         lookup.add_done_callback(lambda _: self._lookups.release())
         return ApiResponse(200 if await asyncio.shield(lookup) else GONE)
 

@@ -459,9 +459,8 @@ async def serve_api(parts: Parts) -> None:
     )
     stack.push_async_callback(local.close)
     if api.listen:
-        # The constructor may wait for a lock.
-        https = await asyncio.to_thread(Https, parts.service, config, user_limits)
+        https = Https(parts.service, config, user_limits)
         stack.push_async_callback(https.close)
         parts.service.problems.watch(https.problems)
-        if not https.open():
+        if not await https.open():
             parts.background.start(https.keep_trying())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shutil
 import subprocess
 import time
 
@@ -12,6 +13,7 @@ from taskd.daemon.logs import log
 from taskd.daemon.sd_notify import SystemdReporter
 from taskd.daemon.shell import Shell
 from taskd.daemon.worker.runners import WorkerRunners
+from taskd.named_path import NamedPath
 from taskd.protocol.messages import AttemptKey, AttemptProgress
 
 # Time to stop, after the grace period and after the last delivery of files. Then the process ends in any case.
@@ -33,6 +35,7 @@ async def wait_until_stopped(
     grace_ends_at = time.monotonic() + grace_s
     give_up_at = grace_ends_at + STOP_MARGIN_S
     log_at = 0.0
+    systemctl = NamedPath("a directory in PATH", "systemd cannot be asked")
     while not shell.exited.done():
         now = time.monotonic()
         if now >= give_up_at:
@@ -44,17 +47,27 @@ async def wait_until_stopped(
             if now >= log_at:
                 log_at = now + LOG_EVERY_S
                 log("info", "waiting for the files of tasks", tasks=len(deliveries), progress=_describe(deliveries))
-            if now >= grace_ends_at and await asyncio.to_thread(is_machine_shutting_down):
+            if now >= grace_ends_at and await _ask_systemd(systemctl):
                 shell.post_event(ev.StopHurried("the machine was shut down"))
         await asyncio.wait([shell.exited], timeout=CHECK_S)
     return True
 
 
+async def _ask_systemd(systemctl: NamedPath) -> bool:
+    try:
+        return await asyncio.wait_for(systemctl.run(is_machine_shutting_down), SYSTEMCTL_S_MAX)
+    except OSError:  # This includes the timeout.
+        return False
+
+
 def is_machine_shutting_down() -> bool:
     """Ask systemd, which sends the same signal at a shutdown as at `systemctl stop`. False if it does not answer."""
+    # Popen would search PATH after its fork, and can block all threads if a disk hangs there.
+    if (program := shutil.which("systemctl")) is None:
+        return False
     try:
         answer = subprocess.run(
-            ["systemctl", "is-system-running"],  # noqa: S607  # its directory differs between systems
+            [program, "is-system-running"],
             stdin=subprocess.DEVNULL,
             capture_output=True,
             env={"PATH": os.environ.get("PATH", os.defpath)},  # systemctl would write to NOTIFY_SOCKET.

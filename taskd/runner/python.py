@@ -12,7 +12,7 @@ import os
 import signal
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from functools import partial
 from operator import attrgetter
 from pathlib import Path
@@ -22,9 +22,11 @@ from msgspec import Struct, structs
 
 from taskd.core.effects import Begin
 from taskd.core.tasks.spec import ErrorInfo, FilesSpec, Outcome, Report, TaskSpec, decode_report, error_info
+from taskd.errors import DiskHangs
 from taskd.files.keys import task_key
 from taskd.files.staging import FileTransfer
 from taskd.ipc.frames import close_all
+from taskd.named_path import NamedPath
 from taskd.programs import find_pythons
 from taskd.protocol.messages import AttemptKey, AttemptProgress, AttemptStarted
 from taskd.runner.base import STARTED_AFTER_S, EndBuffer, OnProgress, WorkerContext, ended, not_started
@@ -97,7 +99,9 @@ class PythonRunner:
         path: str,
     ) -> None:
         """`files` are the socket for files and the secret for keys of tasks, `path` is the PATH of tasks."""
-        self.pythons = find_pythons(path)  # programs by version
+        self.pythons: dict[str, str] = {}  # programs by version
+        self.path_disk = NamedPath("a directory in PATH", "this worker offers no Python")
+        self._path = path
         self.on_progress = on_progress
         self.files = files
         self.context = context
@@ -108,7 +112,13 @@ class PythonRunner:
         self._count = 0  # how many processes were started
 
     async def open(self) -> None:
-        """Nothing is started before it is needed."""
+        """Find the versions of Python. No process is started before it is needed."""
+
+        def find() -> None:
+            self.pythons = find_pythons(self._path)
+
+        with suppress(DiskHangs):  # The search continues.
+            await self.path_disk.run(find)
 
     def start(self, begins: list[Begin]) -> None:
         """Start these attempts."""

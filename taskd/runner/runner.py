@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
 
+from msgspec.structs import replace
+
 from taskd.core.effects import Begin, ConnectStream, EndDelivery, SendSignal
 from taskd.core.events import RunningAttempt
 from taskd.core.tasks.spec import NOTIFY, ErrorInfo
@@ -14,7 +16,6 @@ from taskd.runner.commands import CommandRunner, held_notes
 from taskd.runner.notify import as_command
 from taskd.runner.output.output import Output
 from taskd.runner.python import PythonRunner
-from taskd.runner.secrets import Secrets
 from taskd.runner.supervisor_client import SupervisorClient
 
 Step = Callable[[Begin], Begin | ErrorInfo]
@@ -38,12 +39,10 @@ class Runner:
         inputs: TaskRunner,
         *,
         on_progress: OnProgress,
-        secrets: Secrets,
         steps: Sequence[Step] = (),
     ) -> None:
         """`steps` prepare each attempt, in this order."""
         self._refused = EndBuffer(on_progress)
-        self._secrets = secrets
         self._steps = steps
         self._output = output
         self._supervisor = supervisor
@@ -83,25 +82,26 @@ class Runner:
     def start(self, begins: list[Begin]) -> None:
         """Start these attempts. Each is reported as ended exactly once."""
         ready: list[Begin] = []
-        for begin in self._apply(self._steps, begins):
+        for begin in self._apply_steps(begins):
             spec = begin.spec
-            if (spec.after or spec.files is not None) and spec.type != "http":
-                self._inputs.start([begin])  # The attempt returns through `start_with_inputs`.
+            if spec.type == "http":  # A call gets neither results nor files.
+                spec = replace(spec, after=(), files=None)
+            if spec.after or spec.files is not None or spec.secrets:
+                self._inputs.start([Begin(begin.key, spec)])  # The attempt returns through `start_with_inputs`.
             else:
                 ready.append(begin)
-        self._start_prepared(self._apply((self._secrets.into,), ready))
+        self._start_prepared(ready)
 
     def start_with_inputs(self, begin: Begin, stored: Sequence[int]) -> None:
-        """Start an attempt whose files have arrived. `stored` are these open files; the caller closes them."""
-        for ready in self._apply((self._secrets.into,), [begin]):
-            if ready.spec.type == "command":
-                self._commands.start_with_files(ready, stored)
-            elif ready.spec.type == NOTIFY:  # It always has inputs.
-                self._commands.start_with_files(as_command(ready), stored)
-            elif ready.spec.type == "python":
-                self._python.start_with_files(ready, stored)
-            else:
-                self._start_prepared([ready])
+        """Start an attempt that has its files and secrets. `stored` are the open files; the caller closes them."""
+        if begin.spec.type == "command":
+            self._commands.start_with_files(begin, stored)
+        elif begin.spec.type == NOTIFY:  # It always has inputs.
+            self._commands.start_with_files(as_command(begin), stored)
+        elif begin.spec.type == "python":
+            self._python.start_with_files(begin, stored)
+        else:
+            self._start_prepared([begin])
 
     def _start_prepared(self, begins: list[Begin]) -> None:
         by_kind: dict[TaskRunner, list[Begin]] = {}
@@ -110,9 +110,9 @@ class Runner:
         for kind, its_begins in by_kind.items():
             kind.start(its_begins)
 
-    def _apply(self, steps: Sequence[Step], begins: list[Begin]) -> list[Begin]:
-        """Pass the attempts through these steps. An attempt that a step rejects is ended, and not returned."""
-        for step in steps:
+    def _apply_steps(self, begins: list[Begin]) -> list[Begin]:
+        """Pass the attempts through the steps. An attempt that a step rejects is ended, and not returned."""
+        for step in self._steps:
             passed = []
             for begin in begins:
                 prepared = step(begin)

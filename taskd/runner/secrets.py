@@ -15,14 +15,15 @@ from __future__ import annotations
 import os
 import re
 import stat
+from functools import partial
 from pathlib import Path
 from typing import Literal
 
 import msgspec
 from msgspec import Struct, structs
 
-from taskd.core.effects import Begin
-from taskd.core.tasks.spec import ErrorInfo, TaskSpec, error_info
+from taskd.core.tasks.spec import TaskSpec
+from taskd.named_path import NamedPath
 
 VALUE_BYTES_MAX = 64 << 10
 ACCESS_SUFFIX = ".access"
@@ -48,20 +49,17 @@ class Secrets:
     """The secrets in one directory. The files are read for each attempt, so changes apply at once."""
 
     def __init__(self, directory: Path) -> None:
+        self.disk = NamedPath(str(directory), "tasks with secrets do not start here")
         self._directory = directory
 
-    def into(self, begin: Begin) -> Begin | ErrorInfo:
-        """The attempt with the names of its secrets replaced by their values, or an error."""
-        if not begin.spec.secrets:
-            return begin
-        try:
-            values = self.values(begin.spec)
-        except SecretRefused as error:
-            return error_info("SecretRefused", str(error))
-        return Begin(begin.key, structs.replace(begin.spec, secrets=values))
+    async def into(self, spec: TaskSpec) -> TaskSpec:
+        """The spec with the names of its secrets replaced by their values. Raises SecretRefused, DiskHangs, OSError."""
+        if not spec.secrets:
+            return spec
+        return structs.replace(spec, secrets=await self.disk.run(partial(self.values, spec)))
 
     def values(self, spec: TaskSpec) -> dict[str, str]:
-        """The values of the task's secret variables. Raises SecretRefused."""
+        """The values of the task's secret variables. Blocks if the disk hangs. Raises SecretRefused."""
         directory = self._open()
         try:
             return {variable: _value(directory, name, spec) for variable, name in spec.secrets.items()}

@@ -36,7 +36,7 @@ async def test_a_broken_certificate_is_logged_once_and_waited_for(
     (tmp_path / "taskd.toml").write_text(f'[node]\nkey_file = "{tmp_path}/key"\n[api]\nlisten = ["{address}"]\n')
     config = load(tmp_path / "taskd.toml", {}, {})
     https = Https(cast("Service", None), config, UserLimits(config.api.requests_per_s_max))
-    assert not https.open()
+    assert not await https.open()
     assert "until the port is free" in await lines.get()
 
     certificate = tmp_path / CERTIFICATE_NAME

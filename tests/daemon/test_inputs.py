@@ -21,6 +21,7 @@ from taskd.daemon.worker.inputs import Inputs
 from taskd.errors import NoLeader, NotFound, TaskdError
 from taskd.protocol.messages import AttemptEnded, AttemptStarted, id_text
 from taskd.runner.base import ended
+from taskd.runner.secrets import Secrets
 from tests.runner.stage import Audience, new_key, until
 
 ONE, TWO, SLOW, GONE, BROKEN, PART = (bytes([number]) * 16 for number in range(1, 7))
@@ -34,7 +35,13 @@ class Stage(Audience):
         super().__init__()
         self.directory = directory / "inputs"
         self.archives: Any = SimpleNamespace(open=self.open_archive)
-        self.inputs = Inputs(self.directory, self.on_progress, self.archives, lambda begin, _: self.begun.append(begin))
+        self.inputs = Inputs(
+            self.directory,
+            self.on_progress,
+            self.archives,
+            Secrets(directory / "secrets"),
+            lambda begin, _: self.begun.append(begin),
+        )
         self.has_files = asyncio.Event()
         self.begun: list[Begin] = []
         self.inputs.connect(self.answer)
@@ -149,6 +156,14 @@ async def test_an_attempt_is_given_back_while_there_is_no_leader(stage: Stage) -
     assert (end.outcome, end.told.started_s) == (Outcome.PREEMPTED, 0.0)
     stage.has_leader = True
     assert (await stage.file_of(stage.start(ONE))).read_text() == "one\n"
+
+
+async def test_a_refused_secret_is_reported_as_a_failed_start(stage: Stage) -> None:
+    refused = Begin(new_key(), TaskSpec("command", secrets={"KEY": "key"}))
+    stage.inputs.start([refused])
+    end = await stage.end_of(refused.key)
+    assert (end.outcome, end.error.type) == (Outcome.SPAWN_FAILED, "SecretRefused")
+    assert "this worker has no secrets" in end.error.message
 
 
 async def test_a_command_starts_when_its_files_have_arrived(stage: Stage) -> None:

@@ -16,7 +16,6 @@ from taskd.protocol.messages import AttemptKey
 from taskd.runner.base import PATH_DEFAULT, EndBuffer, WorkerContext, base_environment, ended
 from taskd.runner.output.output import Output
 from taskd.runner.runner import Runner
-from taskd.runner.secrets import Secrets
 from taskd.supervisor.task_files import AttemptDirectory
 from tests.runner.stage import new_key, own_children, supervisor_client
 
@@ -52,8 +51,7 @@ def _runner(directory: Path, diary: list[str], fails: str = "") -> Runner:
         name: Witness(name, diary, name == fails) for name in ("command", "http", "python", "handlers", "inputs")
     }
     supervisor = supervisor_client(WorkerContext(directory, "", uuid.uuid4().hex))
-    secrets = Secrets(directory / "secrets")
-    return Runner(Output(directory), supervisor, **kinds, on_progress=lambda *_: None, secrets=secrets)
+    return Runner(Output(directory), supervisor, **kinds, on_progress=lambda *_: None)
 
 
 async def test_each_task_type_goes_to_its_runner(tmp_path: Path) -> None:

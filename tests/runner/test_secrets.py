@@ -12,9 +12,7 @@ import pytest
 
 from taskd.core.effects import Begin
 from taskd.core.tasks.spec import HttpCall, Outcome, TaskSpec
-from taskd.runner.base import TaskRunner
 from taskd.runner.http import DirectCalls, HttpRunner
-from taskd.runner.runner import Runner
 from taskd.runner.secrets import VALUE_BYTES_MAX, SecretRefused, Secrets
 from tests.runner.handler_stage import HandlerStage, result_of
 from tests.runner.stage import USER, Audience, Stage, needs_root, new_key, open_directory
@@ -38,6 +36,9 @@ class Vault:
             (self.path / f"{name}.access").write_text(access)
             (self.path / f"{name}.access").chmod(0o600)
         return path
+
+    async def into(self, begin: Begin) -> Begin:
+        return Begin(begin.key, await self.secrets.into(begin.spec))
 
     def refusal(self, name: str, owner: str = "alice", type: str = "command") -> str:
         with pytest.raises(SecretRefused) as caught:
@@ -140,10 +141,10 @@ def test_a_secret_that_is_not_a_small_text_file_is_refused(vault: Vault, tmp_pat
     assert stat.S_ISFIFO(os.stat(vault.path / "pipe").st_mode)
 
 
-def test_a_worker_without_secrets_says_so(tmp_path: Path) -> None:
+async def test_a_worker_without_secrets_says_so(tmp_path: Path) -> None:
     with pytest.raises(SecretRefused, match="this worker has no secrets: there is no directory"):
         Secrets(tmp_path / "none").values(TaskSpec("command", secrets={"A": "b"}))
-    assert Secrets(tmp_path / "none").into(plain := Begin(new_key(), TaskSpec("command"))) is plain
+    assert await Secrets(tmp_path / "none").into(plain := TaskSpec("command")) is plain
 
 
 # -- Where they arrive -------------------------------------------------------------------------------------------------
@@ -156,9 +157,8 @@ def begin(type: str, **spec: Any) -> Begin:
 async def test_a_command_gets_a_secret_only_in_its_variable(vault: Vault, tmp_path: Path) -> None:
     vault.add("key")
     async with Stage(tmp_path) as stage:
-        known = vault.secrets.into(begin("command", shell='test "$KEY" = "$WANTED"; tr "\\0" " " < /proc/$$/cmdline',
-                                         env={"WANTED": VALUE}))  # fmt: skip
-        assert isinstance(known, Begin)
+        known = await vault.into(begin("command", shell='test "$KEY" = "$WANTED"; tr "\\0" " " < /proc/$$/cmdline',
+                                       env={"WANTED": VALUE}))  # fmt: skip
         stage.kind.start([known])
         end = await stage.end_of(known.key)
     assert end.outcome is Outcome.OK
@@ -170,8 +170,7 @@ async def of_no_program(vault: Vault, stage: Stage) -> None:
     """Start what is not there, with a secret as its PATH."""
     vault.add("key")
     spec = TaskSpec("command", owner="alice", argv=("no-such-program",), secrets={"PATH": "key"})
-    known = vault.secrets.into(Begin(new_key(), spec))
-    assert isinstance(known, Begin)
+    known = await vault.into(Begin(new_key(), spec))
     stage.kind.start([known])
     end = await stage.end_of(known.key)
     assert end.outcome is Outcome.SPAWN_FAILED
@@ -196,8 +195,7 @@ async def test_a_command_of_another_user_gets_its_secret(vault: Vault) -> None:
     vault.add("key")
     with open_directory() as directory:
         async with Stage(directory, user=USER) as stage:
-            known = vault.secrets.into(begin("command", shell='test "$KEY" = "$WANTED"', env={"WANTED": VALUE}))
-            assert isinstance(known, Begin)
+            known = await vault.into(begin("command", shell='test "$KEY" = "$WANTED"', env={"WANTED": VALUE}))
             stage.kind.start([known])
             assert (await stage.end_of(known.key)).outcome is Outcome.OK
 
@@ -205,42 +203,12 @@ async def test_a_command_of_another_user_gets_its_secret(vault: Vault) -> None:
 async def test_a_handler_reads_its_secret_and_the_next_call_cannot(vault: Vault, tmp_path: Path) -> None:
     vault.add("key", access='users = ["alice"]\ntypes = ["tell_secret"]')
     async with HandlerStage(tmp_path) as stage:
-        known = vault.secrets.into(begin("tell_secret", params=b'{"name": "KEY"}'))
-        assert isinstance(known, Begin)
+        known = await vault.into(begin("tell_secret", params=b'{"name": "KEY"}'))
         stage.pool.start([known])
         assert result_of(await stage.end_of(known.key)) == [VALUE, False, False]
         after = await stage.run("tell_secret", name="KEY")
         assert (after.outcome, after.error.type) == (Outcome.EXCEPTION, "LookupError")
         assert "the task has no secret 'KEY'" in after.error.message
-
-
-class _Kinds:
-    """Stands for kinds that are not asked."""
-
-    async def open(self) -> None: ...
-    async def close(self) -> None: ...
-    def start(self, begins: list[Begin]) -> None:
-        raise AssertionError(begins)
-
-    def terminate(self, key: Any) -> None: ...
-    def kill(self, key: Any) -> None: ...
-
-
-async def test_a_refused_secret_is_reported_as_a_failed_start(vault: Vault, tmp_path: Path) -> None:
-    audience = Audience()
-    stage = Stage(tmp_path)
-    kind: TaskRunner = _Kinds()
-    runner = Runner(
-        stage.output, stage.supervisor, stage.kind, kind, kind, kind, kind, on_progress=audience.on_progress,
-        secrets=vault.secrets,
-    )  # fmt: skip
-    await runner.open()
-    refused = begin("command", argv=("true",))
-    runner.start([refused])
-    end = await audience.end_of(refused.key)
-    assert (end.outcome, end.error.type) == (Outcome.SPAWN_FAILED, "SecretRefused")
-    assert "no secret 'key' on this worker" in end.error.message
-    await runner.close()
 
 
 async def test_secrets_are_filled_into_headers_that_refer_to_them(vault: Vault) -> None:
@@ -260,8 +228,7 @@ async def test_secrets_are_filled_into_headers_that_refer_to_them(vault: Vault) 
     audience = Audience()
     kind = HttpRunner(audience.on_progress, DirectCalls())
     await kind.open()
-    known = vault.secrets.into(begin("http", http=call))
-    assert isinstance(known, Begin)
+    known = await vault.into(begin("http", http=call))
     kind.start([known])
     assert (await audience.end_of(known.key)).outcome is Outcome.OK
     assert f"Authorization: Bearer {VALUE}\r\n" in seen[0]
@@ -276,8 +243,7 @@ async def test_a_header_that_a_secret_would_break_is_not_sent(vault: Vault) -> N
     audience = Audience()
     kind = HttpRunner(audience.on_progress, DirectCalls())
     await kind.open()
-    known = vault.secrets.into(begin("http", http=HttpCall("http://127.0.0.1:9/", headers={"A": "${KEY}"})))
-    assert isinstance(known, Begin)
+    known = await vault.into(begin("http", http=HttpCall("http://127.0.0.1:9/", headers={"A": "${KEY}"})))
     kind.start([known])
     end = await audience.end_of(known.key)
     assert end.outcome is not Outcome.OK

@@ -208,7 +208,7 @@ async def ready(request: ApiRequest, service: Service) -> ApiResponse:
 
 async def reload(request: ApiRequest, service: Service) -> ApiResponse:
     """Reload this node, and answer when the new handlers take calls."""
-    errors = [f"{problem.text}: {problem.detail}" for problem in await service.reload()]
+    errors = [": ".join(filter(None, (problem.text, problem.detail))) for problem in await service.reload()]
     return answer(Reloaded(errors), did="reloaded the daemon")
 
 

@@ -154,7 +154,7 @@ class ApiServer:
         source = connection.source
         if caller is None:
             assert isinstance(self.http.entrance, TokenAuthenticator)
-            caller, source = self.http.entrance.authenticate(_authorization(request), source)
+            caller, source = await self.http.entrance.authenticate(_authorization(request), source)
             self.http.anonymous.remove(connection)
         # Administrators have no limit, so that they get through when others send too much.
         if not caller.is_admin and not self._user_limits.take(caller.user, time.monotonic()):
@@ -178,7 +178,7 @@ async def _authorized_parts(
     """The body of a request, as long as the caller is allowed to send it. Raises Unauthorized."""
     authorization = _authorization(request)
     async for part in body_parts(request):
-        if not entrance.is_accepted(authorization):
+        if not await entrance.is_accepted(authorization):
             raise Unauthorized(_REVOKED)
         yield part
 
@@ -225,7 +225,7 @@ async def _send_stream(
         await out.prepare(request)
         authorization = _authorization(request)
         async for part in stream:
-            if not entrance.is_accepted(authorization):
+            if not await entrance.is_accepted(authorization):
                 raise Unauthorized(_REVOKED)
             async with asyncio.timeout(stalled_s):
                 await out.write(part)

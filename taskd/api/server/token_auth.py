@@ -12,11 +12,13 @@ from taskd.api.server.https import plain_host
 from taskd.api.server.rate_limits import RateLimit
 from taskd.api.service import Caller
 from taskd.errors import ConfigError, Overloaded, Unauthorized
+from taskd.named_path import NamedPath
 from taskd.tokens import Token, TokenFile, digest
 
 GUESSES_BURST = 20.0  # Wrong tokens that one address may send at once. Valid tokens are always accepted.
 GUESSES_PER_S = 1.0
 TOKEN_CHARS_MAX = 200
+UNKNOWN = "this token is unknown or was revoked"
 
 
 class TokenAuthenticator:
@@ -25,6 +27,7 @@ class TokenAuthenticator:
 
     def __init__(self, path: Path, complain: Callable[[str], None]) -> None:
         self._file = TokenFile(path)
+        self.disk = NamedPath(str(path), "requests over HTTPS are refused")
         self._complain = complain
         self._version: tuple[int, int, int] | None = None
         self._tokens: dict[str, Token] = {}
@@ -35,12 +38,12 @@ class TokenAuthenticator:
         peer = transport.get_extra_info("peername")
         return None, plain_host(peer[0]) if peer else "unknown"
 
-    def authenticate(self, authorization: str | None, address: str) -> tuple[Caller, str]:
+    async def authenticate(self, authorization: str | None, address: str) -> tuple[Caller, str]:
         """The caller with this Authorization header, and its description for the audit file.
 
-        Raises Unauthorized, and Overloaded after too many wrong tokens from this address.
+        Raises Unauthorized, DiskHangs, and Overloaded after too many wrong tokens from this address.
         """
-        token, why = self._find(authorization)
+        token, why = await self._find(authorization)
         if token is not None:
             may_change = token.role != "read-only"
             caller = Caller(token.user, token.role == "admin", may_change, is_remote=True, token=token.id)
@@ -52,37 +55,38 @@ class TokenAuthenticator:
             self._complain(f"a request without a valid token was refused: address={address}")
         raise Unauthorized(why)
 
-    def is_accepted(self, authorization: str | None) -> bool:
-        """Whether this header is still valid: an answer may take longer than its token lives."""
-        return self._find(authorization)[0] is not None
+    async def is_accepted(self, authorization: str | None) -> bool:
+        """Whether this header is still valid: an answer may take longer than its token lives. Raises DiskHangs."""
+        token, _ = await self._find(authorization)
+        return token is not None
 
-    def _find(self, authorization: str | None) -> tuple[Token | None, str]:
+    async def _find(self, authorization: str | None) -> tuple[Token | None, str]:
         """The token in a header, or why it is not valid."""
         scheme, _, secret = (authorization or "").partition(" ")
         secret = secret.strip()
         if scheme.lower() != "bearer" or not 0 < len(secret) <= TOKEN_CHARS_MAX:
             return None, "send a token made with `taskd token create`, as the header `Authorization: Bearer ...`"
-        self._refresh()
+        try:
+            await self.disk.run(self._refresh)
+        except (ConfigError, OSError) as error:
+            self._complain(f"tokens cannot be checked: {error}")
+            return None, UNKNOWN
         # The token is looked up by its digest, so the lookup time reveals nothing about the token.
         token = self._tokens.get(digest(secret))
         if token is None:
-            return None, "this token is unknown or was revoked"
+            return None, UNKNOWN
         if token.is_over(time.time()):
             return None, "the token has expired"
         return token, ""
 
     def _refresh(self) -> None:
+        """Read the file if it has changed. Runs in another thread. Raises ConfigError."""
         try:
             found = os.stat(self._file.path)
             version = (found.st_ino, found.st_mtime_ns, found.st_size)
         except OSError:
             version = (0, 0, 0)
-        if version == self._version:
-            return
-        try:
+        if version != self._version:
+            self._version = None  # After an error, the next request tries again.
             self._tokens = {token.sha256: token for token in self._file.load()}
-        except ConfigError as error:
-            self._tokens = {}
-            self._complain(f"tokens cannot be checked: {error.message}")
-            return  # The next request tries again.
-        self._version = version
+            self._version = version

@@ -51,7 +51,7 @@ class UnixAuthenticator:
         peer = transport.get_extra_info("socket")
         return self.admit(peer), source_of(peer)
 
-    def is_accepted(self, authorization: str | None) -> bool:
+    async def is_accepted(self, authorization: str | None) -> bool:
         """Always True, because the kernel has identified the caller."""
         return True
 

@@ -1,5 +1,5 @@
-"""What a worker fetches before an attempt starts: the files that travel with the task, and the file TASKD_INPUTS with
-the results of the task's dependencies.
+"""What a worker fetches before an attempt starts: the files that travel with the task, its secrets, and the file
+TASKD_INPUTS with the results of the task's dependencies.
 
 The results are streamed to the disk, so that no process holds them in memory. Attempts with the same owner and the
 same dependencies share a file, so a worker fetches only one for all entries of an array.
@@ -10,10 +10,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import secrets
 import weakref
 from collections.abc import Callable, Collection
 from pathlib import Path
+from secrets import token_hex
 from typing import BinaryIO
 
 from msgspec.structs import replace
@@ -31,7 +31,8 @@ from taskd.daemon.worker.task_archives import TaskArchives
 from taskd.errors import NotFound, TaskdError, TooLarge, Unavailable
 from taskd.ipc.frames import close_all
 from taskd.protocol.messages import AttemptKey, id_text
-from taskd.runner.base import EndBuffer, OnProgress, ended
+from taskd.runner.base import EndBuffer, OnProgress, ended, not_started
+from taskd.runner.secrets import SecretRefused, Secrets
 from taskd.supervisor.task_files import INPUTS_VARIABLE
 
 BYTES_MAX = 1 << 30  # Size limit of one inputs file.
@@ -41,10 +42,16 @@ class Inputs:
     """Attempts that need files before they start; see `TaskRunner` in runner/base.py."""
 
     def __init__(
-        self, directory: Path, on_progress: OnProgress, files: Files, start_now: Callable[[Begin, list[int]], None]
+        self,
+        directory: Path,
+        on_progress: OnProgress,
+        files: Files,
+        secrets: Secrets,
+        start_now: Callable[[Begin, list[int]], None],
     ) -> None:
         """`start_now` starts an attempt whose files are complete. It gets the descriptors of the archives."""
         self._start_now = start_now
+        self._secrets = secrets
         self._api: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
         # A file is removed when the last reference to its download is gone. `lent` has the references of attempts, and
         # `_newest` keeps the last file for the next entry of an array.
@@ -79,7 +86,7 @@ class Inputs:
             wanted = begin.spec.owner, begin.spec.after, begin.spec.type == NOTIFY
             file = self._files.get(wanted)
             if begin.spec.after and (file is None or (file.done() and file.exception() is not None)):
-                path = f"{self._directory}/{secrets.token_hex(16)}"
+                path = f"{self._directory}/{token_hex(16)}"
                 file = self._files[wanted] = asyncio.create_task(self._fetch(path, *wanted))
                 weakref.finalize(file, self._remove, path)
             if file is not None:
@@ -134,6 +141,10 @@ class Inputs:
                     what = "the files of its earlier attempts"
                     ask = await asyncio.shield(self._api)
                     stored.append(await open_checkpoint(key.task_id, spec.owner, ask, self._archives))
+            what = "its secrets"
+            spec = await self._secrets.into(spec)
+        except SecretRefused as error:
+            self._ends.add(not_started(key, error_info("SecretRefused", str(error))))
         except OSError as error:
             self._ends.lacks_files(key, error)
         except TaskdError as error:

@@ -107,9 +107,13 @@ class WorkerRunners:
         self.python = PythonRunner(
             context, self._progressed, self.supervisor, (files.socket, files.secret), slots, path
         )
+        self.python.path_disk.on_recovered = self.report_offer
+        self._secrets = Secrets(Path(settings.secrets_dir or paths.secrets_directory()))
         # The task user cannot reach the state directory of a service, but can reach its cache directory.
         directory = Path(os.environ.get("CACHE_DIRECTORY", directory))
-        self.inputs = Inputs(directory / f"inputs-{context.worker}", self._progressed, files, self._start_with_inputs)
+        self.inputs = Inputs(
+            directory / f"inputs-{context.worker}", self._progressed, files, self._secrets, self._start_with_inputs
+        )
         calls = CallsAsTaskUser(context, self.supervisor) if self.supervisor.is_for_others else DirectCalls()
         self.runner = Runner(
             self.output,
@@ -122,7 +126,6 @@ class WorkerRunners:
             self.pool,
             self.inputs,
             on_progress=self._progressed,
-            secrets=Secrets(Path(settings.secrets_dir or paths.secrets_directory())),
             steps=(with_thread_counts, self.software.into, self._devices.into),
         )
         written = (context.directory, context.directory / "running", directory)
@@ -229,6 +232,8 @@ class WorkerRunners:
             *self.health.problems(),
             *self.handler_problems(),
             *self.software.problems,
+            *self._secrets.disk.problems(),
+            *self.python.path_disk.problems(),
             *self.gpus.problems(),
         ]
 

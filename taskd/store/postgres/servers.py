@@ -6,12 +6,15 @@ import re
 import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import Any
 
 import asyncpg
 
-from taskd.errors import NoRoom, StoreError
+from taskd.errors import DiskHangs, NoRoom, StoreError
+from taskd.named_path import NamedPath
 from taskd.store.base import StoreUnavailable
+from taskd.store.postgres.client_files import read_client_files
 from taskd.urls import STORE_URL_EXAMPLE, check_database_url
 
 CONNECT_S = 5.0  # The timeout for connecting to one server.
@@ -61,9 +64,14 @@ class Servers:
         check_database_url(url, STORE_URL_EXAMPLE)
         self._urls = _each_server(url)  # The last known primary comes first.
         self._has_connected = False
+        self._client_files = NamedPath("its password and certificates", "no connection is made")
 
     async def connect(self, *_: object, **options: Any) -> Any:
         """Try each server. asyncpg alone would spend the whole timeout on a server that does not answer."""
+        try:
+            await self._client_files.run(partial(read_client_files, self._urls[0]))
+        except (DiskHangs, OSError) as error:
+            raise _away(error) from error
         errors: list[Exception] = []
         for url in tuple(self._urls):
             try:
