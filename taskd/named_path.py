@@ -6,14 +6,18 @@ See docs/decisions/0097-stored-files-are-checked-again.md.
 from __future__ import annotations
 
 import asyncio
+import threading
+from collections import OrderedDict
 from collections.abc import Callable
-from typing import TypeVar
+from concurrent.futures import Future
+from typing import Any, TypeVar
 
 from taskd.errors import DiskHangs
 from taskd.own_thread import in_own_thread
 from taskd.protocol.messages import Problem
 
 HANGS_S = 15.0  # Reading a few small files takes less, even on a busy machine, or if a disk has to spin up.
+IDLE_S = 1.0  # The thread waits this long for another call, because a thread for each call would be slow.
 
 Result = TypeVar("Result")
 
@@ -30,31 +34,63 @@ class NamedPath:
         self.on_recovered: Callable[[], object] = lambda: None  # called when a call ends that took too long
         self._what = what
         self._text = f"{consequence}, because the disk of {what} does not answer"
-        self._turn = asyncio.Lock()
-        self._has_timed_out = False
+        self._waiting: OrderedDict[Future[Any], Callable[[], Any]] = OrderedDict()
+        self._has_thread = False
+        self._changed = threading.Condition()  # protects the two attributes above
+        self._running: Future[Any] | None = None
+        self._hanging: asyncio.Future[Any] | None = None  # the call behind which a caller has given up
 
     async def run(self, call: Callable[[], Result]) -> Result:
-        """The result of a call in another thread. Raises DiskHangs after HANGS_S, and what the call raises."""
+        """The result of a call in another thread. Raises DiskHangs after HANGS_S, OSError, and what the call raises."""
+        future = Future[Result]()
         try:
+            self._submit(future, call)
             async with asyncio.timeout(HANGS_S):
-                await self._turn.acquire()
-                running = asyncio.wrap_future(in_own_thread(call))
-                running.add_done_callback(self._on_done)
-                await asyncio.wait([running])  # Unlike awaiting it, this leaves the future alone at a cancellation.
+                return await asyncio.wrap_future(future)
         except TimeoutError:
-            self._has_timed_out = self._turn.locked()  # The call may have ended just now.
+            if future.done() and not future.cancelled():  # This process may have been suspended.
+                return future.result()
+            if self._hanging is None and (running := self._running) is not None and not running.done():
+                self._hanging = asyncio.wrap_future(running)
+                self._hanging.add_done_callback(self._on_answer)
             raise DiskHangs(self._text) from None
-        return running.result()
+        finally:
+            with self._changed:
+                self._waiting.pop(future, None)
 
     def problems(self) -> list[Problem]:
         """The problem of this disk, from when a call has taken too long until that call ends."""
-        if not self._has_timed_out:
+        if self._hanging is None:
             return []
         return [Problem("disk", self._text, "check that disk or its server: sudo dmesg | tail", subject=self._what)]
 
-    def _on_done(self, call: asyncio.Future[Result]) -> None:
-        call.exception()  # Its caller may have left. Otherwise asyncio would log the error.
-        self._turn.release()
-        if self._has_timed_out:
-            self._has_timed_out = False
-            self.on_recovered()
+    def _on_answer(self, call: asyncio.Future[Any]) -> None:
+        call.exception()  # Its caller has left. Otherwise asyncio would log the error.
+        self._hanging = None
+        self.on_recovered()
+
+    def _submit(self, future: Future[Result], call: Callable[[], Result]) -> None:
+        """Raises OSError if no thread can be started."""
+        with self._changed:
+            if not self._has_thread:
+                thread = in_own_thread(self._serve)
+                if thread.done():
+                    thread.result()
+                self._has_thread = True
+            self._waiting[future] = call
+            self._changed.notify()
+
+    def _serve(self) -> None:
+        while True:
+            with self._changed:
+                if not self._changed.wait_for(lambda: self._waiting, IDLE_S):
+                    self._has_thread = False
+                    return
+                future, call = self._waiting.popitem(last=False)
+            if future.set_running_or_notify_cancel():
+                self._running = future
+                try:
+                    future.set_result(call())
+                except Exception as error:  # The caller gets it from the future.
+                    future.set_exception(error)
+                self._running = None
