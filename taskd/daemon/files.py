@@ -8,12 +8,13 @@ import asyncio
 import contextlib
 import errno
 import json
+import math
 import os
 import re
 import secrets
 import socket
 import subprocess
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
 from http import HTTPStatus
 from pathlib import Path
 
@@ -59,7 +60,8 @@ PROBE_TIMEOUT_S = 3.0
 COMPARISON_S_MAX = 25.0
 DEFER_S = 10
 RETRY_S = 1.0
-DOWNLOAD_RETRY_TIMEOUT_S = 60.0
+DOWNLOAD_RETRY_S = 20.0  # A download that fails is repeated for this time, which is enough for a change of leaders.
+COUNT_S = 1.0  # Interval between two looks at the size of a download.
 DOWNLOADS_MAX = 3
 PURGE_S = 600.0
 MISSING_NAMED_MAX = 10_000  # Archives in one error. Clients read 1 MiB of it, and learn of the others next time.
@@ -72,6 +74,8 @@ OWNER_COUNTING_MAX = 8
 IDLE_S = 300.0  # Archives that were used more recently are not freed: their task or result may not be written yet.
 _UNFINISHED = tuple(set(TaskState) - FINAL)
 _NAMES = re.compile(NAME_PATTERN.encode())
+
+OnBytes = Callable[[int], None]
 
 
 class Files:
@@ -120,26 +124,27 @@ class Files:
 
     # -- For tasks -----------------------------------------------------------------------------------------------------
 
-    async def open(self, name: str, *, verifies: bool = False) -> int:
+    async def open(self, name: str, on_bytes: OnBytes, *, verifies: bool = False) -> int:
         """Download an archive if it is missing, and open it. The descriptor works even if the cache evicts the archive.
 
-        With `verifies`, a damaged copy is removed and downloaded again. Raises OSError and TaskdError; Unavailable only
-        after a minute.
+        `on_bytes` is called with the size of each part that has arrived or was verified. With `verifies`, a damaged
+        copy is removed and downloaded again. Raises OSError and TaskdError.
         """
         store = ArchiveStore(self._directory, self.config)
         for _ in range(DOWNLOADS_MAX):  # In a small cache, another download can evict the archive before we open it.
             if not store.renew(name):
-                await self._download(name)
+                await _count_arrivals(self._download(name), store, name, on_bytes)
             with contextlib.suppress(FileNotFoundError), store.path(name).open("rb") as file:
-                if not verifies or await _is_intact(store, name, file.fileno()):
+                if not verifies or await _is_intact(store, name, file.fileno(), on_bytes):
                     return os.dup(file.fileno())
         raise DiskFull("the worker's cache is too small for the files of its tasks: raise [node] files_max")
 
     async def _download(self, name: str) -> None:
-        until = monotonic() + DOWNLOAD_RETRY_TIMEOUT_S
+        until = math.inf
         while (response := await self.ask("GET", name, Range="bytes=0-0")).status >= 400:
             problem = error_of(response)
-            if not isinstance(problem, Unavailable) or monotonic() > until:
+            until = min(until, monotonic() + DOWNLOAD_RETRY_S)
+            if not isinstance(problem, Unavailable) or response.status == DiskFull.status or monotonic() > until:
                 raise problem
             await asyncio.sleep(RETRY_S)
 
@@ -432,12 +437,29 @@ class Files:
             raise error_of(response)
 
 
-async def _is_intact(store: ArchiveStore, name: str, descriptor: int) -> bool:
+async def _count_arrivals(
+    download: Coroutine[None, None, None], store: ArchiveStore, name: str, on_bytes: OnBytes
+) -> None:
+    """Run a download, and report its new bytes. Those of a download that has started again are not new."""
+    counted_bytes = 0
+    running = asyncio.create_task(download)
+    try:
+        while not running.done():
+            await asyncio.wait([running], timeout=COUNT_S)
+            new_bytes = max(0, store.arrived_bytes(name) - counted_bytes)
+            counted_bytes += new_bytes
+            on_bytes(new_bytes)
+    finally:
+        running.cancel()
+    await running
+
+
+async def _is_intact(store: ArchiveStore, name: str, descriptor: int, on_bytes: OnBytes) -> bool:
     """Verify an open archive, and remove it if it is damaged. Raises OSError."""
     with VerifyingReader(descriptor, name) as reader:
         try:
-            while await asyncio.to_thread(reader.read_unhashed):
-                pass
+            while part := await asyncio.to_thread(reader.read_unhashed):
+                on_bytes(len(part))
             reader.verify()
         except FilesDamaged as error:
             log("warning", "damaged files of tasks are fetched again", reason=error.message)

@@ -371,7 +371,9 @@ class DaemonService:
         task = self._scheduler.task_cache.tasks.get(id)
         if task is None or task.progress is None or user not in ("", task.spec.owner):
             return None
-        return ProgressView(task.progress.fraction, task.progress.text)
+        return ProgressView(
+            task.progress.fraction, task.progress.text, task.progress.phase or None, task.progress.idle_s
+        )
 
     async def count(self, array: TaskRow) -> dict[str, int]:
         states, _ = await self._store.entries(array.id)

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import json
 import os
-import shutil
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import BinaryIO
 
 DIRECTORY = "inputs"  # in the directory in which the task starts
+PART_BYTES = 1 << 20
 NAME_BYTES_MAX = 255  # Linux rejects longer names of directories.
 SHORT_ID_CHARS = 8
 
@@ -26,12 +26,13 @@ def directory_of(task_id: str, name: str, number: int | None) -> str:
     return name.replace("/", "_").encode()[:NAME_BYTES_MAX].decode(errors="ignore")
 
 
-def append(file: BinaryIO, directory: str, archive: BinaryIO) -> None:
-    """Add an archive, which can seek. Raises OSError."""
+def append(file: BinaryIO, directory: str, archive: BinaryIO, on_bytes: Callable[[int], object] = bool) -> None:
+    """Add an archive, which can seek. `on_bytes` is called with the size of each part. Raises OSError."""
     size = archive.seek(0, os.SEEK_END)
     archive.seek(0)
     file.write(json.dumps([directory, size]).encode() + b"\n")
-    shutil.copyfileobj(archive, file)
+    while part := archive.read(PART_BYTES):
+        on_bytes(file.write(part))
 
 
 def directories(file: BinaryIO) -> Iterator[str]:

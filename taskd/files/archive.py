@@ -265,13 +265,19 @@ def decompress(data: bytes) -> bytes:
 
 
 def unpack(
-    file: BinaryIO, directory_fd: int, wanted: Callable[[tarfile.TarInfo], bool] = bool, *, follows_links: bool = False
+    file: BinaryIO,
+    directory_fd: int,
+    wanted: Callable[[tarfile.TarInfo], bool] = bool,
+    *,
+    follows_links: bool = False,
+    on_bytes: Callable[[int], object] = bool,
 ) -> list[str]:
     """Write the files of an archive into a directory, and return their names.
 
     Older files are replaced. Devices, owners and set-user bits are dropped. A file that can seek is checked before
     anything is written. Nothing is written through a link, unless `follows_links` allows those to directories that are
-    already there. Raises ProtocolError, and OSError with the name in the archive.
+    already there. `on_bytes` is called with the size of each part that is written. Raises ProtocolError, and
+    OSError with the name in the archive.
     """
     written: list[str] = []
     links: list[tarfile.TarInfo] = []
@@ -285,13 +291,19 @@ def unpack(
                 pass
         elif member.isreg():
             with _place(directory_fd, member.name, follows_links) as (name, parent_fd):
-                _write_file(name, parent_fd, member, content)
+                _write_file(name, parent_fd, member, _counted(content, on_bytes))
             written.append(member.name)
     for link in links:  # Links come last, so that no file of this archive is written through one of them.
         with _place(directory_fd, link.name, follows_links) as (name, parent_fd):
             os.symlink(link.linkname, name, dir_fd=parent_fd)
         written.append(link.name)
     return written
+
+
+def _counted(parts: Iterable[bytes], on_bytes: Callable[[int], object]) -> Iterator[bytes]:
+    for part in parts:
+        yield part
+        on_bytes(len(part))
 
 
 def read_members(file: BinaryIO) -> Iterator[tuple[tarfile.TarInfo, Iterator[bytes]]]:

@@ -5,6 +5,7 @@ This runs in the shim, as the user of the task. So it can read and write what th
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 from collections.abc import Callable, Sequence
@@ -72,21 +73,21 @@ class StoredFiles(Struct, frozen=True):
 
 
 class Staging:
-    """The files of one attempt. All methods raise OSError, TaskdError, and what `wait` raises.
+    """The files of one attempt. All methods raise OSError, TaskdError, and what `on_bytes` raises.
 
     Args:
         directory: The private directory of the attempt.
         names: See `StoredFiles`.
-        wait: Called with the reason while disk space is missing. It pauses before the next try, or raises to give up.
+        on_bytes: Called with the size of each part that is unpacked.
     """
 
     def __init__(
-        self, transfer: FileTransfer, directory: str, names: dict[int, str], wait: Callable[[str], None]
+        self, transfer: FileTransfer, directory: str, names: dict[int, str], on_bytes: Callable[[int], None]
     ) -> None:
         self._names = names
         self._transfer = transfer
         self._directory = directory
-        self._wait = wait
+        self._on_bytes = on_bytes
         self._sent: dict[str, State] = {}  # Files that have not changed since they were unpacked are not returned.
 
     def unpack(self, archives: Sequence[int]) -> None:
@@ -114,7 +115,7 @@ class Staging:
                 directory_fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
                 try:
                     # Results have no links, unless a hostile worker has made the archive.
-                    written = unpack(archives, directory_fd, lambda member: not member.issym())
+                    written = unpack(archives, directory_fd, lambda member: not member.issym(), on_bytes=self._on_bytes)
                 finally:
                     os.close(directory_fd)
                 self._sent |= {f"{inputs}/{name}/{file}": state_of(os.stat(f"{path}/{file}")) for file in written}
@@ -132,7 +133,7 @@ class Staging:
         try:
             with self._open(checkpoint) as archive:
                 # Results were read through links. The only links so far were sent, and stay inside the directory.
-                unpack(archive, directory_fd, could_be_returned, follows_links=True)
+                unpack(archive, directory_fd, could_be_returned, follows_links=True, on_bytes=self._on_bytes)
         finally:
             os.close(directory_fd)
 
@@ -141,7 +142,7 @@ class Staging:
         directory_fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
         try:
             with self._open(descriptor) as archive:
-                return unpack(archive, directory_fd)
+                return unpack(archive, directory_fd, on_bytes=self._on_bytes)
         finally:
             os.close(directory_fd)
 
@@ -180,10 +181,13 @@ class Staging:
         return ""
 
     def _open(self, descriptor: int) -> AbstractContextManager[BinaryIO]:
-        """Open a stored file for reading, as soon as the disk has space for a copy. Closing raises FilesDamaged."""
+        """Open a stored file for reading, if the disk has space for a copy. Closing raises FilesDamaged."""
         size = os.fstat(descriptor).st_size
-        while (disk := os.statvfs(self._directory)).f_bavail * disk.f_frsize < size + min(size, SPARE_BYTES):
-            self._wait("the disk of this worker is nearly full")
+        needed_bytes = size + min(size, SPARE_BYTES)
+        disk = os.statvfs(self._directory)
+        if (free_bytes := disk.f_bavail * disk.f_frsize) < needed_bytes:
+            text = f"the disk of this worker has {free_bytes >> 20} MiB free, and they need {needed_bytes >> 20} MiB"
+            raise OSError(errno.ENOSPC, text)
         if descriptor in self._names:
             return verified(descriptor, self._names[descriptor])
         return open(descriptor, "rb", closefd=False)

@@ -18,7 +18,8 @@ from taskd.errors import TaskdError
 from taskd.files.archive import GZIP, INLINE_BYTES_MAX, SIZE_CHECK_NAME, HashingWriter, Member, Sink, pack_results
 from taskd.files.staging import FileTransfer
 
-BUSY = (429, 503, 507)  # HTTP statuses after which the same request can succeed later.
+STORE_FULL = 507
+BUSY = (429, 503, STORE_FULL)  # HTTP statuses after which the same request can succeed later.
 # Compressed size of an archive inside a report: no more than its file would take on a disk.
 COMPRESSED_BYTES_MAX = 4096
 # The store is asked for room before more than this is read. A sparse file can have petabytes.
@@ -37,6 +38,7 @@ class DeliveryProgress(Struct, array_like=True, frozen=True):
     step: Step
     fraction: float  # of this step, from 0 to 1. Above 0 only if bytes have moved since the last report.
     waits_because: str = ""
+    is_store_full: bool = False
 
 
 class ResultUpload:
@@ -84,10 +86,12 @@ class ResultUpload:
         self._store(archive.name, archive.bytes)
         return ReturnedFiles(archive.name, archive.bytes, count)
 
-    def _report(self, step: Step, fraction: float, waits_because: str = "") -> None:
+    def _report(self, step: Step, fraction: float, waits_because: str = "", *, is_store_full: bool = False) -> None:
         first_name = encodable(self._found[0].name)
         self._on_progress(
-            DeliveryProgress(len(self._found), self._size_bytes, first_name, step, fraction, waits_because)
+            DeliveryProgress(
+                len(self._found), self._size_bytes, first_name, step, fraction, waits_because, is_store_full
+            )
         )
 
     def _store(self, name: str, size_bytes: int) -> None:
@@ -103,7 +107,7 @@ class ResultUpload:
             problem = json.loads(text)["error"]["message"] if text[:1] == b"{" else "the local daemon does not answer"
             if status not in BUSY:
                 raise TaskdError(problem)
-            self._report("sends", 0.0, problem)
+            self._report("sends", 0.0, problem, is_store_full=status == STORE_FULL)
             self._wait(problem)
 
     def _put(self, name: str, size_bytes: int) -> tuple[int, bytes]:

@@ -47,6 +47,7 @@ FREE_ADVICE = (
     "Wait until old files are deleted, or ask an administrator to raise files_max or to delete files: "
     "taskd cluster files --free OWNER"
 )
+UNSYNCED_BYTES_MAX = 1 << 30  # Nothing shows progress during the last fsync, so that must not take minutes.
 _NEW_FILE = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
 
 
@@ -136,6 +137,13 @@ class ArchiveStore:
         except FileNotFoundError:
             return False
         return True
+
+    def arrived_bytes(self, name: str) -> int:
+        """How much of an archive is here, also while it arrives."""
+        for path in (_first_temporary(self.path(name)), self.path(name)):
+            with contextlib.suppress(OSError):
+                return path.stat().st_size
+        return 0
 
     def release(self, name: str) -> None:
         """Let the next purge remove an archive, unless an unfinished task names it."""
@@ -336,7 +344,9 @@ class Upload:
 
     def __init__(self, path: Path, used_s: float, sender: Sender = NO_SENDER) -> None:
         self.path = path
-        self.temporary = path.with_name(f"{secrets.token_hex(8)}.new")
+        self.temporary = _first_temporary(path)
+        if self.temporary.exists():  # The same archive can arrive twice at once.
+            self.temporary = path.with_name(f"{secrets.token_hex(8)}.new")
         self.used_s = used_s
         self.is_kept = False
         self._sender = sender
@@ -344,12 +354,16 @@ class Upload:
         # through /proc.
         self._file = open(os.open(self.temporary, _NEW_FILE, 0o600), "wb")  # noqa: SIM115  # `drop` closes it
         self._writer = HashingWriter(self._file)
+        self._synced_bytes = 0
         self._lock = threading.Lock()  # A cancelled request may call `drop` while a thread still writes.
 
     def write(self, part: bytes) -> None:
         """Add bytes. Raises DiskFull, OSError."""
         with self._lock, _explained():
             self._writer.write(part)
+            if self._writer.bytes - self._synced_bytes >= UNSYNCED_BYTES_MAX:
+                self._synced_bytes = self._writer.bytes
+                os.fdatasync(self._file)
 
     def keep(self) -> None:
         """Make the archive durable under its name. Raises Conflict if its SHA-256 differs from the name, DiskFull,
@@ -382,9 +396,15 @@ class Upload:
     def drop(self) -> None:
         """Close the file, and remove it unless it was kept."""
         with self._lock:
-            self.temporary.unlink(missing_ok=True)
+            if not self.is_kept:  # Otherwise the name may already belong to the next upload.
+                self.temporary.unlink(missing_ok=True)
             with contextlib.suppress(OSError):  # The disk may be full.
                 self._file.close()
+
+
+def _first_temporary(path: Path) -> Path:
+    """The file in which an archive arrives. The daemon measures the progress of a download by its size."""
+    return path.with_suffix(".new")
 
 
 def _share_of_all(sender: Sender, is_result: bool) -> float:

@@ -326,23 +326,38 @@ class Assignment(Part, frozen=True):
     spec: bytes
 
 
+# What a worker does for an attempt while no code of the task runs. Empty: the task's own code runs. `blocked`: it has
+# started, but its shim is silent, so neither its output nor its end can arrive.
+Phase = Literal["", "getting_files", "unpacking", "installing", "starting", "blocked", "sending_results"]
+
+
 class AttemptProgress(Part, frozen=True):
-    """The progress that a task reports: the fraction that is done, if known, and a short text."""
+    """How far an attempt has come: the fraction that is done, if known, and a short text.
+
+    Without a phase, the task has reported both. In a phase they are the worker's, such as "installs 41 packages".
+    """
 
     fraction: Annotated[float, Meta(ge=0, le=1)] | None
     text: Annotated[str, Meta(max_length=PROGRESS_CHARS_MAX)] = ""
-    # True: the command has not started, and `text` is what the worker does for it, such as "installs 41 packages".
-    is_setup: bool = False
-    # True: the command has ended, and `text` is what the worker does with its files, such as "sends 3 files (2GiB)".
-    is_delivery: bool = False
+    phase: Phase = ""
+    activity: Unsigned = 0  # grows while the phase makes progress. It has no unit.
+    is_store_full: bool = False  # The results wait for room in the leader's file store.
+    idle_s: Unsigned = 0  # for how long the phase has made no progress; set by core/worker/idle_time.py
 
-    @classmethod
-    def bounded(
-        cls, fraction: float | None, text: str, is_setup: bool = False, is_delivery: bool = False
-    ) -> AttemptProgress:
-        """Clamp `fraction` and shorten `text`, so that other nodes accept them."""
-        fraction = None if fraction is None else min(1.0, max(0.0, fraction))
-        return cls(fraction, _one_line(text, PROGRESS_CHARS_MAX), is_setup, is_delivery)
+    def bounded(self) -> AttemptProgress:
+        """The same progress, with a fraction and a text that other nodes accept."""
+        fraction = None if self.fraction is None else min(1.0, max(0.0, self.fraction))
+        return structs.replace(self, fraction=fraction, text=_one_line(self.text, PROGRESS_CHARS_MAX))
+
+    @property
+    def is_setup(self) -> bool:
+        """Whether the task's code has not started."""
+        return self.phase not in ("", "blocked", "sending_results")
+
+    @property
+    def is_delivery(self) -> bool:
+        """Whether the command has ended, and its files are on their way."""
+        return self.phase == "sending_results"
 
     @property
     def line(self) -> str:
@@ -350,11 +365,14 @@ class AttemptProgress(Part, frozen=True):
         return self.text if self.fraction is None else f"{self.fraction:.0%} {self.text}".rstrip()
 
 
+NO_PROGRESS = AttemptProgress(None)  # The task's code runs, and has reported nothing.
+
+
 class AttemptStarted(Part, frozen=True):
-    """A worker started an attempt. Sent again when its task reports progress."""
+    """A worker started an attempt. Sent again when its progress changes."""
 
     key: AttemptKey
-    started_s: Moment
+    started_s: Moment  # 0 while the worker has no process for it, for example while it gets its files
     progress: AttemptProgress | None = None
 
 

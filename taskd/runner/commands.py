@@ -31,7 +31,7 @@ from taskd.files.keys import task_key
 from taskd.files.staging import FileTransfer
 from taskd.ipc.frames import close_all
 from taskd.programs import SHELL
-from taskd.protocol.messages import AttemptEnded, AttemptKey, AttemptProgress, AttemptStarted
+from taskd.protocol.messages import AttemptEnded, AttemptKey, AttemptStarted
 from taskd.runner.base import EndBuffer, OnProgress, WorkerContext, ended
 from taskd.runner.output.capture import Capture
 from taskd.runner.output.output import Output
@@ -235,10 +235,7 @@ class CommandRunner:
     def on_began(self, began: ProcessBegan) -> None:
         """See ProcessOwner."""
         if (capture := self._running.get(began.name)) is not None:
-            progress = None
-            if began.progress is not None:
-                progress = AttemptProgress.bounded(*began.progress, began.is_setup, began.is_delivery)
-            self._on_progress([AttemptStarted(capture.key, began.started_s, progress)], [])
+            self._on_progress([AttemptStarted(capture.key, began.started_s, began.progress)], [])
 
     def on_ended(self, end: ProcessEnded) -> None:
         """See ProcessOwner."""

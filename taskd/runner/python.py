@@ -28,7 +28,7 @@ from taskd.files.staging import FileTransfer
 from taskd.ipc.frames import close_all
 from taskd.named_path import NamedPath
 from taskd.programs import find_pythons
-from taskd.protocol.messages import AttemptKey, AttemptProgress, AttemptStarted
+from taskd.protocol.messages import AttemptKey, AttemptStarted
 from taskd.runner.base import STARTED_AFTER_S, EndBuffer, OnProgress, WorkerContext, ended, not_started
 from taskd.runner.channels import AnswerPipe, RequestSocket, own
 from taskd.runner.commands import limits, submit_dir, umask
@@ -325,8 +325,7 @@ class PythonProcess:
     def on_began(self, began: ProcessBegan) -> None:
         """See ProcessOwner. The first attempt of the process reports the progress of its setup."""
         if self.begin is not None and began.progress is not None:
-            progress = AttemptProgress.bounded(*began.progress, began.is_setup)
-            self._owner.on_progress([AttemptStarted(self.begin.key, self.started_s, progress)], [])
+            self._owner.on_progress([AttemptStarted(self.begin.key, self.started_s, began.progress)], [])
 
     def on_ended(self, end: ProcessEnded) -> None:
         """See ProcessOwner."""

@@ -26,6 +26,8 @@ _WAIT_REASONS = {
     "Limit": "Dependency",  # Only --dependency=singleton gives a job a limit.
     "Entries": "JobArrayTaskLimit",
     "WorkerClosed": "ReqNodeNotAvail",
+    "CannotStart": "ReqNodeNotAvail",
+    "Setup": "None",
 }
 # By the code of the state. PSI/J stops at a reason that it does not know, such as Slurm's OutOfMemory.
 _END_REASONS = {

@@ -62,6 +62,7 @@ class WorkerCache:
             for path in new:
                 os.mkdir(path, 0o700)
                 os.chown(path, shim.user.uid, shim.user.gid)
+        if any(recorded_bytes(path) is None for path in paths.values()):
             self.trim(shim.common.settings.data_bytes_max)
         return paths
 

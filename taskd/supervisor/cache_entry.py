@@ -53,9 +53,13 @@ def clear(path: str) -> None:
         raise OSError(f"the directory {path} cannot be emptied")
 
 
-def mark_complete(path: str) -> None:
+def used_bytes(path: str) -> int:
+    """The size of an entry's content. Raises OSError."""
+    return sum(_share_of(os.path.join(parent, name)) for parent, _, names in os.walk(path) for name in names)
+
+
+def mark_complete(path: str, size_bytes: int) -> None:
     """Write the marker, after the content has reached the disk. Raises OSError."""
-    size_bytes = sum(_share_of(os.path.join(parent, name)) for parent, _, names in os.walk(path) for name in names)
     with open(f"{path}/{MARKER}", "w", encoding="ascii") as marker:
         linux.sync_file_system(marker.fileno())
         marker.write(str(size_bytes))

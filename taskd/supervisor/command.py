@@ -10,7 +10,7 @@ import termios
 from collections.abc import Callable, Sequence
 
 from taskd import programs
-from taskd.core.tasks.spec import error_info
+from taskd.core.tasks.spec import PROGRAM_NOT_FOUND, error_info
 from taskd.supervisor.machine_check import MACHINE_ERROR, error_type
 from taskd.supervisor.messages import CommandLine
 
@@ -59,6 +59,19 @@ def enter_directory(path: str) -> str:
         raise NotStarted(type(error).__name__, message, CD_FAILED_STATUS) from None
 
 
+def require_program(line: CommandLine, environment: dict[str, str]) -> str:
+    """The file that a shell would try to run in the current directory. Raises NotStarted."""
+    if not line.argv or not line.argv[0]:
+        raise NotStarted("ValueError", "there is nothing to run", programs.NOT_FOUND_STATUS)
+    path = environment.get("PATH", os.defpath)
+    program = programs.find_program(line.argv[0], path)
+    if program is None:
+        # Everybody who may read the task sees this message.
+        message = programs.why_not_found(line.argv[0], "a secret" if line.has_secret_path else path)
+        raise NotStarted(PROGRAM_NOT_FOUND, message, programs.NOT_FOUND_STATUS)
+    return program
+
+
 def start_process(line: CommandLine, environment: dict[str, str], files: Sequence[int], cgroup: int | None) -> int:
     """Start a process in the current directory and in a new process group, and return its id. Raises NotStarted.
 
@@ -68,15 +81,8 @@ def start_process(line: CommandLine, environment: dict[str, str], files: Sequenc
             terminal, the process gets a new session with that terminal.
         cgroup: The open file `cgroup.procs` of the control group that the process joins before it becomes the command.
     """
-    if not line.argv or not line.argv[0]:
-        raise NotStarted("ValueError", "there is nothing to run", programs.NOT_FOUND_STATUS)
+    program = require_program(line, environment)
     name = line.argv[0]
-    path = environment.get("PATH", os.defpath)
-    program = programs.find_program(name, path)
-    if program is None:
-        # Everybody who may read the task sees this message.
-        message = programs.why_not_found(name, "a secret" if line.has_secret_path else path)
-        raise NotStarted("FileNotFoundError", message, programs.NOT_FOUND_STATUS)
     try:
         try:
             return _spawn(program, line.argv, environment, files, cgroup)

@@ -10,6 +10,8 @@ from msgspec.structs import replace
 
 from taskd.core.tasks.spec import Outcome, error_info
 from taskd.files.upload import DeliveryProgress
+from taskd.protocol.messages import AttemptProgress
+from taskd.supervisor import process_tree
 from taskd.supervisor.shim_messages import AssignmentEnded
 from taskd.values import format_size
 
@@ -29,10 +31,15 @@ class Delivery:
         ended: How the command has ended, without its files.
     """
 
-    def __init__(self, ended: AssignmentEnded, now: float) -> None:
+    def __init__(self, ended: AssignmentEnded, shim_pid: int, now: float) -> None:
         self._ended = ended
+        self._shim_pid = shim_pid
         self._progress: DeliveryProgress | None = None  # None: the shim is still looking for the files.
         self._advanced_at = now
+        # The furthest point so far: whether it was sending, and the fraction. An upload that starts again is behind it.
+        self._furthest = (False, 0.0)
+        self._search_cpu_s = 0.0
+        self._activity = 0
         self._report_at = now + REPORT_AFTER_S
 
     def advance(self, progress: DeliveryProgress, now: float) -> None:
@@ -40,18 +47,28 @@ class Delivery:
         self._progress = progress
         if progress.fraction:
             self._advanced_at = now
+        if (point := (progress.step == "sends", progress.fraction)) > self._furthest:
+            self._furthest = point
+            self._activity += 1
 
-    def take_report(self, now: float) -> tuple[float | None, str] | None:
-        """The fraction that is done and a text for users, if a report is due."""
+    def take_report(self, now: float) -> AttemptProgress | None:
+        """The progress for the worker, if a report is due."""
         if now < self._report_at:
             return None
         self._report_at = now + REPORT_EVERY_S
         progress = self._progress
         if progress is None:
-            return None, "looks for the files to return"
+            cpu_s = process_tree.cpu_s(self._shim_pid)
+            self._activity += cpu_s != self._search_cpu_s
+            self._search_cpu_s = cpu_s
+            return AttemptProgress(None, "looks for the files to return", "sending_results", self._activity)
         if progress.waits_because:
-            return None, f"waits to send {_amount(progress)}: {progress.waits_because}"
-        return progress.fraction, f"{progress.step} {_amount(progress)}"
+            text = f"waits to send {_amount(progress)}: {progress.waits_because}"
+            return AttemptProgress(None, text, "sending_results", self._activity, progress.is_store_full).bounded()
+        if now < self._advanced_at + _copy_s(progress):
+            self._activity += 1
+        text = f"{progress.step} {_amount(progress)}"
+        return AttemptProgress(progress.fraction, text, "sending_results", self._activity)
 
     def why_stalled(self, told_to_end_at: float, now: float) -> str:
         """Why this delivery has to be given up; empty if it may go on.
@@ -60,9 +77,7 @@ class Delivery:
             told_to_end_at: When the attempt was first cancelled or stopped; infinite if it was not.
         """
         progress = self._progress
-        limit_s = STALLED_S
-        if progress is not None and progress.step == "sends" and progress.fraction == 1:
-            limit_s += progress.size_bytes / COPY_BYTES_PER_S_MIN
+        limit_s = STALLED_S + (_copy_s(progress) if progress is not None else 0.0)
         if now < max(self._advanced_at, told_to_end_at) + limit_s:
             return ""
         cause = f" ({progress.waits_because})" if progress is not None and progress.waits_because else ""
@@ -86,6 +101,12 @@ class Delivery:
             return replace(ended, report=report)
         error = error_info("FilesLost", "the command has succeeded, but its files did not arrive")
         return replace(ended, outcome=Outcome.PREEMPTED, report=replace(report, error=error))
+
+
+def _copy_s(progress: DeliveryProgress) -> float:
+    """The time that the leader may take for its copies; 0 until it has the last byte."""
+    is_sent = progress.step == "sends" and progress.fraction == 1
+    return progress.size_bytes / COPY_BYTES_PER_S_MIN if is_sent else 0.0
 
 
 def _amount(progress: DeliveryProgress) -> str:

@@ -25,7 +25,7 @@ from taskd.supervisor.users import TaskIdentity
 from taskd.supervisor.workdirs import Workdirs
 from taskd.values import format_size
 
-# The error type of an attempt that could not start because of the machine. The worker gives such an attempt back.
+# The error type of an attempt that could not start because of the machine. The worker returns such an attempt.
 MACHINE_ERROR = "MachineError"
 
 FREE_BYTES_MIN = 1 << 20
@@ -36,7 +36,8 @@ FREE_PROCESSES_MIN = 2  # a shim and its command
 TEST_FILE_BYTES = 8192  # Some file systems keep smaller files without a block of their own.
 HELPER_S_MAX = 30.0
 
-_MACHINE_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EMFILE, errno.ENFILE, errno.EAGAIN, errno.ENOMEM)
+DISK_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO, errno.EUCLEAN, errno.ESTALE)
+_MACHINE_ERRNOS = (*DISK_ERRNOS, errno.ENOTCONN, errno.EMFILE, errno.ENFILE, errno.EAGAIN, errno.ENOMEM)
 _SUPERVISOR = "the supervisor of tasks"
 _decode_problems = msgspec.msgpack.Decoder(list[Problem]).decode
 

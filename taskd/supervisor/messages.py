@@ -15,11 +15,11 @@ import msgspec
 from msgspec import Struct
 
 from taskd.files.staging import FileTransfer
-from taskd.protocol.messages import Problem, SignalTarget
+from taskd.protocol.messages import AttemptProgress, Problem, SignalTarget
 
 # Version 1 added shims, version 2 start tickets and CheckMachine, version 3 data and projects, version 4 streams,
-# version 5 deliveries that outlast KillProcess, `piped`, and the check of `software`.
-PROTOCOL = 5
+# version 5 deliveries that outlast KillProcess, `piped`, and the check of `software`, version 6 phases.
+PROTOCOL = 6
 UMASK_DEFAULT = 0o022
 
 Kind = TypeVar("Kind")
@@ -217,9 +217,7 @@ class ProcessBegan(SupervisorValue, frozen=True):
 
     name: str
     started_s: float
-    progress: tuple[float | None, str] | None = None
-    is_setup: bool = False  # see AttemptProgress
-    is_delivery: bool = False
+    progress: AttemptProgress | None = None  # Before version 6 it has only a fraction and a text.
 
 
 class ProcessEnded(SupervisorValue, frozen=True):

@@ -75,6 +75,12 @@ def is_running(pid: int) -> bool:
     return bool(_read_memory(pid, "statm"))
 
 
+def cpu_s(pid: int) -> float:
+    """The CPU time of a process, and of the children that it has waited for. 0 if the process has ended."""
+    fields_after_name = _read(pid, "stat").rpartition(b")")[2].split()
+    return sum(map(int, fields_after_name[11:15])) / os.sysconf("SC_CLK_TCK")
+
+
 def resident_bytes(pid: int) -> int:
     """The resident set size (RSS). It is quick to read, and never less than `used_bytes`."""
     fields = _read_memory(pid, "statm").split()

@@ -43,6 +43,7 @@ from taskd.supervisor.workdirs import remove_contents
 from taskd.values import format_size
 
 CHECK_S = 1.0  # Interval between checks of progress and memory.
+ALIVE_S = 3.0  # Interval between two ShimAlive.
 RETRY_S = 1.0  # Retry interval while files cannot be transferred, or output cannot be written.
 SETUP_POLL_S = 0.1  # Interval between tries to get the lock of an entry of the cache.
 TOOL_S_MAX = 2 * 3600.0  # Time limit for installing packages. The task's own limit does not apply to that.
@@ -106,7 +107,7 @@ class ShimAttempt:
         self._given = given[:inherited]
         self._piped = STANDARD_STREAMS if self._start.is_command else self._start.piped
         self._stored = StoredFiles.of(self._transfer, given[inherited:])
-        self._staging = Staging(self._transfer, directory.work, self._stored.names, self._wait_for_files)
+        self._staging = Staging(self._transfer, directory.work, self._stored.names, self._on_unpacked)
         self._needs_autogroup = common.settings.nice != 0
         self._sessions = Sessions(has_terminal=self._line.has_terminal)
         self.processes.on_child_ended = self._sessions.on_child_ended
@@ -115,6 +116,7 @@ class ShimAttempt:
         self._timeout_at = time.monotonic() + (self._start.timeout_s or math.inf)
         self._kill_at = math.inf
         self._check_at = time.monotonic() + CHECK_S
+        self._alive_at = time.monotonic() + ALIVE_S
 
         self._signal = 0  # the last signal that was sent to end the running command
         # Signals of `scancel` wait until the script runs, because they would kill the process that starts it.
@@ -127,6 +129,7 @@ class ShimAttempt:
         self._returned: ReturnedFiles | None = None
         self._missed_submit_dir = False
         self._is_in_setup = False  # True: the time limit is suspended.
+        self._unpacked_bytes = 0  # by the current step of the setup
         self._activation: dict[str, str] = {}  # the variables that activate the project's environment
 
     def run(self) -> shim_msg.AssignmentEnded:
@@ -166,6 +169,8 @@ class ShimAttempt:
                 self._require_space()
             for position in self._piped:
                 self._outputs.append(self._copier_for(position))
+            if self._stored.send or self._stored.after_files or self._stored.checkpoint or self._stored.input:
+                self.report_step(shim_msg.SetupStep("unpacking", "unpacks its files"))
             stdin = self._make_input()
             os.umask(self._line.umask)
             if self._line.files is not None:
@@ -179,7 +184,19 @@ class ShimAttempt:
         except (OSError, TaskdError) as error:
             message = f"its files cannot be put in place: {_describe(error)}"
             raise command.NotStarted(error_type(error), message, command.SETUP_FAILED_STATUS) from None
+        if self._is_in_setup:
+            self._timeout_at = time.monotonic() + (self._start.timeout_s or math.inf)
+            self._supervisor.send(shim_msg.SetupEnded())
         return stdin
+
+    def _on_unpacked(self, size_bytes: int) -> None:
+        """Report the amount from time to time. Raises Interrupted."""
+        self._unpacked_bytes += size_bytes
+        if time.monotonic() >= self._check_at:
+            self._supervisor.send(shim_msg.SetupAdvanced(self._unpacked_bytes))
+            self._handle_events(0)
+            if self._signal:
+                raise Interrupted
 
     def _copier_for(self, position: int) -> OutputCopier:
         bytes_max: int | None = None  # for answers to the worker
@@ -198,9 +215,6 @@ class ShimAttempt:
             task_variables=self._line.environment,
         )
         self._activation = setup.run(self._stored)
-        if self._is_in_setup:
-            self._timeout_at = time.monotonic() + (self._start.timeout_s or math.inf)
-            self._supervisor.send(shim_msg.SetupEnded())
 
     def _require_space(self) -> None:
         """Raises NotStarted on a full disk. Empty files can often still be made there, so the command would start and
@@ -249,6 +263,8 @@ class ShimAttempt:
         if line.has_port:
             line = self._with_port(line)
             environment["TASKD_PORT"] = str(self._sessions.port)
+        command.require_program(line, environment)
+        self._supervisor.send(shim_msg.CommandStarting())
         if line.has_terminal:
             terminal, environment["TERM"] = self._wait_for_terminal()
             files = [stdin or terminal, terminal, terminal]
@@ -401,10 +417,11 @@ class ShimAttempt:
 
     # -- For the setup: see SetupHost ----------------------------------------------------------------------------------
 
-    def report_step(self, text: str) -> None:
+    def report_step(self, step: shim_msg.SetupStep) -> None:
+        self._unpacked_bytes = 0
         self._is_in_setup = True
         self._timeout_at = math.inf
-        self._supervisor.send(shim_msg.SetupStep(text))
+        self._supervisor.send(step)
 
     def pause(self) -> None:
         self._handle_events(SETUP_POLL_S)
@@ -456,6 +473,7 @@ class ShimAttempt:
             self._must_hurry = True
             self._send_signal(signal.SIGKILL)
         if now >= self._check_at:
+            self._report_alive(now)
             self._check()
             self._check_at = time.monotonic() + CHECK_S
 
@@ -494,14 +512,12 @@ class ShimAttempt:
         return not self._must_hurry
 
     def _wait_for_files(self, reason: str) -> None:
-        """Pause because files cannot be moved at the moment. Raises Interrupted, NotStarted."""
-        if not self.processes.first_pid:
-            self._require_space()
-        if self._start.is_command and reason not in self._notices:
+        """Pause because the results cannot be stored at the moment. Raises Interrupted."""
+        if reason not in self._notices:
             self._notices.add(reason)
             self._write_output(lambda: self._outputs[1].write(f"taskd: files have to wait: {reason}\n".encode()))
         self._handle_events(RETRY_S)
-        if self._supervisor.is_closed or (self._signal and not self.processes.first_pid):
+        if self._supervisor.is_closed:
             raise Interrupted(f"the task was ended while its files had to wait: {reason}")
 
     # -- Limits --------------------------------------------------------------------------------------------------------
@@ -511,6 +527,11 @@ class ShimAttempt:
             self._ends_as = self._ends_as or Outcome.TIMEOUT
             self._kill_at = now + self._start.grace_s
             self._send_signal(signal.SIGTERM)
+
+    def _report_alive(self, now: float) -> None:
+        if now >= self._alive_at and self._supervisor.is_writable:
+            self._alive_at = now + ALIVE_S
+            self._supervisor.send(shim_msg.ShimAlive())
 
     def _check(self) -> None:
         """Once a second: forward the progress, and enforce the memory limit."""

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from typing import Literal
+
 import msgspec
 
 from taskd.core.tasks.spec import Outcome, Report
 from taskd.files.upload import DeliveryProgress
+from taskd.protocol.messages import Phase
 from taskd.supervisor.messages import (
     CacheKey,
     CheckMemory,
@@ -28,14 +31,34 @@ class Assign(SupervisorMessage, frozen=True):
     uv: str  # the path of a copy of uv that the shim's user can run; empty if the process needs no environment
 
 
-class SetupStep(SupervisorMessage, frozen=True):
-    """The shim fills the cache, so the time limit does not apply. `text` is for users: "installs 41 packages"."""
+# What shows that a step makes progress: the CPU time of the shim, that of the tool that it runs, or writes to disks.
+Activity = Literal["shim", "tool", "disk", "none"]
 
-    text: str
+
+class SetupStep(SupervisorMessage, frozen=True):
+    """What the shim does before it starts the command: see setup_progress.py. The time limit does not apply then."""
+
+    phase: Phase
+    text: str  # for users: "installs 41 packages"
+    activity: Activity = "shim"
+
+
+class SetupAdvanced(SupervisorMessage, frozen=True):
+    """How much the last SetupStep has unpacked so far."""
+
+    size_bytes: int
 
 
 class SetupEnded(SupervisorMessage, frozen=True):
     """Follows one or more SetupStep. The time limit counts from now."""
+
+
+class CommandStarting(SupervisorMessage, frozen=True):
+    """Everything is in place. No code of the task runs before this message is sent."""
+
+
+class ShimAlive(SupervisorMessage, frozen=True):
+    """Sent every few seconds from CommandStarting until the delivery or the end."""
 
 
 class ProgressRead(SupervisorMessage, frozen=True):
@@ -70,7 +93,18 @@ class ShimIdle(SupervisorMessage, frozen=True):
 
 
 ToShim = Assign | TerminateProcess | KillProcess | SignalProcess | EnterProcess | CheckMemory
-FromShim = SetupStep | SetupEnded | ProgressRead | DeliveryBegan | DeliveryAdvanced | AssignmentEnded | ShimIdle
+FromShim = (
+    SetupStep
+    | SetupAdvanced
+    | SetupEnded
+    | CommandStarting
+    | ShimAlive
+    | ProgressRead
+    | DeliveryBegan
+    | DeliveryAdvanced
+    | AssignmentEnded
+    | ShimIdle
+)
 
 TO_SHIM: msgspec.msgpack.Decoder[ToShim] = msgspec.msgpack.Decoder(ToShim)
 FROM_SHIM: msgspec.msgpack.Decoder[FromShim] = msgspec.msgpack.Decoder(FromShim)

@@ -16,18 +16,24 @@ from msgspec.structs import replace
 
 from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, encode, error_info
 from taskd.ipc.frames import close_all
+from taskd.protocol.messages import NO_PROGRESS, AttemptProgress
 from taskd.supervisor import messages as msg
 from taskd.supervisor import shim_messages as shim_msg
 from taskd.supervisor.cache import WorkerCache
 from taskd.supervisor.cgroups import Cgroups, Group
 from taskd.supervisor.delivery import STALLED_S, Delivery
 from taskd.supervisor.machine_check import MACHINE_ERROR
+from taskd.supervisor.setup_progress import STARTING, SetupProgress
 from taskd.supervisor.shim import out_of_memory
 from taskd.supervisor.shim_pool import ShimHandle, ShimKey, ShimPool
 
 # A shim counts as hung, and is killed, if it has not reported the end of its command this long after the command was
 # due to be killed.
 OVERDUE_S = 5.0
+# A shim that is silent for this long is blocked, usually by a disk. It is reported and not killed, because its command
+# may have run for days.
+SILENT_S = 10.0
+BLOCKED = AttemptProgress(None, "does not hear from the process that looks after the task", "blocked")
 
 
 class SupervisedProcess:
@@ -49,11 +55,13 @@ class SupervisedProcess:
         self._on_began = on_began
         self._on_end = on_end
         self._group: Group | None = None
-        # A process with much memory takes many seconds to die. Its files are worth the wait.
-        self._overdue_s = STALLED_S if start.returns_files else OVERDUE_S
         self._timeout_overdue_at = math.inf  # monotonic
         self._kill_overdue_at = math.inf
         self._told_to_end_at = math.inf
+        self._progress: AttemptProgress | None = None  # the last that was reported
+        self._heard_at = 0.0  # when the shim last sent a message
+        self._progress_before_block = NO_PROGRESS
+        self._setup: SetupProgress | None = None  # None unless the shim prepares the command
         self._delivery: Delivery | None = None
         self._drops_files_because = ""
         self._is_preempted = False
@@ -84,10 +92,16 @@ class SupervisedProcess:
                 self.refuse(error_info(MACHINE_ERROR, f"the worker cannot start it: {error}"))
                 return
             self.started_s = time.time()
+            self._setup = SetupProgress(self.shim.pid, time.monotonic())
             self._start_timeout()
             self.shim.send(shim_msg.Assign(start, self._group is not None, memory_bytes, cached, uv), self._files)
             self._files = []
             self.start = replace(start, command=b"")  # Shims that are forked later need no copy of its secrets.
+
+    @property
+    def _overdue_s(self) -> float:
+        """A command with much memory takes many seconds to die. Its files are worth the wait."""
+        return STALLED_S if self.start.returns_files and not self._drops_files_because else OVERDUE_S
 
     def _start_timeout(self) -> None:
         if self.start.timeout_s:
@@ -101,6 +115,15 @@ class SupervisedProcess:
         """Report the start to the worker, unless the process has already ended."""
         if self.started_s and not self._is_ending:
             self._on_began(msg.ProcessBegan(self.start.name, self.started_s))
+
+    def report_again(self) -> None:
+        """Repeat the last progress. A worker that has missed the end of the setup would give the attempt up."""
+        if self._progress is not None and not self._is_ending:
+            self._report(self._progress)
+
+    def _report(self, progress: AttemptProgress) -> None:
+        self._progress = progress
+        self._on_began(msg.ProcessBegan(self.start.name, self.started_s, progress))
 
     # -- Signals and limits --------------------------------------------------------------------------------------------
 
@@ -121,10 +144,9 @@ class SupervisedProcess:
             drops_files_because: Why the files of a command are not waited for. Empty: they are delivered.
         """
         self._error = self._error or error
-        if drops_files_because and not self._drops_files_because:
-            self._drops_files_because = drops_files_because
-            self._overdue_s = OVERDUE_S
-        self._kill_overdue_at = min(self._kill_overdue_at, time.monotonic() + self._overdue_s)
+        self._drops_files_because = self._drops_files_because or drops_files_because
+        overdue_s = self._overdue_s if self._setup is None else OVERDUE_S
+        self._kill_overdue_at = min(self._kill_overdue_at, time.monotonic() + overdue_s)
         self._signal(msg.KillProcess(self.start.name))
         if self._group is not None:
             self._group.kill()
@@ -135,7 +157,7 @@ class SupervisedProcess:
             self.shim.send(message)
 
     def check_deadlines(self, now: float) -> None:
-        """Kill the shim if it is overdue at this monotonic time, and report the progress of a delivery."""
+        """Kill the shim if it is overdue at this monotonic time, and report the progress of the current phase."""
         if self._is_ending:
             return
         if self._delivery is not None:
@@ -144,6 +166,12 @@ class SupervisedProcess:
             outcome = Outcome.TIMEOUT if now >= self._timeout_overdue_at else Outcome.SIGNAL
             problem = "it did not end in time, perhaps because a file system does not answer; its results are lost"
             self._abort(outcome, Report(signal=9, error=error_info("Overdue", problem)))
+        elif self._setup is not None:
+            if self._setup.is_due(now):
+                self._report(self._setup.report(now))
+        elif self.shim is not None and self._progress is not BLOCKED and now >= self._heard_at + SILENT_S:
+            self._progress_before_block = self._progress or NO_PROGRESS
+            self._report(BLOCKED)
 
     def _check_delivery(self, delivery: Delivery, now: float) -> None:
         progress = delivery.take_report(now)
@@ -154,7 +182,7 @@ class SupervisedProcess:
             is_own_fault = self._error is not None and ended.outcome is Outcome.PREEMPTED  # It has filled the disk.
             self._abort(Outcome.EXCEPTION if is_own_fault else ended.outcome, ended.report, ended.ended_s)
         else:
-            self._on_began(msg.ProcessBegan(self.start.name, self.started_s, progress, is_delivery=True))
+            self._report(progress)
 
     def _signal(self, message: msg.TerminateProcess | msg.KillProcess) -> None:
         self._told_to_end_at = min(self._told_to_end_at, time.monotonic())
@@ -167,23 +195,39 @@ class SupervisedProcess:
 
     def on_shim_message(self, message: shim_msg.FromShim) -> None:
         """See ShimListener."""
+        self._heard_at = time.monotonic()
         with self._ending_on_error():
+            if self._progress is BLOCKED:
+                self._report(self._progress_before_block)
             if isinstance(message, shim_msg.ProgressRead):
-                self._on_began(msg.ProcessBegan(self.start.name, self.started_s, (message.fraction, message.text)))
-            elif isinstance(message, shim_msg.SetupStep):
-                self._timeout_overdue_at = math.inf
-                self._on_began(msg.ProcessBegan(self.start.name, self.started_s, (None, message.text), is_setup=True))
-            elif isinstance(message, shim_msg.SetupEnded):
-                self._start_timeout()
-                self._on_began(msg.ProcessBegan(self.start.name, self.started_s, (None, "")))
+                self._report(AttemptProgress(message.fraction, message.text))
             elif isinstance(message, shim_msg.DeliveryBegan):
-                self._delivery = Delivery(message.ended, time.monotonic())
+                assert self.shim is not None
+                self._delivery = Delivery(message.ended, self.shim.pid, time.monotonic())
             elif isinstance(message, shim_msg.DeliveryAdvanced):
                 assert self._delivery is not None
                 self._delivery.advance(message.progress, time.monotonic())
             elif isinstance(message, shim_msg.AssignmentEnded):
                 self.shim = None  # The shim is free for the next assignment.
                 self._finish(message.outcome, message.report, message.ended_s)
+            elif self._setup is not None:
+                self._on_setup_message(self._setup, message)
+
+    def _on_setup_message(self, setup: SetupProgress, message: shim_msg.FromShim) -> None:
+        if isinstance(message, shim_msg.SetupStep):
+            self._timeout_overdue_at = math.inf
+            setup.begin(message)
+            if not self.start.is_command:  # The worker has the time limit of a call, and must suspend it now.
+                self._report(setup.report(time.monotonic()))
+        elif isinstance(message, shim_msg.SetupAdvanced):
+            setup.unpacked_bytes = message.size_bytes
+        elif isinstance(message, shim_msg.SetupEnded):
+            self._start_timeout()
+            setup.begin(STARTING)
+        elif isinstance(message, shim_msg.CommandStarting):
+            self._setup = None
+            if self._progress is not None:
+                self._report(NO_PROGRESS)
 
     def on_shim_lost(self, how: str) -> None:
         """See ShimListener. The command may or may not have run, so this attempt is never started again."""

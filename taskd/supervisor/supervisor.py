@@ -115,11 +115,13 @@ class Supervisor:
     # -- Workers come and go -------------------------------------------------------------------------------------------
 
     def on_connect(self, message: msg.Connect) -> None:
-        """Send a new worker the ends that no worker has recorded."""
+        """Send a new worker the ends that no worker has recorded, and the progress of the other processes."""
         self._common = replace(self._common, variables={**message.environment, "TASKD_WORKER": message.worker})
         self._is_user_named = bool(message.user)
         for ended in self._ended.values():
             self._send(msg.News(ended=(ended.end,)))
+        for process in self._processes.values():
+            process.report_again()
 
     def on_disconnect(self) -> None:
         """Kill the processes of handlers and functions, because no worker would read their results."""

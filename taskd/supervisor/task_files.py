@@ -108,7 +108,8 @@ def _progress(text: bytes) -> AttemptProgress:
         fraction = float(first[:-1]) / 100 if first.endswith("%") else float(done) / float(total or 1)
     except (ValueError, ZeroDivisionError):
         fraction = -1.0
-    return AttemptProgress.bounded(fraction, rest) if 0 <= fraction <= 1 else AttemptProgress.bounded(None, line)
+    progress = AttemptProgress(fraction, rest) if 0 <= fraction <= 1 else AttemptProgress(None, line)
+    return progress.bounded()
 
 
 def read_if_possible(path: str, bytes_max: int, *, is_end: bool = False) -> bytes:

@@ -9,12 +9,13 @@ import contextlib
 import glob
 import os
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Protocol
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from taskd.core.tasks.spec import ProjectSpec
 from taskd.errors import FilesDamaged, InvalidRequest
@@ -22,9 +23,9 @@ from taskd.files.staging import FileTransfer, Staging, StoredFiles
 from taskd.programs import find_pythons
 from taskd.supervisor import cache_entry, unpacked_data
 from taskd.supervisor.command import SETUP_FAILED_STATUS, NotStarted
-from taskd.supervisor.machine_check import MACHINE_ERROR, check_space
+from taskd.supervisor.machine_check import DISK_ERRNOS, MACHINE_ERROR, check_space
 from taskd.supervisor.messages import CacheKey
-from taskd.supervisor.shim_messages import Assign
+from taskd.supervisor.shim_messages import Assign, SetupStep
 from taskd.uv_program import refuse_foreign_files, uv_variables
 
 DOWNLOADS = CacheKey("downloads")  # uv's own cache. With it, a new environment downloads only the changed packages.
@@ -37,7 +38,7 @@ PROJECT_VARIABLE = "TASKD_PROJECT_DIR"  # The environment imports the code of th
 class SetupHost(Protocol):
     """What the setup needs from its shim. `pause` and `run_tool` raise if the attempt has to end."""
 
-    def report_step(self, text: str) -> None:
+    def report_step(self, step: SetupStep) -> None:
         """Tell the user what the worker does now."""
 
     def pause(self) -> None:
@@ -99,6 +100,7 @@ class TaskSetup:
         self._worker_variables = worker_variables
         self._task_variables = task_variables
         self._started_s = time.time()
+        self._step = SetupStep("unpacking", "")  # the step for which an entry is locked
 
     def run(self, stored: StoredFiles) -> dict[str, str]:
         """Link the data and provide the environment. Returns the variables that activate the environment."""
@@ -112,6 +114,21 @@ class TaskSetup:
         path = f"{environment}/bin:{variables.get('PATH', os.defpath)}"
         return {"VIRTUAL_ENV": environment, "PATH": path, PROJECT_VARIABLE: self._root}
 
+    @contextlib.contextmanager
+    def _locked(self, entry: str, step: SetupStep) -> Iterator[int]:
+        """Take the lock of an entry for this step, and yield its descriptor. Waiting for it is no activity."""
+        self._step = step
+        self._host.report_step(replace(step, text=f"{step.text} for another task first", activity="none"))
+        with cache_entry.locked(entry, self._host.pause) as lock:
+            self._host.report_step(step)
+            yield lock
+
+    def _mark_complete(self, entry: str) -> None:
+        size_bytes = cache_entry.used_bytes(entry)
+        self._host.report_step(replace(self._step, text=f"{self._step.text}: writes to the disk", activity="disk"))
+        cache_entry.mark_complete(entry, size_bytes)
+        self._host.report_step(self._step)
+
     # -- Data ----------------------------------------------------------------------------------------------------------
 
     def _unpacked(self, link: str, archive: int) -> str:
@@ -120,15 +137,15 @@ class TaskSetup:
         name = os.path.basename(link)
 
         def unpack_into(directory: str) -> None:
-            self._host.report_step(f"unpacks {link}")
+            self._host.report_step(SetupStep("unpacking", f"unpacks {link}"))
             self._staging.unpack_into(directory, archive)
 
         copy = unpacked_data.open_if_recent(entry)
         if copy is None:
-            self._host.report_step(f"{'unpacks' if cache_entry.recorded_bytes(entry) is None else 'checks'} {link}")
+            verb = "unpacks" if cache_entry.recorded_bytes(entry) is None else "checks"
             try:
-                with cache_entry.locked(entry, self._host.pause):
-                    copy = unpacked_data.open_or_unpack(entry, unpack_into)
+                with self._locked(entry, SetupStep("unpacking", f"{verb} {link}")):
+                    copy = unpacked_data.open_or_unpack(entry, unpack_into, self._mark_complete)
             except FileNotFoundError:
                 raise FilesDamaged(f"the data {link!r} was removed from the cache while it was unpacked") from None
         self._host.close_at_end(copy.lock)
@@ -142,8 +159,8 @@ class TaskSetup:
         """The path of the virtual environment. The first task that needs the environment builds it."""
         entry = self._cached[_environment_key(self._transfer, project)]
         if not _is_usable(entry):
-            self._host.report_step(f"installs {project.packages} package{'' if project.packages == 1 else 's'}")
-            with cache_entry.locked(entry, self._host.pause) as lock:
+            packages = "1 package" if project.packages == 1 else f"{project.packages} packages"
+            with self._locked(entry, SetupStep("installing", f"installs {packages}")) as lock:
                 if not _is_usable(entry):
                     self._raise_recent_failure(entry)
                     self._build(project, archive, entry, lock)
@@ -163,13 +180,15 @@ class TaskSetup:
         variables = self._uv_variables(entry)
         with open("uv.log", "w+", encoding="utf-8", errors="replace") as log:
             for arguments in self._uv_commands(project):
+                self._host.report_step(replace(self._step, activity="tool"))
                 # uv inherits the lock. If the shim is killed, the next build then waits until this one has stopped.
                 if status := self._host.run_tool([self._uv, *arguments], variables, [0, *[log.fileno()] * 2, lock]):
                     log.seek(0)
                     raise self._failure(entry, log.read().strip() or f"uv ended with the status {status}")
+        self._host.report_step(self._step)
         _add_own_code(project.python_path)
-        cache_entry.mark_complete(self._cached[DOWNLOADS])
-        cache_entry.mark_complete(entry)
+        self._mark_complete(self._cached[DOWNLOADS])
+        self._mark_complete(entry)
 
     def _uv_commands(self, project: ProjectSpec) -> list[list[str]]:
         found = find_pythons(self._worker_variables.get("PATH", os.defpath))
@@ -200,10 +219,11 @@ class TaskSetup:
 
     def _failure(self, entry: str, output: str) -> NotStarted:
         """The error for a failed build, which is also recorded for the tasks that wait for this build."""
-        problem = check_space(entry, "Python environments")
+        self._host.report_step(self._step)
+        problem = check_space(entry, "Python environments")  # On a full disk, uv cannot even write its error.
         cache_entry.clear(entry)
-        if problem is not None:
-            return NotStarted(MACHINE_ERROR, problem.text, SETUP_FAILED_STATUS)
+        if cause := _disk_error_in(output) or (problem and problem.text):
+            return NotStarted(MACHINE_ERROR, f"its packages cannot be installed: {cause}", SETUP_FAILED_STATUS)
         if len(output) > MESSAGE_CHARS_MAX:  # The beginning names the package, and the end the cause.
             output = f"{output[: MESSAGE_CHARS_MAX // 3]}\n…\n{output[-MESSAGE_CHARS_MAX * 2 // 3 :]}"
         message = f"the project's packages cannot be installed:\n{output}"
@@ -233,6 +253,11 @@ def _add_own_code(directories: Sequence[str]) -> None:
     for site_packages in glob.glob("venv/lib/*/site-packages"):
         with open(f"{site_packages}/taskd-project.pth", "w", encoding="ascii") as file:
             file.writelines(line.format(PROJECT_VARIABLE, f"/{directory}") for directory in directories)
+
+
+def _disk_error_in(output: str) -> str:
+    """The error of a disk that uv or a build reports; empty if there is none. They report it only as text."""
+    return next((text for text in map(os.strerror, DISK_ERRNOS) if text in output), "")
 
 
 def _not_built(message: str) -> NotStarted:

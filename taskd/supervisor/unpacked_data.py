@@ -56,10 +56,12 @@ def open_if_recent(entry: str) -> DataCopy | None:
     return _open(entry, checks_any_size=False) if abs(age_s) < CHECK_S else None
 
 
-def open_or_unpack(entry: str, unpack_into: Callable[[str], object]) -> DataCopy:
+def open_or_unpack(
+    entry: str, unpack_into: Callable[[str], object], mark_complete: Callable[[str], object]
+) -> DataCopy:
     """The data, which is checked, and unpacked if it differs. The caller holds the lock of the entry.
 
-    Raises OSError, and what `unpack_into` raises.
+    Raises OSError, and what the two functions raise.
     """
     if copy := open_if_recent(entry):  # Another shim has done the work meanwhile.
         return copy
@@ -77,7 +79,7 @@ def open_or_unpack(entry: str, unpack_into: Callable[[str], object]) -> DataCopy
     _remove_write_bits(path)
     with open(f"{entry}/{RECORD}", "wb") as file:
         file.write(msgspec.json.encode(_describe(path)))
-    cache_entry.mark_complete(entry)
+    mark_complete(entry)
     return DataCopy(path, _lock(path, fcntl.LOCK_SH))
 
 

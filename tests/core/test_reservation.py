@@ -353,7 +353,7 @@ def test_a_worker_that_does_not_start_its_task_is_found() -> None:
     assert lab.why(task).text == "it was sent to node11, which has room for it and has not started it yet"
     assert stalled_tasks(lab.leader, lab.utc + STALLED_S - 1) == []
     (stalled,) = stalled_tasks(lab.leader, lab.utc + STALLED_S)
-    assert (stalled.task, stalled.worker, stalled.is_assigned) == (task, "node11", True)
+    assert (stalled.task, stalled.worker, stalled.symptom) == (task, "node11", "not_begun")
 
 
 @pytest.mark.parametrize("cpus", [0, 1])
@@ -375,4 +375,4 @@ def test_a_task_that_the_leader_overlooks_is_found() -> None:
     lab.leader.registry.known(11).release(lab.scheduler.task_cache.tasks[first])
     lab.leader.registry.grown.clear()  # The bug.
     (stalled,) = stalled_tasks(lab.leader, lab.utc + STALLED_S)
-    assert (stalled.task, stalled.is_assigned) == (task, False)
+    assert (stalled.task, stalled.symptom) == (task, "not_sent")

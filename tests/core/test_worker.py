@@ -211,6 +211,7 @@ def test_the_inventory_names_everything_and_comes_while_registered(bench: Bench)
     bench.progress(ended={owed: Outcome.OK})
     bench.run(running, waiting, *bench.keys(1))
     due = NOW + INVENTORY_S
+    bench.worker.on_ticked(ev.Ticked(), due - 1)
     assert bench.worker.next_deadline() == due
     bench.worker.on_ticked(ev.Ticked(), due)
     (inventory,) = of(msg.Inventory, bench.settle(due))
@@ -218,9 +219,8 @@ def test_the_inventory_names_everything_and_comes_while_registered(bench: Bench)
     assert inventory.runs_seen == 2
     assert {running, waiting, owed} < set(inventory.keys)
     bench.worker.on_leading(1, msg.Leading(msg.Term(TERM.epoch + 1, 1, 1)), due)
-    assert bench.worker.next_deadline() is None, "until it is registered again nobody counts its Run messages"
-    bench.worker.on_peer_down(ev.PeerDown(1, "cut"), due)
-    assert bench.worker.next_deadline() is None
+    bench.worker.on_ticked(ev.Ticked(), due + INVENTORY_S)
+    assert not of(msg.Inventory, bench.settle()), "until it is registered again nobody counts its Run messages"
 
 
 # -- Attempts ----------------------------------------------------------------------------------------------------------
@@ -364,6 +364,7 @@ def test_a_time_limit_counts_from_the_start_and_not_from_its_report(bench: Bench
     (key,) = bench.keys()
     bench.run(key, type="http", timeout_s=7.5, grace_s=3.0)
     bench.worker.on_progressed(ev.Progressed([msg.AttemptStarted(key, NOW + 0.5)], []), NOW + 2.0)
+    bench.worker.on_ticked(ev.Ticked(), NOW + 7.9)
     assert bench.worker.next_deadline() == NOW + 8.0
     bench.worker.on_ticked(ev.Ticked(), NOW + 8.0)
     assert of(fx.Terminate, bench.settle()) == [fx.Terminate(key)]
@@ -584,7 +585,7 @@ def test_a_hurried_stop_skips_the_grace_period() -> None:
     assert of(fx.EndDelivery, effects) == [fx.EndDelivery(command, "the machine was shut down")]
 
 
-SENDING = msg.AttemptProgress(0.5, "sends 1 file (2GiB)", is_delivery=True)
+SENDING = msg.AttemptProgress(0.5, "sends 1 file (2GiB)", phase="sending_results")
 
 
 def test_a_stop_waits_for_files_and_then_for_the_leader(bench: Bench) -> None:

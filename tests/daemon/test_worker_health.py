@@ -14,7 +14,7 @@ import pytest
 from taskd.core.effects import Begin
 from taskd.core.tasks.spec import HttpCall, Outcome, TaskSpec, error_info
 from taskd.daemon.worker import health
-from taskd.daemon.worker.health import TRIES_MAX, WorkerHealth
+from taskd.daemon.worker.health import WorkerHealth
 from taskd.protocol.messages import AttemptEnded
 from taskd.runner.base import not_started
 from taskd.runner.http import HttpRunner
@@ -47,21 +47,20 @@ async def test_a_problem_gives_attempts_back_and_leaves_with_its_cause(tmp_path:
         other = not_started(new_key(), error_info("FileNotFoundError", "no such program"))
         assert health.hold_back([not_started(new_key(), error_info(MACHINE_ERROR, "no room")), other]) == [other]
         await until(lambda: bool(ended))
-        assert ended[0].outcome == Outcome.PREEMPTED
+        assert ended[0].outcome == Outcome.RETURNED
         assert health.why_closed == f"out of order: {missing} cannot be written"
         assert [(problem.kind, problem.subject) for problem in health.problems()] == [("disk", str(missing))]
         missing.mkdir()
         await until(lambda: not health.problems())
 
 
-async def test_a_task_that_never_starts_on_a_healthy_machine_fails_in_the_end(tmp_path: Path) -> None:
+async def test_a_task_that_never_starts_on_a_healthy_machine_is_returned(tmp_path: Path) -> None:
     attempt = not_started(new_key(), error_info(MACHINE_ERROR, "its user has too many processes"))
     ended: list[AttemptEnded] = []
     async with watched(tmp_path, tmp_path, ended) as health:
-        for tries in range(1, TRIES_MAX + 1):
-            assert health.hold_back([attempt]) == []
-            await until(lambda: len(ended) == tries)  # noqa: B023  # done before the next
-        assert [it.outcome for it in ended] == [Outcome.PREEMPTED] * (TRIES_MAX - 1) + [Outcome.SPAWN_FAILED]
+        assert health.hold_back([attempt]) == []
+        await until(lambda: bool(ended))
+        assert [it.outcome for it in ended] == [Outcome.RETURNED]
         assert health.problems() == []
 
 

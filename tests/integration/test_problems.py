@@ -234,7 +234,7 @@ def test_a_task_that_waits_although_a_slot_is_free(fresh: Cluster) -> None:
     head, address = start_head(fresh)
     worker = add_worker(fresh, address).start(env={"ALTERED_RUN_QUEUE": "stuck"})
     head.submit({"argv": ["true"], "constraints": ["node=lab2"]})
-    assert_shown(head, "stalled_task", "does not start, although this worker has a free slot")
+    assert_shown(head, "no_progress", "does not start, although this worker has a free slot")
     worker.stop()
     worker.start()
     assert_all_well(head)

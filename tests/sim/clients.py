@@ -6,7 +6,7 @@ new leader, always with the same ids.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, get_args
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -22,7 +22,7 @@ from taskd.errors import Conflict, NoLeader, TaskdError, Unavailable
 from taskd.protocol import messages as msg
 from taskd.protocol.messages import TaskRow
 from tests.sim.rows import spec_of
-from tests.sim.work import Plan
+from tests.sim.work import Obstacle, Plan
 
 if TYPE_CHECKING:
     from tests.sim.host import Host
@@ -406,4 +406,7 @@ class Clients:
         outcomes = tuple(random.choice((Outcome.OK, *OUTCOMES)) for _ in range(3))
         # A poisonous task kills fewer times than the crash limit, or for ever.
         kills = random.choice((1, 2, 9)) if random.random() < self.world.poison else 0
-        return self.world.contents.with_reports(Plan(durations, outcomes, random.random() < 0.8, kills))
+        plan = Plan(durations, outcomes, random.random() < 0.8, kills)
+        if self.world.seed % 10 == 2:  # Only in some worlds, because an attempt that hangs takes a minute.
+            plan.obstacles = tuple(random.choices(get_args(Obstacle), (10, 10, 1, 1), k=random.randint(0, 2)))
+        return self.world.contents.with_reports(plan)

@@ -543,7 +543,6 @@ class Host:
 
     def _start(self, effect: fx.Start) -> None:
         for begin in effect.attempts:
-            self.world.checker.on_begun(self, begin)
             self.processes.start(begin)
 
     def _terminate(self, effect: fx.Terminate) -> None:

@@ -34,6 +34,7 @@ EPOCH_JUMP_MAX = 1 << 20
 REFUSAL_FRESH_S = 3.0  # An answer of another version must count for at least this long.
 AWAY = "its worker is gone"  # why a leader gives an attempt up
 MISTAKEN = ("its worker stopped", "its worker has lost it", "its worker restarted")  # and what is wrong if it runs
+_NO_FAILURES = (Outcome.OK, Outcome.LOST, Outcome.PREEMPTED, Outcome.RETURNED)
 HARMLESS = {
     "kill",
     "kill_leader",
@@ -312,6 +313,7 @@ class InvariantChecker:
         for attempt in record.attempts:
             if attempt.report:
                 self.world.contents.check_report(host, attempt.report)
+        self._check_returns(host, row)
         known = {token_of(attempt) for attempt in record_of(old.record).attempts} if old is not None else ()
         for attempt in record.attempts:
             key = key_of(row, attempt)
@@ -723,6 +725,17 @@ class InvariantChecker:
                 raise Violation("4", f"worker {host.name} obeys {entry.term} after {sight.term}")
             sight.term = entry.term
 
+    def _check_returns(self, host: Host, row: TaskRow) -> None:
+        """No code of a returned attempt has run, and such an attempt costs its task nothing."""
+        record = record_of(row.record)
+        returned = [attempt for attempt in record.attempts if attempt.outcome is Outcome.RETURNED]
+        if any(key_of(row, attempt) in self.begun for attempt in returned):
+            raise Violation("33", f"{host.name} calls an attempt of {short(row.id)} returned, and its code has run")
+        if returned and row.state == TaskState.FAILED and not record.reason:
+            failures = sum(attempt.outcome not in _NO_FAILURES for attempt in record.attempts)
+            if failures <= spec_of(row.spec).retries:
+                raise Violation("33", f"{host.name} fails {short(row.id)}, which has retries left")
+
     def _check_end(self, host: Host, ended: AttemptEnded) -> None:
         """A worker writes down how an attempt ended."""
         key, supervisor = ended.key, host.processes
@@ -732,6 +745,7 @@ class InvariantChecker:
         if ended.outcome == Outcome.LOST and key not in self.crashed and (process or key in self.ended):
             raise Violation("17", f"{host.name} calls {key} lost, and its supervisor has kept it")
         is_wanted = host.is_to_end_tasks or host.is_to_move_tasks or key in self.world.clients.requeued
+        is_wanted = is_wanted or key in supervisor.started_late
         if process is not None and process.survives and ended.outcome == Outcome.PREEMPTED and not is_wanted:
             raise Violation("17", f"{host.name} ends {key}, and nobody has stopped it")
 

@@ -62,6 +62,7 @@ from taskd.core.settings import SchedulerSettings
 from taskd.core.signing import Signer
 from taskd.core.tasks import backlog as backlog_module
 from taskd.core.tasks import bounds as bounds_module
+from taskd.core.tasks import retry
 from taskd.core.tasks import scheduling_class as class_module
 from taskd.core.tasks.arrays import array_prefix_of, number_of
 from taskd.core.tasks.backlog import Backlog
@@ -74,6 +75,7 @@ from taskd.core.tasks.task import Task
 from taskd.core.tasks.worker_refusals import refused_by
 from taskd.core.worker import run_queue as run_queue_module
 from taskd.core.worker import worker as worker_module
+from taskd.core.worker.begun_attempt import BegunAttempt
 from taskd.core.worker.run_queue import Allocation, RunQueue
 from taskd.core.worker.worker import Worker
 from taskd.protocol import messages as msg
@@ -842,6 +844,29 @@ def runs_again_what_must_not(patch: Patch) -> None:
         return lifecycle._requeue(task, now_s)
 
     patch.set(TaskLifecycle, "lose", generous)
+
+
+@mutant
+def returns_what_has_started(patch: Patch) -> None:
+    """An attempt that the worker has given up counts as returned, although its code has started meanwhile."""
+    reported_end = BegunAttempt.reported_end
+
+    def careless(attempt: BegunAttempt, ended: msg.AttemptEnded) -> msg.AttemptEnded:
+        return reported_end(attempt, replace(ended, started_s=0.0) if attempt.stalled_in else ended)
+
+    patch.set(BegunAttempt, "reported_end", careless)
+
+
+@mutant
+def counts_returns_as_failures(patch: Patch) -> None:
+    """A returned attempt uses a retry."""
+    patch.set(retry, "_UNCOUNTED", retry._UNCOUNTED - {Outcome.RETURNED})
+
+
+@mutant
+def waits_for_ever_for_a_setup(patch: Patch) -> None:
+    """A worker never gives up an attempt that makes no progress."""
+    patch.set(Worker, "_end_stalled_attempts", _nothing)
 
 
 @mutant

@@ -71,7 +71,10 @@ def missing_in(newer: TaskRow, older: TaskRow) -> str:
             return f"that attempt {attempt.number} began"
         if attempt.outcome is not None and twin.outcome is None:
             return f"that attempt {attempt.number} ended"
-        is_real = attempt.outcome not in (None, Outcome.LOST)
+        # For a missing program, one leader may decide to move on while another decides to fail.
+        is_real = attempt.outcome not in (None, Outcome.LOST) and not (
+            attempt.outcome is Outcome.RETURNED and twin.outcome is Outcome.SPAWN_FAILED
+        )
         if is_real and twin.outcome is not attempt.outcome:
             return f"that attempt {attempt.number} ended with {attempt.outcome!r}"
     return ""

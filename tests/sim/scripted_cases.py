@@ -16,6 +16,7 @@ from taskd.core import events as ev
 from taskd.core.tasks.job_numbers import SLURM_JOB
 from taskd.core.tasks.spec import Condition, Outcome, TaskSpec, TaskState, encode
 from taskd.core.tasks.worker_refusals import SUBMITTERS_LABEL
+from taskd.core.worker.idle_time import IDLE_CHECK_S, IDLE_S_MAX
 from taskd.protocol import messages as msg
 from taskd.protocol.session import Standing
 from tests.sim.clocks import YEAR_S
@@ -122,6 +123,37 @@ def runs_what_another_may_have_run(world: World) -> None:
     s2.start()
     wait_for_lead(world, s2)
     wait(world, 5.0)
+
+
+def _run_with_obstacle(world: World, plan: Plan, state: TaskState, **options: Any) -> None:
+    s1 = world.add(1, "scheduler", settings=settings())
+    s1.start()
+    wait_for_lead(world, s1)
+    world.add(11, "worker").start()
+    (task_id,) = submit(world, [s1], [plan], **options)
+    wait_for_attempts(world, s1, task_id, 1)
+    wait(world, IDLE_S_MAX + 3 * IDLE_CHECK_S)
+    if s1.database.rows[task_id].state != state:
+        raise Violation("33", f"the task is not {state.name}")
+
+
+@scripted_case("33")
+def returns_what_has_started(world: World) -> None:
+    """A task that must not run twice starts just when its worker gives it up."""
+    _run_with_obstacle(world, Plan(obstacles=("starts_late",)), TaskState.FAILED, on_lost="fail")
+
+
+@scripted_case("33")
+def counts_returns_as_failures(world: World) -> None:
+    """A task with one retry is returned once, and fails once."""
+    plan = Plan(outcomes=(Outcome.EXIT_NONZERO, Outcome.OK), obstacles=("machine_error",))
+    _run_with_obstacle(world, plan, TaskState.SUCCEEDED, retries=1)
+
+
+@scripted_case("33")
+def waits_for_ever_for_a_setup(world: World) -> None:
+    """The first attempt of a task that must not run twice hangs while it gets its files."""
+    _run_with_obstacle(world, Plan(obstacles=("hangs",)), TaskState.SUCCEEDED, on_lost="fail")
 
 
 @scripted_case("3")

@@ -6,14 +6,15 @@ worker.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
 from msgspec import Struct
 
 from taskd.core import effects as fx
 from taskd.core import events as ev
-from taskd.core.tasks.spec import Outcome
+from taskd.core.tasks.spec import PROGRAM_NOT_FOUND, ErrorInfo, Outcome, Report, encode
 from taskd.protocol import messages as msg
 
 if TYPE_CHECKING:
@@ -21,6 +22,9 @@ if TYPE_CHECKING:
     from tests.sim.world import World
 
 SHORT_S = 0.02  # Runners do not tell of the beginning of what ends sooner.
+
+# What keeps an attempt from starting. `starts_late` hangs too, but its code starts just when the worker gives it up.
+Obstacle = Literal["machine_error", "no_program", "hangs", "starts_late"]
 
 
 class Plan(Struct):
@@ -32,6 +36,7 @@ class Plan(Struct):
     kills_worker: int = 0  # so many of its first attempts take the worker's machine down
     reports: tuple[bytes, ...] = (b"",)
     forged_report: bytes = b""  # what the worker sends instead, if an attempt has not succeeded
+    obstacles: tuple[Obstacle, ...] = ()  # what its first attempts on each machine meet, before any of them begins
 
 
 class Process:
@@ -58,6 +63,9 @@ class Supervisor:
     def __init__(self, world: World, host: Host) -> None:
         self.running: dict[msg.AttemptKey, Process] = {}
         self.ended: dict[msg.AttemptKey, tuple[Process, msg.AttemptEnded]] = {}
+        self.started_late: set[msg.AttemptKey] = set()
+        self._hanging: dict[msg.AttemptKey, tuple[fx.Begin, Obstacle]] = {}
+        self._obstacles_met: Counter[bytes] = Counter()  # by task id
         self._world = world
         self._host = host
 
@@ -66,6 +74,7 @@ class Supervisor:
     def connect(self, host: Host) -> None:
         """A worker is here. What another one has left is not for it."""
         self._host = host
+        self._hanging.clear()
         self.running = {key: it for key, it in self.running.items() if it.node_id == host.node_id}
         self.ended = {key: end for key, end in self.ended.items() if end[0].node_id == host.node_id}
 
@@ -85,19 +94,49 @@ class Supervisor:
 
     def lose_worker(self) -> None:
         """The worker is gone, and with it the calls that it made itself."""
+        self._hanging.clear()
         self.running = {key: process for key, process in self.running.items() if process.survives}
         self.ended = {key: end for key, end in self.ended.items() if end[0].survives}
 
     def die(self) -> None:
         """The machine is gone."""
+        self._hanging.clear()
         self.running.clear()
         self.ended.clear()
 
     # -- Attempts ----------------------------------------------------------------------------------------------------
 
     def start(self, begin: fx.Begin) -> None:
-        """Start one attempt."""
+        """Start one attempt, unless it meets an obstacle."""
+        key = begin.key
+        obstacles = self._world.plan_of(key.task_id).obstacles[self._obstacles_met[key.task_id] :]
+        if not obstacles:
+            self._run(begin)
+            return
+        self._obstacles_met[key.task_id] += 1
+        self._world.count_fault("obstacle")
+        self._hanging[key] = begin, obstacles[0]
+        later = self._world.engine.after
+        if obstacles[0] == "machine_error":
+            later(SHORT_S, self._end_unstarted, key, Outcome.RETURNED, "MachineError")
+        elif obstacles[0] == "no_program":
+            later(SHORT_S, self._end_unstarted, key, Outcome.SPAWN_FAILED, PROGRAM_NOT_FOUND)
+        else:
+            later(SHORT_S, self._tell_phase, key)
+
+    def _tell_phase(self, key: msg.AttemptKey) -> None:
+        if key in self._hanging:
+            progress = msg.AttemptProgress(None, "gets its files", "getting_files")
+            self._progressed([msg.AttemptStarted(key, 0.0, progress)], [])
+
+    def _end_unstarted(self, key: msg.AttemptKey, outcome: Outcome, error_type: str) -> None:
+        if self._hanging.pop(key, None) is not None:
+            report = encode(Report(error=ErrorInfo(error_type)))
+            self._progressed([], [msg.AttemptEnded(key, outcome, 0.0, self._host.utc(), report)])
+
+    def _run(self, begin: fx.Begin) -> None:
         world, key = self._world, begin.key
+        world.checker.on_begun(self._host, begin)
         number = world.checker.begun_count(key.task_id) - 1
         plan = world.plan_of(key.task_id)
         duration_s = plan.durations_s[min(number, len(plan.durations_s) - 1)]
@@ -149,10 +188,17 @@ class Supervisor:
 
     def terminate(self, key: msg.AttemptKey) -> None:
         """TERM: it ends a moment later, unless it does not listen."""
+        if key in self._hanging:
+            self._world.engine.after(0.002, self._end_unstarted, key, Outcome.PREEMPTED, "")
         if key in self.running and self._world.plan_of(key.task_id).obeys_term:
             self._world.engine.after(0.01, self._end, key, Outcome.SIGNAL)
 
     def kill(self, key: msg.AttemptKey) -> None:
         """KILL: it ends."""
+        if key in self._hanging and self._hanging[key][1] == "starts_late":
+            self.started_late.add(key)
+            self._run(self._hanging.pop(key)[0])
+        elif key in self._hanging:
+            self._world.engine.after(0.002, self._end_unstarted, key, Outcome.PREEMPTED, "")
         if key in self.running:
             self._world.engine.after(0.002, self._end, key, Outcome.SIGNAL)

@@ -42,7 +42,7 @@ StreamName = Literal["stdout", "stderr"]
 # No event reports that a task has started, so its row is polled: often at first, then more rarely.
 POLL_S_MIN = 0.02
 POLL_S_MAX = 0.5
-_MAY_LEAVE_NOTHING = frozenset({Outcome.LOST, Outcome.PREEMPTED})
+_MAY_LEAVE_NOTHING = frozenset({Outcome.LOST, Outcome.PREEMPTED, Outcome.RETURNED})
 # Parts of stdout and stderr together that are buffered for a reader that is slower than the task.
 PARTS_WAITING_MAX = 8
 

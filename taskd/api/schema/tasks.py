@@ -287,10 +287,14 @@ class TaskResult(Wire, frozen=True, omit_defaults=False):
 
 
 class ProgressView(Wire, frozen=True, omit_defaults=False):
-    """The progress that a running task reports: the fraction that is done, from 0 to 1, and a text."""
+    """How far an attempt has come: the fraction that is done, from 0 to 1, and a text. The task reports them while its
+    code runs. Before and afterwards they are the worker's, and `phase` is `getting_files`, `unpacking`, `installing`,
+    `starting`, `blocked` or `sending_results`. `idle_s` is for how many seconds that phase has made no progress."""
 
     fraction: float | None
     text: str
+    phase: str | None = None
+    idle_s: int = 0
 
 
 class TaskView(Wire, frozen=True, omit_defaults=False):

@@ -1,4 +1,4 @@
-"""A retry avoids the workers where its task has failed. A broken worker fails fast, so it is always the free one.
+"""A task avoids the workers where it has failed or could not start. A broken worker is always the free one.
 
 This follows from the record of the task alone, so it also holds after a change of leaders.
 """
@@ -6,6 +6,7 @@ This follows from the record of the task alone, so it also holds after a change 
 from __future__ import annotations
 
 from taskd.core.tasks.retry import is_failure
+from taskd.core.tasks.spec import Attempt, Outcome
 from taskd.core.tasks.task import Task
 
 # How long a retry avoids the workers where its task has failed. The time counts from when the retry is ready, because
@@ -17,15 +18,19 @@ def avoided_by(task: Task, now_s: float) -> frozenset[int]:
     """The node ids of the workers that a task avoids at UTC `now_s`."""
     if abs(now_s - avoids_since_s(task)) >= AVOID_S:  # The clock may have been set back.
         return frozenset()
-    return frozenset(attempt.worker for attempt in task.record.attempts if is_failure(attempt.outcome))
+    return frozenset(attempt.worker for attempt in task.record.attempts if _went_wrong(attempt))
 
 
 def avoids_since_s(task: Task) -> float:
     """When a retry starts to avoid workers, UTC: when the retry became ready, or was first handed out. So a retry that
-    a worker gives back does not start a new wait."""
+    is recalled does not start a new wait."""
     since_s = task.changed_s
     for attempt in reversed(task.record.attempts):
-        if is_failure(attempt.outcome):
+        if _went_wrong(attempt):
             break
         since_s = attempt.dispatched_s
     return since_s
+
+
+def _went_wrong(attempt: Attempt) -> bool:
+    return is_failure(attempt.outcome) or attempt.outcome is Outcome.RETURNED

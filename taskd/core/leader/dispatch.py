@@ -39,9 +39,10 @@ class Dispatch:
     def hand_out(self, now_s: float) -> None:
         rules = self._rules
         rules.review(now_s)
-        while rules.exclusions.to_recall:
-            worker, array = rules.exclusions.to_recall.pop()
-            self.recall(worker, [task for task in entries_at(worker, array) if task.state is ASSIGNED])
+        for to_recall in (rules.exclusions.to_recall, rules.returns.to_recall):
+            while to_recall:
+                worker, array = to_recall.pop()
+                self.recall(worker, [task for task in entries_at(worker, array) if task.state is ASSIGNED])
         self._place(now_s)
         rules.review(now_s)
         for reservation in rules.reservations.by_worker.values():
@@ -132,7 +133,7 @@ def _with_restart_count(job: Task) -> bytes:
 
     The worker cannot count restarts, because the number of an attempt also counts attempts that never started.
     """
-    restarts = sum(1 for attempt in job.record.attempts[:-1] if attempt.started_s)
+    restarts = sum(1 for attempt in job.record.attempts[:-1] if attempt.started_s and attempt.may_have_begun)
     if not restarts:
         return job.spec_bytes
     return encode(replace(job.spec, env={**job.spec.env, "SLURM_RESTART_COUNT": str(restarts)}))

@@ -7,7 +7,7 @@ leader's memory: a new leader starts to count again.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from msgspec import Struct
 
@@ -56,9 +56,12 @@ class ArrayResults:
 
 
 class Exclusions:
-    """The results of all open arrays, by array id."""
+    """The results of all open arrays, by array id. `missed_by` finds the workers that lack the program of an entry."""
 
-    def __init__(self, registry: WorkerRegistry, array_counts: ArrayCounts) -> None:
+    def __init__(
+        self, registry: WorkerRegistry, array_counts: ArrayCounts, missed_by: Callable[[Task], frozenset[int]]
+    ) -> None:
+        self._missed_by = missed_by
         self._registry = registry
         self._array_counts = array_counts
         self._arrays: dict[bytes, ArrayResults] = {}
@@ -112,10 +115,11 @@ class Exclusions:
         if results.successes or self.awaits_worker(array):
             return False
         assert task.scheduling_class is not None
+        missed = self._missed_by(task)
         return all(
             results.failures[worker.node_id] >= FAILURES_MAX
             for worker in self._registry
-            if worker.may_take and worker.could_run(task.scheduling_class)
+            if worker.may_take and worker.node_id not in missed and worker.could_run(task.scheduling_class)
         )
 
     def _blame_the_task(self, array: bytes, results: ArrayResults) -> None:

@@ -35,6 +35,8 @@ _ENDINGS = {
 }
 _KEPT_AWAY = {
     PlacementRule.AVOIDANCE: "has room, but the task has failed there",
+    PlacementRule.RETURN: "has room, but could not start it, and is tried again after a pause",
+    PlacementRule.MISS: "has room, but lacks its program",
     PlacementRule.EXCLUSION: "has room, but is excluded: tasks of this array have only failed there",
     PlacementRule.RESERVATION: "is being emptied for a larger task",
 }
@@ -66,8 +68,9 @@ class WaitReason(Struct, frozen=True):
 def explain(scheduler: Scheduler, task: Task) -> WaitReason:
     """Why this unfinished task has not advanced. Reasons: BeginTime, Dependency, Entries, Backoff, NoHandler,
     NoMatchingNode, WorkerClosed, Resources, MayHaveRun, QueuePaused, QueueFull, QueueRate, Limit, Share, Priority,
-    Starting, Reservation, WorkerReserved, WorkerExcluded, FailedThere, Deadlock, Assigned, Setup, Running, Delivery,
-    Cancelling, WorkerAway. An open array has the reason of its first entry that waits, or else Entries."""
+    Starting, Reservation, WorkerReserved, WorkerExcluded, FailedThere, CannotStart, NoProgram, Deadlock, Assigned,
+    Setup, Running, Blocked, Delivery, Cancelling, WorkerAway. An open array has the reason of its first entry that
+    waits, or else Entries."""
     if task.state is TaskState.WAITING and scheduler.leader is not None:
         return WaitReason("Dependency", scheduler.leader.dependencies.text(task.id))
     if task.state is TaskState.OPEN and scheduler.leader is not None:
@@ -108,9 +111,12 @@ def _explain_open(scheduler: Scheduler, task: Task) -> WaitReason:
     if task.progress is not None and task.progress.is_delivery:
         is_cancelled = scheduler.leader is not None and scheduler.leader.was_cancelled_by_user(task)
         advice = ". To give up its files, cancel it again" if is_cancelled else ""
-        return WaitReason("Delivery", f"its command has ended, and {where} {_delivery_text(task.progress)}{advice}")
+        return WaitReason("Delivery", f"its command has ended, and {where} {_phase_text(task.progress)}{advice}")
     if task.state is TaskState.CANCELLING:
         return WaitReason("Cancelling", f"it is being stopped on {where}")
+    if task.progress is not None and task.progress.phase:
+        reason = "Setup" if task.progress.is_setup else "Blocked"
+        return WaitReason(reason, f"{where} {_phase_text(task.progress)}")
     if task.state is TaskState.RUNNING:
         return _running(task, where)
     if text := _deadlock(scheduler, task):
@@ -118,8 +124,6 @@ def _explain_open(scheduler: Scheduler, task: Task) -> WaitReason:
     assert task.scheduling_class is not None
     before = list(takewhile(lambda other: other is not task, worker.not_begun))
     short = worker.short_of(task.scheduling_class, worker.begun + before)
-    if not short and task.spec.files is not None and task.spec.files.needed:
-        return WaitReason("Assigned", f"{where} has room for it, and first gets its files")
     if not short:
         return WaitReason("Assigned", f"it was sent to {where}, which has room for it and has not started it yet")
     wanted = "a free slot" if short == ["slots"] else f"free {' and '.join(short)}"
@@ -389,13 +393,12 @@ def _running(task: Task, worker: str) -> WaitReason:
     progress = task.progress
     if progress is None or not progress.line:
         return WaitReason("Running", f"it runs on {worker}")
-    if progress.is_setup:
-        return WaitReason("Setup", f"{worker} {progress.text}")
     return WaitReason("Running", f"it runs on {worker}: {progress.line}")
 
 
-def _delivery_text(progress: AttemptProgress) -> str:
-    return progress.text if progress.fraction is None else f"{progress.text}: {progress.fraction:.0%}"
+def _phase_text(progress: AttemptProgress) -> str:
+    text = progress.text if progress.fraction is None else f"{progress.text}: {progress.fraction:.0%}"
+    return f"{text}; no progress for {progress.idle_s} s" if progress.idle_s else text
 
 
 def _unmet_text(unmet: list[Constraint]) -> str:

@@ -36,12 +36,13 @@ from taskd.core.replication.merger import Merger
 from taskd.core.replication.standby_tracker import StandbyTracker
 from taskd.core.tasks.backlog import Backlog
 from taskd.core.tasks.bounds import bounded_end, check_spec_size
-from taskd.core.tasks.spec import CANCELLING, RUNNING
+from taskd.core.tasks.spec import CANCELLING, RUNNING, Outcome
 from taskd.core.tasks.task import Task
 from taskd.errors import Conflict, DiskFull, NoLeader, NotFound, Overloaded, TooLarge
 from taskd.protocol import messages as msg
 
 AWAIT_WORKERS_S = 2.0  # A new leader waits this long for connected workers to report what they already run.
+_OK = Outcome.OK  # Looked up once, because that is slow.
 
 
 class Leader:
@@ -286,6 +287,7 @@ class Leader:
         now_s = self.context.utc(now)
         worker.reported_s = now_s
         acknowledged = self._acknowledged[sender]
+        returns = self.rules.returns
         late: list[msg.AttemptEnded] = []
         for ended in map(bounded_end, message.attempts):
             task = self.lifecycle.current(ended.key)
@@ -294,7 +296,10 @@ class Leader:
                 continue
             # The attempt's worker is the sender, unless the worker came back under another node id.
             self.registry.known(task.record.attempts[-1].worker).release(task)
-            self.lifecycle.ended(task, ended, now_s)
+            if ended.outcome == _OK and not returns.works:  # The usual case, which has to be quick.
+                self.lifecycle.ended(task, ended, now_s)
+            else:
+                self.lifecycle.ended(task, returns.judge(task, ended, now, now_s), now_s)
             if task.spec.entry is not None:
                 self.rules.exclusions.on_ended(task, task.spec.entry.array, now)
             acknowledged.append(ended.key)

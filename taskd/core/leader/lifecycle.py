@@ -48,6 +48,7 @@ _OK = Outcome.OK
 _EXCEPTION = Outcome.EXCEPTION
 _LOST = Outcome.LOST
 _PREEMPTED = Outcome.PREEMPTED
+_RETURNED = Outcome.RETURNED
 
 
 class TaskLifecycle:
@@ -195,13 +196,13 @@ class TaskLifecycle:
         """A worker started an attempt, or its task reports progress."""
         task = self.current(started.key)
         if task is not None and started.progress not in (None, task.progress):
+            line = started.progress.line
+            if task.progress is None or line != task.progress.line:
+                worker = task.record.attempts[-1].worker
+                self._outbox.after_durable(AnnounceNode("task.progress", worker, line, task.id, task.spec.owner))
             task.progress = started.progress
-            worker = task.record.attempts[-1].worker
-            self._outbox.after_durable(
-                AnnounceNode("task.progress", worker, started.progress.line, task.id, task.spec.owner)
-            )
-        if task is None or task.state is not ASSIGNED:
-            return  # The attempt has ended, or was cancelled or lost, in the meantime.
+        if task is None or task.state is not ASSIGNED or not started.started_s:
+            return  # The attempt has no process yet. Or it has ended, or was cancelled or lost, in the meantime.
         task.record.attempts[-1].started_s = started.started_s
         self.task_cache.move(task, RUNNING, now_s)
         self._outbox.update(task)
@@ -213,7 +214,7 @@ class TaskLifecycle:
         attempt.started_s = ended.started_s or attempt.started_s
         attempt.ended_s = ended.ended_s
         attempt.report = ended.report
-        if ended.started_s and outcome is not _PREEMPTED:
+        if ended.started_s and outcome is not _PREEMPTED and outcome is not _RETURNED:
             duration_s = ended.ended_s - ended.started_s if ended.ended_s > ended.started_s else 0.0
             self._stats.duration.observe(duration_s)
             assert task.scheduling_class is not None
@@ -228,6 +229,8 @@ class TaskLifecycle:
             self.finish(task, SUCCEEDED, now_s)
         elif task.record.cancel_wanted:
             self.finish(task, CANCELLED, now_s)
+        elif outcome is _RETURNED:
+            self._requeue(task, now_s)
         elif outcome is _PREEMPTED:
             if ended.started_s and task.spec.on_lost == "fail":
                 self.finish(task, FAILED, now_s, "its worker stopped while it ran, and on_lost is fail")

@@ -189,6 +189,8 @@ class _Round:
             self._policy.rates.on_placed(task.spec.queue)
         if entry is not None and rules.exclusions.arrays_with_exclusions:
             rules.exclusions.on_placed(entry.array, worker)
+        if rules.returns.works:
+            rules.returns.on_placed(task, worker)
         self._advance(class_queue)
         return task
 

@@ -1,4 +1,4 @@
-"""The rules that keep a task from a worker that has capacity for it: avoidance, exclusion and the reservation.
+"""The rules that keep a task from a worker that has capacity for it: avoidance, exclusion, returns and the reservation.
 
 Placement asks once for each scheduling class, but these rules differ between tasks of one scheduling class. So a task
 that a rule stops moves to a side queue (tasks/ready_queue.py), where it does not hold up the tasks behind it.
@@ -12,6 +12,7 @@ from taskd.core.leader.avoidance import avoided_by
 from taskd.core.leader.exclusion import Exclusions
 from taskd.core.leader.parents import Parents
 from taskd.core.leader.reservation import Reservations
+from taskd.core.leader.returns import Returns
 from taskd.core.leader.task_cache import TaskCache
 from taskd.core.leader.worker_registry import KnownWorker, WorkerRegistry
 from taskd.core.tasks.class_queue import Restriction
@@ -23,17 +24,20 @@ class PlacementRule(Enum):
 
     AVOIDANCE = "FailedThere"
     EXCLUSION = "WorkerExcluded"
+    RETURN = "CannotStart"
+    MISS = "NoProgram"
     RESERVATION = "WorkerReserved"
 
 
 class PlacementRules:
-    """The state of the three rules during one term."""
+    """The state of the rules during one term."""
 
     def __init__(self, task_cache: TaskCache, registry: WorkerRegistry) -> None:
         self._queue = task_cache.queue
         self._registry = registry
         self.parents = Parents(task_cache)
-        self.exclusions = Exclusions(registry, task_cache.array_counts)
+        self.returns = Returns(task_cache, registry)
+        self.exclusions = Exclusions(registry, task_cache.array_counts, self.returns.missed_by)
         self.reservations = Reservations(task_cache.queue, registry, self.parents, self.barred)
         self.kept_free: dict[int, KnownWorker] = {}  # workers with capacity from which a rule kept a task away
         self.now_s = 0.0  # the time of the last round or tick, UTC
@@ -41,23 +45,39 @@ class PlacementRules:
     def rule_against(self, task: Task, worker: KnownWorker, limit: float = 1.0) -> PlacementRule | None:
         """The rule that keeps this task from this worker, if any. `limit`: the `load_max` of the task's scheduling
         class."""
-        if (task.record.attempts or self.exclusions.arrays_with_exclusions) and worker.node_id in self.barred(task):
-            return PlacementRule.EXCLUSION if worker.node_id in self._excluded(task) else PlacementRule.AVOIDANCE
+        may_be_barred = task.record.attempts or self.exclusions.arrays_with_exclusions or self.returns.works
+        if may_be_barred and worker.node_id in self.barred(task):
+            return self._rule_that_bars(task, worker.node_id)
         if worker in self.reservations.by_worker and self.reservations.blocks(task, worker, limit):
             return PlacementRule.RESERVATION
         return None
 
+    def _rule_that_bars(self, task: Task, node_id: int) -> PlacementRule:
+        if node_id in self.returns.missed_by(task):
+            return PlacementRule.MISS
+        if node_id in self.returns.returned_by(task):
+            return PlacementRule.RETURN
+        return PlacementRule.EXCLUSION if node_id in self._excluded(task) else PlacementRule.AVOIDANCE
+
     def barred(self, task: Task) -> frozenset[int]:
-        """The node ids of the workers that this task avoids or is excluded from. They never include all workers that
-        could run it: avoidance is dropped first, then exclusion, unless a healthy worker is expected back."""
+        """The node ids of the workers that do not get this task now."""
+        return self.returns.paused_for(task) | self._unwanted(task)
+
+    def _unwanted(self, task: Task) -> frozenset[int]:
+        """The workers that this task avoids, that are excluded, or that lack its program. They never include all
+        workers that could run it: they are dropped in this order, unless a healthy worker is expected back."""
+        missed = self.returns.missed_by(task)
         excluded = self._excluded(task)
-        for node_ids in (excluded | avoided_by(task, self.now_s), excluded):
+        for node_ids in (missed | excluded | avoided_by(task, self.now_s), missed | excluded):
             if node_ids and self._has_other_worker(task, node_ids):
                 return node_ids
         entry = task.spec.entry
         if excluded and entry is not None and self.exclusions.awaits_worker(entry.array):
-            return excluded
-        return frozenset()
+            return missed | excluded
+        return missed if missed and self._has_other_worker(task, missed) else frozenset()
+
+    def _avoided(self, task: Task) -> frozenset[int]:
+        return avoided_by(task, self.now_s) | self.returns.returned_by(task)
 
     def _excluded(self, task: Task) -> frozenset[int]:
         entry = task.spec.entry
@@ -76,7 +96,7 @@ class PlacementRules:
         entry = task.spec.entry
         has_exclusions = entry is not None and entry.array in self.exclusions.arrays_with_exclusions
         array = entry.array if entry is not None and has_exclusions else b""
-        avoided = avoided_by(task, self.now_s)
+        avoided = self._avoided(task)
         if not (array or avoided or task.spec.parent):
             return None
         ancestor_workers = frozenset(ancestor.record.attempts[-1].worker for ancestor in self.parents.ancestors(task))
@@ -89,21 +109,23 @@ class PlacementRules:
         self.now_s = now_s
         if self.reservations.by_worker:
             self.reservations.review()
-        if self.reservations.has_changed or self.exclusions.has_lifted:
+        if self.reservations.has_changed or self.exclusions.has_lifted or self.returns.has_lifted:
             self.reservations.has_changed = False
             self.exclusions.has_lifted = False
+            self.returns.has_lifted = False
             self._offer_again()
 
     def tick(self, now: float, now_s: float) -> None:
         """Review the rules once a second, because rules also end with time, or when another worker leaves."""
         self.now_s = now_s
         self.exclusions.tick(now)
+        self.returns.tick(now, now_s)
         for worker, reservation in self.reservations.by_worker.items():
             reservation.tick(now_s, keeps_tasks_away=worker.node_id in self.kept_free)
         for side_queue in self._queue.side_queues():
             if side_queue.restriction is not None and side_queue.restriction.avoided:
                 for task in side_queue.in_memory():
-                    if not avoided_by(task, now_s):
+                    if not self._avoided(task):
                         self._queue.move(task, None)
         self._offer_again()
 

@@ -4,19 +4,23 @@ of class queues and the open attempts, never a whole backlog. Times are UTC seco
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Literal
 
 from msgspec import Struct
 
 from taskd.core.leader.leader import Leader
+from taskd.core.leader.returns import PAUSE_S_MAX
 from taskd.core.leader.worker_registry import KnownWorker
 from taskd.core.tasks.scheduling_class import Cap, SchedulingClass
-from taskd.core.tasks.spec import ASSIGNED, RUNNING
+from taskd.core.tasks.spec import RUNNING
 from taskd.core.tasks.task import Task
+from taskd.core.worker.idle_time import IDLE_S_MAX
 
 STALLED_S = 15.0
 QUIET_S = 5.0  # After a task has ended, the next task gets this long to start and to be reported.
 CLASS_QUEUES_MAX = 32  # Class queues that are compared with each free worker: oldest first, parked queues last.
 IDLE_RESERVATION_S = 600.0
+RETURNING_S = PAUSE_S_MAX  # Returns during a shorter time are ordinary, for example when the leader changes.
 
 
 class Deadlock(Struct, frozen=True):
@@ -32,14 +36,18 @@ class Deadlock(Struct, frozen=True):
 
 
 class StalledTask(Struct, frozen=True):
-    """A task waits although this worker has capacity for it, and no rule explains that."""
+    """A task that gets nowhere on one worker."""
 
     task: bytes
     owner: str
     since_s: float
     node_id: int
     worker: str
-    is_assigned: bool  # The worker has the task and does not start it. Otherwise the leader does not hand it out.
+    # not_sent: the leader does not hand it out, although the worker has capacity and no rule explains that.
+    # not_begun: the worker has the task and capacity, and reports nothing about it.
+    # idle: its phase makes no progress. store_full: its results wait for room. returned: the worker keeps returning it.
+    symptom: Literal["not_sent", "not_begun", "idle", "store_full", "returned"]
+    detail: str = ""  # what the worker has reported; only for users who may read the task
 
 
 class IdleReservation(Struct, frozen=True):
@@ -154,19 +162,43 @@ def _holding_the_workers(leader: Leader, scheduling_class: SchedulingClass, pare
     return holders
 
 
-# -- Tasks that wait although a worker has capacity --------------------------------------------------------------------
+# -- Tasks that get nowhere --------------------------------------------------------------------------------------------
 
 
 def stalled_tasks(leader: Leader, now_s: float) -> list[StalledTask]:
-    """For each worker at most one task that has waited for STALLED_S although the worker has capacity for it."""
-    if not leader.is_handing_out:
-        return []
-    workers = [worker for worker in leader.registry if worker.may_take]
-    found = {
-        stalled.node_id: stalled
-        for stalled in (*_not_handed_out(leader, workers, now_s), *_not_started(workers, now_s))
-    }
-    return list(found.values())
+    """For each worker and owner, at most one task that gets nowhere."""
+    workers = [worker for worker in leader.registry if worker.may_take] if leader.is_handing_out else []
+    found = (
+        *_not_handed_out(leader, workers, now_s),
+        *_not_started(workers, now_s),
+        *_returned(leader),
+        *_idle(leader, now_s),
+    )
+    return list({(stalled.node_id, stalled.owner): stalled for stalled in found}.values())
+
+
+def _idle(leader: Leader, now_s: float) -> Iterator[StalledTask]:
+    for worker in leader.registry:
+        for task in worker.assigned.values() if worker.is_connected else ():
+            progress = task.progress
+            if progress is not None and progress.idle_s >= IDLE_S_MAX:
+                since_s = now_s - progress.idle_s
+                yield StalledTask(
+                    task.id,
+                    task.spec.owner,
+                    since_s,
+                    worker.node_id,
+                    worker.name,
+                    "store_full" if progress.is_store_full else "idle",
+                    f"the worker {progress.text}",
+                )
+
+
+def _returned(leader: Leader) -> Iterator[StalledTask]:
+    for (node_id, owner), streak in leader.rules.returns.streaks.items():
+        if streak.last_at - streak.first_at >= RETURNING_S:
+            name = leader.registry.name_of(node_id)
+            yield StalledTask(streak.task, owner, streak.since_s, node_id, name, "returned", streak.reason)
 
 
 def _not_handed_out(leader: Leader, workers: list[KnownWorker], now_s: float) -> Iterator[StalledTask]:
@@ -191,9 +223,7 @@ def _not_handed_out(leader: Leader, workers: list[KnownWorker], now_s: float) ->
         for worker in [worker for worker in free if worker.could_start(class_queue.scheduling_class)]:
             if leader.rules.rule_against(task, worker) is None:
                 free.remove(worker)
-                yield StalledTask(
-                    task.id, task.spec.owner, task.changed_s, worker.node_id, worker.name, is_assigned=False
-                )
+                yield StalledTask(task.id, task.spec.owner, task.changed_s, worker.node_id, worker.name, "not_sent")
 
 
 def _not_started(workers: list[KnownWorker], now_s: float) -> Iterator[StalledTask]:
@@ -201,14 +231,12 @@ def _not_started(workers: list[KnownWorker], now_s: float) -> Iterator[StalledTa
         if now_s - max(worker.reported_s, worker.seen_s) < QUIET_S:
             continue
         # The oldest assigned task, because a worker starts tasks in order.
-        task = next((task for task in worker.assigned.values() if task.state is ASSIGNED), None)
+        task = next(iter(worker.not_begun), None)
         if task is None or now_s - task.changed_s < STALLED_S:
             continue
-        if task.spec.files is not None or task.spec.after:
-            continue  # The worker fetches files or results first, which can take any time.
         assert task.scheduling_class is not None
         if not worker.short_of(task.scheduling_class, worker.begun) and not worker.may_lack_cpus:
-            yield StalledTask(task.id, task.spec.owner, task.changed_s, worker.node_id, worker.name, is_assigned=True)
+            yield StalledTask(task.id, task.spec.owner, task.changed_s, worker.node_id, worker.name, "not_begun")
 
 
 # -- Reservations that keep slots idle ---------------------------------------------------------------------------------

@@ -160,13 +160,13 @@ class KnownWorker:
 
     @property
     def not_begun(self) -> list[Task]:
-        """The assigned tasks whose start the worker has not reported."""
-        return [task for task in self.assigned.values() if task.state is ASSIGNED]
+        """The assigned tasks of which the worker has reported neither a start nor a phase."""
+        return [task for task in self.assigned.values() if task.state is ASSIGNED and task.progress is None]
 
     @property
     def begun(self) -> list[Task]:
-        """The tasks whose start the worker has reported."""
-        return [task for task in self.assigned.values() if task.state is not ASSIGNED]
+        """The tasks of which the worker has reported a start or a phase."""
+        return [task for task in self.assigned.values() if task.state is not ASSIGNED or task.progress is not None]
 
     @property
     def may_lack_cpus(self) -> bool:

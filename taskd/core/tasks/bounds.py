@@ -24,7 +24,7 @@ from taskd.core.tasks.spec import (
     encode,
 )
 from taskd.errors import TooLarge
-from taskd.protocol.messages import MOMENT_MAX, TEXT_CHARS_MAX, AttemptEnded, AttemptProgress, AttemptStarted, TaskRow
+from taskd.protocol.messages import MOMENT_MAX, TEXT_CHARS_MAX, AttemptEnded, AttemptStarted, TaskRow
 
 SPEC_BYTES_MAX = 4 << 20
 ARRAY_SPEC_BYTES_MAX = 14 << 20  # An array has the items of its entries, but no attempts.
@@ -66,9 +66,7 @@ def bounded_end(ended: AttemptEnded) -> AttemptEnded:
 
 def bounded_start(started: AttemptStarted) -> AttemptStarted:
     """The start or the progress of an attempt in a form that every node accepts."""
-    progress = started.progress
-    if progress is not None:
-        progress = AttemptProgress.bounded(progress.fraction, progress.text, progress.is_setup, progress.is_delivery)
+    progress = started.progress.bounded() if started.progress is not None else None
     return AttemptStarted(started.key, _moment(started.started_s), progress)
 
 

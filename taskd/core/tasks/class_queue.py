@@ -32,7 +32,7 @@ class Restriction(NamedTuple):
     leader/placement_rules.py."""
 
     array: bytes  # the array for which workers are excluded, or empty
-    avoided: frozenset[int]  # the node ids of the workers where the tasks have failed
+    avoided: frozenset[int]  # the node ids of the workers where the tasks have failed, or could not start
     ancestor_workers: frozenset[int]  # the node ids of the workers where the tasks' ancestors run
 
 

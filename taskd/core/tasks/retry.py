@@ -8,7 +8,7 @@ from taskd.core.tasks.spec import RAN_TWICE, Backoff, Outcome, Record
 
 UNSTARTED_PER_LOSS = 10
 
-_UNCOUNTED = frozenset({Outcome.LOST, Outcome.PREEMPTED, Outcome.OK})
+_UNCOUNTED = frozenset({Outcome.LOST, Outcome.PREEMPTED, Outcome.RETURNED, Outcome.OK})
 
 
 def is_failure(outcome: Outcome | None) -> bool:

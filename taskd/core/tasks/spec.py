@@ -97,7 +97,8 @@ class Outcome(IntEnum):
     TIMEOUT = 5
     LOST = 6  # its worker is gone
     SPAWN_FAILED = 7  # could not be started
-    PREEMPTED = 8  # given back before it started
+    PREEMPTED = 8  # taken back by the leader, or ended because its worker stops
+    RETURNED = 9  # Its worker could not start it, and none of its code has run.
 
     @property
     def word(self) -> str:
@@ -294,6 +295,10 @@ class ErrorInfo(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=T
     traceback: str = ""
 
 
+# The error type of an attempt whose shim has not found its program in the PATH. Another worker may have it.
+PROGRAM_NOT_FOUND = "ProgramNotFound"
+
+
 def error_info(type: str, message: str, traceback: str = "") -> ErrorInfo:
     """An error for the record, cut to its bounds: a message keeps its beginning, a traceback its end."""
     if len(message) > ERROR_TEXT_CHARS_MAX:
@@ -363,6 +368,8 @@ class Attempt(Struct, array_like=True, gc=False):
     @property
     def may_have_begun(self) -> bool:
         """Whether the attempt has started or may have started. False if it was given back without starting."""
+        if self.outcome is Outcome.RETURNED:
+            return False  # Its `started_s` is when its setup began.
         return self.started_s > 0 or self.outcome is not Outcome.PREEMPTED
 
 

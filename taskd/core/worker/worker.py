@@ -6,12 +6,10 @@ continues to run its attempts.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterable
 from typing import Any
 
 import msgspec
-from msgspec import Struct
 from msgspec.structs import replace
 
 from taskd.core import events as ev
@@ -35,9 +33,11 @@ from taskd.core.effects import (
 from taskd.core.epochs import is_absurd
 from taskd.core.tasks.bounds import bounded_end, bounded_start
 from taskd.core.tasks.constraints import EXEC_LABEL, EXEC_OFF
-from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, TaskSpec, decode_spec, encode
+from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, decode_spec, encode
+from taskd.core.worker.begun_attempt import BegunAttempt
+from taskd.core.worker.idle_time import IDLE_CHECK_S, IDLE_S_MAX, count_idle_time
 from taskd.core.worker.outcomes import OutcomeBatch, finished_messages
-from taskd.core.worker.run_queue import Allocation, RunQueue
+from taskd.core.worker.run_queue import RunQueue
 from taskd.protocol import messages as msg
 from taskd.protocol.messages import NOTHING_OFFERED
 
@@ -52,30 +52,6 @@ REPEATED_CANCEL_S = 10.0
 INTERRUPTED_S = 2.0  # The time from TERM to KILL for a call that has not finished in the grace period of a stop.
 # How long a restart waits, after the grace period, for interrupted calls. They end with the worker in any case.
 RESTART_S = INTERRUPTED_S + 1.0
-
-
-class _Running(Struct, eq=False):
-    """An attempt that a runner has."""
-
-    spec: TaskSpec
-    allocation: Allocation
-    begun: float  # monotonic; when the attempt was passed to the runner
-    started_s: float = 0.0
-    terminated_at: float = math.inf  # monotonic; when TERM was first sent
-    progress: msg.AttemptProgress | None = None
-    # The outcome to report if we stop the attempt. Runners report OK only if the attempt ended before the signal.
-    ends_as: Outcome | None = None
-    is_requeued: bool = False  # Its user has asked for another attempt, so it gets one even after its time limit.
-
-    @property
-    def is_in_setup(self) -> bool:
-        """Whether packages are being installed or data is being unpacked. The time limit does not apply then."""
-        return self.progress is not None and self.progress.is_setup
-
-    @property
-    def is_delivering(self) -> bool:
-        """Whether the command has ended, and its files are on their way."""
-        return self.progress is not None and self.progress.is_delivery
 
 
 class Worker:
@@ -97,7 +73,7 @@ class Worker:
         # The outcomes that were unacknowledged when the last inventory was sent.
         self._unacknowledged_before: dict[msg.AttemptKey, None] = {}
         self._run_queue = RunQueue(self.offer)
-        self._running: dict[msg.AttemptKey, _Running] = {}
+        self._running: dict[msg.AttemptKey, BegunAttempt] = {}
         self._unacknowledged: dict[msg.AttemptKey, msg.AttemptEnded] = {}
         self._usage: msg.Usage | None = None
         self._runs_seen = 0  # the Run messages received since we registered
@@ -123,7 +99,10 @@ class Worker:
             self._unacknowledged[ended.key] = ended
         for held in event.held:
             if held.key not in self._unacknowledged:
-                self._running[held.key] = _Running(held.spec, self._run_queue.resume(held.spec), now, held.started_s)
+                self._running[held.key] = BegunAttempt(
+                    held.spec, self._run_queue.resume(held.spec), now, held.started_s
+                )
+                self._timers.set("idle", now + IDLE_CHECK_S)
         report = encode(Report(error=ErrorInfo("WorkerRestarted", "the worker ended while the task ran")))
         for key in event.interrupted:
             if key not in self._unacknowledged and key not in self._running:
@@ -176,7 +155,7 @@ class Worker:
             return
         self._registered = True
         self._runs_seen = 0
-        self._send_started([key for key, running in self._running.items() if running.started_s])
+        self._send_started([key for key, running in self._running.items() if running.started_s or running.progress])
         self._send_usage()
         self._batch.forget()
         fresh = {ended.key for ended in self._ended}  # These are sent at the end of the turn.
@@ -315,15 +294,16 @@ class Worker:
             if running is None:
                 continue
             was_in_setup = running.is_in_setup
+            is_new = not running.started_s and started.started_s > 0
             if started.progress is not None:
-                self._has_progress |= started.progress != running.progress
-                running.progress = started.progress
-            is_new = not running.started_s
+                self._has_progress |= running.advance(started.progress, now)
+            elif is_new and running.progress is not None:
+                running.advance(msg.NO_PROGRESS, now)  # The phases before the start are over.
             if is_new:
                 running.started_s = started.started_s
                 self._unreported[started.key] = None
             # The shim of a command enforces its time limit, even while the worker is down.
-            if not running.spec.timeout_s or running.spec.type == "command":
+            if not running.spec.timeout_s or running.spec.type == "command" or not running.started_s:
                 continue
             if running.is_in_setup:
                 self._limits.clear(("timeout", started.key))
@@ -352,10 +332,7 @@ class Worker:
             self._limits.clear(("stop", key))
             self._limits.clear(("grace", key))
         self._unreported.pop(key, None)
-        is_final = ended.outcome == Outcome.OK or (ended.outcome == Outcome.TIMEOUT and not running.is_requeued)
-        if running.ends_as is not None and not is_final:
-            ended = replace(ended, outcome=running.ends_as)
-        self._end(ended)
+        self._end(running.reported_end(ended))
 
     def _end(self, ended: msg.AttemptEnded) -> None:
         self._unacknowledged[ended.key] = ended
@@ -444,7 +421,7 @@ class Worker:
                 self._limits.clear(("stop", key))
                 self._preempt(key, now, INTERRUPTED_S)
 
-    def _survives(self, running: _Running) -> bool:
+    def _survives(self, running: BegunAttempt) -> bool:
         return self._keeps_tasks and running.spec.type == "command"
 
     def awaited_deliveries(self) -> dict[msg.AttemptKey, msg.AttemptProgress]:
@@ -502,6 +479,17 @@ class Worker:
                     self._effects.append(Send(self.leader, msg.Inventory(self._runs_seen, keys)))
                 self._timers.set("inventory", now + INVENTORY_S)
                 self._send_again()
+            elif timer == "idle" and self._running:
+                self._timers.set("idle", now + IDLE_CHECK_S)
+                self._end_stalled_attempts()
+
+    def _end_stalled_attempts(self) -> None:
+        """Give up the attempts that do not get to their start. A delivery goes on, because its work is done."""
+        self._has_progress |= count_idle_time(self._running.values())
+        for key, running in self._running.items():
+            if running.is_in_setup and running.idle_s >= IDLE_S_MAX and running.stalled_in is None:
+                running.stalled_in = running.progress
+                self._effects.append(Kill(key))
 
     def _send_again(self) -> None:
         """Resend outcomes that were already unacknowledged at the last inventory. The leader may know their tasks
@@ -537,8 +525,10 @@ class Worker:
         fitting = self._run_queue.take_fitting(len(self._running))
         if fitting:
             for key, spec, allocation in fitting:
-                self._running[key] = _Running(spec, allocation, now)
+                self._running[key] = BegunAttempt(spec, allocation, now)
             self._effects.append(Start([Begin(key, spec) for key, spec, _ in fitting]))
+            if self._timers.get("idle") is None:
+                self._timers.set("idle", now + IDLE_CHECK_S)
         if self._ended or self._forgotten:
             self._effects.append(WriteJournal(None, [], self._ended, self._forgotten, newest=self._newest))
         if self._registered:

@@ -27,6 +27,15 @@ DEADLOCK_S = 15.0
 NAMED_MAX = 5
 STAGES = {"catching_up": "catching up"}
 ONE_DISK = "no standby is in sync, so accepted tasks are on one disk only"
+_NOT_STARTED = ("a task of {owner} does not start, although this worker has a free slot", "see the log of the worker")
+# The text and the advice for each symptom of a StalledTask.
+SYMPTOMS = {
+    "not_sent": _NOT_STARTED,
+    "not_begun": _NOT_STARTED,
+    "idle": ("a task of {owner} makes no progress", "check the disks and the network of that machine"),
+    "returned": ("tasks of {owner} cannot start here", "remove the cause; taskd keeps trying"),
+    "store_full": ("the file store has no room for results of {owner}", "make room; the workers keep the results"),
+}
 
 Found = tuple[int | None, Problem]  # with the id of the node that has the problem; None for the cluster
 
@@ -189,10 +198,19 @@ def _idle_reservations(leader: Leader, now_s: float) -> Iterator[Found]:
 
 
 def _stalled_tasks(leader: Leader, now_s: float) -> Iterator[Found]:
+    """One problem for each machine and owner. A full store is the problem of the leader, not of the worker."""
     for stalled in stalled_tasks(leader, now_s):
-        text = f"a task of {stalled.owner} does not start, although this worker has a free slot"
-        advice = f"see the log of the worker, and: taskd explain {id_text(stalled.task)}"
-        yield stalled.node_id, Problem("stalled_task", text, advice, since_s=stalled.since_s)
+        text, remedy = SYMPTOMS[stalled.symptom]
+        problem = Problem(
+            "no_progress",
+            text.format(owner=stalled.owner),
+            f"{remedy}. See also: taskd show {id_text(stalled.task)}",
+            subject=stalled.owner,
+            since_s=stalled.since_s,
+            detail=stalled.detail,
+            owner=stalled.owner,
+        )
+        yield leader.term.node_id if stalled.symptom == "store_full" else stalled.node_id, problem
 
 
 def _failing_workers(leader: Leader) -> Iterator[Found]:

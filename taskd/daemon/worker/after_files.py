@@ -12,7 +12,7 @@ from typing import BinaryIO
 import msgspec
 
 from taskd.core.tasks.spec import ReturnedFiles
-from taskd.daemon.files import Files
+from taskd.daemon.files import Files, OnBytes
 from taskd.errors import Forbidden, ProtocolError, TooLarge
 from taskd.files.after_files import append, directory_of
 from taskd.files.archive import NAME_PATTERN, decompress
@@ -32,7 +32,7 @@ class _EarlierResult(msgspec.Struct):
 _decode = msgspec.json.Decoder(_EarlierResult).decode
 
 
-async def open_after_files(results_path: str, archives: Files) -> int:
+async def open_after_files(results_path: str, archives: Files, on_bytes: OnBytes) -> int:
     """Join the archives that the results in the file TASKD_INPUTS name, and return the descriptor of a file without a
     name. Raises OSError, TaskdError."""
     with (
@@ -41,9 +41,11 @@ async def open_after_files(results_path: str, archives: Files) -> int:
     ):
         while lines := await asyncio.to_thread(results.readlines, LINES_BYTES):
             for directory, name in await asyncio.to_thread(_append_small, lines, joined):
-                with open(await archives.open(name, verifies=True), "rb") as archive:  # noqa: ASYNC230  # it is already open
+                descriptor = await archives.open(name, on_bytes, verifies=True)
+                with open(descriptor, "rb") as archive:  # noqa: ASYNC230  # it is already open
                     _require_room(joined, os.fstat(archive.fileno()).st_size, archives.config.node.files_max)
-                    await asyncio.to_thread(append, joined, directory, archive)
+                    await asyncio.to_thread(append, joined, directory, archive, on_bytes)
+            on_bytes(sum(map(len, lines)))
             _require_room(joined, 0, archives.config.node.files_max)
         joined.flush()
         descriptor = os.dup(joined.fileno())

@@ -10,7 +10,7 @@ import msgspec
 from taskd import linux
 from taskd.api.schema.tasks import Checkpoint
 from taskd.api.service import ApiRequest, Caller
-from taskd.daemon.files import Files
+from taskd.daemon.files import Files, OnBytes
 from taskd.daemon.relay.calls import Answer
 from taskd.daemon.relay.outputs import error_of
 from taskd.errors import NotFound
@@ -20,7 +20,7 @@ from taskd.protocol.messages import id_text
 EMPTY_ARCHIVE = bytes(2 * tarfile.BLOCKSIZE)
 
 
-async def open_checkpoint(task_id: bytes, owner: str, ask: Answer, archives: Files) -> int:
+async def open_checkpoint(task_id: bytes, owner: str, ask: Answer, archives: Files, on_bytes: OnBytes) -> int:
     """Open the newest files that an earlier attempt has returned, or else an empty archive. Raises OSError,
     TaskdError."""
     caller = Caller(owner, is_admin=False, may_change=False)
@@ -33,7 +33,7 @@ async def open_checkpoint(task_id: bytes, owner: str, ask: Answer, archives: Fil
         return _in_memory(EMPTY_ARCHIVE)
     if files.data is not None:
         return _in_memory(decompress(files.data))
-    return await archives.open(files.name, verifies=True)
+    return await archives.open(files.name, on_bytes, verifies=True)
 
 
 def _in_memory(content: bytes) -> int:

@@ -12,7 +12,6 @@ import os
 import queue
 import shlex
 import threading
-from collections import Counter
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from functools import partial
@@ -34,11 +33,9 @@ DISK_HANGS_S = 30.0  # A healthy disk under heavy load can take many seconds to 
 # To avoid flapping, a problem ends only when twice the needed amount has been free for RECOVERY_S.
 RECOVERY_MARGIN = 2
 RECOVERY_S = 5.0
-# If an attempt cannot start although the checks find nothing, the cause has passed, or lies in the task or its user.
-# Such an attempt goes back after a pause. After some tries the task fails, so that it is not retried for ever.
+# If an attempt cannot start although the checks find nothing, it keeps its slot for this time before it is returned.
+# Otherwise this worker would always be free, and would get and return tasks as fast as it can.
 RETRY_S = 2.0
-TRIES_MAX = 3
-TASKS_REMEMBERED_MAX = 10_000
 
 _WORKER = "the worker"
 
@@ -60,7 +57,6 @@ class WorkerHealth:
         self._problems: dict[tuple[str, str], Problem] = {}  # by kind and subject
         self._seen_at: dict[tuple[str, str], float] = {}  # monotonic
         self._held: list[AttemptEnded] = []
-        self._tries = Counter[bytes]()  # by task id
         self._check_wanted = asyncio.Event()
         self._is_stopping = False
 
@@ -83,16 +79,16 @@ class WorkerHealth:
             if not _is_machine_error(attempt):
                 others.append(attempt)
             elif self._problems or self._is_stopping:
-                others.append(_given_back(attempt))
+                others.append(_returned(attempt))
             else:
                 self._held.append(attempt)
                 self._check_wanted.set()
         return others
 
     def stop_holding(self) -> None:
-        """Give back attempts at once from now on, because the worker stops."""
+        """Return attempts at once from now on, because the worker stops."""
         self._is_stopping = True
-        self._release(is_healthy=False)
+        self._release()
 
     async def watch(self, on_change: Callable[[], None]) -> None:
         """Check again and again, until cancelled. `on_change` is called when `why_closed` has changed."""
@@ -105,14 +101,14 @@ class WorkerHealth:
                 checks = [own.run(margin)]
                 if self._held or self._problems or supervisors.age_s > SUPERVISOR_CHECK_S:
                     checks.append(supervisors.run(margin))
-                _, unanswered = await asyncio.wait(checks, timeout=ANSWER_WAIT_S)
+                await asyncio.wait(checks, timeout=ANSWER_WAIT_S)
                 before = self.why_closed
                 self._update(self._collect(own, supervisors, margin))
                 if self.why_closed != before:
                     on_change()  # Update the offer first, or the leader would send the attempts here again.
                 if self._held and not self._problems:
                     await asyncio.sleep(RETRY_S)
-                self._release(is_healthy=not (self._problems or unanswered or self._supervisor.trouble))
+                self._release()
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(self._check_wanted.wait(), CHECK_S)
 
@@ -141,17 +137,9 @@ class WorkerHealth:
                 log("info", "a problem of this worker is gone", problem=self._problems.pop(key).text)
                 del self._seen_at[key]
 
-    def _release(self, *, is_healthy: bool) -> None:
-        """Report the attempts that were held back. On a healthy machine each counts as a try of its task."""
-        if len(self._tries) > TASKS_REMEMBERED_MAX:
-            self._tries.clear()
-        ended = []
-        for attempt in self._held:
-            task_id = attempt.key.task_id
-            if is_healthy:
-                self._tries[task_id] += 1
-            has_failed = is_healthy and self._tries[task_id] >= TRIES_MAX
-            ended.append(attempt if has_failed else _given_back(attempt))
+    def _release(self) -> None:
+        """Return the attempts that were held back."""
+        ended = [_returned(attempt) for attempt in self._held]
         self._held = []
         if ended:
             self._on_ended(ended)
@@ -240,5 +228,5 @@ def _is_machine_error(attempt: AttemptEnded) -> bool:
     return error is not None and error.type == MACHINE_ERROR
 
 
-def _given_back(attempt: AttemptEnded) -> AttemptEnded:
-    return replace(attempt, outcome=int(Outcome.PREEMPTED), started_s=0.0)
+def _returned(attempt: AttemptEnded) -> AttemptEnded:
+    return replace(attempt, outcome=int(Outcome.RETURNED), started_s=0.0)

@@ -22,20 +22,24 @@ from taskd.api.service import ApiRequest, ApiResponse, Caller
 from taskd.api.streams import close_stream
 from taskd.core.effects import Begin
 from taskd.core.tasks.spec import NOTIFY, Condition, Outcome, Report, error_info
+from taskd.core.worker.idle_time import NO_PROCESS
 from taskd.daemon.files import Files
 from taskd.daemon.relay.calls import Answer
 from taskd.daemon.relay.outputs import error_of
 from taskd.daemon.worker.after_files import open_after_files
 from taskd.daemon.worker.checkpoint import open_checkpoint
 from taskd.daemon.worker.task_archives import TaskArchives
-from taskd.errors import NotFound, TaskdError, TooLarge, Unavailable
+from taskd.errors import DiskFull, NotFound, TaskdError, TooLarge, Unavailable
 from taskd.ipc.frames import close_all
-from taskd.protocol.messages import AttemptKey, id_text
+from taskd.protocol.messages import AttemptKey, AttemptProgress, AttemptStarted, id_text
 from taskd.runner.base import EndBuffer, OnProgress, ended, not_started
 from taskd.runner.secrets import SecretRefused, Secrets
+from taskd.supervisor.machine_check import MACHINE_ERROR
 from taskd.supervisor.task_files import INPUTS_VARIABLE
+from taskd.values import format_size
 
 BYTES_MAX = 1 << 30  # Size limit of one inputs file.
+REPORT_EVERY_S = 1.0  # An attempt that has its files sooner reports no phase.
 
 
 class Inputs:
@@ -62,6 +66,7 @@ class Inputs:
         self._directory = directory
         self._archives = files
         self.task_archives = TaskArchives(files)
+        self._on_progress = on_progress
         self._ends = EndBuffer(on_progress)
         self._is_closed = False
 
@@ -87,7 +92,7 @@ class Inputs:
             file = self._files.get(wanted)
             if begin.spec.after and (file is None or (file.done() and file.exception() is not None)):
                 path = f"{self._directory}/{token_hex(16)}"
-                file = self._files[wanted] = asyncio.create_task(self._fetch(path, *wanted))
+                file = self._files[wanted] = asyncio.create_task(self._fetch(path, *wanted), name=path)
                 weakref.finalize(file, self._remove, path)
             if file is not None:
                 self._newest = self.lent[begin.key] = file
@@ -122,39 +127,41 @@ class Inputs:
     async def _start_when_ready(self, begin: Begin, file: asyncio.Task[str] | None) -> None:
         key = begin.key
         spec = begin.spec
-        what = "the results of the tasks before it"
+        fetch = _FetchProgress(key, self._on_progress)
         stored: list[int] = []
         try:
             if file is not None:
+                fetch.what = "the results of the tasks before it"
+                fetch.results_path = file.get_name()  # A download is named after its file.
                 spec = replace(spec, after=(), env={**spec.env, INPUTS_VARIABLE: await asyncio.shield(file)})
             if spec.files is not None:
-                what = "its files"
+                fetch.what = "its files"
                 for name in spec.files.needed:
-                    stored.append(await self.task_archives.open(name, key, spec))
+                    stored.append(await self.task_archives.open(name, key, spec, fetch.add))
                 for descriptor, (_, offset) in zip(stored[len(spec.files.send) :], spec.files.own, strict=False):
                     # The shim reads one archive from here on. It refuses an empty rest.
                     os.lseek(descriptor, min(offset, os.fstat(descriptor).st_size), os.SEEK_SET)
                 if spec.files.after_files:
-                    what = "the files of the tasks before it"
-                    stored.append(await open_after_files(spec.env[INPUTS_VARIABLE], self._archives))
+                    fetch.what = "the files of the tasks before it"
+                    stored.append(await open_after_files(spec.env[INPUTS_VARIABLE], self._archives, fetch.add))
                 if spec.files.resume:
-                    what = "the files of its earlier attempts"
+                    fetch.what = "the files of its earlier attempts"
                     ask = await asyncio.shield(self._api)
-                    stored.append(await open_checkpoint(key.task_id, spec.owner, ask, self._archives))
-            what = "its secrets"
+                    stored.append(await open_checkpoint(key.task_id, spec.owner, ask, self._archives, fetch.add))
+            fetch.what = "its secrets"
             spec = await self._secrets.into(spec)
         except SecretRefused as error:
             self._ends.add(not_started(key, error_info("SecretRefused", str(error))))
         except OSError as error:
             self._ends.lacks_files(key, error)
         except TaskdError as error:
-            # If no leader has answered in ten seconds (relay.py), the next one hands the task out again.
-            outcome = Outcome.PREEMPTED if isinstance(error, Unavailable) else Outcome.SPAWN_FAILED
-            problem = error_info("NoInputs", f"{what} are not available: {error.message}")
-            self._ends.add(ended(key, outcome, Report(error=problem)))
+            kind = MACHINE_ERROR if isinstance(error, (Unavailable, DiskFull)) else "NoInputs"
+            self._ends.add(not_started(key, error_info(kind, f"{fetch.what} are not available: {error.message}")))
         else:
+            fetch.report_end()
             self._start_now(Begin(key, spec), stored)
         finally:
+            fetch.close()
             close_all(stored)
         del self._waiting[key]
 
@@ -176,6 +183,41 @@ class Inputs:
             _unlink(path)
             raise
         return path
+
+
+class _FetchProgress:
+    """Reports once a second what is being fetched for one attempt, until it is closed."""
+
+    def __init__(self, key: AttemptKey, on_progress: OnProgress) -> None:
+        self.what = "its files"
+        self.results_path = ""  # a file of results that may still grow
+        self._key = key
+        self._on_progress = on_progress
+        self._size_bytes = 0
+        self._has_reported = False
+        self._timer = asyncio.get_running_loop().call_later(REPORT_EVERY_S, self._report)
+
+    def add(self, size_bytes: int) -> None:
+        self._size_bytes += size_bytes
+
+    def report_end(self) -> None:
+        """Report that the files are complete, if anything was reported before."""
+        if self._has_reported:
+            self._on_progress([AttemptStarted(self._key, 0.0, NO_PROCESS)], [])
+
+    def close(self) -> None:
+        self._timer.cancel()
+
+    def _report(self) -> None:
+        self._timer = asyncio.get_running_loop().call_later(REPORT_EVERY_S, self._report)
+        self._has_reported = True
+        size_bytes = self._size_bytes
+        with contextlib.suppress(OSError):
+            size_bytes += os.path.getsize(self.results_path)
+        text = f"gets {self.what}: {format_size(size_bytes)}" if size_bytes else f"gets {self.what}"
+        self._on_progress(
+            [AttemptStarted(self._key, 0.0, AttemptProgress(None, text, "getting_files", size_bytes))], []
+        )
 
 
 def _unlink(path: str) -> None:

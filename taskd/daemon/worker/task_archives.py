@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from time import monotonic
 
 from taskd.core.tasks.spec import Outcome, TaskSpec, decode_report
-from taskd.daemon.files import Files
+from taskd.daemon.files import Files, OnBytes
 from taskd.protocol.messages import AttemptEnded, AttemptKey
 from taskd.supervisor.machine_check import MACHINE_ERROR
 
@@ -30,13 +30,13 @@ class TaskArchives:
         self._suspected: set[str] = set()
         self._verified_at: dict[str, float] = {}  # for large files of functions; monotonic
 
-    async def open(self, name: str, key: AttemptKey, spec: TaskSpec) -> int:
+    async def open(self, name: str, key: AttemptKey, spec: TaskSpec, on_bytes: OnBytes) -> int:
         """Open an archive for an attempt. Raises as `Files.open` does."""
         self._opened.setdefault(key, []).append(name)
         self._verified_at = {known: at for known, at in self._verified_at.items() if monotonic() - at < VERIFY_S}
         is_for_functions = spec.type == "python" and spec.files is not None and name in spec.files.send
         verifies = name in self._suspected or (is_for_functions and name not in self._verified_at)
-        descriptor = await self._files.open(name, verifies=verifies)
+        descriptor = await self._files.open(name, on_bytes, verifies=verifies)
         if verifies:
             self._suspected.discard(name)
             if os.fstat(descriptor).st_size > QUICK_BYTES_MAX:

@@ -206,7 +206,9 @@ class ConcurrentCalls:
     def on_progress_reported(self, child: Child, message: ProgressReported) -> None:
         for begin in child.outstanding.values():
             if begin.key.fence == message.fence:
-                self._on_progress([AttemptStarted(begin.key, self._sent[begin.key].started_s, message.progress)], [])
+                self._on_progress(
+                    [AttemptStarted(begin.key, self._sent[begin.key].started_s, message.own_progress)], []
+                )
                 return
 
     def on_printed(self, child: Child, message: Printed) -> None:

@@ -213,7 +213,7 @@ class ConcurrentProcess:
             for running in self._running.values():
                 self._report_output(running)
             for fence, report in take_progress():
-                self._send_notice(ProgressReported(fence, AttemptProgress.bounded(*report)))
+                self._send_notice(ProgressReported(fence, AttemptProgress(*report).bounded()))
             self._unowned_output.take()
             if self._memory_bytes_max and _memory_bytes() > self._memory_bytes_max:
                 self._memory_bytes_max = 0

@@ -121,6 +121,11 @@ class ProgressReported(Control, frozen=True, tag="advanced"):
     fence: str
     progress: AttemptProgress
 
+    @property
+    def own_progress(self) -> AttemptProgress:
+        """What a handler may report. With a phase, it could suspend its time limit."""
+        return AttemptProgress(self.progress.fraction, self.progress.text)
+
 
 class Logged(Control, frozen=True):
     """A record for the worker's log. `task_id` and `handler` are empty outside of calls. Without a `logger`, the record

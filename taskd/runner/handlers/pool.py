@@ -369,7 +369,7 @@ class HandlerPool:
         """A call reports progress. It may have ended since."""
         begin = child.outstanding.get(child.page.begun)
         if begin is not None and begin.key.fence == message.fence:
-            self._on_progress([AttemptStarted(begin.key, child.page.started_s, message.progress)], [])
+            self._on_progress([AttemptStarted(begin.key, child.page.started_s, message.own_progress)], [])
 
     def on_printed(self, child: Child, message: Printed) -> None:
         """Only concurrent processes send this."""

@@ -316,7 +316,7 @@ class HandlerProcess:
             self._printed.bound()
         if tick % TICKS_PROGRESS == 0:
             for fence, report in take_progress():
-                self._send_notice(ProgressReported(fence, AttemptProgress.bounded(*report)))
+                self._send_notice(ProgressReported(fence, AttemptProgress(*report).bounded()))
 
     def _handle_control(self) -> bool:
         """Handle one message from the pool. Returns False if the pool is gone."""

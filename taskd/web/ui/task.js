@@ -195,7 +195,7 @@ function why() {
 function attempts() {
   const known = questions.attempts.value?.attempts ?? [];
   if (!known.length) return html`<p class="empty">It has not begun.</p>`;
-  const states = { null: "running", ok: "succeeded", lost: "lost", preempted: "cancelled", timeout: "timed_out" };
+  const states = { null: "running", ok: "succeeded", lost: "lost", preempted: "cancelled", returned: "cancelled", timeout: "timed_out" };
   const cause = ({ exit_code: exit, signal, error, reason, warnings = [] }) => html`
     ${[exit && `exit ${exit}`, signal && `signal ${signal}`, error?.message, reason, ...warnings].filter(Boolean).join(": ")}
     ${error?.traceback ? html`<details><summary>traceback</summary><pre>${error.traceback}</pre></details>` : ""}`;

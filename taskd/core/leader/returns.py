@@ -1,0 +1,212 @@
+"""What follows when a worker returns a task that it cannot start (docs/decisions/0095-every-wait-shows-progress.md).
+
+The worker gets that task, or the entries of its array, only one at a time and after growing pauses. A worker that lacks
+the program gets none while another worker might have it. All of this is in the leader's memory, and times are monotonic
+unless their names end in `_s`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from taskd.core.leader.task_cache import TaskCache
+from taskd.core.leader.worker_registry import KnownWorker, WorkerRegistry
+from taskd.core.tasks.retry import is_failure
+from taskd.core.tasks.spec import PROGRAM_NOT_FOUND, RUNNING, SUCCEEDED, ErrorInfo, Outcome, decode_report
+from taskd.core.tasks.task import Task
+from taskd.protocol.messages import AttemptEnded
+
+FIRST_PAUSE_S = 2.0
+PAUSE_S_MAX = 30.0  # So a repaired worker gets work again well within a minute.
+MISSES_MAX = 10  # A program that so many workers lack, and that none has found, is a typing error.
+RUNS_S = 5.0  # A worker has reported any phase of an attempt this long after its start.
+KEPT_S = 300.0  # How long the pauses for a task or an array are remembered after their last use.
+STREAK_GAP_S = 1.5 * PAUSE_S_MAX  # A streak of returns is over after this time without another one.
+
+_NOBODY: frozenset[int] = frozenset()
+
+
+class _TrialPause(Struct):
+    until: float
+    wait_s: float = FIRST_PAUSE_S
+
+
+class _Work(Struct):
+    """One task, or all entries of an array. Workers are given by their node ids."""
+
+    used_at: float
+    pauses: dict[int, _TrialPause] = {}
+    misses: set[int] = set()  # the workers that lack the program
+    is_found: bool = False  # Some worker has had the program.
+    is_hopeless: bool = False  # The program counts as missing everywhere, until a worker finds it.
+
+
+class Streak(Struct):
+    """Returns of one owner's tasks by one worker, without a long gap."""
+
+    since_s: float
+    first_at: float
+    last_at: float
+    task: bytes  # the task that was returned last
+    reason: str  # may name files of the task, so it is only for users who may read the task
+
+
+class Returns:
+    """The returns during one term."""
+
+    def __init__(self, task_cache: TaskCache, registry: WorkerRegistry) -> None:
+        self._task_cache = task_cache
+        self._registry = registry
+        self.works: dict[bytes, _Work] = {}  # by the id of the task or the array
+        self.streaks: dict[tuple[int, str], Streak] = {}  # by node id and owner
+        self.to_recall: list[tuple[KnownWorker, bytes]] = []  # newly paused workers, each with its array
+        self.has_lifted = False  # whether a pause was lifted since placement last looked
+        self._now = 0.0  # the time of the last tick
+
+    # -- Results -------------------------------------------------------------------------------------------------------
+
+    def judge(self, task: Task, ended: AttemptEnded, now: float, now_s: float) -> AttemptEnded:
+        """Note the end of a task's open attempt, and return the end to record. That differs for a missing program that
+        another worker may have."""
+        worker = self._registry.known(task.record.attempts[-1].worker)
+        outcome = Outcome(ended.outcome)
+        if outcome not in (Outcome.RETURNED, Outcome.SPAWN_FAILED):
+            if outcome is Outcome.OK or is_failure(outcome):
+                self._on_run(task, worker)
+            return ended
+        error = decode_report(ended.report).error or ErrorInfo("")
+        if outcome is Outcome.RETURNED:
+            self._pause(task, worker, now)
+            self._extend_streak(task, worker, error, now, now_s)
+            return ended
+        if error.type != PROGRAM_NOT_FOUND:
+            self._lift(task, worker)  # The task fails by its own fault.
+            return ended
+        work = self._pause(task, worker, now)
+        work.misses.add(worker.node_id)
+        have_all_missed = not any(self._may_have_program(task, work))
+        if work.is_hopeless or self._is_typing_error(task, work, have_all_missed):
+            self.works[self._id_of(task)] = _Work(now, is_hopeless=True)
+            self.has_lifted = True
+            return ended
+        if have_all_missed:
+            self._extend_streak(task, worker, error, now, now_s)
+        return replace(ended, outcome=Outcome.RETURNED)
+
+    def _pause(self, task: Task, worker: KnownWorker, now: float) -> _Work:
+        work_id = self._id_of(task)
+        work = self.works.setdefault(work_id, _Work(now))
+        work.used_at = now
+        if worker.node_id not in work.pauses and work_id != task.id and not work.is_hopeless:
+            self.to_recall.append((worker, work_id))
+        pause = work.pauses.setdefault(worker.node_id, _TrialPause(now))
+        pause.until = max(pause.until, now + FIRST_PAUSE_S)
+        return work
+
+    def _extend_streak(self, task: Task, worker: KnownWorker, error: ErrorInfo, now: float, now_s: float) -> None:
+        idle_s = task.progress.idle_s if task.progress is not None else 0
+        first = Streak(now_s - idle_s, now - idle_s, now, task.id, error.message)
+        streak = self.streaks.setdefault((worker.node_id, task.spec.owner), first)
+        streak.first_at = min(streak.first_at, first.first_at)
+        streak.last_at = now
+        streak.task = task.id
+        streak.reason = error.message
+
+    def _may_have_program(self, task: Task, work: _Work) -> Iterator[KnownWorker]:
+        """The workers that could take this task, and have not missed its program."""
+        assert task.scheduling_class is not None
+        for worker in self._registry:
+            if worker.may_take and worker.node_id not in work.misses and worker.could_run(task.scheduling_class):
+                yield worker
+
+    def _is_typing_error(self, task: Task, work: _Work, have_all_missed: bool) -> bool:
+        """Whether enough workers have missed the program, and no worker has found it or is about to."""
+        work_id = self._id_of(task)
+        tally = self._task_cache.array_counts.get(work_id) if work_id != task.id else None
+        if work.is_found or (tally is not None and tally.counts[SUCCEEDED]):
+            return False
+        if not have_all_missed and len(work.misses) < MISSES_MAX:
+            return False
+        others = (worker for worker in self._registry if worker.node_id not in work.misses)
+        return not any(self._id_of(other) == work_id for worker in others for other in worker.assigned.values())
+
+    def _on_run(self, task: Task, worker: KnownWorker) -> None:
+        """This worker has started the task's program."""
+        work = self.works.get(self._id_of(task))
+        if work is not None:
+            work.is_found = True
+            work.is_hopeless = False
+            work.misses.discard(worker.node_id)
+            self._lift(task, worker)
+
+    def _lift(self, task: Task, worker: KnownWorker) -> None:
+        work = self.works.get(self._id_of(task))
+        if work is not None and work.pauses.pop(worker.node_id, None) is not None:
+            self.streaks.pop((worker.node_id, task.spec.owner), None)
+            self.has_lifted = True
+
+    def tick(self, now: float, now_s: float) -> None:
+        """Lift the pauses of workers that run the task now, and forget what is over."""
+        self._now = now
+        if self.works:
+            for worker in self._registry:
+                for task in worker.assigned.values():
+                    if _has_run_for_a_while(task, now_s):
+                        self._on_run(task, worker)
+        is_open_array = self._task_cache.array_counts.get
+        self.works = {
+            work_id: work
+            for work_id, work in self.works.items()
+            if now < work.used_at + KEPT_S or is_open_array(work_id) is not None
+        }
+        self.streaks = {key: streak for key, streak in self.streaks.items() if self._goes_on(streak, *key)}
+
+    def _goes_on(self, streak: Streak, node_id: int, owner: str) -> bool:
+        """Whether the last return is recent, or the next one is coming because an attempt makes no progress."""
+        worker = self._registry.get(node_id)
+        if worker is None or not worker.is_connected:
+            return False
+        return self._now < streak.last_at + STREAK_GAP_S or any(
+            task.spec.owner == owner and task.progress is not None and task.progress.idle_s
+            for task in worker.assigned.values()
+        )
+
+    # -- Placement -----------------------------------------------------------------------------------------------------
+
+    def paused_for(self, task: Task) -> frozenset[int]:
+        """The workers that do not get this task now, even if there are no others."""
+        work = self.works.get(self._id_of(task)) if self.works else None
+        if work is None:
+            return _NOBODY
+        return frozenset(node_id for node_id, pause in work.pauses.items() if self._now < pause.until)
+
+    def missed_by(self, task: Task) -> frozenset[int]:
+        """The workers that lack the program of this task."""
+        work = self.works.get(self._id_of(task)) if self.works else None
+        return _NOBODY if work is None else frozenset(work.misses)
+
+    def returned_by(self, task: Task) -> frozenset[int]:
+        """The workers that have returned this task or an entry of its array, and have not run one since."""
+        work = self.works.get(self._id_of(task)) if self.works else None
+        return _NOBODY if work is None else frozenset(work.pauses.keys() | work.misses)
+
+    def on_placed(self, task: Task, worker: KnownWorker) -> None:
+        """A task goes to a worker. If that worker has returned it before, the next pause begins."""
+        work = self.works.get(self._id_of(task))
+        if work is not None and (pause := work.pauses.get(worker.node_id)) is not None:
+            pause.wait_s = min(2 * pause.wait_s, PAUSE_S_MAX)
+            pause.until = self._now + pause.wait_s
+
+    def _id_of(self, task: Task) -> bytes:
+        """The id of the task's array, if all entries have the same program. Otherwise the task's own id."""
+        entry = task.spec.entry
+        array = self._task_cache.tasks.get(entry.array) if entry is not None else None
+        return array.id if array is not None and array.spec.argv[:1] == task.spec.argv[:1] else task.id
+
+
+def _has_run_for_a_while(task: Task, now_s: float) -> bool:
+    is_in_setup = task.progress is not None and task.progress.is_setup
+    return task.state is RUNNING and not is_in_setup and now_s - task.changed_s >= RUNS_S

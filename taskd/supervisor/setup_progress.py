@@ -1,0 +1,80 @@
+"""The time before a command starts, as the supervisor sees it: what its shim does, and whether that makes progress.
+
+The shim names each step, and may then block. So the supervisor measures from outside, by what the step uses. The worker
+decides what follows without progress (core/worker/idle_time.py).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import resource
+from collections.abc import Callable
+
+from taskd.protocol.messages import AttemptProgress
+from taskd.supervisor import process_tree
+from taskd.supervisor.shim_messages import Activity, SetupStep
+from taskd.values import format_size
+
+REPORT_AFTER_S = 0.5  # A shorter setup is not reported to the worker.
+REPORT_EVERY_S = 1.0
+# Writes to disks are counted in such parts. An idle machine writes less than one of them in a minute.
+WRITTEN_PART_BYTES = 16 << 20
+STARTING = SetupStep("starting", "enters its directory and looks for its program", "none")
+
+
+class SetupProgress:
+    """The setup of one process, from its assignment to a shim until its command starts. Times are monotonic."""
+
+    def __init__(self, shim_pid: int, now: float) -> None:
+        self.unpacked_bytes = 0  # by the current step
+        self._shim_pid = shim_pid
+        self._step = STARTING
+        self._measured = 0.0
+        self._activity = 0
+        self._report_at = now + REPORT_AFTER_S
+
+    def begin(self, step: SetupStep) -> None:
+        """The shim has gone on to this step."""
+        self.unpacked_bytes = 0
+        self._step = step
+        self._activity += 1
+
+    def is_due(self, now: float) -> bool:
+        """Whether it is time for a report."""
+        return now >= self._report_at
+
+    def report(self, now: float) -> AttemptProgress:
+        """Measure the current step."""
+        self._report_at = now + REPORT_EVERY_S
+        step = self._step
+        measured = _MEASURES[step.activity](self._shim_pid)
+        if measured != self._measured:
+            self._measured = measured
+            self._activity += 1
+        text = step.text
+        if step.activity == "tool":
+            text += f": {measured:.1f} s of CPU time"
+        elif self.unpacked_bytes:
+            text += f": {format_size(self.unpacked_bytes)}"
+        return AttemptProgress(None, text, step.phase, self._activity).bounded()
+
+
+def _tool_cpu_s(shim_pid: int) -> float:
+    return sum(map(process_tree.cpu_s, process_tree.descendants(shim_pid)))
+
+
+def _written_parts(shim_pid: int) -> float:
+    """How much this machine has written to disks. A process that waits for that uses nothing that could be measured."""
+    with contextlib.suppress(OSError), open("/proc/vmstat", encoding="ascii") as counters:
+        for name, value in map(str.split, counters):
+            if name == "nr_written":
+                return int(value) * resource.getpagesize() // WRITTEN_PART_BYTES
+    return 0.0
+
+
+_MEASURES: dict[Activity, Callable[[int], float]] = {
+    "shim": process_tree.cpu_s,
+    "tool": _tool_cpu_s,
+    "disk": _written_parts,
+    "none": lambda shim_pid: 0.0,
+}
