@@ -72,9 +72,14 @@ class Authority:
         )
 
     def issue(self, uri: str) -> bytes:
-        """A certificate for this URI and its private key, as PEM."""
+        """A certificate for this URI and its private key, as PEM. Raises ConfigError if the clock is far behind."""
         key = Ed25519PrivateKey.generate()
         now = datetime.now(UTC)
+        if now < _AUTHORITY_BEGIN:
+            raise ConfigError(
+                f"the clock says {now:%Y-%m-%d}, and certificates are not valid before {_AUTHORITY_BEGIN.year}. "
+                "Set it: sudo timedatectl set-ntp true"
+            )
         certificate = (
             x509.CertificateBuilder()
             .subject_name(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "taskd node")]))

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import shutil
 import time
 from pathlib import Path
 
 import pytest
 
-from tests.integration.cluster import eventually
+from tests.integration.cluster import Cluster, eventually
 from tests.integration.replicas import replicas
 
 AGE_S = 10.0
@@ -46,3 +47,11 @@ def check_deletion_with_a_wrong_clock(tmp_path: Path, env: dict[str, str]) -> No
         kept_s = time.monotonic() - submitted_at
         print(f"the task was kept for {kept_s:.1f} s")
         assert kept_s >= AGE_S
+
+
+@pytest.mark.skipif(shutil.which("faketime") is None, reason="there is no faketime here: apt install faketime")
+def test_a_daemon_whose_clock_is_decades_behind_names_the_clock(fresh: Cluster) -> None:
+    head = fresh.add("head", "scheduler", "--node-id", "1", prefix=("faketime", "2002-01-01 12:00"))
+    head.is_forked = False
+    assert head.start(wait=False).wait_exit() == 1
+    assert "taskd: the clock says 2002-01-01" in head.log.read_text()
