@@ -7,6 +7,7 @@ from collections.abc import Iterator
 import pytest
 from hypothesis import settings
 
+from taskd import hangs
 from tests.cpu import CpuTable
 from tests.integration.cluster import Daemon
 
@@ -22,6 +23,13 @@ def pytest_configure(config: pytest.Config) -> None:
     # If a script starts the tests with `&`, they and all their child processes would ignore these signals.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.signal(signal.SIGQUIT, signal.SIG_DFL)
+
+
+@pytest.fixture
+def quick_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Processes that this process watches count as hung after one second."""
+    monkeypatch.setattr(hangs, "CHECK_S", 0.05)
+    monkeypatch.setattr(hangs, "HUNG_S", 1.0)
 
 
 def pytest_collection_finish() -> None:

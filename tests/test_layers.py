@@ -47,7 +47,7 @@ ALLOWED: dict[str, tuple[str, ...]] = {
         "taskd.own_thread",
         "taskd.token_bucket",
     ),
-    "taskd.store": (*WORLD, "taskd.store.base", "taskd.failpoints", "taskd.linux", "taskd.subprograms"),
+    "taskd.store": (*WORLD, "taskd.store.base", "taskd.failpoints", "taskd.hangs", "taskd.linux", "taskd.subprograms"),
     # Its processes load what the user's modules do, and say of wrong params what the leader says.
     "taskd.runner": (
         *WORLD,
@@ -56,6 +56,7 @@ ALLOWED: dict[str, tuple[str, ...]] = {
         "taskd.running_task",
         "taskd.token_bucket",
         "taskd.handler",
+        "taskd.hangs",
         "taskd.hints",
         "taskd.json_form",
         "taskd.own_thread",
@@ -99,6 +100,7 @@ ALLOWED: dict[str, tuple[str, ...]] = {
         "taskd.files.archive",
         "taskd.http_connection",
         "taskd.notify_address",
+        "taskd.own_thread",
         "taskd.token_bucket",
         "taskd.tokens",
         "taskd.user_pool",

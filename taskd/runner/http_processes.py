@@ -7,6 +7,7 @@ task. Each pair of owner and origin has one process (http_program.py), which mak
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 from collections.abc import Callable
 from contextlib import ExitStack, closing
@@ -15,8 +16,9 @@ import msgspec
 
 from taskd import subprograms
 from taskd.core.tasks.spec import ErrorInfo, Outcome, TaskSpec, decode_report
+from taskd.hangs import HangDetector
 from taskd.protocol.messages import AttemptKey
-from taskd.runner.base import WorkerContext
+from taskd.runner.base import WorkerContext, say
 from taskd.runner.channels import AnswerPipe, RequestSocket, own
 from taskd.runner.http import CallFailed, CallNotMade
 from taskd.runner.http_program import CallEnded, CancelCall, StartCall
@@ -98,6 +100,7 @@ class HttpProcess:
         self.gone = self._loop.create_future()
         self._calls: dict[int, asyncio.Future[CallEnded]] = {}
         self._last_number = 0
+        self._answer_count = 0
         self._idle_timer: asyncio.TimerHandle | None = None
         with ExitStack() as ours, ExitStack() as theirs:  # The stacks close all files if a step fails.
             self._printed = own(ours, make_file("taskd-http-output"))
@@ -108,6 +111,7 @@ class HttpProcess:
             files.append(own(theirs, self._requests.their_end))
             theirs.pop_all()  # The supervisor takes ownership of these descriptors.
             self._files = ours.pop_all()
+        self._hang_detector = HangDetector(self._awaited_read, self._on_hung)
         variables = {variable: os.environ[variable] for variable in TRUST_VARIABLES if variable in os.environ}
         variables["PYTHONNOUSERSITE"] = "1"  # Tasks may be able to write modules into the home of this user.
         line = CommandLine(tuple(subprograms.command("http")), variables)
@@ -148,8 +152,17 @@ class HttpProcess:
         self.is_usable = False
         self._supervisor.kill(self._name)
 
+    def _awaited_read(self) -> int | None:
+        """See HangDetector. Once the process has started, it reads requests at once, also during other calls."""
+        return self._answer_count if self._answer_count > 0 and self._requests.is_unread else None
+
+    def _on_hung(self) -> None:
+        say(logging.WARNING, "a process for HTTP calls takes no calls, and is replaced", process=self._name)
+        self.stop()
+
     def _on_answer(self, frame: bytes) -> None:
         ended = _decode(frame)
+        self._answer_count += 1
         if (call := self._calls.get(ended.number)) is not None and not call.done():
             call.set_result(ended)
 
@@ -169,6 +182,7 @@ class HttpProcess:
         self.is_usable = False
         if self._idle_timer is not None:
             self._idle_timer.cancel()
+        self._hang_detector.close()
         self._files.close()
         for number, call in self._calls.items():
             if not call.done():

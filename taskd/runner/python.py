@@ -8,6 +8,7 @@ The processes run python_program.py. The worker itself unpickles nothing.
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import signal
 import time
@@ -25,11 +26,12 @@ from taskd.core.tasks.spec import ErrorInfo, FilesSpec, Outcome, Report, TaskSpe
 from taskd.errors import DiskHangs
 from taskd.files.keys import task_key
 from taskd.files.staging import FileTransfer
+from taskd.hangs import HangDetector
 from taskd.ipc.frames import close_all
 from taskd.named_path import NamedPath
 from taskd.programs import find_pythons
 from taskd.protocol.messages import AttemptKey, AttemptStarted
-from taskd.runner.base import STARTED_AFTER_S, EndBuffer, OnProgress, WorkerContext, ended, not_started
+from taskd.runner.base import STARTED_AFTER_S, EndBuffer, OnProgress, WorkerContext, ended, not_started, say
 from taskd.runner.channels import AnswerPipe, RequestSocket, own
 from taskd.runner.commands import limits, submit_dir, umask
 from taskd.runner.handlers.process_manager import status_words
@@ -218,7 +220,9 @@ class PythonProcess:
         self.begin: Begin | None = None
         self.is_leaving = False  # True: the process gets no more calls.
         self._was_signalled = False
+        self._has_hung = False
         self._error: ErrorInfo | None = None  # why the worker has killed the process
+        self._answer_count = 0
         self.started_s = 0.0  # when the last attempt started
         self._owner = owner
         self._name = name
@@ -237,6 +241,7 @@ class PythonProcess:
             theirs.pop_all()  # The supervisor takes ownership of these descriptors.
             self._files = ours.pop_all()
         self._printed = MemoryCapture(*streams)
+        self._hang_detector = HangDetector(self._awaited_read, self._on_hung)
         start = StartProcess(
             name,
             msgspec.msgpack.encode(kind.line),
@@ -289,6 +294,16 @@ class PythonProcess:
             self._timer.cancel()
         self._timer = self._loop.call_later(delay_s, call)
 
+    def _awaited_read(self) -> int | None:
+        """See HangDetector. A process owes no answer while it is set up, or makes the calls that it has read."""
+        is_due = self._answer_count > 0 and self.begin is not None and self._requests.is_unread
+        return self._answer_count if is_due else None
+
+    def _on_hung(self) -> None:
+        say(logging.WARNING, "a process of an Executor takes no calls, and is replaced", process=self._name)
+        self._has_hung = True
+        self.signal(signal.SIGKILL)
+
     # -- Messages from the process -------------------------------------------------------------------------------------
 
     def _on_answer(self, frame: bytes) -> None:
@@ -297,6 +312,7 @@ class PythonProcess:
             self._on_unreadable()
             return
         answer = _decode_answer(frame)
+        self._answer_count += 1
         result = _encode_json({"took": answer.took, "calls": answer.calls}) if answer.calls else b""
         error = answer.error and error_info(answer.error.type, answer.error.message, answer.error.traceback)
         if self._was_signalled:  # The function has handled the signal, and its work is not complete.
@@ -343,7 +359,10 @@ class PythonProcess:
         self._on_exit(Outcome.LOST, Report(error=error))
 
     def _on_exit(self, outcome: Outcome, report: Report) -> None:
-        if self.begin is not None:
+        self._hang_detector.close()
+        if self.begin is not None and self._has_hung and self._requests.is_unread:
+            self._finish(Outcome.PREEMPTED, Report())  # The task runs again, and uses none of its retries.
+        elif self.begin is not None:
             self._finish(outcome, report)
         if self._timer is not None:
             self._timer.cancel()

@@ -302,7 +302,7 @@ def readable_python() -> Iterator[None]:
 
 
 @needs_root
-@pytest.mark.usefixtures("readable_python")
+@pytest.mark.usefixtures("readable_python", "quick_hangs")
 async def test_a_worker_of_root_calls_as_the_task_user(directory: Path) -> None:
     place = WorkerContext(directory, "/nowhere", "0" * 32)
     supervisor = supervisor_client(place, USER)
@@ -323,6 +323,11 @@ async def test_a_worker_of_root_calls_as_the_task_user(directory: Path) -> None:
         os.kill(pid, signal.SIGKILL)
         assert (await calls.end_of(interrupted)).error.type == "ProcessEnded"
         assert len((await calls.run("just_fits")).report.result) == RESULT_BYTES_MAX, "a new process makes the call"
+
+        (pid,) = (pid for pid in descendants(supervisor.pid) if not is_ours(pid))
+        os.kill(pid, signal.SIGSTOP)
+        assert (await calls.run("user")).error.type == "ProcessEnded", "a process that hangs counts as dead"
+        assert (await calls.run("user")).outcome is Outcome.OK
     finally:
         await calls.kind.close()
         await supervisor.close()

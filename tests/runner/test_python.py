@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import os
 import pickle
+import signal
 import sys
 import uuid
 from base64 import b64decode, b64encode
@@ -87,6 +88,17 @@ async def stage(request: pytest.FixtureRequest, directory: Path) -> AsyncIterato
     yield stage
     await stage.kind.close()
     await stage.supervisor.close()
+
+
+@pytest.mark.asyncio
+@pytest.mark.slow
+@pytest.mark.usefixtures("quick_hangs")
+async def test_a_process_that_takes_no_call_is_replaced_and_a_busy_one_is_not(stage: PythonStage) -> None:
+    pid = await stage.pid()
+    await stage.values("__import__('ctypes').PyDLL(None).sleep(2)")  # This call holds the interpreter lock.
+    os.kill(pid, signal.SIGSTOP)
+    assert (await stage.end("1")).outcome is Outcome.PREEMPTED
+    assert await stage.pid() != pid
 
 
 @pytest.mark.asyncio

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import math
 import signal
 import time
@@ -12,6 +13,8 @@ from typing import Protocol
 
 from taskd.core.effects import Begin
 from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, TaskSpec, decode_report
+from taskd.hangs import HangDetector
+from taskd.runner.base import say
 from taskd.runner.handlers.messages import (
     Call,
     Done,
@@ -102,6 +105,7 @@ class Child:
         self.is_stuck = False  # Its current call has run for at least STUCK_S (pool.py).
         self.reported_as_started = 0  # the number of the last call that was reported as started
         self.killed_for: int | None = None  # the number of the call that had to be ended
+        self.has_hung = False  # True: the process was killed, because it did not start its next call.
         # Set at exit: how the process ended, the loading step that it was in, and the end of its stderr.
         self.outcome = Outcome.LOST
         self.report = Report()
@@ -120,6 +124,7 @@ class Child:
         self._process = process = Spawned(supervisor, environment, mark, self)
         self.page = process.page
         self._process.stream.send(encode(setup))
+        self._hang_detector = HangDetector(self._awaited_start, self._on_hung)
 
     @property
     def status(self) -> int:
@@ -228,6 +233,18 @@ class Child:
         # The data may belong to a later call if this one has just ended.
         return (start - first, data) if self.page.begun == number else None
 
+    def _awaited_start(self) -> int | None:
+        """See HangDetector. A process that runs a call owes no answer, however long that call takes."""
+        begun = self.page.begun
+        first = next(iter(self.outstanding), 0)
+        return begun if first > begun else None
+
+    def _on_hung(self) -> None:
+        say(logging.WARNING, "a handler process takes no calls, and is replaced", process=self.pid)
+        self.has_hung = True
+        self.is_leaving = True
+        self.kill()
+
     def _send_control(self, message: ToProcess) -> None:
         with contextlib.suppress(OSError):  # The process does not read, or it is dead and the supervisor reports that.
             self._process.control.send(encode(message))
@@ -247,7 +264,7 @@ class Child:
     def on_unreadable(self) -> None:
         """A handler has written to one of our pipes, so no further message can be trusted."""
         self.is_leaving = True
-        self.kill(self.page.begun)
+        self.kill(None if self.setup.is_concurrent else self.page.begun)
 
     def on_notice(self, frame: bytes) -> None:
         """See ProcessListener."""
@@ -288,6 +305,7 @@ class Child:
 
     def _on_exit(self, outcome: Outcome, report: Report) -> None:
         """The process is gone: read its remaining messages, results and output."""
+        self._hang_detector.close()
         self.outcome = outcome
         self.report = report
         self._process.results.read_rest()

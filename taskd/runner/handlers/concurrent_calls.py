@@ -228,6 +228,8 @@ class ConcurrentCalls:
 
 def _ended_with_process(key: AttemptKey, sent: SentCall) -> AttemptEnded:
     child = sent.child
+    if child.has_hung and sent.number > child.page.begun:
+        return ended(key, Outcome.PREEMPTED, Report())  # The call has not started.
     stdout = sent.output["stdout"]
     stderr = sent.output["stderr"]
     report = Report(

@@ -106,7 +106,7 @@ def serve_concurrently(pool: PoolConnection, page: SharedPage, setup: Setup) -> 
     )
     with new_runner() as runner:
         loop = runner.get_loop()
-        serving = loop.create_task(ConcurrentProcess(pool, handlers, setup).serve())
+        serving = loop.create_task(ConcurrentProcess(pool, page, handlers, setup).serve())
         while not serving.done():
             # If an asyncio task of a call raises one of these, the loop stops. Only that call is to fail.
             with contextlib.suppress(SystemExit, KeyboardInterrupt):
@@ -116,8 +116,9 @@ def serve_concurrently(pool: PoolConnection, page: SharedPage, setup: Setup) -> 
 class ConcurrentProcess:
     """The calls of one process."""
 
-    def __init__(self, pool: PoolConnection, handlers: dict[str, Handler], setup: Setup) -> None:
+    def __init__(self, pool: PoolConnection, page: SharedPage, handlers: dict[str, Handler], setup: Setup) -> None:
         self._pool = pool
+        self._page = page
         self._handlers = handlers
         self._received = bytearray()
         self._running: dict[int, RunningCall] = {}
@@ -151,6 +152,7 @@ class ConcurrentProcess:
                 running.is_terminated = call.number in self._terminated_early
                 self._terminated_early.discard(call.number)
                 self._last_number = call.number
+                self._page.begin(call.number, time.time(), 0, 0)
                 calls.create_task(self._make(running)).add_done_callback(_exit_if_failed)
                 self._has_calls.set()
 

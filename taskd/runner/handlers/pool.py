@@ -11,6 +11,7 @@ The outcome of a call whose handler misbehaves:
 - It crashes the process: `signal`, with the traceback in stderr.
 - It exceeds its `--memory`: `oom`.
 - It does not end: TERM interrupts or cancels the call, and then the process exits. KILL ends the process at once.
+- It blocks the process between two calls: the process is replaced, and its queued calls go to other processes.
 - It leaves something running: see leftovers.py.
 
 Calls of handlers with a `concurrency` have processes of their own: see concurrent_calls.py.
@@ -382,6 +383,8 @@ class HandlerPool:
             child.is_proved = True  # The call ended the process, so this is not a failed start.
             self._unwanted.pop(culprit.key, None)
             self._ends.add(self._ended_with(child, begun, culprit))
+        elif child.has_hung:
+            pass  # This is already logged.
         elif child.is_leaving and child.status in (-signal.SIGALRM, -signal.SIGKILL):
             reason = "a thread that is not a daemon, an atexit hook or a call did not end"
             say(logging.INFO, "a handler process was killed at its exit", process=child.pid, reason=reason)

@@ -1,0 +1,42 @@
+"""A handler process that takes no calls is replaced. One that is busy in a long call is not."""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from taskd.core.tasks.spec import Outcome
+from tests.runner.handler_stage import HandlerStage, result_of
+
+
+@pytest.fixture
+async def blocking(directory: Path, quick_hangs: None) -> AsyncIterator[HandlerStage]:
+    async with HandlerStage(directory, modules=("blocking",)) as stage:
+        yield stage
+
+
+async def test_the_call_of_a_stopped_process_runs_in_a_new_one(blocking: HandlerStage) -> None:
+    pid = await blocking.result("alone", seconds=0)
+    os.kill(pid, signal.SIGSTOP)
+    assert await blocking.result("alone", seconds=0) != pid
+
+
+async def test_the_concurrent_call_of_a_stopped_process_is_given_back(blocking: HandlerStage) -> None:
+    pid = await blocking.result("together", seconds=0)
+    os.kill(pid, signal.SIGSTOP)
+    assert (await blocking.run("together", seconds=0)).outcome is Outcome.PREEMPTED
+    assert await blocking.result("together", seconds=0) != pid
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("handler", ["alone", "together"])
+async def test_a_call_may_wait_behind_one_that_blocks_the_process(blocking: HandlerStage, handler: str) -> None:
+    pid = await blocking.result(handler, seconds=0)
+    long = blocking.start(handler, seconds=3)
+    await blocking.start_of(long)
+    assert await blocking.result(handler, seconds=0) == pid
+    assert result_of(await blocking.end_of(long)) == pid
