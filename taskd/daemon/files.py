@@ -12,6 +12,7 @@ import math
 import os
 import re
 import secrets
+import shlex
 import socket
 import subprocess
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
@@ -25,8 +26,8 @@ from msgspec.structs import replace
 from taskd import paths, subprograms
 from taskd.api.dispatch import error_response
 from taskd.api.schema.cluster import FileStore, FreeRequest
+from taskd.api.server.socket_file import SocketFile
 from taskd.api.server.unix_listener import close_listener
-from taskd.api.server.unix_socket import open_socket
 from taskd.api.service import ApiResponse
 from taskd.api.time_slicing import FairShare
 from taskd.config.settings import Config
@@ -41,9 +42,10 @@ from taskd.errors import ConfigError, DiskFull, FilesDamaged, FilesMissing, Over
 from taskd.files.archive import NAME_PATTERN
 from taskd.files.verify import VerifyingReader
 from taskd.fileserver.blob_store import RELEASED_S, UNNAMED_S, ArchiveStore
-from taskd.fileserver.main import MESSAGE_BYTES_MAX, Setup
+from taskd.fileserver.main import MESSAGE_BYTES_MAX, PING, Setup
 from taskd.fileserver.replication import Comparison
 from taskd.fileserver.schedulers import Cluster, FilesPort
+from taskd.hangs import HangDetector
 from taskd.net.acceptor import listener, reset
 from taskd.net.dialing import split_address
 from taskd.net.mesh import ALL_ADDRESSES, Mesh
@@ -53,6 +55,7 @@ from taskd.store.base import Query, Store
 
 PORT_DEFAULT = 7712
 PEER_CHECK_S = 0.5  # How soon the file process learns of schedulers that connect or disconnect.
+PING_S = 2.0
 PROBE_S = 20.0  # Interval between probes of the leader's file port.
 PROBE_AGAIN_S = 5.0  # Interval between probes while that port is closed.
 PROBE_TIMEOUT_S = 3.0
@@ -102,8 +105,11 @@ class Files:
             # The file process of a dead daemon may still listen here. Removal is safe, because we hold the API socket's
             # lock.
             path.unlink()
-        self._listeners = [open_socket(path, mode, config.api.socket_group)[0]]
+        self._socket_file = SocketFile(path, mode, config.api.socket_group)
+        self._listeners = [self._socket_file.listen()]
         self.socket_for_tasks = _lasting_name(path, node) if node.roles == ("worker",) else self.socket
+        if self.socket_for_tasks != self.socket:
+            self._socket_file.link = Path(self.socket_for_tasks)
         if "scheduler" in node.roles:
             self._listeners.append(_open_port(config.network.listen))
             self.port = self._listeners[1].getsockname()[1]
@@ -113,6 +119,10 @@ class Files:
         # the leader's file port, if this worker's last probe found it closed
         self._closed_port: FilesPort | None = None
         self._start_error = ""
+        self._hang_detector: HangDetector | None = None  # while the file process runs
+        self._pings = 0
+        self._is_ping_open = False  # True: the last ping is not answered yet.
+        self._has_hung = False  # True: a file process was killed, and no other has answered since.
         self._comparison: Comparison | None = None  # the last report of the file process
         self._compared_at = monotonic()  # when no comparison was outstanding for the last time
         self._needed_by: dict[str, bytes] = {}  # for each old archive, the task that needed it at the last purge
@@ -209,7 +219,7 @@ class Files:
 
     def problems(self) -> list[Problem]:
         """Why tasks with files cannot run on this node."""
-        found = []
+        found = self._socket_file.problems()
         if self._closed_port is not None and self._closed_port.node_id == self._cluster.leader:
             port = self._closed_port.port
             name = self._closed_port.name
@@ -218,6 +228,9 @@ class Files:
         if self._start_error:
             text = f"the process that moves files cannot be started: {self._start_error}"
             found.append(Problem("files_process", text, "see the log there: journalctl -u 'taskd*'"))
+        elif self._has_hung:
+            advice = f"check the disk: findmnt -T {shlex.quote(str(self._directory))}; sudo dmesg | tail"
+            found.append(Problem("files_process", "the process that moves files does not answer", advice))
         return found
 
     def copies_problem(self) -> str:
@@ -255,7 +268,9 @@ class Files:
             if not self._is_comparing:
                 self._compared_at = monotonic()
             self._cluster = cluster
-            if self._process is None and self.port and ports and self._has_archives():
+            if self._process is None and self._has_hung:
+                self._start(mesh)  # The answer of a new process ends the problem.
+            elif self._process is None and self.port and ports and self._has_archives():
                 self._start(mesh)  # The first request of our file process makes the other schedulers start theirs.
             elif self._process is None:
                 for each in self._listeners:
@@ -273,6 +288,17 @@ class Files:
                     self.is_reachable = is_reachable
                     on_reachable()
             await shell.subscriptions.wait_for_leader(PEER_CHECK_S)
+
+    async def keep_pinging(self) -> None:
+        """Ask the file process whether it answers, until cancelled."""
+        while True:
+            await asyncio.sleep(PING_S)
+            if self._process is not None and not self._is_ping_open:
+                self._ping()
+
+    async def keep_socket(self) -> None:
+        """Create files.sock again whenever it was removed, until cancelled."""
+        await self._socket_file.keep(self._use_listener)
 
     def reload(self) -> None:
         """End the file process. The next file process starts with the current keys and settings."""
@@ -321,12 +347,38 @@ class Files:
         else:
             self._start_error = ""
             loop.add_reader(ours, self._on_readable, ours)
+            self._hang_detector = HangDetector(self._awaited_ping, self._on_hung, self._process.pid)
+            self._ping()
         theirs.close()
 
+    def _use_listener(self, local: socket.socket) -> None:
+        self.reload()  # The file process has only the old socket.
+        asyncio.get_running_loop().remove_reader(self._listeners[0])
+        close_listener(self._listeners[0])
+        self._listeners[0] = local
+
+    def _ping(self) -> None:
+        self._pings += 1
+        self._is_ping_open = True
+        self._send_bytes(PING)
+
+    def _awaited_ping(self) -> int | None:
+        return self._pings if self._is_ping_open else None
+
+    def _on_hung(self) -> None:
+        """Kill the file process, which ends its connections. The next one starts only after it has exited, so that
+        processes do not pile up on a disk that hangs."""
+        log("error", "the process that moves files does not answer, and is replaced")
+        self._has_hung = True
+        self.reload()
+
     def _send(self, message: Setup | Cluster) -> None:
+        self._send_bytes(msgspec.msgpack.encode(message))
+
+    def _send_bytes(self, message: bytes) -> None:
         assert self._control is not None
         try:
-            self._control.send(msgspec.msgpack.encode(message))
+            self._control.send(message)
         except OSError:
             # The file process has ended or has long stopped reading. The next one gets this message at its start.
             self.reload()
@@ -338,7 +390,10 @@ class Files:
             return
         except OSError:
             message = b""
-        if message:
+        if message == PING:
+            self._is_ping_open = False
+            self._has_hung = False
+        elif message:
             self._comparison = msgspec.msgpack.decode(message, type=Comparison)
         else:
             self._ended()
@@ -346,6 +401,8 @@ class Files:
     def _ended(self) -> None:
         assert self._process is not None
         assert self._control is not None
+        assert self._hang_detector is not None
+        self._hang_detector.close()
         asyncio.get_running_loop().remove_reader(self._control)
         self._control.close()
         self._control = None

@@ -273,9 +273,7 @@ class Daemon:
             socket=path,
             version=VERSION,
         )
-        # Slow commits to a database server do not count, because a restart of the daemon would not bring it back.
-        commit_age_s = shell.commit_age_s if not config.store.url else lambda: 0.0
-        health_check = HealthCheck(path, commit_age_s, parts.mesh.silence_s, config.network.peer_timeout_s)
+        health_check = HealthCheck(path, parts.mesh.silence_s, config.network.peer_timeout_s)
         reporter = SystemdReporter(self._notifier, parts.service, health_check, shell.node.worker)
         self._startup.end()
         parts.background.start(reporter.run())

@@ -2,7 +2,8 @@
 
 Ready is reported as soon as the socket answers, or the daemon has to wait for its key or its database. A missing leader
 is only a status. Alive is reported only while the daemon works, so that a process that is alive but stuck is restarted
-like one that has died. A daemon works if its commits end, its peers' data arrives, and its socket answers.
+like one that has died. A daemon works if its peers' data arrives and its socket answers. The daemon itself watches its
+child processes (taskd/hangs.py).
 """
 
 from __future__ import annotations
@@ -23,8 +24,6 @@ STATUS_S = 5.0
 LEADERLESS_STATUS_S = 0.2
 # Check interval while the daemon is unhealthy. Shorter than the watchdog's, because most problems pass.
 UNWELL_POLL_S = 1.0
-# A very busy disk may need this long for a commit. A stuck writer never finishes.
-COMMIT_S_MAX = 20.0
 # A peer silent for this many times `peer_timeout_s` means that the daemon is stuck: otherwise it would have closed the
 # connection.
 SILENCE_FACTOR = 3.0
@@ -157,26 +156,15 @@ def _count(count: int, what: str = "task") -> str:
 
 
 class HealthCheck:
-    """Checks whether one daemon works. `commit_age_s`: age of the commit in progress, 0 without one. `silence_s`: for
-    how long the most silent peer has sent nothing."""
+    """Checks whether one daemon works. `silence_s`: for how long the most silent peer has sent nothing."""
 
-    def __init__(
-        self,
-        socket: str,
-        commit_age_s: Callable[[], float],
-        silence_s: Callable[[], float],
-        peer_timeout_s: float,
-    ) -> None:
+    def __init__(self, socket: str, silence_s: Callable[[], float], peer_timeout_s: float) -> None:
         self._socket = socket
-        self._commit_age_s = commit_age_s
         self._silence_s = silence_s
         self._silence_s_max = SILENCE_FACTOR * peer_timeout_s
 
     async def why_not(self) -> str:
         """What is stuck, in words; empty if everything works."""
-        age_s = self._commit_age_s()
-        if age_s > COMMIT_S_MAX:
-            return f"a commit is under way for {age_s:.0f} s"
         silence_s = self._silence_s()
         if silence_s > self._silence_s_max:
             return f"a connected peer was not heard for {silence_s:.0f} s"

@@ -215,14 +215,15 @@ class Shell:
             self.newest_id = max(self.newest_id, event.loaded.newest_id)
         self.post_event(event)
 
-    def commit_age_s(self) -> float:
-        """The age of the commit in progress: 0 without one."""
-        return monotonic() - self._commit_started_at if self._commit_started_at is not None else 0.0
+    @property
+    def is_commit_late(self) -> bool:
+        """Whether the commit in progress takes long. No task is sent to a worker meanwhile."""
+        return self._commit_started_at is not None and monotonic() - self._commit_started_at > AWAY_S
 
     @property
     def is_store_away(self) -> bool:
         """Whether a shared database does not answer."""
-        return self.store is not None and self.store.is_shared and self.commit_age_s() > AWAY_S
+        return self.store is not None and self.store.is_shared and self.is_commit_late
 
     # -- Out -----------------------------------------------------------------------------------------------------------
 
@@ -367,7 +368,7 @@ class Shell:
                 if not self.lacks_room:
                     log("error", "the disk is full; writing continues when there is free space", reason=error.message)
                 self.lacks_room = True
-                self._commit_started_at = monotonic()  # The health check must not count this wait.
+                self._commit_started_at = monotonic()  # The database has answered.
             except StoreUnavailable as error:
                 if not is_away:
                     log("error", "the database is away; tasks that run continue", reason=error.message)

@@ -47,7 +47,7 @@ from taskd.daemon.sd_notify import Startup
 from taskd.daemon.service import DaemonService
 from taskd.daemon.shell import Shell
 from taskd.daemon.state_dir import Identity, StateDirectory
-from taskd.daemon.store_reader import watch_leader
+from taskd.daemon.store_reader import LeaderWatch
 from taskd.daemon.subscriptions import Subscriptions
 from taskd.daemon.worker.runners import WorkerRunners
 from taskd.errors import NoRoom, StoreError, TaskdError
@@ -420,6 +420,8 @@ def start_background_work(parts: Parts) -> None:
     store = parts.resources.store
     work = parts.resources.work
     start(files.run(shell, parts.mesh, on_reachable=work.report_offer if work is not None else lambda: None))
+    start(files.keep_pinging())
+    start(files.keep_socket())
     if work is not None:
         start(work.gpus.run())
         start(work.usage.run(lambda usage: shell.post_event(ev.UsageMeasured(usage))))
@@ -433,10 +435,13 @@ def start_background_work(parts: Parts) -> None:
     if store is not None:
         problems = parts.service.problems
         start(files.keep_pruning(store, parts.service.metadata, lambda: problems.own_problem(LOST_STATE) is not None))
+        start(store.watch())
         start(parts.service.feed.run())
         start(parts.service.watch_disk())
         if store.is_shared:
-            start(watch_leader(store, shell.post_event, shell.node))
+            leader_watch = LeaderWatch(store, shell.post_event, shell.node)
+            problems.watch(leader_watch.problems)
+            start(leader_watch.run())
 
 
 # -- Clients -----------------------------------------------------------------------------------------------------------
@@ -458,6 +463,10 @@ async def serve_api(parts: Parts) -> None:
         pause_group=config.worker.pause_group,
     )
     stack.push_async_callback(local.close)
+    assert local.file is not None
+    parts.service.problems.watch(local.file.problems)
+    keeping = parts.background.start(local.file.keep(local.use_unix_listener))
+    stack.callback(keeping.cancel)  # This runs before `local.close` removes the file.
     if api.listen:
         https = Https(parts.service, config, user_limits)
         stack.push_async_callback(https.close)

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from time import monotonic
 
 from taskd.core import effects as fx
 from taskd.core import events as ev
 from taskd.core.node import Node
 from taskd.errors import Overloaded, StoreError
-from taskd.protocol.messages import Term
+from taskd.protocol.messages import Problem, Term
 from taskd.store.base import LeaderHeartbeat, Store, StoreUnavailable
 
 LOOK_S = 0.5
+FAILING_S = 5.0  # A database that cannot be read for longer is a problem.
 AGAIN_S = 0.2
 AT_ONCE_MAX = 4  # The store has one process for reads, so more reads at once would only use more memory.
 
@@ -73,19 +75,37 @@ class StoreReader:
         raise TypeError(read)
 
 
-async def watch_leader(store: Store, post_event: Callable[[ev.Event], None], node: Node) -> None:
-    """Report the leader of a shared database to the node, and write heartbeats if it leads. Runs until cancelled."""
-    before: LeaderHeartbeat | None = None
-    while True:
-        try:
-            heartbeat = await store.look(term_of(node))
-        except (StoreUnavailable, StoreError):
-            post_event(ev.LeaderSeen(None))
-        else:
-            if heartbeat != before and heartbeat.term.epoch:
-                post_event(ev.LeaderSeen(heartbeat.term, heartbeat.is_copied))
-            before = heartbeat
-        await asyncio.sleep(LOOK_S)
+class LeaderWatch:
+    """Reports the leader of a shared database to the node, and writes heartbeats if it leads."""
+
+    def __init__(self, store: Store, post_event: Callable[[ev.Event], None], node: Node) -> None:
+        self._store = store
+        self._post_event = post_event
+        self._node = node
+        self._failing_since: float | None = None  # monotonic
+
+    async def run(self) -> None:
+        """Look at the database until cancelled."""
+        before: LeaderHeartbeat | None = None
+        while True:
+            try:
+                heartbeat = await self._store.look(term_of(self._node))
+            except (StoreUnavailable, StoreError):
+                if self._failing_since is None:
+                    self._failing_since = monotonic()
+                self._post_event(ev.LeaderSeen(None))
+            else:
+                self._failing_since = None
+                if heartbeat != before and heartbeat.term.epoch:
+                    self._post_event(ev.LeaderSeen(heartbeat.term, heartbeat.is_copied))
+                before = heartbeat
+            await asyncio.sleep(LOOK_S)
+
+    def problems(self) -> list[Problem]:
+        """A standby or an idle leader has no commit that could show that the database is away."""
+        if self._failing_since is None or monotonic() < self._failing_since + FAILING_S:
+            return []
+        return [Problem("database", "cannot read the shared database", "on that machine: taskd store check URL")]
 
 
 def term_of(node: Node) -> Term:

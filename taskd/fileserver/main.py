@@ -66,6 +66,7 @@ FROM_WORKERS = "tasks that were submitted on workers"  # All such tasks together
 COUNT_COPIES_S = 5.0  # A submission waits this long for copies of its files.
 USER_CHARS_MAX = 256  # Length of a user name. Limited, because a worker key can invent names, and they are stored.
 MESSAGE_BYTES_MAX = 1 << 18
+PING = b"ping"  # A message from the daemon, which the file process sends back.
 
 # Headers from the daemon and from other file processes.
 USER_HEADER = "X-Taskd-User"  # The user who is charged for the archive, percent-encoded.
@@ -173,9 +174,12 @@ class FileProcess:
     async def serve(self, control: socket.socket, local: socket.socket, remote: socket.socket | None) -> None:
         """Serve until the daemon closes the control socket."""
 
-        def report(comparison: replication.Comparison) -> None:
+        def send(message: bytes) -> None:
             with contextlib.suppress(OSError):
-                control.send(msgspec.msgpack.encode(comparison))
+                control.send(message)
+
+        def report(comparison: replication.Comparison) -> None:
+            send(msgspec.msgpack.encode(comparison))
 
         loop = asyncio.get_running_loop()
         self._store.open()
@@ -186,9 +190,12 @@ class FileProcess:
         if remote is not None and (tls := self.ring.current.server) is not None:
             serving.append(TlsListener(remote, tls, lambda: FilesConnection(self, http)))
             serving.append(loop.create_task(self._copies.keep_complete(report)))
-        while message := await loop.sock_recv(control, MESSAGE_BYTES_MAX):
-            await self._others.change(msgspec.msgpack.decode(message, type=Cluster))
-            self._copies.compare_now.set()
+        while message := await _next_message(control):
+            if message == PING:
+                send(PING)
+            else:
+                await self._others.change(msgspec.msgpack.decode(message, type=Cluster))
+                self._copies.compare_now.set()
 
     async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
         try:
@@ -346,6 +353,14 @@ class FileProcess:
         with contextlib.suppress(TimeoutError):
             count = await asyncio.wait_for(self._copies.copy(name), COUNT_COPIES_S)
         return web.json_response({"copies": count})
+
+
+async def _next_message(control: socket.socket) -> bytes:
+    """The next message from the daemon. Empty if the daemon has ended."""
+    try:
+        return await asyncio.get_running_loop().sock_recv(control, MESSAGE_BYTES_MAX)
+    except ConnectionResetError:  # The daemon was killed before it had read our messages.
+        return b""
 
 
 def sender_of(caller: Caller) -> Sender:

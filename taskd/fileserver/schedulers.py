@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -74,7 +75,7 @@ class OtherSchedulers:
                     server_hostname=server_name(credentials),
                 )
         except (Refused, OSError) as error:
-            raise Unavailable(f"{port.name} ({port.host}, port {port.port}): {str(error) or 'no answer'}") from error
+            raise Unavailable(f"{port.name} ({port.host}, port {port.port}): {_reason(error)}") from error
         return transport
 
     async def change(self, cluster: Cluster) -> None:
@@ -116,8 +117,17 @@ class OtherSchedulers:
                 finally:
                     del self._reading[response]
         except (Refused, aiohttp.ClientError, ConnectionError, TimeoutError) as error:
-            raise Unavailable(f"{problem}: {str(error) or 'no answer'}") from error
+            raise Unavailable(f"{problem}: {_reason(error)}") from error
         except (AssertionError, RuntimeError) as error:  # aiohttp raises these errors if its session was closed.
             if not session.closed:
                 raise
             raise Unavailable(f"{problem}: it is gone") from error
+
+
+def _reason(error: BaseException) -> str:
+    """Why a connection has failed, for users. aiohttp's own text repeats the address, and prints its TLS context."""
+    if isinstance(error, aiohttp.ClientConnectorError):
+        error = error.__cause__ or error
+    if isinstance(error, ConnectionError) and error.errno:
+        return os.strerror(error.errno)
+    return str(error) or "no answer"

@@ -108,6 +108,9 @@ class Store(Protocol):
         """Read the leader's heartbeat. If `ours` is the leading term, also write a heartbeat. Only for a shared
         database."""
 
+    async def watch(self) -> None:
+        """Treat a database that hangs like one that has died. Runs until cancelled."""
+
     async def ending_in(self, suffix: str, limit: int = 2) -> list[bytes]:
         """Ids whose hexadecimal form, without hyphens, ends with this text; newest first, at most `limit`. No entries
         of arrays."""

@@ -230,7 +230,7 @@ async def test_a_commit_waits_for_space_on_a_full_disk(
         store.commits[-1][1].set_exception(NoRoom("the disk is full"))
         await until(lambda: len(store.commits) > tried)  # noqa: B023  # awaited before it changes
         assert head.lacks_room
-        assert head.commit_age_s() < 1, "for the watchdog it does not hang"
+        assert not head.is_commit_late, "the database has answered"
     assert not answer.done()
     assert store.commits[-1][0] is store.commits[-2][0]
     store.commits[-1][1].set_result(None)

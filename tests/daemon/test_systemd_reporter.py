@@ -206,20 +206,16 @@ async def answering(path: Path, answer: bytes) -> AsyncIterator[str]:
 @pytest.mark.parametrize("answer", [b"HTTP/1.1 200 OK\r\n\r\n", b"HTTP/1.1 429 Too Many Requests\r\n\r\n"])
 async def test_any_answer_of_the_socket_counts_as_healthy(tmp_path: Path, answer: bytes) -> None:
     async with answering(tmp_path / "s", answer) as path:
-        assert await HealthCheck(path, lambda: 1.0, lambda: 1.0, 2.5).why_not() == ""
+        assert await HealthCheck(path, lambda: 1.0, 2.5).why_not() == ""
 
 
-@pytest.mark.parametrize(
-    ("commit_age_s", "silence_s", "expected"),
-    [(21.0, 0.0, "a commit is under way for 21 s"), (0.0, 7.6, "a connected peer was not heard for 8 s")],
-)
-async def test_the_stalled_part_is_named(tmp_path: Path, commit_age_s: float, silence_s: float, expected: str) -> None:
+async def test_a_peer_that_stays_connected_without_data_is_unhealthy(tmp_path: Path) -> None:
     async with answering(tmp_path / "s", b"HTTP/1.1 200 OK\r\n\r\n") as path:
-        assert await HealthCheck(path, lambda: commit_age_s, lambda: silence_s, 2.5).why_not() == expected
+        assert await HealthCheck(path, lambda: 7.6, 2.5).why_not() == "a connected peer was not heard for 8 s"
 
 
 async def test_a_missing_or_silent_socket_is_unhealthy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    health_check = HealthCheck(str(tmp_path / "s"), float, float, 2.5)
+    health_check = HealthCheck(str(tmp_path / "s"), float, 2.5)
     assert "does not answer" in await health_check.why_not()
     async with answering(tmp_path / "s", b""):
         assert "does not answer" in await health_check.why_not()
@@ -236,4 +232,4 @@ def test_a_full_queue_of_connections_is_no_reason_for_a_restart(tmp_path: Path) 
         crowded.bind(str(tmp_path / "s"))
         crowded.listen(0)
         user.connect(str(tmp_path / "s"))
-        assert uvloop.run(HealthCheck(str(tmp_path / "s"), float, float, 2.5).why_not()) == ""
+        assert uvloop.run(HealthCheck(str(tmp_path / "s"), float, 2.5).why_not()) == ""

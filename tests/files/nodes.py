@@ -15,7 +15,7 @@ from aiohttp import web_fileresponse
 
 from taskd.config.settings import Config, NodeSection, SchedulerSection
 from taskd.files.keys import task_key
-from taskd.fileserver.main import MESSAGE_BYTES_MAX, Setup, main
+from taskd.fileserver.main import MESSAGE_BYTES_MAX, PING, Setup, main
 from taskd.fileserver.replication import Comparison
 from taskd.fileserver.schedulers import Cluster, FilesPort
 from taskd.net.keyring import KeyRing, Keys, server_name
@@ -73,6 +73,13 @@ class Node:
         os.kill(self._pid, signal.SIGKILL)
         os.waitpid(self._pid, 0)
         self._control.close()
+
+    def lose_daemon(self) -> int:
+        """The daemon dies before it has read an answer. Returns the exit code of the process."""
+        self._control.send(PING)
+        self._control.recv(1, socket.MSG_PEEK)
+        self._control.close()
+        return os.waitstatus_to_exitcode(os.waitpid(self._pid, 0)[1])
 
     def freeze(self) -> None:
         """The machine goes silent."""

@@ -247,6 +247,17 @@ def test_nobody_releases_the_result_of_another_user(make: Make) -> None:
         assert (head.files / NAME).stat().st_mtime > 0
 
 
+def test_a_closed_port_of_the_leader_is_described_in_plain_words(make: Make) -> None:
+    head, hand = make(1, "scheduler"), make(2, "worker")
+    head.stop()
+    hand.tell(head, head)
+    eventually(lambda: b"): Connection refused" in hand.ask("PUT", named(b"x"), b"x")[1])
+
+
+def test_the_process_ends_without_an_error_when_its_daemon_is_killed(make: Make) -> None:
+    assert make(1, "scheduler").lose_daemon() == 0
+
+
 def test_a_refused_upload_says_why(make: Make) -> None:
     head, hand = cluster(make, 1, 1, files_max=8_000_000)
     for node in (head, hand):

@@ -18,7 +18,6 @@ from taskd.client import endpoints
 from taskd.files.archive import read_members
 from tests.integration.cluster import Cluster, UnixConnection, eventually, supervisor_pid
 from tests.integration.lan import Lan, lan, why_not
-from tests.integration.test_moving_files import file_process
 
 REASON = why_not()
 pytestmark = [pytest.mark.namespaces, pytest.mark.skipif(REASON is not None, reason=str(REASON))]
@@ -138,8 +137,9 @@ def shut_down(machine: Machine) -> None:
     stop(machine)
 
 
-def freeze_file_process(machine: Machine) -> None:
-    os.kill(file_process(machine.worker), signal.SIGSTOP)
+def block_files(machine: Machine) -> None:
+    """Put a file in the place of the socket, so that the worker cannot repair it."""
+    (machine.directory / "begun").replace(machine.worker.home / "files.sock")
 
 
 delivering = Machine.wait_for_delivery
@@ -189,9 +189,7 @@ GIVEN_UP = {
     "stop of the supervisor": Way(
         EXITS, [delivering, drain, stop_supervisor], "preempted", "queued", {}, "the supervisor of tasks on its machine"
     ),
-    "no progress": Way(
-        SAVES_AT_TERM, [cancel, delivering, freeze_file_process], "preempted", "cancelled", {}, "the task had to end"
-    ),
+    "no progress": Way(SAVES_AT_TERM, [block_files, cancel], "preempted", "cancelled", {}, "the task had to end"),
 }
 
 

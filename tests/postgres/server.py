@@ -8,12 +8,15 @@ import shutil
 import signal
 import subprocess
 import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 import asyncpg
 
 from taskd.forwarder.schema import schema
+from taskd.supervisor.process_tree import descendants
 from tests.integration.cluster import eventually
 
 ADMIN = "admin"
@@ -92,6 +95,20 @@ class Server:
         self._process.send_signal(signal.SIGQUIT)
         self._process.wait(30)
         self._process = None
+
+    @contextmanager
+    def frozen(self) -> Iterator[None]:
+        """Stop all its processes during this block. The kernel keeps their connections open."""
+        assert self._process is not None
+        self._process.send_signal(signal.SIGSTOP)
+        pids = descendants(self._process.pid)
+        for pid in pids:
+            os.kill(pid, signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            for pid in (*pids, self._process.pid):
+                os.kill(pid, signal.SIGCONT)
 
     def close(self) -> None:
         """End it and remove its files."""

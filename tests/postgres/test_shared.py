@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import signal
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -13,11 +17,17 @@ import pytest
 from taskd.cli.main import run as run_taskd
 from taskd.daemon.admin.migrate import check
 from taskd.errors import StoreError
+from taskd.store.base import StoreUnavailable
+from taskd.store.postgres import connection_watch
+from taskd.store.postgres.store import PostgresStore
 from tests.integration.cluster import Daemon, cluster, eventually
+from tests.integration.problems import assert_all_well, problems_of
 from tests.integration.replicas import Replicas, replicas
 from tests.integration.test_usage_report import WORKER, check_sums_across_a_change_of_leaders
 from tests.integration.test_wrong_clock import check_deletion_with_a_wrong_clock
 from tests.postgres.server import ADMIN, Server, programs
+
+FAILOVER_S = 30.0  # What docs/how-to/shared-database.md promises.
 
 
 @pytest.fixture
@@ -82,6 +92,78 @@ def test_the_leader_rewrites_commits_that_a_promoted_copy_lacks(durable: Server,
             assert copy.psql("SELECT count(*) FROM taskd.tasks") == "51"
     finally:
         copy.close()
+
+
+@pytest.fixture
+def synchronous_copy(durable: Server) -> Iterator[Server]:
+    copy = Server(is_durable=True, copy_of=durable)
+    try:
+        durable.psql("ALTER SYSTEM SET synchronous_standby_names = '*'; SELECT pg_reload_conf()")
+        eventually(lambda: durable.psql("SELECT sync_state FROM pg_stat_replication") == "sync")
+        yield copy
+    finally:
+        copy.close()
+
+
+def test_tasks_are_accepted_again_after_a_failover_from_a_frozen_primary(
+    durable: Server, synchronous_copy: Server, tmp_path: Path
+) -> None:
+    hosts = f"postgresql://{ADMIN}@/shop?host={durable.directory},{synchronous_copy.directory}"
+    with replicas(tmp_path, 2, 1, env={"TASKD_STORE_URL": hosts}) as made:
+        leader, standby = made.schedulers
+        ids = leader.submit(*({"type": "add", "params": {"left": it, "right": 1}} for it in range(50)))
+        with durable.frozen():
+            frozen_at = time.monotonic()
+            synchronous_copy.psql("SELECT pg_promote()")
+            ids += eventually(lambda: submit_one(leader), FAILOVER_S)
+            print(f"accepted again {time.monotonic() - frozen_at:.1f} s after the primary froze")
+            assert {it["state"] for it in leader.wait(ids).values()} == {"succeeded"}
+            assert synchronous_copy.psql("SELECT count(*) FROM taskd.tasks") == "51"
+            assert_all_well(leader)
+            leader.kill()
+            made.wait_leader(2)  # The standby has found the new primary too.
+            standby.wait(eventually(lambda: submit_one(standby)))
+
+
+def test_a_frozen_database_is_a_problem_of_each_scheduler_also_without_tasks(shared: Replicas, durable: Server) -> None:
+    leader = shared.schedulers[0]
+    with durable.frozen():
+        eventually(lambda: {it["node"] for it in problems_of(leader, "database")} >= {"scheduler1", "scheduler2"})
+    assert_all_well(leader)
+
+
+async def test_only_a_commit_for_which_the_server_does_not_work_is_given_up(
+    durable: Server, synchronous_copy: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(connection_watch, "CHECK_S", 0.1)
+    monkeypatch.setattr(connection_watch, "ASK_AFTER_S", 0.2)
+    sessions = "SELECT sessions FROM pg_stat_database WHERE datname = 'postgres'"
+    with closing(PostgresStore(durable.url(ADMIN, "postgres"), bytes(16))) as store:
+        await store.open()
+        watching = asyncio.create_task(store.watch())
+
+        async def write(table: str) -> None:
+            async with store.writing() as connection:
+                await connection.execute(f"CREATE TABLE {table} ()")
+
+        with synchronous_copy.frozen():
+            waiting = asyncio.create_task(write("waits_for_the_copy"))
+            asked_often = int(durable.psql(sessions)) + 5
+            await asyncio.to_thread(eventually, lambda: waiting.done() or int(durable.psql(sessions)) >= asked_often)
+            assert not waiting.done()
+        await waiting
+
+        async with store.writing() as connection:
+            server_pid = connection.get_server_pid()
+        os.kill(server_pid, signal.SIGSTOP)
+        try:
+            with pytest.raises(StoreUnavailable):
+                await write("again")
+            await write("again")
+        finally:
+            os.kill(server_pid, signal.SIGCONT)
+        watching.cancel()
+        await asyncio.wait([watching])
 
 
 def test_tasks_do_not_move_back_while_schedulers_use_them(shared: Replicas, durable: Server, tmp_path: Path) -> None:

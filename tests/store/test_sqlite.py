@@ -27,6 +27,7 @@ from taskd.store.sqlite.changes import INSERT
 from taskd.store.sqlite.channel import WAITING_MAX
 from taskd.store.sqlite.reserve import SHARED_MEMORY_BYTES
 from taskd.store.sqlite.store import SQLiteStore
+from tests.runner.stage import until
 from tests.store.samples import ALL_OLD, commit, commit_id, numbers, task_id, task_row, unfinished
 
 
@@ -576,6 +577,23 @@ async def test_the_end_of_the_store_process_is_reported_without_a_commit(path: P
         os.kill(store._process.pid, signal.SIGKILL)
         async with asyncio.timeout(10):
             assert "status -9" in await lost
+
+
+@pytest.mark.parametrize("which", ["writer", "searcher"])
+@pytest.mark.usefixtures("quick_hangs")
+async def test_a_process_that_hangs_is_lost_without_any_request(path: Path, which: str):
+    lost: list[str] = []
+    with opened(path) as store:
+        store.watch_writer(lost.append)
+        await store.commit(commit([task_row(1)]))
+        os.kill(store._process.pid if which == "writer" else searcher_of(store), signal.SIGSTOP)
+        watching = asyncio.create_task(store.watch())
+        await until(lambda: bool(lost))
+        assert "does not answer" in lost[0]
+        with pytest.raises(StoreError):
+            await store.commit(commit([task_row(2)]))
+        watching.cancel()
+        await asyncio.wait([watching])
 
 
 async def test_a_store_that_is_closed_was_not_lost(path: Path):

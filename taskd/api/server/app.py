@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import socket
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -21,10 +22,10 @@ from taskd.api.routes import TAR, allowed_methods, takes_archive
 from taskd.api.server.https import TlsListener
 from taskd.api.server.rate_limits import AnonymousConnections, UserLimits
 from taskd.api.server.request_reader import archive_size, body_parts, read_body, skip_body, target_of
+from taskd.api.server.socket_file import SocketFile
 from taskd.api.server.token_auth import TokenAuthenticator
 from taskd.api.server.unix_auth import UnixAuthenticator
 from taskd.api.server.unix_listener import UnixListener
-from taskd.api.server.unix_socket import open_socket
 from taskd.api.service import ApiRequest, ApiResponse, Caller, Service, StreamedBody
 from taskd.api.streams import close_stream
 from taskd.errors import (
@@ -71,10 +72,11 @@ async def serve(
 ) -> ApiServer:
     """Serve on a Unix socket until closed. `mode` and `group` belong to its file and decide who may connect
     (unix_auth.py). Raises ConfigError if the path cannot be used or is not free."""
-    listener, mode = open_socket(path, mode, group)
-    server = ApiServer(service, UnixAuthenticator(group, mode, pause_group), body_bytes_max, user_limits)
-    server.file = path
-    server.listeners.append(UnixListener(listener, server.http))
+    file = SocketFile(path, mode, group)
+    listener = file.listen()
+    server = ApiServer(service, UnixAuthenticator(group, file.mode, pause_group), body_bytes_max, user_limits)
+    server.file = file
+    server.use_unix_listener(listener)
     return server
 
 
@@ -89,7 +91,7 @@ class ApiServer:
         user_limits: UserLimits | None,
     ) -> None:
         self.listeners: list[UnixListener | TlsListener] = []
-        self.file: Path | None = None  # the path of the Unix socket
+        self.file: SocketFile | None = None  # None: this server is for HTTPS
         self._service = service
         self._body_bytes_max = body_bytes_max
         self._user_limits = user_limits if user_limits is not None else UserLimits(0)
@@ -98,6 +100,12 @@ class ApiServer:
         self._requests: set[asyncio.Timeout] = set()
         self._streams: set[asyncio.Timeout] = set()
 
+    def use_unix_listener(self, listener: socket.socket) -> None:
+        """Accept connections on this socket instead of the previous one. Open connections stay."""
+        for previous in self.listeners:
+            previous.close()
+        self.listeners = [UnixListener(listener, self.http)]
+
     async def close(self, grace_s: float = GRACE_S) -> None:
         """Stop accepting connections, end open streams, and give other requests `grace_s` seconds before they get a
         503. Returns when all connections are closed."""
@@ -105,7 +113,7 @@ class ApiServer:
             listener.close()
         if self.file is not None:
             with suppress(OSError):
-                self.file.unlink()  # Without the socket file, clients look for another daemon.
+                self.file.path.unlink()  # Without the socket file, clients look for another daemon.
         now = asyncio.get_running_loop().time()
         for scope in self._streams:
             scope.reschedule(now)

@@ -8,6 +8,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
+from urllib.parse import parse_qsl, urlencode
+from weakref import WeakSet
 
 import asyncpg
 
@@ -65,6 +67,7 @@ class Servers:
         self._urls = _each_server(url)  # The last known primary comes first.
         self._has_connected = False
         self._client_files = NamedPath("its password and certificates", "no connection is made")
+        self._connections: WeakSet[Any] = WeakSet()
 
     async def connect(self, *_: object, **options: Any) -> Any:
         """Try each server. asyncpg alone would spend the whole timeout on a server that does not answer."""
@@ -81,12 +84,18 @@ class Servers:
             else:
                 self._urls.sort(key=lambda other: other != url)
                 self._has_connected = True
+                self._connections.add(connection)
                 return connection
         # Errors are permanent only before the first connection. Later, an administrator is probably changing something.
         for lasting in errors:
             if isinstance(lasting, tuple(_ADVICE)) and not self._has_connected:
                 raise _refusal(lasting) from lasting
         raise _away(errors[0]) from errors[0]
+
+    def close_connections(self) -> None:
+        """Close all connections without waiting for their servers."""
+        for connection in list(self._connections):
+            connection.terminate()
 
 
 def keep_alive(connection: Any) -> None:
@@ -104,9 +113,20 @@ def keep_alive(connection: Any) -> None:
 
 
 def _each_server(url: str) -> list[str]:
-    """One URL for each server that `url` names."""
+    """One URL for each server that `url` names, either before the path or in the parameter `host`."""
     parts = re.fullmatch("(\\w+://(?:[^/?]*@)?)([^/?]*)(.*)", url)
-    return [f"{parts[1]}{host}{parts[3]}" for host in parts[2].split(",")] if parts else [url]
+    if parts and parts[2]:
+        return [f"{parts[1]}{host}{parts[3]}" for host in parts[2].split(",")]
+    base, _, query = url.partition("?")
+    parameters = dict(parse_qsl(query))
+    hosts = parameters.get("host", "").split(",")
+    ports = parameters.get("port", "").split(",")
+    if len(ports) == 1:
+        ports *= len(hosts)
+    if len(hosts) == 1 or len(ports) != len(hosts):  # asyncpg explains a wrong number of ports.
+        return [url]
+    servers = ({"host": host, "port": port} for host, port in zip(hosts, ports, strict=True))
+    return [f"{base}?{urlencode(parameters | server)}" for server in servers]
 
 
 @asynccontextmanager

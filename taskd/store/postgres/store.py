@@ -13,7 +13,7 @@ import logging
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, suppress
 from typing import Any
 
 import asyncpg
@@ -28,6 +28,7 @@ from taskd.errors import StoreError
 from taskd.protocol.messages import CommitId, TaskRow, Term
 from taskd.store.base import Deposed, LeaderHeartbeat, Query, StoreUnavailable
 from taskd.store.postgres import queries
+from taskd.store.postgres.connection_watch import ConnectionWatch
 from taskd.store.postgres.queries import commit_id_values, read_commit_id
 from taskd.store.postgres.repair import plan_repair
 from taskd.store.postgres.schema import prepare_tables
@@ -73,6 +74,7 @@ class PostgresStore:
     def __init__(self, url: str, store_id: bytes) -> None:
         self.store_id = store_id  # identifies this node's store, not the database, which all schedulers share
         self._servers = Servers(url)
+        self._connection_watch = ConnectionWatch(self._servers)
         self._writer = self._pool(1, None, self._init_writer)  # No timeout: a commit may wait for a replica.
         self._readers = self._pool(READERS, READ_S, self._init_reader)
         self._lock = asyncio.Lock()  # serializes commits
@@ -83,6 +85,10 @@ class PostgresStore:
         self._shown_lsn = 0
 
     def _pool(self, size: int, timeout_s: float | None, init: Callable[[Any], Coroutine[Any, Any, None]]) -> Any:
+        async def watched_init(connection: Any) -> None:
+            with self._connection_watch.using(connection):
+                await init(connection)
+
         return asyncpg.create_pool(
             connect=self._servers.connect,
             min_size=0,
@@ -92,7 +98,7 @@ class PostgresStore:
             server_settings=SETTINGS,
             connection_class=_PooledConnection,
             target_session_attrs="primary",
-            init=init,
+            init=watched_init,
         )
 
     async def _init_writer(self, connection: Any) -> None:
@@ -111,12 +117,23 @@ class PostgresStore:
         # Check first, because the writer may be waiting for a replica for hours.
         if stored.term != written.term or stored.lsn < written.lsn:
             with suppress(Deposed):  # The next commit raises Deposed again.
-                async with (await self._writer).acquire() as writer, self._lock:
+                async with self._acquire(self._writer) as writer, self._lock:
                     await self._repair(writer)
 
     @asynccontextmanager
+    async def _acquire(self, pool: Any) -> AsyncIterator[Any]:
+        """A connection of a pool. It is watched until the pool has it back, which can also wait for the server."""
+        with ExitStack() as watched:
+            async with (await pool).acquire() as connection:
+                watched.enter_context(self._connection_watch.using(connection))
+                yield connection
+
+    async def watch(self) -> None:
+        await self._connection_watch.run()
+
+    @asynccontextmanager
     async def _reading(self) -> AsyncIterator[Any]:
-        async with explained(), asyncio.timeout(READ_S), (await self._readers).acquire() as connection:
+        async with explained(), asyncio.timeout(READ_S), self._acquire(self._readers) as connection:
             yield connection
 
     async def _fetch(self, sql: str, *values: object) -> list[Any]:
@@ -130,7 +147,7 @@ class PostgresStore:
 
         `is_moving`: the caller is `taskd store move`, so an unfinished move is not an error.
         Raises StoreUnavailable, StoreError."""
-        async with explained(), (await self._writer).acquire() as connection:
+        async with explained(), self._acquire(self._writer) as connection:
             version = connection.get_server_version().major
             if version < VERSION_MIN:
                 raise StoreError(f"PostgreSQL {version} is too old: taskd needs {VERSION_MIN} or newer")
@@ -151,7 +168,7 @@ class PostgresStore:
     @asynccontextmanager
     async def writing(self) -> AsyncIterator[Any]:
         """A connection in a transaction, for tools that run while no scheduler does."""
-        async with explained(), (await self._writer).acquire() as connection, connection.transaction():
+        async with explained(), self._acquire(self._writer) as connection, connection.transaction():
             yield connection
 
     async def load(self) -> Loaded:
@@ -177,7 +194,7 @@ class PostgresStore:
             await asyncio.shield(asyncio.ensure_future(self._commit(commit, commit.commit_id)))
 
     async def _commit(self, commit: Commit, commit_id: CommitId) -> None:
-        async with explained(), (await self._writer).acquire() as connection, self._lock:
+        async with explained(), self._acquire(self._writer) as connection, self._lock:
             # A commit that is being retried is already in `_kept`.
             if not self._kept or self._kept[-1].commit is not commit:
                 self._keep(commit, commit_id)

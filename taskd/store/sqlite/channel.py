@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import socket
 from collections import deque
 from collections.abc import Callable
@@ -10,8 +11,10 @@ from collections.abc import Callable
 from msgspec import Struct
 
 from taskd.errors import NoRoom, Overloaded, StoreError
+from taskd.hangs import HangDetector
 from taskd.store.sqlite import wire
 
+PING_S = 2.0
 RECEIVE_BYTES = 1 << 18
 WAITING_MAX = 1000  # Callers that wait. This is far above normal use, so further requests are rejected.
 # Requests that are sent and not answered. The others are not sent yet, so they cost nothing once their caller has left.
@@ -30,6 +33,8 @@ class Channel:
         self._callers = 0
         self._turns = asyncio.Semaphore(SENT_MAX)  # A turn ends with the answer, even if the caller has left.
         self._waiting: deque[asyncio.Future[wire.Answer]] = deque()  # for the requests that are sent
+        self._answers = 0  # how many have arrived
+        self._hang_detector: HangDetector | None = None
         self._outgoing: deque[memoryview] = deque()
         self._incoming = bytearray()
         self._ended = ""  # why the channel has ended; empty while it is open
@@ -55,6 +60,25 @@ class Channel:
                 self.damage = self.damage or answer.reason
             raise (NoRoom if answer.lacks_room else StoreError)(answer.reason)
         return answer
+
+    async def watch(self, pid: int, on_hung: Callable[[], None]) -> None:
+        """Ask the other end whether it answers, until cancelled. `pid` is watched until the first answer."""
+        self._hang_detector = HangDetector(self._awaited_answer, on_hung, pid)
+        with contextlib.closing(self._hang_detector):
+            while True:
+                with contextlib.suppress(StoreError, Overloaded):  # An end is reported through `why_ended`.
+                    answer = await self.ask(wire.Ping())
+                    assert isinstance(answer, wire.Alive), answer
+                    self._hang_detector.pid = answer.pid
+                await asyncio.sleep(PING_S)
+
+    @property
+    def waited_s(self) -> float:
+        """For how long `watch` has seen no answer, although one is due."""
+        return self._hang_detector.waited_s if self._hang_detector is not None else 0.0
+
+    def _awaited_answer(self) -> int | None:
+        return self._answers if self._waiting else None
 
     async def _exchange(self, data: memoryview) -> wire.Answer:
         await self._turns.acquire()
@@ -124,6 +148,7 @@ class Channel:
                 break
             with memoryview(incoming) as view:
                 answer = wire.decode_answer(view[start + wire.LENGTH.size : end])
+            self._answers += 1
             future = self._waiting.popleft()
             self._turns.release()
             if not future.done():  # The caller may have been cancelled.

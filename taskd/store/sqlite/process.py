@@ -187,11 +187,13 @@ def _serve(
 ) -> None:
     with stream, stream.makefile("rb") as requests:
         while (body := wire.receive(requests)) is not None:
+            is_ping = body == wire.PING_BODY
             try:
-                stream.sendall(wire.frame(answer(body)))
+                stream.sendall(wire.frame(wire.Alive(os.getpid()) if is_ping else answer(body)))
             except OSError:
                 return  # The daemon is gone.
-            then()
+            if not is_ping:
+                then()
 
 
 def main(arguments: list[str]) -> None:

@@ -10,6 +10,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import shlex
+import signal
 import socket
 import subprocess
 from bisect import bisect_right
@@ -37,6 +39,8 @@ from taskd.store.sqlite.schema import explain, open_reader, prepare
 from taskd.store.usage import UsageQuery, UsageSlice
 
 CLOSE_S = 30.0  # Time for the last commit and checkpoint. Then the process is killed, which loses nothing durable.
+KILLED_S = 2.0  # Time for a killed process to exit. It stays for as long as its disk hangs.
+UNANSWERED_S = 15.0  # A request that takes longer is a problem, even if its process still works.
 EXIT_S = 0.1  # When a process dies, its sockets close a moment before its exit status is known.
 # The requested size of socket buffers; the kernel may grant less. A usual commit is sent in one write.
 SOCKET_BYTES = 1 << 20
@@ -90,11 +94,23 @@ class SQLiteStore:
         self._commits = Channel(commits, self._why_ended)
         self._reads = Channel(reads, self._why_ended)  # the node's own long reads
         self._searches = Channel(searches, self._why_ended)  # searches by users
+        self._channels = (self._commits, self._reads, self._searches)
+        self._has_hung = False
         self._large_read = asyncio.Lock()
         self._is_closed = False
         self._damage = ""  # the first error that has called the database damaged
 
     def problems(self) -> list[Problem]:
+        """What is wrong with this database now."""
+        return self._damage_problems() + self._silence_problems()
+
+    def _silence_problems(self) -> list[Problem]:
+        if all(channel.waited_s < UNANSWERED_S for channel in self._channels):
+            return []
+        advice = f"check the disk: findmnt -T {shlex.quote(str(self.path))}; sudo dmesg | tail"
+        return [Problem("database", f"the database {self.path} does not answer", advice, subject="no answer")]
+
+    def _damage_problems(self) -> list[Problem]:
         """The damage that any read has met. It concerns the whole node, and not only the caller who got the error."""
         damage = self._damage or self._reads.damage or self._searches.damage
         if not damage:
@@ -140,11 +156,29 @@ class SQLiteStore:
         """Only shared databases show who leads."""
         raise NotImplementedError
 
-    # -- Short reads, on the event loop --------------------------------------------------------------------------------
+    # -- The processes -------------------------------------------------------------------------------------------------
 
     def watch_writer(self, on_lost: Callable[[str], None]) -> None:
-        """Call `on_lost` with the reason if the writing process ends by itself."""
+        """Call `on_lost` with the reason if a process of this store ends by itself, or hangs."""
         self._on_lost = on_lost
+
+    async def watch(self) -> None:
+        """Kill the processes of this store if one of them hangs. Runs until cancelled."""
+        async with asyncio.TaskGroup() as group:
+            for channel in self._channels:
+                group.create_task(channel.watch(self._process.pid, self._on_hung))
+
+    def _on_hung(self) -> None:
+        self._has_hung = True
+        self._kill()
+        # A process that waits for a disk may not even die, so the end of its socket is not awaited.
+        self._report_lost(f"a process of the database {self.path} does not answer, and was killed: check its disk")
+
+    def _kill(self) -> None:
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(self._process.pid, signal.SIGKILL)
+
+    # -- Short reads, on the event loop --------------------------------------------------------------------------------
 
     async def load(self) -> Loaded:
         """What a scheduler needs at start, except tasks. Raises StoreError."""
@@ -341,10 +375,11 @@ class SQLiteStore:
         self._searches.close()
         self._commits.close()
         try:
-            self._process.wait(CLOSE_S)
+            self._process.wait(KILLED_S if self._has_hung else CLOSE_S)
         except subprocess.TimeoutExpired:
-            self._process.kill()
-            self._process.wait()
+            self._kill()
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                self._process.wait(KILLED_S)
 
     def _why_ended(self) -> str:
         try:
@@ -352,9 +387,12 @@ class SQLiteStore:
         except subprocess.TimeoutExpired:
             ended = "stopped answering"
         reason = f"the process {self._process.pid} that writes {self.path} {ended}"
+        self._report_lost(reason)
+        return reason
+
+    def _report_lost(self, reason: str) -> None:
         if self._on_lost is not None and not self._is_closed:
             self._on_lost(reason)
-        return reason
 
 
 def _socket_pair(undo: contextlib.ExitStack) -> tuple[socket.socket, socket.socket]:

@@ -171,8 +171,20 @@ class Failed(_Value, frozen=True):
     is_damaged: bool = False
 
 
+class Ping(_Value, frozen=True):
+    """Asks any of the processes whether it answers."""
+
+
+class Alive(_Value, frozen=True):
+    """The answer to Ping."""
+
+    pid: int
+
+
+PING_BODY = _encoder.encode(Ping())
+
 Read = Scan | ScanIds | Count | SubmittedLast | Unfinished | Lacking | Fetch | ReadStates | AllIds | Ended | AddUpUsage
-Answer = Written | Rows | Waiting | Ids | Counts | States | Sums | Failed
+Answer = Written | Rows | Waiting | Ids | Counts | States | Sums | Alive | Failed
 
 decode_write = msgspec.msgpack.Decoder(Write).decode
 decode_read: Callable[[bytes], Read] = msgspec.msgpack.Decoder(Read).decode

@@ -1,0 +1,74 @@
+"""Creates the file of a listening Unix socket again after something has removed it, such as a cleaner of /tmp."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import socket
+from collections.abc import Callable
+from pathlib import Path
+
+from taskd.api.server.unix_socket import open_socket
+from taskd.errors import ConfigError
+from taskd.own_thread import in_own_thread
+from taskd.protocol.messages import Problem
+
+CHECK_S = 3.0
+
+_log = logging.getLogger("taskd")
+
+
+class SocketFile:
+    """The path at which a daemon listens. The arguments are those of `open_socket`."""
+
+    def __init__(self, path: Path, mode: int, group: str) -> None:
+        self.path = path
+        self.mode = mode  # after `listen`, the mode that the file has
+        self.link: Path | None = None  # a symbolic link to the socket, in the same directory
+        self._group = group
+        self._inode = 0
+        self._error = ""
+
+    def listen(self) -> socket.socket:
+        """Create the file, and return its socket. Raises ConfigError."""
+        listener, self.mode = open_socket(self.path, self.mode, self._group)
+        with contextlib.suppress(OSError):  # The file is already gone again, which `keep` notices.
+            self._inode = self.path.lstat().st_ino
+        return listener
+
+    def problems(self) -> list[Problem]:
+        """The problem to report while the file cannot be created again."""
+        if not self._error:
+            return []
+        text = f"the socket {self.path} is lost: {self._error}"
+        return [Problem("socket", text, "repair that path, or restart taskd there", subject=str(self.path))]
+
+    async def keep(self, on_new_listener: Callable[[socket.socket], None]) -> None:
+        """Listen again whenever the file is gone. Runs until cancelled."""
+        while True:
+            await asyncio.sleep(CHECK_S)
+            try:
+                listener = await asyncio.wrap_future(in_own_thread(self._restore))  # The file system may hang.
+            except OSError:
+                continue  # No thread can be started, or the file has just changed. The next check shows more.
+            except ConfigError as error:
+                self._error = error.message
+            else:
+                self._error = ""
+                if listener is not None:
+                    _log.warning("the socket %s was removed, and is created again", self.path)
+                    on_new_listener(listener)
+
+    def _restore(self) -> socket.socket | None:
+        """Returns the new socket, if one was needed. Raises OSError, ConfigError."""
+        if not os.path.isdir(self.path.parent):  # A new directory would have another owner or mode.
+            raise ConfigError("its directory is gone")
+        if self.link is not None and not os.path.lexists(self.link):
+            self.link.symlink_to(self.path.name)
+        if not os.path.lexists(self.path):
+            return self.listen()
+        if self.path.lstat().st_ino != self._inode:  # The file may belong to another daemon.
+            raise ConfigError("another file has taken its place")
+        return None

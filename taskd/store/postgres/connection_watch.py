@@ -1,0 +1,86 @@
+"""Closes the connections to a server that hangs. Its kernel still answers keep-alives, so TCP notices nothing.
+
+A time limit for statements would not do, because a commit may wait for a replica for hours. So when a connection has
+been in use for some time, the primary is asked on a new connection whether it still works for the old one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any
+
+import asyncpg
+
+from taskd.errors import StoreError
+from taskd.store.base import StoreUnavailable
+from taskd.store.postgres.servers import CONNECT_S, SETTINGS, Servers, explained
+
+CHECK_S = 1.0
+ASK_AFTER_S = 10.0  # Counted by checks, so that the time in which this process was suspended does not count.
+_WORKING = "SELECT pid FROM pg_stat_activity WHERE pid = ANY ($1) AND state NOT LIKE 'idle%'"
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(eq=False)
+class _Use:
+    """One use of a connection."""
+
+    server_pid: int
+    transport: asyncio.WriteTransport
+    unsent_bytes: int = 0  # at the last check
+    waited_s: float = 0.0  # since the last sign of progress
+
+
+class ConnectionWatch:
+    """The connections of one store that are in use."""
+
+    def __init__(self, servers: Servers) -> None:
+        self._servers = servers
+        self._uses: set[_Use] = set()
+
+    @contextlib.contextmanager
+    def using(self, connection: Any) -> Iterator[None]:
+        """Watch a connection during this block."""
+        use = _Use(connection.get_server_pid(), connection._transport)
+        self._uses.add(use)
+        try:
+            yield
+        finally:
+            self._uses.discard(use)
+
+    async def run(self) -> None:
+        """Check until cancelled. The users of closed connections get StoreUnavailable, and connect again."""
+        while True:
+            await asyncio.sleep(CHECK_S)
+            for use in self._uses:
+                unsent_bytes = use.transport.get_write_buffer_size()
+                use.waited_s = use.waited_s + CHECK_S if unsent_bytes == use.unsent_bytes else 0.0
+                use.unsent_bytes = unsent_bytes
+            if overdue := [use for use in self._uses if use.waited_s >= ASK_AFTER_S]:
+                await self._ask_about(overdue)
+
+    async def _ask_about(self, overdue: list[_Use]) -> None:
+        working = await self._working({use.server_pid for use in overdue})
+        if any(use in self._uses and use.server_pid not in working for use in overdue):
+            _log.error("the database server does not answer: connecting again")
+            self._servers.close_connections()  # Idle connections lead to the same server.
+        for use in overdue:
+            use.waited_s = 0.0
+
+    async def _working(self, server_pids: set[int]) -> set[int]:
+        """Those of these processes that run a statement on the primary."""
+        try:
+            async with explained():
+                connection = await self._servers.connect(server_settings=SETTINGS, target_session_attrs="primary")
+                try:
+                    return {row["pid"] for row in await connection.fetch(_WORKING, server_pids, timeout=CONNECT_S)}
+                finally:
+                    connection.terminate()
+        except (StoreUnavailable, StoreError) as error:
+            # A server that is full has answered, and would not take our connections back.
+            return server_pids if isinstance(error.__cause__, asyncpg.TooManyConnectionsError) else set()
