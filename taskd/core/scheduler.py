@@ -52,6 +52,7 @@ class Scheduler:
         self.ages = common.ages
         self.signer = common.signer
         self.stats = common.stats
+        self.flaps = common.flaps
         self._common = common
         self._is_founder = is_founder
         self._standby = Standby(self.outbox, common.sender, self.nodes, common.metadata)

@@ -257,8 +257,9 @@ class Mesh:
             connection.send(self._reported)
 
     def problems(self) -> list[msg.Problem]:
-        """Problems about other nodes that cannot connect to this node."""
-        return self._refused_nodes.problems(monotonic())
+        """Problems about nodes that cannot connect to this node, and schedulers that this node cannot reach."""
+        now = monotonic()
+        return self._refused_nodes.problems(now) + self._peer_exchange.problems(now)
 
     def silence_s(self) -> float:
         """The longest time for which a connected peer has sent nothing. 0 without peers."""

@@ -1,7 +1,8 @@
 """Schedulers send their peers the addresses of other schedulers. So a node that has found one scheduler finds all of
 them, even on a LAN without multicast.
 
-Like addresses from mDNS, these addresses are only hints where to connect.
+Like addresses from mDNS, these addresses are only hints where to connect. They also show a node which schedulers it
+ought to reach.
 """
 
 from __future__ import annotations
@@ -12,10 +13,11 @@ from collections.abc import Iterable
 
 from taskd.net.connection import Connection, MeshContext, address_text, monotonic
 from taskd.net.dialing import split_address
-from taskd.protocol.messages import SCHEDULER_HINTS_MAX, SchedulerPlace, Schedulers
+from taskd.protocol.messages import SCHEDULER_HINTS_MAX, Problem, SchedulerPlace, Schedulers
 
 RESEND_S = 60.0
 HINT_LIFETIME_S = 600.0  # A hint expires after this time unless it is repeated, because its scheduler may be gone.
+UNREACHED_S = 20.0  # Time to connect to a scheduler that another scheduler has named.
 # The name of hints from peers in the address book. Hints from mDNS have the name of their record.
 HINT_NAME = "told by a scheduler"
 
@@ -27,6 +29,8 @@ class PeerExchange:
         self._mesh = mesh
         self._connections: dict[int, Connection] = {}
         self._places: dict[int, str] = {}
+        self._named_by: dict[int, tuple[SchedulerPlace, ...]] = {}  # the last message of each connected scheduler
+        self._unreached: dict[SchedulerPlace, float] = {}  # since when, monotonic
 
     async def keep_sending(self) -> None:
         """Resend the hints to all peers periodically, because hints expire. Runs until cancelled."""
@@ -39,11 +43,15 @@ class PeerExchange:
         assert connection.peer is not None
         self._connections[connection.peer.node_id] = connection
         self._send([connection])
+        self._update_unreached()
 
     def down(self, node_id: int) -> None:
-        """A peer is gone. Other peers are not notified, because they may still reach it."""
+        """A peer is gone. Other peers keep their hints, because they may still reach it."""
         del self._connections[node_id]
-        self._places.pop(node_id, None)
+        self._named_by.pop(node_id, None)
+        self._update_unreached()
+        if self._places.pop(node_id, None) is not None:
+            self._send(self._connections.values())
 
     def on_schedulers(self, connection: Connection, message: Schedulers) -> None:
         """A scheduler has sent its port and the addresses of other schedulers."""
@@ -56,6 +64,27 @@ class PeerExchange:
         for other in message.others:
             if _may_dial(other.address, connection.host):
                 self._mesh.add_hint(other.node_id, [other.address], HINT_NAME, monotonic() + HINT_LIFETIME_S)
+        self._named_by[node_id] = message.others
+        self._update_unreached()
+
+    def problems(self, now: float) -> list[Problem]:
+        """The schedulers that are running, but that this node could not follow after a change of leaders."""
+        found = []
+        for place, since in self._unreached.items():
+            if now - since >= UNREACHED_S:
+                text = f"cannot connect to the scheduler at {place.address}, although another scheduler can"
+                advice = "check the network between these two machines, and open that port in the firewall"
+                found.append(Problem("scheduler_port", text, advice, subject=str(place.node_id)))
+        return found
+
+    def _update_unreached(self) -> None:
+        now = monotonic()
+        self._unreached = {
+            place: self._unreached.get(place, now)
+            for places in self._named_by.values()
+            for place in places
+            if place.node_id not in self._connections and place.node_id != self._mesh.node.node_id
+        }
 
     def _send(self, connections: Iterable[Connection]) -> None:
         if "scheduler" not in self._mesh.node.roles:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from taskd.core.replication.flaps import KEPT_S, WAIT_MAX_S, Flaps
+from taskd.core.replication.flaps import KEPT_S, STEADY_S, WAIT_MAX_S, Flaps
 
 
 @pytest.mark.parametrize(
@@ -34,3 +34,15 @@ def test_a_long_or_zero_configured_wait_is_not_changed() -> None:
         flaps.note(7, 0.0)
     assert flaps.wait_s(7, 1.0, 3600.0) == 3600.0
     assert flaps.wait_s(7, 1.0, 0.0) == 0.0
+
+
+def test_a_peer_flaps_after_many_losses_until_it_is_steady() -> None:
+    flaps = Flaps()
+    for now in (0.0, 12.0, 24.0, 36.0):
+        flaps.note(7, now)
+        assert not flaps.is_flapping(7, now), "a few restarts"
+    flaps.note(7, 48.0)
+    assert flaps.is_flapping(7, 48.0 + STEADY_S - 1)
+    assert not flaps.is_flapping(7, 48.0 + STEADY_S)
+    flaps.note(7, 100.0)
+    assert not flaps.is_flapping(7, 100.0), "one more loss does not bring the problem back"

@@ -19,6 +19,7 @@ from taskd.core.disk.nodes import AWAY_MAX_S, KnownNodes
 from taskd.core.disk.outbox import Outbox
 from taskd.core.effects import Change
 from taskd.core.election.other_versions import OtherVersions
+from taskd.core.replication.flaps import Flaps
 from taskd.core.replication.standby_tracker import StandbyView
 from taskd.core.tasks.counts import Counts
 from taskd.core.tasks.spec import Record, TaskSpec, TaskState, encode
@@ -81,6 +82,7 @@ class FakeScheduler:
         self.outbox = Outbox()
         self.registry = FakeRoster()
         self.lacks_copies = False
+        self.flaps = Flaps()
 
     def standbys(self, now: float) -> list[StandbyView]:
         return self.attached

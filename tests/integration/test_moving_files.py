@@ -56,8 +56,10 @@ def made(whole: Replicas, network: Lan, tmp_path: Path, monkeypatch: pytest.Monk
 
 
 def wait_until_healthy(made: Replicas) -> None:
+    """All nodes are connected. They may still be listed, because these tests lose them again and again."""
     made.wait_until_whole()
-    eventually(lambda: made.schedulers[0].ok("GET", "/v1/cluster")["health"] == "ok")
+    leader = made.schedulers[0]
+    eventually(lambda: all(it["kind"] == "node_lost" for it in leader.ok("GET", "/v1/cluster")["problems"]))
 
 
 def uploads_reach_all(made: Replicas) -> bool:

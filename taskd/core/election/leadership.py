@@ -85,7 +85,7 @@ class Leadership:
         if self._unanswered_claim is not None and self._unanswered_claim[0] == node_id:
             self._unanswered_claim = None
         is_scheduler = node is not None and "scheduler" in node.roles
-        if is_scheduler and not event.is_orderly:
+        if node is not None and not event.is_orderly:
             self._common.flaps.note(node_id, now)
         if was_followed is not None and self.election.followed is None:
             if node is not None and was_followed.node_id == node_id and self._standby.stage is Stage.IN_SYNC:

@@ -1,13 +1,22 @@
-"""How often each scheduler was lost recently. A scheduler that keeps failing waits longer before it leads again."""
+"""How often each peer was lost recently. A peer that keeps failing is a problem, and a scheduler that keeps failing
+waits longer before it leads again."""
 
 from __future__ import annotations
 
+from itertools import pairwise
+
 KEPT_S = 3600.0
+TIMES_MAX = 32  # for one peer
+PEERS_MAX = 4096  # Limited, because one worker key can be used for any number of nodes.
 WAIT_MAX_S = 600.0
+# A peer flaps if it was lost so many times, and never steady for STEADY_S in between. A restart looks like a loss, so a
+# few losses must not be enough.
+FLAPPING_LOSSES = 5
+STEADY_S = 45.0
 
 
 class Flaps:
-    """The monotonic times at which each scheduler was lost.
+    """The monotonic times at which each peer was lost.
 
     The times are kept across terms, because a scheduler that repeatedly leads, dies and returns is a standby in a
     different term each time.
@@ -17,9 +26,18 @@ class Flaps:
         self._times: dict[int, list[float]] = {}
 
     def note(self, node_id: int, now: float) -> None:
-        """A scheduler was lost."""
-        times = [time for time in self._times.get(node_id, ()) if time > now - KEPT_S]
-        self._times[node_id] = [*times, now]
+        """A peer was lost without a goodbye."""
+        times = [time for time in self._times.pop(node_id, ()) if time > now - KEPT_S]
+        self._times[node_id] = [*times, now][-TIMES_MAX:]
+        if len(self._times) > PEERS_MAX:
+            del self._times[next(iter(self._times))]
+
+    def is_flapping(self, node_id: int, now: float) -> bool:
+        """Whether a peer is lost again and again. This ends STEADY_S after its last loss."""
+        times = self._times.get(node_id, [])[-FLAPPING_LOSSES:]
+        if len(times) < FLAPPING_LOSSES:
+            return False
+        return all(later - earlier < STEADY_S for earlier, later in pairwise([*times, now]))
 
     def wait_s(self, node_id: int, well_since: float, base_s: float) -> float:
         """How long a scheduler that has been in sync since `well_since` stays a standby.

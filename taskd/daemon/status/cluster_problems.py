@@ -69,7 +69,7 @@ class ClusterProblems:
         return [
             *_deadlocks(leader, now_s),
             *_idle_reservations(leader, now_s),
-            *_stalled_tasks(leader, now_s),
+            *(() if self._shell.is_commit_late else _stalled_tasks(leader, now_s)),
             *_failing_workers(leader),
             *(_unknown_tasks(leader) if monotonic() >= self._leads_since + RECONNECT_S else ()),
             *_stuck_schedules(leader, now_s),
@@ -87,6 +87,7 @@ class ClusterProblems:
             yield from self._copies(scheduler)
             yield from self._lost_nodes(scheduler)
             yield from self._stopped_workers(scheduler)
+            yield from self._flapping_nodes(scheduler)
             yield from self._versions()
         yield from self._clocks()
 
@@ -151,6 +152,16 @@ class ClusterProblems:
                     worker.node_id,
                     Problem("node_lost", "stopped, and has not come back", advice, since_s=worker.seen_s),
                 )
+
+    def _flapping_nodes(self, scheduler: Scheduler) -> Iterator[Found]:
+        """Nodes that are lost again and again. With the kind of a lost node, a long gap is not a new problem."""
+        node_ids = {it.node_id for it in scheduler.registry if not it.has_stopped and it.drain_reason is None}
+        node_ids.update(view.node_id for view in self._views.schedulers())
+        advice = "check the network of that machine, and whether its daemon keeps ending: journalctl -u 'taskd*'"
+        now = monotonic()
+        for node_id in sorted(node_ids):
+            if scheduler.flaps.is_flapping(node_id, now):
+                yield node_id, Problem("node_lost", "loses its connection again and again", advice)
 
     def _versions(self) -> Iterator[Found]:
         own = self._shell.node.info.version
