@@ -38,7 +38,7 @@ def progress_text(task: Mapping[str, Any]) -> str:
         return count_text(task["count"])
     progress = task.get("progress") or {"fraction": None, "text": ""}
     done = "" if progress["fraction"] is None else f"{progress['fraction']:.0%} "
-    idle = f"; no progress for {progress['idle_s']} s" if progress.get("idle_s") else ""
+    idle = f": no progress for {progress['idle_s']} s" if progress.get("idle_s") else ""
     return (done + clean(progress["text"])).rstrip() + idle
 
 

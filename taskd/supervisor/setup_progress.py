@@ -16,6 +16,7 @@ from taskd.supervisor.shim_messages import Activity, SetupStep
 from taskd.values import format_size
 
 REPORT_AFTER_S = 0.5  # A shorter setup is not reported to the worker.
+STARTING_S = 3.0  # The same for a process that needs no files. A busy machine can take so long to start it.
 REPORT_EVERY_S = 1.0
 # Writes to disks are counted in such parts. An idle machine writes less than one of them in a minute.
 WRITTEN_PART_BYTES = 16 << 20
@@ -31,12 +32,13 @@ class SetupProgress:
         self._step = STARTING
         self._measured = 0.0
         self._activity = 0
-        self._report_at = now + REPORT_AFTER_S
+        self._report_at = now + STARTING_S
 
-    def begin(self, step: SetupStep) -> None:
+    def begin(self, step: SetupStep, now: float) -> None:
         """The shim has gone on to this step."""
         self.unpacked_bytes = 0
         self._step = step
+        self._report_at = min(self._report_at, now + REPORT_AFTER_S)
         self._activity += 1
 
     def is_due(self, now: float) -> bool:

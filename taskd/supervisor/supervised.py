@@ -216,14 +216,14 @@ class SupervisedProcess:
     def _on_setup_message(self, setup: SetupProgress, message: shim_msg.FromShim) -> None:
         if isinstance(message, shim_msg.SetupStep):
             self._timeout_overdue_at = math.inf
-            setup.begin(message)
+            setup.begin(message, self._heard_at)
             if not self.start.is_command:  # The worker has the time limit of a call, and must suspend it now.
-                self._report(setup.report(time.monotonic()))
+                self._report(setup.report(self._heard_at))
         elif isinstance(message, shim_msg.SetupAdvanced):
             setup.unpacked_bytes = message.size_bytes
         elif isinstance(message, shim_msg.SetupEnded):
             self._start_timeout()
-            setup.begin(STARTING)
+            setup.begin(STARTING, self._heard_at)
         elif isinstance(message, shim_msg.CommandStarting):
             self._setup = None
             if self._progress is not None:

@@ -77,7 +77,7 @@ def test_an_attempt_without_progress_is_returned_and_its_worker_is_listed(phase:
     (task,) = lab.submit(on_lost="fail")
     lab.report(task, phase)
     lab.run(IDLE_S_MAX / 2)
-    assert lab.why(task).text == "node11 does its work; no progress for 25 s"
+    assert lab.why(task).text == "node11 does its work: no progress for 25 s"
     assert (lab.killed(), lab.listed()) == ([], [])
     lab.run(GIVEN_UP_S - IDLE_S_MAX / 2)
     assert (lab.killed(), lab.listed()) == ([task], [("node11", "idle")])

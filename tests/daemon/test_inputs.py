@@ -22,6 +22,7 @@ from taskd.errors import NoLeader, NotFound, TaskdError
 from taskd.protocol.messages import AttemptEnded, AttemptStarted, id_text
 from taskd.runner.base import ended
 from taskd.runner.secrets import Secrets
+from taskd.supervisor.machine_check import MACHINE_ERROR
 from tests.runner.stage import Audience, new_key, until
 
 ONE, TWO, SLOW, GONE, BROKEN, PART = (bytes([number]) * 16 for number in range(1, 7))
@@ -53,7 +54,7 @@ class Stage(Audience):
             self.inputs.lent.pop(attempt.key, None)
         super().on_progress(started, ended)
 
-    async def open_archive(self, name: str, *, verifies: bool) -> int:
+    async def open_archive(self, name: str, on_bytes: object, *, verifies: bool) -> int:
         await self.has_files.wait()
         if name == LOST:
             raise NotFound("they were on lab1 only")
@@ -150,10 +151,10 @@ async def test_an_attempt_fails_if_the_results_are_too_large(stage: Stage, monke
     assert (end.outcome, "more than 11 bytes" in end.error.message) == (Outcome.SPAWN_FAILED, True)
 
 
-async def test_an_attempt_is_given_back_while_there_is_no_leader(stage: Stage) -> None:
+async def test_an_attempt_is_returned_while_there_is_no_leader(stage: Stage) -> None:
     stage.has_leader = False
     end = await stage.end_of(stage.start(ONE).key)
-    assert (end.outcome, end.told.started_s) == (Outcome.PREEMPTED, 0.0)
+    assert (end.outcome, end.error.type) == (Outcome.SPAWN_FAILED, MACHINE_ERROR)
     stage.has_leader = True
     assert (await stage.file_of(stage.start(ONE))).read_text() == "one\n"
 

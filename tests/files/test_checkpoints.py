@@ -21,7 +21,7 @@ def test_a_checkpoint_brings_only_files_that_the_task_could_return(tmp_path: Pat
     work.mkdir()
     (work / "train.py").write_text("mine")
 
-    staging = Staging(FileTransfer("", "", fetch=("ckpt/",), resume=True), str(work), {}, wait=print)
+    staging = Staging(FileTransfer("", "", fetch=("ckpt/",), resume=True), str(work), {}, on_bytes=bool)
     with open(tmp_path / "checkpoint.tar", "rb") as file:
         staging.restore(file.fileno())
 

@@ -226,7 +226,11 @@ def assert_same(comparison: Comparison, argv: list[str], *options: str) -> None:
     if b"ended by signal" in found.stderr:  # An interactive bash prints such a line too.
         found = found._replace(stderr=found.stderr.rpartition(b"taskd: task ")[0])
     # taskd's own notices
-    stderr = re.sub(rb"taskd: (sending \d+ files|task \w+ waits:|replaced \d+ files?:) .*\n", b"", found.stderr)
+    stderr = re.sub(
+        rb"taskd: (sending \d+ files|task \w+ waits:|\w+ (gets|unpacks|enters)|replaced \d+ files?:) .*\n",
+        b"",
+        found.stderr,
+    )
     assert found._replace(stderr=stderr) == expected
 
 

@@ -36,6 +36,7 @@ AWAY = "its worker is gone"  # why a leader gives an attempt up
 MISTAKEN = ("its worker stopped", "its worker has lost it", "its worker restarted")  # and what is wrong if it runs
 _NO_FAILURES = (Outcome.OK, Outcome.LOST, Outcome.PREEMPTED, Outcome.RETURNED)
 HARMLESS = {
+    "obstacle",
     "kill",
     "kill_leader",
     "power",
@@ -729,7 +730,8 @@ class InvariantChecker:
         """No code of a returned attempt has run, and such an attempt costs its task nothing."""
         record = record_of(row.record)
         returned = [attempt for attempt in record.attempts if attempt.outcome is Outcome.RETURNED]
-        if any(key_of(row, attempt) in self.begun for attempt in returned):
+        keys = [key_of(row, attempt) for attempt in returned]
+        if any(key in self.begun and self.ended.get(key) is not Outcome.SPAWN_FAILED for key in keys):
             raise Violation("33", f"{host.name} calls an attempt of {short(row.id)} returned, and its code has run")
         if returned and row.state == TaskState.FAILED and not record.reason:
             failures = sum(attempt.outcome not in _NO_FAILURES for attempt in record.attempts)

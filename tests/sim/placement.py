@@ -85,7 +85,7 @@ class Placement:
             if scheduler is None or scheduler.leader is None:
                 continue
             for stalled in stalled_tasks(scheduler.leader, host.utc()):
-                if are_workers_well or stalled.symptom == "not_sent":
+                if stalled.symptom == "not_sent" or (are_workers_well and stalled.symptom == "not_begun"):
                     raise Violation("26", f"{short(stalled.task)} waits, and {stalled.worker} has room for it")
 
     # -- In a world that has healed ------------------------------------------------------------------------------------

@@ -11,7 +11,9 @@ from random import Random
 
 from msgspec import Struct
 
+from taskd.core.leader.returns import PAUSE_S_MAX
 from taskd.core.settings import SchedulerSettings
+from taskd.core.worker.idle_time import IDLE_S_MAX
 from tests.sim.disk import Database
 from tests.sim.faults import FAULTS, LATER, strike
 from tests.sim.final_checks import check_end, unfinished
@@ -108,7 +110,7 @@ def _finish_all(world: World, least_s: float) -> None:
         problem = unfinished(world)
         now = world.engine.now
         world.placement.check_no_stall(are_workers_well=now > started + least_s and not world.poison)
-        if (count := len(world.checker.told)) > decided:
+        if (count := len(world.checker.told) + world.faults["obstacle"]) > decided:
             decided, progressed = count, now
         is_about_who_leads = problem.startswith("9") and "leads, and not" in problem and "nobody" not in problem
         if is_about_who_leads:
@@ -116,6 +118,8 @@ def _finish_all(world: World, least_s: float) -> None:
         since = started if is_about_who_leads else progressed
         # What a clock that was ahead has put off comes that much later.
         patience_s = (POISONED_S if world.poison else HEALING_S) + min(world.clock_error_s, PUT_OFF_S_MAX)
+        if world.faults["obstacle"]:
+            patience_s += IDLE_S_MAX + PAUSE_S_MAX
         if problem and now - since > (HAND_OVER_S if is_about_who_leads else patience_s):
             raise Violation(problem.split()[0], f"{now - started:.0f} s after healing {problem.split(maxsplit=1)[1]}")
 

@@ -398,7 +398,7 @@ def _running(task: Task, worker: str) -> WaitReason:
 
 def _phase_text(progress: AttemptProgress) -> str:
     text = progress.text if progress.fraction is None else f"{progress.text}: {progress.fraction:.0%}"
-    return f"{text}; no progress for {progress.idle_s} s" if progress.idle_s else text
+    return f"{text}: no progress for {progress.idle_s} s" if progress.idle_s else text
 
 
 def _unmet_text(unmet: list[Constraint]) -> str:
