@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -94,7 +95,7 @@ def test_the_build_is_explained_and_is_not_a_part_of_the_time_limit(root: Path, 
     fill(root, {"requirements.txt": "slow"})
     index.is_open_to_workers.clear()
     task = client.submit_command(["sleep", "1000"], timeout=0.2, constraints=["node=worker1"])
-    eventually(lambda: task.explain().text == "worker1 installs 1 package")
+    eventually(lambda: re.fullmatch(r"worker1 installs 1 package: [.0-9]+ s of CPU time", task.explain().text))
     later = client.submit_command(["sleep", "1000"], project=False, timeout=0.3)
     assert (later.outcome().state, task.explain().reason) == ("timed_out", "Setup")
     index.is_open_to_workers.set()
