@@ -7,6 +7,8 @@ VENV ?= .venv
 JOBS ?= 2
 # They wait for daemons and disks a third of their time.
 TESTS_AT_ONCE ?= $(shell expr $(JOBS) \* 3 / 2)
+# The cells of `make test-faults` wait most of their time.
+FAULTS_AT_ONCE ?= $(shell expr $(JOBS) \* 4)
 SEED ?= 0
 SEEDS ?= 100
 N ?= 50000
@@ -21,7 +23,7 @@ LINT = $(BIN)/ruff check . && { $(BIN)/ruff format --check --quiet . || { echo "
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: docs executables help venv demo test test-slow test-guest test-others test-workflows test-postgres test-applications test-deploy test-container bench-celery test-windows test-web web-libs web-pictures check format integration sim fuzz bench bench-run bench-takeover bench-depth bench-scale bench-idle bench-compare bench-jobs bench-large-files bench-event-loop soak soak-real bench-flood bench-bulk bench-hostile-user bench-arrays bench-dashboard bench-executor bench-usage bench-interactive bench-slurm soak-postgres binary deb release clean
+.PHONY: docs executables help venv demo test test-slow test-guest test-others test-workflows test-postgres test-faults test-applications test-deploy test-container bench-celery test-windows test-web web-libs web-pictures check format integration sim fuzz bench bench-run bench-takeover bench-depth bench-scale bench-idle bench-compare bench-jobs bench-large-files bench-event-loop soak soak-real bench-flood bench-bulk bench-hostile-user bench-arrays bench-dashboard bench-executor bench-usage bench-interactive bench-slurm soak-postgres binary deb release clean
 
 help: ## Show this
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -49,6 +51,9 @@ test-guest: $(VENV)/.develops ## Limits of tasks in a real cgroup v2: a guest of
 
 test-postgres: $(VENV)/.develops ## `taskd forward` and `[store] url` with a real PostgreSQL server, in two minutes; skipped where there is none
 	$(BIN)/pytest -r s tests/postgres $(ARGS)
+
+test-faults: $(VENV)/.develops ## Each process, disk, port and service is gone, hangs, is full, is damaged or flaps; needs root; a quarter of an hour
+	$(BIN)/pytest -n $(FAULTS_AT_ONCE) --maxschedchunk 1 -r s tests/faults $(ARGS)
 
 test-applications: $(VENV)/.applications ## Django, FastAPI, Sentry, OpenTelemetry and watchfiles with real daemons and PostgreSQL; a minute
 	$(BIN)/pytest -r s tests/applications $(ARGS)

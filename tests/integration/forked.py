@@ -82,7 +82,7 @@ def _run(arguments: list[str], env: dict[str, str], log: Path, directory: str, n
     signal.signal(signal.SIGINT, signal.default_int_handler)
     os.setpgid(0, 0)  # Ctrl-C can be for it alone.
     if namespace is not None:
-        _enter(namespace)
+        enter_namespace(namespace)
     os.chdir(directory)
     os.environ.clear()
     os.environ.update(env)
@@ -144,7 +144,8 @@ def _become_supervisor(order: int) -> NoReturn:
     sys.exit()
 
 
-def _enter(namespace: str) -> None:
+def enter_namespace(namespace: str) -> None:
+    """Move this thread into a network namespace."""
     libc = ctypes.CDLL(None, use_errno=True)
     with (NAMESPACES / namespace).open() as file:
         if libc.setns(file.fileno(), CLONE_NEWNET) != 0:

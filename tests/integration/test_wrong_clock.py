@@ -20,18 +20,23 @@ def test_a_leader_with_a_wrong_clock_deletes_nothing_early(tmp_path: Path) -> No
     check_deletion_with_a_wrong_clock(tmp_path, {})
 
 
-def check_deletion_with_a_wrong_clock(tmp_path: Path, env: dict[str, str]) -> None:
+def faked_clock(offset: Path) -> dict[str, str]:
+    """The environment of a process whose clock is wrong by the seconds in this file, such as "+60"."""
     library = next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"), None)
     if library is None:
         pytest.skip("there is no libfaketime here: apt install faketime")
-    offset = tmp_path / "offset"
-    offset.write_text("+0")
-    faked = {
+    return {
         "LD_PRELOAD": str(library),
         "FAKETIME_TIMESTAMP_FILE": str(offset),
         "FAKETIME_CACHE_DURATION": "1",
         "FAKETIME_DONT_FAKE_MONOTONIC": "1",
     }
+
+
+def check_deletion_with_a_wrong_clock(tmp_path: Path, env: dict[str, str]) -> None:
+    offset = tmp_path / "offset"
+    offset.write_text("+0")
+    faked = faked_clock(offset)
     with replicas(tmp_path, 2, 1, env={"TASKD_SCHEDULER_FINISHED_AGE_MAX": f"{AGE_S:.0f}s", **env}) as made:
         leader, standby = made.schedulers
         leader.stop()

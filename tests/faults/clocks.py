@@ -1,0 +1,50 @@
+"""Faults of clocks, by libfaketime."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+
+from tests.faults.fault import OnMachine
+from tests.faults.lab import Lab
+from tests.integration.test_wrong_clock import faked_clock
+
+DAY_S = 86_400
+
+
+@dataclass
+class ClockJump(OnMachine):
+    """The clock is set to a wrong time. The repair sets it back."""
+
+    offset_s: int
+
+    def prepare(self, lab: Lab) -> None:
+        self._set(lab, 0)
+        lab.settings[self.machine] |= faked_clock(lab.directory / "clock")
+
+    @contextmanager
+    def active(self, lab: Lab) -> Iterator[None]:
+        self._set(lab, self.offset_s)
+        yield
+        self._set(lab, 0)
+
+    def _set(self, lab: Lab, offset_s: int) -> None:
+        new = lab.directory / "clock.new"
+        new.write_text(f"{offset_s:+}")
+        new.replace(lab.directory / "clock")
+
+
+@dataclass
+class EmptyBattery(ClockJump):
+    """The machine boots with a date of long ago. The repair is a new battery."""
+
+    offset_s: int = -25 * 365 * DAY_S
+
+    @contextmanager
+    def active(self, lab: Lab) -> Iterator[None]:
+        with lab.switched_off(self.machine):
+            self._set(lab, self.offset_s)
+        yield
+        with lab.switched_off(self.machine):
+            self._set(lab, 0)

@@ -1,0 +1,35 @@
+"""Prints the table at the end of a run."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.faults.table import TABLE, faults
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """One line for each fault that was tried, and one for the cells of its row that are left out."""
+    outcomes = {
+        report.nodeid.partition("[")[2].removesuffix("]"): _outcome(report)
+        for status in ("passed", "skipped", "failed", "error")
+        for report in terminalreporter.stats.get(status, ())
+        if "::test_cell[" in report.nodeid
+    }
+    names = [name for name, _ in faults() if name in outcomes]
+    is_whole_table = len(names) == len(list(faults()))
+    terminalreporter.write_sep("=", "the table of faults")
+    for row_name, row in TABLE.items():
+        tried = [name for name in names if name.startswith(f"{row_name}-")]
+        for name in tried:
+            terminalreporter.write_line(f"{name:42} {outcomes[name]}", red=outcomes[name].startswith("FAILED"))
+        left_out = [column for column, cell in row._asdict().items() if isinstance(cell, str)]
+        if left_out and is_whole_table:
+            terminalreporter.write_line(f"{row_name:42} left out: {', '.join(left_out)}")
+    if is_whole_table:
+        terminalreporter.write_line("tests/faults/table.py has the reason for each cell that is left out.")
+
+
+def _outcome(report: pytest.TestReport) -> str:
+    if report.passed:
+        return str(dict(report.user_properties)["outcome"])
+    return "skipped" if report.skipped else "FAILED"

@@ -1,0 +1,61 @@
+"""Faults while WORKER installs the packages of a project."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
+
+import pytest
+
+from tests.faults.fault import Fault
+from tests.faults.lab import WORKER, Lab, repeating
+from tests.faults.sweeps import TOOL_OUTPUT, Work
+from tests.projects.index import fill, running_index
+
+PACKAGE = "stamp"
+PACKAGE_BYTES = 8 << 20
+PROJECT = Work(options=("--project",), tool=("python", "-c", f"import {PACKAGE}; print('{TOOL_OUTPUT}')"))
+
+
+@dataclass
+class Installing(Fault):
+    """Another fault begins when uv asks the package index. Without another fault, the index does not answer."""
+
+    fault: Fault | None = None
+    work: Work = field(default=PROJECT, kw_only=True)
+
+    @property
+    def machines(self) -> tuple[str, ...]:
+        return (WORKER,)
+
+    def prepare(self, lab: Lab) -> None:
+        # The client and the worker are in different networks, so each has an index of its own.
+        for_client = lab.cleanup.enter_context(running_index())
+        self._index = lab.call_on(WORKER, lambda: lab.cleanup.enter_context(running_index()))
+        for index in (for_client, self._index):
+            index.add(PACKAGE, "1.0", "", "x" * PACKAGE_BYTES)
+        lab.cleanup.enter_context(pytest.MonkeyPatch.context()).setenv("UV_DEFAULT_INDEX", for_client.url)
+        lab.settings[WORKER]["UV_DEFAULT_INDEX"] = self._index.worker_url
+        lab.settings[WORKER]["TASKD_WORKER_ENVIRONMENT"] = "PATH,HOME,UV_DEFAULT_INDEX"
+        fill(lab.directory / "new", {"requirements.txt": PACKAGE, ".gitignore": "set"})
+        if self.fault is not None:
+            self.fault.prepare(lab)
+
+    @contextmanager
+    def active(self, lab: Lab) -> Iterator[None]:
+        index = self._index
+        has_struck = threading.Event()
+
+        def strike_once() -> None:
+            if self.fault is not None and index.worker_requests and not has_struck.is_set():
+                repair.enter_context(self.fault.active(lab))
+                has_struck.set()
+                index.is_open_to_workers.set()
+
+        index.is_open_to_workers.clear()
+        with ExitStack() as repair, repeating(strike_once, 0.1):
+            yield
+        index.is_open_to_workers.set()
+        assert index.worker_requests, "the worker has not begun to install"

@@ -1,0 +1,155 @@
+"""The one judge of all cells.
+
+1. A sweep runs on both workers. Its first entries have filled the caches, and wait in the middle of their commands.
+2. The fault begins, and the entries go on. Two more sweeps are submitted that only WORKER may run: one with the same
+   files, and one with new files. So the healthy worker cannot hide a fault by doing all the work.
+3. Within LISTED_S, all sweeps must have ended, or a problem must name the faulty machine.
+4. The fault is repaired. Within WELL_S, the status must be "all well".
+5. All sweeps must end, and so must a last one on WORKER. Every entry must have succeeded with the right bytes, unless
+   the promises allow it to fail.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+
+from taskd.client.models import Result
+from tests.faults.fault import Fault, MayFail
+from tests.faults.lab import RESTART_S, SLOTS, WORKER, Json, Lab, repeating
+from tests.faults.sweeps import POLL_S, Sweep, Work, install_software, new_inputs
+
+LISTED_S = 90.0
+WELL_S = 60.0
+ENDED_S = 60.0
+KEPT_S = 10.0  # A fault that is listed at once still lasts this long, so that the sweeps meet it.
+CRASH_LIMIT = 3
+ONLY_ON_WORKER = ("--constraint", f"node={WORKER}")
+
+
+class Trial:
+    """One fault in one lab. After `run`, the cell has passed if there are no `complaints`."""
+
+    def __init__(self, lab: Lab, fault: Fault) -> None:
+        self.outcome = ""  # "healed" or "listed", with details
+        self.complaints: list[str] = []
+        self._lab = lab
+        self._fault = fault
+        self._sweeps: list[Sweep] = []
+        self._interrupted: set[tuple[str, int]] = set()  # the sweep and number of the entries that ran at the fault
+        self._stack = ExitStack()
+
+    def run(self) -> None:
+        lab = self._lab
+        self._fault.prepare(lab)
+        install_software(lab)
+        lab.start_cluster()
+        with repeating(lab.restart_ended_daemons, RESTART_S), self._stack:
+            with ExitStack() as repair:
+                self._begin_fault(repair)
+                self._expect_end_or_problem()
+            self._expect_all_well()
+            self._expect_end()
+        for sweep in self._sweeps:
+            self.complaints += self._check_entries(sweep)
+
+    def _begin_fault(self, repair: ExitStack) -> None:
+        lab, work = self._lab, self._fault.work
+        known = new_inputs(lab.directory / "known", Work().data_bytes)
+        first = Sweep(lab, "first", known, Work(entries=2 * SLOTS))
+        with first.gate_closed():
+            self._start(first)
+            assert _within(WELL_S, lambda: len(first.at_gate()) == SLOTS), first.describe()
+            assert _within(WELL_S, self._is_all_well), f"before the fault: {self._status()}"
+            self._interrupted = {(first.name, number) for number in first.at_gate()}
+            repair.enter_context(self._fault.active(lab))
+        self._start(Sweep(lab, "known files", known, Work(), *ONLY_ON_WORKER))
+        self._start(Sweep(lab, "new files", new_inputs(lab.directory / "new", work.data_bytes), work, *ONLY_ON_WORKER))
+
+    def _expect_end_or_problem(self) -> None:
+        begun_s = time.monotonic()
+        while (passed_s := time.monotonic() - begun_s) < LISTED_S:
+            if self._have_ended():
+                self.outcome = f"healed in {passed_s:.0f} s"
+                return
+            if kinds := self._kinds_that_name_the_machine():
+                self.outcome = f"listed in {passed_s:.0f} s: {', '.join(kinds)}"
+                _within(KEPT_S, self._have_ended)
+                return
+            time.sleep(POLL_S)
+        self.complaints.append(f"not listed after {LISTED_S:.0f} s: {self._status()}; {self._unfinished()}")
+
+    def _expect_all_well(self) -> None:
+        if not _within(WELL_S, self._is_all_well):
+            self.complaints.append(f"not all well {WELL_S:.0f} s after the repair: {self._status()}")
+
+    def _expect_end(self) -> None:
+        inputs = new_inputs(self._lab.directory / "last", Work().data_bytes)
+        self._start(Sweep(self._lab, "last", inputs, Work(), *ONLY_ON_WORKER))
+        if not _within(ENDED_S, self._have_ended):
+            self.complaints.append(f"stuck after the repair: {self._status()}; {self._unfinished()}")
+
+    def _check_entries(self, sweep: Sweep) -> Iterator[str]:
+        if sweep.has_ended and (wrong := sweep.wrong_entries()):
+            yield f"wrong result: the entries {wrong} of the sweep {sweep.name!r} have succeeded with other bytes"
+        failed = [entry for entry in sweep.entries if not entry.is_success]
+        if forbidden := [entry for entry in failed if not self._may_fail(sweep, entry)]:
+            numbers = [entry.index for entry in forbidden]
+            first = forbidden[0]
+            why = f"{first.state}, exit code {first.exit_code}, {first.reason or first.error}"
+            yield f"the entries {numbers} of the sweep {sweep.name!r} have not succeeded: {why}"
+
+    def _may_fail(self, sweep: Sweep, entry: Result) -> bool:
+        match self._fault.may_fail:
+            case MayFail.NONE:
+                return False
+            case MayFail.RUNNING:
+                return (sweep.name, entry.index) in self._interrupted
+            case MayFail.LOST_TOO_OFTEN:
+                return entry.attempts >= CRASH_LIMIT and entry.exit_code is None
+            case MayFail.ALL:
+                return sweep.name != "last"
+
+    # -- Sweeps --------------------------------------------------------------------------------------------------------
+
+    def _start(self, sweep: Sweep) -> None:
+        self._sweeps.append(self._stack.enter_context(sweep.running()))
+
+    def _have_ended(self) -> bool:
+        return all(sweep.has_ended for sweep in self._sweeps)
+
+    def _unfinished(self) -> str:
+        return "; ".join(sweep.describe() for sweep in self._sweeps if not sweep.has_ended)
+
+    # -- Problems ------------------------------------------------------------------------------------------------------
+
+    def _problems(self) -> list[Json] | None:
+        """None if the user gets no answer."""
+        cluster = self._lab.get("/v1/cluster")
+        return None if cluster is None else cluster["problems"]
+
+    def _is_all_well(self) -> bool:
+        return self._problems() == []
+
+    def _kinds_that_name_the_machine(self) -> list[str]:
+        return sorted(
+            {problem["kind"] for problem in self._problems() or () if problem["node"] in self._fault.machines}
+        )
+
+    def _status(self) -> str:
+        problems = self._problems()
+        if problems is None:
+            return "the status gets no answer"
+        lines = [f"{problem['kind']} of {problem['node'] or 'the cluster'} ({problem['text']})" for problem in problems]
+        return f"the status is {', '.join(lines) or 'all well'}"
+
+
+def _within(seconds: float, check: Callable[[], bool]) -> bool:
+    """Whether `check` becomes true in this time."""
+    end_s = time.monotonic() + seconds
+    while not check():
+        if time.monotonic() > end_s:
+            return False
+        time.sleep(POLL_S)
+    return True

@@ -1,0 +1,193 @@
+"""Faults of links, ports and name servers."""
+
+from __future__ import annotations
+
+import re
+import socket
+import socketserver
+import struct
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from enum import Enum, auto
+from pathlib import Path
+
+import pytest
+
+from tests.faults.fault import OnMachine
+from tests.faults.lab import LEADER, STANDBY, Lab, run, run_or_skip
+
+CLUSTER_PORT, FILES_PORT, MDNS_PORT, DNS_PORT = 7710, 7712, 5353, 53
+DOMAIN = "lab.test"
+UNUSED_ADDRESS = "10.99.0.200"
+
+
+@dataclass
+class CablePulled(OnMachine):
+    @contextmanager
+    def active(self, lab: Lab) -> Iterator[None]:
+        lab.network.cut(lab.host(self.machine))
+        yield
+        lab.network.mend(lab.host(self.machine))
+
+
+@dataclass
+class OneWay(OnMachine):
+    """What the machine sends to `other` is lost in silence."""
+
+    other: str
+
+    @contextmanager
+    def active(self, lab: Lab) -> Iterator[None]:
+        lab.network.cut_one_way(lab.host(self.machine), lab.host(self.other))
+        yield
+        lab.network.heal()
+
+
+@dataclass
+class Congested(OnMachine):
+    """The machine sends slowly."""
+
+    bytes_per_s: int = 100_000
+
+    @contextmanager
+    def active(self, lab: Lab) -> Iterator[None]:
+        host = lab.host(self.machine)
+        lab.network.limit(host, self.bytes_per_s)
+        yield
+        run("tc", "-n", lab.network.host(host), "qdisc", "del", "dev", "eth0", "root")
+
+
+@dataclass
+class _AtPort(OnMachine):
+    """The machine cannot use a port of `server`."""
+
+    server: str
+    port: int
+
+    @property
+    def machines(self) -> tuple[str, ...]:
+        return (self.machine, self.server)  # Nobody can tell on which side the firewall is.
+
+
+@dataclass
+class PortClosed(_AtPort):
+    """A firewall rejects the packets."""
+
+    @contextmanager
+    def active(self, lab: Lab) -> Iterator[None]:
+        with _rule(lab, self.machine, f"to {lab.address(self.server)} ipproto tcp dport {self.port} prohibit"):
+            yield
+
+
+@dataclass
+class PortSilent(_AtPort):
+    """A firewall drops the answers."""
+
+    @contextmanager
+    def active(self, lab: Lab) -> Iterator[None]:
+        with _rule(lab, self.server, f"to {lab.address(self.machine)} ipproto tcp sport {self.port} blackhole"):
+            yield
+
+
+@dataclass
+class NoMulticast(OnMachine):
+    """The daemon restarts, and cannot ask for schedulers by mDNS."""
+
+    @contextmanager
+    def active(self, lab: Lab) -> Iterator[None]:
+        with _rule(lab, self.machine, f"ipproto udp dport {MDNS_PORT} blackhole"):
+            lab.restart(self.machine)
+            yield
+
+
+@contextmanager
+def _rule(lab: Lab, machine: str, rule: str) -> Iterator[None]:
+    """A rule of routing stands in for a firewall, because not every kernel has a packet filter."""
+    run_or_skip("ip", "-n", lab.network.host(lab.host(machine)), "rule", "add", *rule.split())
+    yield
+    lab.ip(machine, "rule", "del", *rule.split())
+
+
+# -- DNS ---------------------------------------------------------------------------------------------------------------
+
+
+class Answer(Enum):
+    """What a name server says."""
+
+    RIGHT = auto()
+    NO_SUCH_NAME = auto()
+    NOTHING = auto()
+    WRONG_ADDRESS = auto()
+
+
+@dataclass
+class NameServer(OnMachine):
+    """The machine knows the schedulers only by their names. Its name server goes wrong, and its daemon restarts."""
+
+    answer: Answer
+
+    def prepare(self, lab: Lab) -> None:
+        # The machine reads the real resolv.conf, so our server takes that address in the machine's own network.
+        configured = re.search(r"^nameserver\s+([\d.]+)\s*$", Path("/etc/resolv.conf").read_text(), re.MULTILINE)
+        if configured is None:
+            pytest.skip("/etc/resolv.conf names no IPv4 name server")
+        lab.ip(self.machine, "addr", "replace", f"{configured[1]}/32", "dev", "lo")
+        addresses = {f"{machine}.{DOMAIN}": lab.address(machine) for machine in (LEADER, STANDBY)}
+        self._server = lab.call_on(self.machine, lambda: _DnsServer(configured[1], addresses))
+        lab.cleanup.enter_context(self._server)
+        threading.Thread(target=self._server.serve_forever).start()
+        lab.cleanup.callback(self._server.shutdown)
+        try:
+            lab.call_on(self.machine, lambda: socket.gethostbyname(f"{LEADER}.{DOMAIN}"))
+        except OSError:
+            pytest.skip("this machine does not look up names through /etc/resolv.conf")
+        lab.settings[self.machine] |= {"TASKD_NETWORK_MDNS": "false", "TASKD_NETWORK_JOIN": ",".join(addresses)}
+
+    @contextmanager
+    def active(self, lab: Lab) -> Iterator[None]:
+        self._server.answer = self.answer
+        lab.restart(self.machine)
+        yield
+        self._server.answer = Answer.RIGHT
+
+
+class _DnsServer(socketserver.UDPServer):
+    def __init__(self, address: str, addresses: dict[str, str]) -> None:
+        super().__init__((address, DNS_PORT), _DnsHandler)
+        self.addresses = addresses
+        self.answer = Answer.RIGHT
+
+
+class _DnsHandler(socketserver.BaseRequestHandler):
+    """Answers one query, in the format of RFC 1035."""
+
+    HEADER = struct.Struct("!6H")  # id, flags, and the numbers of questions and of three kinds of records
+    RECORD = struct.Struct("!3HIH4s")  # name, type, class, time to live, length, address
+    FOUND, NOT_FOUND = 0x8180, 0x8183
+    NAME_IN_QUESTION = 0xC00C
+    TYPE_A = CLASS_INTERNET = 1
+
+    server: _DnsServer
+
+    def handle(self) -> None:
+        query, channel = self.request
+        answer = self.server.answer
+        if answer is Answer.NOTHING:
+            return
+        labels = []
+        end = self.HEADER.size
+        while length := query[end]:
+            labels.append(query[end + 1 : end + 1 + length].decode())
+            end += 1 + length
+        (wanted_type,) = struct.unpack_from("!H", query, end + 1)
+        question = query[self.HEADER.size : end + 5]
+        address = None if answer is Answer.NO_SUCH_NAME else self.server.addresses.get(".".join(labels))
+        records = []
+        if address is not None and wanted_type == self.TYPE_A:
+            packed = socket.inet_aton(UNUSED_ADDRESS if answer is Answer.WRONG_ADDRESS else address)
+            records.append(self.RECORD.pack(self.NAME_IN_QUESTION, self.TYPE_A, self.CLASS_INTERNET, 0, 4, packed))
+        flags = self.NOT_FOUND if address is None else self.FOUND
+        header = self.HEADER.pack(self.HEADER.unpack_from(query)[0], flags, 1, len(records), 0, 0)
+        channel.sendto(b"".join([header, question, *records]), self.client_address)

@@ -1,0 +1,162 @@
+"""Faults of machines and of single processes."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import resource
+import signal
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, field
+
+from taskd.subprograms import PROGRAMS
+from taskd.supervisor.process_tree import command_line_of, name_of
+from taskd.supervisor.shim_process import SHIM_NAME
+from tests.faults.fault import Around, OnMachine
+from tests.faults.lab import HEALTHY_WORKER, WORKER, Lab
+from tests.faults.sweeps import Work
+from tests.integration.cluster import HANDLERS, eventually, supervisor_pid
+
+Finder = Callable[[Lab, str], list[int]]  # finds the processes of one kind on a machine
+
+
+def daemon(lab: Lab, machine: str) -> list[int]:
+    return [lab.pid(machine)]
+
+
+def supervisor(lab: Lab, machine: str) -> list[int]:
+    with suppress(OSError):
+        return [supervisor_pid(lab.daemon(machine).home)]
+    return []
+
+
+def named(name: str) -> Finder:
+    """Finds processes by the name that `ps` shows."""
+    return lambda lab, machine: [pid for pid in lab.processes(machine) if name_of(pid) == name]
+
+
+def running(program: str) -> Finder:
+    """Finds the processes of one of taskd's internal programs."""
+    module = PROGRAMS[program].encode()
+    return lambda lab, machine: [pid for pid in lab.processes(machine) if module in command_line_of(pid)]
+
+
+shims = named(SHIM_NAME)
+file_process = running("files")
+store_process = running("store")
+handler_processes = running("handlers")
+
+
+@dataclass
+class SwitchedOff(OnMachine):
+    @contextmanager
+    def active(self, lab: Lab) -> Iterator[None]:
+        with lab.switched_off(self.machine):
+            yield
+
+
+@dataclass
+class Frozen(OnMachine):
+    """All processes of the machine stand still. Its kernel still accepts connections."""
+
+    @contextmanager
+    def active(self, lab: Lab) -> Iterator[None]:
+        with stopped(lab.processes(self.machine)):
+            yield
+
+
+@dataclass
+class DaemonGone(OnMachine):
+    """The daemon is killed, and nothing starts it again before the repair."""
+
+    @contextmanager
+    def active(self, lab: Lab) -> Iterator[None]:
+        with lab.daemon_killed(self.machine):
+            yield
+
+
+@dataclass
+class _OfProcesses(OnMachine):
+    find: Finder
+
+    def pids(self, lab: Lab) -> list[int]:
+        return eventually(lambda: self.find(lab, self.machine))
+
+
+@dataclass
+class Killed(_OfProcesses):
+    """There is no repair: taskd has to replace its own processes."""
+
+    is_required: bool = True  # False: it is no error if there is no such process at the moment
+
+    @contextmanager
+    def active(self, lab: Lab) -> Iterator[None]:
+        kill(self.pids(lab) if self.is_required else self.find(lab, self.machine))
+        yield
+
+
+@dataclass
+class Stopped(_OfProcesses):
+    """SIGSTOP. The repair is SIGCONT, unless taskd has replaced the process."""
+
+    @contextmanager
+    def active(self, lab: Lab) -> Iterator[None]:
+        with stopped(self.pids(lab)):
+            yield
+
+
+@dataclass
+class OutOfDescriptors(_OfProcesses):
+    """The process has reached its limit of open files."""
+
+    @contextmanager
+    def active(self, lab: Lab) -> Iterator[None]:
+        limits = {pid: resource.prlimit(pid, resource.RLIMIT_NOFILE) for pid in self.pids(lab)}
+        for pid, (_, hard) in limits.items():
+            used = {int(name) for name in os.listdir(f"/proc/{pid}/fd")}
+            first_free = next(number for number in itertools.count() if number not in used)
+            resource.prlimit(pid, resource.RLIMIT_NOFILE, (first_free, hard))
+        yield
+        for pid in limits.keys() & lab.processes(self.machine):
+            resource.prlimit(pid, resource.RLIMIT_NOFILE, limits[pid])
+
+
+@dataclass
+class BeforeHandlerCall(Around):
+    """Another fault, after which the sweep waits for the call of a handler. Handlers themselves have no files."""
+
+    work: Work = field(default=Work(options=(*Work().options, "--after", "call")), kw_only=True)
+
+    def prepare(self, lab: Lab) -> None:
+        lab.settings[WORKER] |= HANDLERS
+
+    @contextmanager
+    def active(self, lab: Lab) -> Iterator[None]:
+        with self.fault.active(lab):
+            lab.daemon(HEALTHY_WORKER).submit({"type": "noop", "name": "call", "constraints": [f"node={WORKER}"]})
+            yield
+
+
+def kill(pids: Iterable[int]) -> None:
+    for pid in pids:
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+
+
+@contextmanager
+def stopped(pids: Iterable[int]) -> Iterator[None]:
+    """The processes stand still while the block lasts."""
+    with ExitStack() as stack:
+        for pid in pids:
+            with suppress(ProcessLookupError):
+                process = os.pidfd_open(pid)  # If the process is killed meanwhile, another one may get its id.
+                stack.callback(os.close, process)
+                stack.callback(_resume, process)
+                signal.pidfd_send_signal(process, signal.SIGSTOP)
+        yield
+
+
+def _resume(process: int) -> None:
+    with suppress(ProcessLookupError):
+        signal.pidfd_send_signal(process, signal.SIGCONT)

@@ -1,0 +1,190 @@
+"""Sweeps with files, as a user submits and fetches them. The result of an entry depends on every byte that was sent."""
+
+from __future__ import annotations
+
+import fcntl
+import hashlib
+import os
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from taskd.client import Client
+from taskd.client.models import Result
+from taskd.errors import TaskdError
+from taskd.files.archive import INLINE_BYTES_MAX
+from tests.faults.lab import HEALTHY_WORKER, WORKER, Lab
+from tests.projects.index import fill
+
+# It reads its inputs before the gate and writes its results after it. A fault that begins meanwhile cannot change the
+# files below a command that reads them, which taskd could not prevent.
+ENTRY = """\
+set -e
+number=$1 gate=$2 seconds=$3
+shift 3
+digest=$({ echo "$number"; "$@"; cat sent set/*; } | sha256sum | cut -d ' ' -f 1)
+touch "$gate/$number"
+flock --shared "$gate" true
+sleep "$seconds"
+{ echo "$digest"; cat sent; } > result
+echo "{\\"digest\\": \\"$digest\\"}"
+"""
+TOOL_OUTPUT = "ours"
+DATA_FILES = 4
+POLL_S = 0.5
+TRY_AGAIN_S = 5.0
+FINAL_STATES = ("succeeded", "failed", "cancelled", "timed_out", "expired")
+
+
+@dataclass(frozen=True)
+class Work:
+    """The shape of a sweep. Each entry runs `tool`, which prints TOOL_OUTPUT if it comes from the right place."""
+
+    entries: int = 3
+    entry_s: float = 0.2
+    data_bytes: int = 1 << 20
+    options: tuple[str, ...] = ("--software", "lab")
+    tool: tuple[str, ...] = ("whoami",)  # The system has a program of this name too.
+
+
+def install_software(lab: Lab) -> None:
+    """Give each worker the software `lab`."""
+    for machine in (WORKER, HEALTHY_WORKER):
+        directory = fill(lab.directory / machine / "software/lab", {"bin/whoami": f"#!/bin/sh\necho {TOOL_OUTPUT}\n"})
+        (directory / "bin/whoami").chmod(0o755)
+        lab.settings[machine]["TASKD_WORKER_SOFTWARE"] = f"lab={directory}"
+
+
+def new_inputs(directory: Path, data_bytes: int) -> Path:
+    """Fill a directory with files that no machine has seen. `sent` makes a result too large to travel in a report."""
+    data = {f"set/{number}": os.urandom(data_bytes // DATA_FILES) for number in range(DATA_FILES)}
+    return fill(directory, {"entry.sh": ENTRY, "sent": os.urandom(2 * INLINE_BYTES_MAX), **data})
+
+
+class Sweep:
+    """One array, from `taskd submit` to `taskd fetch`. Like a user, it repeats a command that has ended with an error.
+
+    Entries have no retries.
+    """
+
+    def __init__(self, lab: Lab, name: str, inputs: Path, work: Work, *options: str) -> None:
+        self.name = name
+        self.step = "is being submitted"
+        self.entries: list[Result] = []  # once all have ended
+        self._lab = lab
+        self._inputs = inputs
+        self._work = work
+        self._options = options
+        self._id = ""
+        self._gate = lab.directory / "gates" / name
+        self._gate.mkdir(parents=True)
+        self._fetched = lab.directory / "fetched" / name
+        self._last_error = ""
+        self._has_ended = threading.Event()
+        self._is_abandoned = threading.Event()
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether all entries have ended, and the files of those that have succeeded are fetched."""
+        return self._has_ended.is_set()
+
+    @contextmanager
+    def running(self) -> Iterator[Sweep]:
+        """A thread plays the user while the block lasts."""
+        with ThreadPoolExecutor(1) as thread:
+            played = thread.submit(self._play)
+            try:
+                yield self
+            finally:
+                self._is_abandoned.set()
+            with suppress(_Abandoned):
+                played.result()
+
+    @contextmanager
+    def gate_closed(self) -> Iterator[None]:
+        """Entries wait in the middle of their command while the block lasts."""
+        gate = os.open(self._gate, os.O_RDONLY)
+        try:
+            fcntl.flock(gate, fcntl.LOCK_EX)
+            yield
+        finally:
+            os.close(gate)
+
+    def at_gate(self) -> set[int]:
+        """The numbers of the entries that have reached the gate."""
+        return {int(path.name) for path in self._gate.iterdir()}
+
+    def wrong_entries(self) -> list[int]:
+        """The numbers of the entries that have succeeded with a wrong or missing result."""
+        return [entry.index for entry in self.entries if entry.is_success and not self._is_right(entry)]
+
+    def describe(self) -> str:
+        """Where the sweep is, for the message of a cell that fails."""
+        explained = self._lab.get(f"/v1/tasks/{self._id}/explain") if self._id else None
+        return f"the sweep {self.name!r} {self.step}: {self._last_error or (explained or {}).get('text')}"
+
+    def _is_right(self, entry: Result) -> bool:
+        sent = (self._inputs / "sent").read_bytes()
+        data = b"".join(path.read_bytes() for path in sorted(self._inputs.glob("set/*")))
+        digest = hashlib.sha256(f"{entry.index}\n{TOOL_OUTPUT}\n".encode() + sent + data).hexdigest()
+        file = self._fetched / str(entry.index) / "result"
+        has_right_file = file.exists() and file.read_bytes() == f"{digest}\n".encode() + sent
+        return has_right_file and entry.result == {"digest": digest}
+
+    # -- The user ------------------------------------------------------------------------------------------------------
+
+    def _play(self) -> None:
+        work = self._work
+        files = ("--send", "entry.sh", "--send", "sent", "--data", "set", "--fetch", "result")
+        command = ("sh", "entry.sh", "{n}", str(self._gate), str(work.entry_s), *work.tool)
+        options = ("--each", f"n=1-{work.entries}", *files, *work.options, *self._options)
+        self._id = self._taskd("submit", *options, "--", *command).strip()
+        self.step = "has not ended"
+        while (self._lab.get(f"/v1/tasks/{self._id}") or {}).get("state") not in FINAL_STATES:
+            self._pause(POLL_S)
+        self.step = "is being fetched"
+        self.entries = self._results()
+        if any(entry.is_success for entry in self.entries):
+            self._taskd("fetch", self._id, "--force", "--to", f"{self._fetched}/{{#}}")
+        self._has_ended.set()
+
+    def _results(self) -> list[Result]:
+        while True:
+            with suppress(TaskdError), Client(self._lab.daemon(HEALTHY_WORKER).socket) as client:
+                return list(client.handle(self._id).results())
+            self._pause(TRY_AGAIN_S)
+
+    def _taskd(self, *arguments: str) -> str:
+        """The output of the first run of this command that succeeds."""
+        while (done := self._run(arguments)).returncode != 0:
+            self._last_error = " ".join(done.stderr.split())
+            self._pause(TRY_AGAIN_S)
+        self._last_error = ""
+        return done.stdout
+
+    def _run(self, arguments: Sequence[str]) -> subprocess.CompletedProcess[str]:
+        command = [sys.executable, "-m", "taskd", *arguments]
+        env = {**os.environ, "TASKD_SOCKET": str(self._lab.daemon(HEALTHY_WORKER).socket)}
+        pipe = subprocess.PIPE
+        with subprocess.Popen(
+            command, cwd=self._inputs, env=env, stdin=subprocess.DEVNULL, stdout=pipe, stderr=pipe, text=True
+        ) as process:
+            while not self._is_abandoned.is_set():
+                with suppress(subprocess.TimeoutExpired):
+                    output, errors = process.communicate(timeout=POLL_S)
+                    return subprocess.CompletedProcess(command, process.returncode, output, errors)
+            process.kill()
+        raise _Abandoned
+
+    def _pause(self, seconds: float) -> None:
+        if self._is_abandoned.wait(seconds):
+            raise _Abandoned
+
+
+class _Abandoned(Exception):
+    """The cell is over before the sweep."""

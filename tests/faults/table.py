@@ -1,0 +1,395 @@
+"""Everything that taskd depends on, against everything that can happen to it.
+
+A cell holds a fault, several faults, or the reason why it is left out. judge.py says what must happen then.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from tests.faults.clocks import DAY_S, ClockJump, EmptyBattery
+from tests.faults.disks import (
+    MIB,
+    AMinuteAgo,
+    CutShort,
+    Deleted,
+    DiskError,
+    Full,
+    Hanging,
+    MovedAway,
+    Overwritten,
+    ReadOnly,
+    Scrambled,
+    StoreAtItsLimit,
+    StoredArchivesDamaged,
+    ThenRestarted,
+    UntilNewDisk,
+)
+from tests.faults.fault import Fault, Flapping, MayFail
+from tests.faults.installation import Installing
+from tests.faults.lab import LEADER, STANDBY, WORKER
+from tests.faults.network import (
+    CLUSTER_PORT,
+    FILES_PORT,
+    Answer,
+    CablePulled,
+    Congested,
+    NameServer,
+    NoMulticast,
+    OneWay,
+    PortClosed,
+    PortSilent,
+)
+from tests.faults.postgres import DatabaseCrashed, DatabaseFrozen, DatabaseReadOnly, FrozenUntilFailover
+from tests.faults.processes import (
+    BeforeHandlerCall,
+    DaemonGone,
+    Finder,
+    Frozen,
+    Killed,
+    OutOfDescriptors,
+    Stopped,
+    SwitchedOff,
+    daemon,
+    file_process,
+    handler_processes,
+    named,
+    shims,
+    store_process,
+    supervisor,
+)
+from tests.faults.sweeps import Work
+
+Cell = Fault | list[Fault] | str
+
+
+class Row(NamedTuple):
+    """What can happen to one thing. For a process, `full` means that it cannot open more files."""
+
+    gone: Cell
+    hangs: Cell
+    full: Cell
+    read_only: Cell
+    damaged: Cell
+    flaps: Cell
+
+
+STORES_NOTHING = "it stores nothing"
+CRASHES = "a damaged process crashes or hangs: see those cells"
+SEE_ITS_DISK = "see the rows of its disk"
+AUTHENTICATED = "TLS turns damaged packets into a broken connection: see `flaps`, and `make fuzz`"
+FLOODED = "`make bench-flood` fills the port with strangers"
+NO_DIRECTION = "a port has no such state; for one direction, see `hangs`"
+DISK_FLAPS = "files do not come and go by themselves; see `flaps` of the disk"
+USER_CODE = "it runs the user's code, and taskd cannot tell that from a long task; `--timeout` is the limit"
+
+RUNNING = MayFail.RUNNING
+UNPACKED_FILE = "worker/cache/data-*/files/set/0"
+
+
+def process(machine: str, find: Finder) -> Row:
+    """The row of a process that taskd starts and replaces."""
+    return Row(
+        gone=Killed(machine, find),
+        hangs=Stopped(machine, find),
+        full=OutOfDescriptors(machine, find),
+        read_only=STORES_NOTHING,
+        damaged=CRASHES,
+        flaps=Flapping(Killed(machine, find, is_required=False)),
+    )
+
+
+def daemon_of(machine: str) -> Row:
+    return process(machine, daemon)._replace(gone=DaemonGone(machine), flaps=Flapping(DaemonGone(machine)))
+
+
+def whole(machine: str) -> Row:
+    """The row of a machine with all its processes."""
+    return Row(
+        gone=SwitchedOff(machine),
+        hangs=Frozen(machine),
+        full="it would take the memory or the process ids of the machine that runs the tests; see `make test-guest`",
+        read_only=SEE_ITS_DISK,
+        damaged=SEE_ITS_DISK,
+        flaps=Flapping(Frozen(machine)),
+    )
+
+
+def scheduler_disk(machine: str) -> Row:
+    return Row(
+        gone=UntilNewDisk(Deleted(machine, "scheduler/*")),
+        hangs=Hanging(machine, "scheduler"),
+        full=Full(machine, "scheduler"),
+        read_only=DiskError(machine, "scheduler"),
+        damaged="see the rows of the database and of the file store",
+        flaps=Flapping(Hanging(machine, "scheduler")),
+    )
+
+
+def link_of(machine: str, other: str) -> Row:
+    return Row(
+        gone=CablePulled(machine),
+        hangs=OneWay(machine, other),
+        full=Congested(machine),
+        read_only=NO_DIRECTION,
+        damaged=AUTHENTICATED,
+        flaps=Flapping(CablePulled(machine), bad_s=8, good_s=4),
+    )
+
+
+def port(machine: str, server: str, number: int) -> Row:
+    return Row(
+        gone=PortClosed(machine, server, number),
+        hangs=PortSilent(machine, server, number),
+        full=FLOODED,
+        read_only=NO_DIRECTION,
+        damaged=AUTHENTICATED,
+        flaps=Flapping(PortSilent(machine, server, number)),
+    )
+
+
+def unix_socket(gone: Cell) -> Row:
+    return Row(
+        gone=gone,
+        hangs="see `hangs` of the process that listens there",
+        full="see `full` of the process that listens there",
+        read_only="a socket works on a read-only disk",
+        damaged="a socket has no content",
+        flaps="a deleted socket does not come back by itself",
+    )
+
+
+def clock_of(machine: str) -> Row:
+    return Row(
+        gone=EmptyBattery(machine),
+        hangs="the kernel's clock stands still only with the whole machine: see that row",
+        full=STORES_NOTHING,
+        read_only="taskd never sets the clock",
+        damaged=[ClockJump(machine, 30 * DAY_S, variant="ahead"), ClockJump(machine, -30 * DAY_S, variant="behind")],
+        flaps=Flapping(ClockJump(machine, 3600)),
+    )
+
+
+def left_out(reason: str) -> Row:
+    return Row(*[reason] * len(Row._fields))
+
+
+TABLE = {
+    # -- Machines and processes ----------------------------------------------------------------------------------------
+    "leader_machine": whole(LEADER),
+    "worker_machine": whole(WORKER),
+    "leader": daemon_of(LEADER),
+    "standby": daemon_of(STANDBY),
+    "worker": daemon_of(WORKER),
+    "leader_store_process": process(LEADER, store_process),
+    "standby_store_process": process(STANDBY, store_process),
+    "leader_file_process": process(LEADER, file_process),
+    "standby_file_process": process(STANDBY, file_process),
+    "worker_file_process": process(WORKER, file_process),
+    "supervisor": process(WORKER, supervisor),
+    "shim": process(WORKER, shims)._replace(full=OutOfDescriptors(WORKER, shims, may_fail=RUNNING)),
+    "handler_process": Row(
+        gone=BeforeHandlerCall(Killed(WORKER, handler_processes)),
+        hangs=BeforeHandlerCall(Stopped(WORKER, handler_processes)),
+        full="the user's handler gets the error, and its task fails",
+        read_only=STORES_NOTHING,
+        damaged=CRASHES,
+        flaps="a call whose process dies fails, as a command that crashes does",
+    ),
+    "uv": Row(
+        gone=Installing(Killed(WORKER, named("uv"))),
+        hangs=Installing(Stopped(WORKER, named("uv"))),
+        full=Installing(Full(WORKER, "worker", free_bytes=3 * MIB)),  # its disk
+        read_only=Installing(ReadOnly(WORKER, "worker/cache")),
+        damaged=CRASHES,
+        flaps="it runs once for each environment: see `gone`",
+    ),
+    "command": left_out(USER_CODE),
+    "executor_process": left_out(USER_CODE),
+    "http_process": left_out("a sweep with files makes no HTTP calls; tests/runner tests this process"),
+    "nvidia_smi": left_out("a sweep needs no GPU; see tests/daemon/test_gpus.py"),
+    # -- Disks and directories -----------------------------------------------------------------------------------------
+    "leader_disk": scheduler_disk(LEADER),
+    "standby_disk": scheduler_disk(STANDBY),
+    "leader_database": Row(
+        gone=ThenRestarted(Deleted(LEADER, "scheduler/taskd.db*")),
+        hangs=SEE_ITS_DISK,
+        full=SEE_ITS_DISK,
+        read_only=SEE_ITS_DISK,
+        damaged=UntilNewDisk(Scrambled(LEADER, "scheduler/taskd.db*")),
+        flaps=DISK_FLAPS,
+    ),
+    "file_store": Row(
+        gone=Deleted(LEADER, "scheduler/files"),
+        hangs=Hanging(LEADER, "scheduler/files"),
+        full=[Full(LEADER, "scheduler/files", variant="disk"), StoreAtItsLimit(LEADER, variant="files_max")],
+        read_only=ReadOnly(LEADER, "scheduler/files"),
+        damaged=[
+            StoredArchivesDamaged((LEADER,), variant="leader"),
+            StoredArchivesDamaged((LEADER, STANDBY), variant="both", may_fail=MayFail.ALL),
+        ],
+        flaps=Flapping(ReadOnly(LEADER, "scheduler/files")),
+    ),
+    "worker_disk": Row(
+        gone=UntilNewDisk(Deleted(WORKER, "worker/*"), may_fail=RUNNING),
+        hangs=Hanging(WORKER, "worker"),
+        full=[
+            Full(WORKER, "worker", variant="nothing_free", may_fail=RUNNING),
+            Full(WORKER, "worker", free_bytes=200 * MIB, variant="200MiB_free"),
+            Full(
+                WORKER,
+                "worker",
+                free_bytes=30 * MIB,
+                free_disk_min="0",
+                work=Work(data_bytes=20 * MIB),
+                variant="no_room_to_unpack",
+            ),
+        ],
+        read_only=DiskError(WORKER, "worker", may_fail=RUNNING),
+        damaged="see the rows of the journal, the archive cache and the unpacked data",
+        flaps=Flapping(Hanging(WORKER, "worker")),
+    ),
+    "journal": Row(
+        gone=ThenRestarted(Deleted(WORKER, "worker/journal")),
+        hangs=SEE_ITS_DISK,
+        full=SEE_ITS_DISK,
+        read_only=SEE_ITS_DISK,
+        damaged=UntilNewDisk(ThenRestarted(Scrambled(WORKER, "worker/journal"))),
+        flaps=DISK_FLAPS,
+    ),
+    "archive_cache": Row(
+        gone=Deleted(WORKER, "worker/files"),
+        hangs=Hanging(WORKER, "worker/files"),
+        full=Full(WORKER, "worker/files"),
+        read_only=ReadOnly(WORKER, "worker/files"),
+        damaged=[
+            Overwritten(WORKER, "worker/files/*", variant="changed"),
+            CutShort(WORKER, "worker/files/*", variant="cut_short"),
+        ],
+        flaps=Flapping(ReadOnly(WORKER, "worker/files")),
+    ),
+    "unpacked_data": Row(
+        gone=Deleted(WORKER, "worker/cache"),
+        hangs=Hanging(WORKER, "worker/cache"),
+        full=Full(WORKER, "worker/cache"),
+        read_only=ReadOnly(WORKER, "worker/cache"),
+        damaged=[
+            AMinuteAgo(Deleted(WORKER, UNPACKED_FILE), variant="file_missing"),
+            AMinuteAgo(Overwritten(WORKER, UNPACKED_FILE), variant="changed"),
+        ],
+        flaps=DISK_FLAPS,
+    ),
+    "task_directories": Row(
+        gone=Deleted(WORKER, "worker/tasks", may_fail=RUNNING),
+        hangs=Hanging(WORKER, "worker/tasks"),
+        full=Full(WORKER, "worker/tasks", may_fail=RUNNING),
+        read_only=ReadOnly(WORKER, "worker/tasks", may_fail=RUNNING),
+        damaged="a command owns its directory, so taskd cannot tell damage from the command's own changes",
+        flaps=DISK_FLAPS,
+    ),
+    "output": Row(
+        gone=Deleted(WORKER, "worker/running", may_fail=RUNNING),
+        hangs=Hanging(WORKER, "worker/running"),
+        full=Full(WORKER, "worker/running", may_fail=RUNNING),
+        read_only=ReadOnly(WORKER, "worker/running"),
+        damaged="output has no checksum, so taskd cannot notice it",
+        flaps=DISK_FLAPS,
+    ),
+    "software": Row(
+        gone=MovedAway(WORKER, "software/lab"),
+        hangs=Hanging(WORKER, "software"),
+        full="taskd only reads it",
+        read_only="taskd only reads it",
+        damaged="taskd does not know what belongs into this directory",
+        flaps="a command finds its programs itself, so taskd cannot help one that has already started",
+    ),
+    "settings_and_key": left_out("they are read only at a start or a reload: see tests/integration/test_problems.py"),
+    # -- Sockets, links and ports --------------------------------------------------------------------------------------
+    "api_socket": unix_socket("only clients use it, and they say at once that no daemon answers"),
+    "worker_files_socket": unix_socket(MovedAway(WORKER, "files.sock")),
+    "leader_files_socket": unix_socket(MovedAway(LEADER, "files.sock")),
+    "supervisor_socket": unix_socket(ThenRestarted(Deleted(WORKER, "worker/tasks.sock"))),
+    "leader_link": link_of(LEADER, WORKER),
+    "standby_link": link_of(STANDBY, LEADER),
+    "worker_link": link_of(WORKER, LEADER)._replace(
+        # This sweep cannot end in time with a third of a link, so the worker has to be listed.
+        flaps=Flapping(CablePulled(WORKER), bad_s=8, good_s=4, work=Work(entries=70, entry_s=1.0))
+    ),
+    "leader_cluster_port": port(WORKER, LEADER, CLUSTER_PORT),
+    "standby_cluster_port": port(WORKER, STANDBY, CLUSTER_PORT),
+    "leader_files_port": port(WORKER, LEADER, FILES_PORT),
+    "standby_files_port": port(LEADER, STANDBY, FILES_PORT),
+    "https_port": left_out("only clients use it, and they report its errors: see tests/integration/test_remote.py"),
+    # -- Services ------------------------------------------------------------------------------------------------------
+    "mdns": Row(
+        gone=NoMulticast(WORKER),
+        hangs="it has no connections, so this is the same as `gone`",
+        full=STORES_NOTHING,
+        read_only=STORES_NOTHING,
+        damaged="a wrong announcement is a wrong address: see the row of DNS",
+        flaps="it is only needed to find a scheduler: see `gone`",
+    ),
+    "dns": Row(
+        gone=NameServer(WORKER, Answer.NO_SUCH_NAME),
+        hangs=NameServer(WORKER, Answer.NOTHING),
+        full=STORES_NOTHING,
+        read_only="taskd only reads it",
+        damaged=NameServer(WORKER, Answer.WRONG_ADDRESS),
+        flaps="it is only needed to find a scheduler: see `gone`",
+    ),
+    "package_index": Row(
+        gone="the task fails with uv's message, because taskd cannot tell this from a package that does not exist",
+        hangs=Installing(),
+        full="taskd only reads it",
+        read_only="taskd only reads it",
+        damaged="as `gone`",
+        flaps="as `gone`",
+    ),
+    "leader_clock": clock_of(LEADER),
+    "worker_clock": clock_of(WORKER),
+    "postgresql": Row(
+        gone=DatabaseCrashed(),
+        hangs=[DatabaseFrozen(variant="for_a_while"), FrozenUntilFailover(variant="failover")],
+        full="PostgreSQL then stops or refuses to write: see `gone` and `read_only`",
+        read_only=DatabaseReadOnly(),
+        damaged="its repair is a restore of PostgreSQL; for lost commits, see tests/postgres/test_shared.py",
+        flaps=Flapping(DatabaseCrashed()),
+    ),
+}
+
+# What `.ci/run` tries: each way to make a fault, and states that once went unnoticed.
+SAMPLE = {
+    "leader_machine-gone",
+    "leader_store_process-hangs",
+    "worker_file_process-hangs",
+    "supervisor-gone",
+    "uv-full",
+    "leader_disk-read_only",
+    "worker_disk-full-200MiB_free",
+    "archive_cache-damaged-changed",
+    "unpacked_data-damaged-file_missing",
+    "software-gone",
+    "software-hangs",
+    "worker_link-flaps",
+    "leader_files_port-gone",
+    "dns-hangs",
+    "leader_clock-damaged-ahead",
+    "postgresql-hangs-failover",
+}
+
+
+def cells() -> Iterator[tuple[str, Cell]]:
+    """Each cell with its name, ROW-COLUMN."""
+    for name, row in TABLE.items():
+        for column, cell in row._asdict().items():
+            yield f"{name}-{column}", cell
+
+
+def faults() -> Iterator[tuple[str, Fault]]:
+    """Each fault with its name: that of its cell, and its variant if the cell has several."""
+    for name, cell in cells():
+        if isinstance(cell, Fault):
+            yield name, cell
+        elif isinstance(cell, list):
+            yield from ((f"{name}-{fault.variant}", fault) for fault in cell)
