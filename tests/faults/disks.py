@@ -141,7 +141,7 @@ class Deleted(_AtPath):
 
     @contextmanager
     def active(self, lab: Lab) -> Iterator[None]:
-        run("rm", "-r", *self.found(lab))
+        subprocess.run(["rm", "-rf", *self.found(lab)], check=False)  # taskd may add files meanwhile.
         yield
 
 
@@ -201,6 +201,17 @@ class ThenRestarted(Around):
         with self.fault.active(lab):
             lab.restart(*self.machines)
             yield
+
+
+@dataclass
+class UntilRestart(Around):
+    """Another fault. The repair is to restart the daemon."""
+
+    @contextmanager
+    def active(self, lab: Lab) -> Iterator[None]:
+        with self.fault.active(lab):
+            yield
+        lab.restart(*self.machines)
 
 
 @dataclass

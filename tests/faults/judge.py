@@ -91,8 +91,8 @@ class Trial:
             self.complaints.append(f"stuck after the repair: {self._status()}; {self._unfinished()}")
 
     def _check_entries(self, sweep: Sweep) -> Iterator[str]:
-        if sweep.has_ended and (wrong := sweep.wrong_entries()):
-            yield f"wrong result: the entries {wrong} of the sweep {sweep.name!r} have succeeded with other bytes"
+        if sweep.has_ended and (wrong := list(sweep.wrong_results())):
+            yield f"wrong results have succeeded in the sweep {sweep.name!r}: {', '.join(wrong)}"
         failed = [entry for entry in sweep.entries if not entry.is_success]
         if forbidden := [entry for entry in failed if not self._may_fail(sweep, entry)]:
             numbers = [entry.index for entry in forbidden]

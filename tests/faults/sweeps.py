@@ -119,22 +119,26 @@ class Sweep:
         """The numbers of the entries that have reached the gate."""
         return {int(path.name) for path in self._gate.iterdir()}
 
-    def wrong_entries(self) -> list[int]:
-        """The numbers of the entries that have succeeded with a wrong or missing result."""
-        return [entry.index for entry in self.entries if entry.is_success and not self._is_right(entry)]
+    def wrong_results(self) -> Iterator[str]:
+        """What is wrong with each entry that has succeeded without the right file, or the right last line of output."""
+        sent = (self._inputs / "sent").read_bytes()
+        data = b"".join(path.read_bytes() for path in sorted(self._inputs.glob("set/*")))
+        for entry in self.entries:
+            if not entry.is_success:
+                continue
+            digest = hashlib.sha256(f"{entry.index}\n{TOOL_OUTPUT}\n".encode() + sent + data).hexdigest()
+            file = self._fetched / str(entry.index) / "result"
+            if not file.exists():
+                yield f"entry {entry.index} has no file"
+            elif file.read_bytes() != f"{digest}\n".encode() + sent:
+                yield f"entry {entry.index} has other bytes"
+            elif entry.result != {"digest": digest}:
+                yield f"entry {entry.index} has the result {entry.result}, which is not what it printed"
 
     def describe(self) -> str:
         """Where the sweep is, for the message of a cell that fails."""
         explained = self._lab.get(f"/v1/tasks/{self._id}/explain") if self._id else None
         return f"the sweep {self.name!r} {self.step}: {self._last_error or (explained or {}).get('text')}"
-
-    def _is_right(self, entry: Result) -> bool:
-        sent = (self._inputs / "sent").read_bytes()
-        data = b"".join(path.read_bytes() for path in sorted(self._inputs.glob("set/*")))
-        digest = hashlib.sha256(f"{entry.index}\n{TOOL_OUTPUT}\n".encode() + sent + data).hexdigest()
-        file = self._fetched / str(entry.index) / "result"
-        has_right_file = file.exists() and file.read_bytes() == f"{digest}\n".encode() + sent
-        return has_right_file and entry.result == {"digest": digest}
 
     # -- The user ------------------------------------------------------------------------------------------------------
 

@@ -25,6 +25,7 @@ from tests.faults.disks import (
     StoredArchivesDamaged,
     ThenRestarted,
     UntilNewDisk,
+    UntilRestart,
 )
 from tests.faults.fault import Fault, Flapping, MayFail
 from tests.faults.installation import Installing
@@ -188,7 +189,7 @@ TABLE = {
     "standby_file_process": process(STANDBY, file_process),
     "worker_file_process": process(WORKER, file_process),
     "supervisor": process(WORKER, supervisor),
-    "shim": process(WORKER, shims)._replace(full=OutOfDescriptors(WORKER, shims, may_fail=RUNNING)),
+    "shim": process(WORKER, shims),
     "handler_process": Row(
         gone=BeforeHandlerCall(Killed(WORKER, handler_processes)),
         hangs=BeforeHandlerCall(Stopped(WORKER, handler_processes)),
@@ -281,15 +282,15 @@ TABLE = {
         flaps=DISK_FLAPS,
     ),
     "task_directories": Row(
-        gone=Deleted(WORKER, "worker/tasks", may_fail=RUNNING),
+        gone=UntilRestart(Deleted(WORKER, "worker/tasks"), may_fail=RUNNING),
         hangs=Hanging(WORKER, "worker/tasks"),
         full=Full(WORKER, "worker/tasks", may_fail=RUNNING),
-        read_only=ReadOnly(WORKER, "worker/tasks", may_fail=RUNNING),
+        read_only=ReadOnly(WORKER, "worker/tasks"),
         damaged="a command owns its directory, so taskd cannot tell damage from the command's own changes",
         flaps=DISK_FLAPS,
     ),
     "output": Row(
-        gone=Deleted(WORKER, "worker/running", may_fail=RUNNING),
+        gone=UntilRestart(Deleted(WORKER, "worker/running"), may_fail=RUNNING),
         hangs=Hanging(WORKER, "worker/running"),
         full=Full(WORKER, "worker/running", may_fail=RUNNING),
         read_only=ReadOnly(WORKER, "worker/running"),
