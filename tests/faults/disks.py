@@ -204,14 +204,15 @@ class ThenRestarted(Around):
 
 
 @dataclass
-class UntilRestart(Around):
-    """Another fault. The repair is to restart the daemon."""
+class UntilReboot(Around):
+    """Another fault. The repair is a reboot."""
 
     @contextmanager
     def active(self, lab: Lab) -> Iterator[None]:
         with self.fault.active(lab):
             yield
-        lab.restart(*self.machines)
+        with lab.switched_off(*self.machines):
+            pass
 
 
 @dataclass

@@ -6,7 +6,7 @@
 3. Within LISTED_S, all sweeps must have ended, or a problem must name the faulty machine.
 4. The fault is repaired. Within WELL_S, the status must be "all well".
 5. All sweeps must end, and so must a last one on WORKER. Every entry must have succeeded with the right bytes, unless
-   the promises allow it to fail.
+   the promises allow it to fail. The status must still be "all well".
 """
 
 from __future__ import annotations
@@ -89,6 +89,8 @@ class Trial:
         self._start(Sweep(self._lab, "last", inputs, Work(), *ONLY_ON_WORKER))
         if not _within(ENDED_S, self._have_ended):
             self.complaints.append(f"stuck after the repair: {self._status()}; {self._unfinished()}")
+        elif not self.complaints and not _within(KEPT_S, self._is_all_well):
+            self.complaints.append(f"a problem has returned after the repair: {self._status()}")
 
     def _check_entries(self, sweep: Sweep) -> Iterator[str]:
         if sweep.has_ended and (wrong := list(sweep.wrong_results())):

@@ -49,7 +49,7 @@ class OneWay(OnMachine):
 class Congested(OnMachine):
     """The machine sends slowly."""
 
-    bytes_per_s: int = 100_000
+    bytes_per_s: int = 300_000
 
     @contextmanager
     def active(self, lab: Lab) -> Iterator[None]:

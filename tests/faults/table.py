@@ -25,7 +25,7 @@ from tests.faults.disks import (
     StoredArchivesDamaged,
     ThenRestarted,
     UntilNewDisk,
-    UntilRestart,
+    UntilReboot,
 )
 from tests.faults.fault import Fault, Flapping, MayFail
 from tests.faults.installation import Installing
@@ -282,7 +282,7 @@ TABLE = {
         flaps=DISK_FLAPS,
     ),
     "task_directories": Row(
-        gone=UntilRestart(Deleted(WORKER, "worker/tasks"), may_fail=RUNNING),
+        gone=UntilReboot(Deleted(WORKER, "worker/tasks"), may_fail=RUNNING),
         hangs=Hanging(WORKER, "worker/tasks"),
         full=Full(WORKER, "worker/tasks", may_fail=RUNNING),
         read_only=ReadOnly(WORKER, "worker/tasks"),
@@ -290,7 +290,7 @@ TABLE = {
         flaps=DISK_FLAPS,
     ),
     "output": Row(
-        gone=UntilRestart(Deleted(WORKER, "worker/running"), may_fail=RUNNING),
+        gone=UntilReboot(Deleted(WORKER, "worker/running"), may_fail=RUNNING),
         hangs=Hanging(WORKER, "worker/running"),
         full=Full(WORKER, "worker/running", may_fail=RUNNING),
         read_only=ReadOnly(WORKER, "worker/running"),
