@@ -86,7 +86,7 @@ DISK_FLAPS = "files do not come and go by themselves; see `flaps` of the disk"
 USER_CODE = "it runs the user's code, and taskd cannot tell that from a long task; `--timeout` is the limit"
 
 RUNNING = MayFail.RUNNING
-UNPACKED_FILE = "worker/cache/data-*/files/set/0"
+UNPACKED_FILE = "worker/cache/data-*/**/set/0"
 
 
 def process(machine: str, find: Finder) -> Row:
