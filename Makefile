@@ -52,7 +52,7 @@ test-guest: $(VENV)/.develops ## Limits of tasks in a real cgroup v2: a guest of
 test-postgres: $(VENV)/.develops ## `taskd forward` and `[store] url` with a real PostgreSQL server, in two minutes; skipped where there is none
 	$(BIN)/pytest -r s tests/postgres $(ARGS)
 
-test-faults: $(VENV)/.develops ## Each process, disk, port and service is gone, hangs, is full, is damaged or flaps; needs root; a quarter of an hour
+test-faults: $(VENV)/.develops ## Each process, disk, port and service is gone, hangs, is full, is damaged or flaps; needs root and bindfs
 	$(BIN)/pytest -n $(FAULTS_AT_ONCE) --maxschedchunk 1 -r s tests/faults $(ARGS)
 
 test-applications: $(VENV)/.applications ## Django, FastAPI, Sentry, OpenTelemetry and watchfiles with real daemons and PostgreSQL; a minute

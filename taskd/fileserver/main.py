@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import os
 import signal
 import socket
@@ -33,6 +34,7 @@ from taskd.api.server.unix_listener import UnixListener
 from taskd.api.service import Caller
 from taskd.config.settings import Config
 from taskd.errors import (
+    DiskFull,
     Forbidden,
     NoLeader,
     NotFound,
@@ -202,6 +204,12 @@ class FileProcess:
             return await self._answer(request)
         except TaskdError as error:
             return web.json_response(error_document(error), status=error.status)
+        except ConnectionError:
+            raise
+        except OSError as error:  # A fault of this machine, so the sender must keep its files and try again.
+            kind = DiskFull if error.errno in (errno.EROFS, errno.EIO) else Unavailable
+            fault = kind(f"files cannot be stored or read on {os.uname().nodename}: {error.strerror}")
+            return web.json_response(error_document(fault), status=fault.status)
 
     async def _answer(self, request: web.BaseRequest) -> web.StreamResponse:
         """Raises TaskdError."""

@@ -36,8 +36,8 @@ FREE_PROCESSES_MIN = 2  # a shim and its command
 TEST_FILE_BYTES = 8192  # Some file systems keep smaller files without a block of their own.
 HELPER_S_MAX = 30.0
 
-DISK_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO, errno.EUCLEAN, errno.ESTALE)
-_MACHINE_ERRNOS = (*DISK_ERRNOS, errno.ENOTCONN, errno.EMFILE, errno.ENFILE, errno.EAGAIN, errno.ENOMEM)
+_DISK_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO, errno.EUCLEAN, errno.ESTALE)
+_MACHINE_ERRNOS = (*_DISK_ERRNOS, errno.ENOTCONN, errno.EMFILE, errno.ENFILE, errno.EAGAIN, errno.ENOMEM)
 _SUPERVISOR = "the supervisor of tasks"
 _decode_problems = msgspec.msgpack.Decoder(list[Problem]).decode
 

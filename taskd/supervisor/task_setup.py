@@ -6,6 +6,7 @@ This runs in the shim, as the user of the task, before the command starts. The r
 from __future__ import annotations
 
 import contextlib
+import errno
 import glob
 import os
 import time
@@ -23,7 +24,7 @@ from taskd.files.staging import FileTransfer, Staging, StoredFiles
 from taskd.programs import find_pythons
 from taskd.supervisor import cache_entry, unpacked_data
 from taskd.supervisor.command import SETUP_FAILED_STATUS, NotStarted
-from taskd.supervisor.machine_check import DISK_ERRNOS, MACHINE_ERROR, check_space
+from taskd.supervisor.machine_check import MACHINE_ERROR, check_disk
 from taskd.supervisor.messages import CacheKey
 from taskd.supervisor.shim_messages import Assign, SetupStep
 from taskd.uv_program import refuse_foreign_files, uv_variables
@@ -220,9 +221,9 @@ class TaskSetup:
     def _failure(self, entry: str, output: str) -> NotStarted:
         """The error for a failed build, which is also recorded for the tasks that wait for this build."""
         self._host.report_step(self._step)
-        problem = check_space(entry, "Python environments")  # On a full disk, uv cannot even write its error.
+        problem = check_disk(entry, "Python environments", margin=1)
         cache_entry.clear(entry)
-        if cause := _disk_error_in(output) or (problem and problem.text):
+        if cause := _lack_of_space_in(output) or (problem and problem.text):
             return NotStarted(MACHINE_ERROR, f"its packages cannot be installed: {cause}", SETUP_FAILED_STATUS)
         if len(output) > MESSAGE_CHARS_MAX:  # The beginning names the package, and the end the cause.
             output = f"{output[: MESSAGE_CHARS_MAX // 3]}\n…\n{output[-MESSAGE_CHARS_MAX * 2 // 3 :]}"
@@ -255,9 +256,9 @@ def _add_own_code(directories: Sequence[str]) -> None:
             file.writelines(line.format(PROJECT_VARIABLE, f"/{directory}") for directory in directories)
 
 
-def _disk_error_in(output: str) -> str:
-    """The error of a disk that uv or a build reports; empty if there is none. They report it only as text."""
-    return next((text for text in map(os.strerror, DISK_ERRNOS) if text in output), "")
+def _lack_of_space_in(output: str) -> str:
+    """The error for a full disk in the output of uv; empty if there is none. uv frees its space again when it fails."""
+    return next((text for text in map(os.strerror, (errno.ENOSPC, errno.EDQUOT)) if text in output), "")
 
 
 def _not_built(message: str) -> NotStarted:

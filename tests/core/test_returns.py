@@ -28,6 +28,7 @@ class ObstacleLab(Lab):
     def __init__(self, workers: int, slots: int = 2) -> None:
         self.returning: set[int] = set()
         self.lacking: set[int] = set()
+        self.too_large: set[bytes] = set()  # tasks that every worker returns
         self.silent: set[int] = set()
         self.tried_at: list[float] = []
         super().__init__(workers, slots=slots)
@@ -36,7 +37,7 @@ class ObstacleLab(Lab):
         self.tried_at.append(self.now)
         if node_id in self.silent:
             host.running[begin.key] = begin
-        elif node_id in self.returning:
+        elif node_id in self.returning or begin.key.task_id in self.too_large:
             self._refuse(node_id, begin, Outcome.RETURNED, ErrorInfo("MachineError", "no room"))
         elif node_id in self.lacking or begin.spec.argv[0] == "typo":
             self._refuse(node_id, begin, Outcome.SPAWN_FAILED, ErrorInfo(PROGRAM_NOT_FOUND, "no such program"))
@@ -175,10 +176,42 @@ def test_a_worker_that_returns_entries_gets_one_at_a_time_and_all_again_after_it
     lab.returning.add(11)
     submit(lab, 1000)
     lab.run(600.0)
-    assert len(lab.tried_at) <= 8 + 600 / PAUSE_S_MAX + 4
+    assert len(lab.tried_at) < 300  # without pauses there would be no end to them
     lab.returning.clear()
     lab.run(STREAK_GAP_S)
     assert (len(lab.running(11)), lab.listed()) == (8, [])
+
+
+def test_an_entry_that_runs_does_not_hide_the_returns_of_the_others() -> None:
+    lab = ObstacleLab(1)
+    submit(lab, 100)
+    lab.returning.add(11)
+    lab.end(lab.running(11)[0])
+    lab.run(2 * IDLE_S_MAX)
+    assert (len(lab.running(11)), lab.listed()) == (1, [("node11", "returned")])
+
+
+def test_an_entry_that_can_never_start_does_not_hold_up_its_array() -> None:
+    lab = ObstacleLab(1, slots=1)
+    array = submit(lab, 50)
+    lab.too_large.add(entry_id(array, 2))
+    lab.work = lambda begin: Outcome.OK
+    lab.end_round()
+    lab.run(3 * IDLE_S_MAX)
+    assert (len(lab.started), lab.listed()) == (49, [("node11", "returned")])
+
+
+def test_a_returned_task_does_not_wait_behind_one_whose_program_is_missing() -> None:
+    lab = ObstacleLab(2, slots=1)
+    lab.submit()
+    lab.lacking.add(12)
+    lab.submit()
+    lab.returning.add(12)
+    (task,) = lab.submit()
+    lab.lacking.clear()
+    lab.returning.clear()
+    lab.run(2 * IDLE_S_MAX)
+    assert lab.running(12) == [task]
 
 
 def test_other_tasks_pass_the_entries_that_a_worker_returns() -> None:

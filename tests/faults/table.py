@@ -359,7 +359,7 @@ TABLE = {
     ),
 }
 
-# What `.ci/run` tries: each way to make a fault, and states that once went unnoticed.
+# What `-m sample` tries: each way to make a fault, and states that once went unnoticed.
 SAMPLE = {
     "leader_machine-gone",
     "leader_store_process-hangs",

@@ -55,7 +55,7 @@ class PlacementRules:
     def _rule_that_bars(self, task: Task, node_id: int) -> PlacementRule:
         if node_id in self.returns.missed_by(task):
             return PlacementRule.MISS
-        if node_id in self.returns.returned_by(task):
+        if node_id in self.returns.paused_for(task):
             return PlacementRule.RETURN
         return PlacementRule.EXCLUSION if node_id in self._excluded(task) else PlacementRule.AVOIDANCE
 
@@ -76,8 +76,10 @@ class PlacementRules:
             return missed | excluded
         return missed if missed and self._has_other_worker(task, missed) else frozenset()
 
-    def _avoided(self, task: Task) -> frozenset[int]:
-        return avoided_by(task, self.now_s) | self.returns.returned_by(task)
+    def _avoided(self, task: Task) -> tuple[frozenset[int], ...]:
+        """See `Restriction.avoided`."""
+        by_rule = avoided_by(task, self.now_s), self.returns.missed_by(task), self.returns.paused_for(task)
+        return by_rule if any(by_rule) else ()
 
     def _excluded(self, task: Task) -> frozenset[int]:
         entry = task.spec.entry
@@ -125,7 +127,7 @@ class PlacementRules:
         for side_queue in self._queue.side_queues():
             if side_queue.restriction is not None and side_queue.restriction.avoided:
                 for task in side_queue.in_memory():
-                    if not self._avoided(task):
+                    if self._avoided(task) != side_queue.restriction.avoided:
                         self._queue.move(task, None)
         self._offer_again()
 

@@ -32,6 +32,8 @@ _NOBODY: frozenset[int] = frozenset()
 class _TrialPause(Struct):
     until: float
     wait_s: float = FIRST_PAUSE_S
+    # The tasks that the worker has got since its last return. Only these can show that it is repaired.
+    trials: set[bytes] = set()
 
 
 class _Work(Struct):
@@ -80,6 +82,10 @@ class Returns:
         error = decode_report(ended.report).error or ErrorInfo("")
         if outcome is Outcome.RETURNED:
             self._pause(task, worker, now)
+            if any(attempt.outcome is Outcome.RETURNED for attempt in task.record.attempts):
+                # The cause may lie in this entry. It is the oldest one, and must not take every trial of its array.
+                self.works.setdefault(task.id, _Work(now))
+                self._pause(task, worker, now)
             self._extend_streak(task, worker, error, now, now_s)
             return ended
         if error.type != PROGRAM_NOT_FOUND:
@@ -104,6 +110,7 @@ class Returns:
             self.to_recall.append((worker, work_id))
         pause = work.pauses.setdefault(worker.node_id, _TrialPause(now))
         pause.until = max(pause.until, now + FIRST_PAUSE_S)
+        pause.trials.clear()
         return work
 
     def _extend_streak(self, task: Task, worker: KnownWorker, error: ErrorInfo, now: float, now_s: float) -> None:
@@ -116,16 +123,18 @@ class Returns:
         streak.reason = error.message
 
     def _may_have_program(self, task: Task, work: _Work) -> Iterator[KnownWorker]:
-        """The workers that could take this task, and have not missed its program."""
+        """The workers that fit this task, and have not missed its program. One that is closed will open again."""
         assert task.scheduling_class is not None
         for worker in self._registry:
-            if worker.may_take and worker.node_id not in work.misses and worker.could_run(task.scheduling_class):
+            is_expected = worker.is_connected and worker.drain_reason is None
+            if is_expected and worker.node_id not in work.misses and worker.could_run(task.scheduling_class):
                 yield worker
 
     def _is_typing_error(self, task: Task, work: _Work, have_all_missed: bool) -> bool:
         """Whether enough workers have missed the program, and no worker has found it or is about to."""
         work_id = self._id_of(task)
-        tally = self._task_cache.array_counts.get(work_id) if work_id != task.id else None
+        array = self._array_of(task)
+        tally = self._task_cache.array_counts.get(array) if array is not None else None
         if work.is_found or (tally is not None and tally.counts[SUCCEEDED]):
             return False
         if not have_all_missed and len(work.misses) < MISSES_MAX:
@@ -139,12 +148,13 @@ class Returns:
         if work is not None:
             work.is_found = True
             work.is_hopeless = False
-            work.misses.discard(worker.node_id)
             self._lift(task, worker)
 
     def _lift(self, task: Task, worker: KnownWorker) -> None:
         work = self.works.get(self._id_of(task))
-        if work is not None and work.pauses.pop(worker.node_id, None) is not None:
+        if work is not None and worker.node_id in work.pauses and task.id in work.pauses[worker.node_id].trials:
+            del work.pauses[worker.node_id]
+            work.misses.discard(worker.node_id)
             self.streaks.pop((worker.node_id, task.spec.owner), None)
             self.has_lifted = True
 
@@ -188,23 +198,23 @@ class Returns:
         work = self.works.get(self._id_of(task)) if self.works else None
         return _NOBODY if work is None else frozenset(work.misses)
 
-    def returned_by(self, task: Task) -> frozenset[int]:
-        """The workers that have returned this task or an entry of its array, and have not run one since."""
-        work = self.works.get(self._id_of(task)) if self.works else None
-        return _NOBODY if work is None else frozenset(work.pauses.keys() | work.misses)
-
     def on_placed(self, task: Task, worker: KnownWorker) -> None:
         """A task goes to a worker. If that worker has returned it before, the next pause begins."""
         work = self.works.get(self._id_of(task))
         if work is not None and (pause := work.pauses.get(worker.node_id)) is not None:
             pause.wait_s = min(2 * pause.wait_s, PAUSE_S_MAX)
             pause.until = self._now + pause.wait_s
+            pause.trials.add(task.id)
 
     def _id_of(self, task: Task) -> bytes:
-        """The id of the task's array, if all entries have the same program. Otherwise the task's own id."""
+        """The id of the task's array, or the task's own id if it is judged alone."""
+        return task.id if task.id in self.works else self._array_of(task) or task.id
+
+    def _array_of(self, task: Task) -> bytes | None:
+        """The id of the task's array, if all its entries have the same program."""
         entry = task.spec.entry
         array = self._task_cache.tasks.get(entry.array) if entry is not None else None
-        return array.id if array is not None and array.spec.argv[:1] == task.spec.argv[:1] else task.id
+        return array.id if array is not None and array.spec.argv[:1] == task.spec.argv[:1] else None
 
 
 def _has_run_for_a_while(task: Task, now_s: float) -> bool:

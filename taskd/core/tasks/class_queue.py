@@ -32,7 +32,9 @@ class Restriction(NamedTuple):
     leader/placement_rules.py."""
 
     array: bytes  # the array for which workers are excluded, or empty
-    avoided: frozenset[int]  # the node ids of the workers where the tasks have failed, or could not start
+    # The node ids of the workers where the tasks have failed, that lack their program, and that pause. These end at
+    # different times, so they are kept apart. Empty if there are none.
+    avoided: tuple[frozenset[int], ...]
     ancestor_workers: frozenset[int]  # the node ids of the workers where the tasks' ancestors run
 
 

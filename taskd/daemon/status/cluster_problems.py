@@ -34,7 +34,7 @@ SYMPTOMS = {
     "not_begun": _NOT_STARTED,
     "idle": ("a task of {owner} makes no progress", "check the disks and the network of that machine"),
     "returned": ("tasks of {owner} cannot start here", "remove the cause; taskd keeps trying"),
-    "store_full": ("the file store has no room for results of {owner}", "make room; the workers keep the results"),
+    "store_full": ("the file store cannot take results of {owner}", "check its disk; the workers keep the results"),
 }
 
 Found = tuple[int | None, Problem]  # with the id of the node that has the problem; None for the cluster
