@@ -41,12 +41,14 @@ def test_a_program_is_missing_on_one_of_five_workers(
         taskd(["submit", "--socket", str(head.socket), "--wait", "--array", "1-100", *arguments])
         return capsys.readouterr().err.splitlines()[-1]
 
-    count, _, where = sweep("--", "simulate").removeprefix("taskd: ").partition(" ")
+    sweep("--", "simulate")
+    assert head.ok("GET", "/v1/tasks/last")["reason"] == "100 succeeded"
+    count, _, where = sweep("--shell", "simulate").removeprefix("taskd: ").partition(" ")
     assert where == "failed, all on lab4, where none succeeded"
     assert int(count) <= 6
     taskd(["show", "--socket", str(head.socket), "last"])
     assert f"{count} {where}" in capsys.readouterr().out
-    assert "succeeded" in sweep("--retries", "1", "--", "simulate")
+    assert "succeeded" in sweep("--retries", "1", "--shell", "simulate")
     assert head.ok("GET", "/v1/tasks/last")["reason"] == "100 succeeded"
     sweep("--", "false")
     assert head.ok("GET", "/v1/tasks/last")["reason"] == "100 failed"

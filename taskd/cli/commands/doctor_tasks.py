@@ -120,7 +120,8 @@ class _Trial:
         self._submit(workers)
         while self._open and not self._is_over:
             for line in self._session.transport.lines(endpoints.wait(list(self._open), WAIT_S)):
-                self._take_result(line)
+                if "progress" not in json.loads(line):  # A wait for one task also reports its progress.
+                    self._take_result(line)
             if self._open:
                 self._give_up_waiting()
 
