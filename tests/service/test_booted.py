@@ -363,6 +363,7 @@ def hold_up_a_delivery(machine: Machine) -> tuple[str, str]:
     return task, files
 
 
+@pytest.mark.xfail(run=False, reason="needs another way to hold up a delivery: a stopped file process is replaced")
 def test_a_stop_waits_for_files_beyond_the_time_limit_of_the_unit(machine: Machine) -> None:
     task, files = hold_up_a_delivery(machine)
     machine.run("systemctl stop --no-block taskd@worker taskd@scheduler")
