@@ -117,7 +117,7 @@ class TaskSetup:
 
     @contextlib.contextmanager
     def _locked(self, entry: str, step: SetupStep) -> Iterator[int]:
-        """Take the lock of an entry for this step, and yield its descriptor. Waiting for it is no activity."""
+        """Lock an entry for this step, and yield the descriptor. Waiting for the lock does not count as progress."""
         self._step = step
         self._host.report_step(replace(step, text=f"{step.text} for another task first", activity="none"))
         with cache_entry.locked(entry, self._host.pause) as lock:

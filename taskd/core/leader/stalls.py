@@ -179,7 +179,9 @@ def stalled_tasks(leader: Leader, now_s: float) -> list[StalledTask]:
 
 def _idle(leader: Leader, now_s: float) -> Iterator[StalledTask]:
     for worker in leader.registry:
-        for task in worker.assigned.values() if worker.is_connected else ():
+        if not worker.is_connected:
+            continue
+        for task in worker.assigned.values():
             progress = task.progress
             if progress is not None and progress.idle_s >= IDLE_S_MAX:
                 since_s = now_s - progress.idle_s
