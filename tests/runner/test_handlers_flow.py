@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 from pathlib import Path
 
@@ -10,6 +11,7 @@ import pytest_asyncio
 
 from taskd.core.effects import Begin
 from taskd.core.tasks.spec import Outcome, TaskSpec
+from taskd.runner.handlers import pool
 from taskd.runner.output.memory_capture import KEPT_BYTES_MAX
 from tests.runner.handler_stage import HandlerStage, result_of
 from tests.runner.stage import new_key, until
@@ -30,7 +32,9 @@ async def test_thousands_of_calls_end_in_order_and_complete(stage: HandlerStage)
     assert stage.calls < 2500, "results are told many at a time"
 
 
-async def test_each_process_makes_its_calls_in_order(tmp_path: Path) -> None:
+async def test_each_process_makes_its_calls_in_order(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    # On a busy machine any call can look long. The calls behind it would then move to the other process.
+    monkeypatch.setattr(pool, "STUCK_S", math.inf)
     async with HandlerStage(tmp_path, processes=2) as stage:
         begins = [stage.begin("process") for _ in range(200)]
         by_process: dict[int, list[float]] = {}
