@@ -101,7 +101,7 @@ class JobViews:
             exit_code=report.exit_code,
             signal=report.signal,
             attempt=record.attempts[-1].number if record.attempts else 0,
-            restarts=sum(1 for attempt in record.attempts[:-1] if attempt.started_s and attempt.may_have_begun),
+            restarts=record.restarts,
             may_requeue=spec.on_lost == "retry",
             resources={name: amount / 1000 for name, amount in spec.resources.items()},
             exclusive=spec.exclusive,

@@ -12,7 +12,17 @@ from taskd.core import events as ev
 from taskd.core.leader.returns import MISSES_MAX, PAUSE_S_MAX, STREAK_GAP_S
 from taskd.core.leader.stalls import stalled_tasks
 from taskd.core.tasks.arrays import array_id, entry_id
-from taskd.core.tasks.spec import PROGRAM_NOT_FOUND, ArraySpec, ErrorInfo, Outcome, Report, TaskSpec, TaskState, encode
+from taskd.core.tasks.spec import (
+    PROGRAM_NOT_FOUND,
+    RETURNS_KEPT,
+    ArraySpec,
+    ErrorInfo,
+    Outcome,
+    Report,
+    TaskSpec,
+    TaskState,
+    encode,
+)
 from taskd.core.worker.idle_time import IDLE_CHECK_S, IDLE_S_MAX
 from taskd.protocol.messages import NO_PROGRESS, AttemptEnded, AttemptProgress, AttemptStarted, Phase
 from tests.core.test_arrays import submit
@@ -158,6 +168,18 @@ def test_returns_never_fail_a_task_which_waits_with_growing_pauses_and_stays_lis
     lab.returning.clear()
     lab.run(STREAK_GAP_S)
     assert (lab.state(task), lab.listed()) == (TaskState.RUNNING, [])
+
+
+@pytest.mark.parametrize("workers", [2, RETURNS_KEPT + 5])
+def test_the_record_of_a_task_that_is_returned_for_ever_stops_growing(workers: int) -> None:
+    lab = ObstacleLab(workers)
+    lab.returning.update(range(11, 11 + workers))
+    (task,) = lab.submit()
+    lab.run(3 * RETURNS_KEPT * PAUSE_S_MAX / workers)
+    attempts = lab.record(task).attempts
+    assert len(attempts) == max(RETURNS_KEPT, workers)
+    assert {attempt.worker for attempt in attempts} == lab.returning
+    assert attempts[-1].number == len(lab.tried_at) > 2 * RETURNS_KEPT
 
 
 def test_a_returned_task_waits_for_a_busy_worker() -> None:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from taskd.core import effects as fx
 from taskd.core import events as ev
 from taskd.core.tasks.arrays import is_array
-from taskd.core.tasks.spec import NOTIFY, NOTIFYING_MAX, RAN_TWICE, Attempt, Outcome, TaskSpec, TaskState
+from taskd.core.tasks.spec import NOTIFY, NOTIFYING_MAX, RAN_TWICE, RETURNS_KEPT, Attempt, Outcome, TaskSpec, TaskState
 from taskd.core.tasks.worker_refusals import SUBMITTERS_LABEL
 from taskd.errors import TaskdError
 from taskd.protocol import messages as msg
@@ -733,6 +733,8 @@ class InvariantChecker:
         keys = [key_of(row, attempt) for attempt in returned]
         if any(key in self.begun and self.ended.get(key) is not Outcome.SPAWN_FAILED for key in keys):
             raise Violation("33", f"{host.name} calls an attempt of {short(row.id)} returned, and its code has run")
+        if len(returned) > RETURNS_KEPT + len(self.world.hosts):
+            raise Violation("33", f"{host.name} keeps {len(returned)} returns of {short(row.id)}")
         if returned and row.state == TaskState.FAILED and not record.reason:
             failures = sum(attempt.outcome not in _NO_FAILURES for attempt in record.attempts)
             if failures <= spec_of(row.spec).retries:

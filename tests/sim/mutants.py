@@ -31,6 +31,7 @@ from taskd.core.election.leadership import Leadership
 from taskd.core.election.other_versions import OtherVersions
 from taskd.core.election.quiesce import Quiesce
 from taskd.core.leader import leader as leader_module
+from taskd.core.leader import lifecycle as lifecycle_module
 from taskd.core.leader import placement as placement_module
 from taskd.core.leader import placement_rules as rules_module
 from taskd.core.leader import retention as retention_module
@@ -861,6 +862,12 @@ def returns_what_has_started(patch: Patch) -> None:
 def counts_returns_as_failures(patch: Patch) -> None:
     """A returned attempt uses a retry."""
     patch.set(retry, "_UNCOUNTED", retry._UNCOUNTED - {Outcome.RETURNED})
+
+
+@mutant
+def keeps_all_returns(patch: Patch) -> None:
+    """The record of a task grows with each return."""
+    patch.set(lifecycle_module, "_drop_oldest_return", _nothing)
 
 
 @mutant

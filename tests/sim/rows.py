@@ -5,7 +5,16 @@ from __future__ import annotations
 from functools import lru_cache
 
 from taskd.core.tasks.arrays import is_array
-from taskd.core.tasks.spec import Attempt, Outcome, Record, TaskSpec, TaskState, decode_record, decode_spec
+from taskd.core.tasks.spec import (
+    RETURNS_KEPT,
+    Attempt,
+    Outcome,
+    Record,
+    TaskSpec,
+    TaskState,
+    decode_record,
+    decode_spec,
+)
 from taskd.protocol.messages import AttemptKey, TaskRow, Term
 
 _S = TaskState
@@ -65,6 +74,8 @@ def missing_in(newer: TaskRow, older: TaskRow) -> str:
     attempts = {token_of(attempt): attempt for attempt in new.attempts}
     for attempt in old.attempts:
         twin = attempts.get(token_of(attempt))
+        if twin is None and _may_be_dropped(attempt, new):
+            continue
         if twin is None:
             return f"attempt {attempt.number} of lsn {attempt.lsn}"
         if attempt.started_s and not twin.started_s:
@@ -78,6 +89,15 @@ def missing_in(newer: TaskRow, older: TaskRow) -> str:
         if is_real and twin.outcome is not attempt.outcome:
             return f"that attempt {attempt.number} ended with {attempt.outcome!r}"
     return ""
+
+
+def _may_be_dropped(attempt: Attempt, newer: Record) -> bool:
+    """Whether the attempt may be a return that a later one by the same worker has replaced."""
+    is_replaced = any(
+        later.outcome is Outcome.RETURNED and later.worker == attempt.worker and later.number > attempt.number
+        for later in newer.attempts
+    )
+    return is_replaced and len(newer.attempts) >= RETURNS_KEPT and attempt.outcome in (None, Outcome.RETURNED)
 
 
 def incoherence(row: TaskRow) -> str:

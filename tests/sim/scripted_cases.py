@@ -13,8 +13,9 @@ from msgspec.structs import replace
 
 from taskd.core import effects as fx
 from taskd.core import events as ev
+from taskd.core.leader.returns import PAUSE_S_MAX
 from taskd.core.tasks.job_numbers import SLURM_JOB
-from taskd.core.tasks.spec import Condition, Outcome, TaskSpec, TaskState, encode
+from taskd.core.tasks.spec import RETURNS_KEPT, Condition, Outcome, TaskSpec, TaskState, encode
 from taskd.core.tasks.worker_refusals import SUBMITTERS_LABEL
 from taskd.core.worker.idle_time import IDLE_CHECK_S, IDLE_S_MAX
 from taskd.protocol import messages as msg
@@ -125,14 +126,16 @@ def runs_what_another_may_have_run(world: World) -> None:
     wait(world, 5.0)
 
 
-def _run_with_obstacle(world: World, plan: Plan, state: TaskState, **options: Any) -> None:
+def _run_with_obstacle(
+    world: World, plan: Plan, state: TaskState, wait_s: float = IDLE_S_MAX + 3 * IDLE_CHECK_S, **options: Any
+) -> None:
     s1 = world.add(1, "scheduler", settings=settings())
     s1.start()
     wait_for_lead(world, s1)
     world.add(11, "worker").start()
     (task_id,) = submit(world, [s1], [plan], **options)
     wait_for_attempts(world, s1, task_id, 1)
-    wait(world, IDLE_S_MAX + 3 * IDLE_CHECK_S)
+    wait(world, wait_s)
     if s1.database.rows[task_id].state != state:
         raise Violation("33", f"the task is not {state.name}")
 
@@ -148,6 +151,14 @@ def counts_returns_as_failures(world: World) -> None:
     """A task with one retry is returned once, and fails once."""
     plan = Plan(outcomes=(Outcome.EXIT_NONZERO, Outcome.OK), obstacles=("machine_error",))
     _run_with_obstacle(world, plan, TaskState.SUCCEEDED, retries=1)
+
+
+@scripted_case("33")
+def keeps_all_returns(world: World) -> None:
+    """A task is returned more often than its record can show."""
+    returns = RETURNS_KEPT + 5
+    plan = Plan(obstacles=("machine_error",) * returns)
+    _run_with_obstacle(world, plan, TaskState.SUCCEEDED, wait_s=returns * (PAUSE_S_MAX + 1))
 
 
 @scripted_case("33")

@@ -78,7 +78,8 @@ async def output(request: ApiRequest, service: Service) -> ApiResponse:
     check_visible(row)
     record = decode_record(row.record)
     if number is not None and number not in {attempt.number for attempt in record.attempts}:
-        raise NotFound(f"the task has no attempt {number}; it has had {len(record.attempts)}", field="attempt")
+        had = max((attempt.number for attempt in record.attempts), default=0)
+        raise NotFound(f"the task has no attempt {number}; it has had {had}", field="attempt")
     newest = _find(record, number)
     wanted = [_WantedOutput(row.id, name, number, offset) for name in _STREAMS if stream in (name, "both")]
     sources = [_followed(each, service) if follow else _rest(each, newest, offset, (), service) for each in wanted]

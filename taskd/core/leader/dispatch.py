@@ -133,7 +133,7 @@ def _with_restart_count(job: Task) -> bytes:
 
     The worker cannot count restarts, because the number of an attempt also counts attempts that never started.
     """
-    restarts = sum(1 for attempt in job.record.attempts[:-1] if attempt.started_s and attempt.may_have_begun)
+    restarts = job.record.restarts
     if not restarts:
         return job.spec_bytes
     return encode(replace(job.spec, env={**job.spec.env, "SLURM_RESTART_COUNT": str(restarts)}))

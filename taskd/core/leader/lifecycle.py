@@ -26,6 +26,7 @@ from taskd.core.tasks.spec import (
     QUEUED,
     REPORTS_KEPT,
     RETRYING,
+    RETURNS_KEPT,
     RUNNING,
     SCHEDULED,
     SUCCEEDED,
@@ -312,6 +313,8 @@ class TaskLifecycle:
         attempts = task.record.attempts
         if len(attempts) <= REPORTS_KEPT:
             return
+        if outcome is _RETURNED and len(attempts) > RETURNS_KEPT:
+            _drop_oldest_return(attempts, attempt.worker)
         if task.spec.files is not None and task.spec.files.resume:
             drop_old_reports(attempts)
         else:
@@ -351,6 +354,14 @@ class TaskLifecycle:
             self._requeue(task, now_s)
         else:
             self.finish(task, EXPIRED, now_s, "it did not start before its deadline")
+
+
+def _drop_oldest_return(attempts: list[Attempt], worker: int) -> None:
+    """Drop the oldest attempt that this worker has returned, unless it is the last in the list."""
+    for index, attempt in enumerate(attempts[:-1]):
+        if attempt.outcome is _RETURNED and attempt.worker == worker:
+            del attempts[index]
+            return
 
 
 def _write_result(attempt: Attempt, ended: AttemptEnded) -> None:

@@ -32,6 +32,8 @@ NOTIFYING_MAX = 2  # The most `notify` tasks on one worker. They take no slots.
 # The most attempts whose report stays in the record; fewer if the reports are large (see bounds.py). Earlier attempts
 # keep only their outcome and times.
 REPORTS_KEPT = 10
+# Returns have no end. In a record with more attempts than this, each return replaces an earlier one by the same worker.
+RETURNS_KEPT = 50
 
 
 class TaskState(IntEnum):
@@ -398,6 +400,11 @@ class Record(Struct, array_like=True, gc=False):
     def may_have_begun(self) -> bool:
         """Whether any attempt may have started."""
         return any(attempt.may_have_begun for attempt in self.attempts)
+
+    @property
+    def restarts(self) -> int:
+        """How many attempts before the last one have started."""
+        return sum(1 for attempt in self.attempts[:-1] if attempt.started_s and attempt.may_have_begun)
 
 
 RAN_TWICE = "it was handed out twice while the cluster was divided"
