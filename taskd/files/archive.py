@@ -41,6 +41,9 @@ _TOO_MANY = f"there are more than {NAMES_MAX} files: pack them into one"
 _LINK_ADVICE = "name it with --data or --send, or leave it out in .taskdignore"
 PROGRAM_STARTS = (b"#!", b"\x7fELF")  # The first bytes of the files that Linux can run.
 
+# Errors that a command can cause. After any other error, the results would be incomplete by a fault of the machine.
+_ERRNOS_OF_ONE_FILE = (errno.ENOENT, errno.EACCES, errno.EPERM, errno.ELOOP, errno.ENOTDIR, errno.ENAMETOOLONG)
+
 # GNU header types, with the pax key that has the same meaning.
 _GNU_KEYS = {tarfile.GNUTYPE_LONGNAME: "path", tarfile.GNUTYPE_LONGLINK: "linkpath"}
 _PAX_RECORD = re.compile(rb"([0-9]{1,8}) ([^=]+)=")
@@ -176,6 +179,8 @@ def _results(
         except InvalidRequest as error:
             on_problem(error)
         except OSError as error:
+            if error.errno not in _ERRNOS_OF_ONE_FILE:
+                raise
             if is_match or error.errno != errno.ENOENT:
                 on_problem(InvalidRequest(f"{inner_name!r} cannot be read: {error.strerror}"))
 

@@ -52,6 +52,7 @@ from taskd.supervisor.task_setup import cache_keys
 CLOSE_S_MAX = 15.0
 # Python buffers its output to a pipe. Without this variable, a killed task would lose its last output.
 DEFAULT_VARIABLES = {"PYTHONUNBUFFERED": "1"}
+RESULT_LOST = ErrorInfo("OutputLost", "its result is the last line of its output, which the worker could not read")
 _NO_MODULE = re.compile(rb"ModuleNotFoundError: |: No module named ")  # The second form is that of `python -m`.
 NOWHERE = ("", 0)  # A directory that no machine has.
 
@@ -249,8 +250,15 @@ class CommandRunner:
     def _finish(self, name: str, outcome: Outcome, report: Report, started_s: float, ended_s: float | None) -> None:
         capture = self._running.pop(name)
         report = structs.replace(report, **capture.end()._asdict())
+        for stream, error in capture.errors.items():
+            warning = f"the worker could not read the {stream} of this attempt: {error.strerror}"
+            report = structs.replace(report, warnings=(*report.warnings, warning))
         if name in self._printing_results and outcome is Outcome.OK and not report.result:
-            report = with_printed_result(report)
+            if "stdout" in capture.errors:
+                outcome = Outcome.LOST
+                report = structs.replace(report, error=RESULT_LOST)
+            else:
+                report = with_printed_result(report)
         self._printing_results.discard(name)
         advice = self._module_advice.pop(name, "")
         if advice and report.exit_code and _NO_MODULE.search(report.stderr_tail):

@@ -25,7 +25,7 @@ from taskd.supervisor.users import TaskIdentity
 from taskd.supervisor.workdirs import Workdirs
 from taskd.values import format_size
 
-# The error type of an attempt that could not start because of the machine. The worker returns such an attempt.
+# The error type of an attempt that has ended because of the machine. It is returned if it has not started, else lost.
 MACHINE_ERROR = "MachineError"
 
 FREE_BYTES_MIN = 1 << 20
@@ -36,15 +36,15 @@ FREE_PROCESSES_MIN = 2  # a shim and its command
 TEST_FILE_BYTES = 8192  # Some file systems keep smaller files without a block of their own.
 HELPER_S_MAX = 30.0
 
-_DISK_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO, errno.EUCLEAN, errno.ESTALE)
-_MACHINE_ERRNOS = (*_DISK_ERRNOS, errno.ENOTCONN, errno.EMFILE, errno.ENFILE, errno.EAGAIN, errno.ENOMEM)
+_DISK_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO, errno.EUCLEAN, errno.ESTALE, errno.ENOTCONN)
+_LIMIT_ERRNOS = (errno.EMFILE, errno.ENFILE, errno.EAGAIN, errno.ENOMEM)
 _SUPERVISOR = "the supervisor of tasks"
 _decode_problems = msgspec.msgpack.Decoder(list[Problem]).decode
 
 
 def error_type(error: Exception) -> str:
-    """The error type to report for an attempt that could not start because of this exception."""
-    if isinstance(error, FilesDamaged) or (isinstance(error, OSError) and error.errno in _MACHINE_ERRNOS):
+    """The error type to report for an attempt that could not start or deliver because of this exception."""
+    if isinstance(error, FilesDamaged) or (isinstance(error, OSError) and error.errno in _DISK_ERRNOS + _LIMIT_ERRNOS):
         return MACHINE_ERROR
     return type(error).__name__
 

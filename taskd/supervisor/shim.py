@@ -363,7 +363,7 @@ class ShimAttempt:
         except (OSError, TaskdError, Interrupted) as error:
             message = f"its results cannot be returned: {_describe(error)}"
             if self.processes.status == 0:
-                self._fail(error_info(type(error).__name__, message))
+                self._fail(error_info(error_type(error), message))
             else:
                 self._warn(message)  # The command's own failure is the error.
 
@@ -411,7 +411,7 @@ class ShimAttempt:
         if report.exit_code:
             return Outcome.EXIT_NONZERO
         if report.error is not None:
-            return Outcome.EXCEPTION
+            return Outcome.LOST if report.error.type == MACHINE_ERROR else Outcome.EXCEPTION
         # A command that saves its state on TERM and exits with 0 has not done its work.
         return Outcome.PREEMPTED if self._signal else Outcome.OK
 

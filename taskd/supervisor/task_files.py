@@ -14,6 +14,7 @@ import msgspec
 
 from taskd.core.tasks.spec import RESULT_BYTES_MAX, ErrorInfo, error_info
 from taskd.protocol.messages import AttemptProgress
+from taskd.supervisor.machine_check import MACHINE_ERROR, error_type
 
 # This variable has the path of a file with the results of the tasks that the current task waited for.
 INPUTS_VARIABLE = "TASKD_INPUTS"
@@ -76,7 +77,8 @@ def _result(path: str) -> tuple[bytes, ErrorInfo | None]:
         text = _read(path, RESULT_BYTES_MAX + 2)  # +1 for a final newline, +1 to detect a larger result
     except OSError as error:
         problem = "it is a link" if error.errno == errno.ELOOP else error.strerror
-        return b"", ErrorInfo("UnreadableResult", f"$TASKD_RESULT_FILE cannot be read: {problem}")
+        kind = MACHINE_ERROR if error_type(error) == MACHINE_ERROR else "UnreadableResult"
+        return b"", ErrorInfo(kind, f"$TASKD_RESULT_FILE cannot be read: {problem}")
     if len(text.removesuffix(b"\n")) > RESULT_BYTES_MAX:
         return b"", ErrorInfo("ResultTooLarge", f"the command wrote more than {RESULT_BYTES_MAX} bytes as its result")
     if not text.strip():

@@ -183,7 +183,11 @@ class TaskSetup:
             for arguments in self._uv_commands(project):
                 self._host.report_step(replace(self._step, activity="tool"))
                 # uv inherits the lock. If the shim is killed, the next build then waits until this one has stopped.
-                if status := self._host.run_tool([self._uv, *arguments], variables, [0, *[log.fileno()] * 2, lock]):
+                status = self._host.run_tool([self._uv, *arguments], variables, [0, *[log.fileno()] * 2, lock])
+                if status < 0:  # This says nothing about the project.
+                    message = f"its packages cannot be installed: uv was killed by the signal {-status}"
+                    raise NotStarted(MACHINE_ERROR, message, SETUP_FAILED_STATUS)
+                if status:
                     log.seek(0)
                     raise self._failure(entry, log.read().strip() or f"uv ended with the status {status}")
         self._host.report_step(self._step)

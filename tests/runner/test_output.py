@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from taskd.core.tasks.spec import OUTPUT_TAIL_BYTES, REPORTS_KEPT, Outcome
+from taskd.core.tasks.spec import OUTPUT_TAIL_BYTES, REPORTS_KEPT, Entry, Outcome
 from taskd.ipc.frames import close_all
 from taskd.protocol.messages import AttemptKey
 from taskd.runner.output.capture import Capture
@@ -165,6 +165,17 @@ async def test_a_command_whose_output_cannot_be_kept_fails_with_the_reason(direc
             end = await stage.run(shell=script)
             assert end.outcome in (Outcome.SIGNAL, Outcome.EXCEPTION)
             assert end.error.message == "the worker cannot keep more than 1000 bytes of its output: File too large"
+
+
+@pytest.mark.parametrize(("parameters", "outcome"), [({}, Outcome.OK), ({"seed": "1"}, Outcome.LOST)])
+async def test_output_that_is_gone_gives_a_warning_and_loses_a_printed_result(
+    directory: Path, parameters: dict[str, str], outcome: Outcome
+) -> None:
+    async with Stage(directory) as stage:
+        script = f"echo '{{\"loss\": 1}}'; rm {directory}/running/*.stdout"
+        end = await stage.run("sh", "-c", script, entry=Entry(b"array", 1, parameters=parameters))
+    assert end.outcome is outcome
+    assert end.report.warnings == ("the worker could not read the stdout of this attempt: No such file or directory",)
 
 
 async def test_output_of_a_killed_daemon_is_taken_in(tmp_path: Path) -> None:

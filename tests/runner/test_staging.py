@@ -158,6 +158,13 @@ async def test_temporary_files_are_not_results_and_no_results_are_not_an_error(s
     assert (end.outcome, end.report.files, files.requests) == (Outcome.OK, None, 0)
 
 
+@pytest.mark.parametrize(("file", "fetch"), [("result", ("result",)), ("$TASKD_RESULT_FILE", ())])
+async def test_a_success_is_lost_if_the_machine_cannot_read_its_result(stage, file, fetch):
+    end = await stage.run(shell=f"echo 1 > {file}; prlimit --pid $PPID --nofile=3:", files=FilesSpec(fetch=fetch))
+    assert end.outcome is Outcome.LOST
+    assert "Too many open files" in end.error.message
+
+
 async def test_a_checkpoint_that_is_saved_after_the_time_limit_is_sent(stage, files):
     script = "trap 'echo saved > state; exit 0' TERM; sleep 1000 & wait"
     end = await stage.run(shell=script, files=FilesSpec(fetch=("state",)), timeout_s=0.5)

@@ -25,6 +25,7 @@ class Capture:
         self.paths = {stream: f"{directory}/{key.fence}.{stream}" for stream in STREAMS}
         self.keeps_short = False  # True: keep even short output, because the task's record may drop this report.
         self.sizes: dict[Stream, int] = {}  # known when the attempt has ended
+        self.errors: dict[Stream, OSError] = {}  # why a file could not be read when the attempt ended
         self.ended = asyncio.Event()
 
     def create(self) -> list[int]:
@@ -42,13 +43,26 @@ class Capture:
         return files
 
     def end(self) -> WrittenOutput:
-        """The attempt has ended. Returns what it wrote."""
-        self.sizes["stdout"], stdout_tail = _size_and_tail(self.paths["stdout"])
-        self.sizes["stderr"], stderr_tail = _size_and_tail(self.paths["stderr"])
-        if (self.sizes["stdout"] and not stdout_tail) or (self.sizes["stderr"] and not stderr_tail):
-            self.keeps_short = True  # The worker may be out of file descriptors, so the files are the only copy.
+        """The attempt has ended. Returns what it wrote, as far as that can be read: see `errors`."""
+        stdout_tail = self._read_tail("stdout")
+        stderr_tail = self._read_tail("stderr")
         self.ended.set()
         return WrittenOutput(self.sizes["stdout"], self.sizes["stderr"], stdout_tail, stderr_tail)
+
+    def _read_tail(self, stream: Stream) -> bytes:
+        """Note the size of a file, and return its tail."""
+        self.sizes[stream] = 0
+        try:
+            size = self.sizes[stream] = os.stat(self.paths[stream]).st_size
+            if not size:
+                return b""
+            with open(self.paths[stream], "rb", buffering=0) as file:
+                start = max(size - OUTPUT_TAIL_BYTES, first_kept(file.fileno(), size))
+                return os.pread(file.fileno(), size - start, start)
+        except OSError as error:
+            self.errors[stream] = error
+            self.keeps_short = True  # The worker may be out of file descriptors, so the files are the only copy.
+            return b""
 
     def is_in_report(self, stream: Stream) -> bool:
         """Whether the task's record has all of this stream, so that the file is no longer needed. Only valid after the
@@ -73,16 +87,3 @@ def first_kept(descriptor: int, size: int) -> int:
         return min(os.lseek(descriptor, 0, os.SEEK_DATA), size)
     except OSError:  # The whole file is one hole.
         return size
-
-
-def _size_and_tail(path: str) -> tuple[int, bytes]:
-    """The size and the tail of a file. The tail is empty if the file cannot be read."""
-    size = 0
-    tail = b""
-    with contextlib.suppress(OSError):
-        size = os.stat(path).st_size
-        if size:
-            with open(path, "rb", buffering=0) as file:
-                start = max(size - OUTPUT_TAIL_BYTES, first_kept(file.fileno(), size))
-                tail = os.pread(file.fileno(), size - start, start)
-    return size, tail
