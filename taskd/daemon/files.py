@@ -33,6 +33,7 @@ from taskd.api.time_slicing import FairShare
 from taskd.config.settings import Config
 from taskd.core.disk.metadata import MetadataTable
 from taskd.core.events import NewTask
+from taskd.core.replication.flaps import Flaps
 from taskd.core.tasks.spec import FINAL, TaskSpec, TaskState
 from taskd.daemon.file_transfers import FileTransfers, no_answer, open_session, read_whole, url_of
 from taskd.daemon.logs import log
@@ -75,6 +76,7 @@ COUNTS_AT_ONCE = 4  # Concurrent requests for the copies of one submission. The 
 COUNTING_MAX = 24  # Submissions that make such requests at the same time.
 OWNER_COUNTING_MAX = 8
 IDLE_S = 300.0  # Archives that were used more recently are not freed: their task or result may not be written yet.
+SEE_LOG = "see the log there: journalctl -u 'taskd*'"
 _UNFINISHED = tuple(set(TaskState) - FINAL)
 _NAMES = re.compile(NAME_PATTERN.encode())
 
@@ -123,6 +125,8 @@ class Files:
         self._pings = 0
         self._is_ping_open = False  # True: the last ping is not answered yet.
         self._has_hung = False  # True: a file process was killed, and no other has answered since.
+        self._is_replaced = False  # True: this daemon has killed the file process.
+        self._crashes = Flaps()
         self._comparison: Comparison | None = None  # the last report of the file process
         self._compared_at = monotonic()  # when no comparison was outstanding for the last time
         self._needed_by: dict[str, bytes] = {}  # for each old archive, the task that needed it at the last purge
@@ -227,10 +231,12 @@ class Files:
             found.append(Problem("files_port", text, f"open TCP port {port} in the firewall of {name}"))
         if self._start_error:
             text = f"the process that moves files cannot be started: {self._start_error}"
-            found.append(Problem("files_process", text, "see the log there: journalctl -u 'taskd*'"))
+            found.append(Problem("files_process", text, SEE_LOG))
         elif self._has_hung:
             advice = f"check the disk: findmnt -T {shlex.quote(str(self._directory))}; sudo dmesg | tail"
             found.append(Problem("files_process", "the process that moves files does not answer", advice))
+        elif self._crashes.is_flapping(self._node.node_id, monotonic()):
+            found.append(Problem("files_process", "the process that moves files ends again and again", SEE_LOG))
         return found
 
     def copies_problem(self) -> str:
@@ -303,6 +309,7 @@ class Files:
     def reload(self) -> None:
         """End the file process. The next file process starts with the current keys and settings."""
         if self._process is not None:
+            self._is_replaced = True
             self._process.kill()
 
     def close(self) -> None:
@@ -346,6 +353,7 @@ class Files:
             self._start_error = str(error)
         else:
             self._start_error = ""
+            self._is_replaced = False
             loop.add_reader(ours, self._on_readable, ours)
             self._hang_detector = HangDetector(self._awaited_ping, self._on_hung, self._process.pid)
             self._ping()
@@ -379,9 +387,10 @@ class Files:
         assert self._control is not None
         try:
             self._control.send(message)
+        except ConnectionError:
+            pass  # The file process has ended. The next one gets this message at its start.
         except OSError:
-            # The file process has ended or has long stopped reading. The next one gets this message at its start.
-            self.reload()
+            self.reload()  # It has long stopped reading.
 
     def _on_readable(self, control: socket.socket) -> None:
         try:
@@ -396,7 +405,15 @@ class Files:
         elif message:
             self._comparison = msgspec.msgpack.decode(message, type=Comparison)
         else:
-            self._ended()
+            self._on_exit()
+
+    def _on_exit(self) -> None:
+        process = self._process
+        assert process is not None
+        self._ended()
+        if not self._is_replaced:
+            log("error", "the process that moves files has ended", status=process.returncode)
+            self._crashes.note(self._node.node_id, monotonic())
 
     def _ended(self) -> None:
         assert self._process is not None

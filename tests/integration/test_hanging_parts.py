@@ -54,6 +54,15 @@ def test_a_submission_outlasts_a_file_process_that_hangs(made: Cluster, tmp_path
     assert_all_well(made.head)
 
 
+def test_a_file_process_that_ends_again_and_again_is_a_problem(made: Cluster, tmp_path: Path) -> None:
+    worker = made.daemons[1]
+    for count in range(1, FLAPPING_LOSSES + 1):
+        os.kill(child_of(worker, b"taskd.fileserver.main"), signal.SIGKILL)
+        eventually(lambda count=count: worker.log.read_text().count("moves files has ended") == count)
+        run_with_a_new_file(made.head, tmp_path)
+    assert_shown(made.head, "files_process", "ends again and again")
+
+
 def test_removed_sockets_come_back(made: Cluster, tmp_path: Path) -> None:
     sockets = [path for daemon in made.daemons for path in daemon.home.glob("*.sock")]
     modes = [path.stat().st_mode for path in sockets]
