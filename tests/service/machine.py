@@ -11,6 +11,7 @@ import shutil
 import signal
 import subprocess
 import time
+from collections.abc import Iterator
 from pathlib import Path
 
 from taskd.supervisor.process_tree import name_of
@@ -123,6 +124,17 @@ class Machine:
                 return done.stdout.strip()
             assert time.monotonic() < end, f"{command}: {done.stdout}{done.stderr}"
             time.sleep(0.1)
+
+    @contextlib.contextmanager
+    def slow_loopback(self, bytes_per_s: int) -> Iterator[None]:
+        """The daemons of this machine reach each other at this speed while the block lasts."""
+        qdisc = ["nsenter", "-t", str(self._init), "-n", "tc", "qdisc"]
+        rule = ["tbf", "rate", f"{bytes_per_s}bps", "burst", "128k", "latency", "500ms"]
+        subprocess.run([*qdisc, "add", "dev", "lo", "root", *rule], check=True)
+        try:
+            yield
+        finally:
+            subprocess.run([*qdisc, "del", "dev", "lo", "root"], check=True)
 
     def power_off(self) -> None:
         """In good order, with TERM as nspawn has it; by force where that takes too long."""

@@ -352,28 +352,19 @@ def test_a_stop_ends_tasks_that_do_not_want_to_and_leaves_no_process(machine: Ma
     machine.run(f"taskd cancel {task}")
 
 
-def hold_up_a_delivery(machine: Machine) -> tuple[str, str]:
-    """Run a command whose file cannot leave the worker. Returns its id, and the pid of the stopped file process."""
-    machine.run("taskd run --fetch warm -- sh -c 'head -c 100000 /dev/urandom > warm' && rm warm")
-    worker = shown(machine, "taskd@worker", "MainPID")
-    (files,) = machine.run(f"cat /proc/{worker}/task/{worker}/children").split()
-    machine.run(f"kill -STOP {files}")
-    task = machine.run("taskd submit -q --fetch model -- sh -c 'head -c 100000 /dev/urandom > model'")
-    machine.until(f"taskd explain {task} | grep 'sends 1 file'")
-    return task, files
-
-
-@pytest.mark.xfail(run=False, reason="needs another way to hold up a delivery: a stopped file process is replaced")
 def test_a_stop_waits_for_files_beyond_the_time_limit_of_the_unit(machine: Machine) -> None:
-    task, files = hold_up_a_delivery(machine)
-    machine.run("systemctl stop --no-block taskd@worker taskd@scheduler")
-    # The worker logs this every 10 s, and the unit allows 30 s.
-    machine.until("test $(journalctl -u taskd@worker | grep -c 'waiting for the files of tasks') -ge 5", 90)
-    machine.run(f"kill -CONT {files} && systemctl stop taskd@worker taskd@scheduler")
+    size_bytes = 100_000_000
+    with machine.slow_loopback(size_bytes // 200):
+        task = machine.run(f"taskd submit -q --fetch model -- sh -c 'head -c {size_bytes} /dev/urandom > model'")
+        machine.until(f"taskd explain {task} | grep 'sends 1 file'")
+        machine.run("systemctl stop --no-block taskd@worker taskd@scheduler")
+        # The worker logs this every 10 s, and the unit allows 30 s.
+        machine.until("test $(journalctl -u taskd@worker | grep -c 'waiting for the files of tasks') -ge 5", 90)
+    machine.run("systemctl stop taskd@worker taskd@scheduler")
     assert shown(machine, "taskd@worker", "Result") == "success"
     machine.run("systemctl start taskd@scheduler")
     machine.run(f"taskd wait {task} && taskd fetch {task}")
-    assert machine.run("wc -c < model && rm model") == "100000"
+    assert machine.run("wc -c < model && rm model") == str(size_bytes)
     machine.run("systemctl start taskd@worker")
 
 
