@@ -154,7 +154,7 @@ bench-usage: $(VENV)/.develops ## `taskd usage` with a million tasks in SQLite a
 soak-postgres: $(VENV)/.develops ## Forwarder, leader and PostgreSQL are killed under load; millions of tasks move; 45 minutes
 	$(BIN)/python -m bench.postgres $(ARGS)
 
-soak-real: executables | $(VENV)/.develops ## The installed service on two booted machines: one quiet, one overloaded; needs root; MINUTES long
+soak-real: executables | $(VENV)/.develops ## The installed service on three booted machines: quiet, overloaded, on a slow link; needs root; MINUTES long
 	$(BIN)/python -m bench.soak_real --minutes $(MINUTES) $(ARGS)
 
 soak: $(VENV)/.develops ## A cluster under load while a random daemon is killed every 30 s: half an hour, MINUTES=2 for less

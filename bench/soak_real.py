@@ -1,10 +1,11 @@
-"""`make soak-real`: the Debian package on two machines with a booted systemd, for half an hour.
+"""`make soak-real`: the Debian package on three machines with a booted systemd, for half an hour.
 
 The worker `quiet` runs one long task with progress and files. The worker `busy` has 40 slots on a machine with few
 processors, and two users keep them full of short tasks. On each, a terminal, a forwarded connection and `taskd exec`
-stay open: unused until the end on `quiet`, and used every few seconds on `busy`. Checked are: no attempt starts twice,
-every task succeeds at its first attempt with the right result, the progress never stops, the streams answer, and
-nothing grows.
+stay open: unused until the end on `quiet`, and used every few seconds on `busy`. The worker `slow` has a slow link: its
+one task gets its data for a third of the time, and sends it back for another third. Checked are: no attempt starts
+twice, every task succeeds at its first attempt with the right result, the progress never stops, the streams answer,
+nothing grows, and no problem is ever listed.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ USERS = ("anna", "bert")
 ENTRIES = 200  # Of each sweep.
 SWEEPS = 6  # At the same time, so that the queue is never empty while one is checked.
 SAMPLE_S = 15.0
+SLOW_BYTES_PER_S = 100_000
 STARTS = "/srv/starts"  # Each attempt on the busy machine appends its fencing token.
 
 LONG_TASK = """#!/bin/sh
@@ -82,12 +84,15 @@ def install(machine: Machine, name: str, slots: int) -> None:
         machine.run(f"sed -i 's/^#{key} = .*/{key} = {value}/' /etc/taskd/taskd.toml")
 
 
-def start_cluster(quiet: Machine, busy: Machine) -> None:
+def start_cluster(quiet: Machine, busy: Machine, slow: Machine) -> None:
     install(quiet, "quiet", 1 + STREAM_TASKS)
     install(busy, "busy", SLOTS + STREAM_TASKS)
+    install(slow, "slow", 1)
     quiet.run("systemctl start taskd@scheduler && systemctl start taskd@worker")
-    busy.run(f"echo '{quiet.run('taskd key show --role worker | grep ^taskd')}' | taskd key import")
-    busy.run(f"systemctl start taskd@worker && install -m 666 /dev/null {STARTS}")
+    key = quiet.run("taskd key show --role worker | grep ^taskd")
+    for machine in (busy, slow):
+        machine.run(f"echo '{key}' | taskd key import && systemctl start taskd@worker")
+    busy.run(f"install -m 666 /dev/null {STARTS}")
     for user in USERS:
         quiet.run(f"useradd --create-home --groups taskd {user}")
     for name in ("quiet", "busy"):  # The processes that move files start now, before anything is counted.
@@ -110,6 +115,19 @@ def sweep_until(quiet: Machine, user: str, directory: str, end: float) -> int:
         assert quiet.run(f"cat {directory}/*.bin | wc -c && rm -r {directory}") == str(ENTRIES // 10 * 20000)
         count += ENTRIES
     return count
+
+
+def start_slow_transfer(quiet: Machine, seconds: int) -> str:
+    """Submit a task whose file needs so long to reach the slow machine, and as long to return. Returns its id."""
+    quiet.run(f"mkdir -p /srv/slow/data && head -c {seconds * SLOW_BYTES_PER_S} /dev/urandom > /srv/slow/data/large")
+    return quiet.run("cd /srv/slow && taskd submit -q --constraint slow --data data --fetch copy -- cp data/large copy")
+
+
+def check_slow_transfer(quiet: Machine, task: str) -> None:
+    quiet.run(f"cd /srv/slow && taskd wait -q --timeout 60s {task} && taskd fetch {task} && cmp data/large copy")
+    shown = json.loads(quiet.run(f"taskd show --json {task}"))
+    assert [attempt["outcome"] for attempt in shown["attempts"]] == ["ok"], shown["attempts"]
+    print(f"slow: its file went there and back in {shown['finished'] - shown['submitted']:.0f} s")
 
 
 def open_streams(quiet: Machine, node: str, pause_s: float, seconds: int) -> None:
@@ -148,20 +166,22 @@ def idle_usage(machine: Machine) -> Usage:
     return Usage.of(machine)
 
 
-def soak(quiet: Machine, busy: Machine, seconds: int) -> None:
-    start_cluster(quiet, busy)
+def soak(quiet: Machine, busy: Machine, slow: Machine, seconds: int) -> None:
+    start_cluster(quiet, busy, slow)
     before = [idle_usage(machine) for machine in (quiet, busy)]
     print("columns:", ", ".join(Usage._fields))
     open_streams(quiet, "quiet", seconds, seconds)
     open_streams(quiet, "busy", SAMPLE_S, seconds)
     end = time.monotonic() + seconds
     task = quiet.run(f"taskd submit -q --constraint quiet --send /mnt/long.sh --fetch result -- ./long.sh {seconds}")
+    transfer = start_slow_transfer(quiet, seconds // 3)
     with ThreadPoolExecutor(SWEEPS) as pool:
         sweeps = [pool.submit(sweep_until, quiet, USERS[n % 2], f"/srv/sweep{n}", end) for n in range(SWEEPS)]
         watch(quiet, busy, task, end)
         count = sum(sweep.result() for sweep in sweeps)
 
     quiet.until(f"taskd wait -q --timeout 60s {task}", timeout_s=seconds)
+    check_slow_transfer(quiet, transfer)
     check_streams(quiet, "quiet")
     check_streams(quiet, "busy")
     steps = range(1, seconds + 1)
@@ -178,7 +198,9 @@ def soak(quiet: Machine, busy: Machine, seconds: int) -> None:
         assert last.descriptors <= first.descriptors + 2
         assert last.supervisor_kib < first.supervisor_kib + 4096
         assert "Traceback" not in machine.run("journalctl -u 'taskd*' -o cat")
-    print(f"passed: one task of {seconds} steps, and {count:,} short tasks that each started once")
+    listed = quiet.run("journalctl -u taskd@scheduler -o cat | grep 'problem began'", check=False)
+    assert not listed, f"false alarms:\n{listed}"
+    print(f"passed: one task of {seconds} steps, {count:,} short tasks that each started once, and no problem")
 
 
 def main() -> None:
@@ -196,14 +218,16 @@ def main() -> None:
             (shared / name).write_text(script)
             (shared / name).chmod(0o755)
         shutil.copy(ROOT / "bench/soak_streams.py", shared)
-        lan = Lan(2)
+        lan = Lan(3)
         stack.callback(lan.down)
         lan.up()
+        lan.limit(3, SLOW_BYTES_PER_S)
+        lan.limit_download(3, SLOW_BYTES_PER_S)
         machines = []
-        for number, name in enumerate(("quiet", "busy"), start=1):
+        for number, name in enumerate(("quiet", "busy", "slow"), start=1):
             machines.append(Machine(root, shared, name, lan.host(number)))
             stack.callback(machines[-1].power_off)
-        soak(machines[0], machines[1], round(options.minutes * 60))
+        soak(machines[0], machines[1], machines[2], round(options.minutes * 60))
 
 
 if __name__ == "__main__":

@@ -46,6 +46,11 @@ def _ip(*arguments: str) -> None:
     subprocess.run(["ip", *arguments], check=True, capture_output=True)
 
 
+def _limit(namespace: str, interface: str, bytes_per_s: int) -> None:
+    rule = ("root", "tbf", "rate", f"{bytes_per_s}bps", "burst", "32k", "latency", "100ms")
+    subprocess.run(["tc", "-n", namespace, "qdisc", "add", "dev", interface, *rule], check=True)
+
+
 class Lan:
     """Hosts numbered from 1, with addresses 10.99.0.N. No IPv6: then one direction is cut with one address."""
 
@@ -90,8 +95,11 @@ class Lan:
 
     def limit(self, number: int, bytes_per_s: int) -> None:
         """Let a host send no faster than this."""
-        rule = ("root", "tbf", "rate", f"{bytes_per_s}bps", "burst", "32k", "latency", "100ms")
-        subprocess.run(["tc", "-n", self.host(number), "qdisc", "add", "dev", "eth0", *rule], check=True)
+        _limit(self.host(number), "eth0", bytes_per_s)
+
+    def limit_download(self, number: int, bytes_per_s: int) -> None:
+        """Let a host receive no faster than this."""
+        _limit(self._switch, f"p{number}", bytes_per_s)
 
     def cut(self, number: int) -> None:
         """Pull a host's cable."""
