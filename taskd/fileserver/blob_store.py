@@ -231,7 +231,8 @@ class ArchiveStore:
         return self._begin(name, size + FILE_BYTES, sender, time.time() if used_s is None else used_s)
 
     def _make_space(self, size: int, sender: Sender, is_result: bool) -> None:
-        disk = os.statvfs(self._directory.parent)
+        self._directory.mkdir(mode=0o700, exist_ok=True)
+        disk = os.statvfs(self._directory)  # It may be a disk of its own.
         free = disk.f_bavail * disk.f_frsize - self._free_min_bytes
         if self._is_cache:
             self._evict(size, free)
@@ -239,7 +240,6 @@ class ArchiveStore:
             self._check_space(size, free, sender, is_result)
 
     def _begin(self, name: str, size: int, sender: Sender, used_s: float) -> Upload:
-        self._directory.mkdir(mode=0o700, exist_ok=True)
         with _explained():
             upload = Upload(self.path(name), used_s, sender)
         self._note(upload.temporary.name, size, sender)

@@ -19,6 +19,8 @@ from taskd.values import format_size
 STALLED_S = 60.0
 # After the last byte, the leader copies the archive to its standbys before it answers. It gives up below this speed.
 COPY_BYTES_PER_S_MIN = 1 << 20
+# An upload starts again after a change of leaders. After so many tries, only bytes beyond the last ones are progress.
+TRIES_COUNTED = 3
 REPORT_AFTER_S = 0.2  # Shorter deliveries are not reported to the worker.
 REPORT_EVERY_S = 1.0
 NAME_CHARS_MAX = 200
@@ -36,19 +38,23 @@ class Delivery:
         self._shim_pid = shim_pid
         self._progress: DeliveryProgress | None = None  # None: the shim is still looking for the files.
         self._advanced_at = now
-        # The furthest point so far: whether it was sending, and the fraction. An upload that starts again is behind it.
-        self._furthest = (False, 0.0)
+        self._tries = 0  # the uploads that have moved bytes, up to TRIES_COUNTED
+        self._furthest = (0, 0.0)  # the furthest point so far: the try, which is 0 for packing, and the fraction
         self._search_cpu_s = 0.0
         self._activity = 0
         self._report_at = now + REPORT_AFTER_S
 
     def advance(self, progress: DeliveryProgress, now: float) -> None:
         """Record what the shim has reported."""
+        before = self._progress
         self._progress = progress
-        if progress.fraction:
-            self._advanced_at = now
-        if (point := (progress.step == "sends", progress.fraction)) > self._furthest:
+        if not progress.fraction:
+            return
+        if progress.step == "sends" and (before is None or not before.fraction):
+            self._tries = min(self._tries + 1, TRIES_COUNTED)
+        if (point := (self._tries, progress.fraction)) > self._furthest:
             self._furthest = point
+            self._advanced_at = now
             self._activity += 1
 
     def take_report(self, now: float) -> AttemptProgress | None:
