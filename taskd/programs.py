@@ -69,6 +69,14 @@ def exit_code_of_status(status: int) -> int:
     return status if status >= 0 else 128 - status
 
 
+def is_on_noexec_disk(path: str) -> bool:
+    """Whether no program can run from the file system of this path. False if that is unknown."""
+    try:
+        return bool(os.statvfs(path).f_flag & os.ST_NOEXEC)
+    except OSError:
+        return False
+
+
 def _cause(error: OSError, program: str) -> str:
     if error.errno == errno.E2BIG:
         return "its arguments and environment are too long for this system"
@@ -100,7 +108,7 @@ def _missing_permission(program: str) -> str:
         return "it is a directory"
     if not mode & 0o111:
         return "it is not executable: use chmod +x"
-    if os.statvfs(program).f_flag & os.ST_NOEXEC:
+    if is_on_noexec_disk(program):
         return "its file system is mounted with noexec"
     if os.access(program, os.X_OK) and (interpreter := _interpreter(program)):
         return f"the user of the task may not run its interpreter {interpreter!r}"

@@ -94,7 +94,10 @@ def start_process(line: CommandLine, environment: dict[str, str], files: Sequenc
         message = programs.why_not_started(error, program)
         if line.has_secret_path:
             message = message.replace(repr(program), repr(name))
-        raise NotStarted(error_type(error), message, programs.status_of(error)) from None
+        # The task cannot choose the disk of the files that it has sent.
+        is_disk_at_fault = all(map(programs.is_on_noexec_disk, (program, environment.get("TASKD_TASK_DIR", ""))))
+        kind = MACHINE_ERROR if is_disk_at_fault else error_type(error)
+        raise NotStarted(kind, message, programs.status_of(error)) from None
     except ValueError as error:  # A NUL character, or "=" in the name of a variable.
         raise NotStarted("ValueError", f"cannot run {name!r}: {error}", programs.NOT_EXECUTABLE_STATUS) from None
     except subprocess.SubprocessError:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import hashlib
 import io
+import shutil
 import socketserver
+import subprocess
 import tarfile
 import tempfile
 import threading
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
@@ -21,6 +23,7 @@ from taskd.core.tasks.spec import FilesSpec, Outcome, TaskSpec
 from taskd.files.archive import HashingWriter, decompress
 from taskd.files.keys import rights_of
 from taskd.protocol.messages import AttemptKey
+from taskd.supervisor.machine_check import MACHINE_ERROR
 from tests.files.packing import write_paths
 from tests.runner.stage import End, Stage, new_key, until
 from tests.runner.test_command import PYTHON
@@ -163,6 +166,20 @@ async def test_a_success_is_lost_if_the_machine_cannot_read_its_result(stage, fi
     end = await stage.run(shell=f"echo 1 > {file}; prlimit --pid $PPID --nofile=3:", files=FilesSpec(fetch=fetch))
     assert end.outcome is Outcome.LOST
     assert "Too many open files" in end.error.message
+
+
+@pytest.fixture
+def noexec_directory(directory: Path) -> Iterator[Path]:
+    if subprocess.run(["mount", "-t", "tmpfs", "-o", "noexec", "tmpfs", directory], check=False).returncode:
+        pytest.skip("mounting takes root")
+    yield directory
+    subprocess.run(["umount", "--lazy", directory], check=True)
+
+
+async def test_a_disk_from_which_no_sent_program_can_run_is_a_fault_of_the_machine(noexec_directory):
+    async with Stage(noexec_directory) as stage:
+        end = await stage.run(shutil.copy("/bin/true", noexec_directory))
+    assert (end.error.type, "noexec" in end.error.message) == (MACHINE_ERROR, True)
 
 
 async def test_a_checkpoint_that_is_saved_after_the_time_limit_is_sent(stage, files):
