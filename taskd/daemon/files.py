@@ -33,7 +33,7 @@ from taskd.api.time_slicing import FairShare
 from taskd.config.settings import Config
 from taskd.core.disk.metadata import MetadataTable
 from taskd.core.events import NewTask
-from taskd.core.replication.flaps import Flaps
+from taskd.core.replication.flaps import STEADY_S, Flaps
 from taskd.core.tasks.spec import FINAL, TaskSpec, TaskState
 from taskd.daemon.file_transfers import FileTransfers, no_answer, open_session, read_whole, url_of
 from taskd.daemon.logs import log
@@ -125,6 +125,8 @@ class Files:
         self._pings = 0
         self._is_ping_open = False  # True: the last ping is not answered yet.
         self._has_hung = False  # True: a file process was killed, and no other has answered since.
+        self._hung_at = -math.inf
+        self._hung_again_at = -math.inf  # when one has last hung soon after the one before it
         self._is_replaced = False  # True: this daemon has killed the file process.
         self._crashes = Flaps()
         self._comparison: Comparison | None = None  # the last report of the file process
@@ -232,7 +234,7 @@ class Files:
         if self._start_error:
             text = f"the process that moves files cannot be started: {self._start_error}"
             found.append(Problem("files_process", text, SEE_LOG))
-        elif self._has_hung:
+        elif self._has_hung or monotonic() < self._hung_again_at + STEADY_S:
             advice = f"check the disk: findmnt -T {shlex.quote(str(self._directory))}; sudo dmesg | tail"
             found.append(Problem("files_process", "the process that moves files does not answer", advice))
         elif self._crashes.is_flapping(self._node.node_id, monotonic()):
@@ -378,6 +380,9 @@ class Files:
         processes do not pile up on a disk that hangs."""
         log("error", "the process that moves files does not answer, and is replaced")
         self._has_hung = True
+        if monotonic() < self._hung_at + STEADY_S:
+            self._hung_again_at = monotonic()
+        self._hung_at = monotonic()
         self.reload()
 
     def _send(self, message: Setup | Cluster) -> None:

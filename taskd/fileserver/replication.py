@@ -31,6 +31,8 @@ USED_HEADER = "X-Taskd-Used"  # Sent to a standby: when the archive was last use
 # leader.
 SENDER_HEADER = "X-Taskd-Sender"
 
+# A client waits for the copies, and for 30 s in all. A silent standby fetches the archive later.
+_QUESTION_TIMEOUT = aiohttp.ClientTimeout(sock_connect=CONNECT_S, sock_read=CONNECT_S)
 _Result = TypeVar("_Result")
 
 
@@ -132,7 +134,7 @@ class Copies:
         with contextlib.suppress(TaskdError, OSError):
             status = path.stat()
             headers = {USED_HEADER: str(status.st_mtime), SENDER_HEADER: self._store.sender(name).text}
-            async with self._others.ask(port, "HEAD", name, headers=headers, timeout=_until_silent()) as response:
+            async with self._others.ask(port, "HEAD", name, headers=headers, timeout=_QUESTION_TIMEOUT) as response:
                 if response.ok:
                     return True
             timeout = aiohttp.ClientTimeout(SILENCE_S + status.st_size / COPY_BYTES_PER_S_MIN, sock_connect=CONNECT_S)

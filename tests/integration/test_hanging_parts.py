@@ -21,6 +21,7 @@ from tests.integration.replicas import Replicas, leader_at, replicas
 pytestmark = pytest.mark.slow
 ADD = {"type": "add", "params": {"left": 1, "right": 2}}
 HEALS_S = 60.0
+FILES = b"taskd.fileserver.main"
 
 
 def child_of(daemon: Daemon, module: bytes) -> int:
@@ -49,7 +50,7 @@ def made(fresh: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Clu
 
 
 def test_a_submission_outlasts_a_file_process_that_hangs(made: Cluster, tmp_path: Path) -> None:
-    os.kill(child_of(made.head, b"taskd.fileserver.main"), signal.SIGSTOP)
+    os.kill(child_of(made.head, FILES), signal.SIGSTOP)
     run_with_a_new_file(made.head, tmp_path)
     assert_all_well(made.head)
 
@@ -57,7 +58,7 @@ def test_a_submission_outlasts_a_file_process_that_hangs(made: Cluster, tmp_path
 def test_a_file_process_that_ends_again_and_again_is_a_problem(made: Cluster, tmp_path: Path) -> None:
     worker = made.daemons[1]
     for count in range(1, FLAPPING_LOSSES + 1):
-        os.kill(child_of(worker, b"taskd.fileserver.main"), signal.SIGKILL)
+        os.kill(child_of(worker, FILES), signal.SIGKILL)
         eventually(lambda count=count: worker.log.read_text().count("moves files has ended") == count)
         run_with_a_new_file(made.head, tmp_path)
     assert_shown(made.head, "files_process", "ends again and again")
@@ -81,6 +82,27 @@ def test_a_socket_that_cannot_come_back_is_a_problem(made: Cluster, tmp_path: Pa
     worker.socket.unlink()
     assert_all_well(made.head)
     assert worker.is_ready()
+
+
+def test_an_upload_does_not_wait_long_for_a_silent_standby(tmp_path: Path) -> None:
+    with replicas(tmp_path, 2, 1) as lab, Client(lab.schedulers[0].socket) as client:
+        standby = lab.schedulers[1]
+        client.files.store(b"This starts the file processes.")
+        process = eventually(lambda: [pid for pid in children(standby.process.pid) if FILES in command_line_of(pid)])[0]
+        os.kill(process, signal.SIGSTOP)
+        client.files.store(b"The standby gets this later.")
+        assert "is replaced" not in standby.log.read_text()
+        os.kill(process, signal.SIGCONT)
+        assert_all_well(lab.schedulers[0])
+
+
+def test_a_file_process_that_hangs_again_stays_listed(made: Cluster, tmp_path: Path) -> None:
+    worker = made.daemons[1]
+    for count in (1, 2):
+        os.kill(child_of(worker, FILES), signal.SIGSTOP)
+        eventually(lambda count=count: worker.log.read_text().count("is replaced") == count, HEALS_S)
+        run_with_a_new_file(made.head, tmp_path)
+    assert_shown(made.head, "files_process", "does not answer")
 
 
 def test_a_standby_takes_over_from_a_leader_whose_store_process_hangs(tmp_path: Path) -> None:
