@@ -13,6 +13,7 @@ import math
 import os
 import shlex
 import signal
+import stat
 import time
 import traceback
 from collections import deque
@@ -232,7 +233,10 @@ class ShimAttempt:
 
     def _make_input(self) -> int:
         if not self._line.input and self._stored.input is None:
-            return 0  # Our own standard input is /dev/null.
+            if not stat.S_ISCHR(os.fstat(0).st_mode):  # Our own standard input is /dev/null.
+                message = "/dev/null is not a device on this machine, so its standard input would not be empty"
+                raise command.NotStarted(MACHINE_ERROR, message, command.SETUP_FAILED_STATUS)
+            return 0
         with open(self._directory.input, "xb") as file:
             if self._stored.input is not None:
                 self._staging.copy_input(self._stored.input, file)
