@@ -156,9 +156,9 @@ def counts_returns_as_failures(world: World) -> None:
 @scripted_case("33")
 def keeps_all_returns(world: World) -> None:
     """A task is returned more often than its record can show."""
-    returns = RETURNS_KEPT + 5
-    plan = Plan(obstacles=("machine_error",) * returns)
-    _run_with_obstacle(world, plan, TaskState.SUCCEEDED, wait_s=returns * (PAUSE_S_MAX + 1))
+    plan = Plan(obstacles=("machine_error",))
+    plan.obstacles *= RETURNS_KEPT + 5
+    _run_with_obstacle(world, plan, TaskState.SUCCEEDED, wait_s=len(plan.obstacles) * (PAUSE_S_MAX + 1))
 
 
 @scripted_case("33")
