@@ -241,12 +241,12 @@ class Files:
             found.append(Problem("files_process", "the process that moves files ends again and again", SEE_LOG))
         return found
 
-    def copies_problem(self) -> str:
-        """Why some archives may not be on all connected schedulers; empty if they are."""
+    def copies_problems(self) -> dict[int | None, str]:
+        """Why some archives may not be on all connected schedulers, by the node id of the other scheduler, if known."""
         if self._is_comparing:
             is_overdue = monotonic() > self._compared_at + COMPARISON_S_MAX
-            return "the schedulers have not finished comparing their files" if is_overdue else ""
-        return self._comparison.problem if self._comparison is not None and self._cluster.schedulers else ""
+            return {None: "the schedulers have not finished comparing their files"} if is_overdue else {}
+        return self._comparison.problems if self._comparison is not None and self._cluster.schedulers else {}
 
     @property
     def _is_comparing(self) -> bool:

@@ -120,7 +120,7 @@ class DaemonService:
         self._files = files
         self._peers = peers
         self._views = ClusterViews(shell, cluster, peers, state_dir, supervisor)
-        cluster_problems = ClusterProblems(shell, self._views, peers, files.copies_problem)
+        cluster_problems = ClusterProblems(shell, self._views, peers, files.copies_problems)
         self.problems = ProblemList(shell, peers, self._views.node_name, cluster_problems)
         self.problems.watch(self._views.problems)
         self._metrics = NodeCollector(shell, lambda: shell.mesh.reconnects, peers, self.problems.current, reads_own)

@@ -37,10 +37,10 @@ _Result = TypeVar("_Result")
 
 
 class Comparison(Struct, frozen=True):
-    """What the file process reports to its daemon. `problem` is empty if all these schedulers have all archives."""
+    """What the file process reports to its daemon. `problems` is empty if all these schedulers have all archives."""
 
     cluster: Cluster
-    problem: str
+    problems: dict[int | None, str]  # by the node id of the other scheduler; None for a fault of this one
 
 
 class Copies:
@@ -158,12 +158,14 @@ class Copies:
             self.compare_now.clear()
             cluster = self._others.cluster
             lacking: dict[str, float] = {}
+            problems: dict[int | None, str] = {}
             try:
-                problems = [await self._compare(port, lacking) for port in cluster.schedulers]
+                for port in cluster.schedulers:
+                    if difference := await self._compare(port, lacking):
+                        problems[port.node_id] = difference
             except OSError as error:
-                problems = [f"the leader cannot use its files: {error}"]
-            problem = "; ".join(filter(None, problems))
-            report(Comparison(cluster, problem))
+                problems[None] = f"the leader cannot use its files: {error}"
+            report(Comparison(cluster, problems))
             fetched = 0
             for name in sorted(lacking, key=lacking.__getitem__, reverse=True):
                 # If this fails, the next comparison finds the archive again.
@@ -172,7 +174,7 @@ class Copies:
                     fetched += 1
             if not fetched:
                 with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(self.compare_now.wait(), COMPARE_AGAIN_S if problem else COMPARE_S)
+                    await asyncio.wait_for(self.compare_now.wait(), COMPARE_AGAIN_S if problems else COMPARE_S)
 
     async def _compare(self, port: FilesPort, lacking: dict[str, float]) -> str:
         """Add to `lacking` what only that scheduler has, with its time of last use. Returns the difference in words."""

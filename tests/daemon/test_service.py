@@ -142,7 +142,7 @@ class Stage:
         )  # fmt: skip
         shell: Any = self.shell
         calls: Any = None
-        files: Any = SimpleNamespace(ask_for=None, need=AsyncMock(return_value=True), copies_problem=str)
+        files: Any = SimpleNamespace(ask_for=None, need=AsyncMock(return_value=True), copies_problems=dict)
         unused: Any = None
         self.service = DaemonService(
             shell,

@@ -38,6 +38,11 @@ class OneWay(OnMachine):
 
     other: str
 
+    @property
+    def machines(self) -> tuple[str, ...]:
+        """Nobody can tell at which end the packets get lost."""
+        return self.machine, self.other
+
     @contextmanager
     def active(self, lab: Lab) -> Iterator[None]:
         lab.network.cut_one_way(lab.host(self.machine), lab.host(self.other))

@@ -99,7 +99,7 @@ class Node:
         self._control.settimeout(30)
         while True:
             found = msgspec.msgpack.decode(self._control.recv(MESSAGE_BYTES_MAX), type=Comparison)
-            if found.cluster.schedulers and (text in found.problem if text else not found.problem):
+            if found.cluster.schedulers and (text in "".join(found.problems.values()) if text else not found.problems):
                 return
 
     def ask(

@@ -48,12 +48,12 @@ class ClusterProblems:
         shell: Shell,
         views: ClusterViews,
         peers: Callable[[], Sequence[PeerView]],
-        files_problem: Callable[[], str],
+        files_problems: Callable[[], dict[int | None, str]],
     ) -> None:
         self._shell = shell
         self._views = views
         self._peers = peers
-        self._files_problem = files_problem
+        self._files_problems = files_problems
         self._leads_since: float | None = None  # monotonic
 
     def find_slowly(self) -> list[Found]:
@@ -113,8 +113,8 @@ class ClusterProblems:
             # While tasks are refused, it would be wrong to say that they are on one disk.
             what = ONE_DISK if self._views.refusal() is None else "no standby is in sync"
             yield None, Problem("one_copy", f"{what} ({stages})", "taskd cluster status")
-        if text := self._files_problem():
-            yield None, Problem("file_copies", text, "run `taskd doctor` on each scheduler")
+        for node_id, text in self._files_problems().items():
+            yield node_id, Problem("file_copies", text, "run `taskd doctor` on each scheduler")
 
     def _lost_nodes(self, scheduler: Scheduler) -> Iterator[Found]:
         """Workers that have left without a goodbye, and schedulers that are away. A drained worker may be in repair."""
