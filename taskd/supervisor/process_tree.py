@@ -77,8 +77,13 @@ def is_running(pid: int) -> bool:
 
 def cpu_s(pid: int) -> float:
     """The CPU time of a process, and of the children that it has waited for. 0 if the process has ended."""
-    fields_after_name = _read(pid, "stat").rpartition(b")")[2].split()
-    return sum(map(int, fields_after_name[11:15])) / os.sysconf("SC_CLK_TCK")
+    return sum(map(int, _fields_after_name(pid)[11:15])) / os.sysconf("SC_CLK_TCK")
+
+
+def written_bytes(pid: int) -> int:
+    """What a process has written to files and pipes. 0 if the process has ended, or does not show it."""
+    counters = dict(line.split(b": ") for line in _read(pid, "io").splitlines())
+    return int(counters.get(b"wchar", 0))
 
 
 def resident_bytes(pid: int) -> int:
@@ -193,8 +198,12 @@ def _ancestors() -> Iterator[int]:
 
 def _parent_of(pid: int) -> int:
     """The id of the parent process. 0 if the process has ended."""
-    fields_after_name = _read(pid, "stat").rpartition(b")")[2].split()
-    return int(fields_after_name[1]) if fields_after_name else 0
+    fields = _fields_after_name(pid)
+    return int(fields[1]) if fields else 0
+
+
+def _fields_after_name(pid: int) -> list[bytes]:
+    return _read(pid, "stat").rpartition(b")")[2].split()
 
 
 def _read(pid: int, name: str) -> bytes:

@@ -18,8 +18,10 @@ from taskd.values import format_size
 REPORT_AFTER_S = 0.5  # A shorter setup is not reported to the worker.
 STARTING_S = 3.0  # The same for a process that needs no files. A busy machine can take so long to start it.
 REPORT_EVERY_S = 1.0
-# Writes to disks are counted in such parts. An idle machine writes less than one of them in a minute.
-WRITTEN_PART_BYTES = 16 << 20
+# The least work that counts as progress. A tool that only waits for a server, and tries again, does less in a minute.
+TOOL_CPU_S_MIN = 0.2
+TOOL_WRITTEN_BYTES_MIN = 64 << 10
+MACHINE_WRITTEN_BYTES_MIN = 16 << 20  # An idle machine writes less in a minute.
 STARTING = SetupStep("starting", "enters its directory and looks for its program", "none")
 
 
@@ -50,12 +52,12 @@ class SetupProgress:
         self._report_at = now + REPORT_EVERY_S
         step = self._step
         measured = _MEASURES[step.activity](self._shim_pid)
-        if measured != self._measured:
+        if abs(measured - self._measured) >= 1:
             self._measured = measured
             self._activity += 1
         text = step.text
         if step.activity == "tool":
-            text += f": {measured:.1f} s of CPU time"
+            text += f": {_tool_cpu_s(self._shim_pid):.1f} s of CPU time"
         elif self.unpacked_bytes:
             text += f": {format_size(self.unpacked_bytes)}"
         return AttemptProgress(None, text, step.phase, self._activity).bounded()
@@ -65,18 +67,25 @@ def _tool_cpu_s(shim_pid: int) -> float:
     return sum(map(process_tree.cpu_s, process_tree.descendants(shim_pid)))
 
 
-def _written_parts(shim_pid: int) -> float:
+def _tool_work(shim_pid: int) -> float:
+    """A slow download takes hardly any CPU time, but is written to the disk."""
+    written_bytes = sum(map(process_tree.written_bytes, process_tree.descendants(shim_pid)))
+    return _tool_cpu_s(shim_pid) / TOOL_CPU_S_MIN + written_bytes / TOOL_WRITTEN_BYTES_MIN
+
+
+def _disk_work(shim_pid: int) -> float:
     """How much this machine has written to disks. A process that waits for that uses nothing that could be measured."""
     with contextlib.suppress(OSError), open("/proc/vmstat", encoding="ascii") as counters:
         for name, value in map(str.split, counters):
             if name == "nr_written":
-                return int(value) * resource.getpagesize() // WRITTEN_PART_BYTES
+                return int(value) * resource.getpagesize() / MACHINE_WRITTEN_BYTES_MIN
     return 0.0
 
 
+# Each measure changes by at least 1 if there is progress.
 _MEASURES: dict[Activity, Callable[[int], float]] = {
-    "shim": process_tree.cpu_s,
-    "tool": _tool_cpu_s,
-    "disk": _written_parts,
+    "shim": lambda shim_pid: round(100 * process_tree.cpu_s(shim_pid)),
+    "tool": _tool_work,
+    "disk": _disk_work,
     "none": lambda shim_pid: 0.0,
 }
