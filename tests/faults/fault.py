@@ -43,6 +43,10 @@ class Fault:
         """The fault begins with the block, and is repaired after it."""
         raise NotImplementedError
 
+    def has_struck(self) -> bool:
+        """False while an active fault still waits for its moment. The time to list it counts from then."""
+        return True
+
 
 @dataclass
 class OnMachine(Fault):

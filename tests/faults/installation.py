@@ -43,6 +43,9 @@ class Installing(Fault):
         if self.fault is not None:
             self.fault.prepare(lab)
 
+    def has_struck(self) -> bool:
+        return bool(self._index.worker_requests)
+
     @contextmanager
     def active(self, lab: Lab) -> Iterator[None]:
         index = self._index
@@ -58,4 +61,3 @@ class Installing(Fault):
         with ExitStack() as repair, repeating(strike_once, 0.1):
             yield
         index.is_open_to_workers.set()
-        assert index.worker_requests, "the worker has not begun to install"

@@ -68,6 +68,7 @@ class Trial:
         self._start(Sweep(lab, "new files", new_inputs(lab.directory / "new", work.data_bytes), work, *ONLY_ON_WORKER))
 
     def _expect_end_or_problem(self) -> None:
+        assert _within(WELL_S, self._fault.has_struck), self._unfinished()
         begun_s = time.monotonic()
         while (passed_s := time.monotonic() - begun_s) < LISTED_S:
             if self._have_ended():
