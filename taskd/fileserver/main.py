@@ -66,6 +66,7 @@ USER_STREAMS_MAX = 200  # Of one local user. Less than the half that the leader 
 UPLOADS_MAX = 8  # Concurrent uploads of one user to the leader. Slow uploads must not use up all connections.
 FROM_WORKERS = "tasks that were submitted on workers"  # All such tasks together count as one machine with a worker key.
 COUNT_COPIES_S = 5.0  # A submission waits this long for copies of its files.
+FETCH_S = 10.0  # And this long for files that only a standby may have. Then its client sends them.
 USER_CHARS_MAX = 256  # Length of a user name. Limited, because a worker key can invent names, and they are stored.
 MESSAGE_BYTES_MAX = 1 << 18
 PING = b"ping"  # A message from the daemon, which the file process sends back.
@@ -355,10 +356,10 @@ class FileProcess:
 
     async def _count_copies(self, name: str) -> web.Response:
         """Renew an archive that a new task needs, replicate it, and answer with the number of its copies."""
-        await self._copies.fetch(name)
-        self._store.renew(name)
         count = 1
         with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(self._copies.fetch(name), FETCH_S)
+            self._store.renew(name)
             count = await asyncio.wait_for(self._copies.copy(name), COUNT_COPIES_S)
         return web.json_response({"copies": count})
 

@@ -154,9 +154,8 @@ class Discovery:
         """Announce and listen, and start again whenever the machine's addresses change. Runs until cancelled."""
         retry_s = RESCAN_S
         while True:
-            addresses = lan_addresses(self._interfaces)
             try:
-                await self._serve(addresses)
+                await self._serve(lan_addresses(self._interfaces))
                 retry_s = RESCAN_S
             except (OSError, ZeroconfError, AssertionError, RuntimeError) as error:
                 if str(error) != self._problem:

@@ -196,6 +196,16 @@ async def test_no_failure_is_fatal_and_each_is_logged_once(monkeypatch: pytest.M
     assert third[1] == "mDNS works again"
 
 
+async def test_a_lack_of_file_descriptors_is_not_fatal(monkeypatch: pytest.MonkeyPatch) -> None:
+    def get_adapters() -> None:
+        raise OSError(24, "Too many open files")
+
+    monkeypatch.setattr(ifaddr, "get_adapters", get_adapters)
+    log = Log()
+    async with asyncio.timeout(WAIT_S), discovering(HEAD, Listener(), "f" * 16, log):
+        assert "Too many open files" in (await log.lines.get())[2]["reason"]
+
+
 async def test_a_machine_without_network_waits_for_one(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(discovery_module, "lan_addresses", lambda _: [])
     log = Log()
