@@ -166,8 +166,14 @@ def idle_usage(machine: Machine) -> Usage:
     return Usage.of(machine)
 
 
+def problems_so_far(leader: Machine) -> list[str]:
+    """The lines in which the scheduler has logged the start of a problem."""
+    return leader.run("journalctl -u taskd@scheduler -o cat | grep 'problem began'", check=False).splitlines()
+
+
 def soak(quiet: Machine, busy: Machine, slow: Machine, seconds: int) -> None:
     start_cluster(quiet, busy, slow)
+    listed_at_start = problems_so_far(quiet)  # It was true that no worker was connected yet.
     before = [idle_usage(machine) for machine in (quiet, busy)]
     print("columns:", ", ".join(Usage._fields))
     open_streams(quiet, "quiet", seconds, seconds)
@@ -198,8 +204,8 @@ def soak(quiet: Machine, busy: Machine, slow: Machine, seconds: int) -> None:
         assert last.descriptors <= first.descriptors + 2
         assert last.supervisor_kib < first.supervisor_kib + 4096
         assert "Traceback" not in machine.run("journalctl -u 'taskd*' -o cat")
-    listed = quiet.run("journalctl -u taskd@scheduler -o cat | grep 'problem began'", check=False)
-    assert not listed, f"false alarms:\n{listed}"
+    listed = problems_so_far(quiet)[len(listed_at_start) :]
+    assert not listed, f"false alarms: {listed}"
     print(f"passed: one task of {seconds} steps, {count:,} short tasks that each started once, and no problem")
 
 
