@@ -231,8 +231,8 @@ class ArchiveStore:
         return self._begin(name, size + FILE_BYTES, sender, time.time() if used_s is None else used_s)
 
     def _make_space(self, size: int, sender: Sender, is_result: bool) -> None:
-        self._directory.mkdir(mode=0o700, exist_ok=True)
-        disk = os.statvfs(self._directory)  # It may be a disk of its own.
+        # The directory may be a disk of its own. If it does not exist yet, a full disk has no room to make it.
+        disk = os.statvfs(self._directory if self._directory.exists() else self._directory.parent)
         free = disk.f_bavail * disk.f_frsize - self._free_min_bytes
         if self._is_cache:
             self._evict(size, free)
@@ -241,6 +241,7 @@ class ArchiveStore:
 
     def _begin(self, name: str, size: int, sender: Sender, used_s: float) -> Upload:
         with _explained():
+            self._directory.mkdir(mode=0o700, exist_ok=True)
             upload = Upload(self.path(name), used_s, sender)
         self._note(upload.temporary.name, size, sender)
         return upload
