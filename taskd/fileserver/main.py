@@ -356,10 +356,13 @@ class FileProcess:
 
     async def _count_copies(self, name: str) -> web.Response:
         """Renew an archive that a new task needs, replicate it, and answer with the number of its copies."""
+        try:
+            await asyncio.wait_for(self._copies.fetch(name), FETCH_S)
+        except TimeoutError:
+            raise Unavailable(f"no other scheduler has sent the files {name} in time") from None
+        self._store.renew(name)
         count = 1
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self._copies.fetch(name), FETCH_S)
-            self._store.renew(name)
             count = await asyncio.wait_for(self._copies.copy(name), COUNT_COPIES_S)
         return web.json_response({"copies": count})
 

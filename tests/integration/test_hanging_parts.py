@@ -85,12 +85,27 @@ def test_a_socket_that_cannot_come_back_is_a_problem(made: Cluster, tmp_path: Pa
     assert worker.is_ready()
 
 
-def test_a_submission_does_not_wait_long_for_a_silent_standby(tmp_path: Path) -> None:
+def stop_file_process(standby: Daemon, client: Client) -> int:
+    """Stop the file process of a standby, and return its process id."""
+    client.files.store(b"This starts the file processes.")
+    process = eventually(lambda: [pid for pid in children(standby.process.pid) if FILES in command_line_of(pid)])[0]
+    os.kill(process, signal.SIGSTOP)
+    return process
+
+
+def test_an_upload_does_not_wait_long_for_a_silent_standby(tmp_path: Path) -> None:
     with replicas(tmp_path, 2, 1) as lab, Client(lab.schedulers[0].socket) as client:
         standby = lab.schedulers[1]
-        client.files.store(b"This starts the file processes.")
-        process = eventually(lambda: [pid for pid in children(standby.process.pid) if FILES in command_line_of(pid)])[0]
-        os.kill(process, signal.SIGSTOP)
+        process = stop_file_process(standby, client)
+        client.files.store(b"The standby gets this later.")
+        assert "is replaced" not in standby.log.read_text()
+        os.kill(process, signal.SIGCONT)
+        assert_all_well(lab.schedulers[0])
+
+
+def test_a_submission_does_not_wait_long_for_a_silent_standby(tmp_path: Path) -> None:
+    with replicas(tmp_path, 2, 1) as lab, Client(lab.schedulers[0].socket) as client:
+        process = stop_file_process(lab.schedulers[1], client)
         (tmp_path / "data").write_text("The standby gets this later.")
         client.with_options(send=[tmp_path / "data"]).submit_command(["true"])
         with suppress(ProcessLookupError):  # It may have been replaced by now.
