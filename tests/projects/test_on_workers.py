@@ -119,8 +119,11 @@ def test_an_interrupted_build_leaves_nothing_broken(
     else:
         parent = int(Path(f"/proc/{uv}/stat").read_text().split()[3])
         os.kill(uv if victim == "uv" else parent, signal.SIGKILL)
-    assert not first.outcome().is_success
+    if victim != "uv":
+        assert not first.outcome().is_success
     index.is_open_to_workers.set()
+    if victim == "uv":  # That is a fault of the machine, so the attempt is returned and made again.
+        assert first.outcome().is_success
     assert client.submit_command(command, constraints=["node=worker1"]).outcome().is_success
 
 
