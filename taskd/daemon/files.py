@@ -43,7 +43,7 @@ from taskd.errors import ConfigError, DiskFull, FilesDamaged, FilesMissing, Over
 from taskd.files.archive import NAME_PATTERN
 from taskd.files.verify import VerifyingReader
 from taskd.fileserver.blob_store import RELEASED_S, UNNAMED_S, ArchiveStore
-from taskd.fileserver.main import MESSAGE_BYTES_MAX, PING, Setup
+from taskd.fileserver.main import MESSAGE_BYTES_MAX, PING, Pong, Setup, machine_error
 from taskd.fileserver.replication import Comparison
 from taskd.fileserver.schedulers import Cluster, FilesPort
 from taskd.hangs import HangDetector
@@ -57,6 +57,7 @@ from taskd.store.base import Query, Store
 PORT_DEFAULT = 7712
 PEER_CHECK_S = 0.5  # How soon the file process learns of schedulers that connect or disconnect.
 PING_S = 2.0
+FAULT_S = 30.0  # A fault of the file process stays listed this long, because it may come and go.
 PROBE_S = 20.0  # Interval between probes of the leader's file port.
 PROBE_AGAIN_S = 5.0  # Interval between probes while that port is closed.
 PROBE_TIMEOUT_S = 3.0
@@ -79,6 +80,7 @@ IDLE_S = 300.0  # Archives that were used more recently are not freed: their tas
 SEE_LOG = "see the log there: journalctl -u 'taskd*'"
 _UNFINISHED = tuple(set(TaskState) - FINAL)
 _NAMES = re.compile(NAME_PATTERN.encode())
+_decode_report = msgspec.msgpack.Decoder(Pong | Comparison).decode
 
 OnBytes = Callable[[int], None]
 
@@ -129,6 +131,8 @@ class Files:
         self._hung_again_at = -math.inf  # when one has last hung soon after the one before it
         self._is_replaced = False  # True: this daemon has killed the file process.
         self._crashes = Flaps()
+        self._fault = ""  # the last one that a file process has reported
+        self._fault_at = -math.inf
         self._comparison: Comparison | None = None  # the last report of the file process
         self._compared_at = monotonic()  # when no comparison was outstanding for the last time
         self._needed_by: dict[str, bytes] = {}  # for each old archive, the task that needed it at the last purge
@@ -179,7 +183,8 @@ class Files:
     async def need(self, tasks: Iterable[NewTask]) -> bool:
         """Keep the files of these tasks from now on, and return whether each has a second copy.
 
-        Files that this scheduler lacks are fetched from the other schedulers. Raises FilesMissing.
+        Files that this scheduler lacks are fetched from the other schedulers. Raises FilesMissing, DiskFull
+        and Unavailable.
         """
         specs = [task.spec for task in tasks if task.spec.files is not None]
         names = {name for spec in specs for name in _needed_by(spec)}
@@ -191,8 +196,11 @@ class Files:
         async with self._deleting:
             missing = []
             for count, name in enumerate(names, 1):
-                if not store.renew(name):
-                    missing.append(name)
+                try:
+                    if not store.renew(name):
+                        missing.append(name)
+                except OSError as error:
+                    raise machine_error(error) from None
                 if count % RENEWALS_AT_ONCE == 0:
                     await asyncio.sleep(0)
         if missing:
@@ -231,14 +239,16 @@ class Files:
             name = self._closed_port.name
             text = f"no task with files runs here, because TCP port {port} of the leader is closed"
             found.append(Problem("files_port", text, f"open TCP port {port} in the firewall of {name}"))
+        check_disk = f"check the disk: findmnt -T {shlex.quote(str(self._directory))}; sudo dmesg | tail"
         if self._start_error:
             text = f"the process that moves files cannot be started: {self._start_error}"
             found.append(Problem("files_process", text, SEE_LOG))
         elif self._has_hung or monotonic() < self._hung_again_at + STEADY_S:
-            advice = f"check the disk: findmnt -T {shlex.quote(str(self._directory))}; sudo dmesg | tail"
-            found.append(Problem("files_process", "the process that moves files does not answer", advice))
+            found.append(Problem("files_process", "the process that moves files does not answer", check_disk))
         elif self._crashes.is_flapping(self._node.node_id, monotonic()):
             found.append(Problem("files_process", "the process that moves files ends again and again", SEE_LOG))
+        elif monotonic() < self._fault_at + FAULT_S:
+            found.append(Problem("files_process", f"files cannot be stored or moved: {self._fault}", check_disk))
         return found
 
     def copies_problems(self) -> dict[int | None, str]:
@@ -404,13 +414,19 @@ class Files:
             return
         except OSError:
             message = b""
-        if message == PING:
-            self._is_ping_open = False
-            self._has_hung = False
-        elif message:
-            self._comparison = msgspec.msgpack.decode(message, type=Comparison)
-        else:
+        if not message:
             self._on_exit()
+        elif isinstance(report := _decode_report(message), Pong):
+            self._on_pong(report)
+        else:
+            self._comparison = report
+
+    def _on_pong(self, pong: Pong) -> None:
+        self._is_ping_open = False
+        self._has_hung = False
+        if pong.fault:
+            self._fault = pong.fault
+            self._fault_at = monotonic()
 
     def _on_exit(self) -> None:
         process = self._process

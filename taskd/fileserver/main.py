@@ -69,7 +69,8 @@ COUNT_COPIES_S = 5.0  # A submission waits this long for copies of its files.
 FETCH_S = 10.0  # And this long for files that only a standby may have. Then its client sends them.
 USER_CHARS_MAX = 256  # Length of a user name. Limited, because a worker key can invent names, and they are stored.
 MESSAGE_BYTES_MAX = 1 << 18
-PING = b"ping"  # A message from the daemon, which the file process sends back.
+PING = b"ping"  # A message from the daemon. The file process answers with a Pong.
+FREE_DESCRIPTORS_MIN = 16
 
 # Headers from the daemon and from other file processes.
 USER_HEADER = "X-Taskd-User"  # The user who is charged for the archive, percent-encoded.
@@ -86,6 +87,12 @@ class Setup(Struct, frozen=True):
     directory: str
     config: Config
     secret: str  # signs the keys with which tasks use files.sock
+
+
+class Pong(Struct, frozen=True, tag=True):
+    """The answer to a PING."""
+
+    fault: str  # Why this process cannot store or move files. Empty if it can.
 
 
 class FilesConnection(HttpConnection):
@@ -169,7 +176,8 @@ class FileProcess:
         self._secret = setup.secret
         self._uploads: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()  # by user
         self._is_cache = "scheduler" not in setup.node.roles
-        self._store = ArchiveStore(Path(setup.directory), setup.config, is_cache=self._is_cache)
+        self._directory = Path(setup.directory)
+        self._store = ArchiveStore(self._directory, setup.config, is_cache=self._is_cache)
         self._others = OtherSchedulers(setup.node.node_id, self.ring)
         self._copies = replication.Copies(self._store, self._others)
         self._streams = StreamRelay(self._others)
@@ -177,12 +185,9 @@ class FileProcess:
     async def serve(self, control: socket.socket, local: socket.socket, remote: socket.socket | None) -> None:
         """Serve until the daemon closes the control socket."""
 
-        def send(message: bytes) -> None:
+        def report(message: Pong | replication.Comparison) -> None:
             with contextlib.suppress(OSError):
-                control.send(message)
-
-        def report(comparison: replication.Comparison) -> None:
-            send(msgspec.msgpack.encode(comparison))
+                control.send(msgspec.msgpack.encode(message))
 
         loop = asyncio.get_running_loop()
         self._store.open()
@@ -195,7 +200,7 @@ class FileProcess:
             serving.append(loop.create_task(self._copies.keep_complete(report)))
         while message := await _next_message(control):
             if message == PING:
-                send(PING)
+                report(Pong(_fault(self._directory)))
             else:
                 await self._others.change(msgspec.msgpack.decode(message, type=Cluster))
                 self._copies.compare_now.set()
@@ -207,9 +212,8 @@ class FileProcess:
             return web.json_response(error_document(error), status=error.status)
         except ConnectionError:
             raise
-        except OSError as error:  # A fault of this machine, so the sender must keep its files and try again.
-            kind = DiskFull if error.errno in (errno.EROFS, errno.EIO) else Unavailable
-            fault = kind(f"files cannot be stored or read on {os.uname().nodename}: {error.strerror}")
+        except OSError as error:
+            fault = machine_error(error)
             return web.json_response(error_document(fault), status=fault.status)
 
     async def _answer(self, request: web.BaseRequest) -> web.StreamResponse:
@@ -365,6 +369,25 @@ class FileProcess:
         with contextlib.suppress(TimeoutError):
             count = await asyncio.wait_for(self._copies.copy(name), COUNT_COPIES_S)
         return web.json_response({"copies": count})
+
+
+def _fault(directory: Path) -> str:
+    """Why this process cannot work with the store in `directory`. Empty if it can."""
+    try:
+        with contextlib.ExitStack() as opened:
+            for _ in range(FREE_DESCRIPTORS_MIN):
+                opened.enter_context(socket.socket(socket.AF_UNIX))
+        return os.strerror(errno.EROFS) if os.statvfs(directory).f_flag & os.ST_RDONLY else ""
+    except FileNotFoundError:  # The first archive creates the directory.
+        return ""
+    except OSError as error:
+        return error.strerror or str(error)
+
+
+def machine_error(error: OSError) -> TaskdError:
+    """The answer to a request that has met a fault of this machine. The sender must keep its files and try again."""
+    kind = DiskFull if error.errno in (errno.EROFS, errno.EIO) else Unavailable
+    return kind(f"files cannot be stored or read on {os.uname().nodename}: {error.strerror}")
 
 
 async def _next_message(control: socket.socket) -> bytes:

@@ -36,7 +36,7 @@ _QUESTION_TIMEOUT = aiohttp.ClientTimeout(sock_connect=CONNECT_S, sock_read=CONN
 _Result = TypeVar("_Result")
 
 
-class Comparison(Struct, frozen=True):
+class Comparison(Struct, frozen=True, tag=True):
     """What the file process reports to its daemon. `problems` is empty if all these schedulers have all archives."""
 
     cluster: Cluster
@@ -229,7 +229,13 @@ async def _shared(
     running: dict[str, asyncio.Task[_Result]], name: str, work: Callable[[], Coroutine[Any, Any, _Result]]
 ) -> _Result:
     """Run `work` once for all concurrent callers with the same name. It continues if they are cancelled."""
+
+    def on_done(task: asyncio.Task[_Result]) -> None:
+        del running[name]
+        if not task.cancelled():
+            task.exception()  # Otherwise asyncio logs the error if all callers have gone.
+
     if name not in running:
         running[name] = asyncio.create_task(work())
-        running[name].add_done_callback(lambda _: running.pop(name))
+        running[name].add_done_callback(on_done)
     return await asyncio.shield(running[name])

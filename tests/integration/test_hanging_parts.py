@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import resource
 import signal
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -63,6 +64,13 @@ def test_a_file_process_that_ends_again_and_again_is_a_problem(made: Cluster, tm
         eventually(lambda count=count: worker.log.read_text().count("moves files has ended") == count)
         run_with_a_new_file(made.head, tmp_path)
     assert_shown(made.head, "files_process", "ends again and again")
+
+
+def test_a_file_process_without_descriptors_is_a_problem(made: Cluster) -> None:
+    process = child_of(made.head, FILES)
+    _, hard = resource.prlimit(process, resource.RLIMIT_NOFILE)
+    resource.prlimit(process, resource.RLIMIT_NOFILE, (len(os.listdir(f"/proc/{process}/fd")), hard))
+    assert_shown(made.head, "files_process", "Too many open files")
 
 
 def test_removed_sockets_come_back(made: Cluster, tmp_path: Path) -> None:
