@@ -8,7 +8,7 @@ JOBS ?= 2
 # They wait for daemons and disks a third of their time.
 TESTS_AT_ONCE ?= $(shell expr $(JOBS) \* 3 / 2)
 # The cells of `make test-faults` wait most of their time.
-FAULTS_AT_ONCE ?= $(shell expr $(JOBS) \* 6)
+FAULTS_AT_ONCE ?= $(shell expr $(JOBS) \* 4)
 SEED ?= 0
 SEEDS ?= 100
 N ?= 50000

@@ -168,6 +168,17 @@ class Lab(Replicas):
                 return answer
         return None
 
+    def describe(self) -> str:
+        """The processes of each machine, and the tasks that run, to find the cause of a cell that has failed."""
+        lines = []
+        for machine in MACHINES:
+            if pids := ",".join(map(str, self.processes(machine))):
+                listing = ["ps", "-o", "pid,ppid,etimes,stat,wchan:20,args", "-p", pids]
+                lines += [machine, subprocess.run(listing, capture_output=True, text=True, check=False).stdout]
+        for task in (self.get("/v1/tasks?state=running") or {}).get("tasks", ()):
+            lines += [str(self.get(f"/v1/tasks/{task['id']}{path}")) for path in ("", "/explain")]
+        return "\n".join(lines)
+
 
 @contextmanager
 def new_lab(logs: Path) -> Iterator[Lab]:

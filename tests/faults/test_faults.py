@@ -31,6 +31,8 @@ def test_cell(fault: Fault, tmp_path: Path, record_property: Callable[[str, obje
     with new_lab(logs=tmp_path) as lab:
         trial = Trial(lab, fault)
         trial.run()
+        if trial.complaints:
+            (tmp_path / "state.txt").write_text(lab.describe())
     record_property("outcome", trial.outcome)
     if trial.complaints:
         pytest.fail("\n".join([*trial.complaints, f"The logs of the daemons are in {tmp_path}"]), pytrace=False)
