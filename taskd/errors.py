@@ -1,11 +1,14 @@
 """Every error that a user or another node can be shown: a stable code, an HTTP status, and a text that says what to do.
 
-The docstring of a class is its default text. `field` names the part of the request that is wrong, where one is.
+Programs decide by `code`, `field` and `details`, never by the text. The docstring of a class is its default text.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+NO_DAEMON_EXIT_CODE = 3  # of a command that has ended with NoDaemon
 
 
 class TaskdError(Exception):
@@ -13,10 +16,31 @@ class TaskdError(Exception):
 
     code: str = "internal"
     status: int = 500
+    default_advice = ""  # goes with the default text
 
-    def __init__(self, message: str | None = None, *, field: str | None = None) -> None:
-        self.message = message if message is not None else " ".join((type(self).__doc__ or "").split())
+    def __init__(
+        self,
+        problem: str | None = None,
+        *,
+        field: str | None = None,
+        advice: str = "",
+        details: Mapping[str, Any] | None = None,
+    ) -> None:
+        """
+        Args:
+            problem: What is wrong, for people.
+            field: The part of the request that is wrong, if that is known.
+            advice: What to do next, for people. A program that does this by itself shows only `problem`.
+            details: Facts for programs, as JSON. Each class names its keys.
+        """
+        if problem is None:
+            problem = " ".join((type(self).__doc__ or "").split())
+            advice = advice or self.default_advice
+        self.problem = problem
         self.field = field
+        self.advice = advice
+        self.details = dict(details or {})
+        self.message = f"{problem.rstrip('.')}; {advice}" if advice else problem
         super().__init__(self.message)
 
 
@@ -56,10 +80,11 @@ class MethodNotAllowed(TaskdError):
 
 
 class Ambiguous(TaskdError):
-    """Several task ids end in these characters, or several Slurm jobs have this number; give more of the id."""
+    """Several task ids end in these characters, or several Slurm jobs have this number."""
 
     code = "ambiguous"
     status = 409
+    default_advice = "give more of the id"
 
 
 class Conflict(TaskdError):
@@ -73,6 +98,11 @@ class FilesMissing(Conflict):
     """The leader does not have files that this task names."""
 
     code = "files_missing"
+
+    def __init__(self, archives: Sequence[str]) -> None:
+        """`details["archives"]` has the names of the archives to upload."""
+        problem = f"the leader lacks files of this task: {short_list(archives, 1)}"
+        super().__init__(problem, advice="submit it again", details={"archives": list(archives)})
 
 
 class TooSlow(TaskdError):
@@ -90,24 +120,27 @@ class TooLarge(TaskdError):
 
 
 class Overloaded(TaskdError):
-    """Too many tasks or requests are waiting; try again later."""
+    """Too many tasks or requests are waiting."""
 
     code = "overloaded"
     status = 429
+    default_advice = "try again later"
 
 
 class RateLimited(TaskdError):
-    """Too many requests per second for one user: submit many tasks in one request, and slow down."""
+    """Too many requests per second for one user."""
 
     code = "rate_limited"
     status = 429
+    default_advice = "submit many tasks in one request, and slow down"
 
 
 class NoLeader(TaskdError):
-    """No scheduler leads at the moment. Try again in a few seconds, or see `taskd cluster status`."""
+    """No scheduler leads at the moment."""
 
     code = "no_leader"
     status = 503
+    default_advice = "try again in a few seconds, or see `taskd cluster status`"
 
 
 class Unavailable(TaskdError):
@@ -118,7 +151,9 @@ class Unavailable(TaskdError):
 
 
 class Stopping(Unavailable):
-    """This daemon is stopping; ask again."""
+    """This daemon is stopping."""
+
+    default_advice = "ask again"
 
 
 class DiskHangs(Unavailable):
@@ -133,10 +168,11 @@ class DiskFull(TaskdError):
 
 
 class NoDaemon(TaskdError):
-    """No taskd daemon answers on this machine; start one with `taskd start --role scheduler,worker`."""
+    """No taskd daemon answers on this machine."""
 
     code = "no_daemon"
     status = 503
+    default_advice = "start one with `taskd start --role scheduler,worker`"
 
 
 class ConfigError(TaskdError):

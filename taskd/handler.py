@@ -22,7 +22,7 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from datetime import timedelta
 from functools import cached_property, partial
-from typing import Any, ClassVar, ParamSpec, TypedDict, TypeVar, Unpack, cast, overload
+from typing import Any, ClassVar, NamedTuple, ParamSpec, TypedDict, TypeVar, Unpack, cast, overload
 
 import msgspec
 
@@ -475,9 +475,19 @@ def find_handler(type: str) -> Handler | None:
     return _registry.get(type)
 
 
+class LoadProblem(NamedTuple):
+    """Something that could not be loaded. `error` comes from the user's code, and may contain a password."""
+
+    step: str  # such as "module a.b"
+    error: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.step}: {self.error}" if self.error else self.step
+
+
 def load(
     modules: Iterable[str], skipped: Collection[str] = (), entering: Callable[[str], object] = lambda step: None
-) -> tuple[dict[str, Handler], list[str]]:
+) -> tuple[dict[str, Handler], list[LoadProblem]]:
     """Import modules and the entry points of installed packages, and collect their handlers.
 
     A module that cannot be imported loses only its own handlers. A type hint that cannot be used removes only its own
@@ -489,9 +499,9 @@ def load(
         entering: Called before each step with its name, such as "module a.b".
 
     Returns:
-        All handlers by type, and a description of each problem.
+        All handlers by type, and what could not be loaded.
     """
-    problems: list[str] = []
+    problems: list[LoadProblem] = []
     steps: list[tuple[str, Callable[[], object]]] = [("the setup of Django", django_support.set_up)]
     steps += [(f"module {name}", partial(importlib.import_module, name)) for name in modules]
     entries = sorted(importlib.metadata.entry_points(group=ENTRY_POINTS), key=lambda entry: (entry.name, entry.value))
@@ -521,7 +531,7 @@ def _run_step(
     action: Callable[[], object],
     skipped: Collection[str],
     entering: Callable[[str], object],
-    problems: list[str],
+    problems: list[LoadProblem],
 ) -> None:
     if step in skipped:
         return
@@ -529,7 +539,7 @@ def _run_step(
     try:
         action()
     except BaseException as error:  # The user's code can raise anything, even SystemExit.
-        problems.append(f"{step}: {error.__class__.__name__}: {error}")
+        problems.append(LoadProblem(step, f"{error.__class__.__name__}: {error}"))
 
 
 def _register_class(kind: type[TaskHandler]) -> None:

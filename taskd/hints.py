@@ -102,7 +102,7 @@ def _read(reader: HintReader, name: str, raw: msgspec.Raw) -> Any:
     try:
         return reader.read(raw)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise InvalidParams(wrong_params(error).replace("params", f"params.{name}", 1)) from None
+        raise InvalidParams(wrong_params(error, top=f"params.{name}")) from None
 
 
 def _struct_of(parameters: Iterable[_Parameter], *, is_open: bool) -> Any:

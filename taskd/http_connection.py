@@ -14,7 +14,8 @@ REASON_CHARS_MAX = 200  # The HTTP parser quotes the request in its message.
 
 def error_document(error: TaskdError) -> dict[str, object]:
     """The JSON object of an error answer, in the form of the API."""
-    return {"error": {"code": error.code, "message": error.message, "field": error.field}}
+    body = {"code": error.code, "message": error.problem, "field": error.field}
+    return {"error": {**body, "advice": error.advice, "details": error.details}}
 
 
 class HttpConnection(web.RequestHandler):

@@ -67,13 +67,13 @@ class Checker:
         return None
 
 
-def wrong_params(error: Exception, names: tuple[str, ...] | None = None) -> str:
-    """Reword an error of msgspec about params. `names` are the parameters that the handler knows."""
+def wrong_params(error: Exception, names: tuple[str, ...] | None = None, top: str = "params") -> str:
+    """Reword an error of msgspec about the value `top`. `names` are the parameters that the handler knows."""
     if isinstance(error, RecursionError):
-        return "params: nested too deeply"
+        return f"{top}: nested too deeply"
     if not isinstance(error, msgspec.ValidationError):  # The params are not valid JSON.
         # The wording differs between versions of msgspec, and is not always readable.
-        return "params: no valid UTF-8" if "utf-8" in str(error).lower() else f"params: {error}"
+        return f"{top}: no valid UTF-8" if "utf-8" in str(error).lower() else f"{top}: {error}"
     found = _PLACE.fullmatch(str(error))
     assert found is not None  # The pattern matches any text.
     what = found[1]
@@ -81,10 +81,10 @@ def wrong_params(error: Exception, names: tuple[str, ...] | None = None) -> str:
     if found[2]:
         place += " (a key)"
     if missing := _MISSING.fullmatch(what):
-        return f"params{place}.{missing[1]}: is missing"
+        return f"{top}{place}.{missing[1]}: is missing"
     if unknown := _UNKNOWN.fullmatch(what):
-        return f"params{place}.{unknown[1]}: unknown parameter{_known(names) if not place else ''}"
-    return f"params{place}: {what[:1].lower()}{what[1:]}"
+        return f"{top}{place}.{unknown[1]}: unknown parameter{_known(names) if not place else ''}"
+    return f"{top}{place}: {what[:1].lower()}{what[1:]}"
 
 
 def _known(names: tuple[str, ...] | None) -> str:

@@ -165,12 +165,13 @@ def find_socket(explicit: str | None = None) -> str:
     hint = "start one: taskd start --role scheduler,worker, or --role worker to join a cluster"
     if len(candidates) == 1:
         missing = "there is no such file" if not os.path.exists(candidates[0]) else "nothing listens on it"
-        raise NoDaemon(f"no daemon answers on {candidates[0]} ({missing}); {hint}; or name another socket {NAMED}")
+        advice = f"{hint}; or name another socket {NAMED}"
+        raise NoDaemon(f"no daemon answers on {candidates[0]} ({missing})", advice=advice)
     looked = ", ".join(dict.fromkeys(os.path.dirname(path) for path in candidates))
     where = f"Looked in {looked}. If it runs with --state-dir D, name its socket {NAMED}: D/taskd.sock"
     if os.path.isdir(SYSTEM.runtime):
         hint = "the service may be stopped, or wait for its key: systemctl status 'taskd@*'"
-    raise NoDaemon(f"no daemon is running on this machine; {hint}\n{where}")
+    raise NoDaemon("no daemon is running on this machine", advice=f"{hint}\n{where}")
 
 
 def _why_refused(path: str) -> str:

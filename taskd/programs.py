@@ -49,14 +49,15 @@ def why_not_found(name: str, shown_path: str) -> str:
     return f"there is no program {name!r} on this worker (PATH is {shown_path}){hint}"
 
 
-def why_not_started(error: OSError, program: str) -> str:
-    """The message for an error of execve(2). `program` is the path of the file."""
+def why_not_started(error: OSError, program: str, shown: str = "") -> str:
+    """The message for an error of execve(2). `program` is the path of the file, and `shown` a name to use instead."""
+    shown = shown or program
     if error.errno == errno.ENOENT and not os.path.exists(program):
         if os.path.islink(program):
-            return f"cannot run {program!r}: it is a link to {os.readlink(program)!r}, which is not on this worker"
+            return f"cannot run {shown!r}: it is a link to {os.readlink(program)!r}, which is not on this worker"
         hint = "" if os.path.isabs(program) else ": use a full path, or send it with --send"
-        return f"there is no program {program!r} on this worker{hint}"
-    return f"cannot run {program!r}: {_cause(error, program)}"
+        return f"there is no program {shown!r} on this worker{hint}"
+    return f"cannot run {shown!r}: {_cause(error, program)}"
 
 
 def status_of(error: OSError) -> int:

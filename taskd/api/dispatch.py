@@ -50,7 +50,7 @@ async def _by_route(route: Route, request: ApiRequest, service: Service, *, is_r
         if route.by_leader and not is_relayed:
             return await _of_the_leader(route, request, service)
         if route.by_leader and not service.leads:
-            raise NoLeader("leadership has just changed; try again")
+            raise NoLeader("leadership has just changed", advice="try again")
         return await _answer(route, request, service)
     except Stopping as error:
         return error_response(NoLeader(error.message) if is_relayed else error)

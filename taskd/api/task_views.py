@@ -331,6 +331,7 @@ def change_of(row: TaskRow) -> Change:
         decided_by=record.decided_by,
         name=row.name,
         owner=row.owner,
+        reason_code=record.reason_code,
     )
 
 
@@ -398,6 +399,7 @@ def _result(change: Change, row: TaskRow | None, service: Service, caller: Calle
         parameters,
         seconds,
         report.memory_peak_bytes or None,
+        change.reason_code,
     )
 
 

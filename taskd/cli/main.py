@@ -11,12 +11,11 @@ from typing import Any, NamedTuple
 import click
 
 from taskd.cli.grouped_help import SHOW_ALL, print_whole_help
-from taskd.errors import NoDaemon, TaskdError
+from taskd.errors import NO_DAEMON_EXIT_CODE, NoDaemon, TaskdError
 from taskd.streams import discard, prepare_standard_streams
 from taskd.version import VERSION
 
 WRONG_CALL = 2
-NO_DAEMON = 3
 INTERRUPTED = 130  # 128 + SIGINT, as in shells
 BROKEN_PIPE = 141  # 128 + SIGPIPE
 DEBUG_VARIABLE = "TASKD_DEBUG"
@@ -250,11 +249,11 @@ def _print_error(error: Exception) -> int:
     """Print an error; returns the exit code."""
     if isinstance(error, TaskdError):
         # These messages already name the setting or the missing file.
-        is_named = not error.field or error.field in error.message or error.status in (404, 409, 500)
+        is_named = not error.field or error.status in (404, 409, 500)
         where = "" if is_named else f"{error.field}: "
         click.echo(f"taskd: {where}{error.message}", err=True)
         if isinstance(error, NoDaemon):
-            return NO_DAEMON
+            return NO_DAEMON_EXIT_CODE
         return WRONG_CALL if error.status == 400 else 1
     if isinstance(error, OSError):
         about = f"{error.filename}: " if error.filename else ""

@@ -105,9 +105,7 @@ class Session:
             self.before_warning()
             retry_timeout_s = self.transport.retry_timeout_s
             how_long = "until it works" if retry_timeout_s == inf else f"for {retry_timeout_s:g} s"
-            # The advice after the semicolon is left out, because this command tries again by itself.
-            what = error.message.partition(";")[0].rstrip(".")
-            warn(f"{what}; trying again {how_long}")
+            warn(f"{error.problem.rstrip('.')}; trying again {how_long}")
 
 
 def daemon_beside(path: str, role: str) -> Session | None:

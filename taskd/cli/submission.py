@@ -293,11 +293,24 @@ def objects_in(source: str, example: str) -> Iterator[Json]:
 
 def lists_of(tasks: Iterable[Json]) -> Iterator[bytes]:
     """Many tasks as JSON lists of a bounded size. Raises UsageError for a task that is too large."""
+    is_linked = False
+
+    def encoded() -> Iterator[bytes]:
+        nonlocal is_linked
+        for task in tasks:
+            is_linked = is_linked or _waits_within_list(task)
+            yield encode(task)
+
     try:
-        for _, body in endpoints.lists_of(map(encode, tasks)):
+        for _, body in endpoints.lists_of(encoded(), lambda: is_linked):
             yield body
     except ValueError as error:
         raise click.UsageError(str(error)) from None
+
+
+def _waits_within_list(task: Json) -> bool:
+    after = task.get("after")
+    return isinstance(after, list | tuple) and any(str(text).startswith(("@", "any:@", "failed:@")) for text in after)
 
 
 def refusal(error: ApiError, first: int = 0, names: Sequence[str] = ()) -> Exception:

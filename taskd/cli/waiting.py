@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from contextlib import closing
 from itertools import chain
@@ -27,8 +26,6 @@ from taskd.client.submission import groups_of
 
 FAILURES_SHOWN_MAX = 10
 BUILD_ERROR = "EnvironmentFailed"  # The type of the error of a task whose packages could not be installed.
-# Matches the `reason` of an array whose failures were all on broken workers.
-BROKEN_WORKERS = re.compile(r"\d+ failed, all on .+, where none succeeded")
 
 
 class Waiting:
@@ -158,12 +155,12 @@ class Waiting:
         failed = [entry for entry in entries if entry.state in RETRIED_STATES]
         for entry in failed:
             if entry.error is not None and entry.error.type == BUILD_ERROR:
-                self._print_once(clean(entry.error.message, "\n").partition("\n")[2])
+                self._print_once("\n".join(clean(entry.error.message, "\n").splitlines()[1:]))
         if failed:
             first = short(failed[0].id, failed[0].array, failed[0].index)
             note(f"taskd logs {first} shows the output; taskd retry {name} runs them again")
-        if found := BROKEN_WORKERS.search(result["reason"] or ""):
-            warn(clean(found[0]))
+        if result["reason_code"] == "broken_workers":
+            warn(clean(result["reason"]))
 
     def _report_array(self, array: Json) -> None:
         """Print what else there is to know about an array that has ended, and how to see its results."""

@@ -577,15 +577,13 @@ class AsyncClient(AnyClient[AsyncTransport]):
     ) -> Mapping[str, Any]:
         """Merge these options with those of the client, and replace files and a large input by archive names."""
         options = {**self._options, **options}
-        if options.keys().isdisjoint(("send", "data", "project", "input")):
+        if options.keys().isdisjoint(("send", "data", "project", "input", "fetch")):
             return options
         return await asyncio.to_thread(self.files.named, options, command=command, is_array=is_array)
 
     async def _accept(self, body: bytes) -> bytes:
         call = endpoints.submit(body)
-        if any(
-            field in body for field in (b'"send":["', b'"send_each":["', b'"data":{"', b'"input_file":"', b'"fetch":["')
-        ):
+        if self.files.has_named_files:
             return await asyncio.to_thread(self.files.submit, call)
         return await self.transport.request(call)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
@@ -68,8 +67,6 @@ class Chunk(NamedTuple):
     calls: dict[str, int] | None = None
 
 
-_LINK = re.compile(rb'"after": ?\[[^]]*"(?:any:|failed:)?@')  # Finds a task that waits for an earlier task of its list.
-
 Selection = Mapping[str, Sequence[str] | Mapping[str, str]]  # ids, states, queues, types, labels
 
 # Requests without arguments: `endpoints.nodes()`.
@@ -98,9 +95,9 @@ def end_executor(executor_id: str) -> HttpRequest:
     return HttpRequest("DELETE", f"/v1/executors/{executor_id}")
 
 
-def lists_of(tasks: Iterable[bytes], is_linked: bool = False) -> Iterator[tuple[int, bytes]]:
-    """Tasks (JSON) as lists to submit, each with its length. `tasks` is read no further than needed. Tasks that wait
-    for each other (`is_linked`, or found by their `@`) stay in one list.
+def lists_of(tasks: Iterable[bytes], is_linked: Callable[[], bool] = bool) -> Iterator[tuple[int, bytes]]:
+    """Tasks (JSON) as lists to submit, each with its length. `tasks` is read no further than needed. `is_linked` says
+    whether any task so far waits for another one of them. All tasks then stay in one list.
 
     Raises ValueError for a task or for linked tasks that are larger than any request.
     """
@@ -109,10 +106,10 @@ def lists_of(tasks: Iterable[bytes], is_linked: bool = False) -> Iterator[tuple[
     for number, task in enumerate(tasks, 1):
         if len(task) + 2 > BODY_BYTES_MAX:
             raise ValueError(f"task {number} has {len(task):,} bytes, more than a request may hold")
-        is_linked = is_linked or _LINK.search(task) is not None
-        if is_linked and (number > len(part) + 1 or size + len(task) + 2 > BODY_BYTES_MAX):
+        must_stay_together = is_linked()
+        if must_stay_together and (number > len(part) + 1 or size + len(task) + 2 > BODY_BYTES_MAX):
             raise ValueError(f"task {number}: tasks that wait for each other must fit into one request")
-        if part and not is_linked and (len(part) >= LIST_TASKS_MAX or size + len(task) > LIST_BYTES_MAX):
+        if part and not must_stay_together and (len(part) >= LIST_TASKS_MAX or size + len(task) > LIST_BYTES_MAX):
             yield len(part), b"[%b]" % b",".join(part)
             part = []
             size = 0

@@ -5,6 +5,9 @@ All are TaskdErrors: `message` says what was wrong and what to do. A wait that t
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from typing import Any
+
 from taskd.errors import NoDaemon, ProtocolError, TaskdError
 
 __all__ = [
@@ -27,22 +30,31 @@ class ApiError(TaskdError):
     Args:
         status: The HTTP status.
         code: A stable word for programs, such as "not_found" or "overloaded".
-        message: What is wrong and what to do, for people.
+        problem: What is wrong, for people. `message` has this and the advice.
         field: The part of the request that is wrong, if that is known.
+        advice: What to do next, for people, unless `problem` already says it.
+        details: Facts for programs. With the code "files_missing", "archives" has the names of the missing files.
     """
 
-    def __init__(self, status: int, code: str, message: str, field: str | None = None) -> None:
-        super().__init__(message, field=field)
+    def __init__(
+        self,
+        status: int,
+        code: str,
+        problem: str,
+        field: str | None = None,
+        advice: str = "",
+        details: Mapping[str, Any] | None = None,
+    ) -> None:
+        super().__init__(problem, field=field, advice=advice, details=details)
         self.status = status
         self.code = code
 
     def __str__(self) -> str:
         """The message. For an invalid request, it begins with the field that is wrong."""
-        needs_field = self.status == 400 and self.field and self.field not in self.message
-        return f"{self.field}: {self.message}" if needs_field else self.message
+        return f"{self.field}: {self.message}" if self.status == 400 and self.field else self.message
 
-    def __reduce__(self) -> tuple[type[ApiError], tuple[int, str, str, str | None]]:
-        return type(self), (self.status, self.code, self.message, self.field)
+    def __reduce__(self) -> tuple[object, ...]:
+        return _restored, (type(self), self.args, self.__dict__)
 
 
 class ConnectionLost(NoDaemon):
@@ -125,7 +137,7 @@ class TaskExpired(TaskError):
     code = "task_expired"
 
 
-def _restored(cls: type[TaskError], args: tuple[object, ...], state: dict[str, object]) -> TaskError:
+def _restored(cls: type[TaskdError], args: tuple[object, ...], state: dict[str, object]) -> TaskdError:
     """Restore a pickled error. Process pools pickle the errors of their tasks."""
     error = cls.__new__(cls, *args)
     error.args = args

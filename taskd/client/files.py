@@ -35,8 +35,18 @@ from taskd.client.sent_files import SentFiles
 from taskd.client.transport import Transport
 from taskd.client.user_cache import Records
 from taskd.client.windows import IS_WINDOWS, unpack_by_path, why_invalid, worker_path
-from taskd.errors import Conflict, DiskFull, Forbidden, InvalidRequest, ProtocolError, TooLarge, Unavailable, short_list
-from taskd.files.archive import NAME_PATTERN, SIZE_CHECK_NAME, HashingWriter, Sink, decompress, unpack
+from taskd.errors import (
+    Conflict,
+    DiskFull,
+    FilesMissing,
+    Forbidden,
+    InvalidRequest,
+    ProtocolError,
+    TooLarge,
+    Unavailable,
+    short_list,
+)
+from taskd.files.archive import SIZE_CHECK_NAME, HashingWriter, Sink, decompress, unpack
 from taskd.files.patterns import for_any_entry, matches
 from taskd.paths import files_socket
 from taskd.placeholders import Placeholders
@@ -63,7 +73,6 @@ OnBytes = Callable[[int, int], object]
 _TYPED_PATTERNS = Records("fetch-patterns")
 _PYTHON_LABEL = re.compile(r"python\.(3\.[0-9]+)")
 _NO_ROOM = (TooLarge.code, DiskFull.code)
-_INPUT = re.compile(f'"input_file":"({NAME_PATTERN})"'.encode())
 
 
 class TaskFiles:
@@ -81,6 +90,7 @@ class TaskFiles:
         self.submitted_ns = 0
         self._on_bytes = on_bytes
         self._archives = Archives(self._check_size)
+        self.has_named_files = False  # False: no submission so far can have files to upload or to return.
         self.sent = SentFiles()
 
     def named(
@@ -122,6 +132,7 @@ class TaskFiles:
             on_inputs(inputs)
             self.sent.on_named(options, directory, words, inputs)
             named |= inputs.fields
+        self.has_named_files |= any(named.get(name) for name in ("fetch", "input_file", *task_inputs.FIELDS))
         return named
 
     def gather(self, options: Mapping[str, Any], directory: str, words: Sequence[str]) -> task_inputs.TaskInputs:
@@ -190,7 +201,7 @@ class TaskFiles:
             ApiError: The daemon rejected the request. The other errors of `request` are raised too.
         """
         answer = self.request(call)
-        if call.method == "POST" and (b'"fetch":' in call.body or self.sent.may_be_in(call.body)):
+        if call.method == "POST" and self.has_named_files:
             self._remember(call.body, answer)
         return answer
 
@@ -200,6 +211,8 @@ class TaskFiles:
         tasks = dict(zip(ids, submitted if isinstance(submitted, list) else [submitted], strict=True))
         if patterns_by_id := {task_id: task["fetch"] for task_id, task in tasks.items() if task.get("fetch")}:
             _TYPED_PATTERNS.remember(patterns_by_id)
+        for task in tasks.values():  # An input may be large, and is not needed any more.
+            self._archives.known.pop(task.get("input_file", ""), None)
         self.sent.on_accepted(
             (task_id, task, words_of(task.get("argv") or task.get("shell") or ())) for task_id, task in tasks.items()
         )
@@ -220,13 +233,10 @@ class TaskFiles:
             NoDaemon: No daemon answers.
         """
         try:
-            answer = self.api.request(call)
-            for name in _INPUT.findall(call.body):  # An input may be large, and is not needed any more.
-                self._archives.known.pop(name.decode(), None)
-            return answer
+            return self.api.request(call)
         except ApiError as error:
-            names = re.findall(NAME_PATTERN, error.message)
-            if error.code != "files_missing" or not tries_left or not self._archives.known.keys() >= set(names):
+            names = error.details.get("archives", ())
+            if error.code != FilesMissing.code or not tries_left or not self._archives.known.keys() >= set(names):
                 raise
         self.is_sending = True
         time.sleep(RESEND_PAUSE_S * (UPLOAD_ROUNDS_MAX - tries_left))
@@ -241,7 +251,7 @@ class TaskFiles:
                 if tries_left < UPLOAD_ROUNDS_MAX or (new := self._archives.name_again(name)) == name:
                     raise
                 # The files have changed meanwhile. The task was not accepted yet, so it can use the new files.
-                call = call._replace(body=call.body.replace(name.encode(), new.encode()))
+                call = call._replace(body=endpoints.encode(_renamed(json.loads(call.body), name, new)))
         self.is_sending = False
         return self.request(call, tries_left - 1)
 
@@ -438,6 +448,15 @@ class TaskFiles:
         if meter.name != name:
             raise ProtocolError("the files of the task have arrived damaged: try again")
         file.seek(0)
+
+
+def _renamed(document: Any, old: str, new: str) -> Any:
+    """The JSON of a request, with another name for one archive."""
+    if isinstance(document, dict):
+        return {_renamed(key, old, new): _renamed(value, old, new) for key, value in document.items()}
+    if isinstance(document, list):
+        return [_renamed(item, old, new) for item in document]
+    return new if document == old else document
 
 
 def words_of(command: Sequence[object] | str) -> list[str]:

@@ -74,6 +74,7 @@ class Result(View, frozen=True):
     parameters: dict[str, str] = {}
     seconds: float | None = None
     memory_peak: int | None = None
+    reason_code: str = ""
 
     @property
     def is_success(self) -> bool:
@@ -380,6 +381,7 @@ class Node(View, frozen=True):
     round_trip_s: float | None = None
     drain_reason: str = ""
     closed: str = ""  # why the node takes no new tasks for some time
+    closed_by: str = ""
     seen: float = 0.0
     replication: str | None = None  # for a scheduler: leading, in_sync, catching_up or away
     lag_commits: int | None = None

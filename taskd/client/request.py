@@ -186,4 +186,6 @@ def error_from(status: int, body: bytes) -> ApiError:
         text = body[:200].decode("utf-8", "replace").strip()
         message = f"the daemon answered with status {status}" + (f": {text}" if text else "")
         return ApiError(status, f"http_{status}", message)
-    return ApiError(status, str(error.get("code", "")), str(error.get("message", "")), error.get("field"))
+    code, problem, advice = (str(error.get(key, "")) for key in ("code", "message", "advice"))
+    details = error.get("details")
+    return ApiError(status, code, problem, error.get("field"), advice, details if isinstance(details, dict) else None)

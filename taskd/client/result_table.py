@@ -100,7 +100,7 @@ def reason_of(result: Result) -> str:
         reason = f"{result.error.type}: {result.error.message}".rstrip(": ")
     if not reason and result.state == "failed":
         reason = f"ended by signal {result.signal}" if result.signal else f"exit code {result.exit_code}"
-    return reason.partition("\n")[0].removesuffix(":")
+    return "".join(reason.splitlines()[:1]).rstrip(":")
 
 
 def failure_lines(results: Sequence[Result], reasons_max: int) -> list[str]:

@@ -77,10 +77,6 @@ class SentFiles:
         if len(self._pending) > PENDING_MAX:
             del self._pending[next(iter(self._pending))]
 
-    def may_be_in(self, body: bytes) -> bool:
-        """Whether a submission may have archives that were named here. Faster than decoding the submission."""
-        return bool(self._pending) and any(f'"{name}":'.encode() in body for name in FIELDS)
-
     def on_accepted(self, tasks: Iterable[tuple[str, Mapping[str, Any], Sequence[str]]]) -> None:
         """Remember the origins of tasks. Each item has the id, the fields that were submitted, and the words."""
         origins = {}

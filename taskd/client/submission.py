@@ -157,7 +157,7 @@ class Batch:
     def close(self) -> bytes:
         """The body of the request. Raises ValueError if the tasks do not fit into one request."""
         self.is_open = False
-        return next((body for _, body in lists_of(self.tasks.values(), is_linked=True)), b"[]")
+        return next((body for _, body in lists_of(self.tasks.values(), is_linked=lambda: True)), b"[]")
 
     def on_accepted(self, answer: bytes) -> None:
         """Set the ids of the handles from the daemon's response."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec import Struct
 
 from taskd.core.tasks.schedule import ScheduledRun
-from taskd.core.tasks.spec import TaskSpec, TaskState
+from taskd.core.tasks.spec import ReasonCode, TaskSpec, TaskState
 from taskd.protocol.messages import (
     AttemptEnded,
     AttemptKey,
@@ -163,6 +163,7 @@ class Change(Struct, frozen=True, gc=False):
     name: str = ""  # the name that the user gave the task
     owner: str = ""
     omitted_bytes: int = 0  # the size of a report that was left out to save memory. It is in the task's row.
+    reason_code: ReasonCode = ""
 
     @property
     def report_bytes(self) -> int:

@@ -204,8 +204,7 @@ class Files:
                 if count % RENEWALS_AT_ONCE == 0:
                     await asyncio.sleep(0)
         if missing:
-            listed = ", ".join(missing[:MISSING_NAMED_MAX])
-            raise FilesMissing(f"the leader lacks files of this task; submit it again: {listed}")
+            raise FilesMissing(missing[:MISSING_NAMED_MAX])
         return has_copies
 
     async def _have_copies(self, names: set[str], owner: str) -> bool:

@@ -19,7 +19,7 @@ from taskd.deploy.machine import ManagedMachine
 from taskd.deploy.program import Program
 from taskd.deploy.shell import MachineFailed
 from taskd.deploy.survey import PYTHON
-from taskd.errors import ConfigError
+from taskd.errors import NO_DAEMON_EXIT_CODE, ConfigError
 from taskd.install.unit_files import ROLES
 from taskd.install.user_service import LIMITS
 from taskd.version import VERSION
@@ -54,7 +54,9 @@ class Addition:
             self._nodes = list_nodes(here)
         except MachineFailed as error:
             advice = "To start a cluster on this machine: taskd service install --role scheduler,worker --now"
-            raise ConfigError(f"{error.message.partition(';')[0]}\n{advice}") from None
+            if error.details.get("exit_code") != NO_DAEMON_EXIT_CODE:
+                raise
+            raise ConfigError(f"no daemon answers on this machine\n{advice}") from None
         leader = next((node for node in self._nodes if node["is_leader"]), None)
         if leader is not None and leader["version"] != VERSION:
             raise ConfigError(f"the cluster runs taskd {leader['version']}: first type `taskd node upgrade`")

@@ -25,7 +25,7 @@ _ALIVE = ("-oServerAliveInterval=5", "-oServerAliveCountMax=6", f"-oConnectTimeo
 class MachineFailed(TaskdError):
     """A step on one machine has failed."""
 
-    code = "machine_failed"
+    code = "machine_failed"  # If a command has failed, `details` has its "exit_code".
 
 
 class Unreachable(MachineFailed):
@@ -84,7 +84,8 @@ class MachineShell:
         if done.returncode == SSH_FAILED and self.destination:
             raise _unreachable(self.destination, errors)
         if done.returncode != 0:
-            raise MachineFailed(_last_lines(errors) or f"a command has ended with the exit code {done.returncode}")
+            problem = _last_lines(errors) or f"a command has ended with the exit code {done.returncode}"
+            raise MachineFailed(problem, details={"exit_code": done.returncode})
         return done.stdout.decode(errors="replace")
 
 

@@ -6,6 +6,7 @@ another one. Commands continue while their worker restarts.
 
 from __future__ import annotations
 
+import json
 import shlex
 import time
 
@@ -89,17 +90,17 @@ def _back_up(fleet: Fleet) -> None:
     if not here.facts.scheduler_command:
         fleet.console.warn("no backup is made, because no scheduler runs on this machine")
         return
+    if json.loads(here.taskd("cluster", "status", "--json"))["shares_database"]:
+        fleet.console.warn("no backup is made, because the tasks are in PostgreSQL: back it up with pg_dump")
+        return
     directory = "/var/backups" if here.scope == "system" else here.facts.user_directory
     path = f"{directory}/taskd-before-{VERSION}-{time.strftime('%Y%m%d-%H%M%S')}.tar"
     here.run(f"mkdir -p {shlex.quote(directory)}")
     try:
         here.taskd("backup", path)
     except MachineFailed as error:
-        if "PostgreSQL" not in error.message:
-            raise ConfigError(f"the backup has failed, so nothing was changed: {error.message}") from None
-        fleet.console.warn(f"no backup is made: {error.message}")
-    else:
-        fleet.console.say(f"the backup is in {path}")
+        raise ConfigError(f"the backup has failed, so nothing was changed: {error.message}") from None
+    fleet.console.say(f"the backup is in {path}")
 
 
 def _restart_together(fleet: Fleet, machines: list[ManagedMachine]) -> None:

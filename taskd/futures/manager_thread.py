@@ -23,7 +23,7 @@ from taskd.client.streams import readable
 from taskd.client.submission import groups_of
 from taskd.futures.batches import CallBatch
 from taskd.futures.outcomes import InitializerRaised, error_of_task
-from taskd.futures.task_codec import FILE_NAME, TaskCodec
+from taskd.futures.task_codec import TaskCodec
 
 Value = TypeVar("Value")
 
@@ -309,7 +309,7 @@ class ManagerThread:
 
     def _on_rejected(self, ids: list[str], error: ApiError) -> None:
         if error.code == "files_missing":
-            self._codec.on_files_lost(FILE_NAME.findall(error.message))
+            self._codec.on_files_lost(error.details["archives"])
         # "not_found" means that a former leader had the only copy of a task.
         elif not (error.code == "not_found" and self._may_run_twice):
             self._fail(ids, error)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import shlex
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
@@ -15,8 +14,6 @@ from taskd.client.result_table import failure_lines, reason_of
 REASONS_MAX = 3  # for one array
 TASKS_MAX = 10  # Tasks without success that one message names.
 LINE_CHARS_MAX = 300
-# The reason of a task that was cancelled because of an earlier task: see core/leader/dependencies.py.
-_NAMES_UPSTREAM = re.compile(r"([0-9a-f]{8}|entry \d+) ")
 
 
 class MessageSubject(Struct, frozen=True):
@@ -61,7 +58,7 @@ def _is_cancelled_by_user(tasks: Sequence[Result]) -> bool:
 
 def _has_failed(task: Result) -> bool:
     if task.state == "cancelled":
-        return _NAMES_UPSTREAM.match(task.reason) is not None
+        return task.reason_code == "dependency"
     return task.state != "succeeded"
 
 

@@ -246,6 +246,9 @@ class HandlerInfo(Part, frozen=True):
     concurrency: Annotated[int, Meta(ge=1, le=1000)] = 1
 
 
+ClosedBy = Literal["", "pause", "fault", "hours", "restart"]  # the cause of `Offer.closed`, for programs
+
+
 class Offer(Part, frozen=True):
     """What a worker can run. Amounts are in thousandths: 1500 `cpus` are one and a half. Memory is in bytes x 1000."""
 
@@ -260,6 +263,7 @@ class Offer(Part, frozen=True):
     withheld_gpus: Unsigned = 0  # GPUs that are in use outside taskd, and therefore not in `capacity`.
     # If the worker is stopped now, nobody misses it before this time (UTC), because it is paused or outside its hours.
     excused_until_s: Moment = 0.0
+    closed_by: ClosedBy = ""
 
     @property
     def full_capacity(self) -> dict[str, int]:

@@ -294,7 +294,7 @@ class SupervisorClient:
                     raise ConfigError(self._too_old(answer))
                 break
             stream.close()
-            if not isinstance(answer, msg.Declined) or "still ending" not in answer.reason:
+            if not isinstance(answer, msg.Declined) or not answer.is_temporary:
                 raise ValueError(answer.reason if isinstance(answer, msg.Declined) else "its answer is not a welcome")
             await asyncio.sleep(RETRY_S)
         self.version = answer.version

@@ -91,9 +91,7 @@ def start_process(line: CommandLine, environment: dict[str, str], files: Sequenc
                 raise
             return _spawn(programs.SHELL, (programs.SHELL, program, *line.argv[1:]), environment, files, cgroup)
     except OSError as error:
-        message = programs.why_not_started(error, program)
-        if line.has_secret_path:
-            message = message.replace(repr(program), repr(name))
+        message = programs.why_not_started(error, program, shown=name if line.has_secret_path else program)
         # The task cannot choose the disk of the files that it has sent.
         is_disk_at_fault = all(map(programs.is_on_noexec_disk, (program, environment.get("TASKD_TASK_DIR", ""))))
         kind = MACHINE_ERROR if is_disk_at_fault else error_type(error)

@@ -193,6 +193,10 @@ class SupervisorServer:
         if why := self._why_not(message):
             channel.send(msg.encode(msg.Declined(why)))
             return
+        if self._worker not in ("", message.worker) and not self._supervisor.is_idle:
+            self._supervisor.forget_all()
+            channel.send(msg.encode(msg.Declined("it is still ending the tasks of another worker", is_temporary=True)))
+            return
         if self._channel is not None:
             self._channel.close()
             self._channel = None
@@ -221,9 +225,6 @@ class SupervisorServer:
             )
         if message.user not in ("", SUBMITTER, self._identity.name):
             return f"it starts tasks as {self._identity.name!r}, and the worker's task_user is {message.user!r}"
-        if self._worker not in ("", message.worker) and not self._supervisor.is_idle:
-            self._supervisor.forget_all()
-            return "it is still ending the tasks of another worker"
         return ""
 
     def _on_gone(self, channel: FrameChannel, reason: str) -> None:

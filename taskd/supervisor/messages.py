@@ -210,6 +210,7 @@ class Declined(SupervisorMessage, frozen=True):
     """The answer of a supervisor that cannot serve this worker."""
 
     reason: str
+    is_temporary: bool = False  # The worker should connect again in a moment.
 
 
 class ProcessBegan(SupervisorValue, frozen=True):

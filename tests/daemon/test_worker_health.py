@@ -48,7 +48,7 @@ async def test_a_problem_gives_attempts_back_and_leaves_with_its_cause(tmp_path:
         assert health.hold_back([not_started(new_key(), error_info(MACHINE_ERROR, "no room")), other]) == [other]
         await until(lambda: bool(ended))
         assert ended[0].outcome == Outcome.RETURNED
-        assert health.why_closed == f"out of order: {missing} cannot be written"
+        assert health.why_closed == "out of order: a disk is full or does not work"
         assert [(problem.kind, problem.subject) for problem in health.problems()] == [("disk", str(missing))]
         missing.mkdir()
         await until(lambda: not health.problems())

@@ -213,7 +213,7 @@ async def _followed(wanted: _WantedOutput, service: Service) -> _Parts:
             if state.is_final:
                 return
             if not was_open:
-                raise Unavailable("this daemon is stopping; ask again")
+                raise Unavailable("this daemon is stopping", advice="ask again")
             if attempt is not None and not is_whole:
                 number = attempt.number
                 reader = _WorkerReader(wanted, attempt, offset, service)

@@ -173,7 +173,7 @@ async def lines(
                 sent = known
                 next_s = clock() + COUNT_S
         if missing and not watch.open:
-            yield error_line(Stopping("this daemon is stopping; ask again for the tasks that are missing here"))
+            yield error_line(Stopping(advice="ask again for the tasks that are missing here"))
 
 
 async def _first(watch: Watch, ids: list[bytes], service: Service) -> list[Change]:

@@ -6,7 +6,7 @@ Durations are seconds or text such as "1h30m", sizes are bytes or text such as "
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 import msgspec
 from msgspec import Meta
@@ -284,6 +284,9 @@ class TaskResult(Wire, frozen=True, omit_defaults=False):
     parameters: dict[str, str] = {}
     seconds: float | None = None  # how long the last attempt ran. Null in the answers of `wait`, except for entries
     memory_peak: int | None = None  # bytes; null if unknown
+    # `dependency`: a task that it waited for has ended otherwise than it had to. `broken_workers`: all failed entries
+    # of an array ran on workers where none succeeded. Otherwise empty.
+    reason_code: str = ""
 
 
 class ProgressView(Wire, frozen=True, omit_defaults=False):
@@ -487,11 +490,14 @@ class Explanation(Wire, frozen=True, omit_defaults=False):
 
 
 class ErrorBody(Wire, frozen=True):
-    """What is wrong, where, and what to do next."""
+    """What is wrong, where, and what to do next. Programs decide by `code`, `field` and `details`. People read
+    `message` and `advice`, whose words can change. With `files_missing`, `details` has the `archives` to upload."""
 
     code: str
     message: str
     field: str | None = None
+    advice: str = ""
+    details: dict[str, Any] = {}
 
 
 class ErrorAnswer(Wire, frozen=True):

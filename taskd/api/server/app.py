@@ -143,7 +143,7 @@ class ApiServer:
         except TimeoutError:
             if scope in self._streams:
                 raise ConnectionResetError("the daemon is stopping") from None
-            return _closing_error(Unavailable("this daemon is stopping; ask again"), request)
+            return _closing_error(Unavailable("this daemon is stopping", advice="ask again"), request)
         except TaskdError as error:
             # The rest of the body may still arrive, so the start of the next request cannot be found.
             return _closing_error(error, request)

@@ -149,7 +149,7 @@ def _workers(nodes: list[Json]) -> Iterator[Finding]:
     if is_any_open:
         yield Finding(OK, "workers", "; ".join([f"{len(up)} up", *others]))
     elif up:
-        is_paused = any(node["closed"].startswith("paused") for node in up)
+        is_paused = any(node["closed_by"] == "pause" for node in up)
         advice = "to end a pause, type there: taskd resume" if is_paused else ""
         yield Finding(WARN, "workers", "; ".join(others), advice)
 

@@ -194,7 +194,7 @@ def _verdict_of_waiting(explanation: Json, node: Json) -> tuple[str, str] | None
     """The level and the reason for a worker whose task has not ended. None if waiting can still help."""
     reason = explanation["reason"]
     if closed := node.get("closed"):
-        return FAIL if closed.startswith("out of order") else NOTE, f"the worker is {closed}"
+        return FAIL if node["closed_by"] == "fault" else NOTE, f"the worker is {closed}"
     if reason in ("Resources", "Share", "Priority") or (reason == "Assigned" and node["running"] >= node["slots"]):
         return NOTE, "busy with other tasks"
     if reason in ("NoMatchingNode", "NoHandler"):

@@ -13,6 +13,8 @@ from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
 from taskd.client.arrays import is_array
 
+WITH_OWN_POSITION = ("Entries", "Priority", "Resources")  # The text of these reasons says how many tasks come first.
+
 
 @click.command("explain", epilog="\b\nExample:\n  taskd explain last")
 @id_argument
@@ -30,14 +32,14 @@ def explain(session: Session, task_id: str, as_json: bool) -> None:
     text = clean(why["text"])
     name = task_id if "." in task_id else short(why["id"])
     if why["reason"] == "Ended":
-        click.echo(f"task {name} {text.removeprefix('it ')}")
+        click.echo(f"task {name}: {text}")
     else:
         state = "" if is_open_array else f" is {state_text(why['state'])}"
         reason = "" if is_held_by_array else f" ({why['reason']})"
         click.echo(f"task {name}{state}: {text}{reason}")
     if is_open_array:
         click.echo(f"taskd explain {name}.N says why task N of them waits")
-    if why["position"] and not is_held_by_array and "first" not in text:
+    if why["position"] and why["reason"] not in WITH_OWN_POSITION:
         click.echo(f"{plural(why['position'], 'task')} {'comes' if why['position'] == 1 else 'come'} first")
     if why["until"] is not None:
         click.echo(f"until {instant_text(why['until'])}")

@@ -450,4 +450,6 @@ def change_of(task: Task) -> Change:
         record.decided_by,
         spec.name,
         spec.owner,
+        0,
+        record.reason_code,
     )

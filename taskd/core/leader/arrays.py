@@ -273,7 +273,8 @@ class Arrays:
         parts = {word: f"{count} {word}" for word, count in counts.items() if count}
         if where := self._exclusions.where_failed(array.id, progress.succeeded, progress.failed):
             parts["failed"] += f", {where}"
-        self._lifecycle.finish(array, state, self._context.utc(now), ", ".join(parts.values()))
+        reason = ", ".join(parts.values())
+        self._lifecycle.finish(array, state, self._context.utc(now), reason, "broken_workers" if where else "")
 
 
 def _failed(counts: Sequence[int]) -> int:

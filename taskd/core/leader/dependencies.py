@@ -165,7 +165,8 @@ class Dependencies:
                     # The names of other users' tasks may be hidden.
                     is_own = spec is not None and spec.owner == task.spec.owner
                     name = f" ({spec.name})" if spec is not None and is_own and spec.name else ""
-                    self._lifecycle.finish(task, CANCELLED, now_s, f"{short(upstream)}{name} {_ENDINGS[state]}")
+                    reason = f"{short(upstream)}{name} {_ENDINGS[state]}"
+                    self._lifecycle.finish(task, CANCELLED, now_s, reason, "dependency")
                 elif not self._open.starting_with(dependent, 1):
                     self._lifecycle.release(task, now_s)
 

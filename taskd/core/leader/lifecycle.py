@@ -34,6 +34,7 @@ from taskd.core.tasks.spec import (
     WAITING,
     Attempt,
     Outcome,
+    ReasonCode,
     Record,
     TaskState,
     decode_report,
@@ -324,9 +325,10 @@ class TaskLifecycle:
         self.task_cache.move(task, QUEUED if task.spec.array is None else OPEN, now_s)
         self._outbox.update(task)
 
-    def finish(self, task: Task, state: TaskState, now_s: float, reason: str = "") -> None:
+    def finish(self, task: Task, state: TaskState, now_s: float, reason: str = "", code: ReasonCode = "") -> None:
         """End a task. It has no open attempt any more."""
         task.record.reason = reason
+        task.record.reason_code = code
         self.task_cache.move(task, state, now_s)
         attempts = task.record.attempts
         outcome = attempts[-1].outcome if attempts else None

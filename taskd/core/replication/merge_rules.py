@@ -48,7 +48,7 @@ def join(mine: TaskRow, theirs: TaskRow, commit_id: CommitId) -> TaskRow:
         if winner.attempts:  # The attempt whose outcome is the task's result must be last in the list.
             token = _token(winner.attempts[-1])
             attempts.sort(key=lambda attempt: (_token(attempt) == token, _token(attempt)))
-        record = Record(attempts, cancel_wanted, 0.0, winner.reason, accepted, decided=winner.decided)
+        record = Record(attempts, cancel_wanted, 0.0, winner.reason, accepted, winner.decided, winner.reason_code)
         state = row.state
         finished_s = row.finished_s
     else:
@@ -132,6 +132,8 @@ def _closed_but(attempts: list[Attempt], current: Attempt | None) -> list[Attemp
     return [
         attempt
         if attempt.outcome is not None or attempt is current
-        else replace(attempt, ended_s=attempt.dispatched_s, outcome=Outcome.LOST, report=b"", reason=RAN_TWICE)
+        else replace(
+            attempt, ended_s=attempt.dispatched_s, outcome=Outcome.LOST, report=b"", reason=RAN_TWICE, is_surplus=True
+        )
         for attempt in attempts
     ]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from random import Random
 
-from taskd.core.tasks.spec import RAN_TWICE, Backoff, Outcome, Record
+from taskd.core.tasks.spec import Backoff, Outcome, Record
 
 UNSTARTED_PER_LOSS = 10
 
@@ -25,7 +25,7 @@ def losses(record: Record) -> int:
     """How many attempts were lost while they ran. An attempt that only waited at the worker has hardly crashed it. But
     an attempt that crashes the worker before its start is reported looks the same, so ten of these count as one.
     Attempts that were given up because another leader also handed out the task do not count."""
-    lost = [attempt for attempt in record.attempts if attempt.outcome is Outcome.LOST and attempt.reason != RAN_TWICE]
+    lost = [attempt for attempt in record.attempts if attempt.outcome is Outcome.LOST and not attempt.is_surplus]
     begun = sum(1 for attempt in lost if attempt.started_s)
     return begun + (len(lost) - begun) // UNSTARTED_PER_LOSS
 

@@ -357,6 +357,7 @@ class Attempt(Struct, array_like=True, gc=False):
     report: bytes = b""  # msgpack of a Report
     reason: str = ""  # why the attempt was lost, in words
     signature: bytes = b""  # see AttemptKey
+    is_surplus: bool = False  # It is lost only because another leader has handed out the task too.
 
     def key(self, task_id: bytes) -> AttemptKey:
         """The key of this attempt, given the id of its task."""
@@ -375,6 +376,11 @@ class Attempt(Struct, array_like=True, gc=False):
         return self.started_s > 0 or self.outcome is not Outcome.PREEMPTED
 
 
+# Why a task has ended, for programs. dependency: a task that it waited for has ended otherwise than it had to.
+# broken_workers: all failed entries of an array ran on workers where none succeeded.
+ReasonCode = Literal["", "dependency", "broken_workers"]
+
+
 class Record(Struct, array_like=True, gc=False):
     """The part of a task that changes and is stored as one value next to the spec."""
 
@@ -385,6 +391,7 @@ class Record(Struct, array_like=True, gc=False):
     # The commit that accepted the task. A scheduler that has this commit but no row has purged the task.
     accepted: CommitId | None = None
     decided: CommitId | None = None  # the commit that ended the task
+    reason_code: ReasonCode = ""
 
     @property
     def decided_by(self) -> int:

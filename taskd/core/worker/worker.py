@@ -206,7 +206,7 @@ class Worker:
     @property
     def _offered(self) -> msg.Offer:
         if self._keeps_tasks:
-            return replace(self.offer, slots=0, closed="restarting")
+            return replace(self.offer, slots=0, closed="restarting", closed_by="restart")
         if self.is_stopping:
             return replace(NOTHING_OFFERED, excused_until_s=self.offer.excused_until_s)
         return self.offer

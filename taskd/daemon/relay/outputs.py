@@ -80,4 +80,5 @@ def error_of(response: ApiResponse) -> TaskdError:
         body = read_error(response.body).error
     except msgspec.DecodeError:
         return Unavailable(f"another node answered with status {response.status}")
-    return NotFound(body.message) if response.status == 404 else Unavailable(body.message)
+    kind = NotFound if response.status == 404 else Unavailable
+    return kind(body.message, advice=body.advice)

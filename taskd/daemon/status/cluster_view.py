@@ -244,6 +244,7 @@ class ClusterViews:
             may_lead=replica is not None and replica.may_lead,
             fingerprint=link.fingerprint,
             closed=offer.closed if offer is not None and is_connected else "",
+            closed_by=offer.closed_by if offer is not None and is_connected else "",
             files_port=link.files_port,
         )
 

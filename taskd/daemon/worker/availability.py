@@ -20,7 +20,7 @@ from taskd.daemon.logs import log
 from taskd.daemon.shell import Shell
 from taskd.errors import ConfigError
 from taskd.private_files import read_private, save_private
-from taskd.protocol.messages import Offer
+from taskd.protocol.messages import ClosedBy, Offer
 
 # The clock is polled at this interval. A timer would be wrong after the clock is set or the computer sleeps.
 CHECK_S = 1.0
@@ -55,11 +55,13 @@ class Availability:
     def applied(self, offer: Offer, hours: tuple[str, ...]) -> Offer:
         """The offer as it is now. It has no slots while this worker is closed."""
         self._hours = hours
-        self._offered_reason = self._why_closed()
+        closed_by, self._offered_reason = self._why_closed()
         self._offered_excuse_s = self._excused_until_s()
         if not self._offered_reason:
             return offer
-        return replace(offer, slots=0, closed=self._offered_reason, excused_until_s=self._offered_excuse_s)
+        return replace(
+            offer, slots=0, closed=self._offered_reason, closed_by=closed_by, excused_until_s=self._offered_excuse_s
+        )
 
     def _excused_until_s(self) -> float:
         """See `Offer`. A machine that is shut down during a pause may stay away until the cluster forgets it."""
@@ -69,21 +71,24 @@ class Availability:
         minutes = minutes_closed(self._hours, now) if self._hours else 0
         return (now + timedelta(minutes=minutes)).timestamp() if minutes else 0.0
 
-    def _why_closed(self) -> str:
+    def _why_closed(self) -> tuple[ClosedBy, str]:
         now = datetime.now()  # local time
         if self._pause is not None and time.time() < self._pause.until_s:
             until = datetime.fromtimestamp(self._pause.until_s)
-            return f"paused by {self._pause.user} until {_clock(until, now)}"
+            return "pause", f"paused by {self._pause.user} until {_clock(until, now)}"
         if self.out_of_order:
-            return self.out_of_order
+            return "fault", self.out_of_order
         minutes = minutes_closed(self._hours, now) if self._hours else 0
-        return f"closed until {_clock(now + timedelta(minutes=minutes), now)} by its hours" if minutes else ""
+        if minutes:
+            return "hours", f"closed until {_clock(now + timedelta(minutes=minutes), now)} by its hours"
+        return "", ""
 
     async def watch(self, shell: Shell, offer: Callable[[], Offer]) -> None:
         """Send the node a new offer when this worker opens or closes. Runs until cancelled."""
         while True:
             await asyncio.sleep(CHECK_S)
-            if (self._why_closed(), self._excused_until_s()) != (self._offered_reason, self._offered_excuse_s):
+            _, reason = self._why_closed()
+            if (reason, self._excused_until_s()) != (self._offered_reason, self._offered_excuse_s):
                 shell.post_event(ev.OfferChanged(offer()))
 
     async def set_pause(

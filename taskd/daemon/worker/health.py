@@ -37,6 +37,12 @@ RECOVERY_S = 5.0
 # Otherwise this worker would always be free, and would get and return tasks as fast as it can.
 RETRY_S = 2.0
 
+_SUMMARIES = {
+    "disk": "a disk is full or does not work",
+    "file_descriptors": "it has too few file descriptors",
+    "processes": "it cannot start processes",
+    "supervisor": "its supervisor does not answer",
+}
 _WORKER = "the worker"
 
 
@@ -66,11 +72,9 @@ class WorkerHealth:
 
     @property
     def why_closed(self) -> str:
-        """For `Offer.closed`; empty without problems. It leaves out the details after a colon, which keep changing."""
-        for problem in self._problems.values():
-            summary, _, _ = problem.text.partition(": ")
-            return f"out of order: {summary}"
-        return ""
+        """For `Offer.closed`; empty without problems. The text of a problem has numbers, which keep changing."""
+        kind = next((kind for kind, _ in self._problems), None)
+        return "" if kind is None else f"out of order: {_SUMMARIES[kind]}"
 
     def hold_back(self, ended: list[AttemptEnded]) -> list[AttemptEnded]:
         """Keep the attempts that the machine could not start until the next check, and return the others."""

@@ -32,7 +32,7 @@ from taskd.daemon.worker.software import Software
 from taskd.daemon.worker.thread_counts import with_thread_counts
 from taskd.daemon.worker.usage import UsageMeter
 from taskd.errors import ConfigError
-from taskd.handler import ENTRY_POINTS
+from taskd.handler import ENTRY_POINTS, LoadProblem
 from taskd.protocol.messages import AttemptEnded, AttemptStarted, Offer, Problem
 from taskd.runner.base import WorkerContext, base_environment
 from taskd.runner.commands import CommandRunner
@@ -241,12 +241,12 @@ class WorkerRunners:
         """A worker without handlers still starts a process to look for them. If that fails, nothing is missing."""
         if not self._has_handlers:
             return []
-        problems = [_handler_problem(text, "problem with handlers: ") for text in self.pool.problems]
+        problems = [_handler_problem(failed, "problem with handlers: ") for failed in self.pool.problems]
         kind = "the old handlers still run" if self.pool.handlers else "no handlers run"
         return problems + [
-            _handler_problem(text, f"{kind}, because their new code cannot be loaded: ")
-            for text in self.pool.broken_code
-            if text not in self.pool.problems
+            _handler_problem(failed, f"{kind}, because their new code cannot be loaded: ")
+            for failed in self.pool.broken_code
+            if failed not in self.pool.problems
         ]
 
     @property
@@ -301,11 +301,10 @@ def _has_installed_handlers() -> bool:
     return bool(importlib.metadata.entry_points(group=ENTRY_POINTS))
 
 
-def _handler_problem(text: str, prefix: str) -> Problem:
+def _handler_problem(failed: LoadProblem, prefix: str) -> Problem:
     """The problem for a handler module. Its error may contain anything, even a password, so it is a private detail."""
-    step, _, error = text.partition(": ")
     advice = "correct it, then run on that machine: taskd reload"
-    return Problem("handlers", prefix + step, advice, subject=step, detail=error)
+    return Problem("handlers", prefix + failed.step, advice, subject=failed.step, detail=failed.error)
 
 
 def _supervisor_client(context: WorkerContext, settings: WorkerSection, files_max: int) -> SupervisorClient:

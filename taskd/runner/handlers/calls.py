@@ -15,7 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, encode, error_info
-from taskd.handler import Handler, enter, enter_secrets
+from taskd.handler import Handler, LoadProblem, enter, enter_secrets
 from taskd.json_form import to_json
 from taskd.runner.handlers.hooks import awaited, entered_hooks, fresh_connections, has_hooks
 from taskd.runner.handlers.leftovers import LeftoverProcesses, LeftoverTasks, processes_warning, tasks_warning
@@ -36,7 +36,9 @@ _encode_calls = msgspec.json.Encoder().encode
 class CallRunner:
     """The handlers of this process, and the one call that is being made."""
 
-    def __init__(self, handlers: dict[str, Handler], problems: list[str], printed: MemoryCapture, log: TaskLog) -> None:
+    def __init__(
+        self, handlers: dict[str, Handler], problems: list[LoadProblem], printed: MemoryCapture, log: TaskLog
+    ) -> None:
         self.running = 0  # The number of the current call while handler code runs, otherwise 0.
         self.terminated_call = 0  # The number of the last call that was asked to end while it ran.
         # True: the process must exit, because a call was interrupted or left something running.

@@ -20,7 +20,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from taskd.core.tasks.spec import Outcome, Report, encodable
+from taskd.core.tasks.spec import Outcome, Report
 from taskd.core.tasks.spec import encode as encode_report
 from taskd.handler import Handler, enter, enter_secrets, take_progress
 from taskd.ipc.frames import READ_BYTES, framed, take_frames
@@ -101,9 +101,7 @@ def serve_concurrently(pool: PoolConnection, page: SharedPage, setup: Setup) -> 
     sys.stderr = io.TextIOWrapper(CallOutput("stderr", 2), "utf-8", "backslashreplace", write_through=True)
     handlers, problems = load_application(setup, page.enter)
     page.enter("")
-    pool.send_results(
-        framed(encode(Ready(described(handlers), tuple(map(encodable, problems)), os.getpid(), bool(problems))))
-    )
+    pool.send_results(framed(encode(Ready(described(handlers), tuple(problems), os.getpid(), bool(problems)))))
     with new_runner() as runner:
         loop = runner.get_loop()
         serving = loop.create_task(ConcurrentProcess(pool, page, handlers, setup).serve())

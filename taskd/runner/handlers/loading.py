@@ -10,14 +10,14 @@ import sys
 from collections.abc import Callable
 
 from taskd.core.tasks.spec import encodable
-from taskd.handler import Handler, load
+from taskd.handler import Handler, LoadProblem, load
 from taskd.protocol.messages import HandlerBackoff, HandlerInfo
 from taskd.runner.handlers.leftovers import terminate_descendants
 from taskd.runner.handlers.messages import Setup
 from taskd.runner.handlers.task_log import lower_root_level
 
 
-def load_application(setup: Setup, entering: Callable[[str], object]) -> tuple[dict[str, Handler], list[str]]:
+def load_application(setup: Setup, entering: Callable[[str], object]) -> tuple[dict[str, Handler], list[LoadProblem]]:
     """See `taskd.handler.load`."""
     sys.path[:0] = setup.path
     if setup.path:  # Applications look for files such as .env in their working directory.
@@ -26,11 +26,11 @@ def load_application(setup: Setup, entering: Callable[[str], object]) -> tuple[d
     # Hooks run in reverse order, so this hook runs after the hooks that stop helper processes gracefully.
     atexit.register(terminate_descendants)
     lower_root_level()
-    loaded = load(setup.modules, setup.skipped, entering)
+    handlers, problems = load(setup.modules, setup.skipped, entering)
     # The loaded objects live as long as the process, so the garbage collector can skip them.
     gc.collect()
     gc.freeze()
-    return loaded
+    return handlers, [LoadProblem(*map(encodable, problem)) for problem in problems]
 
 
 def described(handlers: dict[str, Handler]) -> tuple[HandlerInfo, ...]:

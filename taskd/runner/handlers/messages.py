@@ -18,7 +18,7 @@ import msgspec
 from msgspec import Struct
 
 from taskd.core.tasks.spec import Entry
-from taskd.handler import Current
+from taskd.handler import Current, LoadProblem
 from taskd.protocol.messages import AttemptKey, AttemptProgress, HandlerInfo
 from taskd.supervisor.task_files import INPUTS_VARIABLE
 
@@ -41,7 +41,7 @@ class Ready(Struct, array_like=True, frozen=True):
     """The first message from a process: its handlers, its loading errors and its process id."""
 
     handlers: tuple[HandlerInfo, ...]
-    problems: tuple[str, ...]
+    problems: tuple[LoadProblem, ...]
     pid: int
     has_failed_steps: bool = False  # whether one of the problems is a step of loading that has failed
 

@@ -31,6 +31,7 @@ from msgspec.structs import replace
 
 from taskd.core.effects import Begin
 from taskd.core.tasks.spec import Outcome, Report, error_info
+from taskd.handler import LoadProblem
 from taskd.protocol.messages import AttemptEnded, AttemptKey, AttemptStarted, HandlerInfo
 from taskd.runner.base import (
     STARTED_AFTER_S,
@@ -112,12 +113,12 @@ class HandlerPool:
         return self._offered
 
     @property
-    def problems(self) -> tuple[str, ...]:
+    def problems(self) -> tuple[LoadProblem, ...]:
         """What could not be loaded, and why. These problems are also logged."""
         return tuple(self._process_manager.problems)
 
     @property
-    def broken_code(self) -> tuple[str, ...]:
+    def broken_code(self) -> tuple[LoadProblem, ...]:
         """Why the modules on disk cannot be used, although earlier ones were loaded."""
         return tuple(self._process_manager.broken_code or self._concurrent.processes.broken_code)
 
@@ -144,10 +145,10 @@ class HandlerPool:
             try:
                 is_complete = await self._process_manager.load(step_s)
             except OSError as error:
-                self._process_manager.problems.append(f"handler processes cannot be started: {error}")
+                self._process_manager.problems.append(LoadProblem("handler processes cannot be started", str(error)))
             for problem in self.problems:
                 if problem not in known:
-                    say(logging.ERROR, "handlers are missing", reason=problem)
+                    say(logging.ERROR, "handlers are missing", reason=str(problem))
             if self._process_manager.handlers != self._offered:
                 self._use_loaded()
             if is_complete:
@@ -172,9 +173,9 @@ class HandlerPool:
                 if self.handlers:
                     say(logging.INFO, "handlers reloaded", handlers=len(self.handlers))
             for problem in self.problems:
-                say(logging.ERROR, "handlers are missing", reason=problem)
+                say(logging.ERROR, "handlers are missing", reason=str(problem))
             for problem in self.broken_code:
-                say(logging.ERROR, "the new code of handlers cannot be loaded; the old code stays", reason=problem)
+                say(logging.ERROR, "the new code of handlers cannot be loaded; the old code stays", reason=str(problem))
 
     def _use_loaded(self, *, is_concurrent_loaded: bool = False) -> None:
         waiting = self._concurrent.use(self._process_manager, is_reloaded=is_concurrent_loaded)

@@ -24,8 +24,7 @@ from types import FrameType
 from typing import NoReturn
 
 from taskd import linux
-from taskd.core.tasks.spec import encodable
-from taskd.handler import progress_reports, take_progress
+from taskd.handler import LoadProblem, progress_reports, take_progress
 from taskd.ipc.frames import READ_BYTES, framed, take_frames
 from taskd.protocol.messages import AttemptProgress
 from taskd.runner.handlers.calls import CallRunner
@@ -128,12 +127,13 @@ class HandlerProcess:
         self._memory_bytes_max = setup.memory_bytes_max
         if setup.memory_bytes_max and (memory_bytes := self._memory_bytes()) >= setup.memory_bytes_max:
             self._memory_bytes_max = 2 * memory_bytes
-            problems.append(
-                f"handler processes take {memory_bytes} bytes when they have loaded their modules, and may take"
-                f" {setup.memory_bytes_max}: they are replaced when they take twice as much as in the beginning"
+            text = (
+                f"handler processes take {memory_bytes} bytes when they have loaded their modules, "
+                f"and may take {setup.memory_bytes_max}"
             )
+            problems.append(LoadProblem(text, "they are replaced when they take twice as much as in the beginning"))
         self._page.enter("")
-        ready = Ready(described(loaded), tuple(map(encodable, problems)), os.getpid(), has_failed_steps)
+        ready = Ready(described(loaded), tuple(problems), os.getpid(), has_failed_steps)
         self._pool.send_results(framed(encode(ready)))
 
     # -- Calls ---------------------------------------------------------------------------------------------------------

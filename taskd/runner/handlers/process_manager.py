@@ -11,6 +11,7 @@ from functools import partial
 
 import msgspec
 
+from taskd.handler import LoadProblem
 from taskd.protocol.messages import HandlerInfo
 from taskd.runner.handlers.child import Child
 from taskd.runner.handlers.messages import Ready, Setup
@@ -32,12 +33,12 @@ class ProcessManager:
     def __init__(self, start_child: Callable[[Setup], Child], setup: Setup, count: int) -> None:
         self.children: list[Child] = []
         self.handlers: tuple[HandlerInfo, ...] = ()
-        self.problems: list[str] = []  # what could not be loaded, and why
-        self._too_slow: set[str] = set()  # the problems that a longer time limit may solve
+        self.problems: list[LoadProblem] = []  # what could not be loaded, and why
+        self._too_slow: set[LoadProblem] = set()  # the problems that a longer time limit may solve
         self.last_failure = ""  # why the last start failed
         self.is_machine_at_fault = False  # whether the machine caused that failure
         # Why the modules on disk cannot replace those that the processes have loaded. Empty if they can.
-        self.broken_code: list[str] = []
+        self.broken_code: list[LoadProblem] = []
         self.setup = setup
         self._start_child = start_child
         self._broken: tuple[str, ...] = ()  # steps of loading that end the process
@@ -85,8 +86,7 @@ class ProcessManager:
                 await asyncio.sleep(LOAD_AGAIN_S)
                 continue
             step = child.step
-            how = f"has taken its process down: {end_of(child)}" if is_in_time else f"took more than {step_s:g} s"
-            self.problems.append(f"{step or 'the start of handler processes'} {how}")
+            self.problems.append(_why_not_loaded(child, None if is_in_time else step_s))
             if not is_in_time:
                 self._too_slow.add(self.problems[-1])
             if not step or step in skipped or len(skipped) >= SKIPPED_MAX:
@@ -111,7 +111,7 @@ class ProcessManager:
         try:
             self._loader = child = self._start_child(setup)
         except OSError as error:
-            self.broken_code = [f"handler processes cannot be started: {error}"]
+            self.broken_code = [LoadProblem("handler processes cannot be started", str(error))]
             return False
         self.children.append(child)
         is_in_time = await self._settles(child, step_s)
@@ -119,8 +119,7 @@ class ProcessManager:
             child.kill()
             await self._wait_until(CLOSE_S_MAX, lambda: child not in self.children)
             self._loader = None
-            how = f"has taken its process down: {end_of(child)}" if is_in_time else f"took more than {step_s:g} s"
-            self.broken_code = [f"{child.step or 'the start of handler processes'} {how}"]
+            self.broken_code = [_why_not_loaded(child, None if is_in_time else step_s)]
         if not self.handlers:
             await self.close()
         return not self.broken_code
@@ -226,8 +225,7 @@ class ProcessManager:
 
     def _is_worse(self, ready: Ready) -> bool:
         """Whether a step of loading has failed that works in the present processes."""
-        steps = {problem.partition(": ")[0] for problem in ready.problems}
-        is_new = steps - {problem.partition(": ")[0] for problem in self.problems}
+        is_new = {problem.step for problem in ready.problems} - {problem.step for problem in self.problems}
         return bool(self.handlers) and ready.has_failed_steps and bool(is_new)
 
     def _replace_others(self, setup: Setup, child: Child | None) -> None:
@@ -296,13 +294,21 @@ class ProcessManager:
         self._fill()
 
 
-def _why_unusable(ready: Ready) -> list[str]:
+def _why_not_loaded(child: Child, exceeded_s: float | None) -> LoadProblem:
+    """The problem of a process that has died while it loaded the modules, or has exceeded this time."""
+    step = child.step or "the start of handler processes"
+    if exceeded_s is None:
+        return LoadProblem(f"{step} has taken its process down", end_of(child))
+    return LoadProblem(f"{step} took more than {exceeded_s:g} s")
+
+
+def _why_unusable(ready: Ready) -> list[LoadProblem]:
     """Why a process that has loaded the modules cannot replace one with older code."""
     if ready.problems:
         return list(ready.problems)
     if ready.handlers:
-        return ["the modules have lost a handler: reload the worker"]
-    return ["the modules have no handlers any more"]
+        return [LoadProblem("the modules have lost a handler", "reload the worker")]
+    return [LoadProblem("the modules have no handlers any more")]
 
 
 def _is_machine_at_fault(child: Child) -> bool:

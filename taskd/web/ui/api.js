@@ -34,7 +34,8 @@ export async function open(method, path, body, signal) {
   if (response.ok) return response;
   if (response.status === 401) live.state = "signed out";
   const { error } = await response.json().catch(() => ({}));
-  throw Object.assign(new Error(error?.message ?? `The answer was ${response.status}`), { status: response.status });
+  const text = [error?.message ?? `The answer was ${response.status}`, error?.advice].filter(Boolean).join("; ");
+  throw Object.assign(new Error(text), { status: response.status });
 }
 
 export const ask = async (method, path, body) => (await open(method, path, body)).json();

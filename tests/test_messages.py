@@ -1,0 +1,88 @@
+"""Programs read data, never sentences: rewording a message must not change what taskd does."""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+PACKAGE = Path(__file__).parent.parent / "taskd"
+# The names under which the code keeps a text for people.
+TEXT = r"(message|problem|advice|reason|why|closed|refusal|warning|trouble|detail|\w+_because|\w+_reason)"
+SENTENCE = re.compile(rf"(.*\.)?{TEXT}|.*\[.{TEXT}.\]|.*\.get\(.{TEXT}.*\)|(problem|why)\.text|str\(error\)")
+SEARCHING = {"partition", "rpartition", "split", "rsplit", "startswith", "endswith", "find", "index"}
+SEARCHING |= {"removeprefix", "removesuffix"}
+MATCHING = {"search", "match", "fullmatch", "findall", "finditer", "sub"}
+
+# Modules that read the words of other programs, which give nothing else.
+FOREIGN_WORDS = {
+    "api/bodies.py": "msgspec names the wrong field only in its message",
+    "api/schema/error_messages.py": "rewords the messages of msgspec",
+    "param_schema.py": "rewords the messages of msgspec",
+    "http_connection.py": "puts a message of aiohttp into one line",
+    "forwarder/database.py": "takes the first line of an error of PostgreSQL",
+    "hints.py": "takes the first line of an error of Python",
+    "futures/outcomes.py": "recognises an error of NumPy, to add advice",
+    "runner/python_program.py": "recognises errors of Python and pickle, to add advice",
+    "api/endpoints/live.py": "groups failures by the last line that users' programs have printed",
+    "cli/task_inputs.py": "looks for the name of a file in the last line that a user's program has printed",
+}
+
+
+def searches(source: str, searched: re.Pattern[str]) -> Iterator[str]:
+    """Each expression that looks inside a value whose name matches, with its line number."""
+
+    def is_searched(node: ast.expr) -> bool:
+        while isinstance(node, ast.BoolOp):  # as in `reason or ""`
+            node = node.values[0]
+        return searched.fullmatch(ast.unparse(node)) is not None
+
+    for node in ast.walk(ast.parse(source)):
+        match node:
+            case ast.Compare(ops=[ast.In() | ast.NotIn()], comparators=[within]) if is_searched(within):
+                pass
+            case ast.Compare(left, [ast.Eq() | ast.NotEq()], [ast.Constant(str(text))]) if " " in text and is_searched(
+                left
+            ):
+                pass
+            case ast.Call(ast.Attribute(value, method)) if method in SEARCHING and is_searched(value):
+                pass
+            case ast.Call(ast.Attribute(_, method), values) if method in MATCHING and any(map(is_searched, values)):
+                pass
+            case _:
+                continue
+        yield f"{node.lineno}: {ast.unparse(node)}"
+
+
+def found_in(folder: Path, searched: re.Pattern[str]) -> dict[str, list[str]]:
+    modules = {str(path.relative_to(PACKAGE)): path.read_text() for path in folder.rglob("*.py")}
+    return {name: found for name, source in modules.items() if (found := list(searches(source, searched)))}
+
+
+def test_no_program_decides_by_the_text_of_a_message() -> None:
+    found = found_in(PACKAGE, SENTENCE)
+    assert {name: lines for name, lines in found.items() if name not in FOREIGN_WORDS} == {}
+    assert FOREIGN_WORDS.keys() <= found.keys(), "an exception is no longer needed"
+
+
+def test_the_client_never_searches_its_own_request() -> None:
+    assert found_in(PACKAGE / "client", re.compile(r"(call\.)?body")) == {}
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        '"PostgreSQL" not in error.message',
+        "re.findall(NAME_PATTERN, error.message)",
+        'BROKEN.search(result["reason"] or "")',
+        'problem.text.partition(": ")',
+        'node.get("closed", "").startswith("paused")',
+        'answer.reason == "it is still ending"',
+        'str(error).endswith("is full")',
+    ],
+)
+def test_such_a_decision_is_found(line: str) -> None:
+    assert list(searches(line, SENTENCE))
