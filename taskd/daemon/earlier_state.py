@@ -1,7 +1,7 @@
 """Keeps a user's daemon from starting empty while its state is in another directory.
 
-A user's state is in ~/.local/state/taskd/HOSTNAME. It is left behind when the machine gets another name, and an older
-taskd kept it one level higher. The daemon never moves it: with a shared home directory it may be another machine's.
+A user's state is in ~/.local/state/taskd/HOSTNAME. It is left behind when the machine gets another name. The daemon
+never moves it: with a shared home directory it may be another machine's.
 """
 
 from __future__ import annotations
@@ -33,21 +33,15 @@ def check_for_earlier_state(path: Path, roles: Sequence[Role]) -> None:
         ConfigError: A role would start empty, and another directory may have its state.
         OSError: The directories cannot be read.
     """
-    base = path.parent
     missing = [role for role in roles if not (path / role).exists()]
-    if _has_state(base, missing):
-        raise _refusal(base, path, missing, "an older taskd kept its state there")
-    if _has_state(base, roles):
-        advice = f"move its directories to {path} while taskd is stopped, or remove them"
-        log("warning", "the state of an older taskd is not used", state_dir=str(base), advice=advice)
-    for other in sorted(base.iterdir()):
+    for other in sorted(path.parent.iterdir()):
         if other == path or not _has_state(other, missing) or _is_of_another_machine(other):
             continue
         if _is_in_use(other):  # Probably in use by a clone of this machine, with the same machine id.
             advice = f"if {other.name} was the name of this machine, stop both daemons and replace {path} by {other}"
             log("warning", "this daemon starts with an empty state directory", advice=advice)
             continue
-        raise _refusal(other, path, missing, f"{other.name} may be an earlier name of this machine")
+        raise _refusal(other, path, missing)
 
 
 def mark_as_own(path: Path) -> None:
@@ -83,13 +77,13 @@ def _is_in_use(directory: Path) -> bool:
     return False
 
 
-def _refusal(earlier: Path, path: Path, missing: Sequence[Role], why: str) -> ConfigError:
+def _refusal(earlier: Path, path: Path, missing: Sequence[Role]) -> ConfigError:
     # All roles move together, because a node with both has its identity in the directory of the scheduler.
     moved = [earlier / role for role in _ROLES if _has_state(earlier, [role]) and not (path / role).exists()]
     move = shlex.join(["mv", *map(str, moved), f"{path}/"])
     make = shlex.join(["mkdir", "-m", "700", *(str(path / role) for role in missing)])
     return ConfigError(
-        f"{path} has no state yet, but {earlier} has: {why}.\n"
+        f"{path} has no state yet, but {earlier} has: {earlier.name} may be an earlier name of this machine.\n"
         f"To keep those tasks and the node id, stop any daemon that uses them, and type:\n  {move}\n"
         f"If they belong to another machine, or to start empty, type:\n  {make}"
     )

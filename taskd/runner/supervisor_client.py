@@ -39,9 +39,7 @@ PROBE_S = 1.0
 # pause of the worker counts only once.
 SILENT_PROBES_MAX = 10
 RECONNECT_S_MAX = 10.0  # A lost connection is a problem after this time.
-TICKETS_PROTOCOL = 2
-PROJECTS_PROTOCOL = 3
-STREAMS_PROTOCOL = 4
+FROM_BEFORE_UPGRADE = "the supervisor of tasks is from before the upgrade, and has to finish its tasks first"
 # Forget is delayed so that it can travel with the next start, because waking the supervisor is expensive.
 FORGET_S = 0.1
 SOCKET_NAME = "tasks.sock"
@@ -115,6 +113,10 @@ class SupervisorClient:
         is_named = self._connect_message.user == self.user
         return self.user if self.is_service and is_named else ""
 
+    @property
+    def _has_other_protocol(self) -> bool:
+        return self._channel is not None and self._protocol != msg.PROTOCOL
+
     async def open(self) -> None:
         """Connect to the supervisor, or start one. Raises ConfigError if none works."""
         self._loop = asyncio.get_running_loop()
@@ -157,7 +159,7 @@ class SupervisorClient:
     def limit_data(self, bytes_max: int) -> None:
         """Change the limit for unpacked data."""
         self._configure_message = msgspec.structs.replace(self._configure_message, data_bytes_max=bytes_max)
-        if self._channel is not None:
+        if self._channel is not None and not self._has_other_protocol:
             self._send(self._configure_message)
 
     # -- Processes -----------------------------------------------------------------------------------------------------
@@ -175,15 +177,11 @@ class SupervisorClient:
                 self._end_unstarted(name, reason)
 
     def _send_start(self, message: msg.StartProcess, files: Sequence[int]) -> None:
-        if self._channel is not None and self._protocol < msg.PROTOCOL and self._protocol < _protocol_for(message):
+        if self._has_other_protocol:
             close_all(files)
-            reason = (
-                "this worker still has tasks from before its upgrade, "
-                "and cannot use --project, --data, --resume, --after-files, -t or --port until they end"
-            )
-            self._loop.call_soon(self._end_unstarted, message.name, reason)
+            self._loop.call_soon(self._end_unstarted, message.name, FROM_BEFORE_UPGRADE)
             return
-        if self._channel is None or self._protocol < TICKETS_PROTOCOL:
+        if self._channel is None:
             self._send(message, files)
             return
         try:
@@ -193,7 +191,7 @@ class SupervisorClient:
             self._loop.call_soon(self._end_unstarted, message.name, f"the worker cannot start it: {error.strerror}")
             return
         self._tickets[message.name] = ours
-        self._send(msgspec.structs.replace(message, has_ticket=True), [*files, theirs])
+        self._send(message, [*files, theirs])
 
     def _withdraw(self, name: str) -> bool:
         """Cancel the start of a process. Returns False if the supervisor has already taken it."""
@@ -289,9 +287,6 @@ class SupervisorClient:
                 if not (self._is_current(answer.version, answer.protocol) or answer.held or self._has_dismissed):
                     await self._dismiss(stream)
                     continue
-                if answer.protocol == 0:
-                    stream.close()
-                    raise ConfigError(self._too_old(answer))
                 break
             stream.close()
             if not isinstance(answer, msg.Declined) or not answer.is_temporary:
@@ -304,20 +299,14 @@ class SupervisorClient:
         self.no_groups_because = answer.no_groups_because
         self._protocol = answer.protocol
         self._channel = FrameChannel(AsyncioWatcher(), stream, self._on_frames, self._on_gone)
-        self._send(self._configure_message)
+        if not self._has_other_protocol:
+            self._send(self._configure_message)
         for message in news:
             self._loop.call_soon(self._on_message, message)
         return answer
 
     def _is_current(self, version: str, protocol: int) -> bool:
         return (version, protocol) == (self._connect_message.version, msg.PROTOCOL)
-
-    def _too_old(self, welcome: msg.Welcome) -> str:
-        command = "systemctl restart taskd-tasks" if self._service else f"kill {welcome.pid}"
-        return (
-            f"the supervisor of tasks (process {welcome.pid}) is too old for this worker, and still has "
-            f"{len(welcome.held)} tasks: type `{command}`, which ends them so that they run again, and start the worker"
-        )
 
     async def _dismiss(self, stream: FrameStream) -> None:
         """Replace a supervisor of another version that has nothing to do, as after an upgrade."""
@@ -434,16 +423,18 @@ class SupervisorClient:
     # -- Health --------------------------------------------------------------------------------------------------------
 
     def problem(self) -> Problem | None:
-        """The problem, if the supervisor does not answer, or has been gone for some time."""
+        """The problem, if the supervisor does not answer, has been gone for some time, or cannot start tasks."""
         if self._channel is None and time.monotonic() - self._lost_at > RECONNECT_S_MAX:
             command = "journalctl -u taskd-tasks" if self._service else f"tail {self._log_path}"
             text = f"the supervisor of tasks cannot be reached or started: {self.trouble}"
             return Problem("supervisor", text, f"its log has the reason: {command}")
+        restart = "sudo systemctl restart taskd-tasks" if self._service else f"kill -KILL {self.pid}"
         if self._channel is not None and self._silent_probes > SILENT_PROBES_MAX:
-            restart = "sudo systemctl restart taskd-tasks" if self._service else f"kill -KILL {self.pid}"
             sudo = "sudo " if self._service else ""
             advice = f"if it was stopped: {sudo}kill -CONT {self.pid}; otherwise end it with its tasks: {restart}"
             return Problem("supervisor", "the supervisor of tasks does not answer", advice)
+        if self._has_other_protocol:
+            return Problem("supervisor", FROM_BEFORE_UPGRADE, f"wait, or end them so that they run again: {restart}")
         return None
 
     def check_machine(self, margin: int) -> asyncio.Future[list[Problem]]:
@@ -452,7 +443,7 @@ class SupervisorClient:
         The list is empty if the supervisor cannot be asked.
         """
         check = self._check = self._loop.create_future()
-        if self._channel is None or self._protocol < TICKETS_PROTOCOL:
+        if self._channel is None:
             self._end_check([])
         else:
             self._send(msg.CheckMachine(margin))
@@ -494,7 +485,7 @@ class SupervisorClient:
             try:
                 async with asyncio.timeout(CONNECT_S_MAX):
                     held = {process.name for process in (await self._connect()).held}
-            except (OSError, EOFError, ValueError, TimeoutError, ConfigError) as error:
+            except (OSError, EOFError, ValueError, TimeoutError) as error:
                 self.trouble = _words(error)
                 self._lose(known)
                 await asyncio.sleep(1.0)
@@ -531,13 +522,3 @@ def _words(error: Exception) -> str:
     if isinstance(error, EOFError):
         return "it closed the connection at once, and its log has the reason"
     return str(error) or f"nothing came within {CONNECT_S_MAX:g} s"
-
-
-def _protocol_for(message: msg.StartProcess) -> int:
-    """The oldest protocol whose supervisors would ignore nothing that the user has asked for."""
-    line = msg.decode_command_line(message.command)
-    if line.has_terminal or line.has_port:
-        return STREAMS_PROTOCOL
-    transfer = line.files
-    has_new_files = transfer is not None and (transfer.project is not None or transfer.resume or transfer.after_files)
-    return PROJECTS_PROTOCOL if message.cached or message.stored or has_new_files else 0

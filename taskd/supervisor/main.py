@@ -175,9 +175,7 @@ class SupervisorServer:
         elif isinstance(message, msg.Configure):
             self._supervisor.on_configure(message)
         elif isinstance(message, msg.StartProcess):
-            self._supervisor.on_start(
-                message, channel.stream.take_descriptors(message.descriptors + message.has_ticket)
-            )
+            self._supervisor.on_start(message, channel.stream.take_descriptors(message.descriptors + 1))
         elif isinstance(message, msg.TerminateProcess):
             self._supervisor.on_terminate(message)
         elif isinstance(message, msg.KillProcess):

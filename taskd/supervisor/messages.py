@@ -2,9 +2,10 @@
 
 The worker sends Connect, gets Welcome, and sends Configure.
 
-After an upgrade, an old supervisor serves a newer worker until its tasks have ended. So a message is only extended at
-its end, by fields with a default, and both sides ignore fields and messages that they do not know. If a worker must not
-have a new field ignored, raise PROTOCOL and look at `Welcome.protocol`.
+After an upgrade, the old supervisor still has the tasks that were running. If it has another PROTOCOL, the worker
+starts nothing there, and replaces it when those tasks have ended. So Configure, StartProcess and CommandLine can change
+freely, together with PROTOCOL. All other messages are only extended at their end, by fields with a default, and both
+sides ignore fields and messages that they do not know.
 """
 
 from __future__ import annotations
@@ -17,9 +18,7 @@ from msgspec import Struct
 from taskd.files.staging import FileTransfer
 from taskd.protocol.messages import AttemptProgress, Problem, SignalTarget
 
-# Version 1 added shims, version 2 start tickets and CheckMachine, version 3 data and projects, version 4 streams,
-# version 5 deliveries that outlast KillProcess, `piped`, and the check of `software`, version 6 phases.
-PROTOCOL = 6
+PROTOCOL = 7
 UMASK_DEFAULT = 0o022
 
 Kind = TypeVar("Kind")
@@ -92,11 +91,11 @@ class Configure(SupervisorMessage, frozen=True):
 class StartProcess(SupervisorMessage, frozen=True):
     """Start a process. The first two open files that come with this message are stdout and stderr. A process that
     is not a command inherits the next ones, up to six, as descriptors 3, 4 and so on. The last files belong to the
-    FileTransfer."""
+    FileTransfer. One more follows them: see start_ticket.py."""
 
     name: str  # the fencing token of an attempt, or a unique name for a process of handlers or functions
     command: bytes  # msgpack of a CommandLine
-    descriptors: int  # how many open files come with this message
+    descriptors: int  # how many open files come with this message, without the ticket
     # True for an attempt of a command: it outlives the worker, and its output goes through pipes. Other processes
     # are killed when the worker disconnects.
     is_command: bool = False
@@ -107,7 +106,6 @@ class StartProcess(SupervisorMessage, frozen=True):
     origin: str = ""
     timeout_s: float = 0.0  # from the start until the command has exited. 0: no limit
     grace_s: float = 0.0  # time between TERM and KILL, after the timeout
-    has_ticket: bool = False  # One more open file follows the others: see start_ticket.py.
     # The directories of the cache that the process needs, each with the size that it will have in bytes, or 0.
     cached: tuple[tuple[CacheKey, int], ...] = ()
     stored: int = 0  # for a process that is not a command: how many of its open files belong to its FileTransfer
@@ -125,7 +123,7 @@ class TerminateProcess(SupervisorMessage, frozen=True):
 
 class KillProcess(SupervisorMessage, frozen=True):
     """Kill a process and its descendants. A command's files are still delivered, unless `drops_files_because` gives a
-    reason for users. A supervisor before version 5 drops them in any case."""
+    reason for users."""
 
     name: str
     drops_files_because: str = ""
@@ -218,7 +216,7 @@ class ProcessBegan(SupervisorValue, frozen=True):
 
     name: str
     started_s: float
-    progress: AttemptProgress | None = None  # Before version 6 it has only a fraction and a text.
+    progress: AttemptProgress | None = None
 
 
 class ProcessEnded(SupervisorValue, frozen=True):

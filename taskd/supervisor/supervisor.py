@@ -161,7 +161,7 @@ class Supervisor:
     def on_start(self, message: msg.StartProcess, files: list[int]) -> None:
         """Start a process, unless the worker has withdrawn the request, or a process with this name is already
         known."""
-        is_withdrawn = message.has_ticket and not take_ticket(files.pop())
+        is_withdrawn = not take_ticket(files.pop())
         if is_withdrawn or message.name in self._processes or message.name in self._ended:
             close_all(files)
             return

@@ -56,15 +56,6 @@ def refuse_and_type(command: str, roles: tuple[Role, ...] = BOTH) -> None:
     subprocess.run(["sh", "-c", line], check=True)
 
 
-@pytest.mark.parametrize("first", [BOTH, ("worker",)])
-def test_the_state_of_an_older_taskd_has_to_be_moved(base: Path, become: Become, first: tuple[Role, ...]) -> None:
-    become("lab1", "one")
-    start(7, state_dir=str(base))
-    refuse_and_type("mv", first)
-    assert start() == 7
-    assert [path.name for path in base.iterdir()] == ["lab1"]
-
-
 @pytest.mark.parametrize("machine_id", ["one", ""])
 @pytest.mark.parametrize("roles", [BOTH, ("worker",)])
 def test_a_renamed_machine_does_not_start_empty(become: Become, machine_id: str, roles: tuple[Role, ...]) -> None:

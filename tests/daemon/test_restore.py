@@ -151,7 +151,7 @@ async def test_a_newer_schema_is_refused(tmp_path):
     with contextlib.closing(await store_with(tmp_path / "old" / "taskd.db", 1)) as store:
         path = store.path
     with contextlib.closing(apsw.Connection(os.fspath(path))) as connection:
-        connection.pragma("user_version", schema.newest_version() + 1)
+        connection.pragma("user_version", schema.MIGRATIONS.newest + 1)
     backup = backup_of(path, tmp_path / "backup.tar")
     with pytest.raises(StoreError, match="newer taskd"):
         restore(backup, tmp_path / "new", is_forced=False, is_new_node=False)

@@ -16,7 +16,7 @@ from taskd.core.tasks.spec import TaskState as S
 from taskd.errors import StoreError
 from taskd.protocol.messages import CommitId, NodeRow, Term
 from taskd.store.base import Deposed, Query, StoreUnavailable
-from taskd.store.postgres.schema import migrations
+from taskd.store.postgres.schema import MIGRATIONS
 from taskd.store.postgres.store import PostgresStore
 from taskd.store.searches import COLUMNS
 from tests.integration.cluster import eventually
@@ -37,7 +37,7 @@ for _name in (
 ):  # fmt: skip
     del globals()[_name]
 
-SCHEMA = "".join(migrations())
+SCHEMA = "".join(MIGRATIONS.steps.values())
 
 
 class Leading(PostgresStore):

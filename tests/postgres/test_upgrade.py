@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
-from pathlib import Path
 
 import pytest
 
@@ -12,24 +11,17 @@ from taskd.core.effects import Commit
 from taskd.errors import StoreError
 from taskd.protocol.messages import CommitId, Term
 from taskd.store.base import Query
-from taskd.store.postgres.schema import migrations
+from taskd.store.postgres.schema import MIGRATIONS
 from taskd.store.postgres.store import PostgresStore
 from tests.postgres.server import ADMIN, Server, programs
 from tests.store.samples import commit, task_id, task_row
 
-WITH_LABELS = (Path(__file__).parent / "schema_without_version.sql").read_text()
-OLD = {
-    "the first schema": migrations()[0],
-    "the old names of tables": migrations()[0] + migrations()[1],
-    "with labels": WITH_LABELS,
-    "with job numbers": WITH_LABELS + "ALTER TABLE taskd.tasks ADD COLUMN job_number int8 NOT NULL DEFAULT 0",
-}
 OLD_TASK = f"""INSERT INTO taskd.tasks VALUES
     ('\\x{task_id(1).hex()}', 0, 0, 'default', 'noop', 'old', 'ann', 1, 1, 0, 1, 1, 1, 1, '', '', '')"""
 
-OLD_STATE = """UPDATE taskd.reign SET epoch = 1, node_id = 5, boot = 1, lsn = 7, signs = 40;
-    INSERT INTO taskd.seen VALUES (1, 6, 1, 3);
-    INSERT INTO taskd.named VALUES ('queue', '', 'gpu', '\\x01', 0, 5, 1, 5, 1, 4)"""
+OLD_STATE = """UPDATE taskd.leadership SET epoch = 1, node_id = 5, boot = 1, lsn = 7, heartbeats = 40;
+    INSERT INTO taskd.version_vector VALUES (1, 6, 1, 3);
+    INSERT INTO taskd.metadata VALUES ('queue', '', 'gpu', '\\x01', 0, 5, 1, 5, 1, 4)"""
 
 
 @pytest.fixture(scope="module")
@@ -55,11 +47,8 @@ async def stores(server: Server) -> AsyncIterator[list[PostgresStore]]:
         store.close()
 
 
-@pytest.mark.parametrize("schema", OLD)
-async def test_schedulers_that_start_at_once_upgrade_the_database(
-    server: Server, stores: list[PostgresStore], schema: str
-) -> None:
-    server.psql(OLD[schema])
+async def test_schedulers_that_start_at_once_upgrade_the_database(server: Server, stores: list[PostgresStore]) -> None:
+    server.psql(MIGRATIONS.steps[min(MIGRATIONS.steps)])
     server.psql(OLD_TASK)
     server.psql(OLD_STATE)
     await asyncio.gather(*(store.open() for store in stores))
@@ -73,11 +62,14 @@ async def test_schedulers_that_start_at_once_upgrade_the_database(
     assert [(row.id, row.job_number) for row in await leader.list(Query())] == [(task_id(2), 10), (task_id(1), 0)]
     assert await leader.jobs(10, 5) == [task_id(2)]
     assert server.psql("SELECT count(*) FROM taskd.tasks WHERE is_labelled") == "1"
-    assert server.psql("SELECT number FROM taskd.version") == str(len(migrations()))
+    assert server.psql("SELECT number FROM taskd.version") == str(MIGRATIONS.newest)
 
 
-async def test_a_database_of_a_newer_taskd_is_refused(server: Server, stores: list[PostgresStore]) -> None:
+@pytest.mark.parametrize(("version", "words"), [(99, "upgrade taskd on this machine"), (2, "never released")])
+async def test_a_database_that_is_too_new_or_too_old_is_refused(
+    server: Server, stores: list[PostgresStore], version: int, words: str
+) -> None:
     await asyncio.gather(*(store.open() for store in stores))
-    server.psql("UPDATE taskd.version SET number = number + 1")
-    with pytest.raises(StoreError, match="upgrade taskd on this machine"):
+    server.psql(f"UPDATE taskd.version SET number = {version}")
+    with pytest.raises(StoreError, match=words):
         await stores[0].open()

@@ -1,32 +1,30 @@
-"""After an upgrade, an old supervisor serves a newer worker. One from before shims is replaced, or refused."""
+"""After an upgrade, an old supervisor serves a newer worker. With another protocol, it only finishes its tasks."""
 
 from __future__ import annotations
 
-import asyncio
-import socket
-from contextlib import closing
+import zlib
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import msgspec
 import pytest
+from msgspec.inspect import Field, Type, type_info
 
-from taskd.core.tasks.spec import Outcome
-from taskd.errors import ConfigError
-from taskd.files.staging import FileTransfer
-from taskd.ipc.frames import HEAD_BYTES, framed
+from taskd.core.tasks.spec import ErrorInfo, Outcome
+from taskd.runner.supervisor_client import FROM_BEFORE_UPGRADE
 from taskd.supervisor import messages as msg
-from taskd.version import VERSION
-from tests.runner.stage import Stage
+from taskd.supervisor.machine_check import MACHINE_ERROR
+from tests.runner.stage import Stage, until
 
-# The fields of protocol 1, in their order. Supervisors with it may still be running: only add names at the ends.
+# What a supervisor needs to start a process. After a change of these types, raise PROTOCOL, and write both here.
+STARTING = msg.Configure | msg.StartProcess, msg.CommandLine
+STARTING_CHECKSUM = {7: 4176184183}
+
+# The messages about tasks that are running, with their fields in order. Only add names at the ends.
 FIELDS = {
     msg.Connect: "version worker environment user",
-    msg.Configure: "cpus_are_shared processes_max nice output_bytes_max",
-    msg.StartProcess: "name command descriptors is_command note limits user owner origin timeout_s grace_s",
-    msg.CommandLine: "argv environment cwd submit_dir has_secret_path umask input files",
-    FileTransfer: "socket key fetch has_input",
-    msg.ProcessLimits: "memory_bytes cpus processes",
+    msg.SignalProcess: "name number target",
+    msg.EnterProcess: "name stream socket key",
     msg.TerminateProcess: "name",
     msg.KillProcess: "name",
     msg.Forget: "names",
@@ -57,28 +55,39 @@ async def test_a_supervisor_serves_a_worker_with_more_fields_and_messages(
         assert (await stage.run("echo", "hello")).stdout == "hello\n"
 
 
-async def serve_without_shims(directory: Path, held: list[Any]) -> asyncio.Server:
-    """Answers as the last supervisor without shims did, and leaves when it is asked to."""
-
-    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with closing(writer):
-            await reader.readexactly(int.from_bytes(await reader.readexactly(HEAD_BYTES)))
-            writer.write(framed(msg.encode(["welcome", VERSION, 4711, "root", "", held, 0, ""])))
-            if not held and b"leave" in await reader.read(100):
-                server.close()
-
-    listener = socket.socket(socket.AF_UNIX)
-    listener.bind(str(directory / "tasks.sock"))
-    server = await asyncio.start_unix_server(answer, sock=listener)
-    return server
+def test_the_protocol_changes_with_the_way_to_start_a_process() -> None:
+    """Otherwise an old supervisor would ignore a new option of a task."""
+    checksum = zlib.crc32(" ".join(name for kind in STARTING for name in field_names(type_info(kind))).encode())
+    assert {msg.PROTOCOL: checksum} == STARTING_CHECKSUM
 
 
-async def test_an_idle_supervisor_without_shims_is_replaced(directory: Path) -> None:
-    async with await serve_without_shims(directory, []), Stage(directory) as stage:
-        assert (await stage.run("true")).outcome is Outcome.OK
+def field_names(kind: object) -> Iterator[str]:
+    """The names of all fields of a type, and of the types inside it."""
+    if isinstance(kind, Field):
+        yield kind.name
+    if isinstance(kind, Field | Type):
+        kind = msgspec.structs.astuple(kind)
+    if isinstance(kind, tuple):
+        for part in kind:
+            yield from field_names(part)
 
 
-async def test_a_busy_supervisor_without_shims_is_refused_with_a_sentence(directory: Path) -> None:
-    async with await serve_without_shims(directory, [["fence", b"note", 0, 1.0]]):
-        with pytest.raises(ConfigError, match=r"too old for this worker.*type `kill 4711`"):
-            await Stage(directory).supervisor.open()
+async def test_a_supervisor_with_another_protocol_finishes_its_tasks_and_is_replaced(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with Stage(directory, worker="a" * 32) as before:
+        key = before.start("sh", "-c", f"until test -e {directory}/go; do sleep 0.05; done; echo done")
+        await before.start_of(key)
+        before.keeps_tasks = True
+    with monkeypatch.context() as upgraded:
+        upgraded.setattr(msg, "PROTOCOL", msg.PROTOCOL + 1)
+        stage = await Stage(directory, worker="a" * 32).__aenter__()
+        assert (await stage.run("true")).error == ErrorInfo(MACHINE_ERROR, FROM_BEFORE_UPGRADE)
+        assert stage.supervisor.problem() is not None
+        (directory / "go").touch()
+        assert (await stage.end_of(key)).stdout == "done\n"
+        await until(lambda: stage.supervisor.pid != before.supervisor.pid)
+    try:
+        assert (stage.supervisor.problem(), (await stage.run("true")).outcome) == (None, Outcome.OK)
+    finally:
+        await stage.__aexit__()

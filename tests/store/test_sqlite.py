@@ -14,21 +14,19 @@ from typing import Any
 
 import apsw
 import pytest
-from msgspec.structs import astuple, replace
+from msgspec.structs import replace
 
-from taskd.core.events import Loaded
 from taskd.core.tasks.arrays import array_id, entry_id
 from taskd.core.tasks.spec import TaskState
 from taskd.errors import NoRoom, Overloaded, StoreError
-from taskd.protocol.messages import NodeRow, TaskRow, Term
+from taskd.protocol.messages import TaskRow
 from taskd.store.base import Query
 from taskd.store.sqlite import process, queries, schema, wire
-from taskd.store.sqlite.changes import INSERT
 from taskd.store.sqlite.channel import WAITING_MAX
 from taskd.store.sqlite.reserve import SHARED_MEMORY_BYTES
 from taskd.store.sqlite.store import SQLiteStore
 from tests.runner.stage import until
-from tests.store.samples import ALL_OLD, commit, commit_id, numbers, task_id, task_row, unfinished
+from tests.store.samples import ALL_OLD, commit, numbers, task_id, task_row, unfinished
 
 
 @pytest.fixture
@@ -122,17 +120,6 @@ def test_another_programs_database_is_left_alone(path: Path, make: str):
     assert path.read_bytes() == before
 
 
-def test_a_newer_schema_is_left_alone(path: Path):
-    fill(path, task_row(1))
-    connection = apsw.Connection(os.fspath(path))
-    connection.pragma("user_version", 99)
-    connection.close()
-    before = path.read_bytes()
-    with pytest.raises(StoreError, match="newer taskd"):
-        SQLiteStore(path)
-    assert path.read_bytes() == before
-
-
 # -- Indexes -----------------------------------------------------------------------------------------------------------
 
 
@@ -211,67 +198,6 @@ def test_fifty_thousand_entries_are_passed_over_in_one_step(
 
 
 # -- Migrations --------------------------------------------------------------------------------------------------------
-
-
-@pytest.fixture
-def one_step_more(monkeypatch) -> list[str]:
-    """As if this program knew one version more."""
-    steps = [*schema._migrations(), "ALTER TABLE tasks ADD COLUMN colour TEXT; UPDATE tasks SET colour = 'red'"]
-    monkeypatch.setattr(schema, "_migrations", lambda: steps)
-    return steps
-
-
-def test_an_old_database_is_brought_up_to_date(path: Path, request):
-    fill(path, task_row(1))
-    request.getfixturevalue("one_step_more")
-    schema.prepare(path)
-    connection = schema.open_reader(path)
-    assert connection.execute("SELECT colour FROM tasks").get == "red"
-    assert connection.pragma("user_version") == len(request.getfixturevalue("one_step_more"))
-    connection.close()
-    schema.prepare(path)  # Nothing left to do.
-
-
-def test_a_failed_migration_changes_nothing(path: Path, request):
-    fill(path, task_row(1))
-    version = len(schema._migrations())
-    steps = request.getfixturevalue("one_step_more")
-    steps.append("INSERT INTO nowhere VALUES (1)")
-    with pytest.raises(StoreError):
-        schema.prepare(path)
-    connection = schema.open_reader(path)
-    assert connection.pragma("user_version") == version
-    assert connection.execute("SELECT * FROM tasks").description[-1][0] == "job_number"
-    connection.close()
-
-
-def test_a_new_database_goes_through_all_steps(path: Path, one_step_more):
-    schema.prepare(path)
-    connection = schema.open_reader(path)
-    assert connection.pragma("user_version") == len(one_step_more)
-    connection.close()
-
-
-async def test_the_first_version_becomes_the_second_and_keeps_everything(path: Path):
-    rows = [
-        task_row(number, TaskState.SUCCEEDED if number % 2 else TaskState.QUEUED, epoch=epoch, boot=boot, lsn=lsn)
-        for number, (epoch, boot, lsn) in enumerate([(1, 1, 3), (1, 1, 9), (1, 1, 4), (2, 7, 1), (2, 8, (1 << 63) - 1)])
-    ]
-    connection = apsw.Connection(os.fspath(path))
-    connection.pragma("journal_mode", "wal")
-    connection.execute(schema._migrations()[0])
-    connection.executemany(INSERT.replace("?, ", "", 2), [astuple(row)[:-2] for row in rows])
-    connection.execute("INSERT INTO nodes VALUES (5, 'a', 'scheduler', NULL, 1.5)")
-    connection.execute("INSERT INTO meta VALUES ('store_id', ?), ('term', ?)", (bytes(16), b"[2,5,8]"))
-    connection.pragma("application_id", schema.APPLICATION_ID)
-    connection.pragma("user_version", 1)
-    connection.close()
-    with opened(path) as store:
-        assert store.store_id == bytes(16)
-        assert await store.rows([row.id for row in rows]) == rows
-        version_vector = [commit_id(1, 5, 1, 9), commit_id(2, 5, 7, 1), commit_id(2, 5, 8, (1 << 63) - 1)]
-        nodes = [NodeRow(5, "a", ("scheduler",), None, 1.5)]
-        assert await store.load() == Loaded(Term(2, 5, 8), version_vector, nodes, newest_id=rows[-1].id)
 
 
 # -- Damage ------------------------------------------------------------------------------------------------------------

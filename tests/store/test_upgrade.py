@@ -12,20 +12,20 @@ from taskd.core.tasks.spec import TaskState, decode_record, decode_spec
 from taskd.errors import StoreError
 from taskd.store.base import Query
 from taskd.store.sqlite import schema
-from taskd.store.sqlite.online_backup import adopt, snapshot
+from taskd.store.sqlite.online_backup import adopt
 from taskd.store.sqlite.store import SQLiteStore
 
-OLD = Path(__file__).parent / "schema_1.sql"
+OLD = Path(__file__).parent / "schema_8.sql"
 
 
 @pytest.fixture
 def path(tmp_path: Path) -> Path:
-    """A database of version 1 of the schema."""
+    """A database of the oldest version of the schema."""
     path = tmp_path / "taskd.db"
     with contextlib.closing(apsw.Connection(str(path))) as connection:
         connection.execute(OLD.read_text())
         connection.pragma("journal_mode", "wal")
-        assert connection.pragma("user_version") == 1
+        assert connection.pragma("user_version") == min(schema.MIGRATIONS.steps)
         assert connection.pragma("application_id") == schema.APPLICATION_ID
     return path
 
@@ -48,42 +48,46 @@ async def test_everything_is_still_there(path, caplog):
         loaded = await store.load()
         assert [node.name for node in loaded.nodes] == ["old"]
         assert loaded.term is not None
-        # Since version 2 a store says what it holds: all that its own scheduler had committed.
         assert [(commit_id.term, commit_id.lsn) for commit_id in loaded.version_vector] == [
             (loaded.term, max(row.lsn for row in rows))
         ]
         assert not loaded.is_empty
     with contextlib.closing(schema.open_reader(path)) as connection:
-        assert connection.pragma("user_version") == schema.newest_version()
+        assert connection.pragma("user_version") == schema.MIGRATIONS.newest
 
 
-@pytest.mark.parametrize("is_backup", [False, True])
-async def test_the_rows_of_renamed_tables_are_kept(path, monkeypatch, is_backup):
-    version_6 = schema._migrations()[:6]
-    with monkeypatch.context() as older:
-        older.setattr(schema, "_migrations", lambda: version_6)
-        schema.prepare(path)
-    with contextlib.closing(schema.open_writer(path)) as connection:
-        connection.execute("INSERT INTO named VALUES ('queue', '', 'gpu', x'01', 0, 5, 1, 2, 3, 4)")
-        version_vector = list(connection.execute("SELECT epoch, lsn FROM seen"))
-    if is_backup:
-        backup = path.with_name("backup.db")
-        assert snapshot(path, backup).schema == 6
-        adopt(backup)
-        path = backup
-    with contextlib.closing(SQLiteStore(path)) as store:
-        loaded = await store.load()
-    assert [(row.key, row.value) for row in loaded.metadata] == [(("queue", "", "gpu"), b"\x01")]
-    assert [(commit_id.term.epoch, commit_id.lsn) for commit_id in loaded.version_vector] == version_vector != []
+@pytest.mark.parametrize(("version", "words"), [(99, "newer taskd"), (7, "never released")])
+def test_a_database_that_is_too_new_or_too_old_is_left_alone(path, version, words):
+    with contextlib.closing(apsw.Connection(str(path))) as connection:
+        connection.pragma("user_version", version)
+    before = dump(path)
+    for use in (schema.prepare, adopt):
+        with pytest.raises(StoreError, match=words):
+            use(path)
+    assert dump(path) == before
+
+
+def test_a_new_database_has_the_tables_of_an_upgraded_one(path):
+    new = path.with_name("new.db")
+    for each in (path, new):
+        schema.prepare(each)
+    assert columns_and_indexes(new) == columns_and_indexes(path)
 
 
 def test_a_failed_step_leaves_the_old_version(path, monkeypatch):
-    steps = schema._migrations()
-    monkeypatch.setattr(schema, "_migrations", lambda: [*steps, "CREATE TABLE tasks (oops)"])
+    monkeypatch.setitem(schema.MIGRATIONS.steps, schema.MIGRATIONS.newest + 1, "CREATE TABLE tasks (oops)")
     before = dump(path)
     with pytest.raises(StoreError):
         schema.prepare(path)
     assert dump(path) == before
+
+
+def columns_and_indexes(path: Path) -> list[tuple[object, ...]]:
+    columns = """SELECT tables.name, tables.wr, tables.strict, columns.* FROM pragma_table_list AS tables,
+        pragma_table_info(tables.name) AS columns WHERE tables.schema = 'main' ORDER BY 1, cid"""
+    indexes = "SELECT name, sql FROM sqlite_schema WHERE type = 'index' ORDER BY name"
+    with contextlib.closing(schema.open_reader(path)) as connection:
+        return [*connection.execute(columns), *connection.execute(indexes)]
 
 
 def dump(path: Path) -> list[tuple[object, ...]]:

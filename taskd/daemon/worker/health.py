@@ -41,7 +41,7 @@ _SUMMARIES = {
     "disk": "a disk is full or does not work",
     "file_descriptors": "it has too few file descriptors",
     "processes": "it cannot start processes",
-    "supervisor": "its supervisor does not answer",
+    "supervisor": "its supervisor cannot start tasks",
 }
 _WORKER = "the worker"
 

@@ -33,7 +33,7 @@ from taskd.store.postgres.store import UNFINISHED, PostgresStore
 from taskd.store.searches import COLUMNS
 from taskd.store.sqlite import queries
 from taskd.store.sqlite.changes import INSERT, apply
-from taskd.store.sqlite.schema import explain, newest_version, open_reader, open_writer, prepare
+from taskd.store.sqlite.schema import MIGRATIONS, explain, open_reader, open_writer, prepare
 from taskd.store.sqlite.wire import Write
 
 
@@ -56,7 +56,7 @@ async def move(database: Path, url: str, *, is_running: bool) -> int | None:
     try:
         await store.open(is_moving=True)
         with contextlib.closing(open_reader(database)) as source:
-            if source.pragma("user_version") != newest_version():
+            if source.pragma("user_version") != MIGRATIONS.newest:
                 raise StoreError(f"{database} is in use by another version of taskd: restart the scheduler first")
             # The version vector is read first. It does not cover later changes, so the next move copies them again.
             ours = queries.load(source)

@@ -20,7 +20,7 @@ from msgspec import Struct
 
 from taskd import linux
 from taskd.errors import DatabaseDamaged, StoreError
-from taskd.store.sqlite.schema import APPLICATION_ID, explain, newest_version, open_reader, open_writer
+from taskd.store.sqlite.schema import APPLICATION_ID, MIGRATIONS, explain, open_reader, open_writer
 
 NICE = 10  # The backup process runs at a lower priority than the daemon.
 READ_BYTES = 1 << 20
@@ -92,11 +92,7 @@ def adopt(path: Path) -> None:
             version = connection.pragma("user_version")
             if connection.pragma("application_id") != APPLICATION_ID:
                 raise StoreError(f"{path} is a database of another program")
-            if not isinstance(version, int) or version > newest_version():
-                raise StoreError(
-                    f"it was made by a newer taskd (version {version} of the schema, this one knows "
-                    f"{newest_version()}): install that one first"
-                )
+            MIGRATIONS.after(version, "the database in it")
             problem = connection.execute("PRAGMA integrity_check(1)").get
             if problem != "ok":
                 raise StoreError(f"the database in it is damaged: {problem}")

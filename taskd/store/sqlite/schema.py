@@ -7,13 +7,13 @@ import errno
 import logging
 import os
 import secrets
-from importlib.resources import files
 from pathlib import Path
 
 import apsw
 from msgspec import Struct
 
 from taskd.errors import DatabaseDamaged, NoRoom, StoreError
+from taskd.store.migrations import Migrations
 from taskd.store.sqlite.reserve import Reserve
 
 APPLICATION_ID = 0x7461736B  # "task": identifies our files.
@@ -22,6 +22,7 @@ PAGE_BYTES = 8192
 BUSY_S = 10.0  # How long to wait for another program, for example a backup, that has locked the database.
 WRITER_CACHE_KIB = 16 << 10
 WAL_BYTES_KEPT = 64 << 20  # A log that has grown beyond this size is truncated.
+MIGRATIONS = Migrations("taskd.store.sqlite")
 
 _logger = logging.getLogger("taskd")
 _DAMAGE_ADVICE = "restore a backup, or move the file away to start with an empty one"
@@ -67,12 +68,11 @@ def prepare(path: Path) -> StoreIdentity:
         if error.errno == errno.ENOSPC:
             raise NoRoom(f"the disk of {path} is full: free some space") from error
         raise StoreError(f"{path} cannot be made: {error.strerror}") from error
-    migrations = _migrations()
     try:
         with contextlib.closing(_open(path, apsw.SQLITE_OPEN_READONLY)) as connection:
-            _check_ours(connection, path, newest=len(migrations))
+            _check_ours(connection, path)
         with contextlib.closing(open_writer(path, is_new=True)) as connection:
-            return _claim(connection, path, migrations)
+            return _claim(connection, path)
     except apsw.Error as error:
         raise explain(error, path) from error
 
@@ -129,46 +129,29 @@ def _open(path: Path, flags: int) -> apsw.Connection:
     return connection
 
 
-def _migrations() -> list[str]:
-    """The steps from an empty file to the newest version, in order: sql/0001.sql leads to version 1, and so on."""
-    folder = files("taskd.store.sqlite") / "sql"
-    names = sorted(entry.name for entry in folder.iterdir() if entry.name.endswith(".sql"))
-    assert names == [f"{number:04}.sql" for number in range(1, len(names) + 1)], names
-    return [(folder / name).read_text(encoding="utf-8") for name in names]
-
-
-def newest_version() -> int:
-    """The version of the schema that this taskd writes."""
-    return len(_migrations())
-
-
-def _check_ours(connection: apsw.Connection, path: Path, newest: int) -> None:
+def _check_ours(connection: apsw.Connection, path: Path) -> None:
     version = connection.pragma("user_version")
-    if connection.pragma("application_id") != APPLICATION_ID:
-        if version or connection.execute("SELECT 1 FROM sqlite_schema").get is not None:
-            raise StoreError(f"{path} is a database of another program: give taskd a directory of its own")
-    elif version > newest:
-        raise StoreError(
-            f"{path} was written by a newer taskd (version {version} of the schema, this one knows {newest}): "
-            "start that one, or restore a backup made before the upgrade"
-        )
+    is_empty = not version and connection.execute("SELECT 1 FROM sqlite_schema").get is None
+    if connection.pragma("application_id") != APPLICATION_ID and not is_empty:
+        raise StoreError(f"{path} is a database of another program: give taskd a directory of its own")
+    MIGRATIONS.after(version, str(path))
 
 
-def _claim(connection: apsw.Connection, path: Path, migrations: list[str]) -> StoreIdentity:
+def _claim(connection: apsw.Connection, path: Path) -> StoreIdentity:
     writer = secrets.token_bytes(16)
     with connection:  # One transaction, so a crash leaves the old or the new version.
         version = connection.pragma("user_version")
         # An upgrade takes about 2 s for a million tasks, and everything waits for it.
-        if 0 < version < len(migrations):
-            fields = {"path": path, "size_bytes": path.stat().st_size, "from": version, "to": len(migrations)}
+        if 0 < version < MIGRATIONS.newest:
+            fields = {"path": path, "size_bytes": path.stat().st_size, "from": version, "to": MIGRATIONS.newest}
             _logger.info("the database is brought up to date; a large one takes a while", extra={"fields": fields})
-        for migration in migrations[version:]:
+        for migration in MIGRATIONS.after(version, str(path)):
             connection.execute(migration)
         if not version:
             connection.pragma("application_id", APPLICATION_ID)
             connection.execute("INSERT INTO meta VALUES ('store_id', ?)", (secrets.token_bytes(16),))
-        if version < len(migrations):
-            connection.pragma("user_version", len(migrations))
+        if version < MIGRATIONS.newest:
+            connection.pragma("user_version", MIGRATIONS.newest)
         connection.execute("INSERT OR REPLACE INTO meta VALUES ('writer', ?)", (writer,))
         store_id = connection.execute("SELECT value FROM meta WHERE key = 'store_id'").get
     if not isinstance(store_id, bytes) or len(store_id) != 16:

@@ -1,7 +1,52 @@
--- Version 3: tables are named with the standard terms.
+-- Version 3: the oldest version that taskd can open, made from an empty database.
+-- Columns and states are those of the embedded store (store/sqlite/sql).
+CREATE SCHEMA IF NOT EXISTS taskd;
 
-ALTER TABLE taskd.reign RENAME TO leadership;
-ALTER TABLE taskd.leadership RENAME COLUMN signs TO heartbeats;
-ALTER TABLE taskd.seen RENAME TO version_vector;
-ALTER TABLE taskd.named RENAME TO metadata;
-ALTER INDEX taskd.named_pkey RENAME TO metadata_pkey;
+CREATE TABLE taskd.version (number int NOT NULL);  -- One row.
+INSERT INTO taskd.version VALUES (3);
+
+CREATE TABLE taskd.tasks (
+    id          bytea PRIMARY KEY,
+    state       int NOT NULL,
+    priority    int NOT NULL,
+    queue       text NOT NULL,
+    type        text NOT NULL,
+    name        text NOT NULL,
+    owner       text NOT NULL,
+    submitted_s float8 NOT NULL,
+    changed_s   float8 NOT NULL,
+    finished_s  float8 NOT NULL,
+    epoch       int8 NOT NULL,
+    node_id     int8 NOT NULL,
+    boot        int8 NOT NULL,
+    lsn         int8 NOT NULL,
+    spec        bytea NOT NULL,
+    record      bytea NOT NULL,
+    retried_as  bytea NOT NULL,
+    -- With these two instead of the state, an index is written only when a task ends.
+    is_open     bool GENERATED ALWAYS AS (state < 20) STORED,
+    is_unwell   bool GENERATED ALWAYS AS (state IN (21, 23, 24) AND retried_as = '') STORED,
+    -- These bytes are "labels" in msgpack. A spec without labels has no such field.
+    is_labelled bool GENERATED ALWAYS AS (position('\xa66c6162656c73'::bytea IN spec) > 0) STORED,
+    job_number  int8 NOT NULL DEFAULT 0  -- 0: the task is not a Slurm job
+) WITH (fillfactor = 60, autovacuum_vacuum_scale_factor = 0.05);
+CREATE INDEX tasks_open ON taskd.tasks (id) WHERE is_open;
+CREATE INDEX tasks_unwell ON taskd.tasks (id) WHERE is_unwell;
+CREATE INDEX tasks_labelled ON taskd.tasks (id) WHERE is_labelled;
+CREATE INDEX tasks_job_number ON taskd.tasks (job_number) WHERE job_number > 0;
+
+CREATE TABLE taskd.nodes (
+    node_id int8 PRIMARY KEY, name text NOT NULL, roles text NOT NULL, drain_reason text, seen_s float8 NOT NULL,
+    has_stopped bool NOT NULL
+);
+CREATE TABLE taskd.metadata (
+    kind text, owner text, name text, value bytea NOT NULL, number float8 NOT NULL, changed_s float8 NOT NULL,
+    epoch int8 NOT NULL, node_id int8 NOT NULL, boot int8 NOT NULL, lsn int8 NOT NULL, PRIMARY KEY (kind, owner, name)
+);
+
+-- One row: who may write, how many commits of this term are here, and a number that changes while its leader lives.
+CREATE TABLE taskd.leadership (epoch int8, node_id int8, boot int8, lsn int8, heartbeats int8) WITH (fillfactor = 10);
+INSERT INTO taskd.leadership VALUES (0, 0, 0, 0, 0);
+
+-- How many commits of earlier terms are here.
+CREATE TABLE taskd.version_vector (epoch int8, node_id int8, boot int8, lsn int8);

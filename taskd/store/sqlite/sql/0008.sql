@@ -1,5 +1,78 @@
--- Version 8: the index of failed, timed-out and expired tasks has a cheaper condition.
--- For `state IN (21, 23, 24)` SQLite built a temporary table at each change of a task, which took a third of a commit's time.
+-- Version 8: the oldest version that taskd can open, made from an empty file.
 
-DROP INDEX tasks_unwell;
+-- What describes only this database file.
+CREATE TABLE meta (
+    -- store_id, writer: 16 random bytes each. term: the greatest seen, as JSON.
+    -- purged: the last commit that removed tasks, a protocol.messages.CommitId as JSON.
+    key   TEXT PRIMARY KEY,
+    value BLOB NOT NULL
+) STRICT, WITHOUT ROWID;
+
+-- The columns are those of protocol.messages.TaskRow, in its order. A table with row ids, because reports and params
+-- can be large, and large rows make a WITHOUT ROWID tree deep and slow.
+CREATE TABLE tasks (
+    id          BLOB PRIMARY KEY NOT NULL,  -- 16 bytes, UUIDv7: time-ordered, so that new ones are appended
+    state       INTEGER NOT NULL,           -- core.tasks.spec.TaskState: final from 20 on
+    priority    INTEGER NOT NULL,
+    queue       TEXT NOT NULL,
+    type        TEXT NOT NULL,
+    name        TEXT NOT NULL,
+    owner       TEXT NOT NULL,
+    submitted_s REAL NOT NULL,
+    changed_s   REAL NOT NULL,
+    finished_s  REAL NOT NULL,
+    epoch       INTEGER NOT NULL,
+    node_id     INTEGER NOT NULL,
+    boot        INTEGER NOT NULL,
+    lsn         INTEGER NOT NULL,
+    spec        BLOB NOT NULL,              -- msgpack of core.tasks.spec.TaskSpec
+    record      BLOB NOT NULL,              -- msgpack of core.tasks.spec.Record
+    retried_as  BLOB NOT NULL DEFAULT x'',  -- the id of the newest task that repeats it
+    job_number  INTEGER NOT NULL DEFAULT 0  -- 0: the task is not a Slurm job
+) STRICT;
+
+-- What a starting scheduler loads and what people list most, whatever the number of finished tasks.
+CREATE INDEX tasks_unfinished ON tasks (id) WHERE state < 20;
+
+-- Failed, timed out or expired, and not retried. For `state IN (21, 23, 24)`, SQLite would build a temporary table at
+-- each change of a task.
 CREATE INDEX tasks_unwell ON tasks (id) WHERE state > 20 AND state != 22 AND retried_as = x'';
+
+-- These bytes are "labels" in msgpack. A spec without labels has no such field.
+CREATE INDEX tasks_labelled ON tasks (id) WHERE instr(spec, x'a66c6162656c73');
+
+-- Not unique: two leaders may have given the same number, and both jobs must be kept.
+CREATE INDEX tasks_job_number ON tasks (job_number) WHERE job_number > 0;
+
+CREATE TABLE nodes (
+    node_id      INTEGER PRIMARY KEY,
+    name         TEXT NOT NULL,
+    roles        TEXT NOT NULL,  -- separated by commas
+    drain_reason TEXT,           -- NULL: not drained
+    seen_s       REAL NOT NULL,
+    has_stopped  INTEGER NOT NULL DEFAULT 0
+) STRICT;
+
+-- How much of each leader's commits is here, so that schedulers can tell each other what they lack.
+CREATE TABLE version_vector (
+    epoch   INTEGER NOT NULL,
+    node_id INTEGER NOT NULL,
+    boot    INTEGER NOT NULL,
+    lsn     INTEGER NOT NULL,  -- every commit of that term up to this one is here
+    PRIMARY KEY (epoch, node_id, boot)
+) STRICT, WITHOUT ROWID;
+
+-- Queues, schedules and watermarks: see protocol.messages.MetadataRow.
+CREATE TABLE metadata (
+    kind      TEXT NOT NULL,
+    owner     TEXT NOT NULL,
+    name      TEXT NOT NULL,
+    value     BLOB NOT NULL,
+    number    REAL NOT NULL,
+    changed_s REAL NOT NULL,
+    epoch     INTEGER NOT NULL,
+    node_id   INTEGER NOT NULL,
+    boot      INTEGER NOT NULL,
+    lsn       INTEGER NOT NULL,
+    PRIMARY KEY (kind, owner, name)
+) WITHOUT ROWID;
