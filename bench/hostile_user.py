@@ -27,7 +27,7 @@ from bench import figures
 from bench.ceilings import median
 from bench.figures import Figure
 from taskd.client import Client
-from taskd.paths import files_socket
+from taskd.system.paths import files_socket
 from tests.integration.cluster import Daemon, UnixConnection
 from tests.integration.replicas import replicas, replication
 from tests.integration.test_access import stranger

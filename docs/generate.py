@@ -17,29 +17,33 @@ from typing import Any
 import click
 
 import taskd.client
-from taskd import handler, placeholders, task_function, testing, tokens
+from taskd import handler, testing
 from taskd.api import bodies
 from taskd.api.endpoints import tasks as task_endpoints
 from taskd.api.endpoints import wait
 from taskd.api.routes import openapi_document
-from taskd.api.server import app
+from taskd.api.server import app, tokens
 from taskd.api.submit import arrays as array_requests
 from taskd.api.submit import entry_files, validate
 from taskd.cli import exit_codes, main
-from taskd.client import files, models, schedules
+from taskd.client import models, schedules
+from taskd.client.files import task_files
 from taskd.config.settings import RELOADABLE, SETTINGS
 from taskd.core.disk import metadata
 from taskd.core.leader import admission
 from taskd.core.tasks import arrays, bounds, scheduling_class, spec
 from taskd.daemon import file_transfers
+from taskd.errors import NO_DAEMON_EXIT_CODE
 from taskd.files import archive
+from taskd.formats import placeholders
+from taskd.formats.values import format_duration, format_size
 from taskd.futures import batches, module_upload
+from taskd.handler import task_function
 from taskd.net import mesh
 from taskd.protocol import messages
 from taskd.runner import secrets
 from taskd.slurm.commands import sacct, sbatch, scancel, scontrol, sinfo, squeue, srun
 from taskd.slurm.options import STEP_VARIABLES
-from taskd.values import format_duration, format_size
 
 ROOT = Path(__file__).parent.parent
 REFERENCE = ROOT / "docs" / "reference"
@@ -88,12 +92,12 @@ def python_api_page() -> Iterator[str]:
     sections = {
         "taskd": [getattr(taskd, name) for name in taskd.__all__ if name != "__version__"],
         "taskd.client": [public for public in from_client if public not in errors] + errors,
-        "taskd.client.files": [files.TaskFiles],
+        "taskd.client.files.task_files": [task_files.TaskFiles],
         "taskd.client.schedules": [schedules.Scheduled],
         "taskd.client.models": [view for view in views if view not in from_client],
         "taskd.futures.batches": [batches.Future],
         "taskd.handler": [handler.HandlerOptions, handler.Current, handler.Input, handler.HandlerError],
-        "taskd.task_function": [task_function.TaskSubmitter],
+        "taskd.handler.task_function": [task_function.TaskSubmitter],
         "taskd.testing": [
             testing.recorded_tasks,
             testing.TaskRecorder,
@@ -144,7 +148,7 @@ def exit_codes_page() -> Iterator[str]:
             "An error; a task without an exit code has not succeeded; or one of several tasks has not succeeded.",
         ),
         (main.WRONG_CALL, "A wrong call: an unknown command or option, or a value that is not valid."),
-        (main.NO_DAEMON, "No daemon answers."),
+        (NO_DAEMON_EXIT_CODE, "No daemon answers."),
         (
             exit_codes.TIMED_OUT,
             "The task ran longer than its `--timeout`, or the `--timeout` of `taskd wait` has passed.",

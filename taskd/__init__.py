@@ -13,7 +13,7 @@ from taskd.version import VERSION
 if TYPE_CHECKING:
     from taskd.client import AsyncClient, Client
     from taskd.futures.executor import Executor
-    from taskd.handler import Retry, TaskHandler, around_calls, current, task
+    from taskd.handler.declaration import Retry, TaskHandler, around_calls, current, task
 
 __version__ = VERSION
 __all__ = [

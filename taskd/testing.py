@@ -12,14 +12,14 @@ from typing import Any
 
 import msgspec
 
-from taskd import django_support
 from taskd.client.errors import ApiError
 from taskd.client.ids import new_id
 from taskd.client.submission import checked
-from taskd.handler import Current, checked_fraction, enter, enter_secrets, find_handler
-from taskd.hints import InvalidParams
-from taskd.json_form import to_json
-from taskd.task_function import TaskDestination, replaced_destination
+from taskd.formats.json_form import to_json
+from taskd.handler import django_support
+from taskd.handler.declaration import Current, checked_fraction, enter, enter_secrets, find_handler
+from taskd.handler.hints import InvalidParams
+from taskd.handler.task_function import TaskDestination, replaced_destination
 
 TASK_ID = "01900000-0000-7000-8000-000000000000"
 

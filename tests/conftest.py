@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 from hypothesis import settings
 
-from taskd import hangs
+from taskd.system import hangs
 from tests.cpu import CpuTable
 from tests.integration.cluster import Daemon
 

@@ -12,7 +12,7 @@ from typing import Any, is_typeddict
 
 import taskd
 import taskd.client
-from taskd.client.files import TaskFiles
+from taskd.client.files.task_files import TaskFiles
 from taskd.client.schedules import Scheduled
 from taskd.futures.batches import Future
 from taskd.handler import Current

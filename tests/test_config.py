@@ -10,11 +10,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from taskd import paths
 from taskd.config.settings import PORT_DEFAULT, RELOADABLE, SETTINGS, Config, changes, load, value_of
 from taskd.core.settings import SchedulerSettings as CoreSettings
 from taskd.errors import ConfigError
 from taskd.net.mesh import PORT_DEFAULT as MESH_PORT_DEFAULT
+from taskd.system import paths
 
 ROOT = Path(__file__).parent.parent
 SHIPPED = ROOT / "config" / "taskd.toml"

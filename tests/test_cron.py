@@ -7,7 +7,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from taskd.cron import find_next, next_after
+from taskd.formats.cron import find_next, next_after
 
 # Local times from midnight to 06:59; + is the second time of an hour that comes twice.
 NIGHTS = {

@@ -14,9 +14,10 @@ from typing import Annotated, Any, Literal, TypedDict
 import msgspec
 import pytest
 
-from taskd import handler as handler_module
-from taskd.handler import Current, Handler, HandlerError, TaskHandler, current, load, task
-from taskd.hints import InvalidParams
+from taskd.handler import Current, HandlerError, TaskHandler, current, task
+from taskd.handler import declaration as handler_module
+from taskd.handler.declaration import Handler, load
+from taskd.handler.hints import InvalidParams
 from taskd.testing import TaskInTest, as_task
 
 

@@ -28,9 +28,9 @@ from hypothesis import strategies as st
 
 from taskd.client import submission
 from taskd.client.models import decode_result
-from taskd.hints import InvalidParams, Parameters, UnusableHint
-from taskd.json_form import to_json
-from taskd.param_schema import Checker
+from taskd.formats.json_form import to_json
+from taskd.formats.param_schema import Checker
+from taskd.handler.hints import InvalidParams, Parameters, UnusableHint
 from taskd.runner.handlers.outcomes import failure_of
 
 
@@ -491,10 +491,10 @@ def test_a_model_that_allows_further_fields_gets_them() -> None:
 
 def test_neither_pydantic_nor_numpy_is_imported_for_a_handler() -> None:
     program = (
-        "import sys, pathlib, taskd.hints, taskd.json_form\n"
+        "import sys, pathlib, taskd.handler.hints, taskd.formats.json_form\n"
         "def handler(path: pathlib.Path): ...\n"
-        "taskd.hints.Parameters(handler, takes_params=False)\n"
-        "taskd.json_form.to_json(range(1), 'result')\n"
+        "taskd.handler.hints.Parameters(handler, takes_params=False)\n"
+        "taskd.formats.json_form.to_json(range(1), 'result')\n"
         "assert not {'pydantic', 'numpy'} & sys.modules.keys()\n"
     )
     subprocess.run([sys.executable, "-c", program], check=True)

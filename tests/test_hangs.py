@@ -11,8 +11,8 @@ from contextlib import closing, contextmanager
 
 import pytest
 
-from taskd import hangs
-from taskd.hangs import HangDetector
+from taskd.system import hangs
+from taskd.system.hangs import HangDetector
 from tests.runner.stage import until
 
 pytestmark = pytest.mark.usefixtures("quick_hangs")

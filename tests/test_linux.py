@@ -8,7 +8,7 @@ import subprocess
 
 import pytest
 
-from taskd import linux
+from taskd.system import linux
 
 
 def test_a_sealed_file_in_memory_keeps_its_size_and_is_not_inherited():

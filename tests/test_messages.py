@@ -20,7 +20,7 @@ MATCHING = {"search", "match", "fullmatch", "findall", "finditer", "sub"}
 # Modules that read the words of other programs, which give nothing else.
 FOREIGN_WORDS = {
     "api/bodies.py": "msgspec names the wrong field only in its message",
-    "api/schema/error_messages.py": "rewords the messages of msgspec",
+    "api/error_messages.py": "rewords the messages of msgspec",
     "param_schema.py": "rewords the messages of msgspec",
     "http_connection.py": "puts a message of aiohttp into one line",
     "forwarder/database.py": "takes the first line of an error of PostgreSQL",

@@ -7,9 +7,9 @@ import threading
 
 import pytest
 
-from taskd import named_path
 from taskd.errors import DiskHangs
-from taskd.named_path import NamedPath
+from taskd.system import named_path
+from taskd.system.named_path import NamedPath
 
 
 async def test_a_call_that_hangs_is_a_problem_until_it_ends(monkeypatch: pytest.MonkeyPatch) -> None:

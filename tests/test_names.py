@@ -13,8 +13,8 @@ from tests.test_layers import MODULES, name_of
 
 # Messages of a protocol have the words of that protocol. They are read with their module: `msg.Run`.
 WIRES = {
-    "taskd.api.schema.cluster",
-    "taskd.api.schema.tasks",
+    "taskd.schema.cluster",
+    "taskd.schema.tasks",
     "taskd.protocol.messages",
     "taskd.runner.handlers.messages",
     "taskd.store.sqlite.wire",

@@ -9,9 +9,9 @@ import pytest
 from taskd.client.models import Result
 from taskd.client.user_settings import LINE, notify_address
 from taskd.errors import ConfigError
+from taskd.formats.notify_address import EXAMPLE, SCHEMES, service_of
 from taskd.notify.message import MessageSubject, message_of
-from taskd.notify_address import EXAMPLE, SCHEMES, service_of
-from taskd.private_files import save_private
+from taskd.system.private_files import save_private
 
 SLACK = "T1JJ3T3L2/A1BRTD4JD/TIiajkdnlazkcOXrIdevi7FQ"
 

@@ -11,9 +11,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from taskd.handler import Handler
-from taskd.hints import InvalidParams
-from taskd.param_schema import Checker
+from taskd.formats.param_schema import Checker
+from taskd.handler.declaration import Handler
+from taskd.handler.hints import InvalidParams
 
 
 class Node(msgspec.Struct):

@@ -17,7 +17,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec import Meta
 
-from taskd.param_schema import DEPTH_MAX, OBJECTS_MAX, ROUNDS_MAX, SCHEMA_BYTES_MAX, Checker, wrong_params
+from taskd.formats.param_schema import DEPTH_MAX, OBJECTS_MAX, ROUNDS_MAX, SCHEMA_BYTES_MAX, Checker, wrong_params
 
 
 class Colour(enum.Enum):

@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
+from taskd.api.server.tokens import TokenFile
 from taskd.api.server.unix_socket import open_socket
 from taskd.errors import ConfigError
-from taskd.private_files import read_private, save_private
-from taskd.tokens import TokenFile
+from taskd.system.private_files import read_private, save_private
 
 pytestmark = pytest.mark.timeout(10)  # What waits here waits for ever.
 
@@ -63,7 +63,7 @@ def test_a_secret_that_another_user_has_put_there_is_refused(tmp_path: Path) -> 
 def test_a_read_only_key_is_read_only_if_tasks_cannot_reach_it(
     directory_mode: int, mode: int, is_read: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("taskd.private_files._is_in_container", lambda: False)
+    monkeypatch.setattr("taskd.system.private_files._is_in_container", lambda: False)
     with tempfile.TemporaryDirectory(dir="/tmp") as directory:
         path = Path(directory, "cluster.key")
         path.write_text("secret")

@@ -13,9 +13,9 @@ import pytest
 
 from taskd import Retry, around_calls, current, task
 from taskd.client import ApiError
+from taskd.formats.values import format_rate, rate_per_s
 from taskd.handler import HandlerError
 from taskd.testing import recorded_tasks
-from taskd.values import format_rate, rate_per_s
 
 
 @task("bill", retry_on=ConnectionError, backoff="10m", queue="mail")

@@ -15,8 +15,7 @@ import msgspec
 from msgspec import Struct
 
 from taskd.api.bodies import LINES, encode_lines
-from taskd.api.schema.parameters import Flag, Words
-from taskd.api.schema.tasks import TaskResult
+from taskd.api.parameters import Flag, Words
 from taskd.api.selection import ROWS_AT_ONCE, find_row
 from taskd.api.service import ApiRequest, ApiResponse, Caller, Service
 from taskd.api.submit.arrays import read_range
@@ -25,6 +24,7 @@ from taskd.core.tasks.arrays import NUMBER_MAX, Entries, entry_id, has_number, i
 from taskd.core.tasks.spec import CANCELLED, QUEUED, SUCCEEDED, ArraySpec, TaskSpec, TaskState, decode_spec
 from taskd.errors import InvalidRequest, NotFound
 from taskd.protocol.messages import TaskRow, id_text
+from taskd.schema.tasks import TaskResult
 
 STATES_AT_ONCE = 1000
 SELECTED_RANGES_MAX = 100

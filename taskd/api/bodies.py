@@ -10,10 +10,10 @@ from typing import ClassVar, TypeVar
 import msgspec
 from msgspec import Struct
 
-from taskd.api.schema.error_messages import NAMED_FIELD, in_words
-from taskd.api.schema.tasks import ErrorAnswer, ErrorBody
+from taskd.api.error_messages import NAMED_FIELD, in_words
 from taskd.api.service import ApiResponse
 from taskd.errors import InvalidRequest, TaskdError, TooLarge
+from taskd.schema.tasks import ErrorAnswer, ErrorBody
 
 LINES = "application/x-ndjson"
 TASKS_MAX = 100_000  # Tasks in one request.

@@ -8,7 +8,6 @@ from itertools import islice
 from msgspec.structs import replace
 
 from taskd.api.conditions import condition_texts
-from taskd.api.schema.jobs import JobView
 from taskd.api.service import Caller, Service
 from taskd.api.task_views import reason_and_report
 from taskd.core.tasks.scheduling_class import SchedulingClassKey, class_key
@@ -25,6 +24,7 @@ from taskd.core.tasks.spec import (
     decode_spec,
 )
 from taskd.protocol.messages import TaskRow, id_text
+from taskd.schema.jobs import JobView
 
 ARGUMENTS_MAX = 100
 VARIABLES_MAX = 64

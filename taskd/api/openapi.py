@@ -10,7 +10,7 @@ import msgspec
 
 from taskd.api.bodies import encode
 from taskd.api.route import Route
-from taskd.api.schema.tasks import ErrorAnswer
+from taskd.schema.tasks import ErrorAnswer
 from taskd.version import VERSION
 
 _REFERENCE = "#/components/schemas/{name}"

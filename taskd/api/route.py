@@ -7,7 +7,7 @@ from typing import Literal
 
 from msgspec import Struct
 
-from taskd.api.schema.parameters import Parameter
+from taskd.api.parameters import Parameter
 from taskd.api.service import ApiRequest, ApiResponse, Service
 
 Handler = Callable[[ApiRequest, Service], Awaitable[ApiResponse]]

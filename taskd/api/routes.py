@@ -27,16 +27,16 @@ from taskd.api.endpoints import (
 )
 from taskd.api.openapi import describe
 from taskd.api.route import Route
-from taskd.api.schema import cluster as ct
-from taskd.api.schema import jobs as jt
-from taskd.api.schema import live as lt
-from taskd.api.schema import schedules as st
-from taskd.api.schema import tasks as t
-from taskd.api.schema.usage import UsageReport
 from taskd.api.service import ApiRequest, ApiResponse, Service
 from taskd.api.streams import EVENTS_TYPE
 from taskd.api.submit import files
 from taskd.errors import MethodNotAllowed, NotFound
+from taskd.schema import cluster as ct
+from taskd.schema import jobs as jt
+from taskd.schema import live as lt
+from taskd.schema import schedules as st
+from taskd.schema import tasks as t
+from taskd.schema.usage import UsageReport
 
 JSON = "application/json"
 TEXT = "text/plain"

@@ -11,7 +11,6 @@ from typing import cast
 from msgspec.structs import replace
 
 from taskd.api.ids import parse_id
-from taskd.api.schema.tasks import Selection
 from taskd.api.service import ApiRequest, Service
 from taskd.api.submit.arrays import read_range
 from taskd.api.unwritten_entries import rows_of
@@ -19,6 +18,7 @@ from taskd.core.tasks.arrays import entry_id, has_number, is_array, is_entry, nu
 from taskd.core.tasks.spec import TaskState, decode_spec
 from taskd.errors import Ambiguous, Forbidden, InvalidRequest, NotFound, TooLarge
 from taskd.protocol.messages import TaskRow, id_text
+from taskd.schema.tasks import Selection
 from taskd.store.base import Query
 
 IDS_MAX = 100_000  # Task ids in one request.

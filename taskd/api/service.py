@@ -8,7 +8,13 @@ from typing import Literal, Protocol
 
 from msgspec import Struct
 
-from taskd.api.schema.cluster import (
+from taskd.api.time_slicing import TimeSlicer
+from taskd.core.effects import Change
+from taskd.core.events import NewTask
+from taskd.core.tasks.schedule import Access, ScheduledRun
+from taskd.core.tasks.spec import Backoff, TaskSpec
+from taskd.protocol.messages import AttemptKey, MetadataKind, MetadataRow, Problem, Role, SignalTarget, TaskRow
+from taskd.schema.cluster import (
     ClusterView,
     EventFilter,
     EventView,
@@ -22,13 +28,7 @@ from taskd.api.schema.cluster import (
     QueueView,
     Ready,
 )
-from taskd.api.schema.tasks import Explanation, ProgressView
-from taskd.api.time_slicing import TimeSlicer
-from taskd.core.effects import Change
-from taskd.core.events import NewTask
-from taskd.core.tasks.schedule import Access, ScheduledRun
-from taskd.core.tasks.spec import Backoff, TaskSpec
-from taskd.protocol.messages import AttemptKey, MetadataKind, MetadataRow, Problem, Role, SignalTarget, TaskRow
+from taskd.schema.tasks import Explanation, ProgressView
 from taskd.store.base import Query
 from taskd.store.usage import UsageQuery, UsageSlice, WorkerSize
 

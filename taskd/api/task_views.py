@@ -10,16 +10,6 @@ from msgspec.structs import asdict, replace
 
 from taskd.api.bodies import encode
 from taskd.api.conditions import condition_texts
-from taskd.api.schema.tasks import (
-    AttemptView,
-    BackoffRequest,
-    ErrorView,
-    HttpTarget,
-    ProjectRequest,
-    TaskDetail,
-    TaskResult,
-    TaskView,
-)
 from taskd.api.service import Caller, Service
 from taskd.core.effects import Change
 from taskd.core.events import NewTask
@@ -48,8 +38,18 @@ from taskd.core.tasks.spec import (
     decode_spec,
 )
 from taskd.errors import NotFound
+from taskd.formats.urls import without_password
 from taskd.protocol.messages import TaskRow, id_text
-from taskd.urls import without_password
+from taskd.schema.tasks import (
+    AttemptView,
+    BackoffRequest,
+    ErrorView,
+    HttpTarget,
+    ProjectRequest,
+    TaskDetail,
+    TaskResult,
+    TaskView,
+)
 
 COMMAND_CHARS_MAX = 200
 HIDDEN = "(hidden)"

@@ -6,12 +6,12 @@ from collections import defaultdict
 
 from msgspec.structs import replace
 
-from taskd.api.schema.tasks import Explanation
 from taskd.api.service import Service, Watch
 from taskd.core.effects import Change
 from taskd.core.tasks.arrays import Entries, array_prefix, has_number, is_entry, number_of
 from taskd.core.tasks.spec import CANCELLED, OPEN, QUEUED, SUCCEEDED, Record, TaskSpec, decode_spec, encode
 from taskd.protocol.messages import TaskRow, id_text
+from taskd.schema.tasks import Explanation
 from taskd.store.base import Query
 
 TOO_LATE = "its array ended before its turn"

@@ -12,14 +12,14 @@ from typing import Any, cast
 
 from msgspec.structs import replace
 
-from taskd.api.schema.cluster import EventFilter, EventView, NodeTask, NodeView
-from taskd.api.schema.tasks import Explanation, ProgressView
 from taskd.api.service import Caller, MetadataRows, Service, Watch
 from taskd.core.effects import Change
 from taskd.core.tasks.schedule import Access
 from taskd.core.tasks.spec import ArraySpec, TaskSpec, decode_record, decode_spec, encode
 from taskd.errors import Forbidden
 from taskd.protocol.messages import TaskRow
+from taskd.schema.cluster import EventFilter, EventView, NodeTask, NodeView
+from taskd.schema.tasks import Explanation, ProgressView
 from taskd.store.base import Query
 from taskd.store.usage import UsageQuery, UsageSlice
 

@@ -22,7 +22,7 @@ from taskd.client.windows import IS_WINDOWS
 
 if TYPE_CHECKING:
     from taskd.cli.session import Session
-    from taskd.client.files import FetchedFiles
+    from taskd.client.files.task_files import FetchedFiles
 
 BAR_DELAY_S = 0.5  # A shorter transfer shows no bar.
 REDRAW_S = 0.1
@@ -159,7 +159,7 @@ def _check_unsent(session: Session, task: Json, program: str, arguments: list[st
     words = [program, *arguments] if "/" in program else arguments
     paths = words
     if "array" in task:
-        from taskd.client.entry_files import of_first_entry
+        from taskd.client.files.entry_files import of_first_entry
 
         paths = of_first_entry(words, task["array"])
     data = tuple(os.path.basename(os.path.normpath(path)) + os.sep for path in task.get("data", ()))

@@ -16,7 +16,7 @@ from taskd.client import endpoints
 from taskd.client.errors import ApiError, ConnectionLost
 from taskd.client.output_stream import follow_output, read_output
 from taskd.client.request import IDLE_MAX
-from taskd.streams import TerminalFilter, discard
+from taskd.system.standard_streams import TerminalFilter, discard
 
 BOTH = ("stdout", "stderr")
 SILENCE_S = 1.0  # After this time without output, the reason why a task is waiting is shown.

@@ -85,14 +85,14 @@ def name_of(task: Json) -> str:
 
 def duration_text(seconds: float | None) -> str:
     """A duration for people; a hyphen for None."""
-    from taskd.values import format_duration
+    from taskd.formats.values import format_duration
 
     return "-" if seconds is None else format_duration(max(0.0, seconds))
 
 
 def size_text(size: float) -> str:
     """A size for people."""
-    from taskd.values import format_size
+    from taskd.formats.values import format_size
 
     return format_size(round(size))
 
@@ -101,7 +101,7 @@ def instant_text(seconds: float | None, now_s: float | None = None) -> str:
     """A time for people, and how long ago it was or how soon it is."""
     if seconds is None:
         return "-"
-    from taskd.values import format_instant
+    from taskd.formats.values import format_instant
 
     away_s = (time.time() if now_s is None else now_s) - seconds
     relative = f"{duration_text(away_s)} ago" if away_s >= 0 else f"in {duration_text(-away_s)}"

@@ -1,4 +1,4 @@
-"""Types of options: durations, sizes, times, key=value. taskd.values is loaded only if such an option is used."""
+"""Types of options: durations, sizes, times, key=value. Their parsers are loaded only if such an option is used."""
 
 from __future__ import annotations
 
@@ -31,19 +31,19 @@ class Parsed(click.ParamType):  # type: ignore[type-arg]  # generic for the type
 
 
 def _duration(text: str) -> float:
-    from taskd.values import duration_s
+    from taskd.formats.values import duration_s
 
     return duration_s(text)
 
 
 def _size(text: str) -> int:
-    from taskd.values import size_bytes
+    from taskd.formats.values import size_bytes
 
     return size_bytes(text)
 
 
 def _instant(text: str) -> float:
-    from taskd.values import instant_s
+    from taskd.formats.values import instant_s
 
     return instant_s(text, time.time(), None)
 

@@ -19,11 +19,11 @@ from taskd.client.errors import ApiError
 from taskd.client.request import ENDLESS, Deadline, HttpRequest, Json
 from taskd.client.transport import Transport
 from taskd.errors import TaskdError
-from taskd.paths import ROLE_SOCKET_NAMES
+from taskd.system.paths import ROLE_SOCKET_NAMES
 
 if TYPE_CHECKING:
     from taskd.client.async_transport import AsyncTransport
-    from taskd.client.files import FetchedFiles
+    from taskd.client.files.task_files import FetchedFiles
 
 # How long commands that wait retry a request, because a scheduler may restart meanwhile. Other commands fail at once.
 RETRY_TIMEOUT_S = 30.0

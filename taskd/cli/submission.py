@@ -23,8 +23,8 @@ from taskd.client.ids import new_id
 from taskd.client.request import Json
 from taskd.client.windows import IS_WINDOWS, worker_path
 from taskd.errors import ConfigError
-from taskd.running_task import parent_field
-from taskd.urls import without_password
+from taskd.formats.urls import without_password
+from taskd.system.running_task import parent_field
 
 Function = Callable[..., Any]
 
@@ -239,7 +239,7 @@ def with_files(session: Session, task: Json, directory: str = "") -> Json:
         options["array"] = task["array"]  # Its items fill the placeholders in `send`.
     from taskd.cli.files import show_bytes
     from taskd.cli.task_inputs import report_inputs
-    from taskd.client.files import FetchedFiles, TaskFiles, words_of
+    from taskd.client.files.task_files import FetchedFiles, TaskFiles, words_of
 
     patterns = options["fetch"] if isinstance(options.get("fetch"), list | tuple) else ()
     others = session.returned or FetchedFiles(TaskFiles(session.transport, show_bytes), (), "")
@@ -261,7 +261,7 @@ def json_of(document: Any, name: str = "") -> bytes:
     try:
         text = json.dumps(document, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
     except (TypeError, ValueError):  # NaN, or a date from TOML. Only these are worth the time to import msgspec.
-        from taskd.json_form import to_json
+        from taskd.formats.json_form import to_json
 
         try:
             return to_json(document, name)

@@ -12,9 +12,9 @@ import click
 
 from taskd.cli.files import INTERPRETER
 from taskd.cli.output import clean, plural, size_text, warn
-from taskd.client.file_sets import size_of
+from taskd.client.files.file_sets import size_of
+from taskd.client.files.task_inputs import TaskInputs, left_out_results
 from taskd.client.request import Json
-from taskd.client.task_inputs import TaskInputs, left_out_results
 from taskd.errors import short_list
 
 COPIED_BYTES_MAX = 1 << 30  # If each task gets a copy of more than this, --data is suggested.

@@ -15,6 +15,7 @@ from taskd.client.async_transport import AsyncTransport
 from taskd.client.client import AnyClient
 from taskd.client.endpoints import Filters
 from taskd.client.errors import TaskdError, TaskError
+from taskd.client.files.retry import retry_task
 from taskd.client.models import (
     Cluster,
     Explanation,
@@ -33,10 +34,9 @@ from taskd.client.models import (
 from taskd.client.request import ANSWER_S, Deadline, HttpRequest
 from taskd.client.result_table import row_of
 from taskd.client.results import DoneAndPending, MapWindow, TaskReference
-from taskd.client.retry import retry_task
 from taskd.client.schedules import Scheduled, Times
 from taskd.client.submission import ArrayOptions, HttpOptions, Options, groups_of
-from taskd.values import rate_per_s
+from taskd.formats.values import rate_per_s
 
 
 class AsyncHandle(TaskReference["AsyncClient"]):

@@ -12,7 +12,8 @@ from typing import Any, Generic, Literal, Self, TypeVar, Unpack
 from taskd.client import endpoints, models, submission
 from taskd.client.endpoints import Filters
 from taskd.client.errors import TaskdError, TaskError
-from taskd.client.files import TaskFiles
+from taskd.client.files.retry import retry_task
+from taskd.client.files.task_files import TaskFiles
 from taskd.client.models import (
     Cluster,
     Explanation,
@@ -31,12 +32,11 @@ from taskd.client.models import (
 from taskd.client.request import ANSWER_S, RETRY_TIMEOUT_S, Deadline, HttpRequest
 from taskd.client.result_table import row_of
 from taskd.client.results import DoneAndPending, MapWindow, TaskReference
-from taskd.client.retry import retry_task
 from taskd.client.schedules import Scheduled, Times
 from taskd.client.streams import ResultMultiplexer
 from taskd.client.submission import ArrayOptions, HttpOptions, Options, groups_of
 from taskd.client.transport import Transport
-from taskd.values import rate_per_s
+from taskd.formats.values import rate_per_s
 
 _Transport = TypeVar("_Transport")
 

@@ -298,7 +298,7 @@ def usage(since: float | str | datetime, until: float | str | datetime | None, b
 
 def past_time_text(moment: float | str | datetime) -> str:
     """A time of `usage` in the form of the API. A duration stays, so that it counts from the clock of the leader."""
-    from taskd.values import in_local_zone  # noqa: PLC0415  # Most commands start faster without it.
+    from taskd.formats.values import in_local_zone  # noqa: PLC0415  # Most commands start faster without it.
 
     if isinstance(moment, str):
         return moment if moment.strip().isdecimal() else in_local_zone(moment, time.time())

@@ -13,7 +13,7 @@ from itertools import chain, product
 from typing import Any, NamedTuple
 
 from taskd.client.arrays import ITEMS_MAX
-from taskd.placeholders import NAME_PATTERN, NAMES_MAX, PARTS, Placeholders
+from taskd.formats.placeholders import NAME_PATTERN, NAMES_MAX, PARTS, Placeholders
 
 SIMILARITY_MIN = 0.75  # A word in braces that is this similar to a name is taken for a typing error.
 _OTHER_VALUES = "For such a value, use the rows of a CSV file: --each runs.csv"

@@ -8,8 +8,8 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from taskd.client.models import UNFINISHED, Result
-from taskd.placeholders import parameters_text
-from taskd.values import format_size
+from taskd.formats.placeholders import parameters_text
+from taskd.formats.values import format_size
 
 Row = dict[str, Any]
 

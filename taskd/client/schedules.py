@@ -8,11 +8,11 @@ from typing import Any, Generic, Literal, TypedDict, TypeVar, Unpack
 import msgspec
 
 from taskd.client import endpoints, submission
-from taskd.client.files import TaskFiles
+from taskd.client.files.task_files import TaskFiles
 from taskd.client.request import HttpRequest
 from taskd.client.submission import Options
 from taskd.client.zone import default_zone
-from taskd.json_form import to_json
+from taskd.formats.json_form import to_json
 
 Sent = TypeVar("Sent")  # a Schedule for Client, and an awaitable of a Schedule for AsyncClient
 

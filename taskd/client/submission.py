@@ -17,9 +17,9 @@ from taskd.client.ids import new_id
 from taskd.client.models import decode_acted
 from taskd.client.user_settings import notify_address
 from taskd.client.windows import IS_WINDOWS, worker_path
-from taskd.json_form import to_json
-from taskd.running_task import parent_field
-from taskd.values import in_local_zone
+from taskd.formats.json_form import to_json
+from taskd.formats.values import in_local_zone
+from taskd.system.running_task import parent_field
 
 Duration = float | str | timedelta
 Instant = float | str | datetime

@@ -31,7 +31,7 @@ from taskd.client.request import (
     trouble_connecting,
 )
 from taskd.client.windows import IS_WINDOWS, WAIT_STEP_S
-from taskd.paths import find_access, find_socket
+from taskd.system.paths import find_access, find_socket
 
 if TYPE_CHECKING:
     from taskd.client.remote import Remote

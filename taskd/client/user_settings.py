@@ -8,10 +8,10 @@ from collections.abc import Callable
 from functools import lru_cache
 from pathlib import Path
 
-from taskd import paths
 from taskd.errors import ConfigError
-from taskd.notify_address import EXAMPLE, service_of
-from taskd.private_files import read_private
+from taskd.formats.notify_address import EXAMPLE, service_of
+from taskd.system import paths
+from taskd.system.private_files import read_private
 
 LINE = f'notify = "{EXAMPLE}"'
 HELP = "For mail, Slack, Matrix and webhooks, see docs/how-to/notifications.md"

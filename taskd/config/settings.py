@@ -14,11 +14,11 @@ from typing import Annotated, Any, get_args, get_type_hints
 
 from msgspec import Struct
 
-from taskd import paths
 from taskd.config import rules
 from taskd.config.hours import HOURS
 from taskd.config.sources import Sources
-from taskd.urls import DATABASE_URL_PATTERN, STORE_URL_EXAMPLE
+from taskd.formats.urls import DATABASE_URL_PATTERN, STORE_URL_EXAMPLE
+from taskd.system import paths
 
 PORT_DEFAULT = 7710
 API_PORT_DEFAULT = 7711

@@ -14,10 +14,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import get_args
 
-from taskd import paths
 from taskd.daemon.logs import log
 from taskd.errors import ConfigError
 from taskd.protocol.messages import Role
+from taskd.system import paths
 
 MACHINE_ID_FILE = Path("/etc/machine-id")
 LOCK_NAME = "lock"

@@ -23,9 +23,7 @@ import aiohttp
 import msgspec
 from msgspec.structs import replace
 
-from taskd import paths, subprograms
 from taskd.api.dispatch import error_response
-from taskd.api.schema.cluster import FileStore, FreeRequest
 from taskd.api.server.socket_file import SocketFile
 from taskd.api.server.unix_listener import close_listener
 from taskd.api.service import ApiResponse
@@ -46,13 +44,15 @@ from taskd.fileserver.blob_store import RELEASED_S, UNNAMED_S, ArchiveStore
 from taskd.fileserver.main import MESSAGE_BYTES_MAX, PING, Pong, Setup, machine_error
 from taskd.fileserver.replication import Comparison
 from taskd.fileserver.schedulers import Cluster, FilesPort
-from taskd.hangs import HangDetector
 from taskd.net.acceptor import listener, reset
 from taskd.net.dialing import split_address
 from taskd.net.mesh import ALL_ADDRESSES, Mesh
-from taskd.private_files import read_private, save_private
 from taskd.protocol.messages import NodeInfo, Problem, TaskRow
+from taskd.schema.cluster import FileStore, FreeRequest
 from taskd.store.base import Query, Store
+from taskd.system import paths, subprograms
+from taskd.system.hangs import HangDetector
+from taskd.system.private_files import read_private, save_private
 
 PORT_DEFAULT = 7712
 PEER_CHECK_S = 0.5  # How soon the file process learns of schedulers that connect or disconnect.

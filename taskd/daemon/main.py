@@ -44,12 +44,12 @@ from taskd.daemon.state_dir import StateDirectory, choose_socket, identify
 from taskd.daemon.stopping import wait_until_stopped
 from taskd.daemon.worker.runners import WorkerRunners
 from taskd.errors import ConfigError, DiskHangs, TaskdError
-from taskd.named_path import NamedPath
 from taskd.net.keyring import Keys, load_keys
 from taskd.net.mesh import Mesh
 from taskd.net.tls import SchedulerKey
 from taskd.protocol.messages import NodeInfo, Problem, Role, is_printable
 from taskd.store.base import Store
+from taskd.system.named_path import NamedPath
 from taskd.version import VERSION
 
 KEY_POLL_S = 0.2

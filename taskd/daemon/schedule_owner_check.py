@@ -11,14 +11,14 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
+from taskd.api.server.tokens import TokenFile
 from taskd.api.service import ApiRequest, ApiResponse, Caller
 from taskd.api.streams import close_stream
 from taskd.core.tasks.schedule import Access
 from taskd.daemon.relay.calls import Calls
 from taskd.daemon.shell import Shell
 from taskd.errors import ConfigError, Forbidden, TaskdError
-from taskd.own_thread import in_own_thread
-from taskd.tokens import TokenFile
+from taskd.system.own_thread import in_own_thread
 
 ACCESS_PATH = "/internal/access"
 ANSWER_S_MAX = 2.0  # Time to wait for the user's node. A run is this late if the node or its user database hangs.

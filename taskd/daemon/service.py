@@ -13,21 +13,6 @@ from msgspec.structs import asdict, replace
 
 from taskd.api.dispatch import dispatch
 from taskd.api.ids import KEY_WINDOW_MS
-from taskd.api.schema.cluster import (
-    ClusterView,
-    EventFilter,
-    EventView,
-    FileStore,
-    FreeRequest,
-    HandlerView,
-    LimitView,
-    NodeView,
-    OwnWorker,
-    PauseRequest,
-    QueueView,
-    Ready,
-)
-from taskd.api.schema.tasks import Explanation, NodeFit, ProgressView
 from taskd.api.service import (
     ApiRequest,
     ApiResponse,
@@ -77,6 +62,21 @@ from taskd.daemon.subscriptions import TaskWatch
 from taskd.daemon.worker.runners import WorkerRunners
 from taskd.errors import Conflict, DiskFull, NoLeader, Overloaded, Stopping, StoreError, TooLarge, Unavailable
 from taskd.protocol.messages import AttemptKey, MetadataKind, NodeRow, Problem, SignalTarget, TaskRow, id_text
+from taskd.schema.cluster import (
+    ClusterView,
+    EventFilter,
+    EventView,
+    FileStore,
+    FreeRequest,
+    HandlerView,
+    LimitView,
+    NodeView,
+    OwnWorker,
+    PauseRequest,
+    QueueView,
+    Ready,
+)
+from taskd.schema.tasks import Explanation, NodeFit, ProgressView
 from taskd.store.base import Query, Store
 from taskd.store.usage import UsageQuery, UsageSlice, WorkerSize
 

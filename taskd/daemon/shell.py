@@ -17,7 +17,6 @@ from typing import Any
 
 from msgspec import Struct
 
-from taskd import failpoints
 from taskd.core import effects as fx
 from taskd.core import events as ev
 from taskd.core.node import Node
@@ -34,6 +33,7 @@ from taskd.protocol.messages import AttemptEnded, Problem, TaskRow, Term
 from taskd.runner.runner import Runner
 from taskd.store.base import Deposed, Store, StoreUnavailable
 from taskd.store.journal.journal import Journal
+from taskd.system import failpoints
 
 CLOCK_CHECK_S = 0.5
 CLOCK_STEP_S = 0.05  # If UTC moves by more than this against the monotonic clock, the clock was set.

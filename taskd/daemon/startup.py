@@ -30,7 +30,6 @@ from taskd.core import events as ev
 from taskd.core.node import Node
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.schedule import ScheduledRun
-from taskd.cron import next_after
 from taskd.daemon.addresses import Addresses
 from taskd.daemon.admin.backup import Backups
 from taskd.daemon.audit import AuditLog
@@ -51,6 +50,7 @@ from taskd.daemon.store_reader import LeaderWatch
 from taskd.daemon.subscriptions import Subscriptions
 from taskd.daemon.worker.runners import WorkerRunners
 from taskd.errors import NoRoom, StoreError, TaskdError
+from taskd.formats.cron import next_after
 from taskd.net.discovery import Discovery
 from taskd.net.keyring import Keys
 from taskd.net.mesh import Mesh, MeshEvent

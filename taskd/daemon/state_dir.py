@@ -18,14 +18,14 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta, Struct
 
-from taskd import paths
 from taskd.config.settings import NodeSection
 from taskd.daemon.earlier_state import LOCK_NAME, check_for_earlier_state, mark_as_own
 from taskd.daemon.logs import log
 from taskd.errors import AlreadyRunning, ConfigError
-from taskd.private_files import save_private, try_lock
+from taskd.formats.values import format_instant, instant_s
 from taskd.protocol.messages import Role
-from taskd.values import format_instant, instant_s
+from taskd.system import paths
+from taskd.system.private_files import save_private, try_lock
 
 YEAR_2025_S = 1_735_689_600  # Node ids count from here, so that they are short.
 NODE_ID_MAX = (1 << 63) - 1

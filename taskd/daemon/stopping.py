@@ -13,8 +13,8 @@ from taskd.daemon.logs import log
 from taskd.daemon.sd_notify import SystemdReporter
 from taskd.daemon.shell import Shell
 from taskd.daemon.worker.runners import WorkerRunners
-from taskd.named_path import NamedPath
 from taskd.protocol.messages import AttemptKey, AttemptProgress
+from taskd.system.named_path import NamedPath
 
 # Time to stop, after the grace period and after the last delivery of files. Then the process ends in any case.
 STOP_MARGIN_S = 10.0

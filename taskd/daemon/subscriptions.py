@@ -12,11 +12,11 @@ from itertools import islice
 
 from msgspec.structs import replace
 
-from taskd.api.schema.cluster import GAP, EventFilter, EventView
 from taskd.api.task_views import change_of
 from taskd.core.effects import AnnounceNode, Change, Superseded
 from taskd.core.tasks.spec import SUCCEEDED, TaskState
 from taskd.protocol.messages import TaskRow, id_text
+from taskd.schema.cluster import GAP, EventFilter, EventView
 
 WATCH_BYTES_MAX = 4 << 20  # The reports that a watch keeps for its reader. Further reports are read again from disk.
 # A reader with more unread events than this is disconnected when more arrive. One submission brings at most 100,000,

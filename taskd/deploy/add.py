@@ -10,18 +10,18 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from taskd import paths
 from taskd.config import settings
 from taskd.deploy.cluster import Node, connected_node, list_nodes, wait_for_nodes
 from taskd.deploy.fleet import Fleet
 from taskd.deploy.inventory import AddedMachine, change_inventory, read_inventory
 from taskd.deploy.machine import ManagedMachine
+from taskd.deploy.machine_facts import PYTHON
 from taskd.deploy.program import Program
 from taskd.deploy.shell import MachineFailed
-from taskd.deploy.survey import PYTHON
 from taskd.errors import NO_DAEMON_EXIT_CODE, ConfigError
 from taskd.install.unit_files import ROLES
 from taskd.install.user_service import LIMITS
+from taskd.system import paths
 from taskd.version import VERSION
 
 JOIN_TIMEOUT_S = 45.0

@@ -11,10 +11,10 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
-from taskd import paths
-from taskd.deploy.survey import Scope
+from taskd.deploy.machine_facts import Scope
 from taskd.errors import ConfigError
-from taskd.private_files import read_private, save_private
+from taskd.system import paths
+from taskd.system.private_files import read_private, save_private
 
 
 class AddedMachine(Struct, frozen=True):

@@ -20,10 +20,10 @@ from pathlib import Path
 
 from packaging.requirements import Requirement
 
-from taskd.deploy.survey import PYTHON, Survey
+from taskd.deploy.machine_facts import PYTHON, Survey
 from taskd.errors import ConfigError
-from taskd.subprograms import is_self_contained
-from taskd.uv_program import find_uv
+from taskd.system.subprograms import is_self_contained
+from taskd.system.uv_program import find_uv
 from taskd.version import VERSION
 
 DISTRIBUTION = "taskd-cluster"

@@ -9,8 +9,8 @@ from taskd.deploy.fleet import Fleet
 from taskd.deploy.inventory import AddedMachine, read_inventory
 from taskd.deploy.machine import ManagedMachine
 from taskd.deploy.shell import MachineFailed
+from taskd.formats.values import format_instant
 from taskd.net.keyring import Keys, parse_keys
-from taskd.values import format_instant
 
 
 def rotate_everywhere(fleet: Fleet, grace_s: float | None) -> None:

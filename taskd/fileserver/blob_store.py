@@ -24,11 +24,11 @@ from typing import NamedTuple
 
 import msgspec
 
-from taskd.api.schema.cluster import FileStore, OwnerFiles
 from taskd.config.settings import Config
 from taskd.errors import Conflict, DiskFull, TooLarge
 from taskd.files.archive import NAME_PATTERN, HashingWriter
-from taskd.private_files import sync_directory
+from taskd.schema.cluster import FileStore, OwnerFiles
+from taskd.system.private_files import sync_directory
 
 NAME = re.compile(NAME_PATTERN)
 UNNAMED_S = 3600.0

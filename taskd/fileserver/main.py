@@ -49,11 +49,11 @@ from taskd.fileserver.blob_store import NAME, ArchiveStore, Sender, parse_sender
 from taskd.fileserver.download import send_verified
 from taskd.fileserver.schedulers import PART_BYTES, Cluster, OtherSchedulers
 from taskd.fileserver.streams import StreamRelay
-from taskd.http_connection import HttpConnection, error_document
+from taskd.ipc.stream_frames import STREAMS_PATH
 from taskd.net.handshake_limits import source_of
+from taskd.net.http_connection import HttpConnection, error_document
 from taskd.net.keyring import KeyRing, parse_keys
 from taskd.protocol.messages import NodeInfo
-from taskd.stream_frames import STREAMS_PATH
 
 NICE = 10
 IDLE_S = 75.0  # Time for the headers of a request to arrive.

@@ -9,7 +9,7 @@ import asyncpg
 from asyncpg import Connection
 
 from taskd.errors import ConfigError, TaskdError, Unavailable
-from taskd.urls import FORWARD_URL_EXAMPLE, check_database_url
+from taskd.formats.urls import FORWARD_URL_EXAMPLE, check_database_url
 
 VERSION_MIN = 13  # The first version of PostgreSQL with gen_random_uuid().
 CONNECT_S = 10.0

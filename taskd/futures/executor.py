@@ -14,8 +14,9 @@ from concurrent.futures.process import BrokenProcessPool
 from multiprocessing.context import BaseContext
 from typing import Any, TypeVar, Unpack
 
-from taskd.client import Client, submission, task_inputs
+from taskd.client import Client, submission
 from taskd.client.directory import current_directory, current_umask
+from taskd.client.files import task_inputs
 from taskd.client.submission import Options
 from taskd.errors import InvalidRequest
 from taskd.futures.batch_size import BatchSizer
@@ -28,7 +29,7 @@ from taskd.futures.map_calls import MapCalls
 from taskd.futures.module_upload import OwnModules
 from taskd.futures.serialization import ARGUMENTS_BYTES_MAX, FUNCTION_BYTES_MAX, CallPickler, Pickled, PickleOutput
 from taskd.futures.task_codec import Initializer, TaskCodec
-from taskd.running_task import parent_field
+from taskd.system.running_task import parent_field
 
 Value = TypeVar("Value")
 PickleCall = Callable[..., PickledCall]  # Takes the positional arguments, and optionally the keyword arguments.

@@ -8,8 +8,8 @@ from collections.abc import Mapping
 from pathlib import PurePath
 from typing import Any, NamedTuple
 
-from taskd.client.files import TaskFiles
-from taskd.client.task_inputs import TaskInputs
+from taskd.client.files.task_files import TaskFiles
+from taskd.client.files.task_inputs import TaskInputs
 from taskd.errors import InvalidRequest
 
 

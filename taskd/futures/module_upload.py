@@ -19,7 +19,7 @@ from functools import lru_cache
 from pathlib import Path
 from types import ModuleType
 
-from taskd.client.file_sets import is_never_sent
+from taskd.client.files.file_sets import is_never_sent
 from taskd.errors import TooLarge
 from taskd.futures.blobs import Blob
 from taskd.futures.executor_files import is_in_project

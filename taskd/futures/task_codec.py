@@ -14,7 +14,7 @@ from msgspec import Struct
 
 from taskd.client import submission
 from taskd.client.errors import TaskdError
-from taskd.client.files import TaskFiles
+from taskd.client.files.task_files import TaskFiles
 from taskd.client.models import Result
 from taskd.files.archive import NAME_PATTERN
 from taskd.futures.batches import PickledCall

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from taskd import paths
 from taskd.install.unit_files import ROLES, state_in_user_unit, unit, user_unit
 from taskd.install.user_service import enabled_roles
+from taskd.system import paths
 
 
 def system_service(root: Path = Path("/")) -> paths.Places | None:

@@ -7,7 +7,6 @@ import pwd
 from collections.abc import Sequence
 from pathlib import Path
 
-from taskd import paths, user_pool
 from taskd.config import settings
 from taskd.errors import ConfigError
 from taskd.install import takeover
@@ -31,6 +30,7 @@ from taskd.install.unit_files import (
 )
 from taskd.install.user_service import enabled_roles
 from taskd.net.keyring import Keys, load_keys
+from taskd.system import paths, user_pool
 
 _UNITS = "etc/systemd/system"
 _VENDOR_UNITS = "usr/lib/systemd/system"

@@ -12,13 +12,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from taskd import linux, paths
 from taskd.client import endpoints
 from taskd.client.transport import Transport
 from taskd.errors import Conflict, TaskdError
 from taskd.install.steps import StepFailed, Steps
 from taskd.install.unit_files import ROLES, user_unit
-from taskd.private_files import read_private, save_private
+from taskd.system import linux, paths
+from taskd.system.private_files import read_private, save_private
 
 STOP_TIMEOUT_S = 60.0
 

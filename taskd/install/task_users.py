@@ -9,7 +9,7 @@ import signal
 import subprocess
 
 from taskd.errors import Conflict, Forbidden, NotFound
-from taskd.user_pool import DIRECTORY, NAMES, Leases
+from taskd.system.user_pool import DIRECTORY, NAMES, Leases
 
 # Directories in which every user can write. The service's private /tmp is below these.
 TEMPORARY = ("/tmp", "/var/tmp", "/dev/shm", "/dev/mqueue", "/run/lock")  # noqa: S108

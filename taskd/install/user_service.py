@@ -12,7 +12,6 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from taskd import paths
 from taskd.config import settings
 from taskd.errors import ConfigError
 from taskd.install import takeover
@@ -22,6 +21,7 @@ from taskd.install.request import InstallRequest
 from taskd.install.settings_file import change_settings
 from taskd.install.steps import Steps, is_active, run_program
 from taskd.install.unit_files import ROLES, STOP_ORDER, user_unit, user_unit_text
+from taskd.system import paths
 
 MANAGER_TIMEOUT_S = 20.0
 POLL_S = 0.1

@@ -14,7 +14,7 @@ import struct
 from collections.abc import Callable
 
 from taskd.net.connection import monotonic, plain_host
-from taskd.token_bucket import TokenBucket
+from taskd.net.token_bucket import TokenBucket
 
 BACKLOG = 1024
 # Connections accepted in one turn of the event loop. Few, because a client that submits tasks meanwhile has to wait for

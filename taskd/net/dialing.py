@@ -15,7 +15,7 @@ from taskd.net.address_book import AddressBook
 from taskd.net.connection import Connection, MeshContext, monotonic
 from taskd.net.dial_errors import REMEMBERED_S, DialCause
 from taskd.net.resolver import NotResolved, Resolver
-from taskd.token_bucket import TokenBucket
+from taskd.net.token_bucket import TokenBucket
 
 DIAL_TIMEOUT_S = 3.0  # for one IP address, after the look-up of its name
 DIAL_STAGGER_S = 0.1  # Delay before the next address of the same node is tried in parallel.

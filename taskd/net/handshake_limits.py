@@ -11,7 +11,7 @@ from __future__ import annotations
 import ipaddress
 from collections import OrderedDict
 
-from taskd.token_bucket import TokenBucket
+from taskd.net.token_bucket import TokenBucket
 
 HALF_OPEN_MAX = 128  # Accepted connections that have not sent a hello yet, from all addresses together.
 HALF_OPEN_PER_SOURCE_MAX = 32

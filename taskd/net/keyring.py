@@ -22,10 +22,10 @@ from pathlib import Path
 from msgspec import Struct
 
 from taskd.errors import ConfigError, Refused
+from taskd.formats.values import format_instant, instant_s
 from taskd.net.tls import Credentials, Key, SchedulerKey, base64_text, parse_base64, parse_key
-from taskd.private_files import read_private, save_private
 from taskd.protocol.messages import NodeInfo, Role
-from taskd.values import format_instant, instant_s
+from taskd.system.private_files import read_private, save_private
 
 _PREVIOUS = "previous until "
 _REPLACES = "replaces "

@@ -7,7 +7,7 @@ import contextlib
 import ipaddress
 import socket
 
-from taskd.own_thread import in_own_thread
+from taskd.system.own_thread import in_own_thread
 
 # A look-up can take 30 s: the C library asks up to three name servers twice, and waits 5 s for each.
 WAIT_S = 3.0

@@ -25,10 +25,10 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from taskd import linux
 from taskd.errors import ConfigError, Refused
-from taskd.private_files import save_private
 from taskd.protocol.messages import NodeInfo, Role
+from taskd.system import linux
+from taskd.system.private_files import save_private
 
 SECRET_BYTES = 32
 _SCHEDULER_PREFIX = "taskd-scheduler-key-v1:"

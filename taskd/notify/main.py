@@ -16,11 +16,11 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from taskd import linux
 from taskd.client.models import Result
 from taskd.core.tasks.spec import Notification
+from taskd.formats.notify_address import service_of
 from taskd.notify.message import MessageSubject, NotifyMessage, message_of
-from taskd.notify_address import service_of
+from taskd.system import linux
 
 LOG_RECORDS_MAX = 10_000
 # Causes of a failure, by a pattern for Apprise's log.

@@ -23,7 +23,7 @@ from functools import partial
 import msgspec
 
 from taskd.ipc.frames import READ_BYTES, FrameStream, take_frames
-from taskd.own_thread import in_own_thread
+from taskd.system.own_thread import in_own_thread
 
 # What the decoders raise for bytes that are not a message, and `take_frames` for a frame that is too large.
 UNREADABLE = (msgspec.DecodeError, UnicodeDecodeError, RecursionError, EOFError)

@@ -30,7 +30,6 @@ from taskd.core.tasks.spec import (
 from taskd.files.keys import task_key
 from taskd.files.staging import FileTransfer
 from taskd.ipc.frames import close_all
-from taskd.programs import SHELL
 from taskd.protocol.messages import AttemptEnded, AttemptKey, AttemptStarted
 from taskd.runner.base import EndBuffer, OnProgress, WorkerContext, ended
 from taskd.runner.output.capture import Capture
@@ -48,6 +47,7 @@ from taskd.supervisor.messages import (
     StartProcess,
 )
 from taskd.supervisor.task_setup import cache_keys
+from taskd.system.programs import SHELL
 
 CLOSE_S_MAX = 15.0
 # Python buffers its output to a pipe. Without this variable, a killed task would lose its last output.

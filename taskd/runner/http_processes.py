@@ -14,9 +14,7 @@ from contextlib import ExitStack, closing
 
 import msgspec
 
-from taskd import subprograms
 from taskd.core.tasks.spec import ErrorInfo, Outcome, TaskSpec, decode_report
-from taskd.hangs import HangDetector
 from taskd.protocol.messages import AttemptKey
 from taskd.runner.base import WorkerContext, say
 from taskd.runner.channels import AnswerPipe, RequestSocket, own
@@ -26,6 +24,8 @@ from taskd.runner.output.memory_capture import make_file
 from taskd.runner.supervisor_client import SupervisorClient
 from taskd.supervisor.machine_check import error_type
 from taskd.supervisor.messages import CommandLine, ProcessBegan, ProcessEnded, StartProcess
+from taskd.system import subprograms
+from taskd.system.hangs import HangDetector
 
 IDLE_S = 60.0
 IDLE_PROCESSES_MAX = 4  # Each process takes about 40 MB. The number of busy processes is limited by the worker's slots.

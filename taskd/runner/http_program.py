@@ -11,13 +11,13 @@ import socket
 import msgspec
 from msgspec import Struct
 
-from taskd import linux
 from taskd.core.tasks.spec import ErrorInfo, TaskSpec
 from taskd.ipc.asyncio_loop import AsyncioWatcher
 from taskd.ipc.frames import FrameStream, framed, write_all
 from taskd.ipc.loop import FrameChannel
 from taskd.protocol.messages import AttemptKey
 from taskd.runner.http import DirectCalls, failure_info
+from taskd.system import linux
 
 ANSWERS_FD = 3
 REQUESTS_FD = 4

@@ -7,9 +7,9 @@ import os
 import msgspec
 from msgspec.structs import replace
 
-from taskd import subprograms
 from taskd.core.effects import Begin
 from taskd.runner.http_processes import TRUST_VARIABLES
+from taskd.system import subprograms
 
 
 def as_command(begin: Begin) -> Begin:

@@ -26,10 +26,7 @@ from taskd.core.tasks.spec import ErrorInfo, FilesSpec, Outcome, Report, TaskSpe
 from taskd.errors import DiskHangs
 from taskd.files.keys import task_key
 from taskd.files.staging import FileTransfer
-from taskd.hangs import HangDetector
 from taskd.ipc.frames import close_all
-from taskd.named_path import NamedPath
-from taskd.programs import find_pythons
 from taskd.protocol.messages import AttemptKey, AttemptStarted
 from taskd.runner.base import STARTED_AFTER_S, EndBuffer, OnProgress, WorkerContext, ended, not_started, say
 from taskd.runner.channels import AnswerPipe, RequestSocket, own
@@ -40,6 +37,9 @@ from taskd.runner.supervisor_client import SupervisorClient
 from taskd.supervisor.machine_check import error_type
 from taskd.supervisor.messages import CommandLine, ProcessBegan, ProcessEnded, StartProcess
 from taskd.supervisor.task_setup import cache_keys
+from taskd.system.hangs import HangDetector
+from taskd.system.named_path import NamedPath
+from taskd.system.programs import find_pythons
 
 PROGRAM = Path(__file__).with_name("python_program.py")
 # The program gets its own namespace, because the user's functions may look up their globals in `__main__`.

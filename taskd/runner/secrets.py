@@ -23,7 +23,7 @@ import msgspec
 from msgspec import Struct, structs
 
 from taskd.core.tasks.spec import TaskSpec
-from taskd.named_path import NamedPath
+from taskd.system.named_path import NamedPath
 
 VALUE_BYTES_MAX = 64 << 10
 ACCESS_SUFFIX = ".access"

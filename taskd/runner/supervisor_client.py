@@ -15,7 +15,6 @@ from typing import Protocol
 
 import msgspec
 
-from taskd import subprograms
 from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, encode, error_info
 from taskd.errors import ConfigError
 from taskd.ipc.asyncio_loop import AsyncioWatcher
@@ -27,6 +26,7 @@ from taskd.supervisor import messages as msg
 from taskd.supervisor.machine_check import MACHINE_ERROR
 from taskd.supervisor.main import SupervisorSettings
 from taskd.supervisor.start_ticket import make_ticket, take_ticket
+from taskd.system import subprograms
 
 ADDRESS_VARIABLE = "TASKD_SUPERVISOR"  # The socket of a supervisor that runs as a service.
 CONNECT_S_MAX = 30.0  # A machine that has just been switched on is slow.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import shlex
 
-from taskd import subprograms
+from taskd.system import subprograms
 
 COMMANDS = ("sbatch", "srun", "squeue", "sacct", "scancel", "scontrol", "sinfo")
 

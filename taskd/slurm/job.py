@@ -19,13 +19,13 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import NoReturn
 
-from taskd import job_processes
-from taskd.exec_wrapper import end_like, spawn
-from taskd.programs import status_of, why_not_started
 from taskd.slurm.allocation import JobAllocation
+from taskd.slurm.exec_wrapper import end_like, spawn
 from taskd.slurm.installation import write_commands
 from taskd.slurm.job_input import ERROR_VARIABLE, INPUT_VARIABLE, OUTPUT_VARIABLE, JobInput
 from taskd.slurm.output_files import OutputFiles, file_name
+from taskd.system import job_processes
+from taskd.system.programs import status_of, why_not_started
 
 CLUSTER_NAME = "taskd"
 SHARED_TMPDIR = "/tmp"  # noqa: S108  # as in Slurm

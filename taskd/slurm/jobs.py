@@ -60,7 +60,7 @@ _ALL_STATES = (PENDING, *_STATES.values(), *_FAILURES.values(), *_NEVER)
 
 
 class Job(NamedTuple):
-    """A job, an entry of an array, or several entries that wait. See JobView in taskd/api/schema/jobs.py."""
+    """A job, an entry of an array, or several entries that wait. See JobView in taskd/schema/jobs.py."""
 
     id: str
     number: int

@@ -35,7 +35,7 @@ def notification_fields(options: GivenOptions, command: str) -> Json:
 
 def _problem_of(address: str) -> str:
     """Checks only the form of the address, because loading Apprise would take a second."""
-    from taskd.notify_address import check_form
+    from taskd.formats.notify_address import check_form
 
     try:
         check_form(address)

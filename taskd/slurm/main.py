@@ -11,7 +11,7 @@ from typing import NoReturn, Protocol, cast
 from taskd.errors import TaskdError
 from taskd.slurm.installation import COMMANDS
 from taskd.slurm.parser import HelpRequested
-from taskd.streams import prepare_standard_streams
+from taskd.system.standard_streams import prepare_standard_streams
 
 INTERRUPTED_STATUS = 130
 

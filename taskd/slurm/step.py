@@ -10,9 +10,7 @@ from collections.abc import Mapping, Sequence
 from types import FrameType
 from typing import NamedTuple
 
-from taskd import job_processes
 from taskd.errors import InvalidRequest
-from taskd.programs import exit_code_of_status, find_program
 from taskd.slurm import mpi
 from taskd.slurm import options as opt
 from taskd.slurm.allocation import JobAllocation, StepDemand, StepShare, acquire
@@ -21,6 +19,8 @@ from taskd.slurm.gres import GpuBinding
 from taskd.slurm.parser import GivenOptions
 from taskd.slurm.resources import GPU_OPTIONS, gpu_count, resources_of
 from taskd.slurm.step_tasks import StepTasks
+from taskd.system import job_processes
+from taskd.system.programs import exit_code_of_status, find_program
 
 NO_GPU = "-1"  # A number that no GPU has.
 # Tasks get these variables whatever --export says.

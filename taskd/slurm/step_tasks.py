@@ -12,14 +12,14 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
-from taskd import job_processes, linux
-from taskd.programs import exit_code_of_status, is_shell_script, why_not_started
 from taskd.slurm import mpi
 from taskd.slurm import options as opt
 from taskd.slurm.allocation import JobAllocation
 from taskd.slurm.parser import GivenOptions
 from taskd.slurm.pmi import PmiServer
 from taskd.slurm.step_streams import StepStreams
+from taskd.system import job_processes, linux
+from taskd.system.programs import exit_code_of_status, is_shell_script, why_not_started
 
 KILL_WAIT_S = 30.0  # The time between TERM and KILL when srun ends its tasks.
 LEFTOVERS_S = 2.0

@@ -19,13 +19,13 @@ from taskd.client.ids import new_id
 from taskd.client.request import HttpRequest, Json
 from taskd.client.transport import Transport
 from taskd.errors import InvalidRequest
-from taskd.running_task import parent_field
 from taskd.slurm import environment, values
 from taskd.slurm import options as opt
 from taskd.slurm.job_input import JobInput
 from taskd.slurm.parser import GivenOptions
 from taskd.slurm.resources import ResourceRequest, resources_of
 from taskd.slurm.table import printable
+from taskd.system.running_task import parent_field
 
 GRACE_S = 30  # The time between TERM and KILL, as Slurm's KillWait.
 INLINE_BYTES_MAX = 32 << 10  # A larger input is sent as a file, because each entry of an array has a copy.
@@ -200,7 +200,7 @@ def submit(transport: Transport, task: Json, job: JobInput) -> tuple[str, int]:
         import site
 
         site.main()  # The commands start without installed packages, which only the transfer of files needs.
-        from taskd.client.files import TaskFiles
+        from taskd.client.files.task_files import TaskFiles
 
         files = TaskFiles(transport)
         task = task | files.named({"input": data}, is_array=True)

@@ -73,7 +73,7 @@ def instant_s(text: str, *, is_past: bool = False) -> float:
 
     A time without a date is the next such time, or with `is_past` that of today.
     """
-    from taskd import values
+    from taskd.formats import values
 
     lowered = text.strip().lower()
     if relative := re.fullmatch(r"now(?:([-+][0-9]{1,9}) *(second|minute|hour|day|week)?s?)?", lowered):

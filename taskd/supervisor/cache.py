@@ -20,7 +20,7 @@ from taskd.supervisor import messages as msg
 from taskd.supervisor.cache_entry import recorded_bytes
 from taskd.supervisor.shim_pool import ShimKey
 from taskd.supervisor.workdirs import Workdirs
-from taskd.uv_program import find_uv
+from taskd.system.uv_program import find_uv
 
 UNUSED_MAX = 500  # Entries that no process uses. Reading them takes about 15 ms.
 UNUSED_S_MAX = 30 * 86400.0

@@ -11,9 +11,9 @@ import fcntl
 import os
 from collections.abc import Callable, Iterator
 
-from taskd import linux
 from taskd.supervisor.task_files import read_if_possible
 from taskd.supervisor.workdirs import remove_contents
+from taskd.system import linux
 
 MARKER = "complete"  # This file has the size of the entry in bytes.
 _MARKER_BYTES_MAX = 20

@@ -14,9 +14,9 @@ import traceback
 from collections.abc import Callable, Sequence
 from typing import NoReturn
 
-from taskd import linux
 from taskd.ipc.loop import Loop
 from taskd.supervisor import process_tree
+from taskd.system import linux
 
 KILL_POLL_S = 0.02
 KILL_S_MAX = 10.0  # How long to wait for killed processes to end. The kernel may hold them for longer.

@@ -9,10 +9,10 @@ import subprocess
 import termios
 from collections.abc import Callable, Sequence
 
-from taskd import programs
 from taskd.core.tasks.spec import PROGRAM_NOT_FOUND, error_info
 from taskd.supervisor.machine_check import MACHINE_ERROR, error_type
 from taskd.supervisor.messages import CommandLine
+from taskd.system import programs
 
 # A shim reserves these descriptors for the files that a process inherits, so that its own files get other numbers.
 INHERITED_DESCRIPTORS = range(3, 9)

@@ -10,10 +10,10 @@ from msgspec.structs import replace
 
 from taskd.core.tasks.spec import Outcome, error_info
 from taskd.files.upload import DeliveryProgress
+from taskd.formats.values import format_size
 from taskd.protocol.messages import AttemptProgress
 from taskd.supervisor import process_tree
 from taskd.supervisor.shim_messages import AssignmentEnded
-from taskd.values import format_size
 
 # After a cancel or a stop, a delivery is given up after this long without progress. Otherwise it has no time limit.
 STALLED_S = 60.0

@@ -15,11 +15,11 @@ from collections.abc import Callable
 
 import msgspec
 
-from taskd import linux
 from taskd.supervisor import messages as msg
 from taskd.supervisor import process_tree
 from taskd.supervisor.children import ChildProcesses
 from taskd.supervisor.users import TaskIdentity
+from taskd.system import linux
 
 PROGRAM = "nvidia-smi"
 GPU_QUERY = "--query-gpu=index,uuid,memory.total,memory.used,utilization.gpu,name"

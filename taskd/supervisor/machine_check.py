@@ -16,14 +16,14 @@ from collections.abc import Callable
 
 import msgspec
 
-from taskd import linux
 from taskd.errors import FilesDamaged
+from taskd.formats.values import format_size
 from taskd.ipc.frames import close_all
 from taskd.protocol.messages import Problem
 from taskd.supervisor.children import ChildProcesses
 from taskd.supervisor.users import TaskIdentity
 from taskd.supervisor.workdirs import Workdirs
-from taskd.values import format_size
+from taskd.system import linux
 
 # The error type of an attempt that has ended because of the machine. It is returned if it has not started, else lost.
 MACHINE_ERROR = "MachineError"

@@ -21,7 +21,6 @@ from typing import NoReturn
 import msgspec
 from msgspec import Struct
 
-from taskd import linux, subprograms, user_pool
 from taskd.errors import ConfigError
 from taskd.ipc.frames import FrameStream
 from taskd.ipc.loop import FrameChannel, Loop
@@ -31,6 +30,7 @@ from taskd.supervisor.owner_users import OwnerUsers
 from taskd.supervisor.process_tree import end_leftovers
 from taskd.supervisor.supervisor import STOP_GRACE_S, Supervisor
 from taskd.supervisor.users import TaskIdentity, prepare
+from taskd.system import linux, subprograms, user_pool
 from taskd.version import VERSION
 
 LISTEN_FD = 3  # The first file descriptor that the service manager passes.

@@ -12,7 +12,7 @@ import os
 import time
 from collections.abc import Callable
 
-from taskd.linux import drop_before
+from taskd.system.linux import drop_before
 
 CHUNK_BYTES = 64 << 10
 # The command is blocked for this long if the disk is full. Meanwhile the disk guard can end the task that fills it.

@@ -6,7 +6,7 @@ import contextlib
 import pwd
 
 from taskd.supervisor.users import TaskIdentity
-from taskd.user_pool import FROM_WORKERS_MAX, NAMES, Lease, Leases
+from taskd.system.user_pool import FROM_WORKERS_MAX, NAMES, Lease, Leases
 
 ADVICE = "root can list them there with `taskd service users`, and free one with `taskd service free-user NAME`"
 

@@ -11,7 +11,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 
-from taskd import linux
+from taskd.system import linux
 
 LEFTOVERS_S_MAX = 5.0  # How long a new supervisor waits for killed processes. The kernel may never release them.
 LEFTOVERS_POLL_S = 0.01

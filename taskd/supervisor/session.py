@@ -12,9 +12,9 @@ import struct
 import termios
 import time
 
-from taskd.programs import exit_code_of_status
-from taskd.stream_frames import BUFFER_BYTES_MAX, CHUNK_BYTES, FrameKind, StreamEnd, reset_at_close
+from taskd.ipc.stream_frames import BUFFER_BYTES_MAX, CHUNK_BYTES, FrameKind, StreamEnd, reset_at_close
 from taskd.supervisor import process_tree
+from taskd.system.programs import exit_code_of_status
 
 HEARTBEAT_S = 0.5  # The shim wakes at least once a second.
 DETACHED_S_MAX = 300.0  # A terminal without a client is hung up after this time.

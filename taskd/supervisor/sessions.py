@@ -13,12 +13,12 @@ from typing import Literal
 import msgspec
 from msgspec import Struct
 
-from taskd import programs
 from taskd.ipc.frames import close_all
-from taskd.stream_frames import LOOPBACK, TASK_TERMINAL, FrameKind, StreamEnd, request_head, reset_at_close
+from taskd.ipc.stream_frames import LOOPBACK, TASK_TERMINAL, FrameKind, StreamEnd, request_head, reset_at_close
 from taskd.supervisor.command import SETUP_FAILED_STATUS, NotStarted
 from taskd.supervisor.messages import EnterProcess
 from taskd.supervisor.session import AttemptSession
+from taskd.system import programs
 
 SESSIONS_MAX = 200  # Each has up to four descriptors, and a shim has 1024.
 OPEN_TIMEOUT_S = 30.0

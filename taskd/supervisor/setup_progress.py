@@ -10,10 +10,10 @@ import contextlib
 import resource
 from collections.abc import Callable
 
+from taskd.formats.values import format_size
 from taskd.protocol.messages import AttemptProgress
 from taskd.supervisor import process_tree
 from taskd.supervisor.shim_messages import Activity, SetupStep
-from taskd.values import format_size
 
 REPORT_AFTER_S = 0.5  # A shorter setup is not reported to the worker.
 STARTING_S = 3.0  # The same for a process that needs no files. A busy machine can take so long to start it.

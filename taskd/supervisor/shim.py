@@ -23,11 +23,11 @@ from functools import partial
 from msgspec import Struct
 from msgspec.structs import replace
 
-from taskd import job_processes
 from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, ReturnedFiles, encodable, error_info
 from taskd.errors import TaskdError
 from taskd.files.staging import FileTransfer, Staging, StoredFiles
 from taskd.files.upload import DeliveryProgress, ResultUpload
+from taskd.formats.values import format_size
 from taskd.ipc.frames import close_all
 from taskd.supervisor import command
 from taskd.supervisor import messages as msg
@@ -41,7 +41,7 @@ from taskd.supervisor.shim_process import SupervisorConnection
 from taskd.supervisor.task_files import AttemptDirectory
 from taskd.supervisor.task_setup import TaskSetup
 from taskd.supervisor.workdirs import remove_contents
-from taskd.values import format_size
+from taskd.system import job_processes
 
 CHECK_S = 1.0  # Interval between checks of progress and memory.
 ALIVE_S = 3.0  # Interval between two ShimAlive.

@@ -12,13 +12,13 @@ import socket
 from collections import deque
 from collections.abc import Sequence
 
-from taskd import linux
 from taskd.ipc.frames import FrameStream
 from taskd.supervisor import messages as msg
 from taskd.supervisor import shim_messages as shim_msg
 from taskd.supervisor.command import INHERITED_DESCRIPTORS
 from taskd.supervisor.output import OutputCopier
 from taskd.supervisor.users import TaskIdentity
+from taskd.system import linux
 
 SHIM_NAME = "taskd-shim"
 OOM_SCORE = 500  # From -1000 to 1000. With 500, the kernel kills a task before any daemon.

@@ -32,7 +32,7 @@ from taskd.supervisor.supervised import SupervisedProcess
 from taskd.supervisor.user_lookup import UserLookup
 from taskd.supervisor.users import TaskIdentity
 from taskd.supervisor.workdirs import Workdirs
-from taskd.user_pool import Lease
+from taskd.system.user_pool import Lease
 
 NICE_MAX = 19
 ANNOUNCE_S = 0.01  # A process that ends sooner is only reported as ended.

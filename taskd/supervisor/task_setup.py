@@ -21,13 +21,13 @@ from msgspec.structs import replace
 from taskd.core.tasks.spec import ProjectSpec
 from taskd.errors import FilesDamaged, InvalidRequest
 from taskd.files.staging import FileTransfer, Staging, StoredFiles
-from taskd.programs import find_pythons
 from taskd.supervisor import cache_entry, unpacked_data
 from taskd.supervisor.command import SETUP_FAILED_STATUS, NotStarted
 from taskd.supervisor.machine_check import MACHINE_ERROR, check_disk
 from taskd.supervisor.messages import CacheKey
 from taskd.supervisor.shim_messages import Assign, SetupStep
-from taskd.uv_program import refuse_foreign_files, uv_variables
+from taskd.system.programs import find_pythons
+from taskd.system.uv_program import refuse_foreign_files, uv_variables
 
 DOWNLOADS = CacheKey("downloads")  # uv's own cache. With it, a new environment downloads only the changed packages.
 FAILURE_KEPT_S = 60.0  # For this time after a failed build, other entries of the same array fail without a new build.

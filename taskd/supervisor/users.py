@@ -14,8 +14,8 @@ import signal
 
 from msgspec import Struct
 
-from taskd import linux
 from taskd.errors import ConfigError
+from taskd.system import linux
 
 SUBMITTER_UID_MIN = 1000  # Smaller ids belong to services.
 _UMASK = 0o022

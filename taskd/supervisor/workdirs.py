@@ -11,8 +11,8 @@ import errno
 import os
 from collections import defaultdict
 
-from taskd import linux
 from taskd.supervisor.children import ChildProcesses
+from taskd.system import linux
 
 REMOVE_S_MAX = 600.0  # Time limit for removing directories. A million files take 20 s.
 _NO_GROUP = 65534

@@ -19,7 +19,7 @@ from aiohttp import ClientError, web
 
 from taskd.client.async_transport import AsyncTransport
 from taskd.errors import Forbidden, InvalidRequest, MethodNotAllowed, NotFound, TaskdError, Unauthorized, Unavailable
-from taskd.http_connection import HttpConnection, error_document
+from taskd.net.http_connection import HttpConnection, error_document
 from taskd.web.session import BrowserSession
 from taskd.web.socket_owner import user_name, user_of
 

@@ -11,23 +11,6 @@ import msgspec
 from msgspec.structs import replace
 
 from taskd.api.dispatch import dispatch
-from taskd.api.schema.cluster import (
-    ClusterView,
-    EventFilter,
-    EventView,
-    FileStore,
-    FreeRequest,
-    HandlerView,
-    LimitView,
-    NodeView,
-    OwnWorker,
-    PauseRequest,
-    QueueRequest,
-    QueueView,
-    Ready,
-    SchedulerView,
-)
-from taskd.api.schema.tasks import Explanation, NodeFit, ProgressView
 from taskd.api.service import (
     ApiRequest,
     ApiResponse,
@@ -68,6 +51,23 @@ from taskd.protocol.messages import (
     Term,
     id_text,
 )
+from taskd.schema.cluster import (
+    ClusterView,
+    EventFilter,
+    EventView,
+    FileStore,
+    FreeRequest,
+    HandlerView,
+    LimitView,
+    NodeView,
+    OwnWorker,
+    PauseRequest,
+    QueueRequest,
+    QueueView,
+    Ready,
+    SchedulerView,
+)
+from taskd.schema.tasks import Explanation, NodeFit, ProgressView
 from taskd.store.base import Query
 from taskd.store.usage import UsageColumns, UsageQuery, UsageSlice, WorkerSize, add_up
 

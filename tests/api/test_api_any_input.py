@@ -12,10 +12,10 @@ from hypothesis import strategies as st
 from taskd.api.bodies import encode
 from taskd.api.endpoints.wait import WAIT_PATH
 from taskd.api.routes import ROUTES
-from taskd.api.schema.tasks import Submission
 from taskd.api.service import Caller
 from taskd.core.tasks.constraints import parse
 from taskd.core.tasks.spec import decode_spec
+from taskd.schema.tasks import Submission
 from tests.api.fakes import ALICE, BOB, ROOT, FakeService
 
 FINE = {200, 400, 404, 405, 409, 413}

@@ -13,13 +13,13 @@ from typing import Any
 import msgspec
 import pytest
 
-from taskd.api.schema.cluster import EventView
 from taskd.api.server import app, request_reader
 from taskd.api.server.app import ApiServer, serve
 from taskd.api.server.rate_limits import UserLimits
 from taskd.api.time_slicing import FairShare
 from taskd.core.tasks.spec import Report
 from taskd.errors import ConfigError, Unavailable
+from taskd.schema.cluster import EventView
 from tests.api.fakes import ALICE, BOB, NOW_S, ROOT, FakeService, written
 from tests.api.loops import on_both_loops
 from tests.api.test_api_output import Growing

@@ -11,9 +11,9 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from taskd.api.schema.cluster import EVENT_KINDS, EventView, PauseRequest
-from taskd.api.schema.problems import ProblemView
 from taskd.api.service import Caller
+from taskd.schema.cluster import EVENT_KINDS, EventView, PauseRequest
+from taskd.schema.problems import ProblemView
 from taskd.version import VERSION
 from tests.api.fakes import ALICE, BOB, NOW_S, ROOT, FakeService, node_view
 

@@ -14,13 +14,13 @@ from pathlib import Path
 
 import pytest
 
-from taskd import paths
 from taskd.api.server import unix_auth, unix_socket
 from taskd.api.server.app import serve
 from taskd.api.server.unix_auth import UnixAuthenticator
 from taskd.api.server.unix_socket import open_socket
 from taskd.api.service import Caller
 from taskd.errors import ConfigError, Forbidden
+from taskd.system import paths
 from tests.api.fakes import FakeService
 
 STRANGER = 54321  # A user id that nobody has.

@@ -9,10 +9,10 @@ import pytest
 
 from taskd.api.route import Route
 from taskd.api.routes import ROUTES
-from taskd.api.schema.cluster import EventView
-from taskd.api.schema.tasks import ProgressView
 from taskd.api.service import Caller, OwnReads
 from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, ReturnedFiles, TaskState
+from taskd.schema.cluster import EventView
+from taskd.schema.tasks import ProgressView
 from tests.api.fakes import ALICE, BOB, NOW_S, ROOT, FakeService, written
 
 WORD = "hush"

@@ -10,8 +10,8 @@ import msgspec
 import pytest
 
 from taskd.api.endpoints import wait
-from taskd.api.schema.tasks import ProgressView
 from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, TaskState
+from taskd.schema.tasks import ProgressView
 from tests.api.fakes import ALICE, FakeService, raw_id
 
 

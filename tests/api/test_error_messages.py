@@ -9,8 +9,8 @@ import msgspec
 import pytest
 from msgspec import Meta, Struct
 
-from taskd.api.schema import tasks as types
-from taskd.api.schema.error_messages import in_words
+from taskd.api.error_messages import in_words
+from taskd.schema import tasks as types
 
 
 class Inner(Struct, forbid_unknown_fields=True):
@@ -53,7 +53,7 @@ def test_an_unknown_message_is_unchanged() -> None:
 
 
 def test_every_request_pattern_has_a_description() -> None:
-    from taskd.api.schema.error_messages import _PATTERNS
+    from taskd.api.error_messages import _PATTERNS
 
     schema = str(msgspec.json.schema_components([types.Submission, types.Selection, types.WaitRequest])[1])
     assert {*re.findall("'pattern': '([^']+)'", schema)} == {*_PATTERNS}

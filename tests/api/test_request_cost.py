@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from taskd.api.schema.tasks import Selection, Submission
+from taskd.schema.tasks import Selection, Submission
 from tests.api.fakes import FakeService
 
 LENGTH = 100_000

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from taskd.values import (
+from taskd.formats.values import (
     DURATION_S_MAX,
     SIZE_BYTES_MAX,
     duration_s,

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from taskd import paths
+from taskd.system import paths
 from tests.integration.cluster import Cluster, Daemon, UnixConnection, eventually
 from tests.integration.test_moving_files import file_process
 

@@ -20,11 +20,11 @@ from typing import Any
 
 import pytest
 
-from taskd import subprograms
 from taskd.core.tasks.spec import HttpCall, TaskSpec
 from taskd.runner.base import WorkerContext
 from taskd.runner.http import CallFailed
 from taskd.runner.http_processes import CallsAsTaskUser
+from taskd.system import subprograms
 from tests.attacks import hostile_process
 from tests.attacks.hostile_process import ACTS, SIZES, any_json
 from tests.integration.cluster import Daemon, eventually

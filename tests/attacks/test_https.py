@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from taskd.tokens import PREFIX, TokenFile
+from taskd.api.server.tokens import PREFIX, TokenFile
 from tests.attacks.test_http import CLOSED, RSS_BYTES_MAX, get, post, rss_bytes, submit
 from tests.integration.cluster import LOOPBACK, Daemon, eventually, free_port
 

@@ -18,7 +18,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from taskd.api.routes import ROUTES, openapi_document
-from taskd.tokens import TokenFile
+from taskd.api.server.tokens import TokenFile
 from tests.attacks.test_http import RSS_BYTES_MAX, rss_bytes
 from tests.integration.cluster import LOOPBACK, Daemon, free_port
 

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from taskd.client.files import TaskFiles
+from taskd.client.files.task_files import TaskFiles
 from taskd.client.transport import Transport
 from tests.cli.conftest import Taskd
 from tests.cli.test_command_line import at_terminal

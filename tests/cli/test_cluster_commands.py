@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 
 from taskd.cli.commands import doctor_machine
-from taskd.paths import is_in_memory
+from taskd.system.paths import is_in_memory
 from taskd.version import VERSION
 from tests.cli.conftest import Taskd
 from tests.client.fake_daemon import FakeDaemon, problem

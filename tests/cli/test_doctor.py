@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from taskd import paths
 from taskd.cli.commands.doctor_machine import Finding, _state, shared_memory
 from taskd.cli.commands.doctor_service import look_at_installation
 from taskd.config.settings import Config, NodeSection
 from taskd.install.installed import user_service
 from taskd.install.unit_files import CONFIG, KEY, unit, user_unit, user_unit_text
 from taskd.net.tls import SchedulerKey
+from taskd.system import paths
 from tests.runner.stage import USER, needs_root, open_directory
 
 

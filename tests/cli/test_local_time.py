@@ -12,7 +12,7 @@ import pytest
 
 from taskd import Client
 from taskd.client import endpoints
-from taskd.values import instant_s
+from taskd.formats.values import instant_s
 from tests.cli.conftest import Taskd
 from tests.client.fake_daemon import FakeDaemon
 

@@ -17,10 +17,10 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from taskd.api.schema.live import Failure, Live, LiveCurves, LiveNode, LiveWait
-from taskd.api.schema.problems import ProblemView
 from taskd.cli.output import cells
 from taskd.cli.status_screen import frame
+from taskd.schema.live import Failure, Live, LiveCurves, LiveNode, LiveWait
+from taskd.schema.problems import ProblemView
 from tests.cli.conftest import ROOT, Taskd
 from tests.client.fake_daemon import FakeDaemon, problem
 

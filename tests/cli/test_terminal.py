@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from taskd.streams import TerminalFilter
+from taskd.system.standard_streams import TerminalFilter
 from tests.cli.conftest import Taskd
 from tests.client.fake_daemon import FakeDaemon
 

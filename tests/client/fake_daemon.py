@@ -37,7 +37,7 @@ from aiohttp import web
 
 from taskd.client.arrays import is_array
 from taskd.client.ids import new_id
-from taskd.values import duration_s
+from taskd.formats.values import duration_s
 from taskd.version import VERSION
 
 FINAL = {"succeeded", "failed", "cancelled", "timed_out", "expired"}

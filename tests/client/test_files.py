@@ -11,7 +11,7 @@ from typing import Any, BinaryIO
 
 import pytest
 
-from taskd.client.files import FetchedFiles, TaskFiles
+from taskd.client.files.task_files import FetchedFiles, TaskFiles
 from taskd.client.models import Result
 from taskd.client.transport import Transport
 from taskd.errors import Forbidden, InvalidRequest

@@ -10,8 +10,8 @@ import pytest
 from msgspec import inspect
 
 import taskd
-from taskd.api.schema import cluster, tasks, usage
 from taskd.client import models
+from taskd.schema import cluster, tasks, usage
 
 PAIRS = (
     (tasks.AffectedTasks, models.AffectedTasks),

@@ -36,7 +36,7 @@ for package in ("taskd.cli", "taskd.client", "taskd.futures"):
     for found in pkgutil.walk_packages(importlib.import_module(package).__path__, f"{package}."):
         if not found.name.startswith("taskd.client.interactive."):  # Its commands work only beside a daemon.
             importlib.import_module(found.name)
-import taskd.backup_file, taskd.handler, taskd.testing
+import taskd.formats.backup_file, taskd.handler, taskd.testing
 """
 
 

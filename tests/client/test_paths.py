@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from taskd import paths
 from taskd.client.transport import connect_in_turn
 from taskd.errors import ConfigError, NoDaemon
+from taskd.system import paths
 
 
 @contextmanager

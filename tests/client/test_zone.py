@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from taskd.client import zone
-from taskd.cron import find_next
 from taskd.errors import InvalidRequest
+from taskd.formats.cron import find_next
 
 BERLIN = files("tzdata").joinpath("zoneinfo", "Europe", "Berlin").read_bytes()
 

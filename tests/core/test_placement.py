@@ -20,7 +20,7 @@ from taskd.core.tasks.constraints import matches
 from taskd.core.tasks.scheduling_class import NO_WORKER, SchedulingClass
 from taskd.core.tasks.spec import Attempt, Record, TaskSpec, TaskState
 from taskd.core.tasks.task import Task
-from taskd.cron import next_after
+from taskd.formats.cron import next_after
 from taskd.protocol.messages import ATTEMPTS_MAX, HandlerInfo, NodeInfo, NodeRow, Offer, Term
 
 

@@ -21,7 +21,7 @@ from taskd.core.settings import SchedulerSettings
 from taskd.core.signing import Signer
 from taskd.core.tasks.schedule import ScheduledRun
 from taskd.core.tasks.spec import Outcome, Record, TaskSpec, TaskState, decode_record, encode, units
-from taskd.cron import next_after
+from taskd.formats.cron import next_after
 from taskd.protocol import messages as msg
 from taskd.protocol.messages import NodeRow, TaskRow
 from tests.sim.disk import count_entries, old_ids, sort_out, states_of

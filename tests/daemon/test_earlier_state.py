@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from taskd import paths
 from taskd.config.settings import NodeSection
 from taskd.daemon import earlier_state
 from taskd.daemon.state_dir import StateDirectory, identify
 from taskd.errors import ConfigError
 from taskd.protocol.messages import Role
+from taskd.system import paths
 
 NOW_S = 1_767_225_600.0
 BOTH: tuple[Role, ...] = ("scheduler", "worker")

@@ -13,7 +13,6 @@ from typing import cast
 import pytest
 from msgspec.structs import replace
 
-from taskd.api.schema.cluster import FreeRequest
 from taskd.api.service import Caller
 from taskd.config.settings import Config, NetworkSection
 from taskd.core.disk.metadata import MetadataTable
@@ -29,6 +28,7 @@ from taskd.fileserver.blob_store import SENDER_SUFFIX, Sender
 from taskd.net.keyring import Keys
 from taskd.net.mesh import Mesh, PeerView
 from taskd.protocol.messages import MetadataRow, NodeInfo, TaskRow
+from taskd.schema.cluster import FreeRequest
 from taskd.store.base import Query
 from taskd.store.sqlite.store import SQLiteStore
 from tests.files.nodes import KEY, named

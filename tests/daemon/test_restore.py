@@ -9,11 +9,11 @@ from pathlib import Path
 import apsw
 import pytest
 
-from taskd.backup_file import FORMAT, BackupFile, Manifest, head, tail
 from taskd.core.tasks.spec import TaskState
 from taskd.daemon.admin.restore import restore
 from taskd.daemon.state_dir import StateDirectory, identify
 from taskd.errors import AlreadyRunning, Conflict, StoreError
+from taskd.formats.backup_file import FORMAT, BackupFile, Manifest, head, tail
 from taskd.store.sqlite import schema
 from taskd.store.sqlite.online_backup import snapshot
 from taskd.store.sqlite.store import SQLiteStore

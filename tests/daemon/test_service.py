@@ -10,7 +10,6 @@ from unittest.mock import AsyncMock
 import msgspec
 import pytest
 
-from taskd.api.schema.cluster import Handlers
 from taskd.api.service import OwnReads, Receipt
 from taskd.core import events as ev
 from taskd.core.disk.ages import Ages
@@ -32,6 +31,7 @@ from taskd.daemon.subscriptions import Subscriptions
 from taskd.errors import DiskFull, NoLeader, Unavailable
 from taskd.net.dial_errors import DialErrors
 from taskd.protocol.messages import HandlerInfo, NodeInfo, NodeRow, TaskRow, Term
+from taskd.schema.cluster import Handlers
 
 OWN, OTHER, THIRD, WORKER = 5, 1, 8, 9
 

@@ -12,8 +12,6 @@ from typing import Any
 
 import pytest
 
-from taskd import failpoints
-from taskd.api.schema.cluster import EventFilter
 from taskd.core import effects as fx
 from taskd.core import events as ev
 from taskd.core import scheduler
@@ -28,6 +26,8 @@ from taskd.daemon.status.metrics import NodeCollector
 from taskd.daemon.subscriptions import Subscriptions
 from taskd.errors import NoRoom, StoreError, Unavailable
 from taskd.protocol import messages as msg
+from taskd.schema.cluster import EventFilter
+from taskd.system import failpoints
 
 HEAD, WORKER = 1, 2
 TERM = msg.Term(1, HEAD, 1)

@@ -15,10 +15,10 @@ from pathlib import Path
 
 import pytest
 
-from taskd import paths
 from taskd.config.settings import NodeSection
 from taskd.daemon.state_dir import SocketPlace, StateDirectory, choose_socket, identify
 from taskd.errors import AlreadyRunning, ConfigError
+from taskd.system import paths
 
 NOW_S = 1_767_225_600.0  # 2026-01-01
 BOTH = ("scheduler", "worker")

@@ -8,12 +8,12 @@ from uuid import UUID
 import msgspec
 import pytest
 
-from taskd.api.schema.cluster import EventFilter, EventView
 from taskd.core.effects import AnnounceNode, Change, Superseded
 from taskd.core.tasks.spec import Attempt, Outcome, Record, TaskState, encode
 from taskd.daemon import subscriptions as hub_module
 from taskd.daemon.subscriptions import Subscriptions, TaskWatch
 from taskd.protocol.messages import TaskRow, Term
+from taskd.schema.cluster import EventFilter, EventView
 
 LONG_S = 60.0
 

@@ -6,14 +6,14 @@ from types import SimpleNamespace
 
 from msgspec.structs import replace
 
-from taskd.api.schema.cluster import ClusterView
-from taskd.api.schema.live import Live, LiveCurves, LiveWait
 from taskd.core import events as ev
 from taskd.core.leader.explain import explain
 from taskd.core.tasks.spec import ArraySpec, units
 from taskd.daemon.status.live_feed import LiveFeed
 from taskd.daemon.status.summary import digest, why_tasks_wait
 from taskd.protocol.messages import GpuUsage, Usage, id_text
+from taskd.schema.cluster import ClusterView
+from taskd.schema.live import Live, LiveCurves, LiveWait
 from tests.core.world import World, offer
 
 

@@ -14,9 +14,9 @@ from types import SimpleNamespace
 import pytest
 import uvloop
 
-from taskd.api.schema.cluster import ClusterView, Ready, SchedulerView
 from taskd.daemon import sd_notify as manager_module
 from taskd.daemon.sd_notify import HealthCheck, Notifier, Startup, SystemdReporter, status_text
+from taskd.schema.cluster import ClusterView, Ready, SchedulerView
 
 WATCHDOG_US = 20_000
 

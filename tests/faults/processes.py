@@ -10,9 +10,9 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 
-from taskd.subprograms import PROGRAMS
 from taskd.supervisor.process_tree import command_line_of, name_of
 from taskd.supervisor.shim_process import SHIM_NAME
+from taskd.system.subprograms import PROGRAMS
 from tests.faults.fault import Around, OnMachine
 from tests.faults.lab import HEALTHY_WORKER, WORKER, Lab
 from tests.faults.sweeps import Work

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from taskd.client.archives import Archives
-from taskd.client.task_inputs import gather
+from taskd.client.files.archives import Archives
+from taskd.client.files.task_inputs import gather
 from taskd.files.archive import Sink, write
 
 

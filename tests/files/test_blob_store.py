@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from taskd.api.schema.cluster import FileStore, OwnerFiles
 from taskd.config.settings import Config, NodeSection, SchedulerSection
 from taskd.errors import Conflict, DiskFull, TooLarge
 from taskd.fileserver.blob_store import (
@@ -22,6 +21,7 @@ from taskd.fileserver.blob_store import (
     Upload,
     parse_sender,
 )
+from taskd.schema.cluster import FileStore, OwnerFiles
 from tests.files.nodes import named
 
 MIB = 1 << 20

@@ -22,9 +22,9 @@ from taskd.errors import Forbidden
 from taskd.files.keys import task_key
 from taskd.fileserver import main, replication, schedulers
 from taskd.fileserver.blob_store import Sender
+from taskd.ipc.stream_frames import request_head
 from taskd.net.keyring import Keys
 from taskd.protocol.messages import Role
-from taskd.stream_frames import request_head
 from tests.files.nodes import KEY, SECRET, TASK, Node, named
 from tests.integration.cluster import eventually
 

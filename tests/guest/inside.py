@@ -19,7 +19,7 @@ import pytest
 
 from taskd.core.effects import ConnectStream
 from taskd.core.tasks.spec import Outcome
-from taskd.stream_frames import SWITCHED, FrameKind
+from taskd.ipc.stream_frames import SWITCHED, FrameKind
 from taskd.supervisor.cgroups import Cgroups, delegated
 from tests.runner.stage import USER, Stage, is_there, open_directory, until
 

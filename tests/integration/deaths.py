@@ -10,7 +10,7 @@ from __future__ import annotations
 import signal
 from collections.abc import Callable
 
-from taskd.failpoints import VARIABLE
+from taskd.system.failpoints import VARIABLE
 from tests.integration.cluster import Daemon
 from tests.integration.load import Load
 from tests.integration.replicas import Replicas

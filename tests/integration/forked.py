@@ -21,9 +21,9 @@ from typing import NoReturn
 
 import msgspec
 
-from taskd import failpoints
 from taskd.runner.supervisor_client import SupervisorClient
 from taskd.supervisor import main as supervisor
+from taskd.system import failpoints
 
 # Among them is what taskd imports when it is needed.
 PRELOADED = ["taskd.cli.commands.start", "taskd.daemon.main", "uvloop", __name__]

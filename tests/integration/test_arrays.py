@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from taskd import failpoints
+from taskd.system import failpoints
 from tests.integration.cluster import Daemon, eventually
 from tests.integration.lan import Lan, lan, why_not
 from tests.integration.replicas import Replicas, replicas

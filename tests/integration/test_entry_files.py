@@ -12,7 +12,7 @@ import pytest
 
 from taskd.cli.main import run as taskd
 from taskd.client import ApiError, AsyncClient, Client
-from taskd.client.file_sets import LARGE_BYTES
+from taskd.client.files.file_sets import LARGE_BYTES
 from tests.integration.cluster import Cluster
 from tests.integration.https_cluster import access_of, https_cluster
 

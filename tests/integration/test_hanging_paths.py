@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from taskd.api.server.https import own_certificate
-from taskd.tokens import TokenFile
+from taskd.api.server.tokens import TokenFile
 from tests.integration.cluster import Cluster, Daemon, eventually, free_port
 from tests.integration.problems import assert_all_well, problems_of
 from tests.runner.asking import asking_files

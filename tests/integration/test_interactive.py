@@ -24,8 +24,8 @@ from taskd.client import Handle
 from taskd.client.interactive.copying import copy_process
 from taskd.client.interactive.opening import StreamRefused, open_stream
 from taskd.client.transport import Transport
+from taskd.ipc.stream_frames import FrameKind
 from taskd.net.keyring import load_keys
-from taskd.stream_frames import FrameKind
 from tests.integration.cluster import Daemon, eventually
 from tests.integration.replicas import Replicas, leader_at, replicas
 from tests.integration.tmux import PROMPT, Tmux, tmux

@@ -14,14 +14,14 @@ from typing import BinaryIO
 import pytest
 
 from taskd import Client
+from taskd.api.server.tokens import TokenFile
 from taskd.cli.main import run as taskd
 from taskd.client.errors import ApiError
-from taskd.client.files import TaskFiles
+from taskd.client.files.task_files import TaskFiles
 from taskd.client.request import HttpRequest
 from taskd.client.transport import Transport
 from taskd.daemon.file_transfers import USER_TRANSFERS_MAX
-from taskd.paths import files_socket
-from taskd.tokens import TokenFile
+from taskd.system.paths import files_socket
 from tests.integration.cluster import Cluster, eventually
 from tests.integration.https_cluster import access_of, https_cluster
 
@@ -132,7 +132,7 @@ def test_an_upload_fails_with_a_reason_when_the_leaders_file_process_ends(made: 
 def test_a_large_input_arrives_and_a_large_result_returns(
     made: Cluster, remote: Transport, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("taskd.client.archives.CHECKED_BYTES", LARGE_BYTES)
+    monkeypatch.setattr("taskd.client.files.archives.CHECKED_BYTES", LARGE_BYTES)
     content = os.urandom(LARGE_BYTES)
     with Client(access=access_of(made.daemons[1])) as client:
         task = client.submit_command("cat > copy", input=content, fetch=["copy"])

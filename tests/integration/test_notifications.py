@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from taskd import Client
-from taskd.private_files import save_private
+from taskd.system.private_files import save_private
 from tests.integration.cluster import Daemon, cluster, eventually, free_port
 from tests.integration.inbox import PASSWORD, Inbox, running_inbox
 from tests.integration.replicas import long_command, replicas

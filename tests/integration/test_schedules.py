@@ -9,8 +9,8 @@ from uuid import UUID
 
 from taskd import Client
 from taskd.api.server.https import fingerprint_of, own_certificate
-from taskd.private_files import save_private
-from taskd.tokens import TokenFile
+from taskd.api.server.tokens import TokenFile
+from taskd.system.private_files import save_private
 from tests.integration.cluster import cluster, eventually, free_port
 from tests.integration.replicas import replicas
 

@@ -16,7 +16,7 @@ import pytest
 from taskd.cli.main import INTERRUPTED
 from taskd.cli.main import run as taskd
 from taskd.client import AsyncClient, Client
-from taskd.client.files import TaskFiles
+from taskd.client.files.task_files import TaskFiles
 from taskd.errors import Conflict, InvalidRequest, TaskdError
 from tests.integration.cluster import Cluster, Daemon, UnixConnection, cluster
 from tests.runner.handler_stage import python_for_everybody

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from taskd.client.archives import KNOWN_MAX, Archives
-from taskd.client.task_inputs import TaskInputs, gather
+from taskd.client.files.archives import KNOWN_MAX, Archives
+from taskd.client.files.task_inputs import TaskInputs, gather
 from taskd.errors import InvalidRequest, TooLarge
 from taskd.files.archive import read_members
 

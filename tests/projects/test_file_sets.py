@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 
 from taskd.cli.task_inputs import summary
-from taskd.client import archives
-from taskd.client.archives import Archives
-from taskd.client.file_sets import ARCHIVES_MAX, LARGE_BYTES
-from taskd.client.task_inputs import TaskInputs, gather
+from taskd.client.files import archives
+from taskd.client.files.archives import Archives
+from taskd.client.files.file_sets import ARCHIVES_MAX, LARGE_BYTES
+from taskd.client.files.task_inputs import TaskInputs, gather
 from taskd.client.user_cache import Records
 from taskd.errors import InvalidRequest
 from tests.projects.index import fill

@@ -14,9 +14,9 @@ from pathlib import Path
 import pytest
 
 from taskd.client import Client
-from taskd.private_files import save_private
 from taskd.supervisor import process_tree
-from taskd.uv_program import find_uv
+from taskd.system.private_files import save_private
+from taskd.system.uv_program import find_uv
 from tests.integration.cluster import Cluster, cluster, eventually
 from tests.integration.inbox import running_inbox
 from tests.projects.index import Index, fill, pyproject, wheel

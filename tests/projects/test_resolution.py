@@ -12,7 +12,7 @@ import pytest
 from taskd.client.project.discovery import find_project
 from taskd.client.project.environment import ProjectEnvironment, environment_of
 from taskd.errors import InvalidRequest
-from taskd.uv_program import find_uv
+from taskd.system.uv_program import find_uv
 from tests.projects.index import Index, fill, pyproject, wheel
 from tests.runner.stage import needs_root
 

@@ -10,13 +10,13 @@ from collections.abc import Iterator
 
 import pytest
 
-from taskd import linux
 from taskd.errors import ConfigError
 from taskd.ipc.loop import Loop
 from taskd.supervisor import user_lookup
 from taskd.supervisor.children import ChildProcesses
 from taskd.supervisor.user_lookup import UserLookup
 from taskd.supervisor.users import TaskIdentity, check_submitter
+from taskd.system import linux
 
 NOBODY = pwd.getpwnam("nobody")  # The one user with a high id that each machine has.
 GROUP = grp.getgrgid(NOBODY.pw_gid).gr_name

@@ -11,13 +11,13 @@ from unittest.mock import Mock
 
 import pytest
 
-from taskd import user_pool
 from taskd.api.server import unix_auth
 from taskd.api.service import Caller
 from taskd.errors import Forbidden
 from taskd.supervisor.owner_users import OwnerUsers
 from taskd.supervisor.users import TaskIdentity
-from taskd.user_pool import NAMES, Lease, Leases
+from taskd.system import user_pool
+from taskd.system.user_pool import NAMES, Lease, Leases
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ import pytest
 from taskd.deploy.fleet import opened_fleet
 from taskd.deploy.inventory import inventory_path
 from taskd.deploy.shell import MachineFailed, MachineShell
-from taskd.private_files import save_private
+from taskd.system.private_files import save_private
 
 Answer = Callable[[str], None]
 FACTS = "time_s=1 host=ws9 system=Linux architecture=x86_64 user_directory=/home/anna sudo=password"
@@ -44,7 +44,7 @@ class Administrator:
 def answer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Answer:
     """Sets the script that runs instead of each command through ssh."""
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
-    monkeypatch.setattr("taskd.paths.client_settings_file", lambda: str(tmp_path / "client.toml"))
+    monkeypatch.setattr("taskd.system.paths.client_settings_file", lambda: str(tmp_path / "client.toml"))
 
     def write(script: str) -> None:
         (tmp_path / "ssh").write_text(f"#!/bin/sh\n{script}\n")

@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from taskd.deploy.machine_facts import survey
 from taskd.deploy.program import Program
 from taskd.deploy.shell import MachineFailed, MachineShell
-from taskd.deploy.survey import survey
 from taskd.errors import ConfigError
 from taskd.install.key_file import check_same_cluster, store_key
 from taskd.install.settings_file import change_settings

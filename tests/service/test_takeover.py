@@ -12,7 +12,7 @@ import pytest
 from taskd.errors import TaskdError
 from taskd.install.steps import Steps
 from taskd.install.takeover import move_worker_identity
-from taskd.private_files import save_private
+from taskd.system.private_files import save_private
 from tests.runner.stage import USER, needs_root, open_directory
 
 pytestmark = needs_root

@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from taskd import paths
 from taskd.client.request import Json
 from taskd.errors import InvalidRequest
 from taskd.slurm.commands.sbatch import JobScript, all_options, job_of
 from taskd.slurm.job_input import JobInput
 from taskd.slurm.mail import notification_fields
 from taskd.slurm.options import SBATCH
+from taskd.system import paths
 
 JOB = 100000420
 MAIN = "import sys; from taskd.slurm.main import main; main(sys.argv[1:])"

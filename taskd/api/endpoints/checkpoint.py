@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from taskd.api.bodies import answer
-from taskd.api.schema.tasks import Checkpoint
 from taskd.api.selection import find_own_row
 from taskd.api.service import ApiRequest, ApiResponse, Service
 from taskd.core.tasks.arrays import entry_id
 from taskd.core.tasks.checkpoints import newest_files
 from taskd.core.tasks.spec import ReturnedFiles, decode_record, decode_spec
 from taskd.protocol.messages import TaskRow
+from taskd.schema.tasks import Checkpoint
 
 RETRIES_FOLLOWED_MAX = 1000
 

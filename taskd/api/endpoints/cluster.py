@@ -10,7 +10,12 @@ import msgspec
 from msgspec.structs import replace
 
 from taskd.api.bodies import answer, decode, encode
-from taskd.api.schema.cluster import (
+from taskd.api.parameters import Flag, Words
+from taskd.api.selection import find_ids
+from taskd.api.service import ApiRequest, ApiResponse, Service
+from taskd.api.streams import EVENTS_TYPE, server_sent
+from taskd.errors import Ambiguous, Forbidden, InvalidRequest, NotFound, TaskdError
+from taskd.schema.cluster import (
     EVENT_KINDS,
     ApiIndex,
     ClusterView,
@@ -24,13 +29,8 @@ from taskd.api.schema.cluster import (
     Ready,
     Reloaded,
 )
-from taskd.api.schema.parameters import Flag, Words
-from taskd.api.schema.problems import NO_LEADER, ProblemView, visible_problems
-from taskd.api.schema.tasks import DrainRequest
-from taskd.api.selection import find_ids
-from taskd.api.service import ApiRequest, ApiResponse, Service
-from taskd.api.streams import EVENTS_TYPE, server_sent
-from taskd.errors import Ambiguous, Forbidden, InvalidRequest, NotFound, TaskdError
+from taskd.schema.problems import NO_LEADER, ProblemView, visible_problems
+from taskd.schema.tasks import DrainRequest
 from taskd.version import VERSION
 
 # How long to wait for the leader's view of the cluster. A person is waiting, and this node's own view is useful too.

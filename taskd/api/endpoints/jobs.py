@@ -11,8 +11,6 @@ from taskd.api.bodies import LINES, answer, decode, encode_lines
 from taskd.api.endpoints.tasks import some_tasks
 from taskd.api.ids import parse_id
 from taskd.api.job_views import JobViews
-from taskd.api.schema.jobs import JobAttempts, JobSelection, JobView, SignalRequest
-from taskd.api.schema.tasks import AffectedTasks
 from taskd.api.selection import CHOICES_SHOWN, ROWS_AT_ONCE, check_owner, find_owners, find_states
 from taskd.api.service import ApiRequest, ApiResponse, Service
 from taskd.core.tasks.arrays import array_prefix, array_prefix_of, is_array, is_entry, number_of
@@ -20,6 +18,8 @@ from taskd.core.tasks.job_numbers import JOB_LABEL
 from taskd.core.tasks.spec import decode_record, decode_spec
 from taskd.errors import Conflict, InvalidRequest
 from taskd.protocol.messages import AttemptKey, TaskRow, id_text
+from taskd.schema.jobs import JobAttempts, JobSelection, JobView, SignalRequest
+from taskd.schema.tasks import AffectedTasks
 from taskd.store.base import Query
 
 NUMBERS_AT_ONCE = 50  # Jobs that are looked up in one turn of the event loop. One row can have several MiB.

@@ -9,8 +9,6 @@ from msgspec.structs import replace
 
 from taskd.api.array_results import Chains
 from taskd.api.bodies import answer
-from taskd.api.schema.live import Failure, Failures, Me
-from taskd.api.schema.tasks import TaskView
 from taskd.api.service import ApiRequest, ApiResponse, Service
 from taskd.api.streams import EVENTS_TYPE, server_sent
 from taskd.api.task_views import task_view
@@ -19,6 +17,8 @@ from taskd.core.tasks.arrays import has_number, is_array, is_entry
 from taskd.core.tasks.spec import TaskState, decode_spec
 from taskd.errors import NotFound
 from taskd.protocol.messages import TaskRow
+from taskd.schema.live import Failure, Failures, Me
+from taskd.schema.tasks import TaskView
 from taskd.store.base import DOCTOR_ID_START, Query
 
 FAILURES_MAX = 1000

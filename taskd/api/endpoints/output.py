@@ -17,8 +17,7 @@ from typing import Literal
 from msgspec import Struct
 
 from taskd.api.bodies import LINES, encode, error_line
-from taskd.api.schema.parameters import Choice, Flag, WholeNumber
-from taskd.api.schema.tasks import OutputPart
+from taskd.api.parameters import Choice, Flag, WholeNumber
 from taskd.api.selection import find_row
 from taskd.api.service import ApiRequest, ApiResponse, Service
 from taskd.api.streams import close_stream
@@ -36,6 +35,7 @@ from taskd.core.tasks.spec import (
 )
 from taskd.errors import InvalidRequest, NotFound, TaskdError, Unavailable
 from taskd.protocol.messages import id_text
+from taskd.schema.tasks import OutputPart
 
 StreamName = Literal["stdout", "stderr"]
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import msgspec
 
 from taskd.api.bodies import answer, decode, encode
-from taskd.api.schema.cluster import Limits, QueueRequest, Queues, QueueView
 from taskd.api.service import ApiRequest, ApiResponse, Service
 from taskd.api.submit.names import check_name
 from taskd.errors import NotFound
+from taskd.schema.cluster import Limits, QueueRequest, Queues, QueueView
 
 _queue_request = msgspec.json.Decoder(QueueRequest)
 

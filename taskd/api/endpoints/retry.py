@@ -15,7 +15,6 @@ from taskd.api.bodies import answer, decode
 from taskd.api.conditions import conditions
 from taskd.api.endpoints.tasks import SELECTED_MAX, some_tasks
 from taskd.api.ids import RequestIds
-from taskd.api.schema.tasks import FileReplacement, RetriedTasks, RetryPlan, RetryRequest, Selection
 from taskd.api.selection import ENTRIES_NAMED_MAX, ROWS_AT_ONCE, find_own_row, selected
 from taskd.api.service import ApiRequest, ApiResponse, Service
 from taskd.api.submit.arrays import RANGES_MAX, array_ids
@@ -40,6 +39,7 @@ from taskd.core.tasks.spec import (
 )
 from taskd.errors import Conflict, TooLarge
 from taskd.protocol.messages import TaskRow, id_text
+from taskd.schema.tasks import FileReplacement, RetriedTasks, RetryPlan, RetryRequest, Selection
 
 SELECTED_BYTES_MAX = 64 << 20  # Total size of the task specs that one call of `retry_selected` retries.
 

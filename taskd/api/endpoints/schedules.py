@@ -12,9 +12,7 @@ from msgspec.structs import replace
 
 from taskd.api.bodies import answer, decode, encode, split_list
 from taskd.api.ids import RequestIds, run_ids
-from taskd.api.schema.parameters import TextLine, parsed
-from taskd.api.schema.schedules import ScheduleList, ScheduleRequest, ScheduleView
-from taskd.api.schema.tasks import Accepted, Submission
+from taskd.api.parameters import TextLine, parsed
 from taskd.api.service import ApiRequest, ApiResponse, Caller, Service
 from taskd.api.submit.arrays import array_ids
 from taskd.api.submit.dependencies import WHOLE_TASKS
@@ -23,10 +21,12 @@ from taskd.api.submit.validate import new_tasks
 from taskd.core.events import RunLeftOut
 from taskd.core.tasks.schedule import OVERLAPS, Access, Schedule, ScheduledRun, decode_schedule, watermark_name
 from taskd.core.tasks.spec import SUCCEEDED, TaskState
-from taskd.cron import find_next, find_zone, next_after
 from taskd.errors import Conflict, Forbidden, InvalidRequest, NotFound, TaskdError, TooLarge
+from taskd.formats.cron import find_next, find_zone, next_after
+from taskd.formats.values import duration_s
 from taskd.protocol.messages import METADATA_BYTES_MAX, MetadataRow, Role, id_text
-from taskd.values import duration_s
+from taskd.schema.schedules import ScheduleList, ScheduleRequest, ScheduleView
+from taskd.schema.tasks import Accepted, Submission
 
 OWNER = TextLine("owner", "Whose schedule it is, for administrators", 255)
 

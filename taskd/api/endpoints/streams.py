@@ -5,7 +5,6 @@ from __future__ import annotations
 import secrets
 
 from taskd.api.bodies import answer
-from taskd.api.schema.tasks import NewStream
 from taskd.api.selection import find_row
 from taskd.api.service import ApiRequest, ApiResponse, Service
 from taskd.core.tasks.arrays import is_array
@@ -13,6 +12,7 @@ from taskd.core.tasks.constraints import EXEC_LABEL, EXEC_OFF, FILES_LABEL
 from taskd.core.tasks.spec import TaskSpec, TaskState, decode_record, decode_spec
 from taskd.errors import Conflict, Forbidden, Unavailable
 from taskd.protocol.messages import id_text
+from taskd.schema.tasks import NewStream
 
 
 async def open_stream(request: ApiRequest, service: Service) -> ApiResponse:

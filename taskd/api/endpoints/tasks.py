@@ -13,9 +13,7 @@ from msgspec.structs import replace
 from taskd.api.bodies import LINES, answer, decode, encode, has_list, split_list
 from taskd.api.endpoints.wait import WAIT_S_MAX, lines, now_or_later, waited
 from taskd.api.ids import RequestIds
-from taskd.api.schema.parameters import Flag, Span, TextLine, WholeNumber, Words
-from taskd.api.schema.problems import visible_problems
-from taskd.api.schema.tasks import Accepted, AffectedTasks, Attempts, Explanation, Plan, Selection, TaskPage, TaskView
+from taskd.api.parameters import Flag, Span, TextLine, WholeNumber, Words
 from taskd.api.selection import (
     find_array,
     find_cursor,
@@ -39,6 +37,8 @@ from taskd.core.tasks.arrays import Entries, count_of, is_array, is_entry, numbe
 from taskd.core.tasks.spec import FINAL, NOTIFY, TaskSpec, TaskState, decode_record
 from taskd.errors import Conflict, InvalidRequest, TaskdError, TooLarge
 from taskd.protocol.messages import id_text
+from taskd.schema.problems import visible_problems
+from taskd.schema.tasks import Accepted, AffectedTasks, Attempts, Explanation, Plan, Selection, TaskPage, TaskView
 from taskd.store.base import Query
 
 PLAN_MAX = 1000  # Tasks in one dry run. Few, because the answer is many times as large as the request.

@@ -7,13 +7,13 @@ from functools import partial
 from typing import cast, get_args
 
 from taskd.api.bodies import encode
-from taskd.api.schema.parameters import Choice, TextLine, parsed
-from taskd.api.schema.usage import UsageReport, UsageRow
+from taskd.api.parameters import Choice, TextLine, parsed
 from taskd.api.service import ApiRequest, ApiResponse, Service
 from taskd.api.visibility import viewer
 from taskd.errors import InvalidRequest
+from taskd.formats.values import format_duration, format_instant, past_instant_s
+from taskd.schema.usage import UsageReport, UsageRow
 from taskd.store.usage import GroupBy, UsageQuery, UsageSlice, UsageSums
-from taskd.values import format_duration, format_instant, past_instant_s
 
 SINCE = TextLine("since", "The start: a duration before now such as 30d, or ISO 8601 with a zone. Default: 7d", 64)
 UNTIL = TextLine("until", "The end, in the same form. Default: now", 64)

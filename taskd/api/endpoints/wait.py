@@ -14,8 +14,7 @@ from msgspec.structs import replace
 
 from taskd.api.bodies import LINES, decode, encode, encode_lines, error_line
 from taskd.api.ids import parse_id
-from taskd.api.schema.parameters import Span
-from taskd.api.schema.tasks import Accepted, AcceptedResults, ProgressView, TaskResult, Waited, WaitRequest
+from taskd.api.parameters import Span
 from taskd.api.selection import ROWS_AT_ONCE, find_ids, find_row
 from taskd.api.service import ApiRequest, ApiResponse, Caller, Service, Watch
 from taskd.api.task_views import result_of_row, results_of
@@ -26,6 +25,7 @@ from taskd.core.tasks.arrays import is_array
 from taskd.core.tasks.spec import TaskState
 from taskd.errors import InvalidRequest, NotFound, Stopping, TooLarge
 from taskd.protocol.messages import id_text
+from taskd.schema.tasks import Accepted, AcceptedResults, ProgressView, TaskResult, Waited, WaitRequest
 
 WAIT_S_MAX = 86400.0
 # After this time the answer is started, so that no proxy takes the silence for a dead connection.

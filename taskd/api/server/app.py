@@ -36,7 +36,7 @@ from taskd.errors import (
     Unauthorized,
     Unavailable,
 )
-from taskd.http_connection import HttpConnection
+from taskd.net.http_connection import HttpConnection
 
 BODY_BYTES_MAX = 16 << 20
 IDLE_TIMEOUT_S = 75.0  # Time for a request's headers to arrive, from the start of the connection or the last answer.

@@ -22,9 +22,9 @@ from asyncio import BaseTransport
 from collections.abc import Callable
 from typing import Any
 
-from taskd import user_pool
 from taskd.api.service import Caller
 from taskd.errors import Forbidden
+from taskd.system import user_pool
 
 ADMIN_GROUP = "taskd-admin"
 # Names and ids of users and groups may come over the network, so they are not looked up for each connection.

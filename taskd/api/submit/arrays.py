@@ -14,8 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from taskd.api.bodies import decode
-from taskd.api.schema.parameters import parsed
-from taskd.api.schema.tasks import ArrayRequest, Submission
+from taskd.api.parameters import parsed
 from taskd.api.service import ParamsCheck, Service
 from taskd.api.submit import entry_files
 from taskd.core.events import NewTask
@@ -24,7 +23,8 @@ from taskd.core.tasks.arrays import BLOCK_BYTES_MAX, BLOCK_ITEMS, ENTRIES_MAX, I
 from taskd.core.tasks.job_numbers import SLURM_JOB
 from taskd.core.tasks.spec import ArraySpec, TaskSpec, encode
 from taskd.errors import InvalidRequest, TooLarge
-from taskd.placeholders import ITEM_BRACES, NAME_PATTERN, Placeholders
+from taskd.formats.placeholders import ITEM_BRACES, NAME_PATTERN, Placeholders
+from taskd.schema.tasks import ArrayRequest, Submission
 
 RANGES_MAX = 30_000
 COMMAS_MAX = 100_000  # Commas in the JSON of `items`, because decoding more items takes too long.

@@ -11,7 +11,6 @@ from taskd.api.array_results import Chains
 from taskd.api.bodies import has_list, locate
 from taskd.api.conditions import conditions, read_condition
 from taskd.api.ids import parse_id
-from taskd.api.schema.tasks import Submission
 from taskd.api.selection import find_row
 from taskd.api.service import ApiRequest, ParamsCheck, Service
 from taskd.api.submit.after_files import check_sources
@@ -20,6 +19,7 @@ from taskd.api.unwritten_entries import rows_of
 from taskd.core.events import NewTask
 from taskd.core.tasks.spec import TaskSpec, decode_spec, encode
 from taskd.errors import InvalidRequest, TaskdError, TooLarge
+from taskd.schema.tasks import Submission
 
 WHOLE_TASKS = 2000  # A list of up to this many tasks is accepted atomically. A longer list is written in parts.
 

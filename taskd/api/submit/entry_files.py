@@ -6,11 +6,11 @@ from itertools import islice
 
 from msgspec.structs import replace
 
-from taskd.api.schema.tasks import ENTRY_ARCHIVES_MAX, Submission
 from taskd.api.time_slicing import TimeSlicer
 from taskd.core.tasks.arrays import BLOCK_ITEMS, Entries, numbers_from
 from taskd.core.tasks.spec import ArraySpec, EntryArchives, encode
 from taskd.errors import InvalidRequest, TooLarge
+from taskd.schema.tasks import ENTRY_ARCHIVES_MAX, Submission
 
 PATHS_MAX = 100_000  # Each list of tasks decodes them.
 BYTES_MAX = 4 << 20  # The paths and the names of their archives. With the items they must fit into one frame.

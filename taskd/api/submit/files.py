@@ -10,8 +10,6 @@ from msgspec.structs import asdict, replace
 
 from taskd.api.bodies import answer, decode
 from taskd.api.endpoints.cluster import TAR_TYPE
-from taskd.api.schema.cluster import FreeRequest
-from taskd.api.schema.tasks import FILES_MAX, ProjectRequest, Submission, SubmitDirectory
 from taskd.api.selection import find_row
 from taskd.api.service import ApiRequest, ApiResponse, OwnReads, Service
 from taskd.api.submit import entry_files
@@ -21,6 +19,8 @@ from taskd.core.tasks.spec import INPUT_BYTES_MAX, FilesSpec, ProjectSpec, Retur
 from taskd.errors import Forbidden, InvalidRequest, NotFound, TooLarge
 from taskd.files import after_files
 from taskd.files.archive import decompress
+from taskd.schema.cluster import FreeRequest
+from taskd.schema.tasks import FILES_MAX, ProjectRequest, Submission, SubmitDirectory
 
 
 class _FilesOfResult(msgspec.Struct):

@@ -7,11 +7,11 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from taskd.api.ids import parse_id
-from taskd.api.schema.tasks import FILES_MAX, FileReplacement, Submission
 from taskd.api.submit.entry_files import with_newer_archives
 from taskd.api.submit.files import constraints_of, files_of
 from taskd.core.tasks.spec import TaskSpec
 from taskd.errors import Forbidden, InvalidRequest
+from taskd.schema.tasks import FILES_MAX, FileReplacement, Submission
 
 
 def has_sent_files(spec: TaskSpec) -> bool:

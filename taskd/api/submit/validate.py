@@ -14,8 +14,7 @@ import msgspec
 
 from taskd.api.bodies import decode, decode_part, has_list, locate, split_list
 from taskd.api.ids import parse_id, parse_own_id
-from taskd.api.schema.parameters import parsed
-from taskd.api.schema.tasks import BackoffRequest, HttpTarget, Submission
+from taskd.api.parameters import parsed
 from taskd.api.service import ApiRequest, HandlerDefaults, ParamsCheck, Service
 from taskd.api.submit.arrays import check_each
 from taskd.api.submit.dependencies import complete
@@ -38,10 +37,11 @@ from taskd.core.tasks.spec import (
     units,
 )
 from taskd.errors import InvalidRequest, TaskdError, TooLarge
-from taskd.notify_address import check_form
+from taskd.formats.notify_address import check_form
+from taskd.formats.urls import without_password
+from taskd.formats.values import duration_s, instant_s, require_zone, size_bytes
 from taskd.protocol.messages import Role
-from taskd.urls import without_password
-from taskd.values import duration_s, instant_s, require_zone, size_bytes
+from taskd.schema.tasks import BackoffRequest, HttpTarget, Submission
 
 ARGUMENT_BYTES_MAX = (128 << 10) - 1  # The limit of Linux for a single argument or variable (MAX_ARG_STRLEN).
 ARGUMENTS_BYTES_MAX = 1 << 20  # Size of a command and its environment together: half of Linux's default limit.

@@ -31,8 +31,8 @@ not hold the cluster key, and not what tasks wrote beyond their last lines, whic
 @pass_session
 def backup(session: Session, file: str, *, force: bool, as_json: bool) -> None:
     """Write a consistent copy of a scheduler's state to FILE, while it serves."""
-    from taskd.backup_file import BackupFile
-    from taskd.private_files import sync_directory
+    from taskd.formats.backup_file import BackupFile
+    from taskd.system.private_files import sync_directory
 
     path = Path(file)
     if path.exists() and not force:
@@ -82,10 +82,10 @@ def restore(
     file: str, state_dir: str | None, key_file: str | None, *, force: bool, new_node: bool, as_json: bool
 ) -> None:
     """Put a backup into the state directory of a scheduler that is stopped."""
-    from taskd import paths
     from taskd.config import settings as config
     from taskd.daemon.admin.restore import not_restored, require_key
     from taskd.daemon.admin.restore import restore as put_in_place
+    from taskd.system import paths
 
     settings = config.load(None, os.environ, {"node.key_file": key_file} if key_file else {})
     require_key(config.key_path(settings))

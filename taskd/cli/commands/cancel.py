@@ -100,8 +100,8 @@ def retry(
 def _retry(session: Session, chosen: dict[str, Any], *, same_files: bool, quiet: bool) -> list[str]:
     """Retry all tasks of a selection, and print which files they have. Returns the new ids."""
     from taskd.cli.files import show_bytes
-    from taskd.client.files import TaskFiles
-    from taskd.client.retry import Retry
+    from taskd.client.files.retry import Retry
+    from taskd.client.files.task_files import TaskFiles
 
     retried = Retry(TaskFiles(session.transport, show_bytes), "--same-files")
     try:

@@ -27,8 +27,8 @@ Examples:
 @click.option("--json", "as_json", is_flag=True, help="Print the settings that differ from their defaults as JSON.")
 def check(argument: str | None, file: str | None, as_json: bool) -> None:
     """Find mistakes in the configuration before a daemon reads it."""
-    from taskd import paths
     from taskd.config import settings
+    from taskd.system import paths
 
     path = Path(argument or file or paths.config_file())
     defaults = settings.Config()
@@ -62,7 +62,7 @@ def show(file: str | None, as_json: bool) -> None:
 def _load(file: str | None) -> dict[str, Any]:
     """All settings by key, without passwords. Raises ConfigError."""
     from taskd.config import settings
-    from taskd.urls import without_password
+    from taskd.formats.urls import without_password
 
     found = settings.load(file or None)
     values = {key: settings.value_of(found, key) for key in settings.SETTINGS}

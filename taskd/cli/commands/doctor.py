@@ -10,7 +10,6 @@ from collections.abc import Iterator
 
 import click
 
-from taskd import paths
 from taskd.cli.commands.doctor_machine import FAIL, NOTE, OK, WARN, Finding, Installation, look_at_machine
 from taskd.cli.commands.doctor_service import look_at_installation
 from taskd.cli.commands.doctor_tasks import run_tasks
@@ -22,6 +21,7 @@ from taskd.client import endpoints
 from taskd.client.errors import ApiError
 from taskd.client.request import Json
 from taskd.errors import TaskdError
+from taskd.system import paths
 from taskd.version import VERSION
 
 _GUARDS = {"taskd.origin": "tasks submitted on a scheduler's machine", "taskd.commands": "commands of root"}

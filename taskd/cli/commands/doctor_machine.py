@@ -13,10 +13,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from taskd import paths
 from taskd.cli.output import size_text
 from taskd.errors import TaskdError
-from taskd.paths import is_in_memory
+from taskd.system import paths
+from taskd.system.paths import is_in_memory
 
 if TYPE_CHECKING:
     from taskd.config.settings import Config

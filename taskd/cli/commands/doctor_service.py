@@ -6,8 +6,8 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
-from taskd import paths
 from taskd.cli.commands.doctor_machine import WARN, Finding, Installation, look_at_machine
+from taskd.system import paths
 
 
 def look_at_installation(state_dir: str, *, is_system: bool | None, root: Path = Path("/")) -> Iterator[Finding]:

@@ -17,7 +17,7 @@ from taskd.cli.output import clean, plural
 from taskd.cli.session import Session
 from taskd.client import endpoints
 from taskd.client.errors import ApiError
-from taskd.client.files import FetchedFiles, TaskFiles
+from taskd.client.files.task_files import FetchedFiles, TaskFiles
 from taskd.client.ids import new_id
 from taskd.client.models import decode_result
 from taskd.client.request import Deadline, Json

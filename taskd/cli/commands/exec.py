@@ -44,7 +44,7 @@ def exec_in_task(session: Session, task_id: str, command: tuple[str, ...]) -> in
         wait_until_running,
     )
     from taskd.client.interactive.terminal import has_terminal, is_in_background, use_terminal
-    from taskd.stream_frames import FrameKind
+    from taskd.ipc.stream_frames import FrameKind
 
     whole_id, *others = session.whole_ids([task_id])
     if others:

@@ -44,7 +44,7 @@ succeed and has no --resume.""",
 @pass_session
 def fetch(session: Session, task_id: str, patterns: tuple[str, ...], to: str, *, force: bool, as_json: bool) -> int:
     """Write the files that a task has returned, and print their names."""
-    from taskd.client.files import TaskFiles
+    from taskd.client.files.task_files import TaskFiles
 
     returned = TaskFiles(session.transport, show_bytes).collect(task_id, to, patterns, force=force)
     paths = [os.path.normpath(path) for path in returned.written]

@@ -11,7 +11,7 @@ from taskd.cli.output import clean, plural, print_lines, warn
 from taskd.cli.parameters import DURATION
 from taskd.client.request import RETRY_TIMEOUT_S
 from taskd.errors import ConfigError
-from taskd.urls import FORWARD_URL_EXAMPLE, check_database_url
+from taskd.formats.urls import FORWARD_URL_EXAMPLE, check_database_url
 
 ROLE = "taskd-forward"  # The user of the systemd unit. PostgreSQL lets it in without a password, on the same machine.
 

@@ -84,7 +84,7 @@ def create(path: Path) -> None:
 @click.option("--json", "as_json", is_flag=True, help="Print the fingerprints as JSON.")
 def fingerprint(path: Path, as_json: bool) -> None:
     """Show which key this machine has, without printing the key."""
-    from taskd.values import format_instant
+    from taskd.formats.values import format_instant
 
     found = _load(path)
     if as_json:
@@ -183,8 +183,8 @@ def rotate(grace: float | None, is_only_here: bool, given: str | None) -> None:
 
 def _rotate_file(path: Path, grace: float | None) -> None:
     from taskd.config.settings import load
+    from taskd.formats.values import format_instant
     from taskd.net.tls import SchedulerKey
-    from taskd.values import format_instant
 
     found = _load(path)
     if found.role == "worker":

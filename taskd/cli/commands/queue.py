@@ -12,7 +12,7 @@ from taskd.cli.parameters import Parsed, count
 from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
 from taskd.client.request import Json
-from taskd.values import format_rate, rate_per_s
+from taskd.formats.values import format_rate, rate_per_s
 
 SETTINGS = ("at_once", "rate", "paused", "priority")
 

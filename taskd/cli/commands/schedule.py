@@ -33,7 +33,7 @@ from taskd.client import endpoints
 from taskd.client.errors import ApiError
 from taskd.client.request import Json
 from taskd.client.zone import default_zone, local_zone
-from taskd.values import format_instant
+from taskd.formats.values import format_instant
 
 EXAMPLE = "taskd schedule add nightly --cron '30 2 * * *' -- /srv/backup.sh"
 FIELDS = ("tasks", "cron", "every", "zone", "missed", "overlap", "paused")  # the fields of a schedule in a request

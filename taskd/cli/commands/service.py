@@ -12,7 +12,7 @@ import click
 from taskd.cli.commands.start import ROLE, Role
 from taskd.cli.output import clean, note, print_json, print_table
 from taskd.errors import ConfigError
-from taskd.paths import host_name
+from taskd.system.paths import host_name
 
 if TYPE_CHECKING:
     from taskd.install.steps import Steps
@@ -114,8 +114,8 @@ def _is_for_system(steps: Steps) -> bool:
 def _service_for(steps: Steps) -> SystemService | UserService:
     import pwd
 
+    from taskd.deploy.machine_facts import survey
     from taskd.deploy.shell import MachineShell
-    from taskd.deploy.survey import survey
     from taskd.install.system_service import SystemService
     from taskd.install.user_service import UserService
 
@@ -133,7 +133,7 @@ def _program_for(steps: Steps, given: str | None) -> list[str]:
     from taskd.deploy.machine import ManagedMachine
     from taskd.deploy.program import Program
     from taskd.deploy.shell import MachineShell
-    from taskd.subprograms import own_command
+    from taskd.system.subprograms import own_command
 
     if given is not None:
         if not given.startswith("/"):
@@ -178,7 +178,7 @@ The service runs the tasks of each owner as a system user of their own. There ar
 @click.option("--json", "as_json", is_flag=True, help="Print the users as JSON.")
 def users(*, as_json: bool) -> None:
     """List which system user runs whose tasks on this machine."""
-    from taskd.user_pool import Leases
+    from taskd.system.user_pool import Leases
 
     leases = Leases().all()
     if as_json:

@@ -20,7 +20,7 @@ from taskd.cli.status_screen import frame
 from taskd.client import endpoints
 from taskd.client.request import Json, is_worth_repeating
 from taskd.errors import TaskdError
-from taskd.streams import unescaped
+from taskd.system.standard_streams import unescaped
 
 QUIET_S = 2.0  # After this time without data, ask whether the cluster has a leader.
 AGAIN_S = 0.5  # The delay before the next attempt, while no daemon answers.

@@ -12,7 +12,7 @@ import click
 
 from taskd.cli.output import plural, print_json
 from taskd.errors import ConfigError
-from taskd.urls import without_password
+from taskd.formats.urls import without_password
 
 
 @click.group("store")
@@ -48,8 +48,8 @@ and start them. Workers go on meanwhile.""",
 @click.option("--state-dir", metavar="D", type=click.Path(file_okay=False), help="Where the scheduler keeps its state.")
 def move(url: str, state_dir: str | None, *, back: bool) -> None:
     """Move the tasks of this scheduler into the database at URL."""
-    from taskd import paths
     from taskd.config import settings as config
+    from taskd.system import paths
 
     directory = Path(state_dir or config.load(None, os.environ, {}).node.state_dir or paths.places().state)
     if back:

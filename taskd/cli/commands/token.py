@@ -14,8 +14,8 @@ from taskd.cli.parameters import DURATION
 from taskd.errors import ConfigError
 
 if TYPE_CHECKING:
+    from taskd.api.server.tokens import Role, TokenFile
     from taskd.config.settings import Config
-    from taskd.tokens import Role, TokenFile
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,62}")
 
@@ -77,7 +77,7 @@ def create(
     The token is shown only once: this machine keeps a digest of it. Anyone who can read the file acts as that user.
     """
     from taskd.config.settings import API_PORT_DEFAULT
-    from taskd.private_files import save_private
+    from taskd.system.private_files import save_private
 
     user = user or name
     for what, text in (("a token's name", name), ("a user's name", user)):
@@ -147,8 +147,8 @@ def revoke(name: str, settings: Config) -> None:
 
 
 def _tokens(settings: Config) -> TokenFile:
+    from taskd.api.server.tokens import TokenFile
     from taskd.config.settings import tokens_path
-    from taskd.tokens import TokenFile
 
     return TokenFile(tokens_path(settings))
 

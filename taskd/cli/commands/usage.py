@@ -13,7 +13,7 @@ from taskd.cli.parameters import Parsed
 from taskd.cli.session import Session, pass_session
 from taskd.client import endpoints
 from taskd.client.request import Json
-from taskd.values import format_instant, past_instant_s
+from taskd.formats.values import format_instant, past_instant_s
 
 HEADINGS = ("TASKS", "ATTEMPTS", "CPU HOURS", "USED", "GPU HOURS", "GiB HOURS", "AT PEAK")
 

@@ -8,12 +8,12 @@ import time
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from taskd import paths
 from taskd.client import endpoints
 from taskd.client.request import Json
 from taskd.client.transport import Transport
 from taskd.errors import TaskdError
-from taskd.stream_frames import FrameKind, StreamEnd, request_head
+from taskd.ipc.stream_frames import FrameKind, StreamEnd, request_head
+from taskd.system import paths
 
 ANSWER_TIMEOUT_S = 20.0
 STREAM_FAILED = 125  # The exit code if taskd fails, and not the command.

@@ -16,7 +16,7 @@ from taskd.client.project.metadata_wheel import metadata_wheel
 from taskd.client.project.requirements import Pin, index_options, with_includes
 from taskd.client.project.resolution import LocalEnvironment, own_indexes, resolution_of
 from taskd.errors import InvalidRequest
-from taskd.urls import without_password
+from taskd.formats.urls import without_password
 
 
 class ProjectEnvironment(NamedTuple):

@@ -12,10 +12,10 @@ from pathlib import Path
 
 from packaging.specifiers import SpecifierSet
 
-from taskd import paths
 from taskd.client.project.discovery import PYPROJECT, Project, read_metadata
 from taskd.errors import InvalidRequest
-from taskd.uv_program import find_uv, refuse_foreign_files, uv_variables
+from taskd.system import paths
+from taskd.system.uv_program import find_uv, refuse_foreign_files, uv_variables
 
 _PLAIN_OUTPUT = ("--no-header", "--no-annotate")
 _NEWEST_GLIBC = "manylinux_2_40"  # The client does not know the workers' glibc, so it accepts the wheels for any.

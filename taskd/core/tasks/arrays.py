@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from taskd.core.tasks.job_numbers import later_number
 from taskd.core.tasks.spec import ArraySpec, Entry, TaskSpec
-from taskd.placeholders import ITEM_BRACES, Placeholders, fill_item, parameters_text
+from taskd.formats.placeholders import ITEM_BRACES, Placeholders, fill_item, parameters_text
 
 NUMBER_MAX = (1 << 24) - 1
 ENTRIES_MAX = 1_000_000

@@ -13,14 +13,14 @@ from pathlib import Path
 
 import msgspec
 
-from taskd import subprograms
-from taskd.backup_file import FORMAT, READ_BYTES, Manifest, head, tail
 from taskd.daemon.logs import log
 from taskd.errors import Conflict, DatabaseDamaged, DiskFull, StoreError
+from taskd.formats.backup_file import FORMAT, READ_BYTES, Manifest, head, tail
+from taskd.formats.values import format_instant
 from taskd.protocol.messages import NodeInfo
 from taskd.store.sqlite.online_backup import DAMAGED_STATUS, Snapshot
 from taskd.store.sqlite.store import SQLiteStore
-from taskd.values import format_instant
+from taskd.system import subprograms
 
 _NAME = "backup.tmp"
 

@@ -11,11 +11,11 @@ from pathlib import Path
 from msgspec import Struct
 
 from taskd.api.server.https import CERTIFICATE_NAME
-from taskd.backup_file import BackupFile, Manifest
 from taskd.config.settings import Config, key_path, tokens_path
 from taskd.daemon.lost_state import expect_other_database
 from taskd.daemon.state_dir import Identity, StateDirectory, known_identity, write_identity
 from taskd.errors import Conflict, StoreError
+from taskd.formats.backup_file import BackupFile, Manifest
 from taskd.net.keyring import load_keys
 from taskd.net.tls import SchedulerKey
 from taskd.store.sqlite.online_backup import adopt, checkpoint

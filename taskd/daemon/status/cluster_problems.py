@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 
-from taskd.api.schema.problems import NO_LEADER
 from taskd.core.leader.leader import Leader
 from taskd.core.leader.schedules import StuckSchedule
 from taskd.core.leader.stalls import excluded_workers, find_deadlocks, idle_reservations, stalled_tasks
@@ -13,11 +12,12 @@ from taskd.core.scheduler import Scheduler
 from taskd.daemon.shell import Shell, monotonic
 from taskd.daemon.status.cluster_view import ClusterViews
 from taskd.errors import short_list
+from taskd.formats.values import format_duration
 from taskd.net.dial_errors import DialCause
 from taskd.net.mesh import PeerView
 from taskd.net.refused_nodes import VERSION_ADVICE
 from taskd.protocol.messages import Problem, id_text
-from taskd.values import format_duration
+from taskd.schema.problems import NO_LEADER
 
 CLOCK_OFFSET_S_MAX = 1.0  # With a larger offset between clocks, times from different nodes are confusing.
 RECONNECT_S = 10.0  # A node gets this time to restart, or to find a new leader, before it counts as lost.

@@ -8,7 +8,19 @@ from functools import lru_cache
 
 import msgspec
 
-from taskd.api.schema.cluster import (
+from taskd.core.disk.nodes import AWAY_MAX_S
+from taskd.core.leader.policy import NORMAL
+from taskd.core.leader.worker_registry import KnownWorker
+from taskd.core.replication.standby_tracker import StandbyView
+from taskd.core.tasks.spec import TaskState
+from taskd.daemon.shell import Shell, monotonic
+from taskd.daemon.status.machine_view import node_tasks, usage_view
+from taskd.formats.values import format_size
+from taskd.net.dial_errors import DialCause
+from taskd.net.mesh import PeerView
+from taskd.protocol.messages import NodeInfo, Problem
+from taskd.runner.supervisor_client import SupervisorClient
+from taskd.schema.cluster import (
     ClusterView,
     HandlerView,
     LimitView,
@@ -19,18 +31,6 @@ from taskd.api.schema.cluster import (
     SchedulerView,
     SupervisorView,
 )
-from taskd.core.disk.nodes import AWAY_MAX_S
-from taskd.core.leader.policy import NORMAL
-from taskd.core.leader.worker_registry import KnownWorker
-from taskd.core.replication.standby_tracker import StandbyView
-from taskd.core.tasks.spec import TaskState
-from taskd.daemon.shell import Shell, monotonic
-from taskd.daemon.status.machine_view import node_tasks, usage_view
-from taskd.net.dial_errors import DialCause
-from taskd.net.mesh import PeerView
-from taskd.protocol.messages import NodeInfo, Problem
-from taskd.runner.supervisor_client import SupervisorClient
-from taskd.values import format_size
 from taskd.version import VERSION
 
 NO_STANDBY = "new tasks are refused: no standby keeps a copy, and min_replicas asks for one"

@@ -13,14 +13,14 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from taskd.api.bodies import encode
-from taskd.api.schema.cluster import ClusterView
-from taskd.api.schema.live import Live, LiveCurves, LiveWait
-from taskd.api.schema.problems import ProblemView, visible_problems
 from taskd.api.service import Caller
 from taskd.core.scheduler import Scheduler
 from taskd.core.tasks.spec import Outcome
 from taskd.daemon.shell import Shell
 from taskd.daemon.status.summary import digest, why_tasks_wait
+from taskd.schema.cluster import ClusterView
+from taskd.schema.live import Live, LiveCurves, LiveWait
+from taskd.schema.problems import ProblemView, visible_problems
 
 PERIOD_S = 0.5  # Interval between digests. A submitted task appears on the page within a second.
 RATES_S = 2.0  # Rates of tasks are averaged over at least this time.

@@ -12,13 +12,13 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
-from taskd.api.schema.problems import ProblemView
 from taskd.core.leader.worker_registry import KnownWorker
 from taskd.core.scheduler import Scheduler
 from taskd.core.stats import Histogram
 from taskd.daemon.shell import Shell, monotonic
 from taskd.daemon.status.machine_view import gpus_outside, used_amounts
 from taskd.net.mesh import PeerView
+from taskd.schema.problems import ProblemView
 from taskd.version import VERSION
 
 _Family = TypeVar("_Family", GaugeMetricFamily, CounterMetricFamily)

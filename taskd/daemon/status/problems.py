@@ -13,13 +13,13 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from taskd.api.schema.problems import ProblemView
 from taskd.core.effects import AnnounceNode
 from taskd.daemon.logs import log, log_bug
 from taskd.daemon.shell import Shell
 from taskd.daemon.status.cluster_problems import ClusterProblems, Found
 from taskd.net.mesh import PeerView
 from taskd.protocol.messages import NODE_PROBLEMS_MAX, Problem
+from taskd.schema.problems import ProblemView
 
 CHECK_S = 2.0
 # The list is limited because it is in many answers, and one worker key is enough to connect thousands of nodes.

@@ -7,13 +7,13 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from taskd.api.schema.cluster import ClusterView
-from taskd.api.schema.live import Live, LiveCurves, LiveNode, LiveOwner, LiveWait
 from taskd.core.leader.explain import explain_ready
 from taskd.core.leader.worker_registry import KnownWorker
 from taskd.core.scheduler import Scheduler
 from taskd.daemon.status.machine_view import gpus_outside, node_owners, used_amounts, used_totals
 from taskd.protocol.messages import id_text
+from taskd.schema.cluster import ClusterView
+from taskd.schema.live import Live, LiveCurves, LiveNode, LiveOwner, LiveWait
 
 CLASSES_MAX = 50  # The reason for waiting is computed for this many scheduling classes.
 OWNERS_MAX = 100

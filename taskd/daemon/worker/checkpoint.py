@@ -7,8 +7,6 @@ import tarfile
 
 import msgspec
 
-from taskd import linux
-from taskd.api.schema.tasks import Checkpoint
 from taskd.api.service import ApiRequest, Caller
 from taskd.daemon.files import Files, OnBytes
 from taskd.daemon.relay.calls import Answer
@@ -16,6 +14,8 @@ from taskd.daemon.relay.outputs import error_of
 from taskd.errors import NotFound
 from taskd.files.archive import decompress
 from taskd.protocol.messages import id_text
+from taskd.schema.tasks import Checkpoint
+from taskd.system import linux
 
 EMPTY_ARCHIVE = bytes(2 * tarfile.BLOCKSIZE)
 

@@ -30,13 +30,13 @@ from taskd.daemon.worker.after_files import open_after_files
 from taskd.daemon.worker.checkpoint import open_checkpoint
 from taskd.daemon.worker.task_archives import TaskArchives
 from taskd.errors import DiskFull, NotFound, TaskdError, TooLarge, Unavailable
+from taskd.formats.values import format_size
 from taskd.ipc.frames import close_all
 from taskd.protocol.messages import AttemptKey, AttemptProgress, AttemptStarted, id_text
 from taskd.runner.base import EndBuffer, OnProgress, ended, not_started
 from taskd.runner.secrets import SecretRefused, Secrets
 from taskd.supervisor.machine_check import MACHINE_ERROR
 from taskd.supervisor.task_files import INPUTS_VARIABLE
-from taskd.values import format_size
 
 BYTES_MAX = 1 << 30  # Size limit of one inputs file.
 REPORT_EVERY_S = 1.0  # An attempt that has its files sooner reports no phase.

@@ -14,7 +14,6 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from taskd import paths, user_pool
 from taskd.config.settings import WorkerSection
 from taskd.core import events as ev
 from taskd.core.effects import Begin
@@ -32,7 +31,7 @@ from taskd.daemon.worker.software import Software
 from taskd.daemon.worker.thread_counts import with_thread_counts
 from taskd.daemon.worker.usage import UsageMeter
 from taskd.errors import ConfigError
-from taskd.handler import ENTRY_POINTS, LoadProblem
+from taskd.handler.declaration import ENTRY_POINTS, LoadProblem
 from taskd.protocol.messages import AttemptEnded, AttemptStarted, Offer, Problem
 from taskd.runner.base import WorkerContext, base_environment
 from taskd.runner.commands import CommandRunner
@@ -50,6 +49,7 @@ from taskd.supervisor.cgroups import delegated
 from taskd.supervisor.main import SUBMITTER, SupervisorSettings
 from taskd.supervisor.messages import Configure, Connect
 from taskd.supervisor.task_files import INPUTS_VARIABLE
+from taskd.system import paths, user_pool
 from taskd.version import VERSION
 
 SELF = "self"  # A value of task_user: all tasks run as the daemon's own user.

@@ -18,18 +18,18 @@ from time import monotonic
 from msgspec import Struct
 from msgspec.structs import replace
 
-from taskd import subprograms
 from taskd.config.settings import WorkerSection
 from taskd.core.effects import Begin
 from taskd.core.tasks.constraints import SOFTWARE_LABEL
 from taskd.core.tasks.job_numbers import SLURM_JOB
 from taskd.core.tasks.spec import ErrorInfo, TaskSpec, error_info
 from taskd.daemon.logs import log
-from taskd.own_thread import in_own_thread
-from taskd.programs import SHELL
 from taskd.protocol.messages import Problem
 from taskd.runner.base import base_environment
 from taskd.supervisor.machine_check import MACHINE_ERROR
+from taskd.system import subprograms
+from taskd.system.own_thread import in_own_thread
+from taskd.system.programs import SHELL
 
 CHECK_S = 3.0
 ANSWER_WAIT_S = 1.0  # Time to wait for a check. A slower check continues, and its previous result counts meanwhile.

@@ -15,8 +15,8 @@ import msgspec
 from msgspec.structs import replace
 
 from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, encode, error_info
-from taskd.handler import Handler, LoadProblem, enter, enter_secrets
-from taskd.json_form import to_json
+from taskd.formats.json_form import to_json
+from taskd.handler.declaration import Handler, LoadProblem, enter, enter_secrets
 from taskd.runner.handlers.hooks import awaited, entered_hooks, fresh_connections, has_hooks
 from taskd.runner.handlers.leftovers import LeftoverProcesses, LeftoverTasks, processes_warning, tasks_warning
 from taskd.runner.handlers.messages import Call

@@ -13,7 +13,6 @@ from typing import Protocol
 
 from taskd.core.effects import Begin
 from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, TaskSpec, decode_report
-from taskd.hangs import HangDetector
 from taskd.runner.base import say
 from taskd.runner.handlers.messages import (
     Call,
@@ -40,6 +39,7 @@ from taskd.runner.output.output import read_chunk
 from taskd.runner.output.retention import Stream
 from taskd.runner.supervisor_client import SupervisorClient
 from taskd.supervisor.messages import ProcessBegan, ProcessEnded
+from taskd.system.hangs import HangDetector
 
 # Reads the output of one call from an offset on. Returns the offset and the data, or None after the end of the call.
 OutputReader = Callable[[int], tuple[int, bytes] | None]

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from taskd.core.tasks.spec import Outcome, Report
 from taskd.core.tasks.spec import encode as encode_report
-from taskd.handler import Handler, enter, enter_secrets, take_progress
+from taskd.handler.declaration import Handler, enter, enter_secrets, take_progress
 from taskd.ipc.frames import READ_BYTES, framed, take_frames
 from taskd.protocol.messages import AttemptProgress
 from taskd.runner.handlers.calls import new_runner

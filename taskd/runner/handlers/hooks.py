@@ -6,8 +6,8 @@ from collections.abc import Coroutine, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
-from taskd import django_support
-from taskd.handler import current, hooks
+from taskd.handler import django_support
+from taskd.handler.declaration import current, hooks
 
 
 def has_hooks() -> bool:

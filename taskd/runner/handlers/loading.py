@@ -10,7 +10,7 @@ import sys
 from collections.abc import Callable
 
 from taskd.core.tasks.spec import encodable
-from taskd.handler import Handler, LoadProblem, load
+from taskd.handler.declaration import Handler, LoadProblem, load
 from taskd.protocol.messages import HandlerBackoff, HandlerInfo
 from taskd.runner.handlers.leftovers import terminate_descendants
 from taskd.runner.handlers.messages import Setup
@@ -18,7 +18,7 @@ from taskd.runner.handlers.task_log import lower_root_level
 
 
 def load_application(setup: Setup, entering: Callable[[str], object]) -> tuple[dict[str, Handler], list[LoadProblem]]:
-    """See `taskd.handler.load`."""
+    """See `taskd.handler.declaration.load`."""
     sys.path[:0] = setup.path
     if setup.path:  # Applications look for files such as .env in their working directory.
         with contextlib.suppress(OSError):

@@ -18,7 +18,7 @@ import msgspec
 from msgspec import Struct
 
 from taskd.core.tasks.spec import Entry
-from taskd.handler import Current, LoadProblem
+from taskd.handler.declaration import Current, LoadProblem
 from taskd.protocol.messages import AttemptKey, AttemptProgress, HandlerInfo
 from taskd.supervisor.task_files import INPUTS_VARIABLE
 

@@ -8,12 +8,12 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from taskd import handler as declaring
-from taskd import hints
 from taskd.core.tasks.spec import RESULT_BYTES_MAX, ErrorInfo, Outcome, Report, error_info
-from taskd.handler import Handler, Retry
-from taskd.hints import InvalidParams
-from taskd.json_form import class_name, to_json
+from taskd.formats.json_form import class_name, to_json
+from taskd.handler import declaration as declaring
+from taskd.handler import hints
+from taskd.handler.declaration import Handler, Retry
+from taskd.handler.hints import InvalidParams
 
 FRAMES_MAX = 100  # A traceback keeps only its last frames.
 _OWN_DIRECTORY = __file__.rpartition("/")[0]

@@ -31,7 +31,7 @@ from msgspec.structs import replace
 
 from taskd.core.effects import Begin
 from taskd.core.tasks.spec import Outcome, Report, error_info
-from taskd.handler import LoadProblem
+from taskd.handler.declaration import LoadProblem
 from taskd.protocol.messages import AttemptEnded, AttemptKey, AttemptStarted, HandlerInfo
 from taskd.runner.base import (
     STARTED_AFTER_S,

@@ -23,8 +23,7 @@ from collections.abc import Iterator
 from types import FrameType
 from typing import NoReturn
 
-from taskd import linux
-from taskd.handler import LoadProblem, progress_reports, take_progress
+from taskd.handler.declaration import LoadProblem, progress_reports, take_progress
 from taskd.ipc.frames import READ_BYTES, framed, take_frames
 from taskd.protocol.messages import AttemptProgress
 from taskd.runner.handlers.calls import CallRunner
@@ -51,6 +50,7 @@ from taskd.runner.handlers.pool_connection import PoolConnection
 from taskd.runner.handlers.shared_memory import SharedPage
 from taskd.runner.handlers.task_log import TaskLog
 from taskd.runner.output.memory_capture import MemoryCapture
+from taskd.system import linux
 
 FLUSH_S = 0.002  # Interval between batches of results. Waking the daemon costs as much as ten short calls.
 SHORT_S = 0.0005  # Pending results are sent before any call whose type usually takes longer than this.

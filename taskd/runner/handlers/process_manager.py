@@ -11,7 +11,7 @@ from functools import partial
 
 import msgspec
 
-from taskd.handler import LoadProblem
+from taskd.handler.declaration import LoadProblem
 from taskd.protocol.messages import HandlerInfo
 from taskd.runner.handlers.child import Child
 from taskd.runner.handlers.messages import Ready, Setup

@@ -14,9 +14,9 @@ import os
 
 import msgspec
 
-from taskd import linux
 from taskd.ipc.frames import HEAD_BYTES
 from taskd.runner.handlers.messages import Done, decode_done
+from taskd.system import linux
 
 PAGE_BYTES = 4 << 20  # Size of the mapping. Only the parts that were written use memory.
 # Offsets of eight-byte words.

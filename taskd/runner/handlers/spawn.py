@@ -10,12 +10,12 @@ from typing import Protocol
 
 import msgspec
 
-from taskd import subprograms
 from taskd.runner.channels import AnswerPipe, RequestSocket, own, sending_socket
 from taskd.runner.handlers.shared_memory import SharedPage
 from taskd.runner.output.memory_capture import make_file
 from taskd.runner.supervisor_client import ProcessOwner, SupervisorClient
 from taskd.supervisor.messages import CommandLine, StartProcess
+from taskd.system import subprograms
 
 _FILES = (3, 4, 5, 6, 7)  # The descriptors of the two pipes, the two sockets and the page in the new process.
 _PIPED = (2, 3)  # the positions of the pipes, after stdout and stderr

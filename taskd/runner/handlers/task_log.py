@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from taskd.core.tasks.spec import Report, encodable
 from taskd.runner.handlers.messages import Logged
-from taskd.running_task import handler_call
+from taskd.system.running_task import handler_call
 
 LINE_FORMAT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
 TEXT_CHARS_MAX = 2000  # of one record in the worker's log. The task's output has the whole record.

@@ -5,9 +5,9 @@ from __future__ import annotations
 import logging
 import time
 
+from taskd.net.token_bucket import TokenBucket
 from taskd.runner.base import say
 from taskd.runner.handlers.messages import Logged
-from taskd.token_bucket import TokenBucket
 
 RECORDS_PER_S = 200
 RECORDS_AT_ONCE = 2000

@@ -14,7 +14,7 @@ from io import TextIOWrapper
 from typing import NamedTuple
 
 from taskd.core.tasks.spec import OUTPUT_TAIL_BYTES
-from taskd.linux import drop_before, memfd_create
+from taskd.system.linux import drop_before, memfd_create
 
 KEPT_BYTES_MAX = 1 << 20  # Per stream. Beyond this size, everything except the tail is dropped.
 STDOUT = 1

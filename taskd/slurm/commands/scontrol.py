@@ -7,7 +7,6 @@ import signal
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
-from taskd import job_processes
 from taskd.client import endpoints
 from taskd.client.transport import Transport
 from taskd.errors import InvalidRequest
@@ -17,6 +16,7 @@ from taskd.slurm.jobs import RUNNING, Job, JobFilter
 from taskd.slurm.machines import DEFAULT_PARTITION, machines, partitions
 from taskd.slurm.parser import Command, flag, text_option
 from taskd.slurm.table import printable
+from taskd.system import job_processes
 
 KEPT_S = 300  # `show job` without a number lists jobs for so long after their end.
 REQUEUE_CHECK_S = 0.2

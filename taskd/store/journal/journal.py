@@ -20,9 +20,9 @@ from msgspec import Struct
 from taskd.core.effects import WriteJournal
 from taskd.core.events import JournalLoaded
 from taskd.errors import StoreError
-from taskd.private_files import sync_directory
 from taskd.protocol.messages import AttemptEnded, AttemptKey, Term
 from taskd.store.journal.records import MAGIC, Ending, RecordReader, pack
+from taskd.system.private_files import sync_directory
 
 # The file is rewritten from this size on, or from twice its size after the last rewrite, if that is larger.
 COMPACT_BYTES = 8 << 20

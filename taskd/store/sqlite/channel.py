@@ -11,8 +11,8 @@ from collections.abc import Callable
 from msgspec import Struct
 
 from taskd.errors import NoRoom, Overloaded, StoreError
-from taskd.hangs import HangDetector
 from taskd.store.sqlite import wire
+from taskd.system.hangs import HangDetector
 
 PING_S = 2.0
 RECEIVE_BYTES = 1 << 18

@@ -18,9 +18,9 @@ import apsw
 import msgspec
 from msgspec import Struct
 
-from taskd import linux
 from taskd.errors import DatabaseDamaged, StoreError
 from taskd.store.sqlite.schema import APPLICATION_ID, MIGRATIONS, explain, open_reader, open_writer
+from taskd.system import linux
 
 NICE = 10  # The backup process runs at a lower priority than the daemon.
 READ_BYTES = 1 << 20

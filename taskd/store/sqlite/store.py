@@ -23,7 +23,6 @@ from pathlib import Path
 import apsw
 import msgspec
 
-from taskd import subprograms
 from taskd.core.effects import Commit
 from taskd.core.events import Loaded
 from taskd.core.tasks.arrays import number_of
@@ -37,6 +36,7 @@ from taskd.store.sqlite.changes import CHANGING
 from taskd.store.sqlite.channel import Channel
 from taskd.store.sqlite.schema import explain, open_reader, prepare
 from taskd.store.usage import UsageQuery, UsageSlice
+from taskd.system import subprograms
 
 CLOSE_S = 30.0  # Time for the last commit and checkpoint. Then the process is killed, which loses nothing durable.
 KILLED_S = 2.0  # Time for a killed process to exit. It stays for as long as its disk hangs.

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 from taskd.client.models import Result
 from taskd.errors import InvalidRequest
-from taskd.placeholders import NAME_PATTERN, Placeholders
+from taskd.formats.placeholders import NAME_PATTERN, Placeholders
 
 
 def directory_for(template: str, result: Result) -> str:

@@ -11,11 +11,11 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from taskd import placeholders
-from taskd.api.schema.problems import ProblemView
-from taskd.api.schema.wire import Wire
 from taskd.core.tasks.spec import PRIORITY_MAX, RETRIES_MAX, ReturnedFiles
 from taskd.files.archive import NAME_PATTERN
+from taskd.formats import placeholders
+from taskd.schema.base import Wire
+from taskd.schema.problems import ProblemView
 
 FILES_MAX = 56  # Archives of one task. A worker passes them on as open files, at most 64 at once.
 ENTRY_ARCHIVES_MAX = 10_000  # Stored files for the entries of one array.

@@ -12,7 +12,7 @@ from taskd.errors import InvalidRequest
 from taskd.files.archive import DEPTH_MAX, NAMES_MAX, OURS, Member
 
 if TYPE_CHECKING:
-    from taskd.client.ignore_rules import IgnoreRules
+    from taskd.client.files.ignore_rules import IgnoreRules
 
 LARGE_BYTES = 1 << 20  # A top-level file or directory of this size gets an archive of its own.
 ARCHIVES_MAX = 32
@@ -64,7 +64,7 @@ class FileSet:
         self._add_member(top)
         if stat.S_ISDIR(status.st_mode):
             # Imported here, because sending single files does not have to wait for pathspec.
-            from taskd.client.ignore_rules import IgnoreRules  # noqa: PLC0415
+            from taskd.client.files.ignore_rules import IgnoreRules  # noqa: PLC0415
 
             self.has_directory = True
             rules = IgnoreRules.above(path, is_named=bool(source.name)) if self._is_filtered else None

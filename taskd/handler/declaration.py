@@ -26,11 +26,11 @@ from typing import Any, ClassVar, NamedTuple, ParamSpec, TypedDict, TypeVar, Unp
 
 import msgspec
 
-from taskd import django_support
-from taskd.hints import Parameters
-from taskd.running_task import handler_call
-from taskd.task_function import TaskFunction, add_submitting
-from taskd.values import duration_s
+from taskd.formats.values import duration_s
+from taskd.handler import django_support
+from taskd.handler.hints import Parameters
+from taskd.handler.task_function import TaskFunction, add_submitting
+from taskd.system.running_task import handler_call
 
 ENTRY_POINTS = "taskd.handlers"
 RETRIES_MAX = 10_000
@@ -420,7 +420,7 @@ def task(type: Any = None, /, **options: Unpack[HandlerOptions]) -> Any:
 
     Returns:
         The decorator, or for a bare `@task` the function. The function can still be called directly, and has the
-        methods of `taskd.task_function.TaskFunction`.
+        methods of `taskd.handler.task_function.TaskFunction`.
 
     Raises:
         HandlerError: The type is reserved, not a valid name or already used; an option is not valid; or the function

@@ -7,8 +7,8 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
-from taskd.api.schema.tasks import Duration
-from taskd.api.schema.wire import Wire
+from taskd.schema.base import Wire
+from taskd.schema.tasks import Duration
 
 _TASK = {"$ref": "#/components/schemas/Submission"}
 _BODY = {"anyOf": [_TASK, {"type": "array", "items": _TASK}]}

@@ -7,8 +7,8 @@ from typing import Literal
 
 from msgspec import field
 
-from taskd.api.schema.problems import ProblemView
-from taskd.api.schema.wire import Wire
+from taskd.schema.base import Wire
+from taskd.schema.problems import ProblemView
 
 
 class LiveNode(Wire, frozen=True, omit_defaults=False):

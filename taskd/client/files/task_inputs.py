@@ -10,9 +10,9 @@ from functools import partial
 from pathlib import PurePath
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from taskd.client.archives import Archives
-from taskd.client.entry_files import EntryFiles, EntryPaths, find_paths
-from taskd.client.file_sets import FileSet, Source, collect
+from taskd.client.files.archives import Archives
+from taskd.client.files.entry_files import EntryFiles, EntryPaths, find_paths
+from taskd.client.files.file_sets import FileSet, Source, collect
 from taskd.errors import InvalidRequest
 from taskd.files.archive import write_contents
 from taskd.files.patterns import matches

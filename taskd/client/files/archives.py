@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import NamedTuple
 
-from taskd.client.file_sets import LARGE_BYTES, size_of
+from taskd.client.files.file_sets import LARGE_BYTES, size_of
 from taskd.client.user_cache import Records
 from taskd.files.archive import NS_PER_S, HashingWriter, Member, Sink, state_of, write
 

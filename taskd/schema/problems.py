@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from taskd.api.schema.wire import Wire
+from taskd.schema.base import Wire
 
 NO_LEADER = "no_leader"  # A problem of this kind means that the cluster is down.
 

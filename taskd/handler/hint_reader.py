@@ -19,7 +19,7 @@ from typing import Any, ClassVar
 
 import msgspec
 
-from taskd.json_form import class_name, to_json
+from taskd.formats.json_form import class_name, to_json
 
 _PYDANTIC_PACKAGES = ("pydantic", "pydantic_core", "annotated_types")
 _PYDANTIC_VERSION_MIN = (2, 12)  # The first version whose `validate_json` has `extra`.

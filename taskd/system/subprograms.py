@@ -14,7 +14,7 @@ import contextlib
 import os
 import signal
 import sys
-from collections.abc import Mapping, MutableMapping, Sequence
+from collections.abc import Mapping, MutableMapping
 from pathlib import Path
 
 INTERNAL_OPTION = "--internal-process"
@@ -60,7 +60,7 @@ def command(program: str, *arguments: object) -> list[str]:
     # -P: do not import from the working directory. Some programs have the environment of a task or of a user, so -I
     # ignores variables such as PYTHONPATH, and -S saves a third of their start: they need no installed packages.
     options = ["-I", "-S"] if program in ("slurm", "slurm-job") else ["-P"]
-    return [sys.executable, *options, "-c", _START, str(Path(__file__).parents[1]), PROGRAMS[program], *rest]
+    return [sys.executable, *options, "-c", _START, str(Path(__file__).parents[2]), PROGRAMS[program], *rest]
 
 
 def environment(base: Mapping[str, str]) -> dict[str, str]:
@@ -84,49 +84,12 @@ def stand_in_for_loader(environ: MutableMapping[str, str]) -> None:
     The loader stays as our parent, forwards signals, and removes the unpacked files at the end. If it is killed, this
     process must stop too. And the service manager's watchdog names the loader, so we put our own process id there.
     """
-    from taskd import linux  # noqa: PLC0415  # The command line imports this module on macOS and Windows too.
+    from taskd.system import linux  # noqa: PLC0415  # The command line imports this module on macOS and Windows too.
 
     with contextlib.suppress(OSError):  # A sandbox may forbid the call.
         linux.prctl(linux.PR_SET_PDEATHSIG, signal.SIGTERM)
     if environ.get("WATCHDOG_PID") == str(os.getppid()):
         environ["WATCHDOG_PID"] = str(os.getpid())
-
-
-def main() -> None:
-    """The entry point of the executable: an internal program, or the command line."""
-    take_loader_variables(os.environ)
-    is_internal = sys.argv[1:2] == [INTERNAL_OPTION]
-    if not is_internal and os.path.dirname(sys.executable) != os.path.dirname(_unpacked()):
-        stand_in_for_loader(os.environ)
-    from importlib import import_module  # noqa: PLC0415  # imported after the environment is in order
-    from multiprocessing import freeze_support, util  # noqa: PLC0415
-
-    # The signatures differ only in the names of parameters, which no caller uses as keywords.
-    util.spawnv_passfds = _spawn  # type: ignore[assignment]
-    # Remove `__main__.__file__`, as under `python -c`. Otherwise processes of `multiprocessing` would look for that
-    # file, which does not exist.
-    vars(sys.modules["__main__"]).pop("__file__", None)
-    freeze_support()  # Processes that handlers start with `multiprocessing` end here.
-    if is_internal:
-        module = PROGRAMS.get("".join(sys.argv[2:3]))
-        if module is None:
-            sys.exit(f"taskd: {INTERNAL_OPTION} is for taskd itself")
-        import_module(module).main(sys.argv[3:])
-    else:
-        import_module("taskd.cli.main").main()
-
-
-def _spawn(path: bytes, args: list[bytes | str], passfds: Sequence[int]) -> int:
-    """Start a process for `multiprocessing`, with the variables that it needs to find the unpacked modules."""
-    # Duplicating a descriptor onto itself makes the child inherit it. All other descriptors are closed as usual.
-    inherited = [(os.POSIX_SPAWN_DUP2, fd, fd) for fd in passfds]
-    return os.posix_spawn(path, args, environment(os.environ), file_actions=inherited)
-
-
-def _unpacked() -> str:
-    """The directory with the files of the loader: next to the executable, or a temporary directory for the one-file
-    form."""
-    return str(getattr(sys, "_MEIPASS", ""))
 
 
 def own_command() -> list[str]:

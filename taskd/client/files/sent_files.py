@@ -12,7 +12,7 @@ import zlib
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from taskd.client.task_inputs import FIELDS, TaskInputs
+from taskd.client.files.task_inputs import FIELDS, TaskInputs
 from taskd.client.user_cache import Records
 
 NAMES_MAX = 500  # Names in one snapshot. With more files, a name stands for a whole directory.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from taskd.api.schema.wire import Wire
+from taskd.schema.base import Wire
 
 
 class UsageRow(Wire, frozen=True, omit_defaults=False):

@@ -15,8 +15,8 @@ from typing import Any
 
 import msgspec
 
-from taskd.hint_reader import HintReader, decoder_for, is_pydantic_field, schema_for
-from taskd.param_schema import SCHEMA_BYTES_MAX, Checker, wrong_params
+from taskd.formats.param_schema import SCHEMA_BYTES_MAX, Checker, wrong_params
+from taskd.handler.hint_reader import HintReader, decoder_for, is_pydantic_field, schema_for
 
 _NO_PARAMS = b"{}"
 _REQUIRED = inspect.Parameter.empty  # The `default` of a parameter that has no default.

@@ -7,9 +7,9 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from taskd.api.schema.tasks import Name
-from taskd.api.schema.wire import Wire
 from taskd.protocol.messages import SignalNumber, SignalTarget
+from taskd.schema.base import Wire
+from taskd.schema.tasks import Name
 
 JOBS_NAMED_MAX = 10_000
 JOBS_CHANGED_MAX = 1000

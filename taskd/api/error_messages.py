@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import re
 
-from taskd import placeholders
 from taskd.files.archive import NAME_PATTERN
+from taskd.formats import placeholders
 
 _TYPES = {
     "str": "text",

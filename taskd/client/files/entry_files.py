@@ -17,12 +17,12 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import PurePosixPath
 from typing import Any, NamedTuple
 
-from taskd.client.archives import Archives
 from taskd.client.arrays import ITEMS_MAX
-from taskd.client.file_sets import LARGE_BYTES, FileSet, Source, size_of
+from taskd.client.files.archives import Archives
+from taskd.client.files.file_sets import LARGE_BYTES, FileSet, Source, size_of
 from taskd.errors import InvalidRequest
 from taskd.files.archive import NAMES_MAX, HashingWriter, Member, Sink, write
-from taskd.placeholders import Placeholders, fill_item
+from taskd.formats.placeholders import Placeholders, fill_item
 
 HEADERS_BYTES = 6 * tarfile.BLOCKSIZE  # About what an archive of one file takes in addition to the content.
 # Joined archives get larger if there would be more than this many. At most twice as many result, which the API allows.

@@ -9,9 +9,9 @@ import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from taskd.api.schema.problems import NO_LEADER, ProblemView
-from taskd.api.schema.wire import Wire
 from taskd.core.tasks.spec import LIMIT_MAX, PRIORITY_MAX, TaskState
+from taskd.schema.base import Wire
+from taskd.schema.problems import NO_LEADER, ProblemView
 
 Replication = Literal["leading", "in_sync", "catching_up", "away"]
 

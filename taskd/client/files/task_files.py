@@ -23,15 +23,16 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from tarfile import TarInfo
 from typing import Any, BinaryIO, cast
 
-from taskd.client import endpoints, task_inputs
-from taskd.client.archives import Archives
+from taskd.client import endpoints
 from taskd.client.arrays import short_id
-from taskd.client.entry_directory import directory_for, valid_names
 from taskd.client.errors import ApiError, ConnectionLost, NoDaemon
+from taskd.client.files import task_inputs
+from taskd.client.files.archives import Archives
+from taskd.client.files.fetch_directory import directory_for, valid_names
+from taskd.client.files.sent_files import SentFiles
 from taskd.client.http1 import quote
 from taskd.client.models import UNFINISHED, Result, TaskDetail, decode_detail, decode_nodes, decode_result
 from taskd.client.request import HttpRequest
-from taskd.client.sent_files import SentFiles
 from taskd.client.transport import Transport
 from taskd.client.user_cache import Records
 from taskd.client.windows import IS_WINDOWS, unpack_by_path, why_invalid, worker_path
@@ -48,8 +49,8 @@ from taskd.errors import (
 )
 from taskd.files.archive import SIZE_CHECK_NAME, HashingWriter, Sink, decompress, unpack
 from taskd.files.patterns import for_any_entry, matches
-from taskd.paths import files_socket
-from taskd.placeholders import Placeholders
+from taskd.formats.placeholders import Placeholders
+from taskd.system.paths import files_socket
 
 NOT_OWN = "only the owner of a task and administrators can fetch its files"
 INPUT_BYTES_MAX = 1 << 20  # A larger input is a file, so that the leader does not have to keep it in memory.

@@ -13,8 +13,8 @@ from concurrent.futures import Future
 from typing import Any, TypeVar
 
 from taskd.errors import DiskHangs
-from taskd.own_thread import in_own_thread
 from taskd.protocol.messages import Problem
+from taskd.system.own_thread import in_own_thread
 
 HANGS_S = 15.0  # Reading a few small files takes less, even on a busy machine, or if a disk has to spin up.
 IDLE_S = 1.0  # The thread waits this long for another call, because a thread for each call would be slow.

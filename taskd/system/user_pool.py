@@ -13,7 +13,7 @@ import os
 from pathlib import Path
 from typing import NamedTuple
 
-from taskd.private_files import sync_directory
+from taskd.system.private_files import sync_directory
 
 DIRECTORY = "/var/lib/taskd-tasks/users"
 NAMES = tuple(f"taskd-task-{number:02}" for number in range(1, 65))  # systemd/sysusers.conf makes them.

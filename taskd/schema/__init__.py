@@ -1,0 +1,1 @@
+"""The JSON of the API, for the daemon and for its clients."""
